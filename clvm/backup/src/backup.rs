@@ -37,8 +37,8 @@ pub struct BackupArgs {
     to: PathBuf,
     /// Space to reserve in the volume group for blocks that are overwritten during the backup, divided equally among the nodes. The
     /// default per node is a tenth of the volume and at least 256M, limited by the free extents
-    #[arg(long, value_name = "SIZE")]
-    room: Option<Size>,
+    #[arg(long, alias = "room", value_name = "SIZE")]
+    snapshot_size: Option<Size>,
     /// Do not freeze the file system; the image of a mounted file system is then only crash-consistent
     #[arg(long)]
     no_freeze: bool,
@@ -109,7 +109,8 @@ impl BackupArgs {
                 .map_or_else(|| out.write_all(piece), |image| image.append(piece))
                 .with_context(writing)
         };
-        let request = BackupRequest { name: name.clone(), room_bytes: self.room.map(|room| room.0), mounted };
+        let request =
+            BackupRequest { name: name.clone(), room_bytes: self.snapshot_size.map(|size| size.0), mounted };
         let work =
             |connection| self.receive(connection, (root, &name, source_fs.as_ref()), quiet, &mut write);
         let (summary, remarks) = run_exchange::<Backup, _>(root, &request, work)?;
@@ -157,7 +158,7 @@ impl BackupArgs {
         write: &mut dyn FnMut(&[u8]) -> Result<()>,
     ) -> Result<BackupSummary> {
         let BackupPrepared { uuid, bytes, has_room } = connection.said()?;
-        if !has_room && self.room.is_none() {
+        if !has_room && self.snapshot_size.is_none() {
             let warning = "has no free extents for a snapshot; the backup will fail if the volume is written to before it finishes";
             tool::output::complain(format_args!("plinth backup: {} {warning}\n", name.group));
         }

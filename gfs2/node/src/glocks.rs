@@ -176,7 +176,7 @@ impl Node {
             self.before(WaitTopic::Glock(glock), started_at + SLOW_WAIT_THRESHOLD, is_ready).await;
         if waited == Ok(false) {
             let cause =
-                self.waits_for().unwrap_or_else(|| "run `gfs2_tool glock why` to see its holder".into());
+                self.waits_for().unwrap_or_else(|| "run `gfs2_tool glock holders` to see its holder".into());
             self.log(
                 LogLevel::Warning,
                 format!("still waiting for glock {glock} after {} s: {cause}", SLOW_WAIT_THRESHOLD.as_secs()),

@@ -29,7 +29,8 @@ enum DlmCommand {
     /// List this node's lockspaces and their lock counts
     Status,
     /// Show who holds a resource, who is waiting for it, and what is blocking grants
-    Why {
+    #[command(alias = "why")]
+    Holders {
         /// Resource name
         #[arg(value_parser = crate::lock::name)]
         name: String,
@@ -53,7 +54,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     };
     let result = match arguments.command {
         DlmCommand::Status => status(arguments.json, t),
-        DlmCommand::Why { name, lockspace } => why(&lockspace, &name, arguments.json, t),
+        DlmCommand::Holders { name, lockspace } => holders(&lockspace, &name, arguments.json, t),
         DlmCommand::Explain { lockspace } => explain(lockspace.as_deref(), arguments.json, t),
     };
     t.end("plinth dlm", result.map(|()| 0))
@@ -90,7 +91,7 @@ fn status(as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     Ok(())
 }
 
-fn why(lockspace: &str, name: &str, as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+fn holders(lockspace: &str, name: &str, as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     let query = LockQuery { lockspace: lockspace.to_owned(), name: name.to_owned() };
     let contention: ResourceContention =
         tool::request::<api::ExplainContention>(&t.root, &query, LONG_REQUEST_TIMEOUT)
@@ -209,6 +210,12 @@ mod tests {
     use ha_dlm::Mode;
 
     use super::*;
+
+    #[test]
+    fn why_is_an_alias_of_holders() {
+        let parse = |line: &str| format!("{:?}", DlmArgs::try_parse_from(line.split(' ')).unwrap());
+        assert_eq!(parse("dlm why -l clvmd vg0"), parse("dlm holders -l clvmd vg0"));
+    }
 
     #[test]
     fn explanation_lists_holders_and_blockers() {

@@ -39,8 +39,8 @@ pub struct LoginOptions {
     #[arg(long, global = true)]
     digests: bool,
     /// How long to wait for a lost connection to recover
-    #[arg(long, value_name = "SECONDS", default_value_t = 120, global = true)]
-    patience: u32,
+    #[arg(long, alias = "patience", value_name = "SECONDS", default_value_t = 120, global = true)]
+    replacement_timeout: u32,
 }
 
 fn variable(name: &str) -> Option<String> {
@@ -95,7 +95,7 @@ impl LoginOptions {
             target_account,
             keys: keys.map(|(k, v)| (k.to_owned(), v.to_owned())).into(),
             limits: SessionLimits {
-                replacement_timeout: i32::try_from(self.patience).unwrap_or(i32::MAX),
+                replacement_timeout: i32::try_from(self.replacement_timeout).unwrap_or(i32::MAX),
                 initial_login_retry_max: LOGIN_ATTEMPTS,
                 ..SessionLimits::default()
             },

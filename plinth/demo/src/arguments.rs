@@ -65,12 +65,14 @@ pub enum DemoCommand {
         node: String,
     },
     /// Unplug a machine's network cable
-    Cut {
+    #[command(alias = "cut")]
+    Disconnect {
         /// Machine name: san1, web1, web2, ...
         node: String,
     },
     /// Plug a machine's network cable back in
-    Heal {
+    #[command(alias = "heal")]
+    Reconnect {
         /// Machine name: san1, web1, web2, ...
         node: String,
     },
@@ -110,5 +112,18 @@ impl Arguments {
 
     pub fn shape(&self) -> Option<ClusterParams> {
         self.cluster.map(|nodes| ClusterParams { nodes, token_ms: self.token })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn aliases_parse_like_the_primary_names() {
+        let parse = |line: &str| format!("{:?}", Arguments::try_parse_from(line.split(' ')).unwrap());
+        assert_eq!(parse("demo cut web1"), parse("demo disconnect web1"));
+        assert_eq!(parse("demo heal web1"), parse("demo reconnect web1"));
+        assert_eq!(parse("demo load --patience 0"), parse("demo load --retry-timeout 0"));
     }
 }

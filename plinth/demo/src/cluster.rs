@@ -242,7 +242,7 @@ fn welcome(overview: &Overview, demo: &str, elapsed: Duration) -> String {
                 ("on web1 pcs status", "run a command on web1; omit it to get a shell"),
                 ("load", "send requests to the web site and report the results"),
                 ("kill web1", "power off web1; `start web1` powers it on"),
-                ("cut web2", "unplug web2's network cable; `heal web2` plugs it back in"),
+                ("disconnect web2", "unplug web2's network cable; `reconnect web2` plugs it back in"),
             ],
         ),
     };

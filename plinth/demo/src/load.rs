@@ -34,8 +34,8 @@ pub struct LoadOptions {
     #[arg(long, default_value_t = 20, value_parser = value_parser!(u32).range(1..=1000))]
     rate: u32,
     /// How long to retry a request whose connection breaks or is silent for one second; with 0, such a request counts as an error
-    #[arg(long, value_name = "SECONDS", default_value_t = 30)]
-    patience: u16,
+    #[arg(long, alias = "patience", value_name = "SECONDS", default_value_t = 30)]
+    retry_timeout: u16,
 }
 
 #[derive(Debug, Default, Serialize)]
@@ -175,7 +175,7 @@ pub fn run(folder: &DemoDir, options: &LoadOptions, json: bool) -> Result<i32> {
     let overview = crate::commands::overview(folder)?;
     ensure!(overview.ready, "the demo is not ready yet: `status --wait` waits for it");
     let site = SocketAddr::from((overview.address, 80));
-    let (retry_timeout, rate) = (Duration::from_secs(options.patience.into()), u64::from(options.rate));
+    let (retry_timeout, rate) = (Duration::from_secs(options.retry_timeout.into()), u64::from(options.rate));
     let (should_stop, stats, started_at) =
         (interrupt_flag()?, Mutex::new(LoadStats::default()), Instant::now());
     let locked = || stats.lock().unwrap_or_else(PoisonError::into_inner);

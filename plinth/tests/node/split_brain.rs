@@ -94,7 +94,7 @@ fn resolve_split_brain(alice: &Rig, bob: &Rig) {
 }
 
 fn snapshots(rig: &Rig) -> Vec<Value> {
-    rig.json(&["replica", "kept"])["versions"].as_array().unwrap().clone()
+    rig.json(&["replica", "snapshots"])["versions"].as_array().unwrap().clone()
 }
 
 #[test]
@@ -119,14 +119,14 @@ fn discarded_data_is_readable_until_snapshot_is_dropped_needs_root() {
     resolve_split_brain(&alice, &bob);
     let explained = bob.run(&["replica", "explain", "r0"]);
     assert!(
-        explained.contains("retained as divergence snapshot 1") && explained.contains("kept attach 1"),
+        explained.contains("retained as divergence snapshot 1") && explained.contains("snapshots attach 1"),
         "{explained}"
     );
-    assert!(bob.log().contains("`plinth replica kept` lists it minor=0 snapshot=1"), "{}", bob.log());
+    assert!(bob.log().contains("`plinth replica snapshots` lists it minor=0 snapshot=1"), "{}", bob.log());
     assert_eq!((snapshots(&alice).len(), snapshots(&bob).len()), (0, 1));
 
     // A process that has the snapshot open can still read it after the daemon is stopped or killed.
-    let device = attach(&bob, &["replica", "kept", "attach", "1"]);
+    let device = attach(&bob, &["replica", "snapshots", "attach", "1"]);
     let in_use = std::fs::File::open(&device).unwrap();
     let before = checksum(&device);
     for signal in ["TERM", "KILL"] {
@@ -145,10 +145,10 @@ fn discarded_data_is_readable_until_snapshot_is_dropped_needs_root() {
         assert!(std::fs::read(at.join("orders")).unwrap() == vec![2; 5 << 20]);
         assert!(!at.join("invoices").exists());
     });
-    let refused = bob.try_run(&["replica", "kept", "drop", "1"]);
+    let refused = bob.try_run(&["replica", "snapshots", "drop", "1"]);
     assert!(!refused.status.success() && text(&refused).contains("is attached"), "{}", text(&refused));
     bob.run(&["detach", "/dev/drbd0-kept-1"]);
-    bob.run(&["replica", "kept", "drop", "1"]);
+    bob.run(&["replica", "snapshots", "drop", "1"]);
     assert_eq!(snapshots(&bob).len(), 0);
     assert_eq!(std::fs::read_dir(bob.at("var/lib/plinth/kept")).unwrap().count(), 0);
     // Bob now has Alice's data.
@@ -169,7 +169,7 @@ fn resync_continues_and_reports_gaps_if_snapshot_is_full_needs_root() {
     let snapshot = &snapshots(&bob)[0];
     let [copied, missing] = ["copied_bytes", "missing_bytes"].map(|name| snapshot[name].as_u64().unwrap());
     assert!((5 * MIB..8 * MIB).contains(&copied) && missing > 10 * MIB, "{snapshot}");
-    let output = bob.run(&["replica", "kept"]) + &bob.run(&["replica", "explain", "r0"]) + &bob.log();
+    let output = bob.run(&["replica", "snapshots"]) + &bob.run(&["replica", "explain", "r0"]) + &bob.log();
     assert!(
         output.contains("MiB missing")
             && output.contains("It is incomplete")
@@ -177,7 +177,7 @@ fn resync_continues_and_reports_gaps_if_snapshot_is_full_needs_root() {
         "{output}"
     );
     // Reading a block that is missing from the snapshot must fail, not return newer data.
-    let device = attach(&bob, &["replica", "kept", "attach", "1"]);
+    let device = attach(&bob, &["replica", "snapshots", "attach", "1"]);
     assert!(std::fs::read(&device).is_err());
     bob.run(&["detach", "/dev/drbd0-kept-1"]);
 }

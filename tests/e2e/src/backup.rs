@@ -235,7 +235,7 @@ fn unit(host: &BackupHost) -> Result<()> {
     );
     host.ok("lvremove -f data/before")?;
 
-    let stream = host.stream("--room 4M data/lun")?.taken()?;
+    let stream = host.stream("--snapshot-size 4M data/lun")?.taken()?;
     write("old")?;
     stream.fails("the snapshot store is full", 20 * MIB)?;
     host.ok("backup --verify --json data/lun image")?;
@@ -278,7 +278,7 @@ fn refusals(host: &BackupHost) -> Result<()> {
         ("backup data/lun image", "--force"),
         ("backup data/lun small/image", "No space left"),
         ("backup data/lun - > /dev/full", "No space left"),
-        ("backup --room 1T data/lun other", "cannot create the snapshot store"),
+        ("backup --snapshot-size 1T data/lun other", "cannot create the snapshot store"),
         ("backup data/none other", "none"),
         ("backup none/lun other", "not found"),
         ("backup small other", "not a logical volume"),

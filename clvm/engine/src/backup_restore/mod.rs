@@ -8,7 +8,7 @@
 //!   End, then remove the store
 //! ```
 //!
-//! The snapshot store (`--room` sets its size) holds the old contents of overwritten chunks. Any disturbance invalidates the
+//! The snapshot store (`--snapshot-size` sets its size) holds the old contents of overwritten chunks. Any disturbance invalidates the
 //! snapshot: a node joins or leaves, the store fills up, or the volume is activated or reduced. The volume's I/O then continues
 //! immediately, and the next check fails the backup. Nothing needs recovery after a crash, and the only addition to the VG's
 //! metadata is a plain LV.

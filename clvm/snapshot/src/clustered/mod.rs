@@ -72,7 +72,7 @@ impl SnapshotLayout {
 pub enum InvalidationCause {
     /// This node's area is full.
     #[error(
-        "the snapshot store is full because too much data was overwritten; use `--room` to make it larger"
+        "the snapshot store is full because too much data was overwritten; use `--snapshot-size` to make it larger"
     )]
     Full,
     /// The volume cannot be read.

@@ -22,7 +22,7 @@ const HELP: &str = "Usage: gfs2_tool ACTION ... [--json]
   freeze DIRECTORY              Block writes on all nodes, so that the device can be copied
   unfreeze DIRECTORY            Resume writes; run it on the node that froze the file system
   sync DIRECTORY                Flush this node's changes to the device, and wait for completion
-  glock why PATH                Show who holds a file's glock and who is waiting for it
+  glock holders PATH            Show who holds a file's glock and who is waiting for it
   lockdump DIRECTORY            List this node's glocks
   withdraw DIRECTORY            Withdraw the mount on this node
   setflag FLAG FILE...          Set a flag (clearflag clears it): jdata, immutable, appendonly, noatime, sync, topdir
@@ -112,7 +112,8 @@ fn work(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
             |all: &Vec<GlockInfo>| all.iter().map(dump).collect(),
             t,
         )?,
-        ["glock", "why", path] => {
+        // `why` is an alias that the help does not list.
+        ["glock", "holders" | "why", path] => {
             let (mount_point, names) = Gfs2MountPoint::of(path)?;
             show(given, &mount_point.order(t, AdminCommand::ExplainPath(names))?, why, t)?;
         }
@@ -301,4 +302,22 @@ fn set_flag(path: &str, name: &str, is_set: bool) -> Result<(), ExitError> {
         rustix::fs::ioctl_setflags(&file, flags)
     };
     set().map_err(|e| format!("can't change the flag {name} of {path}: {e}").into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn glock_why_is_an_alias_of_glock_holders() {
+        let dir = world::TestDir::new();
+        let path = dir.put("file", "").display().to_string();
+        let glock = |action: &str| {
+            let args = ["gfs2_tool", "glock", action, path.as_str()].map(str::to_owned);
+            Terminal::capture(dir.root(), "", |t| run(&args, t))
+        };
+        assert_eq!(glock("why"), glock("holders"));
+        assert!(!glock("holders").2.contains("unknown action"));
+        assert!(glock("other").2.contains("unknown action"));
+    }
 }

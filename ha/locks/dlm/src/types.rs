@@ -159,7 +159,7 @@ pub struct Holder {
     pub is_orphan: bool,
 }
 
-/// The reasons why a resource is unavailable, for `plinth dlm why NAME`.
+/// The reasons why a resource is unavailable, for `plinth dlm holders NAME`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ContentionReport {
     /// The resource's master. Only that node knows all holders and waiters.

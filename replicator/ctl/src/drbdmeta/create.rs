@@ -148,7 +148,7 @@ pub fn wipe(context: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
     let snapshot_warning = match found.superblock.snapshot_uuid {
         0 => "",
         _ => {
-            "This disk has divergence snapshots (see `plinth replica kept`). They cannot be read without this metadata.\n"
+            "This disk has divergence snapshots (see `plinth replica snapshots`). They cannot be read without this metadata.\n"
         }
     };
     context.confirm(&format!("{snapshot_warning}Do you really want to wipe out the DRBD meta data?"))?;

@@ -108,7 +108,7 @@ fn connection(r: &ResourceStatus) -> String {
              node. If both nodes accepted writes while disconnected (split brain), run `plinth replica diff {name}` on each node to \
              list its changes. On the node whose changes you want to discard, run `drbdadm secondary {name}` and `drbdadm connect \
              --discard-my-data {name}`; on the other node, run `drbdadm connect {name}`. The discarded data remains readable on its \
-             node; see `plinth replica kept`."
+             node; see `plinth replica snapshots`."
         ),
         // A peer answered, or the cluster's files give a more specific reason.
         state

@@ -58,7 +58,8 @@ enum ReplicaCommand {
         with: Option<String>,
     },
     /// List and manage divergence snapshots: data that this node discarded after a split brain, retained until you drop it
-    Kept {
+    #[command(alias = "kept")]
+    Snapshots {
         #[command(subcommand)]
         command: Option<snapshots::SnapshotCommand>,
     },
@@ -76,7 +77,7 @@ pub(crate) fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         ReplicaCommand::Watch { resource } => watch(resource.as_deref(), json, t),
         ReplicaCommand::Explain { resource } => explain(resource.as_deref(), json, t),
         ReplicaCommand::Diff { wanted, with } => diff::run(&wanted, with.as_deref(), json, t),
-        ReplicaCommand::Kept { command } => snapshots::run(command.as_ref(), json, t),
+        ReplicaCommand::Snapshots { command } => snapshots::run(command.as_ref(), json, t),
     };
     t.end("plinth replica", result)
 }
@@ -148,4 +149,17 @@ fn explain(name: Option<&str>, json: bool, t: &mut Terminal<'_>) -> Result<i32, 
         sentences.iter().for_each(|sentence| t.print(&format!("{sentence}\n")));
     }
     Ok(0)
+}
+
+#[cfg(test)]
+mod argument_tests {
+    use super::*;
+
+    #[test]
+    fn kept_is_an_alias_of_snapshots() {
+        let parse = |line: &str| format!("{:?}", ReplicaArguments::try_parse_from(line.split(' ')).unwrap());
+        assert_eq!(parse("replica kept --json"), parse("replica snapshots --json"));
+        assert_eq!(parse("replica kept attach 1"), parse("replica snapshots attach 1"));
+        assert_eq!(parse("replica kept drop 1"), parse("replica snapshots drop 1"));
+    }
 }

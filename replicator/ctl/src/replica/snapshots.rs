@@ -1,4 +1,4 @@
-//! `plinth replica kept`: divergence snapshots, which retain data that was discarded after a split brain.
+//! `plinth replica snapshots`: divergence snapshots, which retain data that was discarded after a split brain.
 
 use attach::api::{Attach, AttachRequest};
 use clap::Subcommand;
@@ -12,12 +12,12 @@ pub(super) enum SnapshotCommand {
     /// Attach a snapshot as a read-only block device of this host, to copy data from, and print its path. Remove the device with
     /// `plinth detach`
     Attach {
-        /// The snapshot's ID, as listed by `plinth replica kept`
+        /// The snapshot's ID, as listed by `plinth replica snapshots`
         id: u32,
     },
     /// Delete a snapshot; its data cannot be recovered
     Drop {
-        /// The snapshot's ID, as listed by `plinth replica kept`
+        /// The snapshot's ID, as listed by `plinth replica snapshots`
         id: u32,
     },
 }
@@ -53,7 +53,7 @@ fn attach(id: u32, json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     let snapshots = all(t)?;
     let Some(snapshot) = snapshots.versions.iter().find(|snapshot| snapshot.id == id) else {
         return Err(format!(
-            "divergence snapshot {id} does not exist; run `plinth replica kept` to list the snapshots"
+            "divergence snapshot {id} does not exist; run `plinth replica snapshots` to list the snapshots"
         )
         .into());
     };
@@ -125,12 +125,12 @@ pub(super) fn explain(snapshots: &DivergenceSnapshots, resource: &str) -> Vec<St
     let mut sentences: Vec<String> = of_resource
         .map(|v| {
             let missing = if v.is_whole { String::new() } else { format!(" It is incomplete: {}.", state(v)) };
-            let (id, drop_hint) = (v.id, format!("`plinth replica kept drop {}` to delete it", v.id));
+            let (id, drop_hint) = (v.id, format!("`plinth replica snapshots drop {}` to delete it", v.id));
             let advice = match v {
                 v if v.other_disk.is_some() => format!("It cannot be read without its disk; run {drop_hint}."),
-                v if v.is_cut_off => format!("Run `plinth replica kept attach {id}` to read what remains, or {drop_hint}."),
+                v if v.is_cut_off => format!("Run `plinth replica snapshots attach {id}` to read what remains, or {drop_hint}."),
                 _ => format!(
-                    "Run `plinth replica kept attach {id}` to read it, or {drop_hint}. Until you delete it, the first write to each part of \
+                    "Run `plinth replica snapshots attach {id}` to read it, or {drop_hint}. Until you delete it, the first write to each part of \
                      the disk is slower."
                 ),
             };
@@ -214,7 +214,7 @@ mod tests {
         }
         let sentences = explain(&snapshots, "r0").join("\n");
         assert!(
-            sentences.contains("`plinth replica kept drop 3`")
+            sentences.contains("`plinth replica snapshots drop 3`")
                 && sentences.contains("incomplete: 64.0 KiB missing"),
             "{sentences}"
         );
@@ -228,7 +228,7 @@ mod tests {
         let sentences =
             explain(&DivergenceSnapshots { versions: vec![replaced], ..Default::default() }, "r0").concat();
         assert!(
-            sentences.contains("its disk was replaced") && !sentences.contains("kept attach"),
+            sentences.contains("its disk was replaced") && !sentences.contains("snapshots attach"),
             "{sentences}"
         );
         assert_eq!((explain(&snapshots, "r1").len(), explain(&snapshots, "r0").len()), (0, 3));

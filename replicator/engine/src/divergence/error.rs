@@ -41,11 +41,11 @@ pub enum DivergenceError {
     #[error("timed out reading the bitmap of {0}")]
     BitmapTimeout(String),
     /// No snapshot has this number.
-    #[error("divergence snapshot {0} does not exist; run `plinth replica kept` to list the snapshots")]
+    #[error("divergence snapshot {0} does not exist; run `plinth replica snapshots` to list the snapshots")]
     NoSnapshot(u32),
     /// An older snapshot depends on the one to delete.
     #[error(
-        "cannot delete divergence snapshot {id}: the older snapshot {older} depends on it; run `plinth replica kept drop {older}` first"
+        "cannot delete divergence snapshot {id}: the older snapshot {older} depends on it; run `plinth replica snapshots drop {older}` first"
     )]
     NeededByOlder {
         /// The snapshot to delete.
@@ -81,7 +81,9 @@ pub(crate) enum LoadError {
 /// Why a snapshot cannot be taken.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CreateError {
-    #[error("the limit of {0} divergence snapshots is reached; delete one with `plinth replica kept drop`")]
+    #[error(
+        "the limit of {0} divergence snapshots is reached; delete one with `plinth replica snapshots drop`"
+    )]
     TooMany(usize),
     #[error("cannot write {}: {cause}", .path.display())]
     Write { path: PathBuf, cause: io::Error },

@@ -162,7 +162,7 @@ impl ReplicationEngine {
                 Ok(id) => tracing::warn!(
                     minor,
                     snapshot = id,
-                    "retained this node's data in a divergence snapshot; `plinth replica kept` lists it"
+                    "retained this node's data in a divergence snapshot; `plinth replica snapshots` lists it"
                 ),
                 Err(error) => {
                     disk.keeper.go_on();
@@ -213,7 +213,7 @@ impl DiskChannels {
         let Some(snapshot) = catalog.attached(minor, &self.path, uuid) else { return Ok(()) };
         self.keep(minor, &snapshot, catalog, engine).map_err(|e| {
             let id = snapshot.header.about.id;
-            let remedy = format!("to discard it, run `plinth replica kept drop {id}`");
+            let remedy = format!("to discard it, run `plinth replica snapshots drop {id}`");
             RequestRefusal::new(
                 104,
                 format!("{}: cannot open its divergence snapshot {id}: {e}; {remedy}", self.path),

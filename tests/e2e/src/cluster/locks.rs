@@ -56,11 +56,14 @@ fn holder_node_dies(cluster: &mut TestCluster<'_>) -> Result<()> {
         let holds = scope.spawn(move || held.output());
         let one = cluster.member(1);
         until(WAIT_TIMEOUT, "node 3 holds the lock", || {
-            Ok(one.ok("plinth dlm why vg")?.contains("vg is held").then_some(()))
+            Ok(one.ok("plinth dlm holders vg")?.contains("vg is held").then_some(()))
         })?;
         let busy = one.run("plinth lock -t 0 vg -- true")?;
         ensure!(busy.code == Some(75), "the lock was taken from a running command: {busy:?}");
-        has(&cluster.show(1, "plinth dlm why vg")?, &["vg is held as EX by process", "(sleep) on node 3"])?;
+        has(
+            &cluster.show(1, "plinth dlm holders vg")?,
+            &["vg is held as EX by process", "(sleep) on node 3"],
+        )?;
         let since = cluster.mark("kill -9 of web3, which holds the lock");
         kill(cluster.member(3).node.pid()?)?;
         let output = holds.join().ok().context("a thread panicked")??;
@@ -69,7 +72,7 @@ fn holder_node_dies(cluster: &mut TestCluster<'_>) -> Result<()> {
         let early = one.run("plinth lock -t 1 vg -- true")?;
         ensure!(early.code == Some(75), "the lock was taken before its holder was fenced: {early:?}");
         has(&early.stderr, &["lock vg is blocked pending the fencing of node 3"])?;
-        has(&cluster.show(1, "plinth dlm why vg")?, &["the fencing of node 3"])?;
+        has(&cluster.show(1, "plinth dlm holders vg")?, &["the fencing of node 3"])?;
         has(&cluster.show(2, "plinth dlm explain")?, &["Recovery is waiting for the fencing of node 3"])?;
         cluster.answer(true)?;
         one.ok("plinth lock -t 50 vg -- true")?;

@@ -191,7 +191,7 @@ fn global_lock(cluster: &TestCluster<'_>, dir: &Path) -> Result<()> {
     let program = ["lock", "--lockspace", "lvm_global", "GLLK", "--", "sh", "-c", &script];
     let holder = one.node.plinth(&program)?.background(&dir.join("global.log"))?;
     until(WAIT_TIMEOUT, "node 1 holds the global lock", || {
-        let explanation = one.run("plinth dlm why --lockspace lvm_global GLLK")?;
+        let explanation = one.run("plinth dlm holders --lockspace lvm_global GLLK")?;
         Ok(explanation.stdout.contains("(sh) on node 1").then_some(()))
     })?;
     for command in [
@@ -247,7 +247,7 @@ fn dies_with_the_lock(cluster: &mut TestCluster<'_>, dir: &Path) -> Result<()> {
     let holder = cluster.member(1).node.plinth(&program)?.background(&dir.join("holder.log"))?;
     let names = |expected: &str| {
         until(WAIT_TIMEOUT, &format!("the lock's holders and waiters include {expected}"), || {
-            let explanation = cluster.member(2).run("plinth dlm why --lockspace clvmd V_vg0")?;
+            let explanation = cluster.member(2).run("plinth dlm holders --lockspace clvmd V_vg0")?;
             Ok(explanation.stdout.contains(expected).then_some(()))
         })
     };

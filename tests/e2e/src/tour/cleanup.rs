@@ -138,7 +138,7 @@ pub fn refusals(scratch: &Path) -> Result<()> {
     let demo = Demo::launch(&host, "demo", &BARE_ARGS)?.ready()?;
     refuses(demo.verb("kill web9"), 1, "the demo's machines are san1, web1, web2")?;
     refuses(demo.verb("start web1"), 1, "web1 is already on")?;
-    refuses(demo.verb("heal web1"), 1, "is already plugged in")?;
+    refuses(demo.verb("reconnect web1"), 1, "is already plugged in")?;
     refuses(demo.on("web1", "exit 7"), 7, "")?;
     refuses(demo.on("web1", "test -w /usr/bin || echo read-only; exit 1"), 1, "read-only")
 }

@@ -1,4 +1,4 @@
-//! Status reports of a lockspace, as plain values for `plinth dlm why`, `dlm_tool` and metrics.
+//! Status reports of a lockspace, as plain values for `plinth dlm holders`, `dlm_tool` and metrics.
 
 use std::collections::BTreeSet;
 

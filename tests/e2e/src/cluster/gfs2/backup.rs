@@ -180,7 +180,7 @@ pub fn restored(world: &ClusterEnv) -> Result<()> {
     shared.on(3).ok("lvchange -aln vg/data")?;
     backup.fails("node 3: the volume was activated", VOLUME_BYTES)?;
     world.story.mark("web2's snapshot store fills up");
-    let backup = stream(&shared, 1, "--room 1M")?.taken()?;
+    let backup = stream(&shared, 1, "--snapshot-size 1M")?.taken()?;
     overwrite(&shared, &[2])?;
     backup.fails("node 2: the snapshot store is full", VOLUME_BYTES)?;
     shared.end(&[1, 2])

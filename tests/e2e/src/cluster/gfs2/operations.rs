@@ -180,7 +180,7 @@ pub fn unfenced(world: &ClusterEnv) -> Result<()> {
     own.sync_all()?;
     fs::rename(shared.at(2).join("of2/file"), shared.at(2).join("of2/renamed"))?;
     let explanation =
-        shared.cluster.show(2, &format!("gfs2_tool glock why {}/of1/file", shared.at(2).display()))?;
+        shared.cluster.show(2, &format!("gfs2_tool glock holders {}/of1/file", shared.at(2).display()))?;
     ensure!(
         ["has been waiting for mode SH", "fenc", "node 1"]
             .iter()
