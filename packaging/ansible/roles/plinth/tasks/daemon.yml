@@ -31,7 +31,7 @@
   ansible.builtin.meta: flush_handlers
 
 - name: Create a web UI user
-  when: plinth_page_password != ''
+  when: plinth_web_password != ''
   block:
     - name: List the web UI users
       ansible.builtin.command: plinth web users --json
@@ -40,8 +40,8 @@
       check_mode: false
     - name: Set the password
       ansible.builtin.command:
-        cmd: plinth web passwd {{ plinth_page_user | quote }} --stdin
-        stdin: "{{ plinth_page_password }}"
-      when: plinth_page_user not in plinth_users.stdout | from_json | map(attribute='user')
+        cmd: plinth web passwd {{ plinth_web_user | quote }} --stdin
+        stdin: "{{ plinth_web_password }}"
+      when: plinth_web_user not in plinth_users.stdout | from_json | map(attribute='user')
       changed_when: true
       no_log: true

@@ -17,8 +17,8 @@
       or: plinth_mirror_nodes must list two of the nodes, or be empty
     - that: (plinth_site_address == '') == (plinth_site_source == '')
       or: plinth_site_address and plinth_site_source must both be set, or both be empty
-    - that: plinth_page_password == '' or plinth_page_password | string | length >= 8
-      or: plinth_page_password must have at least eight characters
+    - that: plinth_web_password == '' or plinth_web_password | string | length >= 8
+      or: plinth_web_password must have at least eight characters
 
 # Role defaults are not visible to other hosts through hostvars.
 - name: Publish this host's address and disk as facts
