@@ -32,7 +32,7 @@ Options:
   -d, --default VALUE         Value to print if no score is set
   -q, --quiet                 Print only the value
   -N, --node NODE             Node name; must be the local node
-  -l, --lifetime WORD         Ignored; a score lasts until the node leaves
+  -l, --lifetime LIFETIME     Ignored; a score lasts until the node leaves
       --json                  Print JSON
 ";
 

@@ -17,12 +17,13 @@ use crate::print_json;
 #[derive(Debug, Args)]
 pub struct VerifyArgs {
     /// A LUN's URL, a file or a block device
+    #[arg(value_name = "FIRST")]
     one: String,
     /// The LUN, file or block device to compare with; if it is larger, only its beginning is compared
-    #[arg(required_unless_present = "sha256")]
+    #[arg(value_name = "SECOND", required_unless_present = "sha256")]
     other: Option<String>,
     /// Expected SHA-256 checksum
-    #[arg(long, value_name = "DIGITS", conflicts_with = "other")]
+    #[arg(long, value_name = "SUM", conflicts_with = "other")]
     sha256: Option<String>,
     #[command(flatten)]
     flow: IoOptions,

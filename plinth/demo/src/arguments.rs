@@ -19,7 +19,7 @@ pub struct Arguments {
     dir: Option<PathBuf>,
     #[command(flatten)]
     pub target: quickstart::TargetOptions,
-    /// Run a cluster: the storage machine san1 and NODES nodes named web1, web2, ... (4 by default). Requires root
+    /// Run a cluster: the storage host san1 and NODES nodes named web1, web2, ... (4 by default). Requires root
     #[arg(long, value_name = "NODES", num_args = 0..=1, default_missing_value = "4")]
     #[arg(conflicts_with_all = ["size", "port"])]
     #[arg(value_parser = value_parser!(u8).range(2..=i64::from(NODES_MAX)))]
@@ -27,7 +27,7 @@ pub struct Arguments {
     /// Write the setup steps to FILE (default: standard output) as a script for real hosts, instead of starting the cluster
     #[arg(long, value_name = "FILE", num_args = 0..=1, default_missing_value = "-", requires = "cluster")]
     pub print: Option<PathBuf>,
-    /// Create only the machines and their network, without configuring anything on them
+    /// Create only the hosts and their network, without configuring anything on them
     #[arg(long, requires = "cluster", conflicts_with = "print")]
     pub bare: bool,
     /// Token timeout: how long a node may be silent before it is declared dead and fenced
@@ -46,39 +46,44 @@ pub struct Arguments {
 
 #[derive(Debug, Subcommand)]
 pub enum DemoCommand {
-    /// Run a command on a machine, or open a shell if no command is given
+    /// Run a command on a host, or open a shell if no command is given
     On {
-        /// Machine name: san1, web1, web2, ...
+        /// Host name: san1, web1, web2, ...
+        #[arg(value_name = "HOST")]
         node: String,
         /// Program to run, and its arguments
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         command: Vec<OsString>,
     },
-    /// Power off a machine
+    /// Power off a host
     Kill {
-        /// Machine name: san1, web1, web2, ...
+        /// Host name: san1, web1, web2, ...
+        #[arg(value_name = "HOST")]
         node: String,
     },
-    /// Power on a machine
+    /// Power on a host
     Start {
-        /// Machine name: san1, web1, web2, ...
+        /// Host name: san1, web1, web2, ...
+        #[arg(value_name = "HOST")]
         node: String,
     },
-    /// Unplug a machine's network cable
+    /// Unplug a host's network cable
     #[command(alias = "cut")]
     Disconnect {
-        /// Machine name: san1, web1, web2, ...
+        /// Host name: san1, web1, web2, ...
+        #[arg(value_name = "HOST")]
         node: String,
     },
-    /// Plug a machine's network cable back in
+    /// Plug a host's network cable back in
     #[command(alias = "heal")]
     Reconnect {
-        /// Machine name: san1, web1, web2, ...
+        /// Host name: san1, web1, web2, ...
+        #[arg(value_name = "HOST")]
         node: String,
     },
     /// Send requests to the web site and report the results. Exits with 3 if any request failed
     Load(load::LoadOptions),
-    /// Show the machines and any problems. Exits with 3 if there are problems
+    /// Show the hosts and any problems. Exits with 3 if there are problems
     Status {
         /// Wait up to SECONDS (120 by default) until there are no problems
         #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = "120")]

@@ -27,6 +27,7 @@ const READERS_MAX: usize = 32;
 #[derive(Debug, clap::Args)]
 pub struct ServeOptions {
     /// Directory to serve; in .html files, {node} is replaced with this host's name
+    #[arg(value_name = "DIR")]
     folder: PathBuf,
     /// Address to listen on
     #[arg(long, value_name = "ADDRESS:PORT", default_value = "127.0.0.1:8080")]

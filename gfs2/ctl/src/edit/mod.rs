@@ -12,10 +12,10 @@ use crate::cli_common;
 use crate::device::{DeviceAccess, ToolDevice};
 use inspected_fs::{BLOCK_TYPE_NAMES, EditResult, InspectedFs};
 
-const HELP: &str = "Usage: gfs2_edit [-x] [identify] -p <what>... [<query>] <device>
+const HELP: &str = "Usage: gfs2_edit [-x] [identify] -p <structure>... [<query>] <device>
 
-Print the on-disk structures of a GFS2 file system. <what> is a block number, or one of sb, size, master, root, jindex, journals,
-journalN, per_node, inum, statfs, rindex, rg N, rgs, rgcount, rgflags N, quota.
+Print the on-disk structures of a GFS2 file system. <structure> is a block number, or one of sb, size, master, root, jindex,
+journals, journalN, per_node, inum, statfs, rindex, rg N, rgs, rgcount, rgflags N, quota.
 
 Options:
   -h  Print this help
