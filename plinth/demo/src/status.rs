@@ -124,7 +124,7 @@ pub fn url_list(overview: &Overview) -> String {
 }
 
 fn text(status: &DemoStatus) -> String {
-    let mut table = tool::Table::new(["MACHINE", "ADDRESS", "POWER", "CABLE", "MOUNTED", ""]);
+    let mut table = tool::Table::new(["HOST", "ADDRESS", "POWER", "CABLE", "MOUNTED", ""]);
     for (machine, seen) in status.overview.machines.iter().zip(&status.seen) {
         table.row([
             machine.name.clone(),
