@@ -14,8 +14,6 @@ use crate::HostInfo;
 use crate::input::{InputFile, InputKind};
 use crate::plan::ImportPlan;
 
-/// The magic number of DRBD 9 metadata, found in place of the 8.4 magic.
-const MAGIC_V09: u32 = 0x8374_026d;
 const ANONYMOUS_NODE: LocalHost<'_> = LocalHost { name: "", has_address: &|_| false };
 /// Handlers that edit Pacemaker's CIB or call Heartbeat.
 const FOREIGN_CLUSTER_HANDLERS: [&str; 6] = [
@@ -179,7 +177,7 @@ fn metadata(resource: &str, volume: &VolumeSection, host_info: &HostInfo, plan: 
         }
     };
     match Superblock::decode(&block, location, bytes) {
-        Err(SuperblockError::Magic(MAGIC_V09)) => plan.lost(format!(
+        Err(SuperblockError::Version09) => plan.lost(format!(
             "{what}: the metadata is in DRBD 9 format (v09), but Plinth reads v08. With the resource down on both nodes, the stock \
              `drbdmeta {minor} v08 {disk} {location} create-md` offers to convert two-node metadata; back it up with dump-md first"
         )),

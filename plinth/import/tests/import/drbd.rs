@@ -34,7 +34,10 @@ fn metadata_format_and_state_are_detected() {
     );
     has(&m.text("/etc/drbd.conf"), &["SECRET-of-r0"]);
     has(&import_with_superblock(&m, |block| block[0x3f] = 0x6c, 0), &["is unclean"]);
-    has(&import_with_superblock(&m, |block| block[0x3f] = 0x6d, 3), &["found DRBD 9 (v09) metadata"]);
+    has(
+        &import_with_superblock(&m, |block| block[0x3f] = 0x6d, 3),
+        &["the metadata is in DRBD 9 format (v09)", "back it up with dump-md first"],
+    );
     has(&import_with_superblock(&m, |block| block.fill(0), 3), &["no metadata found. If the disk has grown"]);
     m.put(
         "/proc/drbd",
