@@ -3,6 +3,7 @@
 use gfs2_journal::JournalLocation;
 use gfs2_ondisk::log::{self, Descriptor, LogHeader};
 use gfs2_ondisk::{HEADER_BYTES, MetaType};
+use tool::ExitError;
 
 use super::blocks::{SEPARATOR_LINE, value};
 use super::inspected_fs::{EditResult, InspectedFs};
@@ -20,7 +21,15 @@ const SHORT_TYPE_NAMES: [&str; 15] =
 
 fn open(target: &mut InspectedFs<'_, '_>, jid: u64) -> EditResult<JournalLocation> {
     let jindex = target.named(target.superblock.master.addr, "jindex")?;
-    let at = target.named(jindex, &format!("journal{jid}"))?;
+    let name = format!("journal{jid}");
+    let entries = target.read(|files| files.names(jindex))?;
+    // The entries include `.` and `..`. A missing journal is corruption only if it leaves a gap in the numbering.
+    let count = entries.len().saturating_sub(2) as u64;
+    if jid >= count.max(1) && !entries.iter().any(|(found, _)| found == name.as_bytes()) {
+        let message = format!("journal {jid} does not exist: the file system has {count}, numbered from 0");
+        return Err(ExitError::new(255, message));
+    }
+    let at = target.named(jindex, &name)?;
     target.read(|files| JournalLocation::open(files.disk, files.geometry, at))
 }
 

@@ -29,7 +29,7 @@ fn inspection_works_while_file_system_is_mounted() {
         ("-p root field di_size 7 IMAGE", 1, "changing values is not supported"),
         ("-p rg 9 IMAGE", 1, "has 2"),
         ("-p 99999 IMAGE", 255, "has 10240"),
-        ("-p journal7 IMAGE", 255, "journal7 is missing from the directory"),
+        ("-p journal7 IMAGE", 255, "journal 7 does not exist: the file system has 1,"),
     ] {
         let (found, _, err) = image.run(run, line, "");
         assert!(found == code && err.contains(expected), "{line}: {found} {err}");
