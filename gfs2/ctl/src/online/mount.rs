@@ -94,6 +94,16 @@ fn announce(given: &ParsedArgs, device: &str, (source, path): (&Path, &Path), t:
     }
 }
 
+/// The name under which the daemon finds `device`. A path is made absolute, because the daemon has another working directory.
+/// The name of a remote disk is unchanged, unless a file has that name.
+fn source_of(device: &str) -> io::Result<PathBuf> {
+    if remote::is_name(device) && !Path::new(device).exists() {
+        return Ok(PathBuf::from(device));
+    }
+    let path = std::path::absolute(device)?;
+    Ok(gfs2_fs::autoclear_backing_file(&path).unwrap_or(path))
+}
+
 fn mount_at(given: &ParsedArgs, device: &str, at: &str, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     let text = given.options.iter().filter_map(|(letter, value)| match letter {
         'o' => Some(value.as_str()),
@@ -128,8 +138,7 @@ fn mount_at(given: &ParsedArgs, device: &str, at: &str, t: &mut Terminal<'_>) ->
             )));
         }
     }
-    let source = std::path::absolute(device).map_err(|e| failed(format!("{device}: {e}")))?;
-    let source = gfs2_fs::autoclear_backing_file(&source).unwrap_or(source);
+    let source = source_of(device).map_err(|e| failed(format!("{device}: {e}")))?;
     let (flags, attributes) = (options.kernel_options(has_selinux()), options.attributes());
     let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
     let request = MountRequest {
@@ -207,4 +216,19 @@ fn request_mount<T>(
     let handed = handed.transpose().map_err(|e| anyhow!("{e}"))?;
     mounted.map_err(|e| anyhow!("{e}"))?;
     handed.context("the node daemon did not request the FUSE connection")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_paths_are_made_absolute() {
+        for name in ["rbd:pool/image", "nbd://server/export", "/dev/vg/lv"] {
+            assert_eq!(source_of(name).unwrap().to_str(), Some(name));
+        }
+        for path in ["image", "./rbd:pool/image"] {
+            assert!(source_of(path).unwrap().is_absolute(), "{path}");
+        }
+    }
 }
