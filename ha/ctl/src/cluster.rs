@@ -193,7 +193,7 @@ fn status_text(c: &ClusterStatus, domain: &FenceDomain) -> String {
                 n.joined_unix.map_or_else(|| "member".into(), |s| format!("member since {}", time::iso(s)))
             }
             NodeStanding::Stale => "must discard stale state".into(),
-            NodeStanding::Away => "away".to_owned(),
+            NodeStanding::Away => "offline".to_owned(),
         };
         let local_marker = if n.id == c.me { ", this node" } else { "" };
         let _ = writeln!(text, "  {:>2} {:width$}  votes {}, {state}{local_marker}", n.id, n.name, n.votes);

@@ -173,7 +173,7 @@ fn interrupt_flag() -> Result<Arc<AtomicBool>> {
 
 pub fn run(folder: &DemoDir, options: &LoadOptions, json: bool) -> Result<i32> {
     let overview = crate::commands::overview(folder)?;
-    ensure!(overview.ready, "the demo is not ready yet: `status --wait` waits for it");
+    ensure!(overview.ready, "the demo is not ready yet; use `status --wait` to wait for it");
     let site = SocketAddr::from((overview.address, 80));
     let (retry_timeout, rate) = (Duration::from_secs(options.retry_timeout.into()), u64::from(options.rate));
     let (should_stop, stats, started_at) =

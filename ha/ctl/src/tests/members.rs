@@ -313,7 +313,7 @@ Nodes
     let host = TestHost::of(&cluster, &domain);
     let (code, text, _) = host.run(crate::cluster::run, "cluster status");
     let end = "   3 web3  votes 1, must discard stale state
-   4 web4  votes 1, away
+   4 web4  votes 1, offline
 
 Quorum disk
   /dev/sdb1: node 1 is the master

@@ -11,7 +11,9 @@ pub(crate) enum AttachError {
     TcOccupied(String),
     #[error("tc was requested")]
     TcRequested,
-    #[error("veth device: XDP would truncate large packets, and needs a peer that is configured for it")]
+    #[error(
+        "veth device: XDP would disable segmentation offload, and needs a peer that is configured for it"
+    )]
     Veth,
     #[error("{0} device: XDP is selected automatically only for physical NICs")]
     VirtualDevice(String),
