@@ -136,7 +136,7 @@ pub enum SuperblockError {
     Magic(u32),
     /// DRBD 9 wrote it.
     #[error(
-        "found DRBD 9 (v09) metadata, but only v08 is supported; convert it with DRBD's own `drbdmeta MINOR v08 DISK INDEX create-md`, \
+        "found DRBD 9 (v09) metadata, but only v08 is supported; convert it with DRBD's own `drbdmeta MINOR v08 DEVICE LOCATION create-md`, \
          or replace it with `drbdadm create-md`"
     )]
     Version09,
