@@ -106,7 +106,7 @@ impl Simulation {
             .get_mut(&id)
             .unwrap()
             .inbox
-            .push_back(GroupEvent::Active { life: incarnation, epoch: Epoch(self.position) });
+            .push_back(GroupEvent::Active { incarnation, epoch: Epoch(self.position) });
     }
 
     fn partition_node(&mut self, id: NodeId) {
@@ -305,11 +305,11 @@ fn evicted_node_is_notified_and_releases_its_volumes() {
         incarnation: Incarnation(1),
         epoch: Epoch(1),
     };
-    broadcaster.handle_event(&GroupEvent::Active { life: incarnation, epoch: Epoch(1) });
+    broadcaster.handle_event(&GroupEvent::Active { incarnation, epoch: Epoch(1) });
     let long = VolumeTask::Activate { group: "g".into(), volumes: vec!["v".repeat(127); 2000] };
     assert_eq!(broadcaster.broadcast(&long), Err(BroadcastError::TooLong));
     let (number, _) = broadcaster.broadcast(&reload()).unwrap();
-    let acts = broadcaster.handle_event(&GroupEvent::Evicted { why: "it was fenced".into() });
+    let acts = broadcaster.handle_event(&GroupEvent::Evicted { reason: "it was fenced".into() });
     let reply = BroadcastAction::Completed(number, vec![(NodeId(1), "it was fenced".into())]);
     assert_eq!(acts, [reply, BroadcastAction::ReleaseVolumes("it was fenced".into())]);
     assert_eq!(broadcaster.broadcast(&reload()), Err(BroadcastError::Inactive));

@@ -186,7 +186,7 @@ impl ActivePool {
                 }
             }
             if is_next {
-                in_use.execute_message(PoolMessage::SetTransactionId { old: found, new: wanted }, io)
+                in_use.execute_message(PoolMessage::SetTransactionId { expected: found, new: wanted }, io)
             } else {
                 Ok(())
             }

@@ -198,7 +198,7 @@ impl MappingTable {
         let needed = at.offset.checked_add(bytes).ok_or(TableError::TooLarge)?;
         let size = sizes(&at.device);
         if needed > size {
-            return Err(TableError::Short { needed, there: size });
+            return Err(TableError::Short { needed, device_bytes: size });
         }
         if let Some(index) = self.targets.iter().position(|below| is_same(&below.device, &at.device)) {
             return Ok(index);

@@ -102,7 +102,7 @@ impl AreaHeader {
             ("size", u64_at(bytes, 32), area.bytes),
         ] {
             if found != expected {
-                return Err(AreaError::Header { what, found, expected });
+                return Err(AreaError::Header { field: what, actual: found, expected });
             }
         }
         let is_ignored = u32_at(bytes, SLOTS_AT + 20) & FLAG_IGNORED != 0;
@@ -148,7 +148,7 @@ impl TextLocation {
         let ring = area.bytes.saturating_sub(SECTOR_BYTES);
         let is_in_data_area = (SECTOR_BYTES..area.bytes).contains(&self.offset);
         if !is_in_data_area || self.bytes > ring.min(TEXT_BYTES_MAX) {
-            return Err(AreaError::Outside { place: *self, ring });
+            return Err(AreaError::Outside { location: *self, ring });
         }
         let first = self.bytes.min(area.bytes - self.offset);
         let (start, wrap_start) = (area.offset + self.offset, area.offset + SECTOR_BYTES);
@@ -159,7 +159,7 @@ impl TextLocation {
     pub fn check<'b>(&self, bytes: &'b [u8]) -> Result<&'b [u8], AreaError> {
         let found = checksum(bytes);
         if found != self.checksum || bytes.len() as u64 != self.bytes {
-            return Err(AreaError::Text { place: *self, found });
+            return Err(AreaError::Text { location: *self, actual: found });
         }
         Ok(bytes.strip_suffix(&[0]).unwrap_or(bytes))
     }

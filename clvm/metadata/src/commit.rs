@@ -150,7 +150,7 @@ impl MetadataCommit {
             Err(CommitPlanError::TooLarge {
                 bytes: location.bytes,
                 area_bytes: target.area.bytes,
-                most: max_bytes,
+                max_bytes,
             })
         };
         let targets = targets.into_iter().map(placed).collect::<Result<_, _>>()?;

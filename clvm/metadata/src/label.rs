@@ -201,7 +201,7 @@ impl Label {
             return Err(PvLayoutError::MetadataSize(metadata_bytes));
         }
         let device_bytes = device_bytes - device_bytes % SECTOR_BYTES;
-        let too_small = |min_bytes: u64| PvLayoutError::DeviceSize { found: device_bytes, least: min_bytes };
+        let too_small = |min_bytes: u64| PvLayoutError::DeviceSize { actual: device_bytes, required: min_bytes };
         let first = if copies > 0 { metadata_bytes } else { 0 };
         let aligned = |bytes: u64| bytes.checked_next_multiple_of(alignment).ok_or(too_small(bytes));
         let metadata_end = aligned(AREAS_AT.saturating_add(first))?.saturating_add(alignment_offset);
@@ -238,8 +238,8 @@ impl Label {
             let offset = offset - offset % PvLayout::default().alignment;
             if offset <= start {
                 return Err(PvLayoutError::DeviceSize {
-                    found: device_bytes,
-                    least: start.saturating_add(area.bytes),
+                    actual: device_bytes,
+                    required: start.saturating_add(area.bytes),
                 });
             }
             *area = Area { offset, bytes: device_bytes - offset };
@@ -282,16 +282,16 @@ impl Label {
         ];
         for (what, found, expected) in fields {
             if found != expected {
-                return Err(LabelError::Mismatch { sector: number, what, found, expected });
+                return Err(LabelError::Mismatch { sector: number, field: what, actual: found, expected });
             }
         }
         let at = u32_at(bytes, 20) as usize;
         if !(HEADER_BYTES..SECTOR_BYTES as usize).contains(&at) {
             let (found, expected) = (at as u64, HEADER_BYTES as u64);
-            return Err(LabelError::Mismatch { sector: number, what: "header offset", found, expected });
+            return Err(LabelError::Mismatch { sector: number, field: "header offset", actual: found, expected });
         }
         let uuid = Uuid::from_bytes(array_at(bytes, at))
-            .map_err(|error| LabelError::Uuid { sector: number, why: error })?;
+            .map_err(|error| LabelError::Uuid { sector: number, error })?;
         let mut lists = AreaListReader { bytes, sector: number, at: at + 40 };
         let data = lists.next("data", DATA_AREAS_MAX)?;
         let metadata = lists.next("metadata", METADATA_AREAS_MAX)?;
@@ -376,7 +376,7 @@ impl AreaListReader<'_> {
                 return Ok(areas);
             }
             if areas.len() == max_areas {
-                return Err(LabelError::Areas { sector: self.sector, what, most: max_areas });
+                return Err(LabelError::Areas { sector: self.sector, area_kind: what, max: max_areas });
             }
             areas.push(area);
         }

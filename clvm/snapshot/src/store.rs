@@ -137,7 +137,7 @@ impl CowStore {
         let health = if header.is_valid {
             StoreValidity::Valid
         } else {
-            StoreValidity::Invalid { why: None, is_noted: true }
+            StoreValidity::Invalid { cause: None, is_persisted: true }
         };
         let state = RwLock::new(CowStoreState { table, health, is_copying: false, is_in_doubt: false });
         Ok(Arc::new(CowStore { device, chunk_bytes, size_bytes, state, waiting: Mutex::default() }))
@@ -253,7 +253,7 @@ impl CowStore {
     pub(crate) fn invalidate(&self, error: IoError, is_recorded: bool) {
         let mut state = self.write();
         if state.health == StoreValidity::Valid {
-            state.health = StoreValidity::Invalid { why: Some(error), is_noted: is_recorded };
+            state.health = StoreValidity::Invalid { cause: Some(error), is_persisted: is_recorded };
         }
         state.is_copying = false;
         drop(state);

@@ -155,11 +155,11 @@ pub fn check(
     let current = scan.group(uuid).map(|current| &current.group);
     let found = current.map_or(0, |current| current.seqno);
     if found != from {
-        return Err(CommitError::Stale { found, from });
+        return Err(CommitError::Stale { actual: found, from });
     }
     let Some(next) = next else { return Ok(()) };
     if next.uuid != uuid || next.seqno <= from {
-        return Err(CommitError::Other { found: next.uuid, seqno: next.seqno, expected: uuid, from });
+        return Err(CommitError::Other { actual: next.uuid, seqno: next.seqno, expected: uuid, from });
     }
     for pv in &next.pvs {
         if let Some(owner) = scan.owner(pv.uuid).filter(|owner| owner.uuid != uuid) {

@@ -20,8 +20,8 @@ impl DeviceFilter {
         let read = |pattern: &String| {
             let invalid = |expected: &str| ConfError::Value {
                 name: name.to_owned(),
-                found: format!("{pattern:?}"),
-                right: expected.to_owned(),
+                actual: format!("{pattern:?}"),
+                expected: expected.to_owned(),
             };
             let mut chars = pattern.chars();
             let is_accepted = match chars.next() {

@@ -176,7 +176,7 @@ impl Superblock {
             return Ok(None);
         }
         let foreign =
-            |what, found, expected| Err(PoolOpenError::Unsupported { what, found, right: expected });
+            |what, found, expected| Err(PoolOpenError::Unsupported { field: what, actual: found, supported: expected });
         if u64_at(bytes, 32) != MAGIC {
             return foreign("the magic number", u64_at(bytes, 32), "27022010, or zeroes for new metadata");
         }

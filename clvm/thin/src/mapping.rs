@@ -297,7 +297,7 @@ impl MetadataUpdate<'_> {
     pub fn set_transaction_id(&mut self, expected: u64, new: u64) -> Result<(), MessageRefusal> {
         let found = self.superblock.transaction_id;
         if found != expected {
-            return Err(MessageRefusal::Transaction { found, expected });
+            return Err(MessageRefusal::Transaction { actual: found, expected });
         }
         self.superblock.transaction_id = new;
         Ok(())

@@ -131,7 +131,7 @@ pub enum AttachError {
 
 impl AttachError {
     fn system(what: &str, source: io::Error) -> AttachError {
-        AttachError::System { what: what.to_owned(), source }
+        AttachError::System { operation: what.to_owned(), source }
     }
 
     /// Fills in the attachment's name, which only the caller knows.

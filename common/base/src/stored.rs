@@ -102,7 +102,7 @@ pub fn from_bytes<T: Stored>(bytes: &[u8]) -> Result<T, DecodeError> {
     };
     let known = T::VERSION;
     let version =
-        u32::try_from(version).ok().filter(|v| *v <= known).ok_or(DecodeError::Newer { version, known })?;
+        u32::try_from(version).ok().filter(|v| *v <= known).ok_or(DecodeError::Newer { version, max_supported: known })?;
     for version in version..known {
         fields = T::next(version, fields).map_err(|e| content(&e))?;
     }
@@ -184,7 +184,7 @@ mod tests {
             bytes[at] ^= 0x20;
             assert!(from_bytes::<Disk>(&bytes).is_err(), "changed at {at}");
         }
-        assert_eq!(disk(r#"{"version":9}"#), Err(DecodeError::Newer { version: 9, known: 2 }));
+        assert_eq!(disk(r#"{"version":9}"#), Err(DecodeError::Newer { version: 9, max_supported: 2 }));
         for text in ["", "[]", r#"{"version":"1"}"#, r#"{"version":2,"size":1,"name":"a","more":1}"#] {
             assert!(matches!(disk(text), Err(DecodeError::Content(_))), "{text}");
         }

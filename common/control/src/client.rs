@@ -125,7 +125,7 @@ impl ControlClient {
     ) -> Result<T, CallError> {
         let failed = |source: io::Error| match source.kind() {
             io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => {
-                CallError::TimedOut { op: op.to_owned(), waited: limit }
+                CallError::TimedOut { op: op.to_owned(), timeout: limit }
             }
             _ => CallError::Broken { op: op.to_owned(), source },
         };

@@ -153,7 +153,7 @@ impl Channel for RelayChannel {
             offset,
             len,
             bufs,
-            back: ReturnPath { key, sender: post },
+            return_path: ReturnPath { key, sender: post },
         };
         // An undelivered message is dropped, and dropping its `ReturnPath` fails the request.
         let _ = self.reactor.relay_mailbox().send(message);

@@ -65,7 +65,7 @@ impl From<StateError> for io::Error {
 
 /// Reads a file of this or an earlier version. Returns `None` if the file does not exist.
 pub fn read<T: Stored>(path: &Path) -> Result<Option<T>, StateError> {
-    let io = |what, source| StateError::Io { path: path.to_owned(), what, source };
+    let io = |what, source| StateError::Io { path: path.to_owned(), operation: what, source };
     let file = match File::open(path) {
         Ok(file) => file,
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -91,7 +91,7 @@ fn write_by<T: Stored>(
     value: &T,
     replace: impl FnOnce(&[u8]) -> io::Result<()>,
 ) -> Result<(), StateError> {
-    let io = |source| StateError::Io { path: path.to_owned(), what: "write", source };
+    let io = |source| StateError::Io { path: path.to_owned(), operation: "write", source };
     let bytes = to_bytes(value).map_err(|e| io(e.into()))?;
     path.parent().map_or(Ok(()), make_dir).and_then(|()| replace(&bytes)).map_err(io)
 }

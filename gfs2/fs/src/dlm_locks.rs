@@ -328,7 +328,7 @@ mod tests {
         locks.handle_request(GlockRequest::Try(GLOCK, GlockMode::Shared));
         only(&mut locks, NOW);
         assert_eq!(
-            locks.handle_event(NOW, LockSessionEvent::Refused { token: 1, why: LockRefusal::NoQuorum }),
+            locks.handle_event(NOW, LockSessionEvent::Refused { token: 1, reason: LockRefusal::NoQuorum }),
             None
         );
         assert!(locks.take_requests(NOW).is_empty());

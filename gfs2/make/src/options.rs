@@ -106,7 +106,7 @@ fn check_range(what: &'static str, found: u64, min: u64, max: u64) -> Result<(),
     if (min..=max).contains(&found) {
         Ok(())
     } else {
-        Err(MkfsError::Range { what, found, right: expected() })
+        Err(MkfsError::Range { parameter: what, value: found, allowed: expected() })
     }
 }
 
@@ -114,9 +114,9 @@ impl MkfsOptions {
     /// Validates the options, and returns the resulting geometry.
     pub(crate) fn check(&self) -> Result<Geometry, MkfsError> {
         let geometry = Geometry::new(self.block_bytes).ok_or_else(|| MkfsError::Range {
-            what: "block size",
-            found: self.block_bytes.into(),
-            right: "a power of two from 512 to 65536 (most kernels support up to 4096)".into(),
+            parameter: "block size",
+            value: self.block_bytes.into(),
+            allowed: "a power of two from 512 to 65536 (most kernels support up to 4096)".into(),
         })?;
         check_range("number of journals", self.journals.into(), 1, JOURNALS_MAX.into())?;
         self.journal_mib.map_or(Ok(()), |mib| check_range("journal size in MiB", mib, 8, 1024))?;

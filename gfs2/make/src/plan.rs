@@ -74,7 +74,7 @@ impl MkfsPlan {
         let blocks = options.blocks.unwrap_or(device_blocks);
         if blocks > device_blocks {
             let expected = format!("at most {device_blocks}, the size of the device");
-            return Err(MkfsError::Range { what: "number of blocks", found: blocks, right: expected });
+            return Err(MkfsError::Range { parameter: "number of blocks", value: blocks, allowed: expected });
         }
         let journal_mib = options.journal_mib.unwrap_or_else(|| options.journal_mib_for(blocks));
         let mut plan = MkfsPlan {
@@ -102,7 +102,7 @@ impl MkfsPlan {
         let (journals, block_bytes) = (self.options.journals, self.options.block_bytes);
         let mib = u64::from(journals) * (self.journal_mib + self.options.quota_change_mib) + 2;
         MkfsError::Small {
-            found: self.blocks,
+            available: self.blocks,
             block_bytes,
             journals,
             journal_mib: self.journal_mib,

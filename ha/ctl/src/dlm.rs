@@ -54,13 +54,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     };
     let result = match arguments.command {
         DlmCommand::Status => status(arguments.json, t),
-<<<<<<< HEAD
-        DlmCommand::Why { name, lockspace } => explain_lock(&lockspace, &name, arguments.json, t),
-||||||| b5c7ed2e
-        DlmCommand::Why { name, lockspace } => why(&lockspace, &name, arguments.json, t),
-=======
         DlmCommand::Holders { name, lockspace } => holders(&lockspace, &name, arguments.json, t),
->>>>>>> m-alias
         DlmCommand::Explain { lockspace } => explain(lockspace.as_deref(), arguments.json, t),
     };
     t.finish("plinth dlm", result.map(|()| 0))
@@ -97,13 +91,7 @@ fn status(as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     Ok(())
 }
 
-<<<<<<< HEAD
-fn explain_lock(lockspace: &str, name: &str, as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
-||||||| b5c7ed2e
-fn why(lockspace: &str, name: &str, as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
-=======
 fn holders(lockspace: &str, name: &str, as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
->>>>>>> m-alias
     let query = LockQuery { lockspace: lockspace.to_owned(), name: name.to_owned() };
     let contention: ResourceContention =
         tool::request::<api::ExplainContention>(&t.root, &query, LONG_REQUEST_TIMEOUT)

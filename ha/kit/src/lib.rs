@@ -112,7 +112,7 @@ impl Cluster for Node {
         order.groups.entry(group.to_owned()).or_default().insert(me, sender.clone());
         order.publish_membership(group, vec![incarnation_of(me)], Vec::new());
         sender
-            .send(GroupEvent::Active { life: incarnation_of(me), epoch: Epoch(1) })
+            .send(GroupEvent::Active { incarnation: incarnation_of(me), epoch: Epoch(1) })
             .map_err(|_| ClusterError::Exiting)?;
         let (order, has_released) = (Arc::clone(&self.order), Arc::clone(&self.has_released));
         Ok(Arc::new(MockGroupMember {
@@ -186,7 +186,7 @@ impl Nodes {
         for (_, member) in lock(&self.order).evicted.iter().filter(|(lost, _)| lost.0 == node) {
             drop(
                 member
-                    .send(GroupEvent::Evicted { why: "the other nodes continued without this node".into() }),
+                    .send(GroupEvent::Evicted { reason: "the other nodes continued without this node".into() }),
             );
         }
     }

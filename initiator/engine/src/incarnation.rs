@@ -52,7 +52,7 @@ impl InitiatorEngine {
              will get I/O errors"
         );
         self.end_incarnations(&last);
-        self.change_feed.push(DiskChange::Fenced { life: last });
+        self.change_feed.push(DiskChange::Fenced { incarnation: last });
     }
 
     /// Ends every session of an incarnation up to `last`, and blocks further logins as those incarnations. Returns one receiver

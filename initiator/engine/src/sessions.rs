@@ -575,7 +575,7 @@ mod tests {
 
     #[test]
     fn login_failures_map_to_exit_code_kinds() {
-        let connect = LoginFailure::Connect { portal: "10.0.0.1:3260".into(), why: "refused".into() };
+        let connect = LoginFailure::Connect { portal: "10.0.0.1:3260".into(), error: "refused".into() };
         for (failure, reached, kind) in [
             (connect, false, InitiatorErrorKind::TransportTimeout),
             (LoginFailure::ConnectionLost, true, InitiatorErrorKind::Transport),

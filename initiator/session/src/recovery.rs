@@ -37,7 +37,7 @@ impl Session {
     /// Reports that a connection attempt failed, with the system's error message `reason`.
     pub fn connect_failed(&mut self, cx: &mut SessionContext<'_>, conn: ConnId, reason: &str) {
         let portal = self.current.to_string();
-        self.login_failed(cx, conn, LoginFailure::Connect { portal, why: reason.to_owned() });
+        self.login_failed(cx, conn, LoginFailure::Connect { portal, error: reason.to_owned() });
     }
 
     /// Reports that the socket failed. [`SessionAction::Close`] follows.
@@ -270,7 +270,7 @@ impl Session {
             self.lost_at = Some(cx.now);
         }
         self.close_all();
-        self.actions.push_back(SessionAction::Down { why: reason.clone() });
+        self.actions.push_back(SessionAction::Down { reason: reason.clone() });
         self.down_reason = Some(reason);
         self.drop_commands();
         self.replacement_at = cx.now + self.config.timeouts.replacement;

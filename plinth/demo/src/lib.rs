@@ -79,18 +79,12 @@ fn run(arguments: &Arguments, argv: &[OsString]) -> Result<i32> {
         (Some(DemoCommand::Heal { node }), _) => {
             commands::control_host(&folder, MachineAction::Heal, node, json)?
         }
-<<<<<<< HEAD
-||||||| b5c7ed2e
-        (Some(DemoCommand::Cut { node }), _) => commands::switch(&folder, MachineAction::Cut, node, json)?,
-        (Some(DemoCommand::Heal { node }), _) => commands::switch(&folder, MachineAction::Heal, node, json)?,
-=======
         (Some(DemoCommand::Disconnect { node }), _) => {
             commands::switch(&folder, MachineAction::Cut, node, json)?;
         }
         (Some(DemoCommand::Reconnect { node }), _) => {
             commands::switch(&folder, MachineAction::Heal, node, json)?;
         }
->>>>>>> m-alias
         (Some(DemoCommand::Load(options)), _) => return load::run(&folder, options, json),
         (Some(DemoCommand::Status { wait }), _) => return status::run(&folder, *wait, json),
         (Some(DemoCommand::Stop), _) => commands::stop(&folder, json)?,

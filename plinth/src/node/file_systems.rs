@@ -59,7 +59,7 @@ impl MountHost for MountEnvironment<'_> {
             },
         };
         let cluster = ha_engine::configured(&self.0.root).map(|conf| conf.name).unwrap_or_default();
-        ClusterState::Inquorate { cluster, why: reason }
+        ClusterState::Inquorate { cluster, reason }
     }
 
     fn check_registered(&self, name: &str, device: &Arc<dyn BlockDevice>) -> DeviceCheck {

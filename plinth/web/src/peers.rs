@@ -191,7 +191,7 @@ impl Peers {
         while self.cache.interest() == ViewerPresence::Local && self.other_hosts().contains(&peer) {
             let known = lock(&self.peer_data).get(&peer.name).map(|heard| (heard.clock_ms, heard.mark));
             let (clock_ms, mark) = known.unwrap_or_default();
-            let request = PeerRequest::Report { called: peer.name.clone(), clock_ms, mark };
+            let request = PeerRequest::Report { host_name: peer.name.clone(), clock_ms, mark };
             let reply = async {
                 let mut channel = match open.take() {
                     Some(channel) => channel,

@@ -131,7 +131,7 @@ mod tests {
             incarnation: Incarnation(1),
             epoch: Epoch(1),
         };
-        arbiter.on_group_event(at(5), &GroupEvent::Active { life: incarnation, epoch: Epoch(1) });
+        arbiter.on_group_event(at(5), &GroupEvent::Active { incarnation, epoch: Epoch(1) });
         arbiter.on_group_event(at(6), &GroupEvent::Suspended);
         assert_eq!(arbiter.next_deadline(), at(7));
     }
@@ -143,7 +143,7 @@ mod tests {
         arbiter.set_two_node(true);
         arbiter.on_group_event(at(1), &GroupEvent::Suspended);
         assert_eq!((arbiter.next_deadline(), arbiter.tick(at(100), |_| true)), (Mono::NEVER, Vec::new()));
-        let actions = arbiter.on_group_event(at(101), &GroupEvent::Evicted { why: "fenced".into() });
+        let actions = arbiter.on_group_event(at(101), &GroupEvent::Evicted { reason: "fenced".into() });
         assert!(
             matches!(
                 &actions[..],
@@ -163,7 +163,7 @@ mod tests {
             incarnation: Incarnation(1),
             epoch: Epoch(1),
         };
-        arbiter.on_group_event(at(0), &GroupEvent::Active { life: incarnation, epoch: Epoch(1) });
+        arbiter.on_group_event(at(0), &GroupEvent::Active { incarnation, epoch: Epoch(1) });
         assert_eq!(
             arbiter.report_peer_lost(at(1), "r0"),
             [ArbiterAction::DeliverVerdict("r0".into(), ClusterVerdict::Fenced)]

@@ -228,7 +228,7 @@ mod tests {
             assert_eq!(arbiter.register_resource("r0", peer), []);
             arbiter.on_group_event(&members(&[ALICE, BOB], &[ALICE, BOB], &[], &[]));
             let actions =
-                arbiter.on_group_event(&GroupEvent::Active { life: incarnation_of(me), epoch: Epoch(1) });
+                arbiter.on_group_event(&GroupEvent::Active { incarnation: incarnation_of(me), epoch: Epoch(1) });
             assert_eq!(actions, [deliver_verdict(ClusterVerdict::PeerIsMember)]);
             arbiter
         })
@@ -257,7 +257,7 @@ mod tests {
     #[test]
     fn evicted_node_demotes_before_releasing_the_group() {
         let [_, mut bob] = connected_pair();
-        let actions = bob.on_group_event(&GroupEvent::Evicted { why: "the other nodes continued".into() });
+        let actions = bob.on_group_event(&GroupEvent::Evicted { reason: "the other nodes continued".into() });
         assert_eq!(
             actions,
             [

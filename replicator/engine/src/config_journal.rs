@@ -116,7 +116,7 @@ fn fingerprint(root: &Root) -> Result<(String, usize), StateError> {
 
 fn failed(path: &Path, what: &'static str) -> impl FnOnce(io::Error) -> StateError + use<> {
     let path = path.to_owned();
-    move |source| StateError::Io { path, what, source }
+    move |source| StateError::Io { path, operation: what, source }
 }
 
 /// The writer of both files.

@@ -307,7 +307,7 @@ fn layout(
         ("bm_offset", signed(0x4c), bitmap.into()),
     ] {
         if found != expected {
-            return Err(SuperblockError::Misplaced { what, found, expected });
+            return Err(SuperblockError::Misplaced { field: what, found, expected });
         }
     }
     Ok(layout)

@@ -322,7 +322,7 @@ impl CowInner {
             (active_snapshot.event_callback)(SnapshotEvent::CopyFailed(error));
         }
         if let Some(error) = cut_off {
-            (active_snapshot.event_callback)(SnapshotEvent::Invalidated { why: error, is_recorded });
+            (active_snapshot.event_callback)(SnapshotEvent::Invalidated { error, is_recorded });
             *active = None;
         }
         drop(state);

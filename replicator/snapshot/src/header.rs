@@ -128,7 +128,7 @@ impl StoreHeader {
         let end = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
         let header: StoreHeader = from_bytes(&bytes[..end]).map_err(StoreHeaderError::Corrupt)?;
         let invalid = |what, found, expected: &str| {
-            Err(StoreHeaderError::Size { what, found, right: expected.to_owned() })
+            Err(StoreHeaderError::Size { field: what, found, expected: expected.to_owned() })
         };
         if !(512..=4096).contains(&header.block_bytes) || !header.block_bytes.is_power_of_two() {
             return invalid("block_bytes", header.block_bytes.into(), "a power of two from 512 to 4096");

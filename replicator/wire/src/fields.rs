@@ -25,7 +25,7 @@ impl<'a> FieldReader<'a> {
     pub(crate) fn array<const N: usize>(&mut self) -> Result<[u8; N], WireError> {
         let Some((bytes, rest)) = self.rest.split_first_chunk() else {
             let expected = self.total_len - self.rest.len() + N;
-            return Err(WireError::HeadLength { command: self.command, given: self.total_len, expected });
+            return Err(WireError::HeadLength { command: self.command, actual: self.total_len, expected });
         };
         self.rest = rest;
         Ok(*bytes)

@@ -206,7 +206,7 @@ impl LedgerMachine {
                 if let (Some(members), Some(_)) =
                     (&self.membership.members, self.membership.compare_state_files())
                 {
-                    self.send(&LedgerMessage::Accept { place: members.position });
+                    self.send(&LedgerMessage::Accept { membership_seq: members.position });
                 }
             }
         }
@@ -423,7 +423,7 @@ impl LedgerMachine {
                 LedgerFileStatus::Valid(persisted.stamp, persisted.ledger_holders.clone())
             }
         };
-        self.send(&LedgerMessage::Hello { place: members.position, have });
+        self.send(&LedgerMessage::Hello { membership_seq: members.position, have });
         self.membership.has_sent_initial_state = true;
     }
 

@@ -277,7 +277,7 @@ impl ControlState {
         if !target.luns.contains_key(&0) {
             let result = self.add_controller(&mut target, backend);
             result
-                .map_err(|refusal| RestoreError::Engine { what: format!("{} LUN 0", saved.name), refusal })?;
+                .map_err(|refusal| RestoreError::Engine { object: format!("{} LUN 0", saved.name), refusal })?;
         }
         self.conf.targets.insert(saved.tid, Arc::new(target));
         Ok(())
@@ -304,7 +304,7 @@ impl ControlState {
         ));
         let offline_spec = LunSpec { path: None, online: false, ..spec.clone() };
         let handle = backend.open_lun(tid, target, &offline_spec).map_err(|refusal| {
-            RestoreError::Engine { what: format!("{target} LUN {}", spec.lun), refusal }
+            RestoreError::Engine { object: format!("{target} LUN {}", spec.lun), refusal }
         })?;
         Ok(Lun { spec, handle, missing: true })
     }

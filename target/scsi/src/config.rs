@@ -225,7 +225,7 @@ fn text(field: &'static str, value: &str, max: usize) -> Result<(), ConfigError>
     if value.len() <= max && value.bytes().all(|b| (0x20..0x7f).contains(&b)) {
         return Ok(());
     }
-    Err(ConfigError::Text { field, max, got: value.to_owned() })
+    Err(ConfigError::Text { field, max, actual: value.to_owned() })
 }
 
 /// Implements [`LuConfig::port_number`] for any node index.
@@ -257,12 +257,12 @@ impl LuConfig {
             return Err(ConfigError::Number {
                 field: "the number of mode pages",
                 expected: "at most 32",
-                got,
+                actual: got,
             });
         }
         self.mode_pages.iter().try_for_each(mode_pages::check)?;
         let number = |field, expected, got: u64, ok: bool| {
-            if ok { Ok(()) } else { Err(ConfigError::Number { field, expected, got }) }
+            if ok { Ok(()) } else { Err(ConfigError::Number { field, expected, actual: got }) }
         };
         if self.kind == LuKind::Disk {
             let b = self.block_bytes;

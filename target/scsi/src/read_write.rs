@@ -207,7 +207,7 @@ fn read(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
     }
     Ok(HandlerOutcome::Transfer(ReadWriteTransfer {
         range,
-        kind: TransferKind::Read { total, seen: 0, locked: false },
+        kind: TransferKind::Read { total, atomic_writes_ended: 0, locked: false },
     }))
 }
 

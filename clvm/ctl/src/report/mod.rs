@@ -102,7 +102,7 @@ fn table(
     let format =
         given.value("reportformat").map_or_else(|| session.conf.text("report/output_format"), str::to_owned);
     let form = match format.as_str() {
-        "json" | "json_std" => ReportFormat::Json { is_plain: format == "json_std", kind: kind.key() },
+        "json" | "json_std" => ReportFormat::Json { is_std: format == "json_std", kind: kind.key() },
         _ => ReportFormat::Basic,
     };
     let printer = ReportPrinter {

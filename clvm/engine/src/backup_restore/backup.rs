@@ -102,7 +102,7 @@ impl<'a> BackupCoordinator<'a> {
         let store = self.create_store(store_bytes, each.saturating_mul(nodes.len() as u64))?;
         let step = |may_be_mounted| BackupStep::Prepare {
             id: self.id,
-            room: store.clone(),
+            cow_store: store.clone(),
             nodes: nodes.clone(),
             may_be_mounted,
         };

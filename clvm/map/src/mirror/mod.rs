@@ -155,7 +155,7 @@ impl MirrorDevice {
             log::recover_state(parameters, &logs, &images.iter().map(is_new).collect::<Vec<_>>())?;
         let capacity = images.iter().flatten().map(|image| image.metadata.geometry().size_bytes).min();
         if capacity.is_none_or(|capacity| capacity < log.bytes()) {
-            return Err(RaidError::MetadataSize { found: capacity.unwrap_or(0), needed: log.bytes() });
+            return Err(RaidError::MetadataSize { actual: capacity.unwrap_or(0), needed: log.bytes() });
         }
         let below = |image: MirrorImage| ImageDevices { data: image.data, metadata: Some(image.metadata) };
         let images = images.into_iter().map(|image| image.map(below)).collect();

@@ -163,5 +163,5 @@ fn too_small_metadata_volume_is_rejected() {
     let small = MirrorImage { metadata: Arc::new(MemoryDevice::new(4096, 512)), ..image() };
     let logs = [Some(vec![0; 65536]), Some(vec![0; 4096])];
     let refused = MirrorDevice::raid1(vec![Some(image()), Some(small)], &logs, RAID_PARAMETERS);
-    assert_eq!(refused.map(drop), Err(RaidError::MetadataSize { found: 4096, needed: 8192 }));
+    assert_eq!(refused.map(drop), Err(RaidError::MetadataSize { actual: 4096, needed: 8192 }));
 }

@@ -259,7 +259,7 @@ fn invalid_mapping_table_is_rejected() {
         |bytes: u64, kind: SegmentTarget| MappingTable::new(&[TableSegment { bytes, kind }], false).map(drop);
     assert_eq!(
         table(1 << 20, linear(&disk, 512)),
-        Err(TableError::Short { needed: (1 << 20) + 512, there: 1 << 20 })
+        Err(TableError::Short { needed: (1 << 20) + 512, device_bytes: 1 << 20 })
     );
     let uneven = |bytes| Err(TableError::Misaligned { start: 0, bytes });
     assert_eq!(table(0, SegmentTarget::Zero), uneven(0));

@@ -181,7 +181,7 @@ impl VolumeGroup {
                         on,
                         start,
                         end,
-                        most: extent_count,
+                        available_extents: extent_count,
                     });
                 }
             }
@@ -197,7 +197,7 @@ impl VolumeGroup {
         Err(VgInconsistency::Overlap {
             pv: format!("pv{}", one.0),
             extent: other.1,
-            one: self.lvs[one.3].name.clone(),
+            first: self.lvs[one.3].name.clone(),
             other: self.lvs[other.3].name.clone(),
         })
     }

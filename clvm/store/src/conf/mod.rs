@@ -102,7 +102,7 @@ impl LvmConf {
     /// The syntax is invalid.
     pub fn add(&mut self, origin: &str, text: &str) -> Result<(), ConfError> {
         let section =
-            Section::parse(text).map_err(|error| ConfError::Text { place: origin.to_owned(), error })?;
+            Section::parse(text).map_err(|error| ConfError::Text { origin: origin.to_owned(), error })?;
         self.merge_section("", section.into_owned());
         Ok(())
     }
@@ -178,8 +178,8 @@ impl LvmConf {
         let text = self.text(name);
         text.parse().map_err(|_| ConfError::Value {
             name: name.to_owned(),
-            found: format!("{text:?}"),
-            right: "expected an integer".to_owned(),
+            actual: format!("{text:?}"),
+            expected: "expected an integer".to_owned(),
         })
     }
 

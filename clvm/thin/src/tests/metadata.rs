@@ -251,8 +251,8 @@ fn invalid_pool_message_changes_nothing() {
             .unwrap_err()
             .contains("thin device 9 does not exist")
     );
-    assert!(tell(PoolMessage::SetTransactionId { old: 1, new: 2 }).unwrap_err().contains("is 0, expected 1"));
-    assert_eq!(tell(PoolMessage::SetTransactionId { old: 0, new: 2 }), Ok(()));
+    assert!(tell(PoolMessage::SetTransactionId { expected: 1, new: 2 }).unwrap_err().contains("is 0, expected 1"));
+    assert_eq!(tell(PoolMessage::SetTransactionId { expected: 0, new: 2 }), Ok(()));
     assert_eq!(pool.status().transaction_id, 2);
     assert_eq!(check::check(&log.borrow().bytes).0.transaction_id, 2);
     assert_eq!(pool.write().reserve(9, 0), Err(WaitReason::Failed(block::IoErrorKind::Gone)));

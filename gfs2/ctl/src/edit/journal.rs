@@ -20,14 +20,7 @@ const SHORT_TYPE_NAMES: [&str; 15] =
     ["", "sb", "rg", "rb", "di", "in", "lf", "jd", "lh", "ld", "ea", "ed", "lb", "", "qc"];
 
 fn open(target: &mut InspectedFs<'_, '_>, jid: u64) -> EditResult<JournalLocation> {
-<<<<<<< HEAD
     let jindex = target.lookup(target.superblock.master.addr, "jindex")?;
-    let at = target.lookup(jindex, &format!("journal{jid}"))?;
-||||||| b5c7ed2e
-    let jindex = target.named(target.superblock.master.addr, "jindex")?;
-    let at = target.named(jindex, &format!("journal{jid}"))?;
-=======
-    let jindex = target.named(target.superblock.master.addr, "jindex")?;
     let name = format!("journal{jid}");
     let entries = target.read(|files| files.names(jindex))?;
     // The entries include `.` and `..`. A missing journal is corruption only if it leaves a gap in the numbering.
@@ -36,8 +29,7 @@ fn open(target: &mut InspectedFs<'_, '_>, jid: u64) -> EditResult<JournalLocatio
         let message = format!("journal {jid} does not exist: the file system has {count}, numbered from 0");
         return Err(ExitError::new(255, message));
     }
-    let at = target.named(jindex, &name)?;
->>>>>>> m-alias
+    let at = target.lookup(jindex, &name)?;
     target.read(|files| JournalLocation::open(files.disk, files.geometry, at))
 }
 

@@ -89,7 +89,7 @@ fn lockspace(host: &dyn MountHost, table: &str) -> Result<Lockspace, MountSetupE
     if own != cluster {
         return Err(MountSetupError::ForeignCluster {
             cluster: cluster.to_owned(),
-            own,
+            local_cluster: own,
             name: name.to_owned(),
         });
     }

@@ -135,7 +135,7 @@ mod tests {
     fn debug_log_skips_events_that_are_already_logged() {
         let group_event = GroupEvent::Message { from: NodeId(2), bytes: vec![0; 9].into() };
         let logged =
-            format_output(&NodeOutput::Event(NodeEvent::Group { group: "lock".into(), news: group_event }));
+            format_output(&NodeOutput::Event(NodeEvent::Group { group: "lock".into(), event: group_event }));
         assert_eq!(logged.as_deref(), Some("[CPG] group lock: 9 bytes from node 2"));
         let fenced =
             NodeEvent::Fenced { node: NodeId(3), incarnation: Some(Incarnation(7)), epoch: Epoch(4) };

@@ -81,7 +81,7 @@ impl GroupEventQueue {
         let keeps_up = state.events.len() <= UNREAD_EVENTS_MAX && state.bytes <= UNREAD_BYTES_MAX;
         if !keeps_up {
             let why = "this member has too many unread events";
-            (state.events, state.bytes) = ([GroupEvent::Ended { why: why.into() }].into(), 0);
+            (state.events, state.bytes) = ([GroupEvent::Ended { reason: why.into() }].into(), 0);
         }
         state.ended = matches!(state.events.back(), Some(GroupEvent::Ended { .. }));
         self.available.notify_all();
@@ -142,7 +142,7 @@ impl Drop for GroupMemberships {
     /// Notifies all readers that the cluster thread has ended, whatever the reason.
     fn drop(&mut self) {
         for MembershipEntry { queue, .. } in self.0.values() {
-            queue.push(GroupEvent::Ended { why: "the cluster thread has exited".into() });
+            queue.push(GroupEvent::Ended { reason: "the cluster thread has exited".into() });
             queue.until.store(0, Ordering::Release);
         }
     }
@@ -298,8 +298,8 @@ mod tests {
             );
             let why = String::new();
             memberships
-                .deliver("g", if evicted { GroupEvent::Evicted { why } } else { GroupEvent::Suspended });
-            memberships.deliver("g", GroupEvent::Ended { why: String::new() });
+                .deliver("g", if evicted { GroupEvent::Evicted { reason: why } } else { GroupEvent::Suspended });
+            memberships.deliver("g", GroupEvent::Ended { reason: String::new() });
             memberships.renew(None);
             assert_eq!(queue.until.load(Ordering::Acquire), 0);
             memberships.renew(Some(Mono::NEVER));

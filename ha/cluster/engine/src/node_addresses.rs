@@ -79,7 +79,7 @@ impl NodeAddresses {
                         resolved.problems.push(AddressProblem::Unknown {
                             node: node.id,
                             name: name.clone(),
-                            why,
+                            reason: why,
                         });
                         break;
                     }

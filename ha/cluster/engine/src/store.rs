@@ -58,7 +58,7 @@ struct VersionedBytes {
 
 impl VersionedBytes {
     fn open(self, known: u32) -> Result<Vec<u8>, state::DecodeError> {
-        let later = state::DecodeError::Newer { version: self.format.into(), known };
+        let later = state::DecodeError::Newer { version: self.format.into(), max_supported: known };
         if self.format == known { Ok(self.bytes) } else { Err(later) }
     }
 }

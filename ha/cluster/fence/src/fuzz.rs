@@ -78,7 +78,7 @@ impl World {
             }
             if epoch == 1 {
                 let hello =
-                    FenceBroadcast::Hello { epoch: Epoch(1), incarnation: Incarnation(1), gone: Vec::new() };
+                    FenceBroadcast::Hello { epoch: Epoch(1), incarnation: Incarnation(1), failed: Vec::new() };
                 world.broadcasts.push_back((FAULTY_NODE, hello.encode()));
             }
             // The state that a joining node receives comes from the fuzz input.
@@ -225,7 +225,7 @@ mod tests {
             took_ms: 7,
         };
         let join_progress =
-            FenceBroadcast::Hello { epoch: Epoch(2), incarnation: Incarnation(1), gone: Vec::new() };
+            FenceBroadcast::Hello { epoch: Epoch(2), incarnation: Incarnation(1), failed: Vec::new() };
         vec![
             join_progress,
             FenceBroadcast::State {

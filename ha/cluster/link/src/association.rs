@@ -177,7 +177,7 @@ impl Association {
             // The peer does not know yet that its datagrams arrive on this path.
             path_state.is_heartbeat_due |= body.echo == 0 || (path_state.is_up && !worked);
             if path_state.is_up != worked {
-                shared.event(LinkEvent::Path { peer: self.peer, path, works: path_state.is_up });
+                shared.event(LinkEvent::Path { peer: self.peer, path, is_up: path_state.is_up });
             }
             self.select_path(false);
         }
@@ -318,12 +318,12 @@ impl Association {
         }
         if silent >= timers.warntime && !self.is_heartbeat_late {
             self.is_heartbeat_late = true;
-            shared.event(LinkEvent::HeartbeatLate { peer, silent });
+            shared.event(LinkEvent::HeartbeatLate { peer, silence: silent });
         }
         for (n, path) in self.paths.iter_mut().enumerate() {
             if now >= path.dead_at(&timers) {
                 path.mark_path_down(now);
-                shared.event(LinkEvent::Path { peer, path: n, works: false });
+                shared.event(LinkEvent::Path { peer, path: n, is_up: false });
             }
             if now >= path.keepalive_at {
                 path.is_heartbeat_due = true;

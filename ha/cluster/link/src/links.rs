@@ -152,7 +152,7 @@ impl Links {
             peer.send_close(cx.now, &mut self.shared, CloseReason::Removed);
             if peer.association.is_some() {
                 let why = "it was removed from the configuration".into();
-                self.shared.event(LinkEvent::Down { peer: peer.id, why });
+                self.shared.event(LinkEvent::Down { peer: peer.id, reason: why });
             }
         }
         for new in peers {

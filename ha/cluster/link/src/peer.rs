@@ -213,7 +213,7 @@ impl Peer {
             } else {
                 "the peer restarted"
             };
-            shared.event(LinkEvent::Down { peer: self.id, why: why.into() });
+            shared.event(LinkEvent::Down { peer: self.id, reason: why.into() });
         }
         self.highest = new.incarnation;
         shared.event(LinkEvent::Up { peer: self.id, incarnation: new.incarnation });
@@ -286,7 +286,7 @@ impl Peer {
             self.send_close(cx.now, shared, close_notice);
         }
         if self.association.take().is_some() {
-            shared.event(LinkEvent::Down { peer: self.id, why });
+            shared.event(LinkEvent::Down { peer: self.id, reason: why });
         }
         self.interval = shared.timers.keepalive;
         self.next_connect_at = self.last_connect_at + self.interval;

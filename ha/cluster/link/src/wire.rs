@@ -120,7 +120,7 @@ pub(crate) fn parse(bytes: &[u8]) -> Option<Packet<'_>> {
         if r.0.len() < BODY_MIN + TAG_BYTES {
             return None;
         }
-        return Some(Packet::Sealed { index, number, head: &bytes[..SEALED_HEADER_BYTES], sealed: r.0 });
+        return Some(Packet::Sealed { index, number, head: &bytes[..SEALED_HEADER_BYTES], ciphertext: r.0 });
     }
     let (from, to) = (NodeId(r.u32()?), NodeId(r.u32()?));
     let handshake_packet = match kind {

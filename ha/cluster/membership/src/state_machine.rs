@@ -259,7 +259,7 @@ impl Membership {
                         group,
                         from: entry.from,
                         bytes,
-                        place,
+                        position: place,
                     });
                 }
             }
@@ -312,7 +312,7 @@ impl Membership {
         let me = self.config.me;
         if members.contains(&me) || left.contains(&me) {
             let (group, place) = (group.to_owned(), self.delivered_position());
-            self.outputs.push_back(MembershipOutput::Group { group, members, joined, left, place });
+            self.outputs.push_back(MembershipOutput::Group { group, members, joined, left, position: place });
         }
     }
 

@@ -751,7 +751,7 @@ impl Membership {
                 alone && !renewed && (self.has_continued_alone || cx.judge.outlives_fenced_peers());
         }
         self.outputs
-            .push_back(MembershipOutput::View { view: view.clone(), place: self.delivered_position() });
+            .push_back(MembershipOutput::View { view: view.clone(), position: self.delivered_position() });
         let is_flowing = view.quorate && own != Some(MemberStanding::Stale);
         // A node that accepted the view is reachable after all.
         self.unresponsive.retain(|&node, _| view.member(node).is_none());

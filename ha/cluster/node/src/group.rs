@@ -371,7 +371,7 @@ impl Groups {
             }
             group.active = now;
             let event =
-                now.map_or(GroupEvent::Suspended, |(_, epoch)| GroupEvent::Active { life: life(), epoch });
+                now.map_or(GroupEvent::Suspended, |(_, epoch)| GroupEvent::Active { incarnation: life(), epoch });
             if !(group.is_leaving || group.ended) {
                 self.pending_events.push((name.clone(), event));
             }
@@ -383,7 +383,7 @@ impl Groups {
         for (name, group) in self.all.iter_mut().filter(|(_, g)| !g.is_leaving) {
             (group.is_release_pending, group.active) = (true, None);
             if !group.ended {
-                self.pending_events.push((name.clone(), GroupEvent::Evicted { why: reason.to_owned() }));
+                self.pending_events.push((name.clone(), GroupEvent::Evicted { reason: reason.to_owned() }));
             }
         }
     }
@@ -413,7 +413,7 @@ impl Groups {
     pub fn end_all(&mut self, reason: &str) {
         for (name, group) in self.all.iter_mut().filter(|(_, g)| !(g.is_leaving || g.ended)) {
             (group.ended, group.active) = (true, None);
-            self.pending_events.push((name.clone(), GroupEvent::Ended { why: reason.to_owned() }));
+            self.pending_events.push((name.clone(), GroupEvent::Ended { reason: reason.to_owned() }));
         }
     }
 
@@ -643,8 +643,8 @@ mod tests {
         groups.set_active(now, own);
         groups.evict("it was fenced");
         groups.set_active(None, own);
-        let evicted = GroupEvent::Evicted { why: "it was fenced".into() };
-        assert_eq!(events(&mut groups), [GroupEvent::Active { life: own(), epoch: Epoch(3) }, evicted]);
+        let evicted = GroupEvent::Evicted { reason: "it was fenced".into() };
+        assert_eq!(events(&mut groups), [GroupEvent::Active { incarnation: own(), epoch: Epoch(3) }, evicted]);
         assert!(groups.is_release_pending() && groups.send("g", b"1") == Err(GroupSendError::NoMember));
         groups.release("g");
         assert!(!groups.is_release_pending());

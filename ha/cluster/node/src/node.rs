@@ -480,7 +480,7 @@ impl Node {
         let before = self.quorate.replace((quorate, reason.clone())).map(|previous| previous.0);
         if before != Some(quorate) {
             self.log(log_lines::quorum(quorate, &reason));
-            self.emit_event(NodeEvent::Quorum { quorate, why: reason });
+            self.emit_event(NodeEvent::Quorum { quorate, reason });
         }
     }
 

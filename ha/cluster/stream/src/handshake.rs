@@ -69,14 +69,14 @@ impl HandshakeParams {
         let life = &remote.node_identity.incarnation;
         if (&life.cluster, life.node) != (&self.local.incarnation.cluster, self.peer.0) {
             let wanted = format!("{} ({}/{})", self.peer.1, self.local.incarnation.cluster, self.peer.0);
-            return Err(SecureStreamError::OtherNode { found: remote.node_identity.to_string(), wanted });
+            return Err(SecureStreamError::OtherNode { found: remote.node_identity.to_string(), expected: wanted });
         }
         match &self.ended {
             // A node that is in no cluster has no incarnation that could have ended.
             Some(ended) if life.incarnation.0 > 0 && life.is_covered_by(ended) => {
                 Err(SecureStreamError::IncarnationEnded {
                     name: self.name(),
-                    life: life.clone().into(),
+                    incarnation: life.clone().into(),
                     ended: ended.clone().into(),
                 })
             }

@@ -247,7 +247,7 @@ mod tests {
                 Ok(_) => WitnessReply::Granted { memory: Vec::new() },
                 Err(busy) => WitnessReply::HeldByOther {
                     by: busy.by,
-                    left_ms: busy.remaining.as_millis().try_into().unwrap(),
+                    remaining_ms: busy.remaining.as_millis().try_into().unwrap(),
                 },
             };
             holder.handle_reply(at(now + 2 * latency), reply);
@@ -435,7 +435,7 @@ mod tests {
                                 at(now),
                                 match by {
                                     None => WitnessReply::Granted { memory: Vec::new() },
-                                    Some(_) => WitnessReply::HeldByOther { by, left_ms: 0 },
+                                    Some(_) => WitnessReply::HeldByOther { by, remaining_ms: 0 },
                                 },
                             );
                             None

@@ -41,7 +41,7 @@ impl World {
                 let machine = &mut world.lockspaces[all.len() - 1];
                 machine.handle_group_event(
                     NOW,
-                    &GroupEvent::Active { life: incarnation_of(node), epoch: Epoch(1) },
+                    &GroupEvent::Active { incarnation: incarnation_of(node), epoch: Epoch(1) },
                 );
                 machine.handle_lease(NOW, Mono::NEVER);
             }
@@ -194,21 +194,21 @@ mod tests {
         let wait = wire::WaitEdge { waiter: claim, blocker: claim, name: name.to_vec(), age_ms: id };
         let number = random.below(5);
         let message = match random.below(14) {
-            0..3 => Message::Lock { name, id, op, mode, wanted, flags, pid: 0, age_us: u64::MAX, value },
-            3 => Message::Unlock { family, id, op, value },
+            0..3 => Message::Lock { name, id, op, mode, requested: wanted, flags, pid: 0, age_us: u64::MAX, value },
+            3 => Message::Unlock { shard: family, id, op, value },
             4 => {
                 let status = crate::LockStatus::Granted;
-                Message::Done { family, id, op, status, mode, marks: 255, value }
+                Message::Done { shard: family, id, op, status, mode, status_flags: 255, value }
             }
             5 => Message::LocksReported { epoch: random.below(1 << 22) },
             6 => Message::ResentUnlock { name, id, op, value },
             7 => Message::Search { number },
-            8 => Message::WaitEdges { number, is_last: true, waits: vec![wait], gone: vec![id] },
-            9 => Message::Victim { name, waits: claim },
-            10 => Message::Demoted { family, id },
-            11 => Message::Cancel { family, id, op },
-            12 => Message::Blocks { family, id, mode: Mode::Ex },
-            _ => Message::Convert { family, id, op, wanted: Mode::Ex, flags, value },
+            8 => Message::WaitEdges { number, is_last: true, edges: vec![wait], released: vec![id] },
+            9 => Message::Victim { name, waiter: claim },
+            10 => Message::Demoted { shard: family, id },
+            11 => Message::Cancel { shard: family, id, op },
+            12 => Message::Blocks { shard: family, id, mode: Mode::Ex },
+            _ => Message::Convert { shard: family, id, op, requested: Mode::Ex, flags, value },
         };
         let mut encoded = Vec::new();
         wire::append(&mut encoded, &message);
@@ -221,7 +221,7 @@ mod tests {
         let number = random.below(3);
         let broadcast = match random.below(5) {
             0 => LockspaceBroadcast::StateRequest { number },
-            1 => LockspaceBroadcast::Move { to: node, families: vec![random.below(9000) as u16; 2] },
+            1 => LockspaceBroadcast::Move { to: node, shards: vec![random.below(9000) as u16; 2] },
             2 => LockspaceBroadcast::LinkBroken { peer: node, since: random.below(1 << 21) },
             3 => LockspaceBroadcast::Leave,
             _ => {

@@ -181,7 +181,7 @@ mod tests {
             dlm.handle_group_event(
                 NOW,
                 &group_name("a"),
-                &GroupEvent::Active { life: own_incarnation.clone(), epoch: Epoch(1) },
+                &GroupEvent::Active { incarnation: own_incarnation.clone(), epoch: Epoch(1) },
             );
             dlm.handle_lease(NOW, Mono::NEVER);
             let space = dlm.lockspace("a").unwrap();
@@ -209,7 +209,7 @@ mod tests {
             dlm.handle_group_event(NOW, &group_name(name), &GroupEvent::Members(members));
             assert_eq!(dlm.poll_event(), Some((name, LockEvent::Joined)));
         }
-        let active = GroupEvent::Active { life: own_incarnation, epoch: Epoch(1) };
+        let active = GroupEvent::Active { incarnation: own_incarnation, epoch: Epoch(1) };
         dlm.handle_group_event(NOW, &group_name("a"), &active);
         dlm.handle_group_event(NOW, &group_name("b"), &active);
         dlm.handle_lease(NOW, Mono::NEVER);

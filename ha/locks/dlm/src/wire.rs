@@ -401,14 +401,14 @@ mod tests {
                 id,
                 op,
                 mode: None,
-                wanted: Some(Mode::Ex),
+                requested: Some(Mode::Ex),
                 flags: Flags::VALBLK,
                 pid: 1,
                 age_us: 0,
                 value,
             },
-            Message::Convert { family, id, op, wanted: Mode::Nl, flags: Flags::NONE, value },
-            Message::WaitEdges { number: 1, is_last: true, waits: vec![wait], gone: vec![id] },
+            Message::Convert { shard: family, id, op, requested: Mode::Nl, flags: Flags::NONE, value },
+            Message::WaitEdges { number: 1, is_last: true, edges: vec![wait], released: vec![id] },
             Message::LocksReported { epoch: 5 },
         ]
     }
@@ -439,7 +439,7 @@ mod tests {
 
     #[test]
     fn broadcasts_round_trip() {
-        let broadcast = LockspaceBroadcast::Move { to: NodeId(3), families: vec![1, 8191] };
+        let broadcast = LockspaceBroadcast::Move { to: NodeId(3), shards: vec![1, 8191] };
         assert_eq!(LockspaceBroadcast::decode(&broadcast.encode()), Some(broadcast));
         assert_eq!(
             (

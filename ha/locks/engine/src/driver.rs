@@ -322,7 +322,7 @@ impl Driver {
         let (message_inbox, close_inbox) = (self.inbox.clone(), self.inbox.clone());
         let on_message =
             move |kind, body| message_inbox.send(DriverInput::Received { peer, number, kind, body }).is_ok();
-        let on_close = move |reason| drop(close_inbox.send(DriverInput::Ended { peer, number, why: reason }));
+        let on_close = move |reason| drop(close_inbox.send(DriverInput::Ended { peer, number, reason }));
         match established.start(number, on_message, on_close) {
             Ok(link) => {
                 tracing::info!(node = %peer, "connected to the node's lock manager");

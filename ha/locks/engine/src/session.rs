@@ -110,7 +110,7 @@ impl OpenSession {
             && self.try_lock_waiters.remove(&token).is_some_and(|sender| sender.try_send(end).is_ok());
         if !is_tried {
             self.pending_events.push(end.map_or_else(
-                |refusal| LockSessionEvent::Refused { token, why: refusal },
+                |refusal| LockSessionEvent::Refused { token, reason: refusal },
                 LockSessionEvent::Done,
             ));
         }

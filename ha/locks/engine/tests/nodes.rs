@@ -136,7 +136,7 @@ fn batched_requests_complete_and_holders_get_callbacks() {
     };
     let unlock = LockSessionRequest::Unlock { lock, flags: Flags::NONE, token: 6, value: None };
     one.0.submit(vec![unlock, exclusive(1, TOKEN_MAX + 1), LockSessionRequest::Cancel { lock }]).unwrap();
-    assert_eq!(one.next(), LockSessionEvent::Refused { token: 6, why: LockRefusal::Busy });
+    assert_eq!(one.next(), LockSessionEvent::Refused { token: 6, reason: LockRefusal::Busy });
     assert!(matches!(one.next(), LockSessionEvent::Refused { reason: LockRefusal::Invalid(_), .. }));
     assert!(matches!(one.done(), Completion { token: 5, status: LockStatus::Cancelled, .. }));
 }

@@ -123,7 +123,7 @@ fn assert_handover_works(reaches: &[SyncTransport; 2], key: Option<&[u8]>) {
 
 fn peers(one: &str, two: &str) -> [SyncTransport; 2] {
     [(one, two), (two, one)]
-        .map(|(own, other)| SyncTransport::Peers { own: address(own), others: vec![address(other)] })
+        .map(|(own, other)| SyncTransport::Peers { local: address(own), peers: vec![address(other)] })
 }
 
 #[test]

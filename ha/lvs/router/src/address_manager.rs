@@ -61,7 +61,7 @@ fn kernel_objects(instance: &Instance) -> impl Iterator<Item = KernelObject> {
     let mac = [0, 0, 0x5e, 0, 1 + u8::from(instance.is_v6()), instance.id];
     let macvlan = instance.vmac.clone().map(|name| KernelObject::Macvlan {
         name,
-        below: instance.interface.clone(),
+        parent: instance.interface.clone(),
         mac,
     });
     let addresses =

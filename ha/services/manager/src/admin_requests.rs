@@ -172,7 +172,7 @@ impl RequestValidator<'_> {
                     );
                 }
                 let stays = owners.first().copied().filter(|_| owners.len() == 1);
-                Ok(AdminChange::Restart { service, resource, stays })
+                Ok(AdminChange::Restart { service, resource, pin_to: stays })
             }
             _ => no(AdminRefusal::NotRunning, format!("{service} is not currently running")),
         }
@@ -232,7 +232,7 @@ impl RequestValidator<'_> {
         }
         let change = AdminChange::Move {
             service: name.clone(),
-            wish: MoveTarget { to, from: owners.iter().copied().collect() },
+            target: MoveTarget { to, from: owners.iter().copied().collect() },
         };
         let after = with(self.replicated, &change);
         let PlannerInput { rm, mut state, .. } = PlannerInput::of(&after, catalog, self.conditions, self.at);

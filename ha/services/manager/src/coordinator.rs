@@ -83,7 +83,7 @@ impl Coordinator {
             bytes += order.1.resource.len() + ORDER_BYTES;
             orders.push(order);
         }
-        (!orders.is_empty()).then_some(ManagerMessage::Orders { turn, version, orders })
+        (!orders.is_empty()).then_some(ManagerMessage::Orders { generation: turn, version, orders })
     }
 
     /// Computes a new plan, or returns a message that must be delivered first.
@@ -98,7 +98,7 @@ impl Coordinator {
         let snapshot = PlanSnapshot::of(agreed, catalog, signs, at);
         let turn = agreed.generation;
         if let Some(&node) = snapshot.vacant.first() {
-            return Some(ManagerMessage::Vacant { turn, node });
+            return Some(ManagerMessage::Vacant { generation: turn, node });
         }
         if let Some(message) =
             finish_move(agreed, catalog, &snapshot).or_else(|| prune_unconfigured(agreed, catalog, &snapshot))
@@ -215,7 +215,7 @@ fn finish_move(
     let root = &catalog.rm.resources[service.resources.start].name;
     let owner = agreed.state.running.keys().find(|instance| instance.resource == *root);
     let stays = owner.filter(|_| service.tree.is_some()).map(|instance| instance.node);
-    Some(ManagerMessage::MoveFinished { turn: agreed.generation, service: service.name.clone(), stays })
+    Some(ManagerMessage::MoveFinished { generation: agreed.generation, service: service.name.clone(), pin_to: stays })
 }
 
 /// Drops the state for names that are no longer configured, so that it cannot affect a future service or resource with the same
@@ -236,5 +236,5 @@ fn prune_unconfigured(
         bytes < BATCH_BYTES_MAX
     };
     let names: Vec<String> = unconfigured.into_iter().take_while(fits).cloned().collect();
-    (!names.is_empty()).then_some(ManagerMessage::Purge { turn: agreed.generation, names })
+    (!names.is_empty()).then_some(ManagerMessage::Purge { generation: agreed.generation, names })
 }

@@ -190,7 +190,7 @@ impl ReplicatedState {
         if runs_nothing {
             self.clear_node_instances(node, StopCause::Stopped);
         } else {
-            self.absent.insert(node, Absence::Detached { is_known });
+            self.absent.insert(node, Absence::Detached { are_services_known: is_known });
         }
     }
 
@@ -396,7 +396,7 @@ impl ReplicatedState {
     fn assume_services_running<'a>(&mut self, nodes: impl IntoIterator<Item = &'a NodeId>) {
         for &node in nodes {
             if self.member(node).is_none() && !self.left_cleanly.contains(&node) {
-                self.absent.entry(node).or_insert(Absence::Detached { is_known: false });
+                self.absent.entry(node).or_insert(Absence::Detached { are_services_known: false });
             }
         }
     }

@@ -263,7 +263,7 @@ impl Manager {
             JoinState::Evicted => {}
             JoinState::Out | JoinState::New(_) => {
                 self.join_state = JoinState::New(StateTransfer::new(members));
-                self.out.broadcast(ManagerMessage::NoState { place: members.position });
+                self.out.broadcast(ManagerMessage::NoState { sequence: members.position });
             }
         }
     }

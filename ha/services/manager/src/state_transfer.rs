@@ -46,7 +46,7 @@ pub(crate) fn pieces(agreed: &ReplicatedState) -> Vec<ManagerMessage> {
     let bytes = encoded.unwrap_or_default();
     let count = bytes.len().div_ceil(BATCH_BYTES_MAX);
     let piece = |(at, bytes): (usize, &[u8])| ManagerMessage::StateChunk {
-        place: agreed.sequence,
+        sequence: agreed.sequence,
         bytes: bytes.to_vec(),
         is_last: at + 1 == count,
     };

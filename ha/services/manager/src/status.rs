@@ -218,7 +218,7 @@ impl StatusBuilder<'_> {
                 NodeState::Unclean => Some(format!("nothing starts until {name} is fenced (see `plinth cluster explain {name}`)")),
                 _ if is_fenced => Some(format!("a resource has failed on {name}: nothing starts until that node is fenced")),
                 NodeState::Pending => Some(format!("nothing starts or stops until {name} has reported its running resources")),
-                NodeState::Detached if agreed.absent.get(id) == Some(&Absence::Detached { is_known: false }) => Some(format!(
+                NodeState::Detached if agreed.absent.get(id) == Some(&Absence::Detached { are_services_known: false }) => Some(format!(
                     "{name} may have left with services running: nothing starts until it rejoins or you run `plinth service release {name}`"
                 )),
                 NodeState::Detached => Some(format!(

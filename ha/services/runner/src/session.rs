@@ -134,7 +134,7 @@ impl RunnerSessionShared {
     fn abort(&self, reason: String) {
         tracing::error!(%reason, "stopping this node's services and rejoining the service group");
         self.update_and_poll(|inner, now| {
-            inner.manager.on_group_event(now, &GroupEvent::Ended { why: reason })
+            inner.manager.on_group_event(now, &GroupEvent::Ended { reason })
         });
     }
 

@@ -68,7 +68,7 @@ pub enum DbError {
 impl DbError {
     fn system(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> DbError {
         let path = path.to_owned();
-        move |source| DbError::System { what, path, source }
+        move |source| DbError::System { operation: what, path, source }
     }
 }
 

@@ -71,7 +71,7 @@ impl lvs_engine::DirectorHost for DirectorEnvironment {
         match (own, resolve_error) {
             (Some(own), _) if !others.is_empty() => Ok(Some(SyncSettings {
                 id: 0,
-                transport: SyncTransport::Peers { own, others },
+                transport: SyncTransport::Peers { local: own, peers: others },
                 bytes_max: 0,
             })),
             (_, Some(error)) => Err(error.into()),

@@ -248,7 +248,7 @@ macro_rules! options {
         impl $struct {
             /// The table rows of these options.
             pub const OPTIONS: &'static [OptionSpec] = &[$(
-                OptionSpec { name: $name, section: OptionSection::$section, kind: $kind, since: $since, about: $about },
+                OptionSpec { name: $name, section: OptionSection::$section, kind: $kind, since: $since, description: $about },
             )*];
 
             /// Sets the option `name`. Options of other sections are ignored.

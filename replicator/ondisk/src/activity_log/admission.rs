@@ -175,7 +175,7 @@ impl ActivityLog {
         let covered_slots = (ring as usize - 1) * CONTEXT_SLOTS;
         let most = u16::try_from(covered_slots).unwrap_or(u16::MAX).min(SLOTS_MAX);
         if !(SLOTS_MIN..=most).contains(&slots) {
-            return Err(LogError::Slots { asked: slots, most });
+            return Err(LogError::Slots { requested: slots, max: most });
         }
         Ok(ActivityLog {
             slots: vec![LogSlot { extent: NO_EXTENT, logged: NO_EXTENT, users: 0 }; slots.into()],
@@ -210,7 +210,7 @@ impl ActivityLog {
         }
         let (count, most) = (extents.count(), self.extents_max());
         if count > most {
-            return Err(LogError::TooLarge { count, most });
+            return Err(LogError::TooLarge { count, max: most });
         }
         if !self.is_starving && self.are_logged(extents) {
             extents.iter().for_each(|e| self.pin_active_extent(e));

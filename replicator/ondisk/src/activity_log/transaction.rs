@@ -120,7 +120,7 @@ impl LogTransaction {
         }
         let (found, expected) = (u32_at(block, CRC_OFFSET), checksum(block));
         if found != expected || block.len() as u64 != BLOCK_BYTES {
-            return Err(LogBlockError::Checksum { found, expected });
+            return Err(LogBlockError::Checksum { stored: found, expected });
         }
         match u16_at(block, 12) {
             TYPE_UPDATE => {}

@@ -39,7 +39,7 @@ pub fn relocate(
     let new = MetadataLayout::new(MetadataLocation::Internal, device_bytes, old.stripes)?;
     let most = new.data_sectors_max();
     if new.superblock < old.superblock || most < found.size_sectors {
-        return Err(RelocateError::Data { device_bytes, most, sectors: found.size_sectors });
+        return Err(RelocateError::Data { device_bytes, max_sectors: most, sectors: found.size_sectors });
     }
     if new == *old {
         return Ok((new, Vec::new()));

@@ -73,10 +73,10 @@ fn oldest_unused_extent_is_evicted_first() {
 #[test]
 fn oversized_write_and_invalid_slot_count_are_rejected() {
     let mut log = ActivityLog::new(7, LogStripes::default()).unwrap();
-    assert_eq!(log.begin(0, extent(0, 8)), Err(LogError::TooLarge { count: 8, most: 7 }));
+    assert_eq!(log.begin(0, extent(0, 8)), Err(LogError::TooLarge { count: 8, max: 7 }));
     assert_eq!(
         ActivityLog::new(6, LogStripes::default()).unwrap_err(),
-        LogError::Slots { asked: 6, most: 6433 }
+        LogError::Slots { requested: 6, max: 6433 }
     );
     assert!(
         ActivityLog::new(6433, LogStripes::default()).is_ok()

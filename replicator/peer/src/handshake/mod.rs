@@ -252,7 +252,7 @@ impl Handshake {
                     self.actions.push_back(HandshakeAction::Send(pair.data, hello));
                     let until = now + self.config.ping_timeout * 4;
                     self.stage =
-                        HandshakeStage::Negotiating { pair, talk: Negotiation::new(), until, broken: false };
+                        HandshakeStage::Negotiating { pair, negotiation: Negotiation::new(), until, is_meta_closed: false };
                 }
             }
             HandshakeStage::Negotiating { negotiation, until, is_meta_closed: broken, .. }

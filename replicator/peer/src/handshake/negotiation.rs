@@ -108,7 +108,7 @@ impl Negotiation {
                     _ => {
                         return Err(HandshakeFailure::Unexpected {
                             found: frame.command,
-                            awaited: self.expected_packet(),
+                            expected: self.expected_packet(),
                         });
                     }
                 }
@@ -135,7 +135,7 @@ impl Negotiation {
             (NegotiationStage::Protocol(_), Command::AuthChallenge) => {
                 Err(HandshakeFailure::PeerRequiresSecret)
             }
-            _ => Err(HandshakeFailure::Unexpected { found, awaited: self.expected_packet() }),
+            _ => Err(HandshakeFailure::Unexpected { found, expected: self.expected_packet() }),
         }
     }
 }

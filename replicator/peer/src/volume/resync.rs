@@ -527,10 +527,10 @@ impl ReplicatedVolume {
         if matches!(rules, Some(ComparisonRules::Plinth { .. })) {
             self.new_resync();
             let again = self.resync.as_mut().map(|resync| resync.schedule_retry(env.cx.now));
-            return self.notify(env, VolumeEvent::ResyncFailed { blocks, again });
+            return self.notify(env, VolumeEvent::ResyncFailed { blocks, retry_delay: again });
         }
         self.resync = None;
-        self.notify(env, VolumeEvent::ResyncFailed { blocks, again: None });
+        self.notify(env, VolumeEvent::ResyncFailed { blocks, retry_delay: None });
         self.change(env, ReplicaState { connection: Conn::Connected, ..self.state });
         self.send_replica_state(env);
     }

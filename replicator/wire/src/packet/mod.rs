@@ -26,7 +26,7 @@ fn check_head_length(frame: &Frame, head: &[u8]) -> Result<(), WireError> {
     if head.len() == frame.head_len() {
         return Ok(());
     }
-    Err(WireError::HeadLength { command: frame.command, given: head.len(), expected: frame.head_len() })
+    Err(WireError::HeadLength { command: frame.command, actual: head.len(), expected: frame.head_len() })
 }
 
 /// Appends the digest and writes the header.

@@ -348,7 +348,7 @@ impl Simulation {
     /// Makes a node leave the group voluntarily.
     pub fn leave(&mut self, node: usize) {
         if self.members.contains(&node) {
-            self.daemon(node).inbox.push_back(GroupEvent::Ended { why: String::new() });
+            self.daemon(node).inbox.push_back(GroupEvent::Ended { reason: String::new() });
         }
     }
 
@@ -495,11 +495,11 @@ impl Simulation {
         let (is_member, epoch) = (self.members.contains(&node), Epoch(self.count));
         let daemon = self.daemon(node);
         if std::mem::take(&mut daemon.is_outside) {
-            daemon.inbox.push_back(GroupEvent::Evicted { why: String::new() });
+            daemon.inbox.push_back(GroupEvent::Evicted { reason: String::new() });
         } else if !std::mem::replace(&mut daemon.has_joined, true) {
             self.members.insert(node);
             self.apply_membership(Some(node), None);
-            self.daemon(node).inbox.push_back(GroupEvent::Active { life: incarnation(node), epoch });
+            self.daemon(node).inbox.push_back(GroupEvent::Active { incarnation: incarnation(node), epoch });
         } else {
             return is_member && !daemon.has_lease.swap(true, Ordering::Relaxed);
         }
@@ -598,7 +598,7 @@ impl Simulation {
                 }
                 IoOp::Write { offset, bufs, .. } => {
                     let (to, bytes) = (&mut self.disk[offset as usize..], bufs.iter().flat_map(|b| b.iter()));
-                    self.observations.push_back(Observation::Write { id: running.id, over: number(to) });
+                    self.observations.push_back(Observation::Write { id: running.id, overwritten: number(to) });
                     to.iter_mut().zip(bytes).for_each(|(to, from)| *to = *from);
                 }
                 _ => {}

@@ -103,7 +103,7 @@ fn opening_tag(line: &str) -> ParseResult<'_, Statement<'_>> {
     if kind.is_empty() {
         return Err(Err::Failure(SyntaxError::MissingKind));
     }
-    Ok((after, Statement::Begin { kind, name, whole }))
+    Ok((after, Statement::Begin { kind, name, is_self_closing: whole }))
 }
 
 fn option(line: &str) -> ParseResult<'_, Statement<'_>> {
@@ -179,7 +179,7 @@ mod tests {
 
     #[test]
     fn statements_are_parsed_or_rejected_with_reason() {
-        let block = |kind, name, whole| Ok(Statement::Begin { kind, name, whole });
+        let block = |kind, name, whole| Ok(Statement::Begin { kind, name, is_self_closing: whole });
         let option = |name, value| Ok(Statement::Option { name, value });
         for (line, read) in [
             ("</target>", Ok(Statement::End("target"))),

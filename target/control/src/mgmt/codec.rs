@@ -188,7 +188,7 @@ impl RequestHeader {
     /// Completes the request with its payload. The text ends at the first NUL.
     pub fn with_payload(self, payload: &[u8]) -> Result<MgmtRequest, MalformedMessage> {
         if payload.len() != self.payload_bytes {
-            return Err(MalformedMessage::Length { got: payload.len(), said: self.payload_bytes });
+            return Err(MalformedMessage::Length { actual: payload.len(), declared: self.payload_bytes });
         }
         let text = payload.split(|b| *b == 0).next().unwrap_or_default();
         let text = std::str::from_utf8(text).map_err(|_| MalformedMessage::NotText)?;
@@ -325,7 +325,7 @@ mod tests {
         bytes[LEN_OFFSET..LEN_OFFSET + 4].copy_from_slice(&(120 + 8193u32).to_ne_bytes());
         assert_eq!(decode(&bytes), Err(MalformedMessage::TooLong(8193, 8192)));
         bytes[LEN_OFFSET..LEN_OFFSET + 4].copy_from_slice(&121u32.to_ne_bytes());
-        assert_eq!(decode(&bytes), Err(MalformedMessage::Length { got: 0, said: 1 }));
+        assert_eq!(decode(&bytes), Err(MalformedMessage::Length { actual: 0, declared: 1 }));
         assert_eq!(ResponseHeader::decode(&[0; 8]), Err(MalformedMessage::TooShort(0)));
     }
 

@@ -24,7 +24,7 @@ impl EngineBackend {
         let connections: Arc<BTreeSet<_>> = Arc::new(connections.iter().copied().collect());
         self.query_workers(|reply| WorkerMessage::RequestLogout {
             connections: Arc::clone(&connections),
-            answer: reply,
+            reply,
         })
         .into_iter()
         .sum()

@@ -92,7 +92,7 @@ impl EngineBackend {
         let ended =
             self.shared.units().into_iter().filter_map(|u| Some((u.handle, u.ended_session_totals.view()?)));
         let active =
-            self.query_workers(|reply| WorkerMessage::AllStats { answer: reply }).into_iter().flatten();
+            self.query_workers(|reply| WorkerMessage::AllStats { reply }).into_iter().flatten();
         ended.chain(active).for_each(|(unit, stats)| all.entry(unit).or_default().push(stats));
         all
     }
@@ -149,7 +149,7 @@ impl EngineBackend {
     pub fn reopen(&self, name: &str) {
         self.sync_with_device(name);
         for unit in self.luns_backed_by(name) {
-            self.query_workers(|reply| WorkerMessage::ReopenUnit { unit: unit.handle, answer: reply });
+            self.query_workers(|reply| WorkerMessage::ReopenUnit { unit: unit.handle, reply });
             unit.lu.device_reopened();
         }
     }
@@ -262,7 +262,7 @@ impl EngineBackend {
         };
         let old = set(None);
         *base::lock(&unit.backing_file) = None;
-        self.query_workers(|reply| WorkerMessage::ReopenUnit { unit: unit.handle, answer: reply });
+        self.query_workers(|reply| WorkerMessage::ReopenUnit { unit: unit.handle, reply });
         old.iter().for_each(|old| self.flush_before_close(&**old));
         drop(old);
         let device = self.open_device(spec).inspect_err(|reason| {
@@ -281,7 +281,7 @@ impl EngineBackend {
         }
         set(device);
         // The LUN is still offline. Commands that a rate limit has delayed in the meantime were not meant for this medium either.
-        self.query_workers(|reply| WorkerMessage::ReopenUnit { unit: unit.handle, answer: reply });
+        self.query_workers(|reply| WorkerMessage::ReopenUnit { unit: unit.handle, reply });
         Ok(())
     }
 }
@@ -406,14 +406,14 @@ impl Backend for EngineBackend {
     }
 
     fn is_busy(&self, handle: LunHandle) -> bool {
-        self.query_workers(|reply| WorkerMessage::CountTasks { unit: handle, answer: reply })
+        self.query_workers(|reply| WorkerMessage::CountTasks { unit: handle, reply })
             .iter()
             .any(|&n| n > 0)
     }
 
     fn close_lun(&mut self, handle: LunHandle) -> Result<(), MgmtError> {
         let unit = self.shared.unit(handle).ok_or(TgtError::NoLun)?;
-        self.query_workers(|reply| WorkerMessage::CloseUnit { unit: handle, answer: reply });
+        self.query_workers(|reply| WorkerMessage::CloseUnit { unit: handle, reply });
         self.shared.remove_from_index(&unit);
         self.shared.remove_unit(handle);
         unit.device().iter().for_each(|device| self.flush_before_close(&**device));
@@ -436,7 +436,7 @@ impl Backend for EngineBackend {
 
     fn lun_stats(&self, handle: LunHandle) -> Vec<NexusStats> {
         let mut all: Vec<NexusStats> = self
-            .query_workers(|reply| WorkerMessage::UnitStats { unit: handle, answer: reply })
+            .query_workers(|reply| WorkerMessage::UnitStats { unit: handle, reply })
             .into_iter()
             .flatten()
             .collect();
@@ -451,7 +451,7 @@ impl Backend for EngineBackend {
 
     fn sessions(&self, tid: Tid) -> Vec<SessionView> {
         let mut all: Vec<SessionView> = self
-            .query_workers(|reply| WorkerMessage::Sessions { tid, answer: reply })
+            .query_workers(|reply| WorkerMessage::Sessions { tid, reply })
             .into_iter()
             .flatten()
             .collect();
@@ -465,7 +465,7 @@ impl Backend for EngineBackend {
 
     fn drop_connection(&mut self, tid: Tid, sid: u64, cid: u32) -> Result<(), MgmtError> {
         let replies =
-            self.query_workers(|reply| WorkerMessage::DropConnection { tid, sid, cid, answer: reply });
+            self.query_workers(|reply| WorkerMessage::DropConnection { tid, sid, cid, reply });
         match replies.iter().find(|(session, _)| *session) {
             None => Err(TgtError::NoSession.into()),
             Some((_, false)) => Err(TgtError::NoConnection.into()),
@@ -474,7 +474,7 @@ impl Backend for EngineBackend {
     }
 
     fn drop_sessions(&mut self, tid: Tid, sid: Option<u64>) {
-        self.query_workers(|reply| WorkerMessage::DropSessions { tid, sid, answer: reply });
+        self.query_workers(|reply| WorkerMessage::DropSessions { tid, sid, reply });
     }
 
     fn open_portal(&mut self, host: Option<&str>, port: u16, tag: u16) -> Result<Vec<SocketAddr>, MgmtError> {
@@ -525,7 +525,7 @@ impl Backend for EngineBackend {
     fn close_portal(&mut self, address: SocketAddr) -> Result<(), MgmtError> {
         let at = self.listening.iter().position(|&a| a == address).ok_or(TgtError::InvalidRequest)?;
         self.listening.remove(at);
-        self.query_workers(|reply| WorkerMessage::Unlisten { address, answer: reply });
+        self.query_workers(|reply| WorkerMessage::Unlisten { address, reply });
         Ok(())
     }
 
@@ -561,7 +561,7 @@ impl EngineBackend {
     pub(super) fn listen_on_first_worker(&self, socket: std::os::fd::OwnedFd, address: SocketAddr, tag: u16) {
         let Some(mailbox) = self.shared.mailboxes().first() else { return };
         let (reply, done) = sync_channel(1);
-        let mut message = WorkerMessage::Listen { socket, address, tag, answer: reply };
+        let mut message = WorkerMessage::Listen { socket, address, tag, reply };
         while let Err(full) = mailbox.send(message) {
             if !mailbox.is_open() {
                 break;

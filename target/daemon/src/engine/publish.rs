@@ -28,7 +28,7 @@ impl EngineBackend {
         let removed = old.targets.iter().filter(|t| snapshot.target(t.tid).is_none());
         let tids: Arc<[Tid]> = changed.iter().map(|(new, _)| new.tid).chain(removed.map(|t| t.tid)).collect();
         if !tids.is_empty() {
-            self.query_workers(|reply| WorkerMessage::Refresh { targets: Arc::clone(&tids), answer: reply });
+            self.query_workers(|reply| WorkerMessage::Refresh { targets: Arc::clone(&tids), reply });
         }
         for (new, before) in changed {
             if before

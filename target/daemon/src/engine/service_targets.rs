@@ -157,7 +157,7 @@ impl EngineBackend {
         for address in
             self.service_only_portals.extract_if(.., |own| !wanted.contains(own)).collect::<Vec<_>>()
         {
-            self.query_workers(|reply| WorkerMessage::Unlisten { address, answer: reply });
+            self.query_workers(|reply| WorkerMessage::Unlisten { address, reply });
         }
         for &address in wanted {
             if self.listening.iter().chain(&self.service_only_portals).any(|own| covers(*own, address)) {

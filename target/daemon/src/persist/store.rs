@@ -45,7 +45,7 @@ impl ConfigStore {
         let path = path.into();
         if let Some(dir) = path.parent() {
             let what = "create the directory";
-            state::make_dir(dir).map_err(|source| PersistError::Io { path: dir.to_owned(), what, source })?;
+            state::make_dir(dir).map_err(|source| PersistError::Io { path: dir.to_owned(), operation: what, source })?;
         }
         let changes_path = path.with_extension("changes");
         Ok(ConfigStore { path, changes_path, base: None, changes: None })
@@ -214,7 +214,7 @@ impl ChangeLog {
 }
 
 pub(super) fn refused(path: &Path, what: &'static str, source: io::Error) -> PersistError {
-    PersistError::Io { path: path.to_owned(), what, source }
+    PersistError::Io { path: path.to_owned(), operation: what, source }
 }
 
 /// Reads a file. `None` if it does not exist.

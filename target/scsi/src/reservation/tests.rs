@@ -621,10 +621,10 @@ fn step_strategy() -> impl Strategy<Value = RandomStep> {
     let fields = (0..8u8, prop_oneof![1..9u8, Just(0x11)], 0..4u64, 0..4u64, prop_oneof![0..16u8]);
     prop_oneof![
         12 => (who.clone(), fields, 0..5u8).prop_map(|(who, (action, kind, key, action_key, flags), other)| {
-            RandomStep::Out { who, action, kind, key, action_key, flags, other }
+            RandomStep::Out { nexus: who, action, kind, key, action_key, flags, other }
         }),
         2 => (who.clone(), any::<[u8; 10]>(), proptest::collection::vec(any::<u8>(), 0..80))
-            .prop_map(|(who, cdb, data)| RandomStep::Raw { who, cdb, data }),
+            .prop_map(|(who, cdb, data)| RandomStep::Raw { nexus: who, cdb, data }),
         1 => who.clone().prop_map(RandomStep::Reserve),
         1 => who.clone().prop_map(RandomStep::Release),
         1 => who.clone().prop_map(RandomStep::Detach),

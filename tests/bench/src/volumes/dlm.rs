@@ -49,7 +49,7 @@ impl DlmNodes {
             nodes.each(|machine| {
                 machine.handle_group_event(
                     NOW,
-                    &GroupEvent::Active { life: incarnation_of(node), epoch: Epoch(1) },
+                    &GroupEvent::Active { incarnation: incarnation_of(node), epoch: Epoch(1) },
                 );
                 machine.handle_lease(NOW, Mono::NEVER);
             });

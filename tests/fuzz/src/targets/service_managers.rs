@@ -65,7 +65,7 @@ fn run(input: &[u8]) {
         };
         pair.events.extend([
             GroupEvent::Members(members),
-            GroupEvent::Active { life: incarnation_of(node), epoch: Epoch(1) },
+            GroupEvent::Active { incarnation: incarnation_of(node), epoch: Epoch(1) },
         ]);
         pair.exchange_messages();
     }

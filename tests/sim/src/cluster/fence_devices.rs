@@ -161,10 +161,10 @@ impl ClusterSim {
         match condition {
             DeviceCondition::Hung if fakes_success => self.push(after, answer(Ok(()))),
             DeviceCondition::Working => {
-                self.push(after, ClusterEvent::Effect { by, incarnation, run: run.clone(), answer: after });
+                self.push(after, ClusterEvent::Effect { by, incarnation, run: run.clone(), reply_delay: after });
             }
             DeviceCondition::RepliesLate => {
-                self.push(after, ClusterEvent::Effect { by, incarnation, run: run.clone(), answer: limit });
+                self.push(after, ClusterEvent::Effect { by, incarnation, run: run.clone(), reply_delay: limit });
             }
             DeviceCondition::Fails => self.push(after, answer(Err("no route to host".to_owned()))),
             DeviceCondition::Hung => {}
@@ -180,7 +180,7 @@ impl ClusterSim {
             self.push(answer, ClusterEvent::FenceReply { node: by, incarnation, id, result });
             // The refusal tells the node that its peer continues, as a refused write would. The engine reports it after the
             // reply.
-            self.push(answer + 1, ClusterEvent::Refused { node: by, incarnation, what: run.by.clone() });
+            self.push(answer + 1, ClusterEvent::Refused { node: by, incarnation, fenced: run.by.clone() });
             return;
         }
         if !storage && self.mutation == Some(Mutation::FalsePowerOff) {
@@ -252,7 +252,7 @@ impl ClusterSim {
         } else if self.active_incarnation(id).as_ref() == Some(&writer) {
             self.push(
                 MS,
-                ClusterEvent::Refused { node: id, incarnation: self.hosts[&id].incarnation, what: writer },
+                ClusterEvent::Refused { node: id, incarnation: self.hosts[&id].incarnation, fenced: writer },
             );
         }
     }

@@ -232,7 +232,7 @@ impl Initiator {
 
     fn resolve(&mut self) {
         for (token, unit) in std::mem::take(&mut self.limbo) {
-            self.events.push(InitiatorEvent::Ended { token, unit, end: CommandEnd::Resolved });
+            self.events.push(InitiatorEvent::Ended { token, lun: unit, result: CommandEnd::Resolved });
         }
     }
 

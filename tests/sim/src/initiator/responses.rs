@@ -279,7 +279,7 @@ impl Initiator {
     fn ended(&mut self, itt: u32, status: u8, sense: &[u8]) -> Result<(), Failure> {
         let Some(t) = self.tasks.remove(&itt) else { return Ok(()) };
         let end = CommandEnd::Status { status, sense: sense.to_vec(), data: t.data_in };
-        self.events.push(InitiatorEvent::Ended { token: t.request.token, unit: t.request.lun, end });
+        self.events.push(InitiatorEvent::Ended { token: t.request.token, lun: t.request.lun, result: end });
         Ok(())
     }
 
@@ -326,13 +326,13 @@ impl Initiator {
             if let Some(t) = self.tasks.remove(&itt) {
                 self.events.push(InitiatorEvent::Ended {
                     token: t.request.token,
-                    unit: t.request.lun,
-                    end: CommandEnd::Resolved,
+                    lun: t.request.lun,
+                    result: CommandEnd::Resolved,
                 });
             }
         }
         if response == TmfResponse::Complete {
-            self.events.push(InitiatorEvent::Managed { function: m.function, unit: m.lun });
+            self.events.push(InitiatorEvent::Managed { function: m.function, lun: m.lun });
         }
         Ok(())
     }

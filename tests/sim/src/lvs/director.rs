@@ -68,7 +68,7 @@ impl Director {
         let reach = match instance.peers.is_empty() {
             true => SyncTransport::Group { interface: INTERFACE.into(), address: IPVS_SYNC_GROUP, ttl: 1 },
             false => {
-                SyncTransport::Peers { own: address(node), others: instance.peers.iter().map(peer).collect() }
+                SyncTransport::Peers { local: address(node), peers: instance.peers.iter().map(peer).collect() }
             }
         };
         let mut vrrp = lvs_vrrp::VrrpStateMachine::default();

@@ -197,7 +197,7 @@ impl VoteTable {
             }
             Err(busy) => {
                 let left_ms = busy.remaining.as_millis().try_into().unwrap_or(u32::MAX);
-                WitnessReply::HeldByOther { by: busy.by, left_ms }
+                WitnessReply::HeldByOther { by: busy.by, remaining_ms: left_ms }
             }
         });
         if writes { self.persist_then_reply(cluster, reply) } else { HandlerResult::Now(reply) }
@@ -213,7 +213,7 @@ impl VoteTable {
             if is_taken(lease) {
                 WitnessReply::Done
             } else {
-                WitnessReply::HeldByOther { by: lease.holder(now), left_ms: 0 }
+                WitnessReply::HeldByOther { by: lease.holder(now), remaining_ms: 0 }
             }
         });
         if reply == WitnessReply::Done {

@@ -76,7 +76,7 @@ impl Configuration {
             }
             Some(DirectMessage::Request(version)) if version == self.file => {
                 for piece in TextChunk::all(&self.text) {
-                    self.send(peer, &DirectMessage::Text { version, piece });
+                    self.send(peer, &DirectMessage::Text { version, chunk: piece });
                 }
             }
             Some(DirectMessage::Text { version, chunk: piece }) => self.handle_chunk(peer, version, &piece),

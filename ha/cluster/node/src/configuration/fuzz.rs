@@ -182,7 +182,7 @@ fn inject(world: &mut World, kind: u8, epoch: u64, bytes: &[u8]) {
         for piece in TextChunk::all(&text) {
             world.order.push_back((
                 FAULTY_NODE,
-                ConfBroadcast::Offer { epoch: Epoch(epoch), version, piece }.encode(),
+                ConfBroadcast::Offer { epoch: Epoch(epoch), version, chunk: piece }.encode(),
             ));
         }
         return;
@@ -216,7 +216,7 @@ mod tests {
         let ballot = Ballot { epoch, number: 1 };
         let piece = |text: &str| TextChunk { first: true, last: true, text: text.into() };
         let next = text(8);
-        let offer = ConfBroadcast::Offer { epoch, version: ConfVersion::of(8, &next), piece: piece(&next) };
+        let offer = ConfBroadcast::Offer { epoch, version: ConfVersion::of(8, &next), chunk: piece(&next) };
         let have = VersionReport {
             file: ConfVersion::of(9, "x"),
             prepared: None,
@@ -233,7 +233,7 @@ mod tests {
         let direct = [
             DirectMessage::Announce { version, valid: true },
             DirectMessage::Request(current),
-            DirectMessage::Text { version, piece: piece("") },
+            DirectMessage::Text { version, chunk: piece("") },
         ];
         let samples: Vec<(u8, Vec<u8>)> = broadcasts
             .iter()

@@ -500,7 +500,7 @@ impl Configuration {
     fn offer(&mut self, version: ConfVersion, text: &str) {
         let Some(epoch) = self.view.as_ref().map(|s| s.epoch) else { return };
         for piece in TextChunk::all(text) {
-            self.send_broadcast(&ConfBroadcast::Offer { epoch, version, piece });
+            self.send_broadcast(&ConfBroadcast::Offer { epoch, version, chunk: piece });
         }
     }
 

@@ -244,7 +244,7 @@ impl Node {
             self.log(format!("[CMAN] {reason}"));
             self.groups.evict(reason);
             self.emit_group_events();
-            self.emit_event(NodeEvent::Evicted { why: reason.into() });
+            self.emit_event(NodeEvent::Evicted { reason: reason.into() });
         }
     }
 

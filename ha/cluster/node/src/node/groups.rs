@@ -168,7 +168,7 @@ impl Node {
 
     pub(super) fn emit_group_events(&mut self) {
         for (group, news) in self.groups.take_pending_events() {
-            self.emit_event(NodeEvent::Group { group, news });
+            self.emit_event(NodeEvent::Group { group, event: news });
         }
     }
 }

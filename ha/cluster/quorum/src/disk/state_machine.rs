@@ -284,7 +284,7 @@ impl Qdisk {
             let reason = self.io_error.clone().unwrap_or_else(|| "the disk is not responding".into());
             let reason = format!("no write to the quorum disk succeeded for {:?}: {reason}", self.lease);
             self.log(format!("{reason}; this node is no longer the master"));
-            self.emit(QdiskOutput::ReleaseVote { why: reason });
+            self.emit(QdiskOutput::ReleaseVote { reason });
         }
         self.step_down(cx);
     }
@@ -366,7 +366,7 @@ impl Qdisk {
     /// Gives up the master role: first the node stops using the votes, then the disk is updated.
     pub(super) fn release(&mut self, reason: String) {
         self.role = ElectionRole::Leaving;
-        self.emit(QdiskOutput::ReleaseVote { why: reason });
+        self.emit(QdiskOutput::ReleaseVote { reason });
     }
 
     /// Starts the next I/O, if one is due.

@@ -242,7 +242,7 @@ impl LockTable {
     pub fn demote(&mut self, l: u32) {
         let Lock { queue, holder, id, resource, .. } = *self.lock(l);
         let family = self.resource(resource).shard;
-        self.effects.push(HolderNotification::Demoted { who: holder, id, family });
+        self.effects.push(HolderNotification::Demoted { holder, id, shard: family });
         self.dequeue(l);
         let lock = self.lock_mut(l);
         (lock.mode, lock.status_flags) = (Some(Mode::Nl), lock.status_flags | DEMOTED);
@@ -362,7 +362,7 @@ impl LockTable {
         if lock.notified_mode.is_none_or(|notified_mode| notified_mode < mode) {
             lock.notified_mode = Some(mode);
             let Lock { holder, id, token, .. } = *lock;
-            self.effects.push(HolderNotification::Blocks { who: holder, id, token, family, mode });
+            self.effects.push(HolderNotification::Blocks { holder, id, token, shard: family, mode });
         }
     }
 

@@ -119,18 +119,18 @@ impl Lockspace {
         let (waits, released) = self.wait_edges(now);
         for waits in waits.chunks(WAITS_PER_MESSAGE) {
             let waits = waits.to_vec();
-            self.send_message(to, &Message::WaitEdges { number, is_last: false, waits, gone: Vec::new() });
+            self.send_message(to, &Message::WaitEdges { number, is_last: false, edges: waits, released: Vec::new() });
         }
         for released in released.chunks(WAITS_PER_MESSAGE) {
             let released = released.to_vec();
             self.send_message(
                 to,
-                &Message::WaitEdges { number, is_last: false, waits: Vec::new(), gone: released },
+                &Message::WaitEdges { number, is_last: false, edges: Vec::new(), released },
             );
         }
         self.send_message(
             to,
-            &Message::WaitEdges { number, is_last: true, waits: Vec::new(), gone: Vec::new() },
+            &Message::WaitEdges { number, is_last: true, edges: Vec::new(), released: Vec::new() },
         );
     }
 
@@ -243,7 +243,7 @@ impl Lockspace {
                 self.core.waiting_count < waiting || self.members.synced_members().len() > 1;
         } else {
             self.search.victim_master = Some(master);
-            self.send_message(master, &Message::Victim { name: &name, waits });
+            self.send_message(master, &Message::Victim { name: &name, waiter: waits });
         }
     }
 

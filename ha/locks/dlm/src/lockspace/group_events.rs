@@ -66,7 +66,7 @@ impl Lockspace {
                 if !was_joined {
                     // Report the loss even if there were no locks, because the node rejoins only after all of its groups have
                     // confirmed their release.
-                    self.events.push_back(LockEvent::Lost { why: reason.clone() });
+                    self.events.push_back(LockEvent::Lost { reason: reason.clone() });
                 }
             }
             GroupEvent::Ended { reason } => self.discard_all_locks(reason),
@@ -104,7 +104,7 @@ impl Lockspace {
         self.core.effects.clear();
         self.core.stalled.clear();
         if matches!(self.join_state, JoinState::In) {
-            self.events.push_back(LockEvent::Lost { why: reason.to_owned() });
+            self.events.push_back(LockEvent::Lost { reason: reason.to_owned() });
         }
         self.last = self.last.max(self.epoch);
         (self.join_state, self.is_active, self.epoch) = (JoinState::Out, false, 0);

@@ -138,7 +138,7 @@ impl Lockspace {
                 self.core.enqueue(l, LockQueue::Granted, false);
             }
             let master = self.shards[usize::from(family)].master;
-            let message = Message::Convert { family, id: lock.0, op, wanted: mode, flags, value: written };
+            let message = Message::Convert { shard: family, id: lock.0, op, requested: mode, flags, value: written };
             self.send_message(master, &message);
         }
         Ok(self.reply(lock.0))
@@ -179,7 +179,7 @@ impl Lockspace {
         } else {
             set_mark_bit(&mut self.core.lock_mut(l).status_flags, WROTE_VALUE, written.is_some());
             let master = self.shards[usize::from(family)].master;
-            self.send_message(master, &Message::Unlock { family, id: lock.0, op, value: written });
+            self.send_message(master, &Message::Unlock { shard: family, id: lock.0, op, value: written });
         }
         Ok(self.reply(lock.0))
     }
@@ -200,7 +200,7 @@ impl Lockspace {
         } else {
             self.core.lock_mut(l).status_flags |= CANCELLED;
             let master = self.shards[usize::from(family)].master;
-            self.send_message(master, &Message::Cancel { family, id: lock.0, op });
+            self.send_message(master, &Message::Cancel { shard: family, id: lock.0, op });
         }
         Ok(())
     }

@@ -344,11 +344,11 @@ impl Lockspace {
                     self.events.push_back(LockEvent::Blocks { lock: LockId(id), token, mode });
                 }
                 HolderNotification::Blocks { holder: who, id, shard: family, mode, .. } => {
-                    self.notify_holder(who, &Message::Blocks { family, id, mode });
+                    self.notify_holder(who, &Message::Blocks { shard: family, id, mode });
                 }
                 HolderNotification::Demoted { holder: LOCAL_HOLDER, .. } => {}
                 HolderNotification::Demoted { holder: who, id, shard: family } => {
-                    self.notify_holder(who, &Message::Demoted { family, id });
+                    self.notify_holder(who, &Message::Demoted { shard: family, id });
                 }
             }
         }
@@ -365,7 +365,7 @@ impl Lockspace {
     fn send_completion(&mut self, done: &RequestDone) {
         let RequestDone { shard: family, id, op, status, mode, status_flags: marks, .. } = *done;
         let value = Some(done.value).filter(|v| status == LockStatus::Granted && (v.number > 0 || !v.valid));
-        self.notify_holder(done.holder, &Message::Done { family, id, op, status, mode, marks, value });
+        self.notify_holder(done.holder, &Message::Done { shard: family, id, op, status, mode, status_flags: marks, value });
     }
 
     fn reply(&mut self, id: u64) -> LockReply {

@@ -72,7 +72,7 @@ impl Lockspace {
             self.finish_retiring_if_done();
         }
         for (to, families) in moves {
-            self.queue_broadcast(&LockspaceBroadcast::Move { to, families });
+            self.queue_broadcast(&LockspaceBroadcast::Move { to, shards: families });
         }
     }
 

@@ -68,7 +68,7 @@ impl Lockspace {
                 self.shard_rebuilds.iter_mut().for_each(|g| g.shards.retain(|f| *f != family));
                 self.stop_mastering(family, to, was_complete);
                 if was_doubtful {
-                    self.send_message(to, &Message::ValuesLost { family });
+                    self.send_message(to, &Message::ValuesLost { shard: family });
                 }
             }
             if to == self.me {

@@ -38,7 +38,7 @@ impl Nodes {
         self.members(vec![incarnation_of(node)], &[]);
         let now = self.now;
         self.node(node)
-            .handle_group_event(now, &GroupEvent::Active { life: incarnation_of(node), epoch: Epoch(1) });
+            .handle_group_event(now, &GroupEvent::Active { incarnation: incarnation_of(node), epoch: Epoch(1) });
         self.node(node).handle_lease(now, Mono::NEVER);
         self.deliver_all();
         assert!(self.events.contains(&(node, LockEvent::Joined)));
@@ -319,7 +319,7 @@ fn no_lock_is_granted_without_quorum() {
         assert_eq!(why.blockers, [GrantBlocker::Quorum]);
         nodes
             .node(0)
-            .handle_group_event(now, &GroupEvent::Active { life: incarnation_of(0), epoch: Epoch(2) });
+            .handle_group_event(now, &GroupEvent::Active { incarnation: incarnation_of(0), epoch: Epoch(2) });
     }
     nodes.events.clear();
     assert_eq!(nodes.unlock(0, held, Flags::NONE, 0).unwrap().status, LockStatus::Unlocked);
@@ -347,7 +347,7 @@ fn suspended_master_does_not_refuse_free_lock() {
         assert_eq!(nodes.lock(1 - master, &name, Mode::Ex, Flags::NOQUEUE), None);
         nodes
             .node(master)
-            .handle_group_event(now, &GroupEvent::Active { life: incarnation_of(master), epoch: Epoch(2) });
+            .handle_group_event(now, &GroupEvent::Active { incarnation: incarnation_of(master), epoch: Epoch(2) });
         nodes.deliver_all();
         let ends = nodes.events.iter().filter_map(|(node, event)| match event {
             LockEvent::Done(done) => Some((*node, done.status)),
@@ -418,11 +418,11 @@ fn evicted_node_is_notified_of_lost_locks() {
     assert_eq!(nodes.lock(1, &name, Mode::Ex, Flags::NONE), None);
     nodes.events.clear();
     let now = nodes.now;
-    nodes.node(1).handle_group_event(now, &GroupEvent::Evicted { why: "it was fenced".into() });
+    nodes.node(1).handle_group_event(now, &GroupEvent::Evicted { reason: "it was fenced".into() });
     nodes.deliver_all();
     let Some((_, LockEvent::Done(done))) = nodes.events.first() else { panic!("{:?}", nodes.events) };
     assert_eq!((done.status, done.mode), (LockStatus::Lost, None));
-    assert_eq!(nodes.events[1], (1, LockEvent::Lost { why: "it was fenced".into() }));
+    assert_eq!(nodes.events[1], (1, LockEvent::Lost { reason: "it was fenced".into() }));
     let request = LockRequest { name: b"r", mode: Mode::Nl, flags: Flags::NONE, pid: 1, token: 1 };
     assert_eq!(nodes.node(1).lock(now, &request), Err(LockRefusal::NoMember));
 }
@@ -444,7 +444,7 @@ fn unused_resources_are_freed() {
 #[test]
 fn node_evicted_before_joining_lockspace_is_notified() {
     let (now, why) = (Mono::from_nanos(1), "the other nodes continued without this node".to_owned());
-    let evicted = GroupEvent::Evicted { why: why.clone() };
+    let evicted = GroupEvent::Evicted { reason: why.clone() };
     let mut machine = Lockspace::new(LockspaceConfig { me: incarnation_of(1).node, id: 1, tail: 0 });
     let all = vec![incarnation_of(0).node, incarnation_of(1).node];
     let join_event = GroupEvent::Members(GroupMembers {
@@ -459,7 +459,7 @@ fn node_evicted_before_joining_lockspace_is_notified() {
         machine.handle_group_event(now, &evicted);
         assert_eq!(
             [machine.poll_event(), machine.poll_event()],
-            [Some(LockEvent::Lost { why: why.clone() }), None]
+            [Some(LockEvent::Lost { reason: why.clone() }), None]
         );
     }
 }

@@ -95,7 +95,7 @@ impl World {
         self.cluster.epoch += 1;
         let epoch = Epoch(self.cluster.epoch);
         for (node, incarnation) in self.cluster.group.clone() {
-            self.queue_group_event(node, GroupEvent::Active { life: incarnation, epoch });
+            self.queue_group_event(node, GroupEvent::Active { incarnation, epoch });
         }
     }
 
@@ -218,7 +218,7 @@ impl World {
             self.with_lockspace(node, |machine, now| {
                 machine.handle_group_event(
                     now,
-                    &GroupEvent::Evicted { why: "the other nodes continued without this node".into() },
+                    &GroupEvent::Evicted { reason: "the other nodes continued without this node".into() },
                 );
             });
             self.confirm_fenced(node);

@@ -117,8 +117,8 @@ impl SimulatedSite {
             SyncTransport::Group { interface: "eth0".into(), address: IPVS_SYNC_GROUP, ttl: 1 }
         } else {
             SyncTransport::Peers {
-                own: address(node),
-                others: (0..self.nodes).filter(|n| *n != node).map(address).collect(),
+                local: address(node),
+                peers: (0..self.nodes).filter(|n| *n != node).map(address).collect(),
             }
         };
         let (settings, now) =

@@ -86,7 +86,7 @@ impl World {
         // Quorum is suspended during the view change.
         self.notify_each(&GroupEvent::Suspended);
         self.notify_each(&GroupEvent::Members(members));
-        self.notify_each(&GroupEvent::Active { life: incarnation_of(0), epoch: Epoch(1) });
+        self.notify_each(&GroupEvent::Active { incarnation: incarnation_of(0), epoch: Epoch(1) });
     }
 
     /// Wakes all daemons after a change in node status.
@@ -231,7 +231,7 @@ impl World {
         if let Some(daemon) = &mut self.hosts[node].daemon {
             daemon.lease = Mono::ZERO;
         }
-        self.notify(node, GroupEvent::Evicted { why: "declared dead by the other nodes".into() });
+        self.notify(node, GroupEvent::Evicted { reason: "declared dead by the other nodes".into() });
     }
 
     pub fn fenced(&mut self, node: usize) {
@@ -257,7 +257,7 @@ impl World {
             (std::mem::take(&mut daemon.deferred_events), daemon.inbox.len(), daemon.outbox.len());
         match host.member_state {
             MemberState::In => {
-                self.notify(node, GroupEvent::Active { life: incarnation_of(node), epoch: Epoch(1) });
+                self.notify(node, GroupEvent::Active { incarnation: incarnation_of(node), epoch: Epoch(1) });
             }
             MemberState::Outside => self.schedule(node, (1, 300), SimEvent::Join),
             MemberState::Victim | MemberState::Offline => self.evict(node),

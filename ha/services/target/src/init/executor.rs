@@ -55,7 +55,7 @@ pub enum StepAction {
 impl StepAction {
     /// Builds a command from a line of words separated by spaces.
     pub fn run(line: &str) -> StepAction {
-        StepAction::Run { words: line.split(' ').map(str::to_owned).collect(), input: String::new() }
+        StepAction::Run { args: line.split(' ').map(str::to_owned).collect(), input: String::new() }
     }
 
     /// The equivalent shell command, with passwords masked. `None` for a step that only waits.

@@ -358,7 +358,7 @@ impl InitPlan {
         }
         let path = here.quorum_disk_device.as_ref().unwrap_or(path);
         let words = ["mkqdisk", "-c", path, "-l", &options.name].map(str::to_owned).to_vec();
-        self.add(HostRole::Local, StepAction::Run { words, input: "y\n".into() });
+        self.add(HostRole::Local, StepAction::Run { args: words, input: "y\n".into() });
         Ok(())
     }
 

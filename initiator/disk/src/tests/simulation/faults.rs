@@ -97,9 +97,9 @@ impl Simulation {
         link.generation += 1;
         let turn = link.generation;
         let away = self.random.pick(&[500, 20_000, 3_000_000]);
-        self.schedule(0, away, SimulationEvent::Up { path, turn });
+        self.schedule(0, away, SimulationEvent::Up { path, generation: turn });
         if self.random.one_in(4) {
-            self.schedule(0, away, SimulationEvent::Fail { path, turn });
+            self.schedule(0, away, SimulationEvent::Fail { path, generation: turn });
         }
     }
 
@@ -112,7 +112,7 @@ impl Simulation {
             if self.lax { self.target.close(session) } else { self.target.logout(session) }
         }
         if !self.lax && self.target.is_settling() {
-            return self.schedule(50, 200, SimulationEvent::Up { path, turn });
+            return self.schedule(50, 200, SimulationEvent::Up { path, generation: turn });
         }
         // Sometimes a new session replaces the old one, and its scan consumes the unit attention.
         let others = self.links.iter().any(|l| l.session.is_some());

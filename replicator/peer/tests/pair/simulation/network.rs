@@ -88,7 +88,7 @@ impl PairSimulation {
         let at = (self.time.now() + delay).max(self.arrivals[to][socket]);
         self.arrivals[to][socket] = at;
         self.sockets[to][socket].push_back(wire);
-        self.time.at(at, SimEvent::Deliver { to, data, line: self.connection_number });
+        self.time.at(at, SimEvent::Deliver { to, data, connection: self.connection_number });
     }
 
     pub(super) fn deliver(&mut self, to: usize, data: bool, line: u32) {
@@ -98,7 +98,7 @@ impl PairSimulation {
         let now = self.time.now();
         if data && self.nodes[to].resource.is_busy() {
             // The busy node does not read its data socket.
-            self.time.after(us(200), SimEvent::Deliver { to, data, line });
+            self.time.after(us(200), SimEvent::Deliver { to, data, connection: line });
             return;
         }
         let Some(wire) = self.sockets[to][usize::from(data)].pop_front() else { return };

@@ -194,7 +194,7 @@ impl Admission {
         let broadcast_guard = shared.broadcast_lock();
         for (index, mailbox) in mailboxes.iter().enumerate() {
             let mut message =
-                WorkerMessage::Fence { closing: Arc::clone(fence), index, answer: reply.clone() };
+                WorkerMessage::Fence { closing: Arc::clone(fence), index, reply: reply.clone() };
             while let Err(full) = mailbox.send(message) {
                 if !mailbox.is_open() {
                     return Err(FenceError::ShutDown);

@@ -108,7 +108,7 @@ impl ReplicaSim {
                     (Some(line), cluster.time.now(), cluster.time.now());
             }
             let after = self.random.time(us(100), us(5000));
-            cluster.plan(after, ReplicaEvent::Join { node, line });
+            cluster.plan(after, ReplicaEvent::Join { node, connection: line });
         }
     }
 
@@ -133,7 +133,7 @@ impl ReplicaSim {
         line.sockets[to][usize::from(data)].push_back(wire);
         cluster
             .time
-            .at(*last, super::ClusterEvent::Replica(ReplicaEvent::PacketArrived { to, line: number, data }));
+            .at(*last, super::ClusterEvent::Replica(ReplicaEvent::PacketArrived { to, connection: number, data }));
     }
 
     pub fn deliver_packet(&mut self, cluster: &mut ClusterSim, to: usize, line: u32, data: bool) {
@@ -141,16 +141,16 @@ impl ReplicaSim {
         if live.connection != Some(line) {
             if live.greets == Some(line) {
                 // The packet is read after the handshake has finished.
-                cluster.plan(us(200), ReplicaEvent::PacketArrived { to, line, data });
+                cluster.plan(us(200), ReplicaEvent::PacketArrived { to, connection: line, data });
             }
             return;
         }
         // A state machine that must first read more metadata does not read its data socket.
         if data && live.state_machine.resource.is_busy() {
-            return cluster.plan(us(200), ReplicaEvent::PacketArrived { to, line, data });
+            return cluster.plan(us(200), ReplicaEvent::PacketArrived { to, connection: line, data });
         }
         if !self.carries(cluster, 1 - to) {
-            return cluster.plan(RETRANSMIT_INTERVAL, ReplicaEvent::PacketArrived { to, line, data });
+            return cluster.plan(RETRANSMIT_INTERVAL, ReplicaEvent::PacketArrived { to, connection: line, data });
         }
         let socket = self.lines.get_mut(&line).map(|line| &mut line.sockets[to][usize::from(data)]);
         let now = cluster.time.now();
@@ -178,7 +178,7 @@ impl ReplicaSim {
         let last = last.into_iter().flatten().max().unwrap_or(now).max(now);
         cluster
             .time
-            .at(last + us(50), super::ClusterEvent::Replica(ReplicaEvent::Closed { node: 1 - node, line }));
+            .at(last + us(50), super::ClusterEvent::Replica(ReplicaEvent::Closed { node: 1 - node, connection: line }));
         self.drop_connection(Some(line), node);
         if was_connected {
             cluster.trace.log(now, format_args!("replica {node}: closes connection {line}"));
@@ -206,7 +206,7 @@ impl ReplicaSim {
         let unread =
             self.lines.get(&line).is_some_and(|line| line.sockets[node].iter().any(|s| !s.is_empty()));
         if unread || !self.carries(cluster, 1 - node) {
-            return cluster.plan(RETRANSMIT_INTERVAL, ReplicaEvent::Closed { node, line });
+            return cluster.plan(RETRANSMIT_INTERVAL, ReplicaEvent::Closed { node, connection: line });
         }
         self.close_peer_link(cluster, node);
     }

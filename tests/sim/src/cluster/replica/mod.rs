@@ -246,7 +246,7 @@ impl ClusterSim {
         let host = self.host_mut(NODES[node]);
         host.replica_state.last = host.replica_state.last.max(now + late);
         let (at, incarnation) = (host.replica_state.last, host.incarnation);
-        self.time.at(at, ClusterEvent::Replica(ReplicaEvent::Message { node, incarnation, mail: message }));
+        self.time.at(at, ClusterEvent::Replica(ReplicaEvent::Message { node, incarnation, message }));
     }
 
     /// Whether a node may complete client requests now, as in `ha_engine::Group::may_act`.

@@ -75,7 +75,7 @@ impl VolumeSim {
                 let (after, live) = (self.random.time(us(100), us(3000)), self.nodes.get(&node)?);
                 cluster.schedule_volume_event(
                     after,
-                    VolumeEvent::Read { node, incarnation: live.incarnation, who: client },
+                    VolumeEvent::Read { node, incarnation: live.incarnation, client },
                 );
             }
             (ActivationStep::Reads, ClientEvent::Read) => {

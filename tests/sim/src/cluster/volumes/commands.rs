@@ -105,7 +105,7 @@ impl VolumeSim {
                 let (after, live) = (self.random.time(us(100), us(3000)), self.nodes.get(&node)?);
                 cluster.schedule_volume_event(
                     after,
-                    VolumeEvent::Read { node, incarnation: live.incarnation, who: ClientId::Command },
+                    VolumeEvent::Read { node, incarnation: live.incarnation, client: ClientId::Command },
                 );
                 let seqno = self.disks.read().group.seqno;
                 if value.is_some_and(|value| value != u64::from(seqno)) {

@@ -97,7 +97,7 @@ impl VolumeSim {
         self.lines.all.insert(line, DlmConnection { ends: [node, peer], flight, last, stalled_since: None });
         let after = self.random.time(us(50), us(5000));
         cluster
-            .schedule_volume_event(after, VolumeEvent::Accept { node: peer, incarnation, peer: node, line });
+            .schedule_volume_event(after, VolumeEvent::Accept { node: peer, incarnation, peer: node, connection: line });
         self.establish(cluster, node, peer, line);
     }
 
@@ -139,7 +139,7 @@ impl VolumeSim {
         line.flight[end].push_back(frame);
         cluster
             .time
-            .at(at, super::ClusterEvent::Volumes(VolumeEvent::FrameArrived { to, from, line: number }));
+            .at(at, super::ClusterEvent::Volumes(VolumeEvent::FrameArrived { to, from, connection: number }));
     }
 
     pub fn deliver_frame(&mut self, cluster: &mut ClusterSim, to: NodeId, from: NodeId, number: u64) {
@@ -152,7 +152,7 @@ impl VolumeSim {
         if !reads {
             // The receiver has not accepted the connection yet, or must first receive the events that the sender has seen.
             return cluster
-                .schedule_volume_event(us(1000), VolumeEvent::FrameArrived { to, from, line: number });
+                .schedule_volume_event(us(1000), VolumeEvent::FrameArrived { to, from, connection: number });
         }
         let (now, carries) = (cluster.time.now(), self.carries(cluster, from, to));
         let Some(line) = self.lines.all.get_mut(&number) else { return };
@@ -162,7 +162,7 @@ impl VolumeSim {
             }
             return cluster.schedule_volume_event(
                 RETRANSMIT_INTERVAL,
-                VolumeEvent::FrameArrived { to, from, line: number },
+                VolumeEvent::FrameArrived { to, from, connection: number },
             );
         }
         line.stalled_since = None;
@@ -185,7 +185,7 @@ impl VolumeSim {
         for (node, peer) in [(line.ends[0], line.ends[1]), (line.ends[1], line.ends[0])] {
             let most = if self.random.one_in(8) { 2_000_000 } else { 60_000 };
             let after = self.random.time(us(10), us(most));
-            cluster.schedule_volume_event(after, VolumeEvent::Notice { node, peer, line: number });
+            cluster.schedule_volume_event(after, VolumeEvent::Notice { node, peer, connection: number });
         }
     }
 

@@ -110,7 +110,7 @@ impl VolumeSim {
         live.client_timers.insert(client, number);
         cluster.schedule_volume_event(
             after,
-            VolumeEvent::ClientStep { node, incarnation: live.incarnation, who: client, number },
+            VolumeEvent::ClientStep { node, incarnation: live.incarnation, client, number },
         );
     }
 

@@ -53,10 +53,10 @@ impl VolumeSim {
             let after = self.random.time(us(10), us(200));
             cluster.schedule_volume_event(
                 after,
-                VolumeEvent::WriteCompleted { node, incarnation, number, is_good: false },
+                VolumeEvent::WriteCompleted { node, incarnation, number, succeeded: false },
             );
             let subject = write.writer;
-            cluster.push(super::super::MS, super::ClusterEvent::Refused { node, incarnation, what: subject });
+            cluster.push(super::super::MS, super::ClusterEvent::Refused { node, incarnation, fenced: subject });
             return;
         }
         let longest = if self.random.one_in(40) { WRITE_LATENCY_MAX } else { super::super::MS };
@@ -79,7 +79,7 @@ impl VolumeSim {
         let after = self.random.time(us(10), us(200));
         cluster.schedule_volume_event(
             after,
-            VolumeEvent::WriteCompleted { node, incarnation, number, is_good: true },
+            VolumeEvent::WriteCompleted { node, incarnation, number, succeeded: true },
         );
     }
 
