@@ -111,10 +111,10 @@ impl MappingTable {
                     pieces.extend(stripes.iter().enumerate().filter_map(of_stripe));
                 }
                 IndexedTarget::Error => {
-                    pieces.push(TargetRange::contiguous(RangeTarget::Error, 0, at, to - from))
+                    pieces.push(TargetRange::contiguous(RangeTarget::Error, 0, at, to - from));
                 }
                 IndexedTarget::Zero => {
-                    pieces.push(TargetRange::contiguous(RangeTarget::Zero, 0, at, to - from))
+                    pieces.push(TargetRange::contiguous(RangeTarget::Zero, 0, at, to - from));
                 }
             }
         }

@@ -271,7 +271,7 @@ impl CompletionHandler for Copier {
                 return self.send(vec![(token, content)]);
             }
             (Err(error), Some(part)) if request.op == Op::Read => {
-                work.read_error = Some((part.origin_chunk, error))
+                work.read_error = Some((part.origin_chunk, error));
             }
             (Err(error), _) => work.store_error = Some(error),
             (Ok(()), _) => {}

@@ -30,7 +30,7 @@ pub enum VgLockMode {
 #[derive(Debug, thiserror::Error)]
 pub enum LockError {
     /// Another process holds the lock.
-    #[error("{} is locked by {}{}", path.display(), named(holders), waited(*limit))]
+    #[error("{} is locked by {}{}", path.display(), describe_holders(holders), wait_suffix(*limit))]
     Busy {
         /// The lock file.
         path: PathBuf,

@@ -150,7 +150,7 @@ impl BtreeKind {
                 _ if !node.is_leaf() => each(ValueReferences::None, node.value_u64(entry))?,
                 ValueReferences::None => return Ok(()),
                 ValueReferences::Data => {
-                    each(ValueReferences::Data, mapping::unpack(node.value_u64(entry)).0)?
+                    each(ValueReferences::Data, mapping::unpack(node.value_u64(entry)).0)?;
                 }
                 ValueReferences::Trees => each(ValueReferences::Trees, node.value_u64(entry))?,
             }

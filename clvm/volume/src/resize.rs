@@ -52,6 +52,19 @@ fn physical_extents_used(group: &VolumeGroup, lv: &LogicalVolume) -> u32 {
     parts.filter_map(|name| group.lv(name)).map(LogicalVolume::extents).sum()
 }
 
+/// The error for a request whose `requested` size does not exceed the current size of `lv`.
+fn nothing_to_extend(lv: &LogicalVolume, request: &ExtendLv<'_>, requested: u32) -> VgChangeError {
+    let old = lv.extents();
+    let requested = match lv.segments.first().map(|segment| &segment.kind) {
+        // A percentage covers all images together.
+        Some(SegmentKind::Raid(raid)) if request.size.allows_fewer() => {
+            (requested / raid.legs.len().max(1) as u32).min(old)
+        }
+        _ => round_up_to_stripes(lv, requested),
+    };
+    if requested == old { VgChangeError::SameSize(requested, old) } else { VgChangeError::NotLarger(requested, old) }
+}
+
 /// `lvextend`: extends an LV.
 ///
 /// # Errors
@@ -66,18 +79,7 @@ pub fn extend(group: &VolumeGroup, request: &ExtendLv<'_>, context: &mut ChangeC
         false => requested.saturating_sub(old),
     };
     if more == 0 {
-        let requested = match lv.segments.first().map(|segment| &segment.kind) {
-            // A percentage covers all images together.
-            Some(SegmentKind::Raid(raid)) if request.size.allows_fewer() => {
-                (requested / raid.legs.len().max(1) as u32).min(old)
-            }
-            _ => round_up_to_stripes(lv, requested),
-        };
-        return Err(if requested == old {
-            VgChangeError::SameSize(requested, old)
-        } else {
-            VgChangeError::NotLarger(requested, old)
-        });
+        return Err(nothing_to_extend(lv, request, requested));
     }
     if old.checked_add(more).is_none_or(|new| new == u32::MAX) {
         return Err(too_large(group, u64::from(old) + u64::from(more)));

@@ -415,7 +415,7 @@ impl FsChange<'_> {
         };
         runs.retain(|run| run.end - run.start >= min_blocks);
         runs.iter().for_each(|run| {
-            self.queue_write(run.start * bytes, WriteSource::Discard((run.end - run.start) * bytes))
+            self.queue_write(run.start * bytes, WriteSource::Discard((run.end - run.start) * bytes));
         });
         Ok((runs.iter().map(|run| run.end - run.start).sum(), next))
     }

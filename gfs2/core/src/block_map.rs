@@ -157,7 +157,7 @@ impl FsChange<'_> {
         let (at, _) = self.allocate_for_inode(inode, 1)?;
         match JournalingMode::of(inode) {
             JournalingMode::Unjournaled => {
-                self.queue_write(at * self.geometry().bytes(), WriteSource::Bytes(bytes))
+                self.queue_write(at * self.geometry().bytes(), WriteSource::Bytes(bytes));
             }
             JournalingMode::Journaled => self.add_block_with(addr, at, bytes, BlockClass::JournaledData)?,
             JournalingMode::Table => {

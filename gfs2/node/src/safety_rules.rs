@@ -69,6 +69,6 @@ pub(crate) fn is_enforced(rule: SafetyRule) -> bool {
 }
 
 #[cfg(not(test))]
-pub(crate) const fn holds(_: SafetyRule) -> bool {
+pub(crate) const fn is_enforced(_: SafetyRule) -> bool {
     true
 }

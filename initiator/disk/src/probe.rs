@@ -206,7 +206,7 @@ impl LunProbe {
             CommandOutcome::Aborted => self.pause(cx, BUSY_RETRY_DELAY, "the command was aborted by a reset"),
             CommandOutcome::TimedOut => self.pause(cx, Duration::ZERO, "the command timed out"),
             CommandOutcome::Completed { status: Status::Good, .. } => {
-                self.on_good_status(&completed.received())
+                self.on_good_status(&completed.received());
             }
             CommandOutcome::Completed { status: Status::CheckCondition, sense, .. } => {
                 self.refused(cx, Sense::parse(sense), &completed.received());

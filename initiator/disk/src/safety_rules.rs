@@ -81,6 +81,6 @@ pub(crate) fn is_enforced(rule: SafetyRule) -> bool {
 /// Whether the rule holds.
 #[cfg(not(test))]
 #[inline(always)]
-pub(crate) fn holds(_: SafetyRule) -> bool {
+pub(crate) fn is_enforced(_: SafetyRule) -> bool {
     true
 }

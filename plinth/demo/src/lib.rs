@@ -73,17 +73,11 @@ fn run(arguments: &Arguments, argv: &[OsString]) -> Result<i32> {
         (Some(DemoCommand::Start { node }), _) => {
             commands::control_host(&folder, MachineAction::Start, node, json)?;
         }
-        (Some(DemoCommand::Cut { node }), _) => {
-            commands::control_host(&folder, MachineAction::Cut, node, json)?
-        }
-        (Some(DemoCommand::Heal { node }), _) => {
-            commands::control_host(&folder, MachineAction::Heal, node, json)?
-        }
         (Some(DemoCommand::Disconnect { node }), _) => {
-            commands::switch(&folder, MachineAction::Cut, node, json)?;
+            commands::control_host(&folder, MachineAction::Cut, node, json)?;
         }
         (Some(DemoCommand::Reconnect { node }), _) => {
-            commands::switch(&folder, MachineAction::Heal, node, json)?;
+            commands::control_host(&folder, MachineAction::Heal, node, json)?;
         }
         (Some(DemoCommand::Load(options)), _) => return load::run(&folder, options, json),
         (Some(DemoCommand::Status { wait }), _) => return status::run(&folder, *wait, json),

@@ -133,7 +133,7 @@ impl XmlPrinter {
         if !plugins.is_empty() {
             self.section("plugin", |out| {
                 plugins.iter().for_each(|plugin| {
-                    out.write_line(format_args!("<option name=\"{}\"/>", escaped(plugin)))
+                    out.write_line(format_args!("<option name=\"{}\"/>", escaped(plugin)));
                 });
             });
         }
@@ -179,7 +179,7 @@ impl XmlPrinter {
             match &volume.meta_disk {
                 MetaDisk::Internal => out.write_line(format_args!("<meta-disk>internal</meta-disk>")),
                 MetaDisk::Dedicated(disk) => {
-                    out.write_line(format_args!("<meta-disk>{}</meta-disk>", escaped(disk)))
+                    out.write_line(format_args!("<meta-disk>{}</meta-disk>", escaped(disk)));
                 }
                 MetaDisk::Indexed(disk, index) => {
                     out.write_line(format_args!(

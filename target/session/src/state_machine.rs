@@ -349,7 +349,7 @@ impl SessionMachine {
                 }
                 TimerKind::Order(id) => self.enable_dormant_tasks(cx, id),
                 TimerKind::BufferStallCheck if self.write_budget.next_stall_check == at => {
-                    self.on_stall_check_timer(cx)
+                    self.on_stall_check_timer(cx);
                 }
                 TimerKind::BufferStallCheck => {}
             }

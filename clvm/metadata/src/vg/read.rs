@@ -174,7 +174,7 @@ impl VolumeGroup {
                     let fields = SectionFields::new(reader, "", "top level");
                     match &*key {
                         COMMENT => {
-                            parse_header_comment(&mut creation_info, &last, &fields.text(COMMENT, item)?)
+                            parse_header_comment(&mut creation_info, &last, &fields.text(COMMENT, item)?);
                         }
                         "contents" => contents = Some(fields.text(&key, item)?),
                         "version" => version = Some(fields.number::<i64>(&key, &item)?),

@@ -82,7 +82,7 @@ impl Server {
         let state = Arc::new(Mutex::new(state));
         let server_state = Arc::clone(&state);
         std::thread::spawn(move || {
-            listener.incoming().for_each(|client| drop(serve(client.unwrap(), &server_state)))
+            listener.incoming().for_each(|client| drop(serve(client.unwrap(), &server_state)));
         });
         Server { state, name: format!("nbd+unix:///?socket={}", socket.display()), _dir: dir }
     }

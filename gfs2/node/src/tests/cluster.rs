@@ -210,7 +210,7 @@ impl SimCluster {
                 self.manager.borrow_mut().handle_request(who, request, &mut self.random.borrow_mut());
             }
             SimEvent::Broadcast(who, bytes) => {
-                self.announce(&NodeEvent::Broadcast(self.mount_at(who).id, bytes))
+                self.announce(&NodeEvent::Broadcast(self.mount_at(who).id, bytes));
             }
             SimEvent::Leave(who) => free(who),
             SimEvent::Fear(who, shards) => {

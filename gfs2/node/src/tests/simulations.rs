@@ -61,7 +61,7 @@ impl Simulation {
                 Some(mount) if is_up(&mount) && mount.users.get() == 0 => {
                     for _ in 0..=world.below(3) {
                         world.spawn(&mount, async move |mount| {
-                            SimUser::new(mount, workload).run_operations(12).await
+                            SimUser::new(mount, workload).run_operations(12).await;
                         });
                     }
                 }

@@ -292,7 +292,7 @@ impl Membership {
         let holds = self.primary.as_ref().map(|p| p.view);
         let settled = self.view.is_some();
         self.update_own_row(|row| {
-            (row.reaches, row.state_view, row.has_had_view) = (reaches, holds, settled)
+            (row.reaches, row.state_view, row.has_had_view) = (reaches, holds, settled);
         });
     }
 

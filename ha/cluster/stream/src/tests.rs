@@ -136,7 +136,7 @@ fn both_ends_report_why_the_handshake_failed() {
     // First the caller's incarnation is outdated, and then the listener's.
     for (old, new) in [(0, 1), (1, 0)] {
         let errors = failing_handshake(|terms| {
-            terms[new].ended = Some(format!("fuzz/{}/7/9", old + 1).parse().unwrap())
+            terms[new].ended = Some(format!("fuzz/{}/7/9", old + 1).parse().unwrap());
         });
         let errors = [errors.0, errors.1];
         assert!(

@@ -322,7 +322,7 @@ impl Element {
     fn reset_indentation(&mut self) {
         self.items.iter_mut().for_each(|item| item.leading_text.reset_indentation());
         self.close.iter_mut().for_each(|(lead, _)| lead.reset_indentation());
-        self.children_mut().for_each(Element::loosen);
+        self.children_mut().for_each(Element::reset_indentation);
     }
 
     /// Returns the first attribute in this subtree that was set to a name or value that XML does not allow.

@@ -32,7 +32,7 @@ fn redact_element(element: &Element) -> Element {
         {
             Element::new(tag).with("name", element.text("name"))
         }
-        _ => children.map(part).fold(with(element, |_| true), Element::with_child),
+        _ => children.map(redact_element).fold(with(element, |_| true), Element::with_child),
     }
 }
 

@@ -84,7 +84,7 @@ pub enum DataPathError {
     #[error("cannot open the kernel's ip_vs: {0}")]
     OpenIpvs(io::Error),
     /// The BPF programs cannot be loaded.
-    #[error("{}: {}", .0.word(), .1)]
+    #[error("{}: {}", .0.as_str(), .1)]
     OpenAccelerator(DataPathKind, io::Error),
     /// The data path cannot be opened, and the trial trap cannot be removed either.
     #[error("{0}; {1}")]

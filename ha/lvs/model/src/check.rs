@@ -302,7 +302,7 @@ impl Probe {
             }
             Probe::File { path, .. } => format!("file {path}"),
             Probe::Maintenance(_) => format!("maintenance {address}"),
-            Probe::Interleaved(probe, _) => format!("{} or TCP", probe.words(address)),
+            Probe::Interleaved(probe, _) => format!("{} or TCP", probe.describe(address)),
         }
     }
 }

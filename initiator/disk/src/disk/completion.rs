@@ -289,9 +289,9 @@ impl Disk {
     fn retry_overtaking_flushes(&mut self, turn: u64) {
         for key in std::mem::take(&mut self.overtaking_flushes) {
             if self.jobs[key].send_sequence > turn {
-                self.requeue(key)
+                self.requeue(key);
             } else {
-                self.overtaking_flushes.push(key)
+                self.overtaking_flushes.push(key);
             }
         }
     }

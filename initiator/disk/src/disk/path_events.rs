@@ -284,7 +284,7 @@ impl Disk {
             match &p.probe {
                 Some(probe) => at = at.min(probe.deadline()),
                 None if p.probe_needed != ProbeNeeded::NotNeeded && p.can_probe() => {
-                    at = at.min(p.probe_due_at)
+                    at = at.min(p.probe_due_at);
                 }
                 None => {}
             }

@@ -24,7 +24,7 @@ fn superblock_writes_are_serialized() {
     for _ in 0..3 {
         for _ in 0..2 {
             node.call(Mono::ZERO, |r, cx| {
-                r.run_admin_action(cx, 0, AdminAction::NewGeneration { clear_bitmap: false })
+                r.run_admin_action(cx, 0, AdminAction::NewGeneration { clear_bitmap: false });
             });
         }
         let newest = node.resource.uuids(0).unwrap().current;
@@ -85,7 +85,7 @@ fn write_during_clear_bitmap_keeps_its_bit() {
     settle(&mut node);
     // Clearing takes a read and a write for each of 256 pages, and reaches the last page last.
     node.call(Mono::ZERO, |r, cx| {
-        r.run_admin_action(cx, 0, AdminAction::NewGeneration { clear_bitmap: true })
+        r.run_admin_action(cx, 0, AdminAction::NewGeneration { clear_bitmap: true });
     });
     let write = Request::write(node.data_bytes() - 4096, Bufs::from_iter([Buf::zeroed(4096)]), false);
     node.call(Mono::ZERO, |r, cx| r.submit(cx, 0, write));

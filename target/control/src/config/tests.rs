@@ -186,7 +186,7 @@ fn errors_report_location_and_expected_value() {
         match read(text).map(|conf| conf.refused.into_values().next()) {
             Err(e) => assert!(e.starts_with(expected) && !expected.is_empty(), "{text}: {e}"),
             Ok(Some(e)) => {
-                assert!(e.to_string().starts_with(expected) && !expected.is_empty(), "{text}: {e}")
+                assert!(e.to_string().starts_with(expected) && !expected.is_empty(), "{text}: {e}");
             }
             Ok(None) => assert!(expected.is_empty(), "{text}"),
         }

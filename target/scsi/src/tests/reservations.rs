@@ -69,7 +69,7 @@ fn the_command_table_and_the_reservation_table_agree() {
         match e.access {
             MediumAccess::Always => assert!(strictest.1 && strictest.2, "{}", e.name),
             MediumAccess::CheckedByHandler => {
-                assert!(rows.len() > 1 || strictest == (true, true, true), "{}", e.name)
+                assert!(rows.len() > 1 || strictest == (true, true, true), "{}", e.name);
             }
             MediumAccess::Read => assert!(strictest <= (false, true, false), "{}", e.name),
             MediumAccess::Write => assert_eq!(strictest, (false, false, false), "{}", e.name),

@@ -329,7 +329,7 @@ impl HandshakeSimulation {
             let Some((_, bytes, ended)) = links.get_mut(&link) else { continue };
             match state {
                 SimNodeState::Connecting(handshake) => {
-                    while let n @ 1.. = handshake.room(conn(link)).min(bytes.len()) {
+                    while let n @ 1.. = handshake.bytes_to_read(conn(link)).min(bytes.len()) {
                         let piece: Vec<u8> = bytes.drain(..n).collect();
                         handshake.handle_received(now, &mut self.random, conn(link), &piece);
                     }

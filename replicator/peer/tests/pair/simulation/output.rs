@@ -50,7 +50,7 @@ impl PairSimulation {
             Told::AdminResult(answer) => assert_eq!(answer, Ok(()), "{:?}", self.plan),
             Told::PeerRestarting => say!(self, "{node}'s peer is restarting"),
             Told::DisconnectResult(answer) => {
-                say!(self, "{node} has the reply to its disconnect request: {answer:?}")
+                say!(self, "{node} has the reply to its disconnect request: {answer:?}");
             }
             Told::DiskFailed => {
                 self.has_failed[node] = true;
