@@ -27,7 +27,7 @@ pub enum AdminError {
     UnknownMount,
     #[error(transparent)]
     Node(#[from] NodeCallError),
-    #[error("{}: {}", base::text::shown(.0), .1)]
+    #[error("{}: {}", base::text::escape_unprintable(.0), .1)]
     PathLookup(String, NodeError),
     #[error(transparent)]
     Locks(#[from] ha_locks::LockManagerError),

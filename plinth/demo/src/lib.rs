@@ -68,7 +68,7 @@ fn run(arguments: &Arguments, argv: &[OsString]) -> Result<i32> {
         },
         (Some(DemoCommand::On { node, command }), _) => match commands::on(&folder, node, command)? {},
         (Some(DemoCommand::Kill { node }), _) => {
-            commands::control_host(&folder, MachineAction::Kill, node, json)?
+            commands::control_host(&folder, MachineAction::Kill, node, json)?;
         }
         (Some(DemoCommand::Start { node }), _) => {
             commands::control_host(&folder, MachineAction::Start, node, json)?;

@@ -591,7 +591,7 @@ impl ReplicationEngine {
                 Ok(Some((volume, Packet::Data(packet, payload)))) => {
                     self.count(key, volume, |counters| counters.received_bytes += bytes(&payload));
                     self.with_state_machine(key, |machine, cx| {
-                        machine.received(cx, volume, &packet, payload)
+                        machine.received(cx, volume, &packet, payload);
                     });
                 }
                 Ok(Some((volume, Packet::Meta(packet)))) => self.on_meta_packet(key, volume, &packet),
@@ -612,7 +612,7 @@ impl ReplicationEngine {
         match packet {
             MetaPacket::Ping => self.reply(key, 0, &MetaPacket::PingAck),
             packet => {
-                self.with_state_machine(key, |machine, cx| machine.handle_meta_packet(cx, volume, packet))
+                self.with_state_machine(key, |machine, cx| machine.handle_meta_packet(cx, volume, packet));
             }
         }
     }

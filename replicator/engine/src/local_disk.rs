@@ -48,7 +48,7 @@ pub fn open(
         };
         match opened {
             Err(FileError::BlockSize { device_block_bytes: own, .. }) if own > options.block_bytes => {
-                options.block_bytes = own
+                options.block_bytes = own;
             }
             Err(FileError::InUse { .. }) if Instant::now() < deadline => std::thread::sleep(RETRY_DELAY),
             result => return result,

@@ -52,7 +52,7 @@ impl ReplicationEngine {
             let waits = entry.after.is_some() && is_blocked_by_predecessor(&entries, minor);
             if waits != entry.state.paused_after {
                 self.with_state_machine(entry.resource, |m, cx| {
-                    m.set_resync_after_paused(cx, entry.volume, waits)
+                    m.set_resync_after_paused(cx, entry.volume, waits);
                 });
             }
         }

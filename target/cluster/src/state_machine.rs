@@ -196,10 +196,10 @@ impl LedgerMachine {
             LedgerEvent::LunRequest(lun_id, request) => self.servers.handle_request(lun_id, request, ledger),
             LedgerEvent::Done(lun_id, round) => self.servers.done(lun_id, round),
             LedgerEvent::SessionsDropped => {
-                self.servers.pending_session_drops = self.servers.pending_session_drops.saturating_sub(1)
+                self.servers.pending_session_drops = self.servers.pending_session_drops.saturating_sub(1);
             }
             LedgerEvent::DeleteState(name, on_result) if ledger.is_some() => {
-                self.servers.delete_state(&name, on_result)
+                self.servers.delete_state(&name, on_result);
             }
             LedgerEvent::DeleteState(_, on_result) => on_result(Err(LedgerError::Retry)),
             LedgerEvent::Accept => {

@@ -534,7 +534,7 @@ impl LedgerDriver {
             tracing::warn!("this node holds no valid lease; closing the sessions on clustered LUNs");
         }
         self.engines.keys().for_each(|&lun_id| {
-            self.machine.handle(LedgerEvent::LunRequest(lun_id, ClusterRequest::DropSessions))
+            self.machine.handle(LedgerEvent::LunRequest(lun_id, ClusterRequest::DropSessions));
         });
     }
 

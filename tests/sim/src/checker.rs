@@ -345,7 +345,7 @@ impl CommandChecker {
                 });
             }
             CommandKind::Change(change) => {
-                self.check_reservation_change(initiator, change, outcome, conflict)?
+                self.check_reservation_change(initiator, change, outcome, conflict)?;
             }
             CommandKind::ReadKeys => match (outcome, end) {
                 (Outcome::Good, CommandEnd::Status { data, .. }) => {

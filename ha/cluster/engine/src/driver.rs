@@ -145,7 +145,7 @@ impl Driver {
         let done = Arc::clone(&inbox);
         let persisted = move |number| {
             done.push(Box::new(move |driver: &mut Driver, cx: &mut Cx<'_>| {
-                driver.node.persisted(cx, number)
+                driver.node.persisted(cx, number);
             }));
         };
         let store = store.start(persisted).map_err(SetupError::Thread)?;

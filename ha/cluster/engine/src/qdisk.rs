@@ -394,7 +394,7 @@ impl QdiskWorker {
                 });
             }
             QdiskOutput::RecordStored(number) => {
-                self.queue_on_cluster_thread(move |node, cx| node.record_stored(cx, number))
+                self.queue_on_cluster_thread(move |node, cx| node.record_stored(cx, number));
             }
             QdiskOutput::Kill(victim) => self.queue_on_cluster_thread(move |node, cx| {
                 if let Err(reason) = node.fence(cx, victim) {

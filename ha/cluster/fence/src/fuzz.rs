@@ -100,7 +100,7 @@ impl World {
                     assert!(count < OUTPUTS_MAX, "endless output loop: {output:?}");
                     match output {
                         FenceOutput::Broadcast(bytes) => {
-                            self.broadcasts.push_back((self.honest[n].me, bytes))
+                            self.broadcasts.push_back((self.honest[n].me, bytes));
                         }
                         FenceOutput::Run { id, .. } => {
                             let result = if self.devices_succeed {

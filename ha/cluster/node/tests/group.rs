@@ -211,7 +211,7 @@ impl World {
                 }
                 NodeOutput::Run(run) => self.fence_requests.push((id, run)),
                 NodeOutput::Event(NodeEvent::Group { event, .. }) => {
-                    messages.extend(host.lock.handle_event(id, event))
+                    messages.extend(host.lock.handle_event(id, event));
                 }
                 NodeOutput::Event(NodeEvent::Left) => host.has_left = true,
                 _ => {}

@@ -210,7 +210,7 @@ impl Accelerator {
     fn ok_or_record_error<T>(&mut self, result: io::Result<T>, now: Mono) -> Option<T> {
         result
             .map_err(|e| {
-                self.problem = Some((format!("dropped a packet: {}", to_plane_error(e)), millis(now)))
+                self.problem = Some((format!("dropped a packet: {}", to_plane_error(e)), millis(now)));
             })
             .ok()
     }

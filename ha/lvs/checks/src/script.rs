@@ -31,9 +31,9 @@ pub(crate) enum ScriptFailure {
     EmptyCommand,
     #[error("program not found")]
     ProgramNotFound,
-    #[error("unknown user {}", base::text::shown(.0))]
+    #[error("unknown user {}", base::text::escape_unprintable(.0))]
     UnknownUser(String),
-    #[error("unknown group {}", base::text::shown(.0))]
+    #[error("unknown group {}", base::text::escape_unprintable(.0))]
     UnknownGroup(String),
     #[error("cannot look up {database}: {}", reason(error))]
     Lookup { database: &'static str, error: io::Error },

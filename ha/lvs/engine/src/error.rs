@@ -106,7 +106,7 @@ pub enum SwitchPathError {
     InvalidCapacity,
     #[error("cannot set the capacity to {capacity}: the table currently has {entries} entries")]
     CapacityTooSmall { entries: u64, capacity: u32 },
-    #[error("interface {} not found", base::text::shown(.0))]
+    #[error("interface {} not found", base::text::escape_unprintable(.0))]
     UnknownInterface(String),
     /// The first problem that the director recorded on the new data path.
     #[error("{0}")]

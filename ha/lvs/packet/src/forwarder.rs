@@ -123,7 +123,7 @@ impl Forwarder {
         self.counts.reassembled += 1;
         match Ip::parse(&whole).filter(|ip| ip.fragment.is_none()) {
             Some(ip) => {
-                self.process_datagram(cx, &Datagram { bytes: &whole, ip, origin, pieces: Some(pieces) })
+                self.process_datagram(cx, &Datagram { bytes: &whole, ip, origin, pieces: Some(pieces) });
             }
             None => self.counts.malformed += 1,
         }
@@ -350,7 +350,7 @@ impl Forwarder {
             let outer = Header { id: self.id as u16, may_fragment, ..outer };
             tunnel::wrap(tunnel, outer, &found.forwarding.tuple, piece, &mut self.encap_buffer);
             is_sent &= fragment_packet(&self.encap_buffer, mtu, self.id, &mut |piece| {
-                cx.output.push(egress, source, piece)
+                cx.output.push(egress, source, piece);
             })
             .is_some();
         });

@@ -28,7 +28,7 @@ impl Flows for Table {
         let is_syn = packet.flags.has(TcpFlags::SYN) && !packet.flags.has(TcpFlags::RST);
         match self.look_up(&packet.tuple) {
             Some((number, _)) if self.entries[number].is_expired_and_unused(now_ms) => {
-                self.remove_expired(number)
+                self.remove_expired(number);
             }
             Some((number, Direction::Inbound)) if self.must_reschedule(number, is_syn) => self.finish(number),
             Some((number, _)) if self.real_server_of(number).service.is_none() => return PacketVerdict::Drop,

@@ -272,11 +272,11 @@ impl ReplicatedState {
             }
             ManagerMessage::Hello(kept) => self.hello(kept),
             ManagerMessage::MaybeDetached(nodes) => {
-                self.assume_services_running(nodes.iter().take(base::NODES_MAX))
+                self.assume_services_running(nodes.iter().take(base::NODES_MAX));
             }
             ManagerMessage::Probing => self.members[at].probed = None,
             ManagerMessage::InstanceProbed { key, probe_result } => {
-                self.apply_probe_result(key.on(from), probe_result.as_ref())
+                self.apply_probe_result(key.on(from), probe_result.as_ref());
             }
             ManagerMessage::Probed { version, cleanups } => {
                 self.members[at].probed = (*cleanups == self.cleanups).then_some(*version);

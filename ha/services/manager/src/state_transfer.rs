@@ -115,7 +115,7 @@ impl StateTransfer {
         for missed in std::mem::take(&mut self.missed) {
             match missed {
                 BufferedEvent::Message(from, at_ms, message) => {
-                    drop(agreed.apply_message(from, at_ms, &message))
+                    agreed.apply_message(from, at_ms, &message);
                 }
                 BufferedEvent::Fenced(node) => agreed.on_node_fenced(node),
             }

@@ -156,7 +156,7 @@ impl<'a> PlacementFacts<'a> {
             match presence {
                 // A partition without quorum does not fence other nodes.
                 NodePresence::AwaitingFence if self.may_start => {
-                    drop(self.nodes_to_fence.insert(node, PlacementReason::NodeFailed))
+                    self.nodes_to_fence.insert(node, PlacementReason::NodeFailed);
                 }
                 NodePresence::AwaitingFence => {}
                 _ if is_suicide => drop(self.nodes_to_fence.insert(node, PlacementReason::NoQuorum)),

@@ -134,7 +134,7 @@ impl RunnerSessionShared {
     fn abort(&self, reason: String) {
         tracing::error!(%reason, "stopping this node's services and rejoining the service group");
         self.update_and_poll(|inner, now| {
-            inner.manager.on_group_event(now, &GroupEvent::Ended { reason })
+            inner.manager.on_group_event(now, &GroupEvent::Ended { reason });
         });
     }
 
@@ -441,7 +441,7 @@ impl<'a> Session<'a> {
             let is_overloaded = outcome.code == OcfCode::TimedOut && is_overloaded();
             shared.upgrade().inspect(|shared| {
                 shared.update_and_poll(|inner, now| {
-                    inner.manager.on_agent_result(now, ticket, outcome, is_overloaded)
+                    inner.manager.on_agent_result(now, ticket, outcome, is_overloaded);
                 });
             });
         };

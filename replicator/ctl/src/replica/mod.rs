@@ -51,7 +51,7 @@ enum ReplicaCommand {
     /// List what this node has written since the nodes diverged in a split brain
     Diff {
         /// A resource, or one of its volumes
-        #[arg(value_name = "RESOURCE[/VOLUME]", value_parser = diff::wanted)]
+        #[arg(value_name = "RESOURCE[/VOLUME]", value_parser = diff::parse_diff_request)]
         wanted: DiffRequest,
         /// Compare with the other node's `--json` output, to show which node wrote each range; `-` means standard input
         #[arg(long, value_name = "FILE")]

@@ -27,7 +27,7 @@ impl Replicator {
         if self
             .engine
             .call(ENGINE_CALL_TIMEOUT, move |engine: &mut ReplicationEngine| {
-                engine.snapshot_catalog = Some(catalog)
+                engine.snapshot_catalog = Some(catalog);
             })
             .is_err()
         {

@@ -691,7 +691,7 @@ impl SimulatedLun {
         self.unit.reset(ResetKind::LogicalUnit);
         self.abort(&AbortScope::All);
         self.unit.submit_to_cluster(ClusterRequest::Reset(Box::new(move |result| {
-            *to.lock().unwrap() = Some(result)
+            *to.lock().unwrap() = Some(result);
         })));
         verdict
     }

@@ -536,7 +536,7 @@ impl ClusterSim {
                 self.with(node, |n, cx| n.leave(cx));
             }
             ClusterEvent::LeaveGroup { node, incarnation } if is_current(&node, incarnation) => {
-                self.leave_group(node)
+                self.leave_group(node);
             }
             // Ignore events for a previous incarnation.
             ClusterEvent::Persisted { .. }

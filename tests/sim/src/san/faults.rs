@@ -336,7 +336,7 @@ impl SanSim {
             let target = self.nodes[portal.node].target();
             match (portal.gate, target) {
                 (PortalMode::Silent, _) => {
-                    host.postpone_connect(call, self.time.now() + Duration::from_secs(1))
+                    host.postpone_connect(call, self.time.now() + Duration::from_secs(1));
                 }
                 (PortalMode::Open, Some(target)) => {
                     let link = self.net.connect();

@@ -311,7 +311,7 @@ impl VoteWorker {
             WitnessRequest::StoreRecord { by: self.incarnation(), number: clock::now().as_nanos(), memory };
         match self.channel().and_then(|c| c.request(&request, PERSIST_TIMEOUT)) {
             Ok(WitnessReply::Done) => {
-                self.queue_on_cluster_thread(move |node, cx| node.record_stored(cx, number))
+                self.queue_on_cluster_thread(move |node, cx| node.record_stored(cx, number));
             }
             // The node repeats the request in the next view that needs it.
             Ok(WitnessReply::HeldByOther { .. }) => {}

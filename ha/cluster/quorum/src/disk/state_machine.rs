@@ -216,7 +216,7 @@ impl Qdisk {
         let last = matches!(operation, InFlightIo::Write { last: true, .. });
         match (result, operation) {
             (Ok(()), InFlightIo::Write { claim, memory, .. }) => {
-                self.handle_write_done(cx, began, claim, memory)
+                self.handle_write_done(cx, began, claim, memory);
             }
             (Ok(()), _) => {}
             (Err(reason), _) => self.fail("writing to", &reason),

@@ -50,7 +50,7 @@ impl Lockspace {
                 self.handle_completion(now, from, (family, id, op), (status, mode, marks), value);
             }
             Message::Blocks { shard: family, id, mode } => {
-                self.handle_blocking_notice(from, family, id, mode)
+                self.handle_blocking_notice(from, family, id, mode);
             }
             Message::Demoted { shard: family, id } => self.handle_demoted(from, family, id),
             Message::Value { name, value } => self.handle_value_block(from, name, value),

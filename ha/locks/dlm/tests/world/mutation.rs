@@ -151,7 +151,7 @@ impl World {
         let active_mutation = self.active_mutation?;
         match (active_mutation, &mut message) {
             (ReportWeakerMode, Message::Lock { mode: Some(mode), .. }) if *mode != Mode::Nl => {
-                *mode = Mode::Cr
+                *mode = Mode::Cr;
             }
             (DropDemoted, Message::Demoted { .. }) => return None,
             (PushIn, Message::Lock { flags, .. }) if from == 1 => *flags = *flags | Flags::HEADQUE,

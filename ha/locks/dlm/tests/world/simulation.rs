@@ -301,18 +301,18 @@ impl World {
             SimEvent::Heartbeat => self.run_heartbeat(),
             SimEvent::Deliver(node, incarnation) => self.deliver(node, incarnation),
             SimEvent::Broadcast(node, incarnation, broadcast) => {
-                self.handle_broadcast(node, incarnation, broadcast)
+                self.handle_broadcast(node, incarnation, broadcast);
             }
             SimEvent::Frame(from, to, number) => self.deliver_frame(from, to, number),
             SimEvent::StaleFrame(from, to, frame) => self.deliver_stale_frame(from, to, frame),
             SimEvent::Notice(node, peer, number) => self.notice(node, peer, number),
             SimEvent::Connect(a, b) => self.connect(a, b),
             SimEvent::ProcessStep(node, process, incarnation) => {
-                self.step_process(node, process, incarnation)
+                self.step_process(node, process, incarnation);
             }
             SimEvent::Release(node, incarnation, lock) => self.release_blocking_lock(node, incarnation, lock),
             SimEvent::Join(node, incarnation) if self.nodes[node].incarnation == incarnation => {
-                self.join(node)
+                self.join(node);
             }
             SimEvent::Join(..) => {}
             SimEvent::Declare(node, incarnation) => self.declare(node, incarnation),
@@ -334,7 +334,7 @@ impl World {
             }
             SimEvent::Resume(..) => {}
             SimEvent::Crash | SimEvent::Partition | SimEvent::Pause | SimEvent::Leave => {
-                self.accident(&event)
+                self.accident(&event);
             }
         }
     }

@@ -373,7 +373,7 @@ impl World {
         self.users.locks.insert(next, UserLock { in_flight: under, ..own });
         let mut reply = Err(LockRefusal::NoMember);
         self.with_lockspace(node, |machine, now| {
-            reply = machine.unlock(now, id, flags, next, value.as_ref())
+            reply = machine.unlock(now, id, flags, next, value.as_ref());
         });
         self.handle_reply(node, next, reply);
     }

@@ -361,7 +361,7 @@ fn counters_stay_consistent_when_expiry_races_with_packets_needs_root() {
             while !is_finished.load(Ordering::Relaxed) {
                 let connections = walk(&mut plane, now());
                 servers.iter().for_each(|server| {
-                    plane.expire_connections(&key, server.address, ExpireScope::All).unwrap()
+                    plane.expire_connections(&key, server.address, ExpireScope::All).unwrap();
                 });
                 plane.adopt(&connections, now()).unwrap();
             }

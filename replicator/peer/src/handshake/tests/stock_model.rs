@@ -138,7 +138,7 @@ impl StockNodeModel {
         match &mut self.phase {
             StockPhase::Negotiating(talk) => talk.handle_closed(now, entropy, conn),
             StockPhase::FirstPacket(first, ..) if *first == conn => {
-                self.handle_initial_packet(now, entropy, conn, None)
+                self.handle_initial_packet(now, entropy, conn, None);
             }
             _ => drop(self.ended.insert(conn)),
         }

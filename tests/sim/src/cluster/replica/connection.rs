@@ -162,7 +162,7 @@ impl ReplicaSim {
                 self.send(cluster, to, SocketKind::Meta(MetaPacket::PingAck));
             }
             Some(SocketKind::Meta(packet)) => {
-                self.nodes[to].call(now, |r, cx| r.handle_meta_packet(cx, 0, &packet))
+                self.nodes[to].call(now, |r, cx| r.handle_meta_packet(cx, 0, &packet));
             }
             None => {}
         }

@@ -170,7 +170,7 @@ impl ReplicaSim {
             ReplicaEvent::Connect => self.connect(cluster),
             ReplicaEvent::Join { node, connection: line } => self.join(cluster, node, line),
             ReplicaEvent::PacketArrived { to, connection: line, data } => {
-                self.deliver_packet(cluster, to, line, data)
+                self.deliver_packet(cluster, to, line, data);
             }
             ReplicaEvent::Closed { node, connection: line } => self.closed(cluster, node, line),
             ReplicaEvent::ClientRequest(node) => self.issue_request(cluster, node),

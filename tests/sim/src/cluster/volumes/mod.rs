@@ -242,14 +242,14 @@ impl VolumeSim {
             }
             VolumeEvent::Connect { node, peer, .. } => self.connect(cluster, node, peer),
             VolumeEvent::Accept { node, peer, connection: line, .. } => {
-                self.accept(cluster, node, peer, line)
+                self.accept(cluster, node, peer, line);
             }
             VolumeEvent::FrameArrived { to, from, connection: line } => {
-                self.deliver_frame(cluster, to, from, line)
+                self.deliver_frame(cluster, to, from, line);
             }
             VolumeEvent::Notice { node, peer, connection: line } => self.notice(cluster, node, peer, line),
             VolumeEvent::ClientStep { node, client, number, .. } => {
-                self.handle_client_timer(node, client, number)
+                self.handle_client_timer(node, client, number);
             }
             VolumeEvent::Read { node, client, .. } => {
                 self.client_events.push_back((node, client, ClientEvent::Read));
