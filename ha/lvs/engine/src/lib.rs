@@ -306,7 +306,7 @@ fn run_director_thread(engine: &Weak<Engine>, wake_receiver: &Receiver<()>) {
         let _in_flight = probe.track_request();
         lock(&engine.running).maintain()
     };
-    while let Some(is_active) = engine.upgrade().map(run_director_thread) {
+    while let Some(is_active) = engine.upgrade().map(tend) {
         let timeout = if is_active { HOUSEKEEPING_INTERVAL } else { Duration::MAX };
         if wake_receiver.recv_timeout(timeout) == Err(RecvTimeoutError::Disconnected) {
             return;

@@ -85,7 +85,7 @@ impl Minor {
         let path = self.path(&t.root);
         match fs::remove_file(&path) {
             Err(e) if e.kind() != ErrorKind::NotFound => {
-                t.print_stderr(&format!("{}: {e}\n", path.display()))
+                t.print_stderr(&format!("{}: {e}\n", path.display()));
             }
             _ => {}
         }

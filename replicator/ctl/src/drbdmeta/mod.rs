@@ -264,7 +264,7 @@ impl DrbdmetaContext<'_, '_> {
     fn record_device_size(&mut self, superblock: &Superblock) {
         match self.location {
             MetadataLocation::Internal => {
-                self.minor.store_size_or_warn(self.t, &self.device, superblock.device_uuid)
+                self.minor.store_size_or_warn(self.t, &self.device, superblock.device_uuid);
             }
             _ => self.minor.remove_size_record(self.t),
         }
