@@ -23,7 +23,7 @@ pub fn run_placeholder(options: StartOptions<'_>, pid_file: &Path, quorum_timeou
         shutdown.serve_signals(|| {})?;
         let shutdown_sender = shutdown.sender();
         task::detach("watch", move || {
-            shutdown_sender.request_shutdown(ShutdownReason::Failed(wait_for_cluster_exit(&root)))
+            shutdown_sender.request_shutdown(ShutdownReason::Failed(wait_for_cluster_exit(&root)));
         })?;
         service.ready();
         shutdown.wait()

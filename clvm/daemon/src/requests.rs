@@ -99,12 +99,12 @@ impl VolumeService {
             }),
             Backup::NAME => request.serve::<Backup>(|job, request| {
                 after_change(serve::backup(&engine, root, &job, &mut |socket| {
-                    request.report_progress(socket)
+                    request.report_progress(socket);
                 }))
             }),
             Restore::NAME => request.serve::<Restore>(|job, request| {
                 after_change(serve::restore(&engine, root, &job, &mut |socket| {
-                    request.report_progress(socket)
+                    request.report_progress(socket);
                 }))
             }),
             _ => Err(request.unknown()),

@@ -64,7 +64,7 @@ impl Dispatcher {
             }),
             Operation::Readlink => {
                 self.task(async move |c| {
-                    send_result(reply, c.node.read_link(file).await, |r, to| r.bytes(&to))
+                    send_result(reply, c.node.read_link(file).await, |r, to| r.bytes(&to));
                 });
             }
             Operation::Statfs => self.task(async move |c| c.statfs(reply).await),
@@ -72,7 +72,7 @@ impl Dispatcher {
                 let name = name.to_vec();
                 self.task(async move |c| {
                     send_result(reply, c.node.attribute(file, &name).await, |r, value| {
-                        reply_sized(r, size, &value)
+                        reply_sized(r, size, &value);
                     });
                 });
             }

@@ -137,9 +137,9 @@ impl SelectExpr {
     /// Whether a row matches the selection.
     pub fn matches(&self, row: &ReportRow<'_>) -> bool {
         match self {
-            SelectExpr::All(parts) => parts.iter().all(|part| part.holds(row)),
-            SelectExpr::Any(parts) => parts.iter().any(|part| part.holds(row)),
-            SelectExpr::Not(part) => !part.holds(row),
+            SelectExpr::All(parts) => parts.iter().all(|part| part.matches(row)),
+            SelectExpr::Any(parts) => parts.iter().any(|part| part.matches(row)),
+            SelectExpr::Not(part) => !part.matches(row),
             SelectExpr::Field(field, operator, wanted) => match ((field.value)(row), wanted) {
                 // An unknown number neither equals another number nor differs from it.
                 (FieldValue::Blank, SelectOperand::Text(text, _))

@@ -311,7 +311,7 @@ mod tests {
     #[test]
     fn glock_why_is_an_alias_of_glock_holders() {
         let dir = world::TestDir::new();
-        let path = dir.put("file", "").display().to_string();
+        let path = dir.write_file("file", "").display().to_string();
         let glock = |action: &str| {
             let args = ["gfs2_tool", "glock", action, path.as_str()].map(str::to_owned);
             Terminal::capture(dir.root(), "", |t| run(&args, t))

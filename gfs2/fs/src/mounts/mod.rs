@@ -278,7 +278,7 @@ impl MountManager {
         if !claim.is_empty() {
             let socket = host.socket_directory().join(self.count.fetch_add(1, Ordering::Relaxed).to_string());
             let held = claim::tools::hold_for_tool(claim, &socket, || {
-                report(MountProgress::Claimed(socket.clone()))
+                report(MountProgress::Claimed(socket.clone()));
             });
             held.map_err(|e| MountSetupError::ClaimHandover(socket, e))?;
         }

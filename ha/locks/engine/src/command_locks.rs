@@ -83,7 +83,7 @@ impl Driver {
         self.claims.insert(ticket, claim);
         let inbox = self.inbox.clone();
         if let Err(e) = processes::watch_pipes(pipes, watched, move || {
-            drop(inbox.send(DriverInput::LockUsersExited(ticket)))
+            drop(inbox.send(DriverInput::LockUsersExited(ticket)));
         }) {
             self.release_claim(now, ticket);
             return Err(LockFailure::WatchThread(wanted.pid, spawn_errno(&e)).into());

@@ -224,7 +224,7 @@ impl LockManager {
         if replies.iter().any(Option::is_none) {
             let numbers: Vec<u64> = pending.into_iter().map(|(number, _)| number).collect();
             self.with_driver(move |driver, _| {
-                driver.pending_replies.retain(|number, _| !numbers.contains(number))
+                driver.pending_replies.retain(|number, _| !numbers.contains(number));
             })?;
         }
         Ok(replies)

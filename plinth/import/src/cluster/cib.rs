@@ -316,7 +316,7 @@ impl<'a> CibReader<'a, '_> {
                     self.report_incomplete(node, &format!("{error:#}"));
                 }
                 Err(error) => {
-                    self.builder.plan.note_not_imported(format!("{}: {}", id(node), error_summary(&error)))
+                    self.builder.plan.note_not_imported(format!("{}: {}", id(node), error_summary(&error)));
                 }
             }
         }
@@ -469,7 +469,7 @@ impl<'a> CibReader<'a, '_> {
             }
         }
         refused.iter().for_each(|error| {
-            self.builder.plan.note_not_imported(format!("{}, op {name}: {error:#}", element.id()))
+            self.builder.plan.note_not_imported(format!("{}, op {name}: {error:#}", element.id()));
         });
         if is_kept { element.with_child(new) } else { element }
     }

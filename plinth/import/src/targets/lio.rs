@@ -275,7 +275,7 @@ fn target(
         let number = if lun.index == 0 { (1..).find(is_free).unwrap_or_default() } else { lun.index };
         match unit {
             Ok(_) if target.luns.contains_key(&number) => {
-                plan.note_not_imported(format!("{what} is defined twice"))
+                plan.note_not_imported(format!("{what} is defined twice"));
             }
             Ok(unit) => {
                 if number != lun.index {

@@ -193,7 +193,7 @@ pub(super) fn initiators(
     };
     let (acls, invalid): (Vec<&Acl>, Vec<&Acl>) = group.node_acls.iter().partition(is_name);
     invalid.iter().for_each(|acl| {
-        plan.note_not_imported(format!("{name}: '{}' is not a valid initiator name", acl.node_wwn))
+        plan.note_not_imported(format!("{name}: '{}' is not a valid initiator name", acl.node_wwn));
     });
     let is_open = group.is("generate_node_acls", false);
     match is_open {

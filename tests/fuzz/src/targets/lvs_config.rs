@@ -56,7 +56,7 @@ fn file(path: &str, input: &[u8]) {
             }
         }
         Err(error) => {
-            assert!(error.location.starts_with('/') && is_printable(&error.to_string()), "{error:?}")
+            assert!(error.location.starts_with('/') && is_printable(&error.to_string()), "{error:?}");
         }
     }
 }

@@ -78,7 +78,7 @@ impl World {
         if is_early {
             let now = self.now(node);
             self.manager(node).into_iter().for_each(|manager| {
-                manager.on_agent_result(now, ticket, &AgentOutcome::of(OcfCode::Ok), false)
+                manager.on_agent_result(now, ticket, &AgentOutcome::of(OcfCode::Ok), false);
             });
             self.schedule(node, (0, 1), SimEvent::DeliverGroupEvent);
         }
@@ -108,7 +108,7 @@ impl World {
                 (Operation::Demote, OcfCode::Ok) => real.role = Role::Started,
                 (_, OcfCode::Ok) => real.is_failed = false,
                 (operation, _) => {
-                    (real.is_failed, real.has_failed_stop) = (true, operation == Operation::Stop)
+                    (real.is_failed, real.has_failed_stop) = (true, operation == Operation::Stop);
                 }
             }
         }
