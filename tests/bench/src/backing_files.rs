@@ -18,16 +18,16 @@ pub const FIRST_SMALL_LUN: u32 = 3;
 /// The total number of LUNs.
 pub const LUN_COUNT: u32 = FIRST_SMALL_LUN + 63;
 
-/// What a unit is.
+/// The backing store of a LUN.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum BackingKind {
-    /// A file, all of it in the page cache.
+    /// A file that is entirely in the page cache.
     Cache,
-    /// No data at all.
+    /// The null backend, which stores no data.
     Null,
-    /// A file in tmpfs.
+    /// A file on tmpfs.
     Tmpfs,
-    /// A file on the disk, with O_DIRECT.
+    /// A file on disk, opened with O_DIRECT.
     Direct,
 }
 
@@ -66,14 +66,14 @@ impl BackingFiles {
         let in_memory = tempfile::Builder::new().prefix("plinth-bench-").tempdir_in("/dev/shm");
         Ok(BackingFiles {
             on_disk: dir.to_owned(),
-            in_memory: in_memory.context("a folder in /dev/shm")?,
+            in_memory: in_memory.context("cannot create a directory in /dev/shm")?,
             mib,
         })
     }
 
     /// Returns the size of a LUN in bytes. A null LUN may have a different size.
-    pub fn size(&self, unit: u32) -> u64 {
-        let mib = match unit {
+    pub fn size(&self, lun: u32) -> u64 {
+        let mib = match lun {
             READ_LUN => self.mib,
             WRITE_LUN => 128,
             _ => 16,
@@ -82,29 +82,29 @@ impl BackingFiles {
     }
 
     /// Returns the backing file of a LUN, prepared for a measurement.
-    pub fn of(&self, store: BackingKind, unit: u32) -> Result<PathBuf> {
+    pub fn of(&self, store: BackingKind, lun: u32) -> Result<PathBuf> {
         let dir = if store == BackingKind::Tmpfs { self.in_memory.path() } else { &self.on_disk };
-        let path = dir.join(format!("{}-{unit}", store.name()));
+        let path = dir.join(format!("{}-{lun}", store.name()));
         if !path.exists() {
-            self.create_file(&path, store, unit)?;
+            self.create_file(&path, store, lun)?;
         }
         // Read the file again, because the host may evict pages that have not been used for a while.
         match store {
-            BackingKind::Cache if unit == WRITE_LUN => read_page_by_page(&path)?,
+            BackingKind::Cache if lun == WRITE_LUN => read_page_by_page(&path)?,
             BackingKind::Cache => drop(std::io::copy(&mut File::open(&path)?, &mut std::io::sink())?),
             _ => {}
         }
         Ok(path)
     }
 
-    fn create_file(&self, path: &Path, store: BackingKind, unit: u32) -> Result<()> {
-        let mib = if store == BackingKind::Null { 0 } else { self.size(unit) >> 20 };
+    fn create_file(&self, path: &Path, store: BackingKind, lun: u32) -> Result<()> {
+        let mib = if store == BackingKind::Null { 0 } else { self.size(lun) >> 20 };
         let chunk: Vec<u8> = (0..1u32 << 20).map(|i| (i.wrapping_mul(0x9e37_79b9) >> 23) as u8).collect();
         let mut file = File::create_new(path)?;
         (0..mib).try_for_each(|_| file.write_all(&chunk))?;
         // Otherwise the kernel would write the file back during a measurement.
         file.sync_all()?;
-        if store == BackingKind::Direct || unit == WRITE_LUN {
+        if store == BackingKind::Direct || lun == WRITE_LUN {
             rustix::fs::fadvise(&file, 0, None, Advice::DontNeed)?;
         }
         Ok(())

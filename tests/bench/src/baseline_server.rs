@@ -81,10 +81,14 @@ pub fn serve(
     connections: usize,
     spin: Duration,
 ) -> Result<()> {
-    let listener = TcpListener::bind(portal).with_context(|| format!("bind {portal}"))?;
+    let listener = TcpListener::bind(portal).with_context(|| format!("cannot bind to {portal}"))?;
     let flags = if store == BackingKind::Direct { libc::O_DIRECT } else { 0 };
-    let file =
-        OpenOptions::new().read(true).write(true).custom_flags(flags).open(file).context("open the file")?;
+    let file = OpenOptions::new()
+        .read(true)
+        .write(true)
+        .custom_flags(flags)
+        .open(file)
+        .context("cannot open the backing file")?;
     let mut server = BaselineServer {
         ring: Ring::new(1024, spin)?,
         file,
@@ -174,7 +178,7 @@ impl BaselineServer {
             }
             _ => {
                 if result as usize != connection.slots[slot].len {
-                    bail!("the file gave {result} where {} bytes were asked", connection.slots[slot].len);
+                    bail!("file read returned {result}, expected {} bytes", connection.slots[slot].len);
                 }
                 connection.ready.push(slot);
             }
@@ -208,7 +212,7 @@ impl BaselineServer {
             let offset = u64::from(read_u32(h, 8)) | u64::from(read_u32(h, 12)) << 32;
             let body = if op == WRITE { len } else { 0 };
             if len > RX_BYTES / 4 {
-                bail!("a request of {len} bytes");
+                bail!("request of {len} bytes is too large");
             }
             if connection.end - at < HEADER_BYTES + body {
                 break;

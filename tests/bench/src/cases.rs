@@ -46,7 +46,7 @@ pub struct BenchCase {
 const fn case(name: &'static str, client: LoadClient, write: bool, bytes: u32, depth: u32) -> BenchCase {
     let random = bytes == 4096;
     let spin_us = if depth == 1 { 50 } else { 0 };
-    let unit = if write { WRITE_LUN } else { READ_LUN };
+    let lun = if write { WRITE_LUN } else { READ_LUN };
     let pattern = IoPattern { write, random, bytes, depth };
     BenchCase {
         name,
@@ -55,7 +55,7 @@ const fn case(name: &'static str, client: LoadClient, write: bool, bytes: u32, d
         store: BackingKind::Cache,
         reactors: 1,
         zero_copy: false,
-        first_lun: unit,
+        first_lun: lun,
         lun_count: 1,
         spin_us,
     }
@@ -134,7 +134,7 @@ const WARM_UP_TIME: Duration = Duration::from_millis(30);
 pub fn run(
     case: &BenchCase,
     kinds: &[ServerKind],
-    places: &BenchPaths,
+    paths: &BenchPaths,
     time: Duration,
     profile: bool,
 ) -> Result<Vec<CaseResult>> {
@@ -149,27 +149,27 @@ pub fn run(
         .copied()
         .filter(|kind| case.reactors == 1 || matches!(kind, ServerKind::Before | ServerKind::Plinth));
     let LoadClient::BuiltIn(sessions) = case.client else {
-        let one = |kind| {
-            let server = RunningServer::target(kind, places, setup)?;
+        let run_on = |kind| {
+            let server = RunningServer::target(kind, paths, setup)?;
             let _profile = profile.then(|| PerfRecording::start(&server, time)).transpose()?;
             Ok(CaseResult { kind, case: *case, outcome: iscsi_perf(case, &server, time)? })
         };
-        return kinds.filter(|&kind| kind != ServerKind::Bare).map(one).collect();
+        return kinds.filter(|&kind| kind != ServerKind::Bare).map(run_on).collect();
     };
     let start = |kind| -> Result<(LoadGenerator, RunningServer)> {
         let server = match kind {
             ServerKind::Bare => RunningServer::start_baseline(
-                places,
+                paths,
                 (case.store, baseline_lun(case)),
                 sessions as usize,
                 case.spin_us,
             )?,
-            _ => RunningServer::target(kind, places, setup)?,
+            _ => RunningServer::target(kind, paths, setup)?,
         };
-        let unit = |i: u32| {
+        let lun = |i: u32| {
             if kind == ServerKind::Bare { baseline_lun(case) } else { case.first_lun + i % case.lun_count }
         };
-        let sessions = (0..sessions).map(|i| server.session(i, unit(i), places));
+        let sessions = (0..sessions).map(|i| server.session(i, lun(i), paths));
         let mut load =
             LoadGenerator::new(sessions.collect::<Result<_>>()?, case.pattern, Duration::ZERO, server.pid())?;
         load.start()?;
@@ -178,8 +178,8 @@ pub fn run(
     };
     let mut all: Vec<_> = kinds.map(|kind| start(kind).context(kind.name())).collect::<Result<_>>()?;
     let slices = (time.as_millis() / TIME_SLICE.as_millis()).max(1) as u32;
-    let whole = (TIME_SLICE + WARM_UP_TIME) * slices * all.len() as u32;
-    let profiles = all.iter().filter(|_| profile).map(|(_, server)| PerfRecording::start(server, whole));
+    let total_time = (TIME_SLICE + WARM_UP_TIME) * slices * all.len() as u32;
+    let profiles = all.iter().filter(|_| profile).map(|(_, server)| PerfRecording::start(server, total_time));
     let _profiles = profiles.collect::<Result<Vec<_>>>()?;
     let mut rows = Vec::new();
     for _ in 0..slices {
@@ -206,13 +206,13 @@ fn iscsi_perf(case: &BenchCase, server: &RunningServer, time: Duration) -> Resul
     }
     command.arg(server.url(case.first_lun)).stdin(Stdio::null());
     let (before, children, start) = (cpu::process_time(server.pid())?, cpu::children_time()?, Instant::now());
-    let out = command.output().context("start iscsi-perf (Debian's libiscsi-bin)")?;
+    let out = command.output().context("cannot start iscsi-perf; install libiscsi-bin")?;
     let (wall, after) = (start.elapsed(), cpu::process_time(server.pid())?);
     let text = String::from_utf8_lossy(&out.stdout).into_owned();
     if !out.status.success() {
         bail!("iscsi-perf: {} {}", text.trim(), String::from_utf8_lossy(&out.stderr).trim());
     }
-    let average = text.rsplit_once("iops average ").context("iscsi-perf names no average")?.1;
+    let average = text.rsplit_once("iops average ").context("no average in the output of iscsi-perf")?.1;
     let average: f64 = average.split_whitespace().next().unwrap_or_default().parse()?;
     Ok(LoadResult {
         count: (average * seconds as f64) as u64,
@@ -241,17 +241,17 @@ pub struct IdleCost {
 }
 
 /// Logs in `count` sessions and measures the server while they are idle.
-pub fn measure_idle(kind: ServerKind, places: &BenchPaths, count: u32, units: u32) -> Result<IdleCost> {
+pub fn measure_idle(kind: ServerKind, paths: &BenchPaths, count: u32, lun_count: u32) -> Result<IdleCost> {
     let server = RunningServer::target(
         kind,
-        places,
-        TargetSetup { store: Cache, lun_count: units, reactors: 1, zero_copy: false },
+        paths,
+        TargetSetup { store: Cache, lun_count, reactors: 1, zero_copy: false },
     )?;
     let resident_before = cpu::resident_bytes(server.pid())?;
     let sessions = (0..count)
-        .map(|i| server.session(i, READ_LUN, places))
+        .map(|i| server.session(i, READ_LUN, paths))
         .collect::<Result<Vec<_>>>()
-        .context("log in")?;
+        .context("cannot log in")?;
     std::thread::sleep(Duration::from_millis(500));
     let (before, start) = (cpu::process_time(server.pid())?, Instant::now());
     std::thread::sleep(Duration::from_secs(3));
@@ -262,7 +262,7 @@ pub fn measure_idle(kind: ServerKind, places: &BenchPaths, count: u32, units: u3
     Ok(IdleCost {
         kind,
         sessions: count,
-        lun_count: units,
+        lun_count,
         cpu_us_a_second,
         resident_bytes: resident,
         resident_bytes_before: resident_before,
@@ -297,7 +297,7 @@ impl PerfRecording {
             .args(["--", "sleep", &format!("{:.1}", time.as_secs_f64())])
             .stdin(Stdio::null())
             .spawn()
-            .context("start perf (Debian's linux-perf)")?;
+            .context("cannot start perf; install linux-perf")?;
         cpu::pin(Some(perf.id()), CLIENT_CORE)?;
         Ok(PerfRecording { perf, data, title: server.kind.name().to_owned() })
     }
@@ -323,7 +323,7 @@ impl Drop for PerfRecording {
             .stderr(Stdio::null())
             .output();
         if let Ok(out) = report {
-            println!("\nProfile of {} (percent of its samples):\n", self.title);
+            println!("\nProfile of {} (percent of samples):\n", self.title);
             let text = String::from_utf8_lossy(&out.stdout).into_owned();
             for line in text.lines().filter(|l| !l.starts_with('#') && !l.trim().is_empty()).take(45) {
                 println!("    {}", line.trim_end());

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use interop::node::Node;
-use interop::target::{Implementation as Make, Lun, Programs, Target, TargetOptions, sparse_file};
+use interop::target::{Implementation, Lun, Programs, Target, TargetOptions, sparse_file};
 use serde_json::Value;
 use testkit::command::TestCommand;
 
@@ -24,11 +24,11 @@ struct ClientResult {
 }
 
 /// Runs the benchmark and prints the tables for docs/reference/performance.md.
-pub fn run(places: &BenchPaths, plinth: &Path, time: Duration, rounds: u32) -> Result<()> {
-    println!("| 4 KiB random reads | client | IOPS | client CPU us/IO |\n|---|---|---:|---:|");
+pub fn run(paths: &BenchPaths, plinth: &Path, time: Duration, rounds: u32) -> Result<()> {
+    println!("| 4 KiB random reads | client | IOPS | client CPU, µs per I/O |\n|---|---|---:|---:|");
     let server = RunningServer::target(
         ServerKind::Plinth,
-        places,
+        paths,
         TargetSetup { store: BackingKind::Cache, lun_count: 1, reactors: 1, zero_copy: false },
     )?;
     let url = server.url(READ_LUN);
@@ -36,23 +36,26 @@ pub fn run(places: &BenchPaths, plinth: &Path, time: Duration, rounds: u32) -> R
     for depth in [1, 32] {
         let best = |client: &dyn Fn() -> Result<ClientResult>| -> Result<ClientResult> {
             let all = (0..rounds.max(1)).map(|_| client()).collect::<Result<Vec<_>>>()?;
-            all.into_iter().min_by(|a, b| a.cpu_us.total_cmp(&b.cpu_us)).context("no round")
+            all.into_iter().min_by(|a, b| a.cpu_us.total_cmp(&b.cpu_us)).context("no round was run")
         };
-        let theirs = best(&|| iscsi_perf(&url, depth, time))?;
-        let ours = best(&|| iscsi_bench(plinth, &url, depth, time))?;
-        for (name, c) in [("iscsi-perf", &theirs), ("plinth iscsi bench", &ours)] {
+        let libiscsi_result = best(&|| iscsi_perf(&url, depth, time))?;
+        let plinth_result = best(&|| iscsi_bench(plinth, &url, depth, time))?;
+        for (name, c) in [("iscsi-perf", &libiscsi_result), ("plinth iscsi bench", &plinth_result)] {
             println!("| depth {depth} | {name} | {:.0} | {:.2} |", c.iops, c.cpu_us);
         }
-        let verdict = if ours.cpu_us < theirs.cpu_us { "less" } else { "**not less**" };
-        let ratio = ours.cpu_us / theirs.cpu_us;
-        println!("| depth {depth} | ratio | {:.2} | {ratio:.2}: {verdict} |", ours.iops / theirs.iops);
+        let verdict = if plinth_result.cpu_us < libiscsi_result.cpu_us { "lower" } else { "**not lower**" };
+        let ratio = plinth_result.cpu_us / libiscsi_result.cpu_us;
+        println!(
+            "| depth {depth} | ratio | {:.2} | {ratio:.2}: {verdict} |",
+            plinth_result.iops / libiscsi_result.iops
+        );
     }
     drop(server);
     cpu::unpin()?;
     println!(
-        "\n| fio on ext4, 4 KiB, depth 32, direct | device | IOPS | machine's CPU us/IO |\n|---|---|---:|---:|"
+        "\n| fio on ext4, 4 KiB, queue depth 32, O_DIRECT | device | IOPS | host CPU, µs per I/O |\n|---|---|---:|---:|"
     );
-    for device in [MountedDevice::on_loop_device(places)?, MountedDevice::attached(places)?] {
+    for device in [MountedDevice::on_loop_device(paths)?, MountedDevice::attached(paths)?] {
         device.measure(time)?;
     }
     Ok(())
@@ -64,7 +67,7 @@ fn client(command: &mut Command) -> Result<(String, Duration)> {
     let out = command
         .stdin(Stdio::null())
         .output()
-        .with_context(|| format!("start {:?}", command.get_program()))?;
+        .with_context(|| format!("cannot start {:?}", command.get_program()))?;
     let text = String::from_utf8_lossy(&out.stdout).into_owned();
     if !out.status.success() {
         bail!("{:?}: {} {}", command.get_program(), text.trim(), String::from_utf8_lossy(&out.stderr).trim());
@@ -77,7 +80,7 @@ fn iscsi_perf(url: &str, depth: u32, time: Duration) -> Result<ClientResult> {
     let mut command = Command::new("iscsi-perf");
     command.args(["-m", &depth.to_string(), "-b", "8", "-t", &seconds.to_string(), "-r", url]);
     let (text, used) = client(&mut command)?;
-    let average = text.rsplit_once("iops average ").context("iscsi-perf names no average")?.1;
+    let average = text.rsplit_once("iops average ").context("no average in the output of iscsi-perf")?.1;
     let iops: f64 = average.split_whitespace().next().unwrap_or_default().parse()?;
     Ok(ClientResult { iops, cpu_us: used.as_secs_f64() * 1e6 / (iops * seconds as f64) })
 }
@@ -87,8 +90,9 @@ fn iscsi_bench(plinth: &Path, url: &str, depth: u32, time: Duration) -> Result<C
     let mut command = Command::new(plinth);
     command.args(["iscsi", "bench", "--json", "--depth", &depth.to_string(), "--seconds", &seconds, url]);
     let (text, used) = client(&mut command)?;
-    let said: Value = serde_json::from_str(&text).context("plinth iscsi bench --json")?;
-    let number = |name: &str| said[name].as_f64().with_context(|| format!("no {name} in {text}"));
+    let json: Value =
+        serde_json::from_str(&text).context("cannot parse the output of plinth iscsi bench --json")?;
+    let number = |name: &str| json[name].as_f64().with_context(|| format!("no {name} in {text}"));
     Ok(ClientResult { iops: number("iops")?, cpu_us: used.as_secs_f64() * 1e6 / number("ios")? })
 }
 
@@ -109,7 +113,7 @@ impl Drop for CleanupCommand {
         if let Some((program, args)) = self.0.split_first()
             && let Err(error) = TestCommand::new(program).args(args).success()
         {
-            eprintln!("cleaning up: {error:#}");
+            eprintln!("cleanup failed: {error:#}");
         }
     }
 }
@@ -133,40 +137,40 @@ impl MountedDevice {
         let mount = dir.join("mnt");
         std::fs::create_dir_all(&mount)?;
         TestCommand::new("mount").arg(path).arg(&mount).success()?;
-        let undone = ["umount".to_owned(), mount.display().to_string()];
-        Ok(Self { name, mount, _mounted: CleanupCommand(undone.into()), _device: undo, _node: node })
+        let unmount = ["umount".to_owned(), mount.display().to_string()];
+        Ok(Self { name, mount, _mounted: CleanupCommand(unmount.into()), _device: undo, _node: node })
     }
 
     /// Creates a loop device with direct I/O on a file.
-    fn on_loop_device(places: &BenchPaths) -> Result<Self> {
-        let dir = places.dir.join("plain");
+    fn on_loop_device(paths: &BenchPaths) -> Result<Self> {
+        let dir = paths.dir.join("plain");
         std::fs::create_dir_all(&dir)?;
         let file = dir.join("disk.img");
         sparse_file(&file, SIZE_BYTES)?;
-        let made =
+        let output =
             TestCommand::new("losetup").args(["--find", "--show", "--direct-io=on"]).arg(&file).success()?;
-        let path = made.stdout.trim().to_owned();
+        let path = output.stdout.trim().to_owned();
         let undo = CleanupCommand(vec!["losetup".to_owned(), "-d".to_owned(), path.clone()]);
         Self::new("loop device on a file", Path::new(&path), &dir, undo, None)
     }
 
     /// Creates a file-backed LUN on Plinth's target and attaches it through plinthd.
-    fn attached(places: &BenchPaths) -> Result<Self> {
-        let dir = places.dir.join("attached");
+    fn attached(paths: &BenchPaths) -> Result<Self> {
+        let dir = paths.dir.join("attached");
         std::fs::create_dir_all(&dir)?;
-        let programs = Programs::locate(Make::Ours, &dir)?;
+        let programs = Programs::locate(Implementation::Ours, &dir)?;
         let mut target = Target::start(&programs, &dir.join("target"), TargetOptions::loopback(1)?)?;
         let path = dir.join("disk.img");
         sparse_file(&path, SIZE_BYTES)?;
         target.add_target(1, IQN)?;
         target.add_lun(1, &Lun { number: 1, path, ..Lun::default() })?;
-        let portal = target.portals().first().context("a portal")?.to_string();
+        let portal = target.portals().first().context("the target has no portal")?.to_string();
         let node = Node::start(&programs, &dir.join("node"), None)?;
         node.record(IQN, &portal, &[])?;
         let disk = node.login(IQN, &portal)?.pop().context("no disk is attached")?;
         // The node detaches the device itself.
         Self::new(
-            "attached unit of our tgtd",
+            "attached LUN of Plinth's tgtd",
             &disk.device,
             &dir,
             CleanupCommand(Vec::new()),
@@ -186,7 +190,7 @@ impl MountedDevice {
         Ok(())
     }
 
-    fn fio(&self, kind: &str, block: &str, time: Duration, whole: bool) -> Result<(f64, f64)> {
+    fn fio(&self, kind: &str, block: &str, time: Duration, whole_file: bool) -> Result<(f64, f64)> {
         let run = TestCommand::new("fio")
             .args(["--name=bench", "--size=256m", "--ioengine=libaio", "--iodepth=32"])
             .args(["--direct=1", "--output-format=json", "--randrepeat=1"])
@@ -196,17 +200,17 @@ impl MountedDevice {
                 format!("--bs={block}"),
             ])
             .limit(time + Duration::from_secs(120));
-        let run = if whole {
+        let run = if whole_file {
             run
         } else {
             run.arg("--time_based").arg(format!("--runtime={}", time.as_secs().max(1)))
         };
         let text = run.success()?.stdout;
-        let said: Value = serde_json::from_str(&text).context("fio's JSON")?;
-        let job = &said["jobs"][0][if kind.ends_with("read") { "read" } else { "write" }];
+        let json: Value = serde_json::from_str(&text).context("cannot parse the output of fio")?;
+        let job = &json["jobs"][0][if kind.ends_with("read") { "read" } else { "write" }];
         let (iops, ios) = (job["iops"].as_f64(), job["total_ios"].as_f64());
-        let (iops, ios) = iops.zip(ios).context("fio names no IOPS")?;
-        ensure!(ios > 0.0, "fio did nothing");
+        let (iops, ios) = iops.zip(ios).context("no IOPS in the output of fio")?;
+        ensure!(ios > 0.0, "fio completed no I/O");
         Ok((iops, ios))
     }
 }

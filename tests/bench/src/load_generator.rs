@@ -144,7 +144,7 @@ impl LoadGenerator {
     ) -> Result<LoadGenerator> {
         let ring = Ring::new((sessions.len() as u32 * 4).next_power_of_two().clamp(64, 4096), spin)?;
         let fds: Vec<i32> = sessions.iter().map(|s| s.0.as_raw_fd()).collect();
-        ring.register(&fds).context("register the sockets")?;
+        ring.register(&fds).context("cannot register the sockets")?;
         let rx = if sessions.len() > 8 { 64 * 1024 } else { 512 * 1024 };
         let now = Instant::now();
         let session = |(socket, wire, size)| LoadSession {
@@ -268,11 +268,11 @@ impl LoadGenerator {
             session.skip -= skipped;
             let Some(header) = session.rx[at..end].first_chunk::<48>() else { break };
             at += 48;
-            let (data, ended) =
+            let (data, completed) =
                 session.wire.reply(&mut session.out, header).with_context(|| format!("session {s}"))?;
             session.skip = data;
-            if let Some(tag) = ended {
-                let started = session.started.get(tag as usize).context("a tag that was never used")?;
+            if let Some(tag) = completed {
+                let started = session.started.get(tag as usize).context("reply has an unknown tag")?;
                 let us = self.now.saturating_duration_since(*started).as_micros() as usize;
                 self.latencies[us.min(LATENCIES - 1)] += 1;
                 self.count += 1;
@@ -290,20 +290,20 @@ impl LoadGenerator {
         if session.sending {
             return Ok(());
         }
-        let places = session.size / u64::from(self.pattern.bytes);
+        let slot_count = session.size / u64::from(self.pattern.bytes);
         while session.wire.window() > 0 {
             let Some(tag) = session.free.pop() else { break };
-            let place = if self.pattern.random {
+            let slot = if self.pattern.random {
                 self.random ^= self.random << 13;
                 self.random ^= self.random >> 7;
                 self.random ^= self.random << 17;
-                self.random % places
+                self.random % slot_count
             } else {
                 session.next += 1;
-                session.next % places
+                session.next % slot_count
             };
             session.started[tag as usize] = self.now;
-            session.wire.command(&mut session.out, &self.pattern, tag, place * u64::from(self.pattern.bytes));
+            session.wire.command(&mut session.out, &self.pattern, tag, slot * u64::from(self.pattern.bytes));
         }
         if session.out.is_empty() {
             return Ok(());
@@ -321,7 +321,7 @@ impl LoadGenerator {
             session.message.add(&session.in_flight.headers[from..]);
         }
         if session.message.len() > 1024 {
-            bail!("{} pieces in one send", session.message.len());
+            bail!("too many buffers for one send: {}", session.message.len());
         }
         let entry = ring::sendmsg(s as u32, session.message.header(), (s as u64) << 1 | 1);
         // SAFETY: message and headers stay untouched until the completion.

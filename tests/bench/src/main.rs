@@ -40,60 +40,63 @@ use cases::CASES;
 use server::{BenchPaths, CLIENT_CORE, Program, ServerKind};
 
 #[derive(Parser)]
-#[command(about = "Ours, stock tgt and a bare ring server, side by side in one run; prints markdown")]
+#[command(
+    about = "Benchmark Plinth and print Markdown tables. Without a command, compare its iSCSI target with tgt and a bare ring server"
+)]
 struct Arguments {
     #[command(subcommand)]
     command: Option<BenchCommand>,
-    /// Stock tgtd; its tgtadm lies in the same folder.
+    /// Path of stock tgtd; tgtadm must be in the same directory
     #[arg(long, default_value = "/usr/sbin/tgtd")]
     tgtd: PathBuf,
-    /// Our binary; `plinth` beside this program where it is there.
+    /// Path of the Plinth binary (default: `plinth` in this program's directory)
     #[arg(long)]
     plinth: Option<PathBuf>,
-    /// An earlier build of it, to run beside it.
+    /// Path of an earlier Plinth build to compare with
     #[arg(long)]
     before: Option<PathBuf>,
-    /// Seconds of each measurement.
+    /// Duration of each measurement, in seconds
     #[arg(long, default_value_t = 3)]
     seconds: u64,
-    /// Rounds; in the target's table the median of all turns counts, elsewhere the best.
+    /// Number of rounds; the target benchmark reports the median of all time slices, and the others report the best round
     #[arg(long, default_value_t = 1)]
     rounds: u32,
-    /// Only cases whose names contain this (`idle` is one too); may be given several times.
+    /// Run only the cases whose names contain this text, including `idle`; may be repeated
     #[arg(long)]
     only: Vec<String>,
-    /// Only these servers: tgt, before, plinth, bare.
+    /// Measure only this server: tgt, before, plinth or bare; may be repeated
     #[arg(long)]
     server: Vec<String>,
-    /// Size of the file, MiB.
+    /// Size of the LUN used for reads, in MiB
     #[arg(long, default_value_t = 1024)]
     mib: u64,
-    /// Record each server with perf and print where its time goes.
+    /// Profile each server with perf and print the report
     #[arg(long)]
     profile: bool,
 }
 
 #[derive(Subcommand)]
 enum BenchCommand {
-    /// Our initiator against libiscsi's, and an attached unit against a plain loop device.
+    /// Compare Plinth's initiator with libiscsi, and an attached LUN with a plain loop device
     Initiator,
-    /// What a second copy of the data costs, beside qemu's quorum driver. Needs root.
+    /// Measure the cost of replication, compared with QEMU's quorum driver (needs root)
     Replica {
-        /// Only these tables, with commas between; without it all
+        /// Measurements to run, comma-separated (default: all)
         #[arg(long, value_delimiter = ',')]
         only: Vec<replica::ReplicaBenchmark>,
     },
-    /// How long a cluster needs for a view without a node that crashed, beside corosync. Needs root.
+    /// Measure the time from a node's crash to the new membership, compared with Corosync (needs root)
     Cluster(cluster::ClusterBenchArgs),
-    /// How long writes wait where the node of a target crashes, or the target is moved, beside pacemaker and tgt. Needs root.
+    /// Measure how long writes stall when a target fails over or moves, compared with Pacemaker and tgt (needs root)
     Failover(failover::FailoverBenchArgs),
-    /// What a change of a volume group costs beside lvm2, what volumes cost their users, and locks. Needs root.
+    /// Measure volume group changes compared with lvm2, the I/O overhead of volumes, and the lock manager (needs root)
     Volumes(volumes::VolumeBenchArgs),
-    /// GFS2 beside fuse2fs, FUSE's floor and ext4; two nodes; a journal's replay. Needs root.
+    /// Compare GFS2 with fuse2fs, minimal FUSE and ext4, and measure two nodes and journal replay (needs root)
     Gfs2(gfs2::Gfs2BenchArgs),
-    /// What a director spends on a packet and on a connection, beside nftables, haproxy and a bare XDP forwarder. Needs root.
+    /// Measure a director's CPU time per packet and per connection, compared with nftables, haproxy and a bare XDP forwarder (needs
+    /// root)
     Lvs(lvs::LvsBenchArgs),
-    /// The bare ring server alone.
+    /// Run only the bare ring server
     #[command(hide = true)]
     Bare {
         #[arg(long)]
@@ -120,25 +123,26 @@ impl Arguments {
 
     /// Returns the path of the Plinth binary.
     fn plinth_binary(&self) -> Result<PathBuf> {
-        let beside = std::env::current_exe()?.with_file_name("plinth");
-        let ours = self.plinth.clone().or(beside.exists().then_some(beside));
+        let sibling = std::env::current_exe()?.with_file_name("plinth");
+        let plinth = self.plinth.clone().or(sibling.exists().then_some(sibling));
         // The path must be absolute, because the binary is also started from other directories.
-        let ours = ours.context("our binary is not built: cargo build --release -p plinth")?;
-        std::path::absolute(ours).context("--plinth")
+        let plinth =
+            plinth.context("cannot find the Plinth binary; run `cargo build --release -p plinth`")?;
+        std::path::absolute(plinth).context("--plinth")
     }
 
     fn bench_paths(&self, dir: PathBuf) -> Result<BenchPaths> {
-        let folder = self.tgtd.parent().context("--tgtd names no folder")?;
+        let tgt_dir = self.tgtd.parent().context("the path in --tgtd has no parent directory")?;
         let plain = |path: PathBuf| Program { path, first: Vec::new() };
         let part = |path: &PathBuf, name: &str| Program { path: path.clone(), first: vec![name.to_owned()] };
-        let stock = (ServerKind::Tgt, (plain(self.tgtd.clone()), plain(folder.join("tgtadm"))));
-        let ours =
+        let stock = (ServerKind::Tgt, (plain(self.tgtd.clone()), plain(tgt_dir.join("tgtadm"))));
+        let plinth =
             [(ServerKind::Before, self.before.clone()), (ServerKind::Plinth, self.plinth_binary().ok())]
                 .into_iter();
-        let ours =
-            ours.filter_map(|(kind, path)| path.map(|p| (kind, (part(&p, "tgtd"), part(&p, "tgtadm")))));
+        let plinth =
+            plinth.filter_map(|(kind, path)| path.map(|p| (kind, (part(&p, "tgtd"), part(&p, "tgtadm")))));
         Ok(BenchPaths {
-            programs: ours.chain([stock]).collect(),
+            programs: plinth.chain([stock]).collect(),
             files: BackingFiles::new(&dir, self.mib)?,
             dir,
         })
@@ -156,55 +160,55 @@ fn main() -> Result<()> {
         );
     }
     let dir = tempfile::Builder::new().prefix("plinth-bench-").tempdir()?;
-    if let Some(BenchCommand::Cluster(wishes)) = &arguments.command {
+    if let Some(BenchCommand::Cluster(args)) = &arguments.command {
         let needs = [("corosync", "corosync"), ("iproute2", "ip"), ("nftables", "nft")];
         interop::apt::require(&needs)?;
-        return cluster::run(wishes, &arguments.plinth_binary()?, dir.path());
+        return cluster::run(args, &arguments.plinth_binary()?, dir.path());
     }
-    if let Some(BenchCommand::Failover(wishes)) = &arguments.command {
-        return failover::run(wishes, dir.path());
+    if let Some(BenchCommand::Failover(args)) = &arguments.command {
+        return failover::run(args, dir.path());
     }
-    if let Some(BenchCommand::Lvs(wishes)) = &arguments.command {
-        return lvs::run(wishes, dir.path());
+    if let Some(BenchCommand::Lvs(args)) = &arguments.command {
+        return lvs::run(args, dir.path());
     }
-    if let Some(BenchCommand::Volumes(wishes)) = &arguments.command {
-        return volumes::run(wishes, dir.path(), Duration::from_secs(arguments.seconds), arguments.rounds);
+    if let Some(BenchCommand::Volumes(args)) = &arguments.command {
+        return volumes::run(args, dir.path(), Duration::from_secs(arguments.seconds), arguments.rounds);
     }
-    if let Some(BenchCommand::Gfs2(wishes)) = &arguments.command {
-        return gfs2::run(wishes, dir.path(), Duration::from_secs(arguments.seconds));
+    if let Some(BenchCommand::Gfs2(args)) = &arguments.command {
+        return gfs2::run(args, dir.path(), Duration::from_secs(arguments.seconds));
     }
     if let Some(BenchCommand::Replica { only }) = &arguments.command {
         interop::apt::require(&[("fio", "fio"), ("qemu-system-common", "qemu-storage-daemon")])?;
         return replica::run(dir.path(), Duration::from_secs(arguments.seconds), arguments.rounds, only);
     }
-    let places = arguments.bench_paths(dir.path().to_owned())?;
+    let paths = arguments.bench_paths(dir.path().to_owned())?;
     if let Some(BenchCommand::Initiator) = &arguments.command {
         interop::apt::require(&[("libiscsi-bin", "iscsi-perf"), ("fio", "fio"), ("e2fsprogs", "mkfs.ext4")])?;
         let time = Duration::from_secs(arguments.seconds);
-        return initiator::run(&places, &arguments.plinth_binary()?, time, arguments.rounds);
+        return initiator::run(&paths, &arguments.plinth_binary()?, time, arguments.rounds);
     }
     cpu::pin(None, CLIENT_CORE)?;
     raise_files_limit()?;
-    table(&arguments, &places)
+    table(&arguments, &paths)
 }
 
 /// Runs the target benchmark and prints its table.
-fn table(arguments: &Arguments, places: &BenchPaths) -> Result<()> {
-    let is_there = |kind: &ServerKind| *kind == ServerKind::Bare || places.programs.contains_key(kind);
+fn table(arguments: &Arguments, paths: &BenchPaths) -> Result<()> {
+    let is_available = |kind: &ServerKind| *kind == ServerKind::Bare || paths.programs.contains_key(kind);
     let kinds: Vec<ServerKind> =
-        ServerKind::ALL.into_iter().filter(is_there).filter(|&k| arguments.wants_server(k)).collect();
+        ServerKind::ALL.into_iter().filter(is_available).filter(|&k| arguments.wants_server(k)).collect();
     let (mut rows, mut idle) = (Vec::new(), Vec::new());
     for round in 0..arguments.rounds {
         for case in CASES.iter().filter(|c| arguments.wants_case(c.name)) {
             eprintln!("round {}: {}", round + 1, case.name);
             let time = Duration::from_secs(arguments.seconds);
-            rows.extend(cases::run(case, &kinds, places, time, arguments.profile).context(case.name)?);
+            rows.extend(cases::run(case, &kinds, paths, time, arguments.profile).context(case.name)?);
         }
     }
     for &kind in kinds.iter().filter(|&&kind| kind != ServerKind::Bare && arguments.wants_case("idle")) {
-        for units in [1, backing_files::LUN_COUNT] {
-            eprintln!("1,000 idle sessions on {} with {units} units", kind.name());
-            match cases::measure_idle(kind, places, 1000, units) {
+        for lun_count in [1, backing_files::LUN_COUNT] {
+            eprintln!("1,000 idle sessions on {} with {lun_count} LUNs", kind.name());
+            match cases::measure_idle(kind, paths, 1000, lun_count) {
                 Ok(i) => idle.push(i),
                 Err(e) if kind == ServerKind::Tgt => eprintln!("1,000 sessions on tgt: {e:#}"),
                 Err(e) => return Err(e),
@@ -221,5 +225,5 @@ fn raise_files_limit() -> Result<()> {
     let limit = getrlimit(Resource::Nofile);
     let wanted = limit.maximum.map_or(65536, |m| m.min(65536));
     setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), maximum: limit.maximum })
-        .context("raise the limit of open files")
+        .context("cannot raise the open file limit")
 }

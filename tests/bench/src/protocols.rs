@@ -65,19 +65,19 @@ const LOGIN_KEYS: &[(&str, &str)] = &[
 ];
 
 impl IscsiProtocol {
-    /// Connects and logs in to `target` as initiator number `who`. Returns the socket, the session and the size of `lun` in
+    /// Connects and logs in to `target` as initiator number `initiator_number`. Returns the socket, the session and the size of `lun` in
     /// bytes.
     pub fn login(
         portal: SocketAddr,
         target: &str,
         lun: u32,
-        who: u32,
+        initiator_number: u32,
     ) -> Result<(TcpStream, IscsiProtocol, u64)> {
-        let mut socket = TcpStream::connect(portal).with_context(|| format!("connect to {portal}"))?;
+        let mut socket = TcpStream::connect(portal).with_context(|| format!("cannot connect to {portal}"))?;
         socket.set_nodelay(true)?;
         socket.set_read_timeout(Some(Duration::from_secs(10)))?;
         let mut session = IscsiProtocol {
-            lun: iscsi::lun::encode(lun).context("no such LUN number")?,
+            lun: iscsi::lun::encode(lun).context("invalid LUN number")?,
             block: 512,
             cmd_sn: Serial(1),
             exp_stat_sn: Serial(0),
@@ -89,20 +89,26 @@ impl IscsiProtocol {
             immediate: true,
             bytes: 0,
         };
-        let name = format!("iqn.2026-11.bench.plinth:load-{who}");
-        session.negotiate(&mut socket, &name, target, who)?;
+        let name = format!("iqn.2026-11.bench.plinth:load-{initiator_number}");
+        session.negotiate(&mut socket, &name, target, initiator_number)?;
         let size = session.capacity(&mut socket)?;
         socket.set_read_timeout(None)?;
         Ok((socket, session, size))
     }
 
-    fn negotiate(&mut self, socket: &mut TcpStream, name: &str, target: &str, who: u32) -> Result<()> {
+    fn negotiate(
+        &mut self,
+        socket: &mut TcpStream,
+        name: &str,
+        target: &str,
+        initiator_number: u32,
+    ) -> Result<()> {
         let mut text = format!("InitiatorName={name}\0TargetName={target}\0");
         for (k, v) in LOGIN_KEYS {
             text += &format!("{k}={v}\0");
         }
         let mut isid = [0x80, 0, 0, 0, 0, 0];
-        isid[2..6].copy_from_slice(&who.to_be_bytes());
+        isid[2..6].copy_from_slice(&initiator_number.to_be_bytes());
         for _ in 0..8 {
             let request = LoginRequest {
                 continues: false,
@@ -122,7 +128,9 @@ impl IscsiProtocol {
             request.encode(&mut bhs);
             send(socket, &bhs, text.as_bytes())?;
             let (response, data) = receive(socket)?;
-            let ResponsePdu::Login(l) = response else { bail!("a login was answered by {response:?}") };
+            let ResponsePdu::Login(l) = response else {
+                bail!("unexpected response to a login: {response:?}")
+            };
             if !l.status.is_success() {
                 bail!("login to {target} refused: {}", l.status.text());
             }
@@ -134,7 +142,7 @@ impl IscsiProtocol {
             }
             text.clear();
         }
-        bail!("the login to {target} does not end")
+        bail!("the login to {target} did not complete")
     }
 
     fn apply_login_keys(&mut self, data: &[u8]) -> Result<()> {
@@ -179,7 +187,7 @@ impl IscsiProtocol {
                         }
                         break;
                     }
-                    other => bail!("READ CAPACITY was answered by {other:?}"),
+                    other => bail!("unexpected response to READ CAPACITY: {other:?}"),
                 }
             }
             if let Some(c) = capacity {
@@ -188,7 +196,7 @@ impl IscsiProtocol {
                 return Ok((last + 1) * u64::from(self.block));
             }
         }
-        bail!("the unit does not say its size")
+        bail!("the LUN did not report its capacity")
     }
 
     fn update_sequence_numbers(&mut self, sn: &iscsi::pdu::TargetSequenceNumbers, status: bool) {
@@ -253,18 +261,18 @@ impl WireProtocol for IscsiProtocol {
         cdb[2..10].copy_from_slice(&(offset / u64::from(self.block)).to_be_bytes());
         cdb[10..14].copy_from_slice(&(pattern.bytes / self.block).to_be_bytes());
         let first = if self.initial_r2t { 0 } else { pattern.bytes.min(self.first_burst) };
-        let with = match (pattern.write, self.immediate) {
+        let immediate_len = match (pattern.write, self.immediate) {
             (true, true) => pattern.bytes.min(self.first_burst).min(self.segment),
             _ => 0,
         };
-        let mut command = self.scsi(Tag(tag), cdb, pattern.bytes, with, pattern.write);
-        let unsolicited = if pattern.write { first.saturating_sub(with) } else { 0 };
+        let mut command = self.scsi(Tag(tag), cdb, pattern.bytes, immediate_len, pattern.write);
+        let unsolicited = if pattern.write { first.saturating_sub(immediate_len) } else { 0 };
         command.final_ = unsolicited == 0;
         let mut bhs: Bhs = [0; BHS_LEN];
         command.encode(&mut bhs);
-        out.push(&bhs, with as usize);
+        out.push(&bhs, immediate_len as usize);
         if unsolicited > 0 {
-            self.data_out(out, Tag(tag), Tag::RESERVED, with, unsolicited);
+            self.data_out(out, Tag(tag), Tag::RESERVED, immediate_len, unsolicited);
         }
     }
 
@@ -277,13 +285,13 @@ impl WireProtocol for IscsiProtocol {
                 match d.status {
                     None => Ok((data, None)),
                     Some(0) => Ok((data, Some(d.itt.0))),
-                    Some(s) => bail!("a read ended with status {s:#04x}"),
+                    Some(s) => bail!("a read failed with status {s:#04x}"),
                 }
             }
             ResponsePdu::Scsi(r) => {
                 self.update_sequence_numbers(&r.sn, true);
                 if r.status != 0 {
-                    bail!("a command ended with status {:#04x}", r.status);
+                    bail!("a command failed with status {:#04x}", r.status);
                 }
                 Ok((data, Some(r.itt.0)))
             }
@@ -310,7 +318,7 @@ impl WireProtocol for IscsiProtocol {
                 }
                 Ok((data, None))
             }
-            other => bail!("the target sent {other:?}"),
+            other => bail!("unexpected PDU from the target: {other:?}"),
         }
     }
 
@@ -328,7 +336,7 @@ fn send(socket: &mut TcpStream, bhs: &Bhs, data: &[u8]) -> Result<()> {
 
 fn receive(socket: &mut TcpStream) -> Result<(ResponsePdu, Vec<u8>)> {
     let mut bhs = [0; BHS_LEN];
-    socket.read_exact(&mut bhs).context("no answer from the target")?;
+    socket.read_exact(&mut bhs).context("no response from the target")?;
     let frame = SegmentLengths::of(&bhs);
     let mut data = vec![0; frame.data_len as usize + frame.padding()];
     socket.read_exact(&mut data)?;

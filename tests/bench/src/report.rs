@@ -33,7 +33,7 @@ impl GoalMetric {
     fn name(self) -> &'static str {
         match self {
             GoalMetric::Cpu => "CPU",
-            GoalMetric::AtAFullCore => "IOPS at a full core",
+            GoalMetric::AtAFullCore => "IOPS per core",
             GoalMetric::Rate => "IOPS",
             GoalMetric::Latency => "latency",
         }
@@ -77,19 +77,21 @@ pub fn report(rows: &[CaseResult], idle: &[IdleCost]) -> String {
     let kinds: Vec<ServerKind> =
         ServerKind::ALL.into_iter().filter(|&kind| rows.iter().any(|r| r.kind == kind)).collect();
     let heads: String = kinds.iter().map(|kind| format!(" {} |", kind.name())).collect();
-    let mut out = format!("| 1,000 IOPS (server's CPU us/IO) |{heads} client's CPU us/IO | p99 us |\n");
+    let mut out = format!(
+        "| 1,000 IOPS (server CPU, µs per I/O) |{heads} client CPU, µs per I/O | p99 latency, µs |\n"
+    );
     let _ = writeln!(out, "|---|{}", "---:|".repeat(kinds.len() + 2));
     for case in CASES.iter().filter(|case| rows.iter().any(|row| row.case.name == case.name)) {
-        let middle =
+        let median_of =
             |kind, of: fn(&LoadResult) -> f64| median(case_results(rows, case.name, kind).map(of).collect());
         let _ = write!(out, "| {} |", case.name);
         for &kind in &kinds {
-            let cell = middle(kind, LoadResult::iops).zip(middle(kind, LoadResult::cpu_us));
+            let cell = median_of(kind, LoadResult::iops).zip(median_of(kind, LoadResult::cpu_us));
             let cell = cell.map(|(iops, cpu)| format!("{} ({})", short(iops / 1000.0), short(cpu)));
             let _ = write!(out, " {} |", cell.unwrap_or_default());
         }
-        let client = middle(Plinth, LoadResult::client_us).map(short);
-        let p99 = middle(Plinth, |outcome| outcome.latency_us[1].into()).filter(|&us| us > 0.0);
+        let client = median_of(Plinth, LoadResult::client_us).map(short);
+        let p99 = median_of(Plinth, |outcome| outcome.latency_us[1].into()).filter(|&us| us > 0.0);
         let _ = writeln!(
             out,
             " {} | {} |",
@@ -97,17 +99,17 @@ pub fn report(rows: &[CaseResult], idle: &[IdleCost]) -> String {
             p99.map(|us| us.to_string()).unwrap_or_default()
         );
     }
-    let judged: String = GOALS.iter().filter_map(|bar| evaluate_goal(rows, bar)).collect();
-    if !judged.is_empty() {
+    let goal_rows: String = GOALS.iter().filter_map(|goal| evaluate_goal(rows, goal)).collect();
+    if !goal_rows.is_empty() {
         let _ = write!(
             out,
-            "\n| case | ours over | asked | median | quartiles | |\n|---|---|---|---:|---:|---|\n{judged}"
+            "\n| case | Plinth's ratio to | goal | median | quartiles | |\n|---|---|---|---:|---:|---|\n{goal_rows}"
         );
     }
     for i in idle {
         let _ = writeln!(
             out,
-            "\n{} idle sessions on {} with {} units: {:.0} us CPU a second, {:.1} MiB resident ({:.1} MiB before them).",
+            "\n{} idle sessions on {} with {} LUNs: {:.0} µs of CPU time per second, {:.1} MiB resident ({:.1} MiB before the logins).",
             i.sessions,
             i.kind.name(),
             i.lun_count,
@@ -140,22 +142,22 @@ fn short(number: f64) -> String {
 
 fn evaluate_goal(
     rows: &[CaseResult],
-    (case, figure, other, its_case, enough): &PerformanceGoal,
+    (case, metric, other, other_case, acceptable): &PerformanceGoal,
 ) -> Option<String> {
-    let pairs = case_results(rows, case, Plinth).zip(case_results(rows, its_case.unwrap_or(case), *other));
-    let mut ratios: Vec<f64> = pairs.map(|(ours, theirs)| figure.of(ours) / figure.of(theirs)).collect();
+    let pairs = case_results(rows, case, Plinth).zip(case_results(rows, other_case.unwrap_or(case), *other));
+    let mut ratios: Vec<f64> = pairs.map(|(ours, theirs)| metric.of(ours) / metric.of(theirs)).collect();
     ratios.sort_by(f64::total_cmp);
-    let [least, ratio, most] = [1, 2, 3].map(|quarters| ratios.get(ratios.len() * quarters / 4).copied());
-    let (least, ratio, most) = (least?, ratio?, most?);
-    let asked = match *enough.end() {
-        UNBOUNDED => format!("at least {}", enough.start()),
-        most => format!("at most {most}"),
+    let [lower, ratio, upper] = [1, 2, 3].map(|quarters| ratios.get(ratios.len() * quarters / 4).copied());
+    let (lower, ratio, upper) = (lower?, ratio?, upper?);
+    let goal_text = match *acceptable.end() {
+        UNBOUNDED => format!("at least {}", acceptable.start()),
+        upper => format!("at most {upper}"),
     };
     Some(format!(
-        "| {case} | {}, {}{} | {asked} | {ratio:.2} | {least:.2}-{most:.2} | {} |\n",
-        figure.name(),
+        "| {case} | {}, {}{} | {goal_text} | {ratio:.2} | {lower:.2}-{upper:.2} | {} |\n",
+        metric.name(),
         other.name(),
-        its_case.map(|case| format!(" in {case}")).unwrap_or_default(),
-        if enough.contains(&ratio) { "met" } else { "**missed**" }
+        other_case.map(|case| format!(" in {case}")).unwrap_or_default(),
+        if acceptable.contains(&ratio) { "met" } else { "**missed**" }
     ))
 }

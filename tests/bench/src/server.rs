@@ -112,13 +112,15 @@ impl RunningServer {
     }
 
     /// Starts a target.
-    pub fn target(kind: ServerKind, places: &BenchPaths, setup: TargetSetup) -> Result<RunningServer> {
-        let (daemon, adm) =
-            places.programs.get(&kind).with_context(|| format!("no daemon of {}", kind.name()))?;
+    pub fn target(kind: ServerKind, paths: &BenchPaths, setup: TargetSetup) -> Result<RunningServer> {
+        let (daemon, adm) = paths
+            .programs
+            .get(&kind)
+            .with_context(|| format!("no daemon is available for {}", kind.name()))?;
         let port = testkit::ports::reserve_port();
         // tgtd accepts control ports up to 32767.
         let control = (port % 30_000 + 1_000).to_string();
-        let log = File::create(places.dir.join(format!("{}.log", kind.name())))?;
+        let log = File::create(paths.dir.join(format!("{}.log", kind.name())))?;
         let mut command = daemon.command();
         command.args(["-f", "-C", &control, "--iscsi", &format!("portal=127.0.0.1:{port}")]);
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
@@ -131,23 +133,28 @@ impl RunningServer {
         let mut last_error = String::new();
         let created = until(DEFAULT_TIMEOUT, "the daemon accepts a new target", || {
             if let Some(status) = server.child.try_wait()? {
-                bail!("{} ended at once with {status}: {}", kind.name(), places.log(kind));
+                bail!("{} exited during startup with {status}: {}", kind.name(), paths.log(kind));
             }
             let result = run(adm, &control, &[&lld[..], &new[..]].concat());
             Ok(result.inspect_err(|error| last_error = format!("{error:#}")).ok())
         });
         created.with_context(|| format!("last error of tgtadm: {last_error}"))?;
         // The two builds of Plinth share the same files.
-        let own = [
+        let bsopts = [
             (kind == ServerKind::Before, "allow-in-use"),
             (kind != ServerKind::Tgt && setup.zero_copy, "zero-copy"),
         ];
-        let own = own.iter().filter(|(is_on, _)| *is_on).map(|(_, word)| *word).collect::<Vec<_>>().join(":");
-        let own: &[&str] = if own.is_empty() { &[] } else { &["--bsopts", &own] };
+        let bsopts = bsopts
+            .iter()
+            .filter(|(is_on, _)| *is_on)
+            .map(|(_, option)| *option)
+            .collect::<Vec<_>>()
+            .join(":");
+        let bsopts: &[&str] = if bsopts.is_empty() { &[] } else { &["--bsopts", &bsopts] };
         for lun in 1..=setup.lun_count {
-            let (file, lun) = (places.files.of(setup.store, lun)?.display().to_string(), lun.to_string());
-            let unit = ["logicalunit", "--op", "new", "--tid", "1", "--lun", &lun, "-b", &file];
-            run(adm, &control, &[&lld[..], &unit[..], setup.store.options(), own].concat())?;
+            let (file, lun) = (paths.files.of(setup.store, lun)?.display().to_string(), lun.to_string());
+            let new_lun = ["logicalunit", "--op", "new", "--tid", "1", "--lun", &lun, "-b", &file];
+            run(adm, &control, &[&lld[..], &new_lun[..], setup.store.options(), bsopts].concat())?;
         }
         let bind = ["target", "--op", "bind", "--tid", "1", "-I", "ALL"];
         run(adm, &control, &[&lld[..], &bind[..]].concat())?;
@@ -156,7 +163,7 @@ impl RunningServer {
 
     /// Starts the bare ring server for `connections` connections.
     pub fn start_baseline(
-        places: &BenchPaths,
+        paths: &BenchPaths,
         (store, lun): (BackingKind, u32),
         connections: usize,
         spin_us: u64,
@@ -164,7 +171,7 @@ impl RunningServer {
         let start =
             |command: &mut Command| spawn_pinned(command.args(["--store", store.name()]), &[SERVER_CORE]);
         let portal = SocketAddr::from((Ipv4Addr::LOCALHOST, testkit::ports::reserve_port()));
-        RunningServer::start_baseline_on(portal, &places.files.of(store, lun)?, connections, spin_us, start)
+        RunningServer::start_baseline_on(portal, &paths.files.of(store, lun)?, connections, spin_us, start)
     }
 
     /// Starts the bare ring server on `file`. `start` spawns the process and decides where it runs.
@@ -190,21 +197,22 @@ impl RunningServer {
     /// Opens a session for the load generator. Returns the socket, the protocol and the LUN's size.
     pub fn session(
         &self,
-        who: u32,
+        initiator_number: u32,
         lun: u32,
-        places: &BenchPaths,
+        paths: &BenchPaths,
     ) -> Result<(TcpStream, Box<dyn WireProtocol>, u64)> {
         if self.kind != ServerKind::Bare {
-            let (socket, wire, size) = IscsiProtocol::login(self.portal, TARGET, lun, who)?;
+            let (socket, wire, size) = IscsiProtocol::login(self.portal, TARGET, lun, initiator_number)?;
             return Ok((socket, Box::new(wire), size));
         }
-        Ok((self.connect()?, Box::new(BareProtocol), places.files.size(lun)))
+        Ok((self.connect()?, Box::new(BareProtocol), paths.files.size(lun)))
     }
 
     /// Connects to the bare ring server, waiting until it listens.
     pub fn connect(&self) -> Result<TcpStream> {
-        let socket =
-            until(DEFAULT_TIMEOUT, "the bare ring listens", || Ok(TcpStream::connect(self.portal).ok()))?;
+        let socket = until(DEFAULT_TIMEOUT, "the bare ring server is listening", || {
+            Ok(TcpStream::connect(self.portal).ok())
+        })?;
         socket.set_nodelay(true)?;
         Ok(socket)
     }
@@ -229,11 +237,11 @@ fn spawn_pinned(command: &mut Command, cores: &'static [usize]) -> Result<Child>
     unsafe {
         command.pre_exec(move || cpu::pin_to(None, cores));
     }
-    command.spawn().with_context(|| format!("start {:?}", command.get_program()))
+    command.spawn().with_context(|| format!("cannot start {:?}", command.get_program()))
 }
 
 fn run(adm: &Program, control: &str, arguments: &[&str]) -> Result<()> {
-    let out = adm.command().args(["-C", control]).args(arguments).output().context("start tgtadm")?;
+    let out = adm.command().args(["-C", control]).args(arguments).output().context("cannot start tgtadm")?;
     if !out.status.success() {
         bail!("tgtadm {}: {}", arguments.join(" "), String::from_utf8_lossy(&out.stderr).trim());
     }

@@ -3,7 +3,7 @@
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
-    reason = "a program with an environment and files"
+    reason = "this program reads its environment and files"
 )]
 #![no_main]
 
@@ -22,5 +22,5 @@ fn selected_target() -> FuzzTarget {
 }
 
 libfuzzer_sys::fuzz_target!(|input: &[u8]| {
-    (TARGET.get_or_init(chosen).run)(input);
+    (TARGET.get_or_init(selected_target).run)(input);
 });

@@ -1,5 +1,9 @@
 //! The fuzz runner. It builds the harness with coverage, runs targets for a set time, and prints how to reproduce each finding.
-#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a program with files and processes")]
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "this program uses files and processes"
+)]
 
 use std::fs;
 use std::num::NonZero;
@@ -11,29 +15,29 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::Parser;
 use fuzz::{FuzzTarget, TARGETS, crate_directory, seeds};
 
-/// Fuzzes every parser of bytes from the kernel, a network, a disk or a user's file.
+/// Fuzz every parser of data from the kernel, the network, a disk or a user's file
 #[derive(Parser)]
 #[command(name = "plinth-fuzz")]
 struct Args {
-    /// The target; all of them if not given
+    /// Target to fuzz; may be repeated (default: all)
     #[arg(long)]
     target: Vec<String>,
-    /// Targets at a time; without it one for each processor
+    /// Number of targets to run in parallel (default: one per CPU)
     #[arg(long)]
     jobs: Option<NonZero<usize>>,
-    /// Seconds for each target
+    /// Time per target, in seconds
     #[arg(long, default_value_t = 60)]
     seconds: u64,
-    /// Seed of libFuzzer's mutations; 0 picks a random one
+    /// Seed for libFuzzer's mutations; 0 picks a random seed
     #[arg(long, default_value_t = 0)]
     seed: u32,
-    /// Runs one input through --target, without libFuzzer
+    /// Run one input through --target, without libFuzzer
     #[arg(long, value_name = "FILE")]
     replay: Option<PathBuf>,
-    /// Lists the targets
+    /// List the targets
     #[arg(long)]
     list: bool,
-    /// First shows that the fuzzer finds things: looks for a planted bug, and fails if it is not found
+    /// First check that the fuzzer works: search for a planted bug, and fail if it is not found
     #[arg(long)]
     self_check: bool,
 }
@@ -67,10 +71,10 @@ fn run(args: &Args) -> Result<bool> {
         return Ok(true);
     }
     if let Some(file) = &args.replay {
-        let [name] = &args.target[..] else { bail!("--replay needs one --target") };
+        let [name] = &args.target[..] else { bail!("--replay needs exactly one --target") };
         let input = fs::read(file).with_context(|| format!("{}", file.display()))?;
         (target_by_name(name)?.run)(&input);
-        println!("{name}: nothing wrong with {}", file.display());
+        println!("{name}: {} passed", file.display());
         return Ok(true);
     }
     let targets: Vec<FuzzTarget> = match &args.target[..] {
@@ -89,21 +93,21 @@ fn run(args: &Args) -> Result<bool> {
     let jobs = args.jobs.unwrap_or_else(processors).get();
     let next = Mutex::new(targets.iter());
     let work = || {
-        let mut good = Vec::new();
+        let mut outcomes = Vec::new();
         while let Some(target) = { next.lock().unwrap_or_else(PoisonError::into_inner).next() } {
-            good.push(run_and_report(&harness, target, args.seconds, args.seed)?);
+            outcomes.push(run_and_report(&harness, target, args.seconds, args.seed)?);
         }
-        Ok::<_, anyhow::Error>(good)
+        Ok::<_, anyhow::Error>(outcomes)
     };
     let results = std::thread::scope(|scope| {
         let workers: Vec<_> = (0..jobs.min(targets.len())).map(|_| scope.spawn(work)).collect();
-        let ended = workers.into_iter().map(|w| w.join().map_err(|_| anyhow!("a worker panicked"))?);
-        ended.collect::<Result<Vec<_>>>()
+        let joined = workers.into_iter().map(|w| w.join().map_err(|_| anyhow!("a worker panicked"))?);
+        joined.collect::<Result<Vec<_>>>()
     })?;
-    for good in results.into_iter().flatten() {
-        *(if good { &mut passed } else { &mut failed }) += 1;
+    for is_clean in results.into_iter().flatten() {
+        *(if is_clean { &mut passed } else { &mut failed }) += 1;
     }
-    println!("{passed} targets without findings, {failed} with");
+    println!("{passed} targets passed, {failed} failed");
     Ok(failed == 0)
 }
 
@@ -111,15 +115,15 @@ fn run(args: &Args) -> Result<bool> {
 fn run_and_report(harness: &Path, target: &FuzzTarget, seconds: u64, seed: u32) -> Result<bool> {
     println!("{}: {} for {seconds} s", target.name, target.description);
     let Some((finding, log)) = fuzz_one(harness, target, seconds, seed)? else {
-        println!("{}: nothing found", target.name);
+        println!("{}: no findings", target.name);
         return Ok(true);
     };
     let file = finding.strip_prefix(repository()?).unwrap_or(&finding).display();
-    let why = reason(&log);
+    let summary = reason(&log);
     // Print in one call, because other workers also print.
     let log: String = log.iter().map(|line| format!("  | {line}\n")).collect();
     println!(
-        "{log}FAILED {name}: {why}\n  To see it again: cargo run -p plinth-fuzz -- --target {name} --replay {file}",
+        "{log}FAILED {name}: {summary}\n  To reproduce: cargo run -p plinth-fuzz -- --target {name} --replay {file}",
         name = target.name
     );
     Ok(false)
@@ -133,20 +137,25 @@ fn reason(log: &[String]) -> String {
 
 fn target_by_name(name: &str) -> Result<FuzzTarget> {
     let names: Vec<&str> = TARGETS.iter().map(|target| target.name).collect();
-    fuzz::target(name).with_context(|| format!("no target {name}; there are {}", names.join(", ")))
+    fuzz::target(name).with_context(|| format!("unknown target {name}: expected one of {}", names.join(", ")))
 }
 
 fn repository() -> Result<&'static Path> {
-    crate_directory().ancestors().nth(2).context("tests/fuzz is two levels below the repository")
+    crate_directory()
+        .ancestors()
+        .nth(2)
+        .context("cannot find the repository root two levels above tests/fuzz")
 }
 
 /// Builds the harness in a separate build directory, because all of its code is instrumented.
 fn build() -> Result<PathBuf> {
     let cargo = std::env::var("CARGO").unwrap_or_else(|_| "cargo".into());
-    let rustc = Command::new("rustc").arg("-vV").output().context("rustc -vV")?;
+    let rustc = Command::new("rustc").arg("-vV").output().context("cannot run rustc -vV")?;
     let version = String::from_utf8_lossy(&rustc.stdout).into_owned();
-    let host =
-        version.lines().find_map(|line| line.strip_prefix("host: ")).context("rustc -vV names no host")?;
+    let host = version
+        .lines()
+        .find_map(|line| line.strip_prefix("host: "))
+        .context("no host in the output of rustc -vV")?;
     let dir = repository()?.join("build/fuzz");
     println!("building the harness in {}", dir.display());
     // Passing the host as --target stops the flags from applying to build scripts and procedural macros.
@@ -167,7 +176,7 @@ fn build() -> Result<PathBuf> {
         .arg(&dir)
         .env("CARGO_ENCODED_RUSTFLAGS", COVERAGE.join("\u{1f}"))
         .status()
-        .context("cargo build")?;
+        .context("cannot run cargo build")?;
     ensure!(status.success(), "cannot build the harness; libFuzzer needs a C++ compiler (Debian: g++)");
     Ok(dir.join(host).join("fuzz/fuzz-harness"))
 }
@@ -205,21 +214,21 @@ fn fuzz_one(
     let log = String::from_utf8_lossy(&output.stderr);
     let executions = log.lines().find_map(|line| line.strip_prefix("stat::number_of_executed_units:"));
     if output.status.success() {
-        let executions = executions.context("libFuzzer gave no statistics")?.trim();
-        println!("{}: {executions} inputs, {} kept", target.name, files(&corpus)?.len());
+        let executions = executions.context("libFuzzer printed no statistics")?.trim();
+        println!("{}: ran {executions} inputs; the corpus has {}", target.name, files(&corpus)?.len());
         return Ok(None);
     }
     // libFuzzer names a finding by its hash, so a repeated finding creates no new file.
-    let told = log.lines().find_map(|line| line.split("Test unit written to ").nth(1)).map(PathBuf::from);
+    let reported = log.lines().find_map(|line| line.split("Test unit written to ").nth(1)).map(PathBuf::from);
     let new = files(&artifacts)?.into_iter().find(|file| !before.contains(file));
-    let Some(file) = new.or(told) else { bail!("the harness failed without a finding:\n{log}") };
+    let Some(file) = new.or(reported) else { bail!("the harness failed without a finding:\n{log}") };
     if log.contains("libFuzzer: timeout") && is_quick(harness, target, &file)? {
-        println!("{}: ended early: the machine was too busy for an input that is quick", target.name);
+        println!("{}: stopped early: an input timed out only because the host was busy", target.name);
         fs::remove_file(&file).with_context(|| format!("{}", file.display()))?;
         return Ok(None);
     }
-    let said: Vec<&str> = log.lines().filter(|line| !line.starts_with("stat::")).collect();
-    let tail = said[said.len().saturating_sub(40)..].iter().map(|&line| line.to_owned()).collect();
+    let lines: Vec<&str> = log.lines().filter(|line| !line.starts_with("stat::")).collect();
+    let tail = lines[lines.len().saturating_sub(40)..].iter().map(|&line| line.to_owned()).collect();
     Ok(Some((file, tail)))
 }
 
@@ -248,7 +257,10 @@ fn self_check(harness: &Path) -> Result<bool> {
     let found = fuzz_one(harness, &target, 60, 1)?;
     match &found {
         Some((file, _)) => fs::remove_file(file).with_context(|| format!("{}", file.display()))?,
-        None => println!("FAILED {}: not found in 60 s: the harness sees no coverage", target.name),
+        None => println!(
+            "FAILED {}: the planted bug was not found in 60 s, so the harness receives no coverage data",
+            target.name
+        ),
     }
     Ok(found.is_some())
 }

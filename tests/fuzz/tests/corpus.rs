@@ -1,5 +1,5 @@
 //! Runs every seed through its target without libFuzzer, unchanged and mutated, to catch obvious regressions immediately.
-#![allow(clippy::disallowed_methods, clippy::unwrap_used, reason = "a test reads its files")]
+#![allow(clippy::disallowed_methods, clippy::unwrap_used, reason = "this test reads its seed files")]
 
 use std::fs;
 
@@ -41,10 +41,14 @@ fn mutate(input: &mut Vec<u8>, other: &[u8], random: &mut SeededRandom) {
 fn seeds_and_their_mutations_do_not_panic() {
     for target in TARGETS {
         let inputs = inputs(target);
-        assert!(inputs.len() >= 3, "{} has {} seeds", target.name, inputs.len());
+        assert!(inputs.len() >= 3, "{} has only {} seeds", target.name, inputs.len());
         let mut random = SeededRandom::new(1);
         for (i, input) in inputs.iter().enumerate() {
-            assert!(input.len() <= target.input_bytes_max, "seed {i} of {}", target.name);
+            assert!(
+                input.len() <= target.input_bytes_max,
+                "seed {i} of {} exceeds the maximum input size",
+                target.name
+            );
             (target.run)(input);
             for _ in 0..MUTATIONS {
                 let mut mutated = input.clone();
@@ -60,7 +64,7 @@ fn seeds_and_their_mutations_do_not_panic() {
 #[test]
 fn the_corpus_is_small() {
     let bytes: usize = TARGETS.iter().flat_map(inputs).map(|input| input.len()).sum();
-    assert!(bytes < 200 * 1024, "{bytes} bytes");
+    assert!(bytes < 200 * 1024, "the corpus is too large: {bytes} bytes");
 }
 
 #[test]

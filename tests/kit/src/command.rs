@@ -125,7 +125,7 @@ impl TestCommand {
         let (shown, limit) = (self.display_text.clone(), self.limit);
         let output = self.output()?;
         if output.timed_out {
-            bail!("{shown}: not done after {} s\n{}", limit.as_secs(), output.text());
+            bail!("{shown}: timed out after {} s\n{}", limit.as_secs(), output.text());
         }
         if !output.ok() {
             bail!("{shown}: exit code {:?}\n{}", output.code, output.text());
@@ -152,10 +152,10 @@ impl TestCommand {
     }
 }
 
-fn text(mut said: File) -> Result<String> {
+fn text(mut file: File) -> Result<String> {
     let mut bytes = Vec::new();
-    said.rewind()?;
-    said.read_to_end(&mut bytes)?;
+    file.rewind()?;
+    file.read_to_end(&mut bytes)?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 

@@ -15,15 +15,18 @@ const GRACE_PERIOD: Duration = Duration::from_secs(2);
 /// Starts handling the signals. A second signal exits the program immediately.
 pub fn install_handler() -> Result<()> {
     let mut signals = Signals::new([SIGTERM, SIGINT])?;
-    let notice = move || {
+    let handle_signals = move || {
         for _ in signals.forever() {
             if INTERRUPTED_AT.set(Instant::now()).is_err() {
                 std::process::exit(1);
             }
-            eprintln!("asked to end: cleaning up");
+            eprintln!("interrupted; cleaning up");
         }
     };
-    std::thread::Builder::new().name("signals".into()).spawn(notice).context("no thread for signals")?;
+    std::thread::Builder::new()
+        .name("signals".into())
+        .spawn(handle_signals)
+        .context("cannot start the signal handler thread")?;
     Ok(())
 }
 

@@ -89,7 +89,10 @@ impl LoggedDaemon {
             if left.is_zero() {
                 let tail: Vec<&str> =
                     lines.iter().rev().take(20).rev().map(|(_, line)| line.as_str()).collect();
-                bail!("no line about {what} within {limit:?}; the last ones:\n{}", tail.join("\n"));
+                bail!(
+                    "timed out after {limit:?} waiting for a log line about {what}; last lines:\n{}",
+                    tail.join("\n")
+                );
             }
             let waited = self.lines.line_added.wait_timeout(lines, left);
             lines = waited.unwrap_or_else(PoisonError::into_inner).0;

@@ -19,44 +19,52 @@ use nodes::{BenchCluster, ClusterStack};
 /// The minimum time between all nodes being healthy and the next kill.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 
-/// What is measured.
+/// Options of the membership change benchmark.
 #[derive(Clone, Debug, clap::Args)]
 pub struct ClusterBenchArgs {
-    /// Kills in each cluster
+    /// Number of kills per cluster
     #[arg(long, default_value_t = 50)]
     runs: u32,
-    /// How many nodes a cluster has; several tables after each other
+    /// Cluster sizes to measure, comma-separated
     #[arg(long, value_delimiter = ',', default_value = "3,5")]
     nodes: Vec<u8>,
-    /// Whose clusters
-    #[arg(long, value_delimiter = ',', default_value = "plinth,corosync")]
+    /// Cluster stacks to measure, comma-separated
+    #[arg(
+        long = "clusters",
+        alias = "of",
+        value_name = "CLUSTERS",
+        value_delimiter = ',',
+        default_value = "plinth,corosync"
+    )]
     of: Vec<ClusterStack>,
 }
 
 /// Runs the benchmark and prints the table for docs/reference/performance.md.
-pub fn run(wishes: &ClusterBenchArgs, plinth: &Path, dir: &Path) -> Result<()> {
-    let most = wishes.nodes.iter().copied().max().context("--nodes names no cluster")?;
-    ensure!(wishes.nodes.iter().all(|n| (3..=16).contains(n)), "a cluster of --nodes has 3 to 16");
-    ensure!(wishes.runs > 0, "--runs is at least 1");
-    let star = StarNetwork::create(most)?;
-    let mut table = String::from(
-        "| nodes | cluster | crash to new view, median ms | worst ms | what it prints as its limit, ms |\n\
-         |---:|---|---:|---:|---:|\n",
+pub fn run(args: &ClusterBenchArgs, plinth: &Path, dir: &Path) -> Result<()> {
+    let nodes_max = args.nodes.iter().copied().max().context("--nodes needs at least one cluster size")?;
+    ensure!(
+        args.nodes.iter().all(|n| (3..=16).contains(n)),
+        "each cluster size in --nodes must be between 3 and 16"
     );
-    for &nodes in &wishes.nodes {
-        for &kind in &wishes.of {
+    ensure!(args.runs > 0, "--runs must be at least 1");
+    let star = StarNetwork::create(nodes_max)?;
+    let mut table = String::from(
+        "| nodes | cluster | median, ms | worst, ms | stated bound, ms |\n|---:|---|---:|---:|---:|\n",
+    );
+    for &nodes in &args.nodes {
+        for &kind in &args.of {
             let dir = dir.join(format!("{kind:?}-{nodes}"));
             let mut cluster = BenchCluster::start(kind, &star, plinth, &dir, nodes)?;
             let name = cluster.name()?;
             let mut times = Vec::new();
-            for run in 0..wishes.runs {
+            for run in 0..args.runs {
                 std::thread::sleep(SETTLE_TIME + kill_jitter(run));
                 let victim = (run % u32::from(nodes)) as u8 + 1;
                 let time = cluster
                     .measure_node_failure(victim)
                     .with_context(|| format!("{name}, {nodes} nodes, kill {run}"))?;
                 eprintln!(
-                    "{name}, {nodes} nodes: node {victim} killed, a new view after {} ms",
+                    "{name}, {nodes} nodes: killed node {victim}; new view after {} ms",
                     time.as_millis()
                 );
                 times.push(time.as_millis());

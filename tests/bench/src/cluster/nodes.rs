@@ -17,7 +17,7 @@ const EVENT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The program that Plinth is compared with.
 const COROSYNC: &str = "corosync";
 
-/// Whose cluster it is.
+/// The cluster software to measure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum ClusterStack {
     Plinth,
@@ -77,21 +77,21 @@ impl<'a> BenchCluster<'a> {
     }
 
     fn prepare(&self, id: u8, nodes: u8) -> Result<()> {
-        let home = self.node_directory(id);
+        let node_dir = self.node_directory(id);
         match self.kind {
             ClusterStack::Corosync => {
-                std::fs::create_dir_all(home.join("state"))?;
-                std::fs::create_dir_all(home.join("run"))?;
-                std::fs::write(home.join("corosync.conf"), corosync_conf(&home, nodes))?;
+                std::fs::create_dir_all(node_dir.join("state"))?;
+                std::fs::create_dir_all(node_dir.join("run"))?;
+                std::fs::write(node_dir.join("corosync.conf"), corosync_conf(&node_dir, nodes))?;
             }
             ClusterStack::Plinth => {
-                let etc = home.join("etc/cluster");
+                let etc = node_dir.join("etc/cluster");
                 std::fs::create_dir_all(&etc)?;
                 if id == 1 {
                     let addresses = (1..=nodes).map(|id| Host(id).address().to_string());
                     let init =
                         TestCommand::new(self.plinth).args(["cluster", "init", "bench"]).args(addresses);
-                    init.env("PLINTH_ROOT", &home).success()?;
+                    init.env("PLINTH_ROOT", &node_dir).success()?;
                 } else {
                     for file in ["cluster.conf", "key"] {
                         std::fs::copy(self.node_directory(1).join("etc/cluster").join(file), etc.join(file))?;
@@ -104,18 +104,18 @@ impl<'a> BenchCluster<'a> {
     }
 
     fn launch(&self, id: u8) -> Result<LoggedDaemon> {
-        let home = self.node_directory(id);
+        let node_dir = self.node_directory(id);
         // nsenter execs the program, so the process that is killed is the daemon itself.
         let mut command = Command::new("nsenter");
         command.arg(format!("--net=/run/netns/{}", self.star.namespace(Host(id))));
         match self.kind {
             ClusterStack::Plinth => {
-                command.arg(self.plinth).args(["plinthd", "--foreground", "--root"]).arg(home);
+                command.arg(self.plinth).args(["plinthd", "--foreground", "--root"]).arg(node_dir);
             }
             ClusterStack::Corosync => {
-                let own = "mount --bind \"$0/run\" /run && mount -t tmpfs none /dev/shm && exec \"$@\"";
-                command.args(["unshare", "--mount", "sh", "-c", own]).arg(&home);
-                command.args([COROSYNC, "-f", "-c"]).arg(home.join("corosync.conf"));
+                let script = "mount --bind \"$0/run\" /run && mount -t tmpfs none /dev/shm && exec \"$@\"";
+                command.args(["unshare", "--mount", "sh", "-c", script]).arg(&node_dir);
+                command.args([COROSYNC, "-f", "-c"]).arg(node_dir.join("corosync.conf"));
             }
         }
         LoggedDaemon::start(&mut command)
@@ -124,7 +124,7 @@ impl<'a> BenchCluster<'a> {
     /// Waits until every node sees all nodes.
     pub fn wait_until_healthy(&self) -> Result<()> {
         (1..).zip(&self.nodes).try_for_each(|(id, node)| {
-            until(EVENT_TIMEOUT, &format!("node {id} of {:?} sees all others", self.kind), || {
+            until(EVENT_TIMEOUT, &format!("node {id} of {:?} sees all other nodes", self.kind), || {
                 Ok(self.is_healthy(id, node)?.then_some(()))
             })
         })
@@ -157,7 +157,10 @@ impl<'a> BenchCluster<'a> {
         // If the budget was exceeded, print the logs to show why.
         if self.budget().is_ok_and(|budget| last - killed > budget) {
             for (id, node) in (1..).zip(&self.nodes).filter(|(other, _)| *other != id) {
-                eprint!("later than the limit: node {id}, by ms since the kill:\n{}", node.since(killed));
+                eprint!(
+                    "failover budget exceeded; log of node {id}, in ms since the kill:\n{}",
+                    node.since(killed)
+                );
             }
         }
         self.nodes[index] = self.launch(id)?;
@@ -180,31 +183,31 @@ impl<'a> BenchCluster<'a> {
             let digits = text.split_once(before)?.1.split(|c: char| !c.is_ascii_digit()).next()?;
             digits.parse().ok()
         };
-        let word = match self.kind {
+        let marker = match self.kind {
             ClusterStack::Plinth => "failover budget: ",
             ClusterStack::Corosync => "token timed out (",
         };
-        let line = self.nodes.iter().find_map(|n| n.last(|line| line.contains(word)));
-        let line = line.with_context(|| format!("no node printed {word:?}"))?;
+        let line = self.nodes.iter().find_map(|n| n.last(|line| line.contains(marker)));
+        let line = line.with_context(|| format!("no node logged {marker:?}"))?;
         let ms = match self.kind {
-            ClusterStack::Plinth => number(&line, word),
-            ClusterStack::Corosync => {
-                number(&line, word).zip(number(&line, "waiting ")).map(|(token, consensus)| token + consensus)
-            }
+            ClusterStack::Plinth => number(&line, marker),
+            ClusterStack::Corosync => number(&line, marker)
+                .zip(number(&line, "waiting "))
+                .map(|(token, consensus)| token + consensus),
         };
-        ms.map(Duration::from_millis).with_context(|| format!("no time in {line:?}"))
+        ms.map(Duration::from_millis).with_context(|| format!("cannot parse the timeout in {line:?}"))
     }
 
     /// Returns the cluster software's name and version.
     pub fn name(&self) -> Result<String> {
-        let (program, first) = match self.kind {
+        let (program, option) = match self.kind {
             ClusterStack::Plinth => (self.plinth, "--version"),
             ClusterStack::Corosync => (Path::new(COROSYNC), "-v"),
         };
-        let said = TestCommand::new(program).arg(first).success()?.stdout;
-        let mut words = said.split(|c: char| c.is_whitespace() || c == '\'');
+        let output = TestCommand::new(program).arg(option).success()?.stdout;
+        let mut words = output.split(|c: char| c.is_whitespace() || c == '\'');
         let version = words.find(|w| w.starts_with(|c: char| c.is_ascii_digit()) && w.contains('.'));
-        let version = version.with_context(|| format!("no version in {said:?}"))?;
+        let version = version.with_context(|| format!("no version in {output:?}"))?;
         Ok(format!("{} {version}", format!("{:?}", self.kind).to_lowercase()))
     }
 }

@@ -28,14 +28,14 @@ const DISK_BYTES: u64 = 64 << 20;
 /// The session is healthy for this long, plus a varying fraction of it, before each crash or move.
 const SETTLE_TIME: Duration = Duration::from_millis(600);
 
-/// What happens to the node that has the target.
+/// The fault to inject on the node that runs the target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 pub enum FailoverTrigger {
-    /// kill -9 of its daemons
+    /// Kill the node's daemons with SIGKILL
     Kill,
-    /// Its cable is pulled, too: no reset comes from it
+    /// Also disconnect the node's network link, so that it sends no TCP reset
     PowerOff,
-    /// The service is moved
+    /// Move the service to the other node
     Move,
 }
 
@@ -49,14 +49,14 @@ impl FailoverTrigger {
     }
 }
 
-/// Whose cluster it is.
+/// The cluster software to measure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 pub enum FailoverStack {
-    /// What `plinth ha init` makes
+    /// Plinth, as set up by `plinth ha init`
     Plinth,
-    /// corosync, pacemaker and tgt with their default timers
+    /// Corosync, Pacemaker and tgt with their default timeouts
     Pacemaker,
-    /// The same with a token of 1000 ms
+    /// Corosync, Pacemaker and tgt with a token timeout of 1000 ms
     #[value(name = "pacemaker-1000")]
     Pacemaker1000,
 }
@@ -65,28 +65,40 @@ impl FailoverStack {
     fn name(self) -> &'static str {
         match self {
             FailoverStack::Plinth => "Plinth",
-            FailoverStack::Pacemaker => "pacemaker",
-            FailoverStack::Pacemaker1000 => "pacemaker, token=1000",
+            FailoverStack::Pacemaker => "Pacemaker",
+            FailoverStack::Pacemaker1000 => "Pacemaker, token=1000",
         }
     }
 }
 
-/// What is measured.
+/// Options of the failover benchmark.
 #[derive(Clone, Debug, clap::Args)]
 pub struct FailoverBenchArgs {
-    /// Whose clusters, one after the other
-    #[arg(long, value_delimiter = ',', default_value = "plinth,pacemaker,pacemaker-1000")]
+    /// Cluster stacks to measure, comma-separated
+    #[arg(
+        long = "clusters",
+        alias = "of",
+        value_name = "CLUSTERS",
+        value_delimiter = ',',
+        default_value = "plinth,pacemaker,pacemaker-1000"
+    )]
     of: Vec<FailoverStack>,
-    /// Accidents of each kind for Plinth
+    /// Number of runs per fault for Plinth
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..))]
     runs: u32,
-    /// Accidents of each kind for each of the others
-    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
+    /// Number of runs per fault for each Pacemaker cluster
+    #[arg(long = "pacemaker-runs", alias = "peer-runs", value_name = "RUNS", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
     peer_runs: u32,
-    /// Which
-    #[arg(long, value_delimiter = ',', default_value = "kill,power-off,move")]
+    /// Faults to inject, comma-separated
+    #[arg(
+        long = "faults",
+        alias = "accidents",
+        value_name = "FAULTS",
+        value_delimiter = ',',
+        default_value = "kill,power-off,move"
+    )]
     accidents: Vec<FailoverTrigger>,
-    /// More options of `plinth ha init`
+    /// Additional options for `plinth ha init`
     #[arg(long, default_value = "", allow_hyphen_values = true)]
     init: String,
 }
@@ -103,7 +115,7 @@ trait ClusterUnderTest {
     fn victim(&self) -> Result<u8> {
         self.wait_until_healthy()
     }
-    fn crash(&mut self, id: u8, accident: FailoverTrigger) -> Result<()>;
+    fn crash(&mut self, id: u8, fault: FailoverTrigger) -> Result<()>;
     /// Moves the target to node `id` and waits until it runs there.
     fn move_to(&self, id: u8) -> Result<()>;
     /// Waits until node `id` runs the target. Returns the node's log lines after `since`.
@@ -111,7 +123,7 @@ trait ClusterUnderTest {
     /// Returns the log text that marks the end of each of [`STEPS`] except the last.
     fn step_end_markers(&self) -> [&'static str; 4];
     /// Restarts a node after its crash.
-    fn restart(&mut self, id: u8, accident: FailoverTrigger) -> Result<()>;
+    fn restart(&mut self, id: u8, fault: FailoverTrigger) -> Result<()>;
     /// Returns the tail of both nodes' logs.
     fn logs(&self) -> String;
 }
@@ -126,59 +138,61 @@ struct FailoverResults {
 
 /// Runs the benchmark and prints the tables for docs/reference/performance.md. If one cluster fails, its results so far are kept
 /// and the other clusters still run.
-pub fn run(wishes: &FailoverBenchArgs, dir: &Path) -> Result<()> {
+pub fn run(args: &FailoverBenchArgs, dir: &Path) -> Result<()> {
     testkit::interrupt::install_handler()?;
     let programs = Programs::locate(Implementation::Ours, dir)?;
-    if wishes.of.iter().any(|whose| *whose != FailoverStack::Plinth) {
+    if args.of.iter().any(|stack| *stack != FailoverStack::Plinth) {
         pacemaker::unpacked()?;
     }
     let (mut results, mut failed) = (FailoverResults::default(), Vec::new());
-    for (turn, &whose) in wishes.of.iter().enumerate().take_while(|_| !testkit::interrupt::is_requested()) {
+    for (index, &stack) in args.of.iter().enumerate().take_while(|_| !testkit::interrupt::is_requested()) {
         let began = Instant::now();
-        if let Err(error) = subject(whose, wishes, &programs, &dir.join(turn.to_string()), &mut results) {
-            eprintln!("{}: {error:#}", whose.name());
-            failed.push(whose.name());
+        if let Err(error) =
+            measure_cluster(stack, args, &programs, &dir.join(index.to_string()), &mut results)
+        {
+            eprintln!("{}: {error:#}", stack.name());
+            failed.push(stack.name());
         }
-        eprintln!("{}: ended after {} s", whose.name(), began.elapsed().as_secs());
+        eprintln!("{}: finished after {} s", stack.name(), began.elapsed().as_secs());
     }
     results.versions.dedup();
     println!("{}\n{}", report::comparison(&results.runs), results.versions.join("; "));
     if let Some(budget) = results.budget {
         print!("\n{}", report::budget(&results.runs, budget));
     }
-    ensure!(failed.is_empty(), "not all runs were made of: {}", failed.join("; "));
-    ensure!(!testkit::interrupt::is_requested(), "not all runs were made");
+    ensure!(failed.is_empty(), "some runs did not complete for: {}", failed.join("; "));
+    ensure!(!testkit::interrupt::is_requested(), "interrupted before all runs completed");
     Ok(())
 }
 
-fn subject(
-    whose: FailoverStack,
-    wishes: &FailoverBenchArgs,
+fn measure_cluster(
+    stack: FailoverStack,
+    args: &FailoverBenchArgs,
     programs: &Programs,
     dir: &Path,
     results: &mut FailoverResults,
 ) -> Result<()> {
     std::fs::create_dir(dir)?;
     let star = StarNetwork::create(4)?;
-    let (mut subject, runs): (Box<dyn ClusterUnderTest>, u32) = if whose == FailoverStack::Plinth {
-        let ours = PlinthCluster::start(&star, programs, dir, &wishes.init)?;
-        results.budget = Some(ours.budget()?);
-        (Box::new(ours), wishes.runs)
+    let (mut cluster, runs): (Box<dyn ClusterUnderTest>, u32) = if stack == FailoverStack::Plinth {
+        let plinth = PlinthCluster::start(&star, programs, dir, &args.init)?;
+        results.budget = Some(plinth.budget()?);
+        (Box::new(plinth), args.runs)
     } else {
-        let token = (whose == FailoverStack::Pacemaker1000).then_some(1000);
-        (Box::new(PacemakerCluster::start(&star, programs, dir, token)?), wishes.peer_runs)
+        let token = (stack == FailoverStack::Pacemaker1000).then_some(1000);
+        (Box::new(PacemakerCluster::start(&star, programs, dir, token)?), args.peer_runs)
     };
-    results.versions.push(subject.versions()?);
-    subject.wait_until_healthy().with_context(|| subject.logs())?;
-    let writer = SyncWriter::start(&subject.log_in()?)?;
-    for &accident in &wishes.accidents {
+    results.versions.push(cluster.versions()?);
+    cluster.wait_until_healthy().with_context(|| cluster.logs())?;
+    let writer = SyncWriter::start(&cluster.log_in()?)?;
+    for &fault in &args.accidents {
         for run in 0..runs {
-            let took = measure_failover(&mut *subject, &writer, accident, run);
-            let (whole, steps) =
-                took.with_context(|| format!("{}, run {run}\n{}", accident.name(), subject.logs()))?;
+            let result = measure_failover(&mut *cluster, &writer, fault, run);
+            let (total, steps) =
+                result.with_context(|| format!("{}, run {run}\n{}", fault.name(), cluster.logs()))?;
             let ms: Vec<u128> = steps.iter().map(Duration::as_millis).collect();
-            eprintln!("{}, {}: {} ms {ms:?}", whose.name(), accident.name(), whole.as_millis());
-            results.runs.push(FailoverTiming { stack: whose, accident, total: whole, steps });
+            eprintln!("{}, {}: {} ms {ms:?}", stack.name(), fault.name(), total.as_millis());
+            results.runs.push(FailoverTiming { stack, accident: fault, total, steps });
         }
     }
     writer.stop()
@@ -186,36 +200,36 @@ fn subject(
 
 /// Runs one crash or move. Returns the total time and, for a crash, the time of each step.
 fn measure_failover(
-    subject: &mut dyn ClusterUnderTest,
+    cluster: &mut dyn ClusterUnderTest,
     writer: &SyncWriter,
-    accident: FailoverTrigger,
+    fault: FailoverTrigger,
     run: u32,
 ) -> Result<(Duration, Vec<Duration>)> {
     let owner =
-        if accident == FailoverTrigger::Move { subject.wait_until_healthy()? } else { subject.victim()? };
+        if fault == FailoverTrigger::Move { cluster.wait_until_healthy()? } else { cluster.victim()? };
     let other = 3 - owner;
     // Spread the delay evenly, so that runs hit the daemons' timers at different phases.
     std::thread::sleep(SETTLE_TIME + SETTLE_TIME.mul_f64((f64::from(run) * 0.618_033_988_75).fract()));
     writer.reset_slowest()?;
     let began = now();
-    if accident == FailoverTrigger::Move {
-        subject.move_to(other)?;
+    if fault == FailoverTrigger::Move {
+        cluster.move_to(other)?;
         let (from, to) = writer.longest()?;
         return Ok((to - from, Vec::new()));
     }
-    subject.crash(owner, accident)?;
+    cluster.crash(owner, fault)?;
     // Wait for the write first, because polling the cluster would take CPU time from the takeover.
     let (_, written) = writer.longest()?;
-    let lines = subject.wait_for_takeover(other, began)?;
+    let lines = cluster.wait_for_takeover(other, began)?;
     let (mut steps, mut last) = (Vec::new(), began);
-    for (step, words) in STEPS.iter().zip(subject.step_end_markers()) {
-        let line = lines.iter().find(|line| line.at >= last && line.text.contains(words));
-        let at = line.with_context(|| format!("no end of the step {step}"))?.at;
+    for (step, marker) in STEPS.iter().zip(cluster.step_end_markers()) {
+        let line = lines.iter().find(|line| line.at >= last && line.text.contains(marker));
+        let at = line.with_context(|| format!("no log line marks the end of the step {step}"))?.at;
         // The write may complete before the start is logged.
         steps.push(at.min(written).saturating_sub(last));
         last = at;
     }
     steps.push(written.saturating_sub(last));
-    subject.restart(owner, accident)?;
+    cluster.restart(owner, fault)?;
     Ok((written.saturating_sub(began), steps))
 }

@@ -27,8 +27,9 @@ impl<'a> PlinthCluster<'a> {
 
     /// Returns the failover budget that the daemon computes from its timers.
     pub fn budget(&self) -> Result<FailoverBudget> {
-        let said = self.0.node(1).plinth(&["cluster", "status", "--json"])?.output()?;
-        let status: serde_json::Value = serde_json::from_str(&said.stdout).with_context(|| said.text())?;
+        let output = self.0.node(1).plinth(&["cluster", "status", "--json"])?.output()?;
+        let status: serde_json::Value =
+            serde_json::from_str(&output.stdout).with_context(|| output.text())?;
         let budget = serde_json::from_value(status["cluster"]["budget"].clone());
         budget.with_context(|| format!("no budget in {status}"))
     }
@@ -47,8 +48,8 @@ impl ClusterUnderTest for PlinthCluster<'_> {
         self.0.wait_until_healthy()
     }
 
-    fn crash(&mut self, id: u8, accident: FailoverTrigger) -> Result<()> {
-        if accident == FailoverTrigger::PowerOff { self.0.power_off(id) } else { self.0.node_mut(id).kill() }
+    fn crash(&mut self, id: u8, fault: FailoverTrigger) -> Result<()> {
+        if fault == FailoverTrigger::PowerOff { self.0.power_off(id) } else { self.0.node_mut(id).kill() }
     }
 
     fn move_to(&self, id: u8) -> Result<()> {
@@ -65,12 +66,12 @@ impl ClusterUnderTest for PlinthCluster<'_> {
             "[TOTEM] entering GATHER",
             "[SYNC] This node is within the primary component",
             "\" success",
-            ": open, with ",
+            "opened the target for logins",
         ]
     }
 
-    fn restart(&mut self, id: u8, accident: FailoverTrigger) -> Result<()> {
-        if accident == FailoverTrigger::PowerOff { self.0.power_on(id) } else { self.0.node_mut(id).launch() }
+    fn restart(&mut self, id: u8, fault: FailoverTrigger) -> Result<()> {
+        if fault == FailoverTrigger::PowerOff { self.0.power_on(id) } else { self.0.node_mut(id).launch() }
     }
 
     fn logs(&self) -> String {

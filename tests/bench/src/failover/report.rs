@@ -8,7 +8,7 @@ use ha_node::api::FailoverBudget;
 use super::{FailoverStack, FailoverTrigger};
 
 /// The steps from a crash to the first write.
-pub const STEPS: [&str; 5] = ["detect", "agree", "fence", "start", "first IO"];
+pub const STEPS: [&str; 5] = ["detect", "agree", "fence", "start", "first I/O"];
 /// Plinth's time limits, in ms.
 const CRASH_MEDIAN_LIMIT_MS: u64 = 1000;
 const CRASH_WORST_LIMIT_MS: u64 = 2000;
@@ -30,7 +30,7 @@ struct SortedTimes(Vec<u64>);
 impl SortedTimes {
     fn of(runs: &[&FailoverTiming], time: impl Fn(&FailoverTiming) -> Option<Duration>) -> SortedTimes {
         let mut all: Vec<u64> =
-            runs.iter().filter_map(|took| time(took)).map(|t| t.as_millis() as u64).collect();
+            runs.iter().filter_map(|timing| time(timing)).map(|t| t.as_millis() as u64).collect();
         all.sort_unstable();
         SortedTimes(all)
     }
@@ -51,23 +51,23 @@ fn cell(ms: Option<u64>) -> String {
 /// Returns the table of all clusters, grouped by type of event.
 pub fn comparison(all: &[FailoverTiming]) -> String {
     let mut table = format!(
-        "| accident | cluster | runs | median ms | worst ms | {} |\n|---|---|{}\n",
+        "| fault | cluster | runs | median, ms | worst, ms | {} |\n|---|---|{}\n",
         STEPS.join(" | "),
         "---:|".repeat(3 + STEPS.len())
     );
     let mut sorted: Vec<&FailoverTiming> = all.iter().collect();
-    sorted.sort_by_key(|took| (took.accident, took.stack));
+    sorted.sort_by_key(|timing| (timing.accident, timing.stack));
     for runs in sorted.chunk_by(|a, b| (a.accident, a.stack) == (b.accident, b.stack)) {
-        let wholes = SortedTimes::of(runs, |took| Some(took.total));
-        let step = |n: usize| cell(SortedTimes::of(runs, |took| took.steps.get(n).copied()).median());
+        let totals = SortedTimes::of(runs, |timing| Some(timing.total));
+        let step = |n: usize| cell(SortedTimes::of(runs, |timing| timing.steps.get(n).copied()).median());
         let _ = writeln!(
             table,
             "| {} | {} | {} | {} | {} | {} |",
             runs[0].accident.name(),
             runs[0].stack.name(),
             runs.len(),
-            cell(wholes.median()),
-            cell(wholes.worst()),
+            cell(totals.median()),
+            cell(totals.worst()),
             (0..STEPS.len()).map(step).collect::<Vec<_>>().join(" | ")
         );
     }
@@ -77,28 +77,29 @@ pub fn comparison(all: &[FailoverTiming]) -> String {
 /// Returns the budget table. Timers bound the first two steps. The other steps wait for no timer except `post_fail_delay`, and
 /// share the rest of the time allowed for a crash.
 pub fn budget(all: &[FailoverTiming], budget: FailoverBudget) -> String {
-    let ours = all.iter().filter(|took| took.stack == FailoverStack::Plinth);
+    let plinth_runs = all.iter().filter(|timing| timing.stack == FailoverStack::Plinth);
     let (moves, crashes): (Vec<&FailoverTiming>, Vec<&FailoverTiming>) =
-        ours.partition(|took| took.accident == FailoverTrigger::Move);
+        plinth_runs.partition(|timing| timing.accident == FailoverTrigger::Move);
     let steps = |from: usize, to: usize| {
-        SortedTimes::of(&crashes, |took| Some(took.steps.get(from..to)?.iter().sum()))
+        SortedTimes::of(&crashes, |timing| Some(timing.steps.get(from..to)?.iter().sum()))
     };
     let left = CRASH_WORST_LIMIT_MS.saturating_sub(budget.detection_ms + budget.agreement_ms);
-    let whole = |runs| SortedTimes::of(runs, |took| Some(took.total));
+    let total = |runs| SortedTimes::of(runs, |timing| Some(timing.total));
     let rows = [
         (STEPS[0], Some(budget.detection_ms), steps(0, 1)),
         (STEPS[1], Some(budget.agreement_ms), steps(1, 2)),
         (STEPS[2], None, steps(2, 3)),
         (STEPS[3], None, steps(3, 4)),
         (STEPS[4], None, steps(4, 5)),
-        ("these three together", Some(left), steps(2, 5)),
-        ("a crash", Some(CRASH_WORST_LIMIT_MS), whole(&crashes)),
-        ("a clean move", Some(MOVE_WORST_LIMIT_MS), whole(&moves)),
+        ("fence, start and first I/O together", Some(left), steps(2, 5)),
+        ("whole failover", Some(CRASH_WORST_LIMIT_MS), total(&crashes)),
+        ("clean move", Some(MOVE_WORST_LIMIT_MS), total(&moves)),
     ];
-    let mut table =
-        String::from("| Plinth | budget ms | median ms | worst ms | kept |\n|---|---:|---:|---:|---|\n");
+    let mut table = String::from(
+        "| Plinth | budget, ms | median, ms | worst, ms | within budget |\n|---|---:|---:|---:|---|\n",
+    );
     for (name, limit, times) in rows.iter().filter(|(.., times)| !times.0.is_empty()) {
-        let kept = limit.map(|limit| {
+        let verdict = limit.map(|limit| {
             let (within, runs) = (times.0.iter().filter(|ms| **ms <= limit).count(), times.0.len());
             if within == runs { format!("in all {runs}") } else { format!("**in {within} of {runs}**") }
         });
@@ -107,12 +108,12 @@ pub fn budget(all: &[FailoverTiming], budget: FailoverBudget) -> String {
             table,
             "| {name} | {} | {median} | {worst} | {} |",
             cell(*limit),
-            kept.unwrap_or_default()
+            verdict.unwrap_or_default()
         );
     }
-    if let Some(median) = whole(&crashes).median() {
-        let kept = if median < CRASH_MEDIAN_LIMIT_MS { "yes" } else { "**no**" };
-        let _ = writeln!(table, "| the median crash | {CRASH_MEDIAN_LIMIT_MS} | {median} |  | {kept} |");
+    if let Some(median) = total(&crashes).median() {
+        let verdict = if median < CRASH_MEDIAN_LIMIT_MS { "yes" } else { "**no**" };
+        let _ = writeln!(table, "| median failover | {CRASH_MEDIAN_LIMIT_MS} | {median} |  | {verdict} |");
     }
     table
 }
@@ -122,11 +123,11 @@ mod tests {
     use super::*;
 
     fn sample_timings() -> Vec<FailoverTiming> {
-        let crash = |whose, steps: [u64; 5]| {
+        let crash = |stack, steps: [u64; 5]| {
             let steps = steps.map(Duration::from_millis).to_vec();
-            FailoverTiming { stack: whose, accident: FailoverTrigger::Kill, total: steps.iter().sum(), steps }
+            FailoverTiming { stack, accident: FailoverTrigger::Kill, total: steps.iter().sum(), steps }
         };
-        let whole = Duration::from_millis(120);
+        let total = Duration::from_millis(120);
         vec![
             crash(FailoverStack::Plinth, [500, 50, 10, 30, 40]),
             crash(FailoverStack::Plinth, [480, 400, 10, 900, 400]),
@@ -134,7 +135,7 @@ mod tests {
             FailoverTiming {
                 stack: FailoverStack::Plinth,
                 accident: FailoverTrigger::Move,
-                total: whole,
+                total,
                 steps: Vec::new(),
             },
             crash(FailoverStack::Pacemaker, [3000, 3600, 100, 300, 200]),
@@ -146,7 +147,7 @@ mod tests {
         let table = comparison(&sample_timings());
         let rows = [
             "| kill -9 | Plinth | 3 | 640 | 2190 | 490 | 60 | 10 | 30 | 50 |",
-            "| kill -9 | pacemaker | 1 | 7200 | 7200 | 3000 | 3600 | 100 | 300 | 200 |",
+            "| kill -9 | Pacemaker | 1 | 7200 | 7200 | 3000 | 3600 | 100 | 300 | 200 |",
             "| clean move | Plinth | 1 | 120 | 120 |  |  |  |  |  |",
         ];
         assert_eq!(table.lines().skip(2).collect::<Vec<_>>(), rows);
@@ -161,12 +162,12 @@ mod tests {
         for row in [
             "| detect | 550 | 490 | 500 | in all 3 |",
             "| agree | 210 | 60 | 400 | **in 2 of 3** |",
-            "| these three together | 1240 | 90 | 1310 | **in 2 of 3** |",
-            "| a crash | 2000 | 640 | 2190 | **in 2 of 3** |",
-            "| a clean move | 300 | 120 | 120 | in all 1 |",
-            "| the median crash | 1000 | 640 |  | yes |",
+            "| fence, start and first I/O together | 1240 | 90 | 1310 | **in 2 of 3** |",
+            "| whole failover | 2000 | 640 | 2190 | **in 2 of 3** |",
+            "| clean move | 300 | 120 | 120 | in all 1 |",
+            "| median failover | 1000 | 640 |  | yes |",
         ] {
-            assert!(table.lines().any(|line| line == row), "no {row} in\n{table}");
+            assert!(table.lines().any(|line| line == row), "missing row {row} in\n{table}");
         }
     }
 }

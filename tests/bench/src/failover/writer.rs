@@ -31,44 +31,44 @@ pub struct SyncWriter {
     thread: JoinHandle<Result<()>>,
 }
 
-fn lock(seen: &Mutex<WriteStats>) -> MutexGuard<'_, WriteStats> {
-    seen.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock(stats: &Mutex<WriteStats>) -> MutexGuard<'_, WriteStats> {
+    stats.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl SyncWriter {
     pub fn start(device: &Path) -> Result<SyncWriter> {
         let flags = (rustix::fs::OFlags::DIRECT | rustix::fs::OFlags::DSYNC).bits().cast_signed();
         let file = OpenOptions::new().write(true).custom_flags(flags).open(device)?;
-        let seen = Arc::<Mutex<WriteStats>>::default();
-        let own = Arc::clone(&seen);
+        let stats = Arc::<Mutex<WriteStats>>::default();
+        let thread_stats = Arc::clone(&stats);
         let thread = std::thread::spawn(move || {
-            let room = vec![7; 2 * BLOCK];
-            let block = &room[room.as_ptr().align_offset(BLOCK)..][..BLOCK];
+            let buffer = vec![7; 2 * BLOCK];
+            let block = &buffer[buffer.as_ptr().align_offset(BLOCK)..][..BLOCK];
             for number in 0_u64.. {
                 let began = now();
-                file.write_all_at(block, number % 256 * BLOCK as u64).context("a write")?;
-                let (ended, mut seen) = (now(), lock(&own));
-                if ended - began > seen.longest.1 - seen.longest.0 {
-                    seen.longest = (began, ended);
+                file.write_all_at(block, number % 256 * BLOCK as u64).context("write failed")?;
+                let (ended, mut stats) = (now(), lock(&thread_stats));
+                if ended - began > stats.longest.1 - stats.longest.0 {
+                    stats.longest = (began, ended);
                 }
-                seen.last = began;
-                if seen.stop_requested {
+                stats.last = began;
+                if stats.stop_requested {
                     break;
                 }
-                drop(seen);
+                drop(stats);
                 std::thread::sleep(WRITE_INTERVAL);
             }
             Ok(())
         });
-        Ok(SyncWriter { stats: seen, thread })
+        Ok(SyncWriter { stats, thread })
     }
 
     /// Waits until a write that starts after this call has completed.
     fn wait_for_progress(&self) -> Result<()> {
-        let asked = now();
+        let called_at = now();
         until(EVENT_TIMEOUT, "a write is acknowledged", || {
-            ensure!(!self.thread.is_finished(), "a write has failed");
-            Ok((lock(&self.stats).last > asked).then_some(()))
+            ensure!(!self.thread.is_finished(), "a write failed");
+            Ok((lock(&self.stats).last > called_at).then_some(()))
         })
     }
 

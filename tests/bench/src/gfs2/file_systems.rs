@@ -67,8 +67,8 @@ impl BenchNodes {
                 Ok(node.plinth(&["cluster", "status"])?.output()?.ok().then_some(()))
             })?;
         }
-        let alone = Node::start(&programs, &dir.join("alone"), None)?;
-        Ok(BenchNodes { programs, nodes, standalone: alone, dir: dir.to_owned(), _star: star })
+        let standalone = Node::start(&programs, &dir.join("alone"), None)?;
+        Ok(BenchNodes { programs, nodes, standalone, dir: dir.to_owned(), _star: star })
     }
 
     /// Builds a Plinth command whose mounts are visible to this program.
@@ -93,26 +93,27 @@ impl BenchNodes {
         }
         .map(|mkfs| mkfs.arg(&image).success())
         .transpose()?;
-        let places: Vec<PathBuf> = (0..count).map(|node| self.dir.join(format!("mount{node}"))).collect();
-        places.iter().try_for_each(std::fs::create_dir_all)?;
-        let mut subject = MountedFileSystem { bench: self, kind, image, mount_points: places, reactor: None };
-        subject.mount()?;
-        Ok(subject)
+        let mount_points: Vec<PathBuf> =
+            (0..count).map(|node| self.dir.join(format!("mount{node}"))).collect();
+        mount_points.iter().try_for_each(std::fs::create_dir_all)?;
+        let mut mounted = MountedFileSystem { bench: self, kind, image, mount_points, reactor: None };
+        mounted.mount()?;
+        Ok(mounted)
     }
 
     /// Runs `load`, kills the daemon that serves the mount, and mounts again. Returns the log messages about the journal replay
     /// and the time of the mount.
     pub fn crash(&mut self, load: impl FnOnce(&Path) -> Result<()>) -> Result<(String, Duration)> {
-        let mut subject = self.subject(FileSystemKind::Nolock)?;
-        load(subject.at(0))?;
-        std::fs::File::open(subject.at(0))?.sync_all()?;
+        let mut mounted = self.subject(FileSystemKind::Nolock)?;
+        load(mounted.at(0))?;
+        std::fs::File::open(mounted.at(0))?.sync_all()?;
         let (at, image) =
-            (std::mem::take(&mut subject.mount_points).remove(0), std::mem::take(&mut subject.image));
-        drop(subject);
+            (std::mem::take(&mut mounted.mount_points).remove(0), std::mem::take(&mut mounted.image));
+        drop(mounted);
         self.standalone.kill()?;
         TestCommand::new("umount").args(["-i", "-l"]).arg(&at).success()?;
         self.standalone.launch()?;
-        let mut subject = MountedFileSystem {
+        let mut mounted = MountedFileSystem {
             bench: self,
             kind: FileSystemKind::Nolock,
             image,
@@ -120,7 +121,7 @@ impl BenchNodes {
             reactor: None,
         };
         let began = Instant::now();
-        subject.mount()?;
+        mounted.mount()?;
         let (time, log) = (began.elapsed(), std::fs::read_to_string(self.standalone.log())?);
         let lines =
             log.lines().filter(|line| line.contains("eplayed")).filter_map(|line| line.rsplit(": ").next());
@@ -155,8 +156,8 @@ impl MountedFileSystem<'_> {
 
     fn unmount(&mut self) -> Result<()> {
         for (number, at) in self.mount_points.iter().enumerate() {
-            let is_ours = matches!(self.kind, FileSystemKind::Nolock | FileSystemKind::Cluster(_));
-            if is_ours {
+            let is_plinth = matches!(self.kind, FileSystemKind::Nolock | FileSystemKind::Cluster(_));
+            if is_plinth {
                 self.bench.plinth_command(self.node(number), "umount.fuse.gfs2")
             } else {
                 TestCommand::new("umount")
@@ -167,9 +168,9 @@ impl MountedFileSystem<'_> {
         self.reactor.take().iter().for_each(ReactorThread::stop);
         if self.kind == FileSystemKind::Fuse2fs {
             // fuse2fs keeps writing after the unmount.
-            let is_over =
+            let has_exited =
                 || Ok((!TestCommand::new("fuser").arg("-s").arg(&self.image).output()?.ok()).then_some(()));
-            until(WAIT_TIMEOUT, "fuse2fs has ended", is_over)?;
+            until(WAIT_TIMEOUT, "fuse2fs has exited", has_exited)?;
         }
         Ok(())
     }
@@ -182,10 +183,9 @@ impl MountedFileSystem<'_> {
 
     /// Runs `work` with this thread and a node's daemon pinned to one CPU, as if that CPU were the node's host.
     pub fn pinned<T>(&self, number: usize, work: impl FnOnce() -> Result<T>) -> Result<T> {
-        let (all, mut own) = (sched_getaffinity(None)?, CpuSet::new());
-        own.set(
-            (0..CpuSet::MAX_CPU).filter(|cpu| all.is_set(*cpu)).nth(number).context("too few processors")?,
-        );
+        let (all, mut single_cpu) = (sched_getaffinity(None)?, CpuSet::new());
+        single_cpu
+            .set((0..CpuSet::MAX_CPU).filter(|cpu| all.is_set(*cpu)).nth(number).context("not enough CPUs")?);
         let pin = |to: &CpuSet| {
             for thread in std::fs::read_dir(format!("/proc/{}/task", self.node(number).pid()?))? {
                 // The thread may have exited.
@@ -193,7 +193,7 @@ impl MountedFileSystem<'_> {
             }
             anyhow::Ok(sched_setaffinity(None, to)?)
         };
-        pin(&own)?;
+        pin(&single_cpu)?;
         let done = work();
         pin(&all).and(done)
     }
@@ -202,7 +202,7 @@ impl MountedFileSystem<'_> {
     pub fn memory(&self) -> Result<f64> {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.node(0).pid()?))?;
         let kib = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.split_whitespace().next());
-        Ok(kib.context("no VmHWM")?.parse::<f64>()? / 1024.0)
+        Ok(kib.context("no VmHWM in the daemon's /proc status")?.parse::<f64>()? / 1024.0)
     }
 
     /// Returns the total number of glocks that the nodes have released.
@@ -211,7 +211,7 @@ impl MountedFileSystem<'_> {
             let text = self.node(number).plinth(&["gfs2", "status", "--json"])?.success()?.stdout;
             serde_json::from_str::<serde_json::Value>(&text)?[0]["counts"]["lock_moves"]
                 .as_u64()
-                .context("no lock_moves")
+                .context("no lock_moves in the GFS2 status")
         };
         (0..self.mount_points.len()).map(of).sum()
     }

@@ -13,21 +13,21 @@ use anyhow::{Context, Result};
 
 use file_systems::{BenchNodes, FileSystemKind, MountedFileSystem};
 
-/// What to measure.
+/// Options of the GFS2 benchmark.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Gfs2BenchArgs {
-    /// Only these: alone, two, recovery
+    /// Benchmarks to run: one-node, two-nodes, recovery (default: all)
     only: Vec<String>,
-    /// Files of the tree
+    /// Number of files in the directory tree
     #[arg(long, default_value_t = 100_000)]
     files: usize,
-    /// MiB of the large file
+    /// Size of the large file, in MiB
     #[arg(long, default_value_t = 512)]
     file_mib: u64,
 }
 
 /// Runs the benchmark and prints the tables for docs/reference/performance.md.
-pub fn run(wishes: &Gfs2BenchArgs, dir: &Path, time: Duration) -> Result<()> {
+pub fn run(args: &Gfs2BenchArgs, dir: &Path, time: Duration) -> Result<()> {
     interop::apt::require(&[
         ("fuse2fs", "fuse2fs"),
         ("e2fsprogs", "mkfs.ext4"),
@@ -35,46 +35,46 @@ pub fn run(wishes: &Gfs2BenchArgs, dir: &Path, time: Duration) -> Result<()> {
         ("iproute2", "ip"),
         ("nftables", "nft"),
     ])?;
-    let wants = |name: &str| wishes.only.is_empty() || wishes.only.iter().any(|only| only == name);
+    let wants = |name: &str| args.only.is_empty() || args.only.iter().any(|only| only == name);
     let bench = BenchNodes::start(dir)?;
-    if wants("alone") {
-        bench_single_node(&bench, wishes, time)?;
+    if wants("one-node") || wants("alone") {
+        bench_single_node(&bench, args, time)?;
     }
-    if wants("two") {
-        two(&bench, wishes, time)?;
+    if wants("two-nodes") || wants("two") {
+        bench_two_nodes(&bench, args, time)?;
     }
     if wants("recovery") {
-        recovery(bench, wishes)?;
+        recovery(bench, args)?;
     }
     Ok(())
 }
 
 const ROWS: [&str; 11] = [
-    "create, a second",
-    "stat, a second",
-    "readdir + stat after a new mount, a second",
-    "unlink, a second",
+    "create, per second",
+    "stat, per second",
+    "readdir + stat after a new mount, per second",
+    "unlink, per second",
     "1 MiB writes and an fsync, MB/s",
     "1 MiB reads, MB/s",
-    "4 KiB random writes, a second",
-    "4 KiB random reads past the cache, a second",
-    "append + fsync, a second",
-    "create + write + fsync, a second",
-    "the daemon's memory at most, MiB",
+    "4 KiB random writes, per second",
+    "4 KiB random reads that bypass the cache, per second",
+    "append + fsync, per second",
+    "create + write + fsync, per second",
+    "peak memory of the daemon, MiB",
 ];
 
 fn column(
-    subject: &mut MountedFileSystem<'_>,
-    wishes: &Gfs2BenchArgs,
+    mounted: &mut MountedFileSystem<'_>,
+    args: &Gfs2BenchArgs,
     time: Duration,
 ) -> Result<[Option<f64>; 11]> {
-    let (at, files, mib) = (subject.at(0).to_owned(), wishes.files, wishes.file_mib);
-    let has_names = subject.kind != FileSystemKind::Through;
+    let (at, files, mib) = (mounted.at(0).to_owned(), args.files, args.file_mib);
+    let has_names = mounted.kind != FileSystemKind::Through;
     let mut all = [None; 11];
     if has_names {
         all[0] = Some(workloads::create(&at.join("tree"), files)?);
         all[1] = Some(workloads::stat(&at.join("tree"), files)?);
-        subject.remount()?;
+        mounted.remount()?;
         all[2] = Some(workloads::walk(&at.join("tree"))?);
         all[3] = Some(workloads::unlink(&at.join("tree"), files)?);
     }
@@ -87,13 +87,13 @@ fn column(
         all[8] = Some(workloads::append(&at.join("log"), true, time)?);
         all[9] = Some(workloads::small(&at.join("small"), true, time)?);
     }
-    if matches!(subject.kind, FileSystemKind::Nolock | FileSystemKind::Cluster(_)) {
-        all[10] = Some(subject.memory()?);
+    if matches!(mounted.kind, FileSystemKind::Nolock | FileSystemKind::Cluster(_)) {
+        all[10] = Some(mounted.memory()?);
     }
     Ok(all)
 }
 
-fn bench_single_node(bench: &BenchNodes, wishes: &Gfs2BenchArgs, time: Duration) -> Result<()> {
+fn bench_single_node(bench: &BenchNodes, args: &Gfs2BenchArgs, time: Duration) -> Result<()> {
     let kinds = [
         FileSystemKind::Ext4,
         FileSystemKind::Through,
@@ -101,10 +101,10 @@ fn bench_single_node(bench: &BenchNodes, wishes: &Gfs2BenchArgs, time: Duration)
         FileSystemKind::Nolock,
         FileSystemKind::Cluster(1),
     ];
-    let measure = |kind| column(&mut bench.subject(kind)?, wishes, time).with_context(|| format!("{kind:?}"));
+    let measure = |kind| column(&mut bench.subject(kind)?, args, time).with_context(|| format!("{kind:?}"));
     let columns = kinds.into_iter().map(measure).collect::<Result<Vec<_>>>()?;
     println!(
-        "| | ext4 on a loop device | FUSE, passed through | fuse2fs | lock_nolock | lock_dlm, alone |\n|---|---:|---:|---:|---:|---:|"
+        "| one node | ext4 on a loop device | minimal FUSE | fuse2fs | lock_nolock | lock_dlm |\n|---|---:|---:|---:|---:|---:|"
     );
     for (row, name) in ROWS.iter().enumerate() {
         let cells = columns
@@ -119,57 +119,63 @@ fn bench_single_node(bench: &BenchNodes, wishes: &Gfs2BenchArgs, time: Duration)
 fn both(work: impl Fn(usize) -> Result<f64> + Sync) -> Result<f64> {
     std::thread::scope(|scope| {
         let other = scope.spawn(|| work(1));
-        Ok(work(0)? + other.join().ok().context("a load panicked")??)
+        Ok(work(0)? + other.join().ok().context("a workload thread panicked")??)
     })
 }
 
-fn two(bench: &BenchNodes, wishes: &Gfs2BenchArgs, time: Duration) -> Result<()> {
-    let mut subject = bench.subject(FileSystemKind::Cluster(2))?;
-    let at = [0, 1].map(|node| subject.at(node).to_owned());
+fn bench_two_nodes(bench: &BenchNodes, args: &Gfs2BenchArgs, time: Duration) -> Result<()> {
+    let mut mounted = bench.subject(FileSystemKind::Cluster(2))?;
+    let at = [0, 1].map(|node| mounted.at(node).to_owned());
     let tree = |node: usize| at[node].join("tree");
     let row = |name: &str, value: f64| println!("| {name} | {value:.0} |");
-    println!("\n| two nodes | a second |\n|---|---:|");
-    workloads::create(&tree(0), wishes.files)?;
-    row("readdir + stat on one node of what the other one has just made", workloads::walk(&tree(1))?);
-    row("the same again, alone", workloads::walk(&tree(1))?);
-    row("the same on both, each", both(|node| workloads::walk(&tree(node)))? / 2.0);
-    subject.remount()?;
-    let is_over = AtomicBool::new(false);
+    println!("\n| two nodes | per second |\n|---|---:|");
+    workloads::create(&tree(0), args.files)?;
+    row(
+        "readdir + stat on one node, of files that the other node has just created",
+        workloads::walk(&tree(1))?,
+    );
+    row("the same a second time, on one node", workloads::walk(&tree(1))?);
+    row("the same on both nodes, per node", both(|node| workloads::walk(&tree(node)))? / 2.0);
+    mounted.remount()?;
+    let stop = AtomicBool::new(false);
     let cold = std::thread::scope(|scope| {
-        let writer = scope.spawn(|| workloads::stir(&tree(0), wishes.files, &is_over));
+        let writer = scope.spawn(|| workloads::stir(&tree(0), args.files, &stop));
         let walked = workloads::walk(&tree(1));
-        is_over.store(true, Ordering::Relaxed);
-        anyhow::Ok((walked?, writer.join().ok().context("a load panicked")??))
+        stop.store(true, Ordering::Relaxed);
+        anyhow::Ok((walked?, writer.join().ok().context("a workload thread panicked")??))
     })?;
-    row("the same after a new mount, while the other one writes all over that tree", cold.0);
-    row("its writes meanwhile", cold.1);
+    row("the same after a new mount, while the other node writes throughout that tree", cold.0);
+    row("writes of the other node meanwhile", cold.1);
     row("create + write, one node", workloads::small(&at[0].join("alone"), false, time)?);
     row(
-        "the same on both, each in a folder of its own, together",
+        "create + write, both nodes in separate directories, total",
         both(|node| workloads::small(&at[node].join(format!("own{node}")), false, time))?,
     );
     let pinned = |node: usize, name: &str| {
-        subject.pinned(node, || workloads::small(&at[node].join(format!("{name}{node}")), false, time))
+        mounted.pinned(node, || workloads::small(&at[node].join(format!("{name}{node}")), false, time))
     };
-    row("one node that has one processor", pinned(0, "pinned")?);
-    row("both, each with a processor of its own, together", both(|node| pinned(node, "beside"))?);
+    row("create + write, one node on one core", pinned(0, "pinned")?);
+    row("create + write, both nodes on one core each, total", both(|node| pinned(node, "parallel"))?);
     row("appends to one file, one node", workloads::append(&at[0].join("one"), false, time)?);
-    let (before, began) = (subject.released_glocks()?, Instant::now());
-    row("the same on both, together", both(|node| workloads::append(&at[node].join("one"), false, time))?);
+    let (before, began) = (mounted.released_glocks()?, Instant::now());
     row(
-        "glocks that move meanwhile",
-        (subject.released_glocks()? - before) as f64 / began.elapsed().as_secs_f64(),
+        "appends to one file, both nodes, total",
+        both(|node| workloads::append(&at[node].join("one"), false, time))?,
+    );
+    row(
+        "glock transfers during those appends",
+        (mounted.released_glocks()? - before) as f64 / began.elapsed().as_secs_f64(),
     );
     row("fcntl locks and unlocks of one range, one node", workloads::lock(&at[0].join("one"), time)?);
-    row("the same on both, together", both(|node| workloads::lock(&at[node].join("one"), time))?);
+    row("the same on both nodes, total", both(|node| workloads::lock(&at[node].join("one"), time))?);
     Ok(())
 }
 
-fn recovery(mut bench: BenchNodes, wishes: &Gfs2BenchArgs) -> Result<()> {
+fn recovery(mut bench: BenchNodes, args: &Gfs2BenchArgs) -> Result<()> {
     let (line, mounted) =
-        bench.crash(|at| workloads::create(&at.join("tree"), wishes.files.min(15_000)).map(drop))?;
+        bench.crash(|at| workloads::create(&at.join("tree"), args.files.min(15_000)).map(drop))?;
     println!(
-        "\nAfter a kill -9 with a journal of 128 MiB: {line}; the whole mount takes {} ms.",
+        "\nAfter kill -9 with a 128 MiB journal: {line}; the mount took {} ms in total.",
         mounted.as_millis()
     );
     Ok(())

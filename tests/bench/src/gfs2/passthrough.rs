@@ -26,9 +26,9 @@ struct PassthroughFs {
     read_buffer: RefCell<Vec<u8>>,
 }
 
-fn send_reply<T>(reply: Reply, result: io::Result<T>, answer: impl FnOnce(Reply, T)) {
+fn send_reply<T>(reply: Reply, result: io::Result<T>, on_success: impl FnOnce(Reply, T)) {
     match result {
-        Ok(value) => answer(reply, value),
+        Ok(value) => on_success(reply, value),
         Err(e) => reply.error(e.raw_os_error().unwrap_or(libc::EIO)),
     }
 }
@@ -60,20 +60,20 @@ impl FileSystem for PassthroughFs {
             }
             Operation::Getattr => {
                 send_reply(reply, self.attributes(request.node), |reply, found| {
-                    reply.attributes(&found, CACHE_TTL)
+                    reply.attributes(&found, CACHE_TTL);
                 });
             }
             Operation::Open { .. } => {
                 reply.opened(&OpenOut { flags: OpenOut::KEEP_CACHE, ..OpenOut::default() });
             }
             Operation::Read(range) => {
-                let room = &mut self.read_buffer.borrow_mut()[..range.len as usize];
-                send_reply(reply, self.backing_file.read_at(room, range.offset), |reply, len| {
-                    reply.bytes(&room[..len])
+                let buffer = &mut self.read_buffer.borrow_mut()[..range.len as usize];
+                send_reply(reply, self.backing_file.read_at(buffer, range.offset), |reply, len| {
+                    reply.bytes(&buffer[..len]);
                 });
             }
             Operation::Fsync { .. } => {
-                send_reply(reply, self.backing_file.sync_data(), |reply, ()| reply.done())
+                send_reply(reply, self.backing_file.sync_data(), |reply, ()| reply.done());
             }
             _ => reply.error(libc::ENOSYS),
         }
@@ -87,22 +87,23 @@ impl FileSystem for PassthroughFs {
 }
 
 /// Mounts the file system and returns the reactor that serves it.
-pub fn mount(below: &Path, at: &Path) -> Result<ReactorThread> {
-    let below = File::options().read(true).write(true).create(true).truncate(true).open(below)?;
-    let (home, mounted) =
+pub fn mount(backing: &Path, at: &Path) -> Result<ReactorThread> {
+    let backing = File::options().read(true).write(true).create(true).truncate(true).open(backing)?;
+    let (reactor, mounted) =
         (ReactorThread::start("through")?, fuse::mount("through", libc::S_IFDIR | 0o755, &[])?);
     let (server, fuse) = (
-        home.install(CACHE_TTL, |context, lane| Ok(FuseServer::new(context, lane)))?,
+        reactor.install(CACHE_TTL, |context, token_range| Ok(FuseServer::new(context, token_range)))?,
         Arc::clone(&mounted.fuse),
     );
-    let through =
-        PassthroughFs { backing_file: below, read_buffer: RefCell::new(vec![0; TRANSFER_BYTES_MAX]) };
-    server
-        .call(CACHE_TTL, move |server| server.add::<io::Error>(fuse, false, |_, _| Ok(Rc::new(through))))??;
+    let file_system =
+        PassthroughFs { backing_file: backing, read_buffer: RefCell::new(vec![0; TRANSFER_BYTES_MAX]) };
+    server.call(CACHE_TTL, move |server| {
+        server.add::<io::Error>(fuse, false, |_, _| Ok(Rc::new(file_system)))
+    })??;
     rustix::fs::fstat(&mounted.root)?;
     let (major, minor) = mounted.device()?;
     // Set the same readahead as mount.gfs2.
     std::fs::write(format!("/sys/class/bdi/{major}:{minor}/read_ahead_kb"), "1024")?;
     rustix::mount::move_mount(&mounted.root, "", CWD, at, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?;
-    Ok(home)
+    Ok(reactor)
 }

@@ -21,24 +21,24 @@ fn name(tree: &Path, number: usize) -> PathBuf {
     tree.join(format!("{}/file{number}", number / FILES_PER_DIRECTORY))
 }
 
-fn measure_rate(count: usize, mut one: impl FnMut(usize) -> Result<()>) -> Result<f64> {
+fn measure_rate(count: usize, mut operation: impl FnMut(usize) -> Result<()>) -> Result<f64> {
     let began = Instant::now();
-    (0..count).try_for_each(&mut one)?;
+    (0..count).try_for_each(&mut operation)?;
     Ok(count as f64 / began.elapsed().as_secs_f64())
 }
 
-fn until(is_over: impl Fn() -> bool, mut one: impl FnMut(usize) -> Result<()>) -> Result<f64> {
+fn until(is_done: impl Fn() -> bool, mut operation: impl FnMut(usize) -> Result<()>) -> Result<f64> {
     let (began, mut count) = (Instant::now(), 0);
-    while !is_over() {
-        one(count)?;
+    while !is_done() {
+        operation(count)?;
         count += 1;
     }
     Ok(count as f64 / began.elapsed().as_secs_f64())
 }
 
-fn timed(time: Duration, one: impl FnMut(usize) -> Result<()>) -> Result<f64> {
+fn timed(time: Duration, operation: impl FnMut(usize) -> Result<()>) -> Result<f64> {
     let began = Instant::now();
-    until(|| began.elapsed() >= time, one)
+    until(|| began.elapsed() >= time, operation)
 }
 
 fn create_file(tree: &Path, number: usize) -> Result<File> {
@@ -61,11 +61,11 @@ pub fn unlink(tree: &Path, files: usize) -> Result<f64> {
 }
 
 pub fn walk(tree: &Path) -> Result<f64> {
-    let (began, mut count, mut folders) = (Instant::now(), 0, vec![tree.to_owned()]);
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(folder)? {
+    let (began, mut count, mut directories) = (Instant::now(), 0, vec![tree.to_owned()]);
+    while let Some(directory) = directories.pop() {
+        for entry in fs::read_dir(directory)? {
             let entry = entry?;
-            folders.extend(entry.metadata()?.is_dir().then(|| entry.path()));
+            directories.extend(entry.metadata()?.is_dir().then(|| entry.path()));
             count += 1;
         }
     }
@@ -73,27 +73,27 @@ pub fn walk(tree: &Path) -> Result<f64> {
 }
 
 /// Alternately appends to a random file of the tree and creates a new file in the same directory as a random file.
-pub fn stir(tree: &Path, files: usize, is_over: &AtomicBool) -> Result<f64> {
+pub fn stir(tree: &Path, files: usize, is_done: &AtomicBool) -> Result<f64> {
     let mut random = SeededRandom::new(1);
-    let one = |count: usize| {
+    let operation = |count: usize| {
         let path = name(tree, random.below(files as u64) as usize);
         let path = if count.is_multiple_of(2) { path } else { path.with_extension(count.to_string()) };
         Ok(File::options().append(true).create(true).open(path)?.write_all(b"one more line\n")?)
     };
-    until(|| is_over.load(Ordering::Relaxed), one)
+    until(|| is_done.load(Ordering::Relaxed), operation)
 }
 
 pub fn write(path: &Path, mib: u64) -> Result<f64> {
     let (mut file, bytes) =
         (File::options().write(true).create(true).truncate(false).open(path)?, vec![7; MIB]);
-    let one = |number: usize| {
+    let operation = |number: usize| {
         file.write_all(&bytes)?;
         if number as u64 + 1 == mib {
             file.sync_all()?;
         }
         Ok(())
     };
-    Ok(measure_rate(mib as usize, one)? * MIB as f64 / 1e6)
+    Ok(measure_rate(mib as usize, operation)? * MIB as f64 / 1e6)
 }
 
 /// Reads a file sequentially after dropping its cached pages. The image file under the file system stays in memory.
@@ -115,12 +115,12 @@ pub fn random(path: &Path, writes: bool, time: Duration) -> Result<f64> {
     let (pages, mut bytes) = (file.metadata()?.len() as usize / PAGE, [9; PAGE]);
     let (began, count) = (Instant::now(), std::cell::Cell::new(0));
     // Visit each page once, in scattered order.
-    let one = |number: usize| {
+    let operation = |number: usize| {
         let at = (number * 40_503 % pages * PAGE) as u64;
         count.set(number + 1);
         Ok(if writes { file.write_all_at(&bytes, at) } else { file.read_exact_at(&mut bytes, at) }?)
     };
-    until(|| began.elapsed() >= time || count.get() == pages, one)
+    until(|| began.elapsed() >= time || count.get() == pages, operation)
 }
 
 pub fn append(path: &Path, syncs: bool, time: Duration) -> Result<f64> {

@@ -15,7 +15,7 @@ use super::plinth_director::PlinthDirector;
 use super::xdp_programs;
 use crate::server::SERVER_CORE;
 
-/// `plinth lvs path`
+/// A data path, as selected with `plinth lvs path`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 pub enum DataPath {
     Xdp,
@@ -33,7 +33,7 @@ impl DataPath {
     }
 }
 
-/// How packets get to the servers.
+/// The method by which packets are forwarded to the real servers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 pub enum ForwardingMethod {
     Nat,
@@ -67,7 +67,7 @@ impl ForwardingMethod {
     }
 }
 
-/// The others.
+/// A load balancer that Plinth is compared with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 pub enum OtherBalancer {
     Bare,
@@ -109,8 +109,8 @@ impl DirectorKind {
 impl fmt::Display for DirectorKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            DirectorKind::Plinth(DirectorVariant { path, sync, method: way }) => {
-                write!(f, "Plinth {}, {}{}", path.name(), way.name(), if *sync { ", sync" } else { "" })
+            DirectorKind::Plinth(DirectorVariant { path, sync, method }) => {
+                write!(f, "Plinth {}, {}{}", path.name(), method.name(), if *sync { ", sync" } else { "" })
             }
             DirectorKind::Rival(OtherBalancer::Bare) => f.write_str("bare XDP"),
             DirectorKind::Rival(OtherBalancer::Dnat) => f.write_str("nftables dnat"),
@@ -140,25 +140,25 @@ pub enum RunningDirector {
 }
 
 impl RunningDirector {
-    /// Starts a director. `room` sets the connection table's capacity if the default is too small.
+    /// Starts a director. `capacity` sets the connection table's capacity if the default is too small.
     pub fn start(
-        subject: DirectorKind,
+        kind: DirectorKind,
         net: &BenchNetwork,
-        kit: &DirectorSetup<'_>,
+        setup: &DirectorSetup<'_>,
         dir: &Path,
-        room: Option<u32>,
+        capacity: Option<u32>,
     ) -> Result<Self> {
-        let rules = match subject {
+        let rules = match kind {
             DirectorKind::Plinth(variant) => {
                 return Ok(RunningDirector::Plinth(Box::new(PlinthDirector::start(
-                    variant, net, kit, dir, room,
+                    variant, net, setup, dir, capacity,
                 )?)));
             }
             DirectorKind::Rival(OtherBalancer::Bare) => {
                 return xdp_programs::attach_bare_director(net).map(|()| RunningDirector::Kernel);
             }
             DirectorKind::Rival(OtherBalancer::Haproxy) => {
-                return start_haproxy(net, kit.haproxy.context("no haproxy")?, dir)
+                return start_haproxy(net, setup.haproxy.context("haproxy has not been unpacked")?, dir)
                     .map(RunningDirector::Haproxy);
             }
             DirectorKind::Rival(OtherBalancer::Fwd) => fwd_rules(net),
@@ -166,7 +166,7 @@ impl RunningDirector {
             DirectorKind::Rival(OtherBalancer::Masquerade) => nat_rules("ct status dnat masquerade"),
         };
         net.command(Host::Director, "nft").args(["-f", "-"]).input(&rules).success()?;
-        if !subject.forwarding_method().bypasses() {
+        if !kind.forwarding_method().bypasses() {
             // A NIC would have verified the checksums.
             net.set(Host::Director, "netfilter/nf_conntrack_checksum", "0")?;
         }
@@ -176,14 +176,14 @@ impl RunningDirector {
     /// Returns the director's process ID, if it has a process.
     pub fn pid(&self) -> Result<Option<u32>> {
         match self {
-            RunningDirector::Plinth(ours) => ours.pid().map(Some),
+            RunningDirector::Plinth(director) => director.pid().map(Some),
             RunningDirector::Haproxy(guard) => Ok(Some(guard.pid())),
             RunningDirector::Kernel => Ok(None),
         }
     }
 
     pub fn as_plinth(&self) -> Option<&PlinthDirector> {
-        if let RunningDirector::Plinth(ours) = self { Some(ours) } else { None }
+        if let RunningDirector::Plinth(director) = self { Some(director) } else { None }
     }
 }
 
@@ -195,23 +195,24 @@ fn format_numbered_map(values: impl Iterator<Item = String>) -> String {
     values.enumerate().map(|(n, value)| format!("{n} : {value}")).collect::<Vec<_>>().join(", ")
 }
 
-fn nat_rules(leaving: &str) -> String {
+fn nat_rules(postrouting: &str) -> String {
     let (service, map) = (service_match(), format_numbered_map(servers().map(|server| server.to_string())));
     format!(
         "table ip balance {{\n\
          chain coming {{ type nat hook prerouting priority dstnat\n\
          {service} dnat to numgen inc mod {SERVERS} map {{ {map} }}\n}}\n\
-         chain leaving {{ type nat hook postrouting priority srcnat\n{leaving}\n}}\n}}\n"
+         chain leaving {{ type nat hook postrouting priority srcnat\n{postrouting}\n}}\n}}\n"
     )
 }
 
 fn fwd_rules(net: &BenchNetwork) -> String {
     let (service, map) = (service_match(), format_numbered_map(servers().map(|_| VethEnd::In.mac_text())));
-    let (front, back, own) = (net.name(VethEnd::Front), net.name(VethEnd::Back), VethEnd::Back.mac_text());
+    let (front, back, source_mac) =
+        (net.name(VethEnd::Front), net.name(VethEnd::Back), VethEnd::Back.mac_text());
     format!(
         "table netdev balance {{\n\
          chain coming {{ type filter hook ingress device {front} priority 0\n\
-         {service} ether saddr set {own} ether daddr set jhash ip saddr . th sport mod {SERVERS} map {{ {map} }} \
+         {service} ether saddr set {source_mac} ether daddr set jhash ip saddr . th sport mod {SERVERS} map {{ {map} }} \
          fwd to {back}\n}}\n}}\n"
     )
 }
@@ -223,8 +224,8 @@ pub fn unpack_haproxy() -> Result<PathBuf> {
 
 pub fn haproxy_version(root: &Path) -> Result<String> {
     let run = TestCommand::new(root.join("usr/sbin/haproxy")).env("LD_LIBRARY_PATH", libraries(root)?);
-    let said = run.arg("-v").success()?.stdout;
-    Ok(format!("haproxy {}", said.split(' ').nth(2).with_context(|| format!("no version in {said:?}"))?))
+    let output = run.arg("-v").success()?.stdout;
+    Ok(format!("haproxy {}", output.split(' ').nth(2).with_context(|| format!("no version in {output:?}"))?))
 }
 
 fn start_haproxy(net: &BenchNetwork, root: &Path, dir: &Path) -> Result<ChildGuard> {
@@ -242,8 +243,8 @@ fn start_haproxy(net: &BenchNetwork, root: &Path, dir: &Path) -> Result<ChildGua
     variable.push(libraries(root)?);
     let run = run.arg(variable).arg(root.join("usr/sbin/haproxy")).args(["-db", "-f"]).arg(file);
     let mut guard = run.background(&log)?;
-    until(Duration::from_secs(20), "haproxy listens", || {
-        ensure!(guard.is_running(), "haproxy has ended:\n{}", tail(&log, 10));
+    until(Duration::from_secs(20), "haproxy is listening", || {
+        ensure!(guard.is_running(), "haproxy exited:\n{}", tail(&log, 10));
         let listening = net.command(Host::Director, "ss").arg("-Hltn").success()?.stdout;
         Ok(listening.contains(&SERVICE.to_string()).then_some(()))
     })?;

@@ -35,60 +35,72 @@ const STEADY_FLOWS: u32 = 1000;
 /// The number of XDP test runs per millisecond of the load's duration.
 const RUNS_PER_MILLISECOND: u32 = 500;
 
-/// What is measured.
+/// Options of the load balancer benchmark.
 #[derive(Clone, Debug, clap::Args)]
 pub struct LvsBenchArgs {
-    /// Rounds; each has every director once
+    /// Number of rounds; each round measures every director once
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
-    /// How long a load lasts; less than a second may miss the sweep of our table
+    /// Duration of each workload; less than a second may miss the sweep of Plinth's connection table
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=60_000))]
     milliseconds: u32,
-    /// The tables
-    #[arg(long, value_delimiter = ',', default_value = "steady,apart,tcp,new,million,program,program-new")]
+    /// Workloads to run, comma-separated
+    #[arg(
+        long,
+        value_delimiter = ',',
+        default_value = "steady,separate-core,tcp,new,million,program,program-new"
+    )]
     loads: Vec<LoadKind>,
-    /// Our paths; the option alone: none
+    /// Data paths of Plinth to measure, comma-separated; without a value, none
     #[arg(long, value_delimiter = ',', num_args = 0..=1, default_value = "xdp,tc,packet")]
     paths: Vec<DataPath>,
-    /// Our ways to forward
-    #[arg(long, value_delimiter = ',', default_value = "nat,dr,tun,full-nat")]
+    /// Forwarding methods of Plinth to measure, comma-separated
+    #[arg(
+        long = "methods",
+        alias = "ways",
+        value_name = "METHODS",
+        value_delimiter = ',',
+        default_value = "nat,dr,tun,full-nat"
+    )]
     ways: Vec<ForwardingMethod>,
-    /// The others; the option alone: none
-    #[arg(long, value_delimiter = ',', num_args = 0..=1, default_value = "bare,dnat,masquerade,fwd,haproxy")]
+    /// Load balancers to compare with, comma-separated; without a value, none
+    #[arg(long = "baselines", alias = "rivals", value_name = "BASELINES", value_delimiter = ',', num_args = 0..=1, default_value = "bare,dnat,masquerade,fwd,haproxy")]
     rivals: Vec<OtherBalancer>,
-    /// No rows with a second director
+    /// Skip the measurements with connection sync to a backup director
     #[arg(long)]
     without_sync: bool,
-    /// Our scheduler; the others always take turns or hash
+    /// Plinth's scheduler; the other load balancers always use round robin or a hash
     #[arg(long, default_value = "rr")]
     scheduler: String,
-    /// Where we schedule new connections: in the XDP program, or in the daemon, which is the product's default
+    /// Where Plinth schedules new connections: in the XDP program (before-firewall), or in the daemon (after-firewall, the product's
+    /// default)
     #[arg(long, default_value = "before-firewall", value_parser = ["before-firewall", "after-firewall"])]
     schedule: String,
-    /// Flows of the load `new`; conntrack has room for 262,144
+    /// Number of flows in the workload `new`; conntrack holds up to 262,144
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u32).range(1000..=150_000))]
     new_flows: u32,
-    /// Flows of the load `million`
-    #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u32).range(1000..=4_000_000))]
+    /// Number of flows in the workload `million`
+    #[arg(long = "million-flows", alias = "million", value_name = "FLOWS", default_value_t = 1_000_000, value_parser = clap::value_parser!(u32).range(1000..=4_000_000))]
     million: u32,
 }
 
-/// What clients do, in the order in which a director meets it.
+/// A workload. Workloads run on each director in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 enum LoadKind {
-    /// UDP of 1,000 flows that the director knows
+    /// UDP, 1,000 established flows
     Steady,
-    /// The same, but the servers' core frees the packets
+    /// Like `steady`, but the servers' core frees the packets
+    #[value(name = "separate-core", alias = "apart")]
     Apart,
     /// Short TCP connections
     Tcp,
-    /// UDP of which each packet is a new flow
+    /// UDP, with a new flow for each packet
     New,
-    /// UDP of a million flows that the director knows
+    /// UDP, a million established flows
     Million,
-    /// The XDP program alone, in test runs, with 1,000 flows that it knows
+    /// Test runs of the XDP program alone, with 1,000 established flows
     Program,
-    /// The same with new flows
+    /// Test runs of the XDP program alone, with new flows
     ProgramNew,
 }
 
@@ -100,25 +112,26 @@ struct TrafficCounts {
 }
 
 impl LoadKind {
-    /// Returns whether to run this load on `subject`. Some combinations are not worth their time.
-    fn is_for(self, subject: DirectorKind) -> bool {
-        match (self, subject) {
+    /// Returns whether to run this load on a director of this `kind`. Some combinations are not worth their time.
+    fn is_for(self, kind: DirectorKind) -> bool {
+        match (self, kind) {
             (_, DirectorKind::Rival(OtherBalancer::Haproxy)) => self == LoadKind::Tcp,
             // Each repeated run would prepend another header to the frame, until the headroom runs out.
             (LoadKind::Program | LoadKind::ProgramNew, _)
-                if subject.forwarding_method() == ForwardingMethod::Tun =>
+                if kind.forwarding_method() == ForwardingMethod::Tun =>
             {
                 false
             }
             (LoadKind::Apart | LoadKind::Program | LoadKind::ProgramNew, DirectorKind::Plinth(variant)) => {
                 variant.path == DataPath::Xdp && !variant.sync
             }
-            (LoadKind::Program | LoadKind::ProgramNew, DirectorKind::Rival(rival)) => {
-                rival == OtherBalancer::Bare
+            (LoadKind::Program | LoadKind::ProgramNew, DirectorKind::Rival(baseline)) => {
+                baseline == OtherBalancer::Bare
             }
-            (LoadKind::Million, DirectorKind::Plinth(DirectorVariant { path, sync, method: way })) => {
+            (LoadKind::Million, DirectorKind::Plinth(DirectorVariant { path, sync, method })) => {
                 !sync
-                    && (way == ForwardingMethod::Nat || (way, path) == (ForwardingMethod::Dr, DataPath::Xdp))
+                    && (method == ForwardingMethod::Nat
+                        || (method, path) == (ForwardingMethod::Dr, DataPath::Xdp))
             }
             (LoadKind::Million, DirectorKind::Rival(_)) => false,
             _ => true,
@@ -130,13 +143,15 @@ impl LvsBenchArgs {
     /// Returns the directors to measure, ordered so that those that are compared are adjacent.
     fn subjects(&self) -> Vec<DirectorKind> {
         let mut all: Vec<DirectorKind> = self.rivals.iter().copied().map(DirectorKind::Rival).collect();
-        for (&path, &way) in self.paths.iter().flat_map(|path| self.ways.iter().map(move |way| (path, way))) {
-            all.push(DirectorKind::Plinth(DirectorVariant { path, sync: false, method: way }));
-            if !self.without_sync && (path == DataPath::Xdp || way == ForwardingMethod::Nat) {
-                all.push(DirectorKind::Plinth(DirectorVariant { path, sync: true, method: way }));
+        for (&path, &method) in
+            self.paths.iter().flat_map(|path| self.ways.iter().map(move |method| (path, method)))
+        {
+            all.push(DirectorKind::Plinth(DirectorVariant { path, sync: false, method }));
+            if !self.without_sync && (path == DataPath::Xdp || method == ForwardingMethod::Nat) {
+                all.push(DirectorKind::Plinth(DirectorVariant { path, sync: true, method }));
             }
         }
-        all.sort_by_key(|subject| (subject.forwarding_method(), *subject));
+        all.sort_by_key(|kind| (kind.forwarding_method(), *kind));
         all.dedup();
         all
     }
@@ -144,9 +159,9 @@ impl LvsBenchArgs {
     /// Returns the directors of a round, each with its loads. The million-connection load gets a separate director and connection
     /// table.
     fn round_plan(&self) -> Vec<(DirectorKind, Vec<LoadKind>)> {
-        let mut turns = Vec::new();
-        for subject in self.subjects() {
-            let wanted = |load: &LoadKind| self.loads.contains(load) && load.is_for(subject);
+        let mut plan = Vec::new();
+        for kind in self.subjects() {
+            let wanted = |load: &LoadKind| self.loads.contains(load) && load.is_for(kind);
             let has_million = wanted(&LoadKind::Million);
             let small = [
                 LoadKind::Steady,
@@ -158,54 +173,56 @@ impl LvsBenchArgs {
             ]
             .into_iter();
             let small = small.filter(|load| wanted(load) || (has_million && *load == LoadKind::Steady));
-            turns.push((subject, small.collect()));
-            turns.extend(has_million.then(|| (subject, vec![LoadKind::Million])));
+            plan.push((kind, small.collect()));
+            plan.extend(has_million.then(|| (kind, vec![LoadKind::Million])));
         }
-        turns.retain(|(_, loads): &(_, Vec<LoadKind>)| !loads.is_empty());
-        turns
+        plan.retain(|(_, loads): &(_, Vec<LoadKind>)| !loads.is_empty());
+        plan
     }
 }
 
 /// Runs the benchmark and prints the tables for docs/reference/performance.md.
-pub fn run(wishes: &LvsBenchArgs, dir: &Path) -> Result<()> {
+pub fn run(args: &LvsBenchArgs, dir: &Path) -> Result<()> {
     testkit::interrupt::install_handler()?;
     interop::apt::require(&[("iproute2", "ip"), ("nftables", "nft"), ("ethtool", "ethtool")])?;
-    let mut turns = wishes.round_plan();
-    ensure!(!turns.is_empty(), "none of these loads is for one of these directors");
-    let has_haproxy =
-        turns.iter().any(|(subject, _)| *subject == DirectorKind::Rival(OtherBalancer::Haproxy));
+    let mut plan = args.round_plan();
+    ensure!(!plan.is_empty(), "none of the selected workloads applies to the selected directors");
+    let has_haproxy = plan.iter().any(|(kind, _)| *kind == DirectorKind::Rival(OtherBalancer::Haproxy));
     let haproxy = has_haproxy.then(directors::unpack_haproxy).transpose()?;
     let programs = Programs::locate(Implementation::Ours, dir)?;
-    let kit = DirectorSetup {
+    let setup = DirectorSetup {
         programs: &programs,
         haproxy: haproxy.as_deref(),
-        scheduler: &wishes.scheduler,
-        schedule: &wishes.schedule,
+        scheduler: &args.scheduler,
+        schedule: &args.schedule,
     };
-    cpu::pin(None, CLIENT_CORE).context("the bench needs two cores")?;
+    cpu::pin(None, CLIENT_CORE).context("the benchmark needs two cores")?;
     let (mut samples, mut failures, began) = (Samples::default(), 0, Instant::now());
-    for round in 1..=wishes.rounds {
-        for (subject, loads) in turns.iter().take_while(|_| !testkit::interrupt::is_requested()) {
-            let mut keep = |load: LoadKind, sample: Sample| {
-                eprintln!("round {round}: {subject}: {load:?}: {:.0} ns", sample.ns);
-                samples.add(load, *subject, round, sample);
+    for round in 1..=args.rounds {
+        for (kind, loads) in plan.iter().take_while(|_| !testkit::interrupt::is_requested()) {
+            let mut record = |load: LoadKind, sample: Sample| {
+                eprintln!("round {round}: {kind}: {load:?}: {:.0} ns", sample.ns);
+                samples.add(load, *kind, round, sample);
             };
-            if let Err(error) = run_director_loads(*subject, loads, wishes, &kit, dir, &mut keep) {
-                eprintln!("round {round}: {subject}: {error:#}");
+            if let Err(error) = run_director_loads(*kind, loads, args, &setup, dir, &mut record) {
+                eprintln!("round {round}: {kind}: {error:#}");
                 failures += 1;
             }
         }
         // Alternate the order, so that drift during a round does not always penalise the same director.
-        turns.reverse();
+        plan.reverse();
     }
-    println!("{}{}", samples.tables(wishes.million), versions(&kit)?);
-    eprintln!("ended after {} s", began.elapsed().as_secs());
-    ensure!(failures == 0, "{failures} turns have failed, and are not or not wholly in the tables");
-    ensure!(!testkit::interrupt::is_requested(), "not all rounds were made");
+    println!("{}{}", samples.tables(args.million), versions(&setup)?);
+    eprintln!("finished after {} s", began.elapsed().as_secs());
+    ensure!(
+        failures == 0,
+        "{failures} director runs failed; their results are missing or incomplete in the tables"
+    );
+    ensure!(!testkit::interrupt::is_requested(), "interrupted before all rounds completed");
     Ok(())
 }
 
-fn versions(kit: &DirectorSetup<'_>) -> Result<String> {
+fn versions(setup: &DirectorSetup<'_>) -> Result<String> {
     let mut all = Vec::new();
     for run in [
         TestCommand::new(our_binary()?).arg("--version"),
@@ -214,29 +231,32 @@ fn versions(kit: &DirectorSetup<'_>) -> Result<String> {
     ] {
         all.push(run.success()?.stdout.split_whitespace().take(2).collect::<Vec<_>>().join(" "));
     }
-    all.extend(kit.haproxy.map(directors::haproxy_version).transpose()?);
+    all.extend(setup.haproxy.map(directors::haproxy_version).transpose()?);
     Ok(all.join("; "))
 }
 
 /// Creates a new network and director, and runs `loads` in sequence.
 fn run_director_loads(
-    subject: DirectorKind,
+    kind: DirectorKind,
     loads: &[LoadKind],
-    wishes: &LvsBenchArgs,
-    kit: &DirectorSetup<'_>,
+    args: &LvsBenchArgs,
+    setup: &DirectorSetup<'_>,
     dir: &Path,
-    keep: &mut dyn FnMut(LoadKind, Sample),
+    record: &mut dyn FnMut(LoadKind, Sample),
 ) -> Result<()> {
     let dir = tempfile::tempdir_in(dir)?;
-    let net = BenchNetwork::create(subject.forwarding_method().bypasses())?;
-    let datagrams = UdpLoad::start(&net, subject.forwarding_method())?;
-    let room =
-        loads.contains(&LoadKind::Million).then_some(wishes.million + wishes.million / 20 + 2 * STEADY_FLOWS);
-    let director = RunningDirector::start(subject, &net, kit, dir.path(), room)?;
-    let stand = Testbed { net: &net, director: &director, datagrams: &datagrams, args: wishes };
+    let net = BenchNetwork::create(kind.forwarding_method().bypasses())?;
+    let datagrams = UdpLoad::start(&net, kind.forwarding_method())?;
+    let capacity =
+        loads.contains(&LoadKind::Million).then_some(args.million + args.million / 20 + 2 * STEADY_FLOWS);
+    let director = RunningDirector::start(kind, &net, setup, dir.path(), capacity)?;
+    let testbed = Testbed { net: &net, director: &director, datagrams: &datagrams, args };
     for &load in loads {
-        let log = || director.as_plinth().map(|ours| format!("; the daemon's log:\n{}\n", ours.log()));
-        keep(load, stand.measure(load).with_context(|| format!("{load:?}{}", log().unwrap_or_default()))?);
+        let log = || director.as_plinth().map(|plinth| format!("; the daemon's log:\n{}\n", plinth.log()));
+        record(
+            load,
+            testbed.measure(load).with_context(|| format!("{load:?}{}", log().unwrap_or_default()))?,
+        );
     }
     Ok(())
 }
@@ -292,14 +312,14 @@ impl Testbed<'_> {
     /// Warms up: the first packets resolve the neighbours and create the connections.
     fn warm(&self, mut work: impl FnMut() -> Result<()>) -> Result<()> {
         work()?;
-        let Some(ours) = self.director.as_plinth() else { return Ok(()) };
-        ours.warm(work).and_then(|()| ours.wait_for_sync(1))
+        let Some(plinth) = self.director.as_plinth() else { return Ok(()) };
+        plinth.warm(work).and_then(|()| plinth.wait_for_sync(1))
     }
 
     fn measure_xdp_test_runs(&self, flows: FlowRange, packets: u32) -> Result<Sample> {
         let ns = self.datagrams.measure_xdp_test_runs(self.net, flows, packets)?.into();
-        let moved = TrafficCounts { offered: packets.into(), delivered: 0 };
-        Ok(Sample { ns, process_ns: 0.0, trapped: None, traffic: moved, memory: None })
+        let traffic = TrafficCounts { offered: packets.into(), delivered: 0 };
+        Ok(Sample { ns, process_ns: 0.0, trapped: None, traffic, memory: None })
     }
 
     /// Measures the CPU time that the kernel `threads` and the director's process use for `work`. `new` is true if `work` creates
@@ -310,28 +330,28 @@ impl Testbed<'_> {
         new: bool,
         work: impl FnOnce() -> Result<TrafficCounts>,
     ) -> Result<Sample> {
-        let ours = self.director.as_plinth();
+        let plinth = self.director.as_plinth();
         let process = self.director.pid()?;
         let used = || -> Result<(Duration, Duration)> {
             let kernel = threads.iter().copied().map(cpu::process_time).sum::<Result<Duration>>()?;
             Ok((kernel, process.map(cpu::process_time).transpose()?.unwrap_or_default()))
         };
-        let trapped = ours.map(PlinthDirector::trapped).transpose()?;
+        let trapped = plinth.map(PlinthDirector::trapped).transpose()?;
         let before = used()?;
-        let moved = work()?;
-        ours.filter(|_| new).map(|ours| ours.wait_for_sync(moved.delivered)).transpose()?;
+        let traffic = work()?;
+        plinth.filter(|_| new).map(|plinth| plinth.wait_for_sync(traffic.delivered)).transpose()?;
         let after = used()?;
-        ensure!(moved.delivered > 0, "nothing of {} was delivered", moved.offered);
-        let each = |time: Duration| time.as_nanos() as f64 / moved.delivered as f64;
+        ensure!(traffic.delivered > 0, "none of {} packets or connections was delivered", traffic.offered);
+        let each = |time: Duration| time.as_nanos() as f64 / traffic.delivered as f64;
         let (kernel_ns, process_ns) = (each(after.0 - before.0), each(after.1 - before.1));
         let trapped =
-            ours.map(PlinthDirector::trapped).transpose()?.zip(trapped).map(|(now, then)| now - then);
-        let memory = ours.map(PlinthDirector::memory).transpose()?;
-        self.check(if new { moved.delivered } else { STEADY_FLOWS.into() })?;
-        Ok(Sample { ns: kernel_ns + process_ns, process_ns, trapped, traffic: moved, memory })
+            plinth.map(PlinthDirector::trapped).transpose()?.zip(trapped).map(|(now, then)| now - then);
+        let memory = plinth.map(PlinthDirector::memory).transpose()?;
+        self.check(if new { traffic.delivered } else { STEADY_FLOWS.into() })?;
+        Ok(Sample { ns: kernel_ns + process_ns, process_ns, trapped, traffic, memory })
     }
 
     fn check(&self, connections: u64) -> Result<()> {
-        self.director.as_plinth().map_or(Ok(()), |ours| ours.check(self.net, connections))
+        self.director.as_plinth().map_or(Ok(()), |plinth| plinth.check(self.net, connections))
     }
 }

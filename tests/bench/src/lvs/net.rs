@@ -152,12 +152,12 @@ impl BenchNetwork {
             net.set(host, "ipv4/conf/all/arp_announce", "2")?;
             net.set(host, "ipv4/ip_forward", if host == Host::Director { "1" } else { "0" })?;
         }
-        let mut cables = String::new();
+        let mut commands = String::new();
         for (one, other) in VETH_PAIRS {
             let _ =
-                writeln!(cables, "link add {} type veth peer {}", net.veth_args(one), net.veth_args(other));
+                writeln!(commands, "link add {} type veth peer {}", net.veth_args(one), net.veth_args(other));
         }
-        net.host(Host::Client).ip(&cables)?;
+        net.host(Host::Client).ip(&commands)?;
         HOSTS.into_iter().try_for_each(|host| net.configure(host, bypass))?;
         Ok(net)
     }
@@ -177,8 +177,8 @@ impl BenchNetwork {
             }
             let _ = writeln!(script, "link set {name} up");
         }
-        let relayed = |port: VethEnd, target: &str, director: Ipv4Addr, its: VethEnd| {
-            let (name, mac) = (self.name(port), its.mac_text());
+        let relayed = |port: VethEnd, target: &str, director: Ipv4Addr, director_port: VethEnd| {
+            let (name, mac) = (self.name(port), director_port.mac_text());
             format!(
                 "neigh add {director} lladdr {mac} dev {name}\nroute add {target} via {director} dev {name} onlink\n"
             )
@@ -253,9 +253,9 @@ impl BenchNetwork {
     }
 
     /// Sets whether the servers receive on their own core, or immediately on the director's core as it transmits.
-    pub fn set_separate_server_core(&self, apart: bool) -> Result<()> {
+    pub fn set_separate_server_core(&self, separate: bool) -> Result<()> {
         let file = format!("/sys/class/net/{}/threaded", self.name(VethEnd::In));
-        self.shell(Host::Servers, &format!("echo {} >{file}", u8::from(apart)))
+        self.shell(Host::Servers, &format!("echo {} >{file}", u8::from(separate)))
     }
 
     /// Sets whether packets accumulate before a thread is woken. Without coalescing, the wakeup is most of the cost of a single
@@ -277,12 +277,13 @@ impl BenchNetwork {
         let threads = kernel_threads()?;
         let find = |wanted: &dyn Fn(&str) -> bool| threads.iter().find(|(_, name)| wanted(name)).map(|t| t.0);
         let deferred = find(&|name| name == format!("ksoftirqd/{SERVER_CORE}"));
-        let mut directors = vec![deferred.context("the kernel's threads are not seen from here")?];
+        let mut directors = vec![deferred.context("kernel threads are not visible from this process")?];
         for port in THREADED_PORTS {
             let start = format!("napi/{}-", self.name(port));
             let thread = find(&|name| name.starts_with(&start));
             if port.host() == Host::Director {
-                let thread = thread.with_context(|| format!("the kernel has made no thread {start}*"))?;
+                let thread =
+                    thread.with_context(|| format!("the kernel did not create a thread named {start}*"))?;
                 cpu::pin(Some(thread), SERVER_CORE)?;
                 directors.push(thread);
             } else if let Some(thread) = thread {

@@ -34,19 +34,19 @@ impl PlinthDirector {
     pub fn start(
         variant: DirectorVariant,
         net: &BenchNetwork,
-        kit: &DirectorSetup<'_>,
+        setup: &DirectorSetup<'_>,
         dir: &Path,
-        room: Option<u32>,
+        capacity: Option<u32>,
     ) -> Result<PlinthDirector> {
         let start = |host: Host, core: usize| {
-            let around = ["taskset", "-c", &core.to_string()].map(str::to_owned).to_vec();
-            let place = DaemonEnv { namespace: Some(net.namespace(host)), wrapper: around };
-            let node = Node::start_in(kit.programs, &dir.join(format!("{host:?}")), place)?;
+            let wrapper = ["taskset", "-c", &core.to_string()].map(str::to_owned).to_vec();
+            let env = DaemonEnv { namespace: Some(net.namespace(host)), wrapper };
+            let node = Node::start_in(setup.programs, &dir.join(format!("{host:?}")), env)?;
             let path = node.plinth(&["balancer", "path", &format!("--{}", variant.path.name())])?;
-            path.args(["--schedule", kit.schedule])
-                .args(room.iter().flat_map(|room| ["--connections".to_owned(), room.to_string()]))
+            path.args(["--schedule", setup.schedule])
+                .args(capacity.iter().flat_map(|capacity| ["--connections".to_owned(), capacity.to_string()]))
                 .success()?;
-            node.command("ipvsadm").arg("-R").input(&rules(variant.method, kit.scheduler)).success()?;
+            node.command("ipvsadm").arg("-R").input(&rules(variant.method, setup.scheduler)).success()?;
             anyhow::Ok(node)
         };
         let node = start(Host::Director, SERVER_CORE)?;
@@ -55,10 +55,10 @@ impl PlinthDirector {
             for (node, role, port) in
                 [(&node, "master", VethEnd::SyncDirector), (peer, "backup", VethEnd::SyncPeer)]
             {
-                let words = ["--start-daemon", role, "--mcast-interface", &net.name(port)];
-                node.command("ipvsadm").args(words).success()?;
+                let args = ["--start-daemon", role, "--mcast-interface", &net.name(port)];
+                node.command("ipvsadm").args(args).success()?;
             }
-            until(WAIT_TIMEOUT, "the directors hear each other", || {
+            until(WAIT_TIMEOUT, "the directors have established connection sync", || {
                 Ok(status::<sync::SyncView>(&node, "/sync")?
                     .peers
                     .iter()
@@ -84,7 +84,7 @@ impl PlinthDirector {
         let mut before = None;
         until(
             WAIT_TIMEOUT,
-            &format!("the other director has {connections} connections, and hears no more"),
+            &format!("the backup director has {connections} connections, and sync traffic has stopped"),
             || {
                 std::thread::sleep(SYNC_SETTLE_TIME);
                 let received = Some(status::<sync::SyncView>(peer, "/sync")?.received);
@@ -116,12 +116,16 @@ impl PlinthDirector {
     /// Checks that the table has at least `connections` entries and that the requested data path is in use.
     pub fn check(&self, net: &BenchNetwork, connections: u64) -> Result<()> {
         let path: PathView = status(&self.node, "/path")?;
-        ensure!(path.dropped_full == 0, "the table was full");
-        ensure!(path.entries >= connections, "the table has {} connections of {connections}", path.entries);
+        ensure!(path.dropped_full == 0, "the connection table was full");
+        ensure!(
+            path.entries >= connections,
+            "the connection table has {} entries, expected at least {connections}",
+            path.entries
+        );
         let front = net.name(VethEnd::Front);
         let taken =
             path.interfaces.iter().find(|(name, ..)| *name == front).map_or("packet", |(_, hook, _)| hook);
-        ensure!(taken == self.path.name(), "packets take the path {taken}: {path:?}");
+        ensure!(taken == self.path.name(), "packets use the unexpected data path {taken}: {path:?}");
         Ok(())
     }
 
@@ -142,8 +146,8 @@ impl PlinthDirector {
     }
 }
 
-fn rules(way: ForwardingMethod, scheduler: &str) -> String {
-    let way = match way {
+fn rules(method: ForwardingMethod, scheduler: &str) -> String {
+    let method = match method {
         ForwardingMethod::Nat => "-m",
         ForwardingMethod::Dr => "-g",
         ForwardingMethod::Tun => "-i",
@@ -153,7 +157,7 @@ fn rules(way: ForwardingMethod, scheduler: &str) -> String {
     for protocol in ["-t", "-u"] {
         let _ = writeln!(rules, "-A {protocol} {SERVICE} -s {scheduler}");
         for server in servers() {
-            let _ = writeln!(rules, "-a {protocol} {SERVICE} -r {server}:{} {way} -w 1", SERVICE.port());
+            let _ = writeln!(rules, "-a {protocol} {SERVICE} -r {server}:{} {method} -w 1", SERVICE.port());
         }
     }
     rules
@@ -162,7 +166,7 @@ fn rules(way: ForwardingMethod, scheduler: &str) -> String {
 /// Returns the part of `plinth lvs status` at the JSON pointer `part`.
 fn status<T: DeserializeOwned>(node: &Node, part: &str) -> Result<T> {
     // Ignore the exit code, which is non-zero while there are warnings.
-    let said = node.plinth(&["balancer", "status", "--json"])?.output()?;
-    let status: serde_json::Value = serde_json::from_str(&said.stdout).with_context(|| said.text())?;
+    let output = node.plinth(&["balancer", "status", "--json"])?.output()?;
+    let status: serde_json::Value = serde_json::from_str(&output.stdout).with_context(|| output.text())?;
     Ok(T::deserialize(status.pointer(part).with_context(|| format!("no {part} in {status}"))?)?)
 }

@@ -49,8 +49,8 @@ impl SortedValues {
 }
 
 /// Returns the goal for Plinth's cost, as a maximum fraction of the cost of nftables.
-fn nftables_goal(load: LoadKind, way: ForwardingMethod) -> Option<f64> {
-    match (load, way) {
+fn nftables_goal(load: LoadKind, method: ForwardingMethod) -> Option<f64> {
+    match (load, method) {
         (
             LoadKind::Steady | LoadKind::Apart | LoadKind::New,
             ForwardingMethod::Nat | ForwardingMethod::FullNat,
@@ -62,16 +62,16 @@ fn nftables_goal(load: LoadKind, way: ForwardingMethod) -> Option<f64> {
 }
 
 /// Formats two cells: a ratio, and whether it meets its goal.
-fn format_goal_cells(ratio: Option<SortedValues>, aim: Option<f64>) -> String {
+fn format_goal_cells(ratio: Option<SortedValues>, goal: Option<f64>) -> String {
     let Some(ratio) = ratio else { return " | ".to_owned() };
     let verdict =
-        |aim: f64| format!("{aim:.2}: {}", if ratio.median() <= aim { "met" } else { "**not met**" });
-    format!("{} | {}", ratio.text(2), aim.map(verdict).unwrap_or_default())
+        |goal: f64| format!("{goal:.2}: {}", if ratio.median() <= goal { "met" } else { "**not met**" });
+    format!("{} | {}", ratio.text(2), goal.map(verdict).unwrap_or_default())
 }
 
 impl Samples {
-    pub fn add(&mut self, load: LoadKind, subject: DirectorKind, round: u32, sample: Sample) {
-        self.0.entry((load, subject)).or_default().insert(round, sample);
+    pub fn add(&mut self, load: LoadKind, director: DirectorKind, round: u32, sample: Sample) {
+        self.0.entry((load, director)).or_default().insert(round, sample);
     }
 
     fn sorted_values(
@@ -94,20 +94,20 @@ impl Samples {
         for load in self.0.keys().map(|(load, _)| *load).collect::<BTreeSet<_>>() {
             let (what, unit) = match load {
                 LoadKind::Program | LoadKind::ProgramNew => continue,
-                LoadKind::Steady => ("UDP, 1,000 flows".to_owned(), "ns a packet"),
-                LoadKind::Apart => ("UDP, 1,000 flows, servers apart".to_owned(), "ns a packet"),
-                LoadKind::New => ("UDP, new flows".to_owned(), "ns a flow"),
-                LoadKind::Tcp => ("short TCP connections".to_owned(), "µs a connection"),
-                LoadKind::Million => (format!("UDP, {million} flows"), "ns a packet"),
+                LoadKind::Steady => ("UDP, 1,000 flows".to_owned(), "ns per packet"),
+                LoadKind::Apart => ("UDP, 1,000 flows, separate server core".to_owned(), "ns per packet"),
+                LoadKind::New => ("UDP, new flows".to_owned(), "ns per flow"),
+                LoadKind::Tcp => ("short TCP connections".to_owned(), "µs per connection"),
+                LoadKind::Million => (format!("UDP, {million} flows"), "ns per packet"),
             };
             let more = match load {
-                LoadKind::Million => "against 1,000 flows | aim | MiB | MiB with 1,000 flows",
-                LoadKind::Tcp => "against nftables | aim | against bare | against haproxy",
-                LoadKind::New => "against nftables | aim | against bare",
-                _ => "against nftables | aim | against bare | aim",
+                LoadKind::Million => "ratio to 1,000 flows | goal | MiB | MiB with 1,000 flows",
+                LoadKind::Tcp => "ratio to nftables | goal | ratio to bare XDP | ratio to haproxy",
+                LoadKind::New => "ratio to nftables | goal | ratio to bare XDP",
+                _ => "ratio to nftables | goal | ratio to bare XDP | goal",
             };
             let head =
-                format!("| {what} | {unit} | in a process | packets to the daemon | delivered | {more} |");
+                format!("| {what} | {unit} | process CPU | packets to the daemon | delivered | {more} |");
             let _ = writeln!(text, "{head}\n|---|{}", "---:|".repeat(head.matches('|').count() - 2));
             for row in self.0.keys().filter(|(own, _)| *own == load) {
                 let _ = writeln!(
@@ -126,16 +126,17 @@ impl Samples {
     fn programs(&self) -> String {
         const LOADS: [LoadKind; 2] = [LoadKind::Program, LoadKind::ProgramNew];
         let rows = self.0.keys().filter(|(load, _)| LOADS.contains(load));
-        let subjects: BTreeSet<DirectorKind> = rows.map(|(_, subject)| *subject).collect();
-        if subjects.is_empty() {
+        let directors: BTreeSet<DirectorKind> = rows.map(|(_, director)| *director).collect();
+        if directors.is_empty() {
             return String::new();
         }
-        let mut text = String::from("| the program alone | ns a packet | ns a new flow |\n|---|---:|---:|\n");
-        for subject in subjects {
-            let cell = |load| self.sorted_values((load, subject), |s| Some(s.ns)).map(|all| all.text(0));
+        let mut text =
+            String::from("| BPF program alone | ns per packet | ns per new flow |\n|---|---:|---:|\n");
+        for director in directors {
+            let cell = |load| self.sorted_values((load, director), |s| Some(s.ns)).map(|all| all.text(0));
             let _ = writeln!(
                 text,
-                "| {subject} | {} |",
+                "| {director} | {} |",
                 LOADS.map(cell).map(Option::unwrap_or_default).join(" | ")
             );
         }
@@ -157,23 +158,26 @@ impl Samples {
     }
 
     fn comparisons(&self, row: (LoadKind, DirectorKind)) -> String {
-        let (load, subject) = row;
-        let is_ours = matches!(subject, DirectorKind::Plinth(_));
-        let against = |rival| self.ratio(row, (load, DirectorKind::Rival(rival))).filter(|_| is_ours);
-        let plain = |rival| against(rival).map(|ratio| ratio.text(2)).unwrap_or_default();
+        let (load, director) = row;
+        let is_plinth = matches!(director, DirectorKind::Plinth(_));
+        let ratio_to =
+            |baseline| self.ratio(row, (load, DirectorKind::Rival(baseline))).filter(|_| is_plinth);
+        let plain = |baseline| ratio_to(baseline).map(|ratio| ratio.text(2)).unwrap_or_default();
         let nftables = format_goal_cells(
-            against(subject.forwarding_method().in_nftables()),
-            nftables_goal(load, subject.forwarding_method()),
+            ratio_to(director.forwarding_method().in_nftables()),
+            nftables_goal(load, director.forwarding_method()),
         );
         match load {
             LoadKind::Million => {
                 let mib = |load| {
                     let all =
-                        self.sorted_values((load, subject), |s| Some(s.memory? as f64 / f64::from(1 << 20)));
+                        self.sorted_values((load, director), |s| Some(s.memory? as f64 / f64::from(1 << 20)));
                     all.map(|all| format!("{:.0}", all.median())).unwrap_or_default()
                 };
-                let ratio =
-                    format_goal_cells(self.ratio(row, (LoadKind::Steady, subject)), Some(MILLION_FLOWS_GOAL));
+                let ratio = format_goal_cells(
+                    self.ratio(row, (LoadKind::Steady, director)),
+                    Some(MILLION_FLOWS_GOAL),
+                );
                 format!("{ratio} | {} | {}", mib(LoadKind::Million), mib(LoadKind::Steady))
             }
             LoadKind::Tcp => {
@@ -183,7 +187,7 @@ impl Samples {
             _ => {
                 format!(
                     "{nftables} | {}",
-                    format_goal_cells(against(OtherBalancer::Bare), Some(BARE_RATIO_GOAL))
+                    format_goal_cells(ratio_to(OtherBalancer::Bare), Some(BARE_RATIO_GOAL))
                 )
             }
         }

@@ -40,35 +40,35 @@ impl<'a> TcpLoad<'a> {
     pub fn run_for(&mut self, time: Duration) -> Result<TrafficCounts> {
         let (net, began) = (self.net, Instant::now());
         net.run_in_namespace(Host::Client, || {
-            let mut made = 0;
+            let mut count = 0;
             while let Some(end) = self.next_port.checked_add(BATCH_SIZE) {
-                self.exchange(self.next_port..end).with_context(|| format!("after {made} connections"))?;
+                self.exchange(self.next_port..end).with_context(|| format!("after {count} connections"))?;
                 self.next_port = end;
-                made += u64::from(BATCH_SIZE);
+                count += u64::from(BATCH_SIZE);
                 if began.elapsed() >= time {
                     break;
                 }
             }
-            Ok(TrafficCounts { offered: made, delivered: made })
+            Ok(TrafficCounts { offered: count, delivered: count })
         })
     }
 
     fn exchange(&self, ports: std::ops::Range<u16>) -> Result<()> {
         let mut clients = ports.map(connect).collect::<Result<Vec<_>>>()?;
         for client in &mut clients {
-            client.write_all(&REQUEST).context("a client is not connected")?;
+            client.write_all(&REQUEST).context("cannot send a request")?;
         }
         for _ in &clients {
-            let (mut server, _) = self.listener.accept().context("no server is reached")?;
+            let (mut server, _) = self.listener.accept().context("cannot accept a connection")?;
             let mut request = [0; REQUEST.len()];
-            server.read_exact(&mut request).context("a request does not come")?;
-            ensure!(request == REQUEST, "a request has changed on its way");
+            server.read_exact(&mut request).context("cannot receive a request")?;
+            ensure!(request == REQUEST, "a request was corrupted in transit");
             server.write_all(&REPLY)?;
         }
         for mut client in clients {
-            let mut answer = Vec::new();
-            client.read_to_end(&mut answer).context("an answer does not come")?;
-            ensure!(answer == REPLY, "an answer has changed on its way");
+            let mut reply = Vec::new();
+            client.read_to_end(&mut reply).context("cannot receive a reply")?;
+            ensure!(reply == REPLY, "a reply was corrupted in transit");
         }
         Ok(())
     }

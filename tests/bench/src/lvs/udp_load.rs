@@ -54,12 +54,12 @@ fn array(kind: u32, value_bytes: u32, entries: u32, flags: u32) -> Result<Map> {
 }
 
 impl UdpLoad {
-    /// Loads the XDP programs. Only packets forwarded by the method `way` count as delivered.
-    pub fn start(net: &BenchNetwork, way: ForwardingMethod) -> Result<UdpLoad> {
-        let words = array(MapDefinition::ARRAY, SHARED_MAP_BYTES as u32, 1, MapDefinition::MMAPABLE)?;
-        xdp_programs::sink(net, &words, way)?;
-        let numberer =
-            sys::load_for_devices(&xdp_programs::numberer(&words)?.insns).context("the load's program")?;
+    /// Loads the XDP programs. Only packets forwarded with `method` count as delivered.
+    pub fn start(net: &BenchNetwork, method: ForwardingMethod) -> Result<UdpLoad> {
+        let shared_map = array(MapDefinition::ARRAY, SHARED_MAP_BYTES as u32, 1, MapDefinition::MMAPABLE)?;
+        xdp_programs::sink(net, &shared_map, method)?;
+        let numberer = sys::load_for_devices(&xdp_programs::numberer(&shared_map)?.insns)
+            .context("cannot load the load generator's XDP program")?;
         let trigger = net.run_in_namespace(Host::Client, || {
             let devices = array(MAP_TYPE_DEVMAP, 8, FRAMES_PER_TRIGGER, 0)?;
             for copy in 0..FRAMES_PER_TRIGGER {
@@ -69,74 +69,74 @@ impl UdpLoad {
             Ok(UdpSocket::bind((CLIENT, 0))?)
         })?;
         trigger.connect(SERVICE)?;
-        Ok(UdpLoad { trigger, memory: words.mmap(0, SHARED_MAP_BYTES, true)?, shared_map: words })
+        Ok(UdpLoad { trigger, memory: shared_map.mmap(0, SHARED_MAP_BYTES, true)?, shared_map })
     }
 
-    fn read_field(&self, word: SharedMapField) -> u64 {
-        self.memory.words()[word as usize].load(Ordering::Relaxed)
+    fn read_field(&self, field: SharedMapField) -> u64 {
+        self.memory.words()[field as usize].load(Ordering::Relaxed)
     }
 
     fn select_flows(&self, flows: FlowRange, stride: u64) {
-        let place = [
+        let range_fields = [
             (SharedMapField::First, flows.first.into()),
             (SharedMapField::Count, flows.count.into()),
             (SharedMapField::Stride, stride),
         ];
-        for (word, value) in
-            [(SharedMapField::Generated, 0), (SharedMapField::Delivered, 0)].into_iter().chain(place)
+        for (field, value) in
+            [(SharedMapField::Generated, 0), (SharedMapField::Delivered, 0)].into_iter().chain(range_fields)
         {
-            self.memory.words()[word as usize].store(value, Ordering::Relaxed);
+            self.memory.words()[field as usize].store(value, Ordering::Relaxed);
         }
     }
 
     /// Sends packets until the director knows all `flows`. The first packets may be lost while it resolves its neighbours.
     pub fn open(&self, flows: FlowRange) -> Result<()> {
-        let mut moved = self.send_once(flows)?;
+        let mut traffic = self.send_once(flows)?;
         for _ in 0..ATTEMPTS_MAX {
-            if moved.delivered >= moved.offered {
+            if traffic.delivered >= traffic.offered {
                 return Ok(());
             }
-            moved = self.send_once(flows)?;
+            traffic = self.send_once(flows)?;
         }
-        anyhow::bail!("packets are lost again and again: {moved:?}")
+        anyhow::bail!("packets were lost in every attempt: {traffic:?}")
     }
 
     /// Sends one packet of each flow. The number of flows is rounded up to a multiple of [`FRAMES_PER_TRIGGER`].
     pub fn send_once(&self, flows: FlowRange) -> Result<TrafficCounts> {
         self.select_flows(FlowRange { count: flows.count.next_multiple_of(FRAMES_PER_TRIGGER), ..flows }, 1);
-        self.send(|made| made < flows.count.into())
+        self.send(|sent| sent < flows.count.into())
     }
 
     /// Cycles through all `flows` for `time`.
     pub fn send_for(&self, flows: FlowRange, time: Duration) -> Result<TrafficCounts> {
         self.select_flows(flows, FLOW_STRIDE);
         let began = Instant::now();
-        self.send(|made| made == 0 || began.elapsed() < time)
+        self.send(|sent| sent == 0 || began.elapsed() < time)
     }
 
-    /// Sends while `goes_on` returns true, then waits for the packets in flight.
-    fn send(&self, goes_on: impl Fn(u64) -> bool) -> Result<TrafficCounts> {
-        let (mut sent, mut lost, mut silences) = (0, 0, 0);
-        let mut heard = (0, Instant::now());
+    /// Sends while `should_continue` returns true, then waits for the packets in flight.
+    fn send(&self, should_continue: impl Fn(u64) -> bool) -> Result<TrafficCounts> {
+        let (mut sent, mut lost, mut timeouts) = (0, 0, 0);
+        let mut last_progress = (0, Instant::now());
         loop {
             let delivered = self.read_field(SharedMapField::Delivered);
-            if delivered != heard.0 {
-                (heard, silences) = ((delivered, Instant::now()), 0);
+            if delivered != last_progress.0 {
+                (last_progress, timeouts) = ((delivered, Instant::now()), 0);
             }
-            let under_way = u64::saturating_sub(sent, delivered + lost);
-            let has_more = goes_on(sent);
-            if has_more && under_way + u64::from(FRAMES_PER_TRIGGER) <= IN_FLIGHT_MAX {
+            let in_flight = u64::saturating_sub(sent, delivered + lost);
+            let has_more = should_continue(sent);
+            if has_more && in_flight + u64::from(FRAMES_PER_TRIGGER) <= IN_FLIGHT_MAX {
                 self.trigger.send(&[0; PAYLOAD_BYTES])?;
                 sent += u64::from(FRAMES_PER_TRIGGER);
-            } else if !has_more && under_way == 0 {
+            } else if !has_more && in_flight == 0 {
                 return Ok(TrafficCounts { offered: sent, delivered });
-            } else if heard.1.elapsed() > LOSS_TIMEOUT {
-                (lost, silences, heard.1) = (lost + under_way, silences + 1, Instant::now());
+            } else if last_progress.1.elapsed() > LOSS_TIMEOUT {
+                (lost, timeouts, last_progress.1) = (lost + in_flight, timeouts + 1, Instant::now());
                 ensure!(
-                    silences < ATTEMPTS_MAX,
-                    "nothing comes to the servers any more, after {delivered} packets"
+                    timeouts < ATTEMPTS_MAX,
+                    "packets stopped reaching the servers after {delivered} packets"
                 );
-                ensure!(!testkit::interrupt::is_requested(), "asked to end");
+                ensure!(!testkit::interrupt::is_requested(), "interrupted");
             } else {
                 std::thread::sleep(Duration::from_micros(1));
             }
@@ -153,7 +153,7 @@ impl UdpLoad {
         self.select_flows(flows, FLOW_STRIDE);
         let run = || Ok(sys::run_at(&feeder, VethEnd::Front.index(), &[0; FRAME_BYTES], packets)?);
         let [verdict, ns] = net.run_in_namespace(Host::Director, run)?;
-        ensure!(verdict == XDP_REDIRECT, "the program does not forward: its verdict is {verdict}");
+        ensure!(verdict == XDP_REDIRECT, "the XDP program did not forward the packet: verdict {verdict}");
         Ok(ns)
     }
 }

@@ -40,8 +40,8 @@ pub enum SharedMapField {
 }
 
 impl SharedMapField {
-    fn of(self, words: Reg) -> impl Operand + Copy {
-        words.u64(self as i16 * 8)
+    fn of(self, shared_map: Reg) -> impl Operand + Copy {
+        shared_map.u64(self as i16 * 8)
     }
 }
 
@@ -94,10 +94,10 @@ fn checksum(a: &mut Asm, at: i16) -> &mut Asm {
 }
 
 /// Emits code that overwrites the frame with the next flow's frame.
-fn next_frame<'a>(a: &'a mut Asm, words: &Map) -> &'a mut Asm {
+fn next_frame<'a>(a: &'a mut Asm, shared_map: &Map) -> &'a mut Asm {
     let frame = first_frame();
     bounds(a.set(R6, R1), FRAME_BYTES, XDP_DROP)
-        .map_value_pointer(R8, words, 0)
+        .map_value_pointer(R8, shared_map, 0)
         .set(R4, SharedMapField::Generated.of(R8));
     a.add(SharedMapField::Generated.of(R8), 1);
     a.mul(R4, SharedMapField::Stride.of(R8))
@@ -112,17 +112,17 @@ fn next_frame<'a>(a: &'a mut Asm, words: &Map) -> &'a mut Asm {
 }
 
 /// Returns the program that rewrites each outgoing copy for the next flow. See [`relays`].
-pub fn numberer(words: &Map) -> Result<Bytecode> {
+pub fn numberer(shared_map: &Map) -> Result<Bytecode> {
     let mut a = Asm::new();
-    next_frame(&mut a, words).exit(XDP_PASS);
+    next_frame(&mut a, shared_map).exit(XDP_PASS);
     Ok(a.finish()?)
 }
 
 /// Loads a program that passes the next flow's frame to the first of `programs`. It is needed because a repeated test run does
 /// not restore its frame.
-pub fn feeder(words: &Map, programs: &Map) -> Result<Program> {
+pub fn feeder(shared_map: &Map, programs: &Map) -> Result<Program> {
     let mut a = Asm::new();
-    next_frame(&mut a, words)
+    next_frame(&mut a, shared_map)
         .set(R1, R6)
         .map(R2, programs)
         .set(R3, 0)
@@ -146,32 +146,32 @@ pub fn relays(net: &BenchNetwork, devices: &Map) -> Result<()> {
     Ok(())
 }
 
-/// Attaches the servers' program, which counts and drops UDP packets that were forwarded by the method `way`. It also terminates
+/// Attaches the servers' program, which counts and drops UDP packets that were forwarded with `method`. It also terminates
 /// tunnels.
-pub fn sink(net: &BenchNetwork, words: &Map, way: ForwardingMethod) -> Result<()> {
+pub fn sink(net: &BenchNetwork, shared_map: &Map, method: ForwardingMethod) -> Result<()> {
     let mut a = Asm::new();
     let to_server = |a: &mut Asm| {
         a.set(R2, R7.u32(30)).and(R2, native(Ipv4Addr::new(255, 255, 255, 0)));
         a.when(R2.not(native(SERVERS_NET)), |a| a.exit(XDP_PASS));
     };
     ipv4(&mut a, 34, XDP_PASS);
-    if way != ForwardingMethod::Dr {
+    if method != ForwardingMethod::Dr {
         to_server(&mut a);
     }
-    if way == ForwardingMethod::Tun {
+    if method == ForwardingMethod::Tun {
         a.when(R7.u8(23).not(IPIP), |a| a.exit(XDP_PASS));
         a.set(R1, R6).set(R2, 20).call(BpfHelper::XdpAdjustHead);
         write(bounds(&mut a, 34, XDP_DROP), &ethernet(VethEnd::Back, VethEnd::In))
             .set(R7.u16(12), IPV4.to_be());
     }
     a.when(R7.u8(23).not(UDP), |a| a.exit(XDP_PASS));
-    if way.bypasses() {
+    if method.bypasses() {
         a.when(R7.u32(30).not(native(*SERVICE.ip())), |a| a.exit(XDP_DROP));
     }
-    if way == ForwardingMethod::FullNat {
+    if method == ForwardingMethod::FullNat {
         a.when(R7.u32(26).not(native(DIRECTOR_BACK_IP)), |a| a.exit(XDP_DROP));
     }
-    a.map_value_pointer(R8, words, 0).add(SharedMapField::Delivered.of(R8), 1).exit(XDP_DROP);
+    a.map_value_pointer(R8, shared_map, 0).add(SharedMapField::Delivered.of(R8), 1).exit(XDP_DROP);
     attach(net, VethEnd::In, a)
 }
 
@@ -188,7 +188,7 @@ fn attach(net: &BenchNetwork, port: VethEnd, code: Asm) -> Result<()> {
     let program = Program::load(ProgramType::Xdp, "bench", &code.finish()?)?;
     let attached = net
         .run_in_namespace(port.host(), || Ok(Hooks::open()?.set_xdp(port.index(), None, Some(&program))?));
-    attached.with_context(|| format!("no XDP program at {port:?}"))
+    attached.with_context(|| format!("cannot attach an XDP program to {port:?}"))
 }
 
 /// Returns the XDP program that is attached to `port`.

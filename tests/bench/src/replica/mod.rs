@@ -23,7 +23,7 @@ use pair::{PEER_HOST, PLAIN_LUN, PRIMARY_HOST, REPLICATED_LUN, ReplicaPair};
 
 const SIZE_BYTES: u64 = 2 << 30;
 const DEPTHS: [u32; 2] = [1, 32];
-const OTHER_THREAD_LABEL: &str = "the same by a session on another thread";
+const OTHER_THREAD_LABEL: &str = "the same, from a session on another thread";
 /// The maximum time for measuring writes during a resync, which finishes quickly.
 const RESYNC_MEASURE_TIME: Duration = Duration::from_secs(2);
 
@@ -40,33 +40,36 @@ struct ReplicaResult {
 
 impl ReplicaResult {
     fn print(&self, load: &str, depth: u32, on: &str, first: &ReplicaResult) {
-        let ReplicaResult { iops, median, tail_latency: late, cpu } = self;
-        let cpu = cpu.map_or(" | ".to_owned(), |(own, peer)| format!("{own:.1} | {peer:.1}"));
-        let part = iops / first.iops;
+        let ReplicaResult { iops, median, tail_latency, cpu } = self;
+        let cpu = cpu.map_or(" | ".to_owned(), |(local, peer)| format!("{local:.1} | {peer:.1}"));
+        let ratio = iops / first.iops;
         println!(
-            "| {load}, depth {depth} | {on} | {iops:.0} | {part:.2} | {median:.0} / {late:.0} | {cpu} |"
+            "| {load}, depth {depth} | {on} | {iops:.0} | {ratio:.2} | {median:.0} / {tail_latency:.0} | {cpu} |"
         );
     }
 }
 
-/// What is measured.
+/// A measurement of the replication benchmark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum ReplicaBenchmark {
-    /// Writes with both nodes there.
+    /// Writes with the peer connected
     Writes,
-    /// Reads.
+    /// Reads
     Reads,
-    /// Writes while the peer gets all data.
+    /// Writes during a full resync
     Resync,
-    /// Writes without the peer.
+    /// Writes with the peer disconnected
+    #[value(name = "disconnected", alias = "alone")]
     Alone,
-    /// The same of qemu's quorum driver.
+    /// Writes through QEMU's quorum driver
     Quorum,
-    /// How fast a resync and a verify are.
+    /// Speed of a full resync and an online verify
+    #[value(name = "resync-speed", alias = "copy")]
     Copy,
-    /// What the activity log costs.
+    /// Cost of the activity log
+    #[value(name = "activity-log", alias = "log")]
     Log,
-    /// What a device of 100 TiB takes of the daemon's memory.
+    /// The daemon's memory use with a 100 TiB device
     Memory,
 }
 
@@ -74,12 +77,12 @@ pub enum ReplicaBenchmark {
 pub fn run(dir: &Path, time: Duration, rounds: u32, only: &[ReplicaBenchmark]) -> Result<()> {
     let wanted = |table: ReplicaBenchmark| only.is_empty() || only.contains(&table);
     let memory = tempfile::Builder::new().prefix("plinth-bench-").tempdir_in("/dev/shm");
-    let memory = memory.context("a folder in /dev/shm")?;
+    let memory = memory.context("cannot create a directory in /dev/shm")?;
     let (memory, star) = (memory.path(), StarNetwork::create(2)?);
     star.run_in_namespace(PRIMARY_HOST, || {
         let pair = ReplicaPair::start(&star, dir, memory)?;
         println!(
-            "| 4 KiB at random | on | IOPS | of the first | p50 / p99 us | CPU us, node | CPU us, peer |"
+            "| 4 KiB random | device | IOPS | ratio to baseline | p50 / p99, µs | node CPU, µs | peer CPU, µs |"
         );
         println!("|---|---|---:|---:|---|---:|---:|");
         for depth in DEPTHS {
@@ -95,7 +98,7 @@ pub fn run(dir: &Path, time: Duration, rounds: u32, only: &[ReplicaBenchmark]) -
                 let load = |lun| pair.load(lun, writes, time);
                 let [plain, alone] =
                     best_of_alternating(rounds, [&|| load(PLAIN_LUN), &|| load(REPLICATED_LUN)])?;
-                alone.print("writes", depth, "/dev/drbd0 without its peer", &plain);
+                alone.print("writes", depth, "/dev/drbd0 with the peer disconnected", &plain);
                 pair.local.run("drbdadm connect r0")?;
                 pair.settles()?;
             }
@@ -113,7 +116,7 @@ pub fn run(dir: &Path, time: Duration, rounds: u32, only: &[ReplicaBenchmark]) -
             log_cost(&pair, time, rounds)?;
         }
         drop(pair);
-        if wanted(ReplicaBenchmark::Memory) { huge(&star, &dir.join("huge"), memory, time) } else { Ok(()) }
+        if wanted(ReplicaBenchmark::Memory) { measure_huge_device(&star, &dir.join("huge"), memory, time) } else { Ok(()) }
     })
 }
 
@@ -148,24 +151,25 @@ fn mirrored(
     pair: &ReplicaPair,
     memory: &Path,
     writes: IoPattern,
-    how: (Duration, u32),
+    schedule: (Duration, u32),
 ) -> Result<()> {
-    let ((time, rounds), depth) = (how, writes.depth);
-    let way = || {
+    let ((time, rounds), depth) = (schedule, writes.depth);
+    let round_trip = || {
         if depth == 1 { measure_baseline(star, memory, writes, time) } else { Ok(ReplicaResult::default()) }
     };
     let (load, second) =
         (|lun| pair.load(lun, writes, time), || pair.measure_on_second_session(REPLICATED_LUN, writes, time));
-    let [plain, both, second, way] =
-        best_of_alternating(rounds, [&|| load(PLAIN_LUN), &|| load(REPLICATED_LUN), &second, &way])?;
+    let [plain, both, second, round_trip] =
+        best_of_alternating(rounds, [&|| load(PLAIN_LUN), &|| load(REPLICATED_LUN), &second, &round_trip])?;
     plain.print("writes", depth, "a file", &plain);
     if depth == 1 {
         // The lower bound: a plain write plus one more round trip to a server that writes.
-        let (median, late) = (plain.median + way.median, plain.tail_latency.max(way.tail_latency));
-        ReplicaResult { iops: 1e6 / median, median, tail_latency: late, cpu: None }.print(
+        let (median, tail_latency) =
+            (plain.median + round_trip.median, plain.tail_latency.max(round_trip.tail_latency));
+        ReplicaResult { iops: 1e6 / median, median, tail_latency, cpu: None }.print(
             "writes",
             depth,
-            "the floor",
+            "lower bound",
             &plain,
         );
     }
@@ -184,13 +188,13 @@ fn measure_baseline(
     let (file, address) = (memory.join("plain.img"), SocketAddr::from((PEER_HOST.address(), 7790)));
     let start =
         |command: &mut std::process::Command| star.run_in_namespace(PEER_HOST, || Ok(command.spawn()?));
-    let server =
-        RunningServer::start_baseline_on(address, &file, 1, 50, start).context("start the bare ring")?;
+    let server = RunningServer::start_baseline_on(address, &file, 1, 50, start)
+        .context("cannot start the bare ring server")?;
     let session: (_, Box<dyn WireProtocol>, _) = (server.connect()?, Box::new(BareProtocol), SIZE_BYTES);
     let load = LoadGenerator::new(vec![session], writes, Duration::ZERO, server.pid())?;
     let outcome: LoadResult = load.run(Duration::from_millis(300), time)?;
-    let [median, late, _] = outcome.latency_us.map(f64::from);
-    Ok(ReplicaResult { iops: outcome.iops(), median, tail_latency: late, cpu: None })
+    let [median, tail_latency, _] = outcome.latency_us.map(f64::from);
+    Ok(ReplicaResult { iops: outcome.iops(), median, tail_latency, cpu: None })
 }
 
 /// Measures writes during a full resync. Reports the round with the median increase in 99th percentile latency.
@@ -202,14 +206,15 @@ fn during_resync(pair: &ReplicaPair, writes: IoPattern, time: Duration, rounds: 
         let (before, began) = (pair.peer.out_of_sync()?, Instant::now());
         let row = pair.load(REPLICATED_LUN, writes, time)?;
         let (after, took) = (pair.peer.out_of_sync()?, began.elapsed());
-        ensure!(after > 0, "the copy was over before the writes were: try fewer --seconds");
+        ensure!(after > 0, "the resync finished before the writes did; try a lower --seconds");
         let speed = before.saturating_sub(after) as f64 / 1e6 / took.as_secs_f64();
         all.push((row.tail_latency / alone.tail_latency, speed, row, alone));
         pair.settles()?;
     }
     all.sort_by(|a, b| a.0.total_cmp(&b.0));
-    let (times, speed, row, alone) = all[all.len() / 2];
-    let on = format!("/dev/drbd0 beside a resync at {speed:.0} MB/s: p99 {times:.1} times that without");
+    let (p99_ratio, speed, row, alone) = all[all.len() / 2];
+    let on =
+        format!("/dev/drbd0 during a resync at {speed:.0} MB/s (p99: {p99_ratio:.1} times the baseline)");
     row.print("writes", writes.depth, &on, &alone);
     Ok(())
 }
@@ -229,33 +234,33 @@ fn log_cost(pair: &ReplicaPair, time: Duration, rounds: u32) -> Result<()> {
     };
     let [all, few] = best_of_alternating(rounds, [&|| with(1237), &|| with(67)])?;
     let (speed, cost) = (all.iops * 0.065_536, (1.0 - few.iops / all.iops) * 100.0);
-    println!("\nSequential writes: {speed:.0} MB/s; the activity log costs {cost:.1}% of that.");
+    println!("\nSequential writes: {speed:.0} MB/s; the activity log costs {cost:.1}% of that throughput.");
     Ok(())
 }
 
 /// Measures the daemon's peak memory with a 100 TiB device that receives random writes while it has no peer.
-fn huge(star: &StarNetwork, dir: &Path, memory: &Path, time: Duration) -> Result<()> {
+fn measure_huge_device(star: &StarNetwork, dir: &Path, memory: &Path, time: Duration) -> Result<()> {
     let make = |path: &Path| {
         std::fs::remove_file(path)?;
         sparse_file(path, 100 << 40)
     };
     std::fs::create_dir(dir)?;
     let pair = ReplicaPair::on(star, dir, memory, make)?;
-    let most = || -> Result<u64> {
+    let peak_mib = || -> Result<u64> {
         let status = std::fs::read_to_string(format!("/proc/{}/status", pair.local.node.pid()?))?;
         let kib = status.split("VmHWM:").nth(1).and_then(|rest| rest.split_whitespace().next());
-        Ok(kib.context("the kernel names no VmHWM")?.parse::<u64>()? >> 10)
+        Ok(kib.context("no VmHWM in the daemon's /proc status")?.parse::<u64>()? >> 10)
     };
-    let before = most()?;
+    let before = peak_mib()?;
     for line in ["-- --force create-md r0", "up r0", "primary --force r0"] {
         pair.local.run(&format!("drbdadm {line}"))?;
     }
     pair.serve(memory, make)?;
     let row =
         pair.load(REPLICATED_LUN, IoPattern { write: true, random: true, bytes: 4096, depth: 32 }, time)?;
-    let (after, iops) = (most()?, row.iops);
+    let (after, iops) = (peak_mib()?, row.iops);
     println!(
-        "\nA device of 100 TiB, written all over at {iops:.0} IOPS: {after} MiB at most, {before} MiB without it."
+        "\nWith a 100 TiB device under random writes at {iops:.0} IOPS, peak memory is {after} MiB ({before} MiB without the device)."
     );
     Ok(())
 }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use interop::node::{DaemonEnv, Node};
 use interop::star_network::{Host, StarNetwork};
-use interop::target::{Implementation as Make, Programs};
+use interop::target::{Implementation, Programs};
 use testkit::wait::until;
 
 use super::{ReplicaResult, SIZE_BYTES};
@@ -48,15 +48,15 @@ impl ReplicaNode {
     }
 
     fn wait_for_status(&self, what: &str) -> Result<()> {
-        let says = || Ok(self.run("drbdadm status r0")?.contains(what).then_some(()));
-        until(Duration::from_secs(120), what, says)
+        let has_status = || Ok(self.run("drbdadm status r0")?.contains(what).then_some(()));
+        until(Duration::from_secs(120), what, has_status)
     }
 
     /// Returns the number of out-of-sync bytes.
     pub fn out_of_sync(&self) -> Result<u64> {
-        let said = self.run("drbdsetup status r0 --statistics")?;
-        let kib = said.split("out-of-sync:").nth(1).and_then(|rest| rest.split_whitespace().next());
-        Ok(kib.context("status names nothing out of sync")?.parse::<u64>()? * 1024)
+        let status = self.run("drbdsetup status r0 --statistics")?;
+        let kib = status.split("out-of-sync:").nth(1).and_then(|rest| rest.split_whitespace().next());
+        Ok(kib.context("no out-of-sync field in the status")?.parse::<u64>()? * 1024)
     }
 }
 
@@ -88,25 +88,25 @@ impl ReplicaPair {
         memory: &Path,
         make: fn(&Path) -> Result<()>,
     ) -> Result<ReplicaPair> {
-        let programs = Programs::locate(Make::Ours, dir)?;
+        let programs = Programs::locate(Implementation::Ours, dir)?;
         let disk = |name: &str| memory.join(format!("{name}.img"));
         let on = HOSTS.map(|(name, host)| {
             format!("    on {name} {{ disk {}; address {}:7789; }}\n", disk(name).display(), host.address())
         });
         let text = format!("resource r0 {{\n    device minor 0; meta-disk internal;\n{}}}\n", on.concat());
         let start = |(name, host): (&'static str, Host)| -> Result<ReplicaNode> {
-            let own = dir.join(name);
-            std::fs::create_dir_all(own.join("root/etc/tgt"))?;
+            let node_dir = dir.join(name);
+            std::fs::create_dir_all(node_dir.join("root/etc/tgt"))?;
             if host == PRIMARY_HOST {
                 // This node also runs a target.
-                std::fs::write(own.join("root/etc/tgt/targets.conf"), "")?;
+                std::fs::write(node_dir.join("root/etc/tgt/targets.conf"), "")?;
             }
-            std::fs::write(own.join("root/etc/drbd.conf"), &text)?;
+            std::fs::write(node_dir.join("root/etc/drbd.conf"), &text)?;
             make(&disk(name))?;
             // The daemon's handlers also need the node name.
-            let around = vec!["env".to_owned(), format!("__DRBD_NODE__={name}")];
-            let place = DaemonEnv { wrapper: around, namespace: Some(star.namespace(host)) };
-            Ok(ReplicaNode { name, node: Node::start_in(&programs, &own, place)?, disk: disk(name) })
+            let wrapper = vec!["env".to_owned(), format!("__DRBD_NODE__={name}")];
+            let env = DaemonEnv { wrapper, namespace: Some(star.namespace(host)) };
+            Ok(ReplicaNode { name, node: Node::start_in(&programs, &node_dir, env)?, disk: disk(name) })
         };
         Ok(ReplicaPair { local: start(HOSTS[0])?, peer: start(HOSTS[1])? })
     }
@@ -159,7 +159,9 @@ impl ReplicaPair {
 
     fn has_no_sessions(&self) -> Result<()> {
         let show = || self.local.run("tgtadm --lld iscsi --mode conn --op show --tid 1");
-        until(Duration::from_secs(10), "no session is left", || Ok(show()?.trim().is_empty().then_some(())))
+        until(Duration::from_secs(10), "all sessions have closed", || {
+            Ok(show()?.trim().is_empty().then_some(()))
+        })
     }
 
     fn measure(&self, lun: u32, pattern: IoPattern, time: Duration) -> Result<ReplicaResult> {
@@ -172,14 +174,9 @@ impl ReplicaPair {
         // The peer's CPU time includes the warm-up, so scale it.
         let share = outcome.wall.as_secs_f64() / began.elapsed().as_secs_f64();
         let used = (cpu::process_time(peer)? - before).as_secs_f64() * share;
-        let [median, late, _] = outcome.latency_us.map(f64::from);
+        let [median, tail_latency, _] = outcome.latency_us.map(f64::from);
         let peer = used * 1e6 / outcome.count.max(1) as f64;
-        Ok(ReplicaResult {
-            iops: outcome.iops(),
-            median,
-            tail_latency: late,
-            cpu: Some((outcome.cpu_us(), peer)),
-        })
+        Ok(ReplicaResult { iops: outcome.iops(), median, tail_latency, cpu: Some((outcome.cpu_us(), peer)) })
     }
 }
 

@@ -27,10 +27,10 @@ fn storage_daemon(socket: &Path, arguments: &[String]) -> Result<ChildGuard> {
     let mut command = Command::new("qemu-storage-daemon");
     command.args(arguments).arg("--pidfile").arg(socket.with_extension("pid"));
     let daemon = command.stdin(Stdio::null()).stdout(Stdio::null()).spawn();
-    let daemon = ChildGuard(daemon.context("start qemu-storage-daemon")?);
+    let daemon = ChildGuard(daemon.context("cannot start qemu-storage-daemon")?);
     // The daemon writes its PID file once its exports exist.
-    let is_there = || Ok(socket.with_extension("pid").exists().then_some(()));
-    until(Duration::from_secs(10), "qemu-storage-daemon listens", is_there)?;
+    let is_ready = || Ok(socket.with_extension("pid").exists().then_some(()));
+    until(Duration::from_secs(10), "qemu-storage-daemon is listening", is_ready)?;
     Ok(daemon)
 }
 
@@ -52,17 +52,17 @@ fn file(node: &str, path: &Path) -> Result<[String; 2]> {
 /// Runs the measurements and prints their rows.
 pub fn run(star: &StarNetwork, memory: &Path, time: Duration, rounds: u32) -> Result<()> {
     let at = |name: &str| -> PathBuf { memory.join(name) };
-    let (plain, both, far) = (at("plain.sock"), at("both.sock"), PEER_HOST.address());
+    let (plain, both, peer_address) = (at("plain.sock"), at("both.sock"), PEER_HOST.address());
     let mut arguments = file("plain", &at("qemu-plain.img"))?.to_vec();
     arguments.extend(export("plain", unix(&plain)));
     let _plain = storage_daemon(&plain, &arguments)?;
     let mut arguments = file("remote", &at("qemu-remote.img"))?.to_vec();
-    arguments.extend(export("remote", format!("addr.type=inet,addr.host={far},addr.port=10809")));
+    arguments.extend(export("remote", format!("addr.type=inet,addr.host={peer_address},addr.port=10809")));
     let _remote = star.run_in_namespace(PEER_HOST, || storage_daemon(&at("remote"), &arguments))?;
     let mut arguments = file("local", &at("qemu-local.img"))?.to_vec();
     arguments.extend([
         "--blockdev".to_owned(),
-        format!("driver=nbd,node-name=far,server.type=inet,server.host={far},server.port=10809,export=disk"),
+        format!("driver=nbd,node-name=far,server.type=inet,server.host={peer_address},server.port=10809,export=disk"),
         "--blockdev".to_owned(),
         "driver=quorum,node-name=both,children.0=local,children.1=far,vote-threshold=2,read-pattern=fifo"
             .to_owned(),
@@ -72,8 +72,8 @@ pub fn run(star: &StarNetwork, memory: &Path, time: Duration, rounds: u32) -> Re
     for depth in DEPTHS {
         let [first, second] =
             best_of_alternating(rounds, [&|| fio(&plain, depth, time), &|| fio(&both, depth, time)])?;
-        first.print("writes", depth, "qemu: an export of a file", &first);
-        second.print("writes", depth, "qemu: quorum of two", &first);
+        first.print("writes", depth, "QEMU: export of a file", &first);
+        second.print("writes", depth, "QEMU: quorum of two", &first);
     }
     Ok(())
 }
@@ -84,15 +84,20 @@ fn fio(socket: &Path, depth: u32, time: Duration) -> Result<ReplicaResult> {
     command.args(["--name=writes", "--ioengine=nbd", "--rw=randwrite", "--bs=4k", "--time_based"]);
     command.args([&uri, &format!("--iodepth={depth}"), &format!("--runtime={}", time.as_secs().max(1))]);
     command.args([&format!("--size={SIZE_BYTES}"), "--output-format=json"]);
-    let out = command.output().context("start fio")?;
+    let out = command.output().context("cannot start fio")?;
     if !out.status.success() {
         bail!("fio: {}", String::from_utf8_lossy(&out.stderr).trim());
     }
     let text = String::from_utf8_lossy(&out.stdout);
-    let said: Value = serde_json::from_str(&text[text.find('{').unwrap_or_default()..])?;
-    let write = &said["jobs"][0]["write"];
-    let late =
+    let json: Value = serde_json::from_str(&text[text.find('{').unwrap_or_default()..])?;
+    let write = &json["jobs"][0]["write"];
+    let latency_us =
         |percentile: &str| write["clat_ns"]["percentile"][percentile].as_f64().unwrap_or_default() / 1e3;
-    let iops = write["iops"].as_f64().context("fio names no IOPS")?;
-    Ok(ReplicaResult { iops, median: late("50.000000"), tail_latency: late("99.000000"), cpu: None })
+    let iops = write["iops"].as_f64().context("no IOPS in the output of fio")?;
+    Ok(ReplicaResult {
+        iops,
+        median: latency_us("50.000000"),
+        tail_latency: latency_us("99.000000"),
+        cpu: None,
+    })
 }

@@ -16,23 +16,23 @@ use super::pair::{PEER_HOST, ReplicaPair};
 /// Prints the table. `spare` is a file of the same size as the disks, which may be overwritten.
 pub fn run(star: &StarNetwork, pair: &ReplicaPair, spare: &Path, rounds: u32) -> Result<()> {
     pair.both("drbdadm net-options --verify-alg=crc32c r0")?;
-    let ways: [(&str, &dyn Fn() -> Result<()>); 3] = [
-        ("the limit: a disk through TCP to another one", &|| copy_over_tcp(star, &pair.local.disk, spare)),
-        ("a full resync", &|| pair.peer.run_to_completion("drbdadm invalidate r0")),
-        ("a verify, by crc32c", &|| pair.local.run_to_completion("drbdadm verify r0")),
+    let transfers: [(&str, &dyn Fn() -> Result<()>); 3] = [
+        ("baseline: a disk copied to another one over TCP", &|| copy_over_tcp(star, &pair.local.disk, spare)),
+        ("full resync", &|| pair.peer.run_to_completion("drbdadm invalidate r0")),
+        ("online verify with crc32c", &|| pair.local.run_to_completion("drbdadm verify r0")),
     ];
     let mut speeds = [0.0_f64; 3];
     for _ in 0..rounds.max(1) {
-        for ((_, way), speed) in ways.iter().zip(&mut speeds) {
+        for ((_, transfer), speed) in transfers.iter().zip(&mut speeds) {
             let began = Instant::now();
-            way()?;
+            transfer()?;
             *speed = speed.max(SIZE_BYTES as f64 / 1e6 / began.elapsed().as_secs_f64());
-            ensure!(pair.peer.out_of_sync()? == 0, "it was not over");
+            ensure!(pair.peer.out_of_sync()? == 0, "blocks are still out of sync after the transfer");
             pair.settles()?;
         }
     }
-    println!("\n| all of 2 GiB | MB/s | of the limit |\n|---|---:|---:|");
-    for ((what, _), speed) in ways.iter().zip(speeds) {
+    println!("\n| transfer of 2 GiB | MB/s | ratio to baseline |\n|---|---:|---:|");
+    for ((what, _), speed) in transfers.iter().zip(speeds) {
         println!("| {what} | {speed:.0} | {:.2} |", speed / speeds[0]);
     }
     Ok(())

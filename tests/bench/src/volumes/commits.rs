@@ -27,7 +27,7 @@ const COMMIT_TIME_GOAL: Duration = Duration::from_millis(20);
 /// Prints the table.
 pub fn run(rounds: u32) -> Result<()> {
     println!(
-        "| LVs | text, KiB | `vgs`: ours, lvm2 | `vgchange --addtag`: ours, lvm2 | of ours, the commit |"
+        "| LVs | metadata, KiB | `vgs`: Plinth, lvm2 | `vgchange --addtag`: Plinth, lvm2 | Plinth's commit |"
     );
     println!("|---:|---:|---:|---:|---:|");
     let mut last = Duration::ZERO;
@@ -37,21 +37,21 @@ pub fn run(rounds: u32) -> Result<()> {
         let times = rounds.max(1) * REPETITIONS;
         let (mut report, mut change, mut commits) = ([vec![], vec![]], [vec![], vec![]], vec![]);
         for _ in 0..times {
-            for (who, is_ours) in [(0, true), (1, false)] {
-                report[who].push(does(&mut twin, is_ours, "vgs vg")?);
+            for (column, is_plinth) in [(0, true), (1, false)] {
+                report[column].push(time_command(&mut twin, is_plinth, "vgs vg")?);
                 for line in ["vgchange --addtag a vg", "vgchange --deltag a vg"] {
-                    change[who].push(does(&mut twin, is_ours, line)?);
+                    change[column].push(time_command(&mut twin, is_plinth, line)?);
                 }
             }
             commits.push(time_commit_only(&twin)?);
         }
         last = median(commits);
         let [report, change] = [report, change]
-            .map(|[ours, lvm2]| format!("{:.1}, {:.1} ms", ms(median(ours)), ms(median(lvm2))));
+            .map(|[plinth, lvm2]| format!("{:.1}, {:.1} ms", ms(median(plinth)), ms(median(lvm2))));
         println!("| {count} | {} | {report} | {change} | {:.1} ms |", bytes >> 10, ms(last));
     }
-    let judged = if last <= COMMIT_TIME_GOAL { "met" } else { "**missed**" };
-    println!("\nA commit of {} LVs in at most {:.0} ms: {judged}.\n", LV_COUNTS[2], ms(COMMIT_TIME_GOAL));
+    let verdict = if last <= COMMIT_TIME_GOAL { "met" } else { "**missed**" };
+    println!("\nGoal: commit {} LVs in at most {:.0} ms: {verdict}.\n", LV_COUNTS[2], ms(COMMIT_TIME_GOAL));
     Ok(())
 }
 
@@ -64,28 +64,28 @@ fn ms(time: Duration) -> f64 {
     time.as_secs_f64() * 1e3
 }
 
-fn does(twin: &mut Twin, is_ours: bool, line: &str) -> Result<Duration> {
+fn time_command(twin: &mut Twin, is_plinth: bool, line: &str) -> Result<Duration> {
     let began = Instant::now();
-    let said = if is_ours { twin.run_plinth(line) } else { twin.lvm2(line)? };
+    let output = if is_plinth { twin.run_plinth(line) } else { twin.lvm2(line)? };
     let took = began.elapsed();
-    ensure!(said.ok(), "{line}: {}", said.diagnostics.join("\n"));
+    ensure!(output.ok(), "{line}: {}", output.diagnostics.join("\n"));
     Ok(took)
 }
 
 /// Creates a group of `count` LVs and returns the size of its metadata text in bytes.
 fn fill(twin: &Twin, count: u32) -> Result<usize> {
     for line in ["pvcreate --metadatasize 16m P0", "vgcreate -s 64k vg P0"] {
-        let said = twin.run_plinth(line);
-        ensure!(said.ok(), "{line}: {}", said.diagnostics.join("\n"));
+        let output = twin.run_plinth(line);
+        ensure!(output.ok(), "{line}: {}", output.diagnostics.join("\n"));
     }
     let mut random = SeededRandom::new(1);
     let empty = twin.rig.group()?.group;
-    let mut occasion = ChangeContext::new(&mut random, 1_800_000_000, "node1");
-    let mut group = create(&empty, &CreateLv::linear(&empty, SizeSpec::Extents(1)), &mut occasion)?;
+    let mut context = ChangeContext::new(&mut random, 1_800_000_000, "node1");
+    let mut group = create(&empty, &CreateLv::linear(&empty, SizeSpec::Extents(1)), &mut context)?;
     let one = group.lvs.remove(0);
     for number in 0..count {
         let mut lv = one.clone();
-        (lv.name, lv.uuid) = (format!("volume-{number:05}"), Uuid::random(occasion.entropy));
+        (lv.name, lv.uuid) = (format!("volume-{number:05}"), Uuid::random(context.entropy));
         for part in lv.segments.iter_mut().flat_map(|segment| segment.areas_mut()) {
             if let SegmentArea::Pv { extent, .. } = part {
                 *extent = number * 2;
@@ -93,7 +93,7 @@ fn fill(twin: &Twin, count: u32) -> Result<usize> {
         }
         group.lvs.push(lv);
     }
-    group.check().context("the group that is measured")?;
+    group.check().context("the generated volume group is invalid")?;
     twin.rig.commit(&group)?;
     Ok(twin.rig.group()?.text.len())
 }
@@ -101,15 +101,15 @@ fn fill(twin: &Twin, count: u32) -> Result<usize> {
 /// Times only the commit: the new metadata text is formatted, parsed again, checked, and written with its three flushes.
 fn time_commit_only(twin: &Twin) -> Result<Duration> {
     let open = |device: &interop::lvm::Device| clvm_store::open(device.path.as_ref());
-    let looked = scan_selected(
+    let scan = scan_selected(
         twin.rig.devices.iter().map(open).collect::<Result<_, _>>()?,
         scanner::DEVICE_SCAN_TIMEOUT,
     );
-    let group: &VolumeGroup = &looked.groups_named("vg").next().context("the group")?.group;
+    let group: &VolumeGroup = &scan.groups_named("vg").next().context("cannot find the volume group")?.group;
     let next = tag_group(group, &["b"], &[])?;
     let began = Instant::now();
     next.check()?;
-    let text = text_for(&next, &CreationInfo::default(), &targets(&next, &looked.pvs));
-    commit_group(&looked, &MetadataChange { uuid: group.uuid, from: group.seqno, text: &text }, Some(&next))?;
+    let text = text_for(&next, &CreationInfo::default(), &targets(&next, &scan.pvs));
+    commit_group(&scan, &MetadataChange { uuid: group.uuid, from: group.seqno, text: &text }, Some(&next))?;
     Ok(began.elapsed())
 }

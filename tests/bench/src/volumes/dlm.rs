@@ -46,12 +46,12 @@ impl DlmNodes {
             let me = NodeId(node as u32 + 1);
             nodes.all.push(Some(Lockspace::new(LockspaceConfig { me, id: 1, tail })));
             nodes.members(vec![incarnation_of(node)], Vec::new(), Vec::new());
-            nodes.each(|machine| {
-                machine.handle_group_event(
+            nodes.each(|lockspace| {
+                lockspace.handle_group_event(
                     NOW,
                     &GroupEvent::Active { life: incarnation_of(node), epoch: Epoch(1) },
                 );
-                machine.handle_lease(NOW, Mono::NEVER);
+                lockspace.handle_lease(NOW, Mono::NEVER);
             });
             nodes.deliver_all();
         }
@@ -62,22 +62,22 @@ impl DlmNodes {
         self.all.iter_mut().flatten().for_each(f);
     }
 
-    fn members(&mut self, joined: Vec<NodeIncarnation>, left: Vec<NodeId>, feared: Vec<NodeIncarnation>) {
+    fn members(
+        &mut self,
+        joined: Vec<NodeIncarnation>,
+        left: Vec<NodeId>,
+        awaiting_fence: Vec<NodeIncarnation>,
+    ) {
         self.sequence += 1;
         let all = self.all.iter().flatten().map(Lockspace::me).collect();
-        let news = GroupEvent::Members(GroupMembers {
-            position: self.sequence,
-            all,
-            joined,
-            left,
-            awaiting_fence: feared,
-        });
-        self.each(|machine| machine.handle_group_event(NOW, &news));
+        let group_event =
+            GroupEvent::Members(GroupMembers { position: self.sequence, all, joined, left, awaiting_fence });
+        self.each(|lockspace| lockspace.handle_group_event(NOW, &group_event));
         self.deliver_all();
     }
 
     fn node(&mut self, node: usize) -> &mut Lockspace {
-        self.all[node].as_mut().expect("it is there")
+        self.all[node].as_mut().expect("the node is running")
     }
 
     /// Delivers messages until no node has any left to send.
@@ -85,24 +85,24 @@ impl DlmNodes {
         loop {
             let mut moved = false;
             for from in 0..self.all.len() {
-                let Some(machine) = self.all[from].as_mut() else { continue };
-                let me = machine.me();
-                let frame = machine.poll_frame();
-                let word = machine.poll_broadcast();
-                while let Some(event) = machine.poll_event() {
+                let Some(lockspace) = self.all[from].as_mut() else { continue };
+                let me = lockspace.me();
+                let frame = lockspace.poll_frame();
+                let broadcast = lockspace.poll_broadcast();
+                while let Some(event) = lockspace.poll_event() {
                     self.done += u64::from(matches!(event, LockEvent::Done(_)));
                 }
-                moved |= frame.is_some() || word.is_some();
+                moved |= frame.is_some() || broadcast.is_some();
                 if let Some((to, frame)) = frame {
                     self.delivered.0 += 1;
                     self.delivered.1 += frame.len() as u64;
                     if let Some(to) = self.all[to.0 as usize - 1].as_mut() {
-                        to.handle_frame(NOW, me, &frame).expect("a frame");
+                        to.handle_frame(NOW, me, &frame).expect("the frame is valid");
                     }
                 }
-                if let Some(word) = word {
-                    let news = GroupEvent::Message { from: me, bytes: Bytes::from(word) };
-                    self.each(|machine| machine.handle_group_event(NOW, &news));
+                if let Some(broadcast) = broadcast {
+                    let group_event = GroupEvent::Message { from: me, bytes: Bytes::from(broadcast) };
+                    self.each(|lockspace| lockspace.handle_group_event(NOW, &group_event));
                 }
             }
             if !moved {
@@ -119,9 +119,9 @@ pub fn name(n: u32) -> [u8; 24] {
     name
 }
 
-fn lock(machine: &mut Lockspace, name: &[u8], mode: Mode) -> Option<LockId> {
+fn lock(lockspace: &mut Lockspace, name: &[u8], mode: Mode) -> Option<LockId> {
     let request = LockRequest { name, mode, flags: Flags::NONE, pid: 1, token: 0 };
-    match machine.lock(NOW, &request).expect("it may") {
+    match lockspace.lock(NOW, &request).expect("the lock request is accepted") {
         LockReply::Done(done) => Some(done.lock),
         LockReply::Pending(_) => None,
     }
@@ -135,25 +135,26 @@ fn print_rate(what: &str, count: u32, seconds: f64) -> f64 {
 
 fn local() -> f64 {
     let mut nodes = DlmNodes::new(1, 0);
-    let machine = nodes.node(0);
+    let lockspace = nodes.node(0);
     let mut slowest = f64::MAX;
-    for (what, names) in [("lock and unlock, one name", 1), ("lock and unlock, of 1,000 names", 1000)] {
+    for (what, names) in [("lock and unlock, one resource", 1), ("lock and unlock, 1,000 resources", 1000)] {
         let names: Vec<_> = (0..names).map(name).collect();
         let begin = thread_cpu_seconds();
         for n in 0..LOCKS {
-            let id = lock(machine, &names[n as usize % names.len()], Mode::Ex).expect("granted at once");
-            machine.unlock(NOW, id, Flags::NONE, 0, None).expect("it is there");
+            let id = lock(lockspace, &names[n as usize % names.len()], Mode::Ex)
+                .expect("the lock is granted immediately");
+            lockspace.unlock(NOW, id, Flags::NONE, 0, None).expect("the lock exists");
         }
         slowest = slowest.min(print_rate(what, LOCKS, thread_cpu_seconds() - begin));
     }
     let begin = thread_cpu_seconds();
-    let all: Vec<LockId> = (0..LOCKS).filter_map(|n| lock(machine, &name(n), Mode::Pr)).collect();
-    print_rate("a new lock on a new name", LOCKS, thread_cpu_seconds() - begin);
+    let all: Vec<LockId> = (0..LOCKS).filter_map(|n| lock(lockspace, &name(n), Mode::Pr)).collect();
+    print_rate("new lock on a new resource", LOCKS, thread_cpu_seconds() - begin);
     let begin = thread_cpu_seconds();
     for id in &all {
-        machine.convert(NOW, *id, (Mode::Ex, Flags::NONE), 0, None).expect("it is there");
+        lockspace.convert(NOW, *id, (Mode::Ex, Flags::NONE), 0, None).expect("the lock exists");
     }
-    print_rate("a conversion", LOCKS, thread_cpu_seconds() - begin);
+    print_rate("conversion", LOCKS, thread_cpu_seconds() - begin);
     slowest
 }
 
@@ -167,41 +168,43 @@ fn remote() {
         let mut ids = Vec::new();
         for name in &names {
             let request = LockRequest { name, mode: Mode::Pr, flags: Flags::NONE, pid: 1, token: 0 };
-            match nodes.node(1).lock(NOW, &request).expect("it may") {
+            match nodes.node(1).lock(NOW, &request).expect("the lock request is accepted") {
                 LockReply::Pending(id) => ids.push(id),
-                LockReply::Done(done) => panic!("{done:?} of another master"),
+                LockReply::Done(done) => {
+                    panic!("a request to a remote master completed immediately: {done:?}")
+                }
             }
         }
         nodes.deliver_all();
         for id in &ids {
-            nodes.node(1).convert(NOW, *id, (Mode::Ex, Flags::NONE), 0, None).expect("it is there");
+            nodes.node(1).convert(NOW, *id, (Mode::Ex, Flags::NONE), 0, None).expect("the lock exists");
         }
         nodes.deliver_all();
         for id in &ids {
-            nodes.node(1).unlock(NOW, *id, Flags::NONE, 0, None).expect("it is there");
+            nodes.node(1).unlock(NOW, *id, Flags::NONE, 0, None).expect("the lock exists");
         }
         nodes.deliver_all();
     }
     let count = rounds * names.len() as u32 * 3;
     print_rate(
-        "an operation at another node, 100 at a time, both nodes together",
+        "remote operation, in batches of 100, counting both nodes",
         count,
         thread_cpu_seconds() - begin,
     );
     let (frames, bytes) = (nodes.delivered.0 - before.0, nodes.delivered.1 - before.1);
     println!(
-        "\nA frame has {:.0} operations or answers, of {:.0} bytes each.\n",
+        "\nA frame carries {:.0} requests or replies of {:.0} bytes each.\n",
         f64::from(count) * 2.0 / frames as f64,
         bytes as f64 / f64::from(count) / 2.0
     );
-    assert_eq!(nodes.done, u64::from(count), "each of them ended");
+    assert_eq!(nodes.done, u64::from(count), "every operation must complete");
 }
 
 /// Spreads `locks` locks over three nodes, then fails the node that masters a third of them. Returns the survivors' recovery time
 /// in two parts: after the failure, and after the fencing.
 fn recovery(locks: u32) -> (f64, f64) {
     let mut nodes = DlmNodes::new(3, 0);
-    nodes.each(|machine| machine.tick(NOW + Duration::from_secs(1)));
+    nodes.each(|lockspace| lockspace.tick(NOW + Duration::from_secs(1)));
     nodes.deliver_all();
     for n in 0..locks {
         lock(nodes.node(n as usize % 3), &name(n), Mode::Pr);
@@ -213,38 +216,39 @@ fn recovery(locks: u32) -> (f64, f64) {
     nodes.all[0] = None;
     let begin = thread_cpu_seconds();
     nodes.members(Vec::new(), vec![NodeId(1)], vec![incarnation_of(0)]);
-    let told = thread_cpu_seconds();
-    nodes.each(|machine| machine.handle_group_event(NOW, &GroupEvent::Fenced(incarnation_of(0))));
+    let rebuilt = thread_cpu_seconds();
+    nodes.each(|lockspace| lockspace.handle_group_event(NOW, &GroupEvent::Fenced(incarnation_of(0))));
     nodes.deliver_all();
-    let over = thread_cpu_seconds();
+    let recovered = thread_cpu_seconds();
     let change = nodes.node(1).change();
     assert!(change.sequence.0 == change.sequence.1 && change.fencing.is_empty(), "{change:?}");
     let left: usize = [1, 2].iter().map(|n| nodes.node(*n).counts().1).sum();
-    assert_eq!(left, locks as usize - locks.div_ceil(3) as usize, "theirs are there");
+    assert_eq!(left, locks as usize - locks.div_ceil(3) as usize, "the survivors must keep their locks");
     let late = NOW + Duration::from_secs(20);
     assert!(nodes.node(1).contention_report(late, &name(1)).blockers.is_empty());
-    (told - begin, over - told)
+    (rebuilt - begin, recovered - rebuilt)
 }
 
 /// Prints the tables.
 pub fn run(rounds: u32) -> Result<()> {
-    println!("| locks | a second | ns |\n|---|---:|---:|");
+    println!("| operation | per second | ns each |\n|---|---:|---:|");
     let rate = local();
     remote();
     lock_sessions::rates(rounds)?;
-    println!("| locks of three nodes | rebuilt, s | after the fence, s | with threads and connections, s |");
+    println!("| locks on three nodes | rebuild, s | after fencing, s | end to end, s |");
     println!("|---:|---:|---:|---:|");
     let mut last = f64::MAX;
     for locks in HELD_LOCK_COUNTS {
         let all = (0..rounds.max(1)).map(|_| recovery(locks));
         let best = all.min_by(|a, b| (a.0 + a.1).total_cmp(&(b.0 + b.1))).unwrap_or_default();
-        let whole = (0..rounds.max(1)).map(|_| lock_sessions::recovery(locks)).collect::<Result<Vec<_>>>()?;
-        let whole = whole.into_iter().fold(0.0, f64::max);
-        println!("| {locks} | {:.3} | {:.3} | {whole:.3} |", best.0, best.1);
-        last = whole.max(best.0 + best.1);
+        let end_to_end =
+            (0..rounds.max(1)).map(|_| lock_sessions::recovery(locks)).collect::<Result<Vec<_>>>()?;
+        let end_to_end = end_to_end.into_iter().fold(0.0, f64::max);
+        println!("| {locks} | {:.3} | {:.3} | {end_to_end:.3} |", best.0, best.1);
+        last = end_to_end.max(best.0 + best.1);
     }
-    let judged = |is_met| if is_met { "met" } else { "**missed**" };
-    println!("\nMore than 1 M local locks a second: {}.", judged(rate > GOALS.0));
-    println!("1 M locks recovered in less than 2 s: {}.\n", judged(last < GOALS.1));
+    let verdict = |is_met| if is_met { "met" } else { "**missed**" };
+    println!("\nGoal: more than 1 million local locks per second: {}.", verdict(rate > GOALS.0));
+    println!("Goal: recover 1 million locks in less than 2 s: {}.\n", verdict(last < GOALS.1));
     Ok(())
 }

@@ -22,8 +22,8 @@ struct LockClient(Session, Receiver<Vec<Option<LockId>>>);
 
 impl LockClient {
     fn new(nodes: &Nodes, node: u32) -> Result<LockClient> {
-        let (tell, told) = channel();
-        let end = |heard: &LockSessionEvent| match heard {
+        let (sender, receiver) = channel();
+        let completion = |event: &LockSessionEvent| match event {
             LockSessionEvent::Done(done) => {
                 Some(matches!(done.status, LockStatus::Granted | LockStatus::Unlocked).then_some(done.lock))
             }
@@ -34,27 +34,27 @@ impl LockClient {
             | LockSessionEvent::Fenced(_)
             | LockSessionEvent::Broadcast(..) => None,
         };
-        let hear = move |all: &[LockSessionEvent], _: &mut Vec<LockSessionRequest>| {
-            let ends: Vec<_> = all.iter().filter_map(end).collect();
-            if !ends.is_empty() {
-                drop(tell.send(ends));
+        let on_events = move |all: &[LockSessionEvent], _: &mut Vec<LockSessionRequest>| {
+            let completions: Vec<_> = all.iter().filter_map(completion).collect();
+            if !completions.is_empty() {
+                drop(sender.send(completions));
             }
         };
-        Ok(LockClient(nodes.node(node).open(LOCKSPACE, 0, hear)?, told))
+        Ok(LockClient(nodes.node(node).open(LOCKSPACE, 0, on_events)?, receiver))
     }
 
     /// Submits all requests and waits for them to complete.
-    fn does(&self, asks: Vec<LockSessionRequest>) -> Result<Vec<LockId>> {
-        let count = asks.len();
-        self.0.submit(asks)?;
+    fn does(&self, requests: Vec<LockSessionRequest>) -> Result<Vec<LockId>> {
+        let count = requests.len();
+        self.0.submit(requests)?;
         self.wait_for_grants(count)
     }
 
     fn wait_for_grants(&self, count: usize) -> Result<Vec<LockId>> {
         let mut locks = Vec::with_capacity(count);
         while locks.len() < count {
-            for end in self.1.recv_timeout(REPLY_TIMEOUT)? {
-                locks.push(end.context("a lock was not granted")?);
+            for completion in self.1.recv_timeout(REPLY_TIMEOUT)? {
+                locks.push(completion.context("a lock was not granted")?);
             }
         }
         Ok(locks)
@@ -62,7 +62,8 @@ impl LockClient {
 }
 
 fn lock(number: u32, mode: Mode) -> LockSessionRequest {
-    let name = ResourceName::new(&super::dlm::name(number)).expect("it is short enough");
+    let name =
+        ResourceName::new(&super::dlm::name(number)).expect("the resource name is within the length limit");
     LockSessionRequest::Lock { name, mode, flags: Flags::NONE, token: 0 }
 }
 
@@ -78,44 +79,49 @@ fn mastered(nodes: &Nodes, master: u32, count: u32) -> Result<Vec<u32>> {
             return Ok(all);
         }
     }
-    Err(anyhow!("node {master} is master of too little"))
+    Err(anyhow!("node {master} masters too few resources"))
 }
 
 /// Starts `count` nodes with one client each, and waits until each node masters its share of the resources.
 fn cluster(count: u32) -> Result<(Nodes, Vec<LockClient>)> {
     let nodes = Nodes::start(count).map_err(|why| anyhow!(why))?;
-    let users = (1..=count).map(|node| LockClient::new(&nodes, node)).collect::<Result<_>>()?;
+    let clients = (1..=count).map(|node| LockClient::new(&nodes, node)).collect::<Result<_>>()?;
     // Masters rebalance resources once per second.
     std::thread::sleep(Duration::from_millis(1500));
-    Ok((nodes, users))
+    Ok((nodes, clients))
 }
 
 /// Returns the locks, conversions and unlocks per second on resources mastered by `master`, in batches of `batch`.
-fn rate((nodes, users): &(Nodes, Vec<LockClient>), master: u32, batch: u32) -> Result<f64> {
-    let (user, names) = (&users[0], mastered(nodes, master, batch)?);
+fn rate((nodes, clients): &(Nodes, Vec<LockClient>), master: u32, batch: u32) -> Result<f64> {
+    let (client, names) = (&clients[0], mastered(nodes, master, batch)?);
     let (began, mut count) = (Instant::now(), 0);
     while began.elapsed() < MEASURE_TIME {
-        let locks = user.does(names.iter().map(|number| lock(*number, Mode::Pr)).collect())?;
+        let locks = client.does(names.iter().map(|number| lock(*number, Mode::Pr)).collect())?;
         let (flags, token, value) = (Flags::NONE, 0, None);
-        user.does(
+        client.does(
             locks
                 .iter()
                 .map(|&lock| LockSessionRequest::Convert { lock, mode: Mode::Ex, flags, token, value })
                 .collect(),
         )?;
-        user.does(
+        client.does(
             locks.iter().map(|&lock| LockSessionRequest::Unlock { lock, flags, token, value }).collect(),
         )?;
         count += 3 * batch;
     }
     let rate = f64::from(count) / began.elapsed().as_secs_f64();
-    ensure!(mastered(nodes, master, batch)? == names, "names got another master while they were measured");
+    ensure!(
+        mastered(nodes, master, batch)? == names,
+        "resources moved to another master during the measurement"
+    );
     Ok(rate)
 }
 
 /// Prints the table of rates.
 pub fn rates(rounds: u32) -> Result<()> {
-    println!("| at a time | its own master, a second | another node is, a second |\n|---:|---:|---:|");
+    println!(
+        "| requests at a time | local master, per second | remote master, per second |\n|---:|---:|---:|"
+    );
     let cluster = cluster(3)?;
     // Masters normally migrate resources to the node that uses them most. While a node awaits fencing they do not, but they still
     // grant locks.
@@ -135,38 +141,44 @@ pub fn rates(rounds: u32) -> Result<()> {
 /// Spreads `locks` locks over three nodes, then fails and immediately fences one node. Returns the seconds until both survivors
 /// have been granted resources that it held.
 pub fn recovery(locks: u32) -> Result<f64> {
-    let (nodes, users) = cluster(3)?;
+    let (nodes, clients) = cluster(3)?;
     for first in (0..locks).step_by(3 * BATCH as usize) {
-        for (at, user) in (0..).zip(&users) {
+        for (at, client) in (0..).zip(&clients) {
             let numbers = (first + at..locks.min(first + 3 * BATCH)).step_by(3);
-            user.does(numbers.map(|number| lock(number, Mode::Pr)).collect())?;
+            client.does(numbers.map(|number| lock(number, Mode::Pr)).collect())?;
         }
     }
     let began = Instant::now();
     nodes.lose(3);
     nodes.fence(3);
     // These resources cover all masters: the failed node, and the survivors that had to remove its locks.
-    let asks = |at: u32| (0..BATCH).map(|n| lock(6 * n + 3 * at + 2, Mode::Ex)).collect();
-    (0..).zip(&users[..2]).try_for_each(|(at, user)| user.0.submit(asks(at)))?;
-    users[..2].iter().try_for_each(|user| user.wait_for_grants(BATCH as usize).map(drop))?;
+    let requests = |at: u32| (0..BATCH).map(|n| lock(6 * n + 3 * at + 2, Mode::Ex)).collect();
+    (0..).zip(&clients[..2]).try_for_each(|(at, client)| client.0.submit(requests(at)))?;
+    clients[..2].iter().try_for_each(|client| client.wait_for_grants(BATCH as usize).map(drop))?;
     let took = began.elapsed().as_secs_f64();
-    let mut own = 0;
+    let mut local_locks = 0;
     for node in [1, 2] {
         let space = nodes.node(node).lockspaces()?.remove(0);
-        ensure!(space.changes.0 == space.changes.1 && space.fencing.is_empty(), "it is not over: {space:?}");
-        own += space.local_locks;
+        ensure!(
+            space.changes.0 == space.changes.1 && space.fencing.is_empty(),
+            "recovery has not finished: {space:?}"
+        );
+        local_locks += space.local_locks;
     }
-    ensure!(own == (locks - locks / 3 + 2 * BATCH) as usize, "{own} locks are left");
-    let theirs = ResourceName::new(&super::dlm::name(0)).context("a name")?;
     ensure!(
-        users[1].0.try_lock(theirs, Mode::Ex, Flags::NONE, 1)?.is_none(),
-        "a lock of node 1 was forgotten"
+        local_locks == (locks - locks / 3 + 2 * BATCH) as usize,
+        "unexpected number of locks after recovery: {local_locks}"
+    );
+    let held_by_node1 = ResourceName::new(&super::dlm::name(0)).context("invalid resource name")?;
+    ensure!(
+        clients[1].0.try_lock(held_by_node1, Mode::Ex, Flags::NONE, 1)?.is_none(),
+        "a lock of node 1 was lost during recovery"
     );
     // Make all nodes free their locks now, not during a later measurement.
     for node in 1..=3 {
         nodes.lose(node);
         nodes.evict(node);
     }
-    users.iter().try_for_each(|user| user.1.recv_timeout(REPLY_TIMEOUT).map(drop))?;
+    clients.iter().try_for_each(|client| client.1.recv_timeout(REPLY_TIMEOUT).map(drop))?;
     Ok(took)
 }

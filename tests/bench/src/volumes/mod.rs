@@ -10,17 +10,17 @@ use std::time::Duration;
 
 use anyhow::Result;
 
-/// What to measure.
+/// Options of the volume benchmark.
 #[derive(Clone, Debug, clap::Args)]
 pub struct VolumeBenchArgs {
-    /// Only these: commits, throughput, locks
+    /// Benchmarks to run: commits, throughput, locks (default: all)
     only: Vec<String>,
 }
 
 /// Runs the benchmark and prints the tables for docs/reference/performance.md.
-pub fn run(wishes: &VolumeBenchArgs, dir: &Path, time: Duration, rounds: u32) -> Result<()> {
+pub fn run(args: &VolumeBenchArgs, dir: &Path, time: Duration, rounds: u32) -> Result<()> {
     let wants =
-        |name: &str| wishes.only.is_empty() || wishes.only.iter().any(|only| name.contains(only.as_str()));
+        |name: &str| args.only.is_empty() || args.only.iter().any(|only| name.contains(only.as_str()));
     if wants("commits") {
         interop::apt::require(&[("lvm2", "lvm"), ("util-linux", "losetup")])?;
         commits::run(rounds)?;

@@ -18,41 +18,42 @@ const SIZE_MIB: u64 = 256;
 /// The label and the backing store of each LUN.
 const LUNS: [(&str, &str); 6] = [
     ("a file", "plain.img"),
-    ("linear", "/dev/vg/linear"),
-    ("striped over two", "/dev/vg/striped"),
-    ("with a snapshot", "/dev/vg/origin"),
+    ("a linear volume", "/dev/vg/linear"),
+    ("a volume with two stripes", "/dev/vg/striped"),
+    ("the origin of a snapshot", "/dev/vg/origin"),
     ("that snapshot", "/dev/vg/snapcopy"),
-    ("thin", "/dev/vg/thin"),
+    ("a thin volume", "/dev/vg/thin"),
 ];
 
 const PATTERNS: [(&str, IoPattern); 4] = [
     ("4 KiB random reads", IoPattern { write: false, random: true, bytes: 4096, depth: 32 }),
     ("4 KiB random writes", IoPattern { write: true, random: true, bytes: 4096, depth: 32 }),
-    ("256 KiB reads in order", IoPattern { write: false, random: false, bytes: 256 << 10, depth: 8 }),
-    ("256 KiB writes in order", IoPattern { write: true, random: false, bytes: 256 << 10, depth: 8 }),
+    ("256 KiB sequential reads", IoPattern { write: false, random: false, bytes: 256 << 10, depth: 8 }),
+    ("256 KiB sequential writes", IoPattern { write: true, random: false, bytes: 256 << 10, depth: 8 }),
 ];
 
 /// Prints the table.
 pub fn run(dir: &Path, time: Duration, rounds: u32) -> Result<()> {
     let memory = tempfile::Builder::new().prefix("plinth-bench-").tempdir_in("/dev/shm");
-    let memory = memory.context("a folder in /dev/shm")?;
+    let memory = memory.context("cannot create a directory in /dev/shm")?;
     let (node, portal) = serve(dir, memory.path())?;
     // Write every LUN first, to allocate the thin volume's blocks and copy the origin's data into the snapshot.
     for lun in 1..=LUNS.len() as u32 {
         measure_load(&node, portal, lun, PATTERNS[3].1, time.max(Duration::from_secs(2)))?;
     }
-    println!("| | a unit on | IOPS | MiB/s | of the file | CPU us/IO |");
+    println!("| workload | LUN on | IOPS | MiB/s | ratio to the file | CPU, µs per I/O |");
     println!("|---|---|---:|---:|---:|---:|");
     for (what, pattern) in PATTERNS {
         let mut first = None;
         for (lun, (on, _)) in (1..).zip(LUNS) {
             let all = (0..rounds.max(1)).map(|_| measure_load(&node, portal, lun, pattern, time));
             let all = all.collect::<Result<Vec<_>>>()?;
-            let best = all.into_iter().max_by(|a, b| a.iops().total_cmp(&b.iops())).context("no round")?;
+            let best =
+                all.into_iter().max_by(|a, b| a.iops().total_cmp(&b.iops())).context("no round was run")?;
             let (iops, cpu) = (best.iops(), best.cpu_us());
-            let of_file = iops / *first.get_or_insert(iops);
+            let ratio = iops / *first.get_or_insert(iops);
             let speed = iops * f64::from(pattern.bytes) / f64::from(1 << 20);
-            println!("| {what} | {on} | {iops:.0} | {speed:.0} | {of_file:.2} | {cpu:.1} |");
+            println!("| {what} | {on} | {iops:.0} | {speed:.0} | {ratio:.2} | {cpu:.1} |");
         }
     }
     println!();
@@ -89,7 +90,7 @@ fn serve(dir: &Path, memory: &Path) -> Result<(Node, SocketAddr)> {
     sparse_file(&memory.join("plain.img"), SIZE_MIB << 20)?;
     let node = Node::start(&Programs::locate(Implementation::Ours, dir)?, dir, None)?;
     let run = |line: &str| -> Result<()> {
-        let (program, rest) = line.split_once(' ').context("a command with arguments")?;
+        let (program, rest) = line.split_once(' ').context("the command has no arguments")?;
         node.command(program).args(rest.split(' ')).success()?;
         Ok(())
     };

@@ -14,7 +14,7 @@ pub fn check(source: &SourceFile) -> Option<String> {
     let lines = source.product().lines().count();
     (lines > max).then(|| {
         format!(
-            "{}: {lines} lines, and {max} are allowed; a part of it is a job of its own",
+            "{}: {lines} lines exceed the limit of {max}; split the file by responsibility",
             source.display_path()
         )
     })
@@ -31,7 +31,7 @@ mod tests {
         assert_eq!(check("src/a.rs", lines(LINES_MAX)), None);
         assert_eq!(check("src/a.rs", lines(700) + "#[cfg(test)]\nmod tests {\n" + &lines(700) + "}\n"), None);
         assert_eq!(check("tests/a.rs", lines(900)), None);
-        let wrong = check("src/a.rs", lines(801)).unwrap();
-        assert!(wrong.starts_with("ha/cluster/link/src/a.rs: 801 lines"), "{wrong}");
+        let violation = check("src/a.rs", lines(801)).unwrap();
+        assert!(violation.starts_with("ha/cluster/link/src/a.rs: 801 lines"), "{violation}");
     }
 }

@@ -92,7 +92,7 @@ pub fn circles(modules: &[Module]) -> Vec<String> {
     let edges = uses.iter().flat_map(|(from, to)| to.iter().map(move |(to, import)| (*from, *to, import)));
     edges
         .filter(|(from, to, _)| reaches(to, from))
-        .map(|(_, _, import)| format!("{import}, and back"))
+        .map(|(_, _, import)| format!("{import}, which forms an import cycle"))
         .collect()
 }
 
@@ -115,13 +115,13 @@ mod tests {
 
     #[test]
     fn import_cycles_between_directories_are_found_in_any_syntax() {
-        let circle = ["a uses b::x, and back", "b::x uses a, and back"];
+        let cycle = ["a uses b::x, which forms an import cycle", "b::x uses a, which forms an import cycle"];
         let b = ("b::x", "use super::super::a::{self, Thing as Other};");
-        assert_eq!(cycles_in(&[("a::deep", ""), ("a", "fn f() { crate::b::x::g() }"), b]), circle);
-        assert_eq!(cycles_in(&[("a::deep", ""), ("a", "use crate::b::{x::{T, *}};"), b]), circle);
+        assert_eq!(cycles_in(&[("a::deep", ""), ("a", "fn f() { crate::b::x::g() }"), b]), cycle);
+        assert_eq!(cycles_in(&[("a::deep", ""), ("a", "use crate::b::{x::{T, *}};"), b]), cycle);
         assert!(
             cycles_in(&[("a::deep", ""), ("a", "use b::x::T; use std::fmt;"), b]).is_empty(),
-            "another crate's b"
+            "`b` refers to another crate here"
         );
     }
 

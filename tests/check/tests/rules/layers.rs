@@ -117,15 +117,15 @@ impl fmt::Display for Violation {
             Self::UnknownLayer { name, layer } => {
                 write!(
                     f,
-                    "{name}: layer {layer:?} is none of L1, L2, L3, L4, L5, T, nor one with a step, as L4.1"
+                    "{name}: layer {layer:?} is invalid: expected L1 to L5 or T, with an optional sublayer such as L4.1"
                 )
             }
             Self::Upward { name, at, uses, uses_at } => {
-                write!(f, "{name} ({at}) uses {uses} ({uses_at}); it may use only what stands below it")
+                write!(f, "{name} ({at}) uses {uses} ({uses_at}); a crate may depend only on lower layers")
             }
             Self::Io { name, layer, uses } => write!(
                 f,
-                "{name} ({layer:?}) depends on {uses}; L1 to L3 do no input and output, move that part to an engine (L4)"
+                "{name} ({layer:?}) depends on {uses}; L1 to L3 must not perform I/O, so move that code to an engine (L4)"
             ),
         }
     }
@@ -254,9 +254,9 @@ mod tests {
     #[test]
     fn test_crates_are_allowed_only_as_dev_dependencies() {
         let uses = |dev| {
-            let mut machine = krate("plinth-ha-link", "L3", &[("plinth-world", true)]);
-            machine.dependencies[0].dev = dev;
-            check(&[machine, krate("plinth-world", "T", &[])]).len()
+            let mut link = krate("plinth-ha-link", "L3", &[("plinth-world", true)]);
+            link.dependencies[0].dev = dev;
+            check(&[link, krate("plinth-world", "T", &[])]).len()
         };
         assert_eq!((uses(true), uses(false)), (0, 1));
     }

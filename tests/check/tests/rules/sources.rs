@@ -18,9 +18,9 @@ pub struct SourceFile {
 }
 
 impl SourceFile {
-    /// Creates the source file `path` of the crate in `folder`.
-    pub fn new(folder: &str, path: &str, text: String) -> Self {
-        Self { crate_directory: folder.to_owned(), path: path.to_owned(), text }
+    /// Creates the source file `path` of the crate in `directory`.
+    pub fn new(directory: &str, path: &str, text: String) -> Self {
+        Self { crate_directory: directory.to_owned(), path: path.to_owned(), text }
     }
 
     /// Returns the path to show in messages.
@@ -49,19 +49,19 @@ impl SourceFile {
     }
 }
 
-/// Returns all source files of the crate in `folder`, sorted by path.
-pub fn sources(root: &Path, folder: &Path) -> Result<Vec<SourceFile>> {
-    let shown = folder.strip_prefix(root).unwrap_or(folder).display().to_string();
+/// Returns all source files of the crate in `directory`, sorted by path.
+pub fn sources(root: &Path, directory: &Path) -> Result<Vec<SourceFile>> {
+    let shown = directory.strip_prefix(root).unwrap_or(directory).display().to_string();
     let mut sources = Vec::new();
     for part in ["src", "tests", "benches", "examples"] {
-        walk(folder, part, &shown, &mut sources)?;
+        walk(directory, part, &shown, &mut sources)?;
     }
     sources.sort_by(|a, b| a.path.cmp(&b.path));
     Ok(sources)
 }
 
-fn walk(folder: &Path, below: &str, shown: &str, found: &mut Vec<SourceFile>) -> Result<()> {
-    let at = folder.join(below);
+fn walk(directory: &Path, below: &str, shown: &str, found: &mut Vec<SourceFile>) -> Result<()> {
+    let at = directory.join(below);
     if !at.is_dir() {
         return Ok(());
     }
@@ -69,7 +69,7 @@ fn walk(folder: &Path, below: &str, shown: &str, found: &mut Vec<SourceFile>) ->
         let entry = entry?;
         let path = format!("{below}/{}", entry.file_name().to_string_lossy());
         if entry.file_type()?.is_dir() {
-            walk(folder, &path, shown, found)?;
+            walk(directory, &path, shown, found)?;
         } else if path.ends_with(".rs") {
             let text = fs::read_to_string(entry.path()).with_context(|| path.clone())?;
             found.push(SourceFile::new(shown, &path, text));

@@ -5,17 +5,13 @@ use ha_agents::OcfMetadata;
 use crate::FuzzTarget;
 
 /// The input is the output of `meta-data`.
-pub const TARGET: FuzzTarget = FuzzTarget {
-    name: "agents",
-    description: "the descriptions of resource agents",
-    input_bytes_max: 8192,
-    run,
-};
+pub const TARGET: FuzzTarget =
+    FuzzTarget { name: "agents", description: "resource agent metadata", input_bytes_max: 8192, run };
 
 fn run(input: &[u8]) {
     let text = String::from_utf8_lossy(input);
     match OcfMetadata::parse(&text) {
         Ok(agent) => assert!(agent.parameters.len() + agent.actions.len() <= text.matches("name").count()),
-        Err(why) => assert!(!why.to_string().is_empty()),
+        Err(error) => assert!(!error.to_string().is_empty()),
     }
 }

@@ -6,21 +6,18 @@ use ha_conf::{NewNode, Parameters};
 use crate::FuzzTarget;
 
 /// The input is the file, a line with a single dot, and then one edit per line.
-pub const TARGET: FuzzTarget = FuzzTarget {
-    name: "edits",
-    description: "changes of cluster.conf by ccs_tool",
-    input_bytes_max: 4096,
-    run,
-};
+pub const TARGET: FuzzTarget =
+    FuzzTarget { name: "edits", description: "ccs_tool edits to cluster.conf", input_bytes_max: 4096, run };
 
 fn parameters(words: &[&str]) -> Option<Parameters> {
     let given = ha_conf::options(words.iter().copied()).ok()?;
     // An agent must read the same parameters that the edit gave to the device.
     if let Ok(text) = input(&given, FenceAction::Off, "web1") {
-        let read = read_input(&text).unwrap_or_else(|e| panic!("an agent cannot read this: {e}\n{text}"));
-        let kept =
+        let read =
+            read_input(&text).unwrap_or_else(|e| panic!("cannot parse the fence agent's input: {e}\n{text}"));
+        let forwarded =
             given.iter().filter(|(k, _)| !matches!(k.as_str(), "action" | "option" | "nodename" | "agent"));
-        kept.for_each(|(key, value)| assert_eq!(read.get(key), Some(value), "{key} in\n{text}"));
+        forwarded.for_each(|(key, value)| assert_eq!(read.get(key), Some(value), "{key} in\n{text}"));
     }
     Some(given)
 }

@@ -24,7 +24,7 @@ use crate::FuzzTarget;
 /// length (in units of 8 bytes). The CDB and the data follow.
 pub const TARGET: FuzzTarget = FuzzTarget {
     name: "cdb",
-    description: "SCSI commands with their parameter lists, on units in memory",
+    description: "SCSI commands and their parameter lists, on in-memory LUNs",
     input_bytes_max: 8192,
     run,
 };
@@ -77,15 +77,15 @@ struct Executor {
 fn run(input: &[u8]) {
     let Some((&choice, mut rest)) = input.split_first() else { return };
     let mut engine = Executor::new(choice);
-    while let [how, takes, cdb_len, data_len, tail @ ..] = rest {
+    while let [mode, expected_in, cdb_len, data_len, tail @ ..] = rest {
         let (cdb, after) = tail.split_at(tail.len().min(usize::from(*cdb_len)));
         let (data, after) = after.split_at(after.len().min(usize::from(*data_len) * 8));
         rest = after;
         if cdb.is_empty() {
             continue;
         }
-        engine.start(u64::from(how & 3) % NEXUSES, cdb, data, u32::from(*takes) * 64);
-        if how & 0x80 == 0 || engine.tasks.len() >= TASKS_MAX {
+        engine.start(u64::from(mode & 3) % NEXUSES, cdb, data, u32::from(*expected_in) * 64);
+        if mode & 0x80 == 0 || engine.tasks.len() >= TASKS_MAX {
             engine.drain();
         }
     }
@@ -123,7 +123,7 @@ impl Executor {
                 ..LuConfig::default()
             };
             engine.luns.0.push(LogicalUnit::new(config, geometry, device.features()));
-            let Ok(channel) = device.open(&engine.context) else { panic!("a memory device opens") };
+            let Ok(channel) = device.open(&engine.context) else { panic!("cannot open the memory device") };
             engine.channels.push(channel);
         }
         for id in 0..NEXUSES {
@@ -174,7 +174,7 @@ impl Executor {
             if self.tasks.is_empty() {
                 return;
             }
-            let mut moved = false;
+            let mut progressed = false;
             let mut i = 0;
             while i < self.tasks.len() {
                 let input = match self.tasks[i].input.take() {
@@ -185,7 +185,7 @@ impl Executor {
                         continue;
                     }
                 };
-                moved = true;
+                progressed = true;
                 if self.step(i, input) {
                     self.tasks.remove(i);
                 } else {
@@ -193,12 +193,12 @@ impl Executor {
                 }
             }
             assert!(
-                moved,
-                "all wait for one another: {:?}",
+                progressed,
+                "the tasks are deadlocked: {:?}",
                 self.tasks.iter().map(|t| &t.task).collect::<Vec<_>>()
             );
         }
-        panic!("no end: {:?}", self.tasks.iter().map(|t| &t.task).collect::<Vec<_>>());
+        panic!("the tasks did not finish: {:?}", self.tasks.iter().map(|t| &t.task).collect::<Vec<_>>());
     }
 
     /// Runs one step of a task. Returns whether the task has finished.
@@ -229,16 +229,16 @@ impl Executor {
             }
             TaskStep::Reply(reply) => {
                 check(&self.tasks[i], &reply);
-                assert!(!std::mem::replace(&mut self.tasks[i].replied, true), "a second reply");
+                assert!(!std::mem::replace(&mut self.tasks[i].replied, true), "the task replied twice");
                 TaskInput::Replied
             }
             TaskStep::Done(reply) => {
                 check(&self.tasks[i], &reply);
-                assert!(!self.tasks[i].replied, "a second reply");
+                assert!(!self.tasks[i].replied, "the task replied twice");
                 return true;
             }
             TaskStep::Finished => {
-                assert!(self.tasks[i].replied, "no reply");
+                assert!(self.tasks[i].replied, "the task finished without a reply");
                 return true;
             }
         };
@@ -281,7 +281,7 @@ impl Executor {
         };
         let mut request = match op {
             IoOp::Read { offset, len } => {
-                assert!(offset + u64::from(len) <= LUN_BYTES, "a read beyond the unit");
+                assert!(offset + u64::from(len) <= LUN_BYTES, "read beyond the end of the LUN");
                 Request::read(offset, std::iter::once(self.context.pool.get(len as usize)).collect())
             }
             IoOp::Write { offset, bufs, fua } => Request::write(offset, bufs, fua),
@@ -295,7 +295,7 @@ impl Executor {
         self.channels[device].submit(request);
         assert_eq!(self.context.completions.run(), 1);
         let request = sink.0.borrow_mut().take();
-        let Some(mut request) = request else { panic!("the request did not come back") };
+        let Some(mut request) = request else { panic!("the request did not complete") };
         // A task must reject invalid commands before it issues I/O, so the device never fails a request.
         assert!(request.result.is_ok(), "{:?}", request.result);
         TaskInput::Io {
@@ -325,7 +325,7 @@ fn check(running: &RunningTask, reply: &ScsiReply) {
     };
     assert!(
         len <= running.expected_in as usize,
-        "{task:?}: {len} bytes where {} are taken",
+        "{task:?}: returned {len} bytes, but the initiator expects at most {}",
         running.expected_in
     );
     match (&reply.sense, reply.status) {

@@ -12,7 +12,7 @@ use crate::FuzzTarget;
 /// to the state machine's last challenge.
 pub const TARGET: FuzzTarget = FuzzTarget {
     name: "chap",
-    description: "AuthMethod and CHAP, of target and initiator",
+    description: "AuthMethod and CHAP negotiation, as target and as initiator",
     input_bytes_max: 4096,
     run,
 };
@@ -35,21 +35,24 @@ fn run(input: &[u8]) {
     let seed =
         rest.iter().fold(u64::from(choice), |seed, &b| (seed ^ u64::from(b)).wrapping_mul(0x0100_0000_01b3));
     let mut random = SeededRandom::new(seed);
-    let (ours, theirs) = (account("alice", SECRET), account("target", b"another secret!!"));
+    let (initiator_account, target_account) =
+        (account("alice", SECRET), account("target", b"another secret!!"));
     let mut side = match choice & 1 {
         0 => ChapRole::Target(TargetAuth::new(
-            vec![account("bob", b"x"), ours],
-            (choice & 2 != 0).then_some(theirs),
+            vec![account("bob", b"x"), initiator_account],
+            (choice & 2 != 0).then_some(target_account),
             &[],
         )),
         _ => {
-            let Ok(mut auth) = InitiatorAuth::new(Some(theirs), Some(ours), &[]) else { return };
+            let Ok(mut auth) = InitiatorAuth::new(Some(target_account), Some(initiator_account), &[]) else {
+                return;
+            };
             auth.start(&mut TextWriter::new());
             ChapRole::Initiator(auth)
         }
     };
     let mut challenge: Option<Text> = None;
-    let mut right = false;
+    let mut sent_correct_response = false;
     for step in rest.split(|&b| b == b'\n') {
         let Ok(text) = Text::parse(step.to_vec(), TextLimits::NEGOTIATION, DuplicateKeyPolicy::Refused)
         else {
@@ -61,7 +64,7 @@ fn run(input: &[u8]) {
             let Some(key) = Key::parse(name) else { continue };
             match (&response, value) {
                 (Some(response), RESPONSE_PLACEHOLDER) if key == Key::ChapR => {
-                    right = true;
+                    sent_correct_response = true;
                     keys.push((key, response));
                 }
                 _ => keys.push((key, value)),
@@ -79,22 +82,25 @@ fn run(input: &[u8]) {
         };
         match done {
             Ok(iscsi::chap::AuthProgress::Done) => {
-                assert!(right, "in without the right response");
+                assert!(sent_correct_response, "authenticated without the correct response");
                 return;
             }
             Ok(_) => {}
             Err(error) => {
                 // If the input contains the word, the error may repeat it, for example as a user name.
-                let said = rest.windows(6).any(|word| word == b"sesame");
-                assert!(said || !error.to_string().contains("sesame"), "a secret in an error: {error}");
+                let input_has_secret = rest.windows(6).any(|word| word == b"sesame");
+                assert!(
+                    input_has_secret || !error.to_string().contains("sesame"),
+                    "the error leaks the secret: {error}"
+                );
                 assert!(!error.login_status().is_success());
-                assert!(out.is_empty(), "nothing is said beside an error");
+                assert!(out.is_empty(), "a failed step must produce no output");
                 return;
             }
         }
         challenge =
             Text::parse(out.as_bytes().to_vec(), TextLimits::NEGOTIATION, DuplicateKeyPolicy::Refused).ok();
-        assert!(challenge.is_some(), "what is sent can be read");
+        assert!(challenge.is_some(), "cannot parse the output");
     }
 }
 

@@ -9,7 +9,7 @@ use crate::FuzzTarget;
 /// The input is one file.
 pub const TARGET: FuzzTarget = FuzzTarget {
     name: "cluster",
-    description: "cluster.conf and fence agents' metadata",
+    description: "cluster.conf and fence agent metadata",
     input_bytes_max: 8192,
     run,
 };
@@ -24,7 +24,7 @@ fn run(input: &[u8]) {
         Ok(read) => {
             read.notes.iter().for_each(|note| placed(&text, note));
             let again = ha_conf::parse(&ha_conf::write(&read.conf));
-            assert_eq!(again.as_ref(), Ok(&read.conf), "written and read again");
+            assert_eq!(again.as_ref(), Ok(&read.conf), "the configuration must round-trip");
             Some(read.conf)
         }
         Err(problems) => {
@@ -39,16 +39,16 @@ fn run(input: &[u8]) {
     if let Ok(added) = ha_conf::add_node(&text, &node) {
         assert!(
             lists(&added).0.is_ok_and(|list| list.contains("\nadded ")),
-            "the node is not there: {added}"
+            "the added node is not listed: {added}"
         );
-        assert!(ha_conf::delete_node(&added, "added").is_ok(), "the node does not go: {added}");
+        assert!(ha_conf::delete_node(&added, "added").is_ok(), "cannot delete the added node: {added}");
     }
     if let Ok(added) = ha_conf::add_fence(&text, "added", "agent", &Parameters::new()) {
-        let gone = ha_conf::delete_fence(&added, "added");
-        let mut read = gone.ok().and_then(|gone| ha_conf::parse(&gone).ok());
+        let deleted = ha_conf::delete_fence(&added, "added");
+        let mut read = deleted.ok().and_then(|deleted| ha_conf::parse(&deleted).ok());
         if let (Some(read), Some(conf)) = (&mut read, &conf) {
             read.version -= 2;
-            assert_eq!(read, conf, "a fence device came and went");
+            assert_eq!(read, conf, "adding and deleting a fence device changed the configuration");
         }
     }
 }

@@ -11,7 +11,7 @@ use crate::FuzzTarget;
 /// The input is a sequence of lines.
 pub const TARGET: FuzzTarget = FuzzTarget {
     name: "control",
-    description: "lines of plinthd's control socket",
+    description: "requests on plinthd's control socket",
     input_bytes_max: 4096,
     run,
 };
@@ -21,9 +21,9 @@ fn run(input: &[u8]) {
     let mut lines = BufReader::with_capacity(16, input);
     for _ in 0..=input.len() {
         match read_line::<WireRequest>(&mut lines) {
-            Ok(Some(question)) => {
+            Ok(Some(request)) => {
                 // This type covers most of what requests contain.
-                if let Ok(connect) = serde_json::from_value::<ConnectParams>(question.body) {
+                if let Ok(connect) = serde_json::from_value::<ConnectParams>(request.body) {
                     let again =
                         serde_json::to_value(&connect).and_then(serde_json::from_value::<ConnectParams>);
                     assert_eq!(again.map(|c| format!("{c:?}")).ok(), Some(format!("{connect:?}")));
@@ -34,5 +34,5 @@ fn run(input: &[u8]) {
             Err(error) => return assert!(!error.to_string().is_empty()),
         }
     }
-    panic!("there are more lines than bytes");
+    panic!("read more lines than the input has bytes");
 }

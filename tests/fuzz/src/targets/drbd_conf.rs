@@ -23,12 +23,12 @@ fn run(input: &[u8]) {
             assert_eq!(
                 strip_line_annotations(&dump(&again, &NODE)),
                 strip_line_annotations(&printed),
-                "printed and read again"
+                "the dump must round-trip"
             );
             assert_eq!(
                 strip_line_annotations(&dump_xml(&again)),
                 strip_line_annotations(&dump_xml(&conf)),
-                "the same as XML"
+                "the XML dump must be unchanged by the round trip"
             );
             every_option(&conf);
             warnings

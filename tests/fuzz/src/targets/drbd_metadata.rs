@@ -14,7 +14,7 @@ const WORDS_MAX: usize = 4096;
 /// The first input byte selects what follows: a superblock, activity log blocks, or a dump.
 pub const TARGET: FuzzTarget = FuzzTarget {
     name: "replica",
-    description: "metadata of a replicated device, and dumps of them",
+    description: "on-disk metadata of a replicated device, and its dumps",
     input_bytes_max: 8192,
     run,
 };
@@ -32,17 +32,17 @@ fn run(input: &[u8]) {
 fn superblock(input: &[u8]) {
     let Some((size, block)) = input.split_first_chunk() else { return };
     let device_bytes = u64::from_be_bytes(*size);
-    for place in [MetadataLocation::Internal, MetadataLocation::Flexible, MetadataLocation::Indexed(3)] {
-        let Ok((found, layout)) = Superblock::decode(block, place, device_bytes) else { continue };
-        let again = Superblock::decode(&found.encode(&layout), place, device_bytes);
-        assert_eq!(again, Ok((found, layout)), "written and read again");
+    for location in [MetadataLocation::Internal, MetadataLocation::Flexible, MetadataLocation::Indexed(3)] {
+        let Ok((found, layout)) = Superblock::decode(block, location, device_bytes) else { continue };
+        let again = Superblock::decode(&found.encode(&layout), location, device_bytes);
+        assert_eq!(again, Ok((found, layout)), "the superblock must round-trip");
         let text = found.generation().to_string();
         assert_eq!(
             Superblock::default().with_generation(&text).map(|g| g.generation().to_string()),
             Ok(text)
         );
         let log = replay(block.get(96..).unwrap_or_default().chunks(4096));
-        let end = match place {
+        let end = match location {
             MetadataLocation::Internal => layout.superblock + 4096,
             _ => layout.bitmap + layout.bitmap_bytes,
         };
@@ -50,10 +50,13 @@ fn superblock(input: &[u8]) {
             assert_steps_within(&recovery.steps, layout.bitmap.min(layout.superblock)..end, &layout);
         }
         // Larger bitmaps produce too many steps to check.
-        if place == MetadataLocation::Internal && layout.bitmap_bytes < 1 << 24 {
+        if location == MetadataLocation::Internal && layout.bitmap_bytes < 1 << 24 {
             let grown = device_bytes.saturating_add(u64::from(found.log_extents) * 512);
             if let Ok((new, steps)) = relocate(&found, &layout, grown) {
-                assert!(new.bitmap / 512 >= found.size_sectors, "the data keep their end");
+                assert!(
+                    new.bitmap / 512 >= found.size_sectors,
+                    "the relocated bitmap overlaps the data area"
+                );
                 assert_steps_within(&steps, layout.bitmap.min(new.bitmap)..new.superblock + 4096, &new);
             }
         }
@@ -71,7 +74,7 @@ fn assert_steps_within(steps: &[MetadataStep], area: std::ops::Range<u64>, layou
         };
         assert!(
             offset >= area.start && offset + len <= area.end,
-            "{step:?} is outside of {area:?} of {layout:?}"
+            "{step:?} is outside {area:?} of {layout:?}"
         );
     }
 }
@@ -93,7 +96,7 @@ fn log(input: &[u8]) {
         };
         let block = transaction.encode();
         let Ok(ActivityLogBlock::Transaction(read)) = LogTransaction::decode(&block) else {
-            panic!("{transaction:?} is no transaction")
+            panic!("{transaction:?} did not decode as a transaction")
         };
         assert_eq!((read.number, &read.updates), (transaction.number, &transaction.updates));
         blocks.push(block);
@@ -109,8 +112,8 @@ fn dump(input: &[u8]) {
     let (superblock, stripes) = (read.superblock, read.stripes);
     let mut words: Vec<u64> = Vec::new();
     while let Ok(Some((count, word))) = read.next_words() {
-        let room = WORDS_MAX - words.len();
-        words.extend(std::iter::repeat_n(word, usize::try_from(count).unwrap_or(room).min(room)));
+        let remaining = WORDS_MAX - words.len();
+        words.extend(std::iter::repeat_n(word, usize::try_from(count).unwrap_or(remaining).min(remaining)));
     }
     words.resize(words.len().div_ceil(512) * 512, 0);
     let Ok(layout) = MetadataLayout::new(MetadataLocation::Internal, 1 << 30, stripes) else { return };
@@ -124,7 +127,10 @@ fn dump(input: &[u8]) {
     assert_eq!((again.superblock, again.stripes), (superblock, stripes));
     let mut at = 0;
     while let Some((count, word)) = again.next_words().unwrap_or_else(|e| panic!("{e}\n{text}")) {
-        assert!(words[at..at + count as usize].iter().all(|&w| w == word), "other words in\n{text}");
+        assert!(
+            words[at..at + count as usize].iter().all(|&w| w == word),
+            "the bitmap words differ in\n{text}"
+        );
         at += count as usize;
     }
     assert_eq!(at, words.len());

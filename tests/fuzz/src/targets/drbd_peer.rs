@@ -25,7 +25,7 @@ const OUTPUTS_MAX: usize = 100_000;
 /// units of 4 bytes, and its fields.
 pub const TARGET: FuzzTarget = FuzzTarget {
     name: "drbd-peer",
-    description: "what a connected DRBD peer says",
+    description: "packets from a connected DRBD peer",
     input_bytes_max: 2048,
     run,
 };
@@ -82,7 +82,7 @@ impl Node {
             discards: true,
         };
         let attached = self.call(|r, cx| r.attach(cx, 0, attachment));
-        assert!(attached.is_ok(), "a new disk can be used");
+        assert!(attached.is_ok(), "cannot attach a new disk");
     }
 
     fn step(&mut self, step: u8, rest: &mut &[u8]) {
@@ -145,7 +145,10 @@ impl Node {
                 None => return,
                 Some(EngineAction::Disk { token, mut request, .. }) => {
                     let end = self.layout.data_sectors_max() * 512;
-                    assert!(request.offset + request.len <= end, "{request:?} of {end} bytes");
+                    assert!(
+                        request.offset + request.len <= end,
+                        "{request:?} extends beyond the data area of {end} bytes"
+                    );
                     request.result = Ok(());
                     self.call(|r, cx| r.disk_done(cx, 0, token, request));
                 }
@@ -167,6 +170,6 @@ impl Node {
                 Some(_) => {}
             }
         }
-        panic!("there is no end to what follows from one packet");
+        panic!("one step caused an unbounded number of outputs");
     }
 }

@@ -15,7 +15,7 @@ use crate::FuzzTarget;
 /// The input is one byte for the version (4 bits), socket and digests, one byte of features, and then a stream of packets.
 pub const PACKETS: FuzzTarget = FuzzTarget {
     name: "drbd-packets",
-    description: "packets of DRBD's data and meta socket",
+    description: "packets on DRBD's data and meta sockets",
     input_bytes_max: 4096,
     run: packets,
 };
@@ -24,21 +24,21 @@ pub const PACKETS: FuzzTarget = FuzzTarget {
 /// two-byte length and the payload.
 pub const BITMAPS: FuzzTarget = FuzzTarget {
     name: "drbd-bitmaps",
-    description: "DRBD's bitmaps in packets",
+    description: "DRBD bitmap packets",
     input_bytes_max: 8192,
     run: bitmaps,
 };
 
 fn packets(input: &[u8]) {
-    let Some((&[how, features], mut rest)) = input.split_first_chunk() else { return };
+    let Some((&[mode, features], mut rest)) = input.split_first_chunk() else { return };
     if let Ok(Some((hello, len))) = Hello::decode(rest) {
         let again = hello.encode();
         assert_eq!(Hello::decode(&again), Ok(Some((hello, len))));
     }
-    let Some(version) = ProtocolVersion::new(86 + u32::from(how & 15)) else { return };
-    let socket = if how & 16 == 0 { SocketKind::Data } else { SocketKind::Meta };
+    let Some(version) = ProtocolVersion::new(86 + u32::from(mode & 15)) else { return };
+    let socket = if mode & 16 == 0 { SocketKind::Data } else { SocketKind::Meta };
     let dialect = WireFormat::new(version, Features::from_bits(features.into()));
-    let dialect = dialect.with_integrity((how & 32 != 0).then_some(Algorithm::Md5));
+    let dialect = dialect.with_integrity((mode & 32 != 0).then_some(Algorithm::Md5));
     loop {
         let (frame, head, after) = match Frame::split(&dialect, socket, rest) {
             Ok(Some(parts)) => parts,
@@ -71,9 +71,9 @@ fn data(dialect: &WireFormat, first: &Frame, head: &[u8]) {
     let Ok(packet) = DataPacket::decode(dialect, first, head) else { return };
     let digest = first.digest_of(head);
     assert_eq!(packet.payload(), first.payload);
-    let (mut room, mut second_room) = (PacketHead::default(), PacketHead::default());
-    let written = packet.encode(dialect, first.volume, digest, &mut room);
-    let written = written.unwrap_or_else(|e| panic!("{packet:?} was read and cannot be written: {e}"));
+    let (mut buffer, mut second_buffer) = (PacketHead::default(), PacketHead::default());
+    let written = packet.encode(dialect, first.volume, digest, &mut buffer);
+    let written = written.unwrap_or_else(|e| panic!("cannot encode the decoded packet {packet:?}: {e}"));
     // The first round trip drops flags that the version does not know. After that, the encoding must be stable.
     let (second, head) =
         frame(dialect, SocketKind::Data, written).unwrap_or_else(|e| panic!("{packet:?}: {e}"));
@@ -82,15 +82,15 @@ fn data(dialect: &WireFormat, first: &Frame, head: &[u8]) {
         (second.command, second.volume, second.digest_of(head)),
         (first.command, first.volume, digest)
     );
-    assert_eq!(again.encode(dialect, first.volume, digest, &mut second_room), Ok(written));
+    assert_eq!(again.encode(dialect, first.volume, digest, &mut second_buffer), Ok(written));
 }
 
 fn meta(dialect: &WireFormat, first: &Frame, head: &[u8]) {
     assert_eq!(first.payload, 0);
     let Ok(packet) = MetaPacket::decode(first, head) else { return };
-    let mut room = PacketHead::default();
-    let written = packet.encode(dialect, first.volume, &mut room);
-    let written = written.unwrap_or_else(|e| panic!("{packet:?} was read and cannot be written: {e}"));
+    let mut buffer = PacketHead::default();
+    let written = packet.encode(dialect, first.volume, &mut buffer);
+    let written = written.unwrap_or_else(|e| panic!("cannot encode the decoded packet {packet:?}: {e}"));
     let (second, head) =
         frame(dialect, SocketKind::Meta, written).unwrap_or_else(|e| panic!("{packet:?}: {e}"));
     assert_eq!((second, MetaPacket::decode(&second, head)), (*first, Ok(packet)));
@@ -110,7 +110,7 @@ fn bitmaps(input: &[u8]) {
         };
         let Ok(runs) = receiver.decode(&packet, payload) else { return };
         for run in runs {
-            assert!(run.start < run.end && run.end <= bits, "{run:?} of {bits}");
+            assert!(run.start < run.end && run.end <= bits, "{run:?} is empty or exceeds {bits} bits");
             match set.last_mut() {
                 Some(last) if run.start <= last.end => last.end = last.end.max(run.end),
                 _ => set.push(run),
@@ -118,7 +118,10 @@ fn bitmaps(input: &[u8]) {
         }
         rest = after;
         if receiver.is_complete() {
-            assert!(receiver.decode(&packet, payload).is_err(), "nothing follows the end");
+            assert!(
+                receiver.decode(&packet, payload).is_err(),
+                "a packet after the end of the bitmap must be rejected"
+            );
             resend(bits, &set);
             return;
         }
@@ -131,7 +134,7 @@ fn resend(bits: u64, set: &[Range<u64>]) {
     let (Some(mut sender), Some(mut receiver)) =
         (BitmapEncoder::new(&dialect, bits, true), BitmapDecoder::new(bits))
     else {
-        panic!("a bitmap that came has {bits} bits");
+        panic!("cannot create an encoder and a decoder for a received bitmap of {bits} bits");
     };
     let mut out = [0; BITMAP_PACKET_MAX];
     let next = |from| set.get(set.partition_point(|run| run.end <= from)).cloned();

@@ -4,21 +4,21 @@ use crate::FuzzTarget;
 
 pub const BLOCKS: FuzzTarget = FuzzTarget {
     name: "gfs2",
-    description: "each kind of block of a GFS2, and changes of those that are right",
+    description: "every type of GFS2 block, and modifications of valid blocks",
     input_bytes_max: 512,
     run: gfs2_ondisk::fuzz,
 };
 
 pub const MOUNT: FuzzTarget = FuzzTarget {
     name: "gfs2-mount",
-    description: "damaged GFS2 file systems, checked, repaired, or mounted and used",
+    description: "checking, repairing, mounting and using corrupt GFS2 file systems",
     input_bytes_max: 128,
     run: gfs2_kit::fuzz,
 };
 
 pub const RANGES: FuzzTarget = FuzzTarget {
     name: "gfs2-ranges",
-    description: "what another node tells of its locks of fcntl and flock",
+    description: "another node's messages about its fcntl and flock locks",
     input_bytes_max: 256,
     // Digits represent small numbers, so that seeds can be text.
     run: |input| gfs2_node::fuzz(&input.iter().map(|byte| byte.wrapping_sub(b'0')).collect::<Vec<u8>>()),

@@ -8,13 +8,13 @@ use crate::FuzzTarget;
 
 /// The input is one command per line.
 pub const TARGET: FuzzTarget =
-    FuzzTarget { name: "ipvsadm", description: "command lines of ipvsadm", input_bytes_max: 512, run };
+    FuzzTarget { name: "ipvsadm", description: "ipvsadm command lines", input_bytes_max: 512, run };
 
 fn run(bytes: &[u8]) {
     let names = NameResolver::numeric();
-    let order = |line: &str| read(&line.split(' ').collect::<Vec<_>>(), &names);
+    let parse_line = |line: &str| read(&line.split(' ').collect::<Vec<_>>(), &names);
     for line in String::from_utf8_lossy(bytes).lines() {
-        let Ok(IpvsadmAction::Change(change)) = order(line) else { continue };
+        let Ok(IpvsadmAction::Change(change)) = parse_line(line) else { continue };
         let saved = match &change {
             TableChange::AddService(service) => rules(service, &[], &names),
             TableChange::AddServer(key, server) => {
@@ -23,7 +23,7 @@ fn run(bytes: &[u8]) {
             _ => continue,
         };
         assert_eq!(
-            saved.lines().last().map(order),
+            saved.lines().last().map(parse_line),
             Some(Ok(IpvsadmAction::Change(change))),
             "{line}\n{saved}"
         );

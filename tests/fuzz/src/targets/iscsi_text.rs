@@ -15,7 +15,7 @@ use crate::FuzzTarget;
 /// the stage), a length byte and its data.
 pub const TARGET: FuzzTarget = FuzzTarget {
     name: "text",
-    description: "key=value text, login and text negotiation of target and initiator",
+    description: "key=value text, and login and text negotiation as target and as initiator",
     input_bytes_max: 8192,
     run,
 };
@@ -25,36 +25,36 @@ const STAGES: [LoginStage; 4] =
 
 fn run(input: &[u8]) {
     let Some((&choice, mut rest)) = input.split_first() else { return };
-    let mut machine = new_negotiator(choice);
+    let mut negotiator = new_negotiator(choice);
     let mut out = TextWriter::new();
     if choice & 2 != 0 {
-        machine.offer(&mut out);
+        negotiator.offer(&mut out);
     }
     let repeats =
         if choice & 4 != 0 { DuplicateKeyPolicy::TargetRecords } else { DuplicateKeyPolicy::Refused };
     let mut accumulator = TextAccumulator::new(TextLimits { bytes: 4096, max_keys: 64 });
-    let mut over = false;
+    let mut failed = false;
     while let [flags, len, tail @ ..] = rest {
         let (segment, after) = tail.split_at(tail.len().min(usize::from(*len)));
         rest = after;
         let Ok(Some(text)) = accumulator.push(segment, flags & 0x80 != 0, repeats) else { continue };
         assert!(accumulator.is_empty());
         values(&text);
-        if over {
+        if failed {
             continue;
         }
         let mut out = TextWriter::new();
         let stage = STAGES[usize::from(flags & 3)];
-        match machine.receive(&text, stage, &mut out) {
-            Ok(_) if stage == LoginStage::Operational => machine.offer(&mut out),
+        match negotiator.receive(&text, stage, &mut out) {
+            Ok(_) if stage == LoginStage::Operational => negotiator.offer(&mut out),
             Ok(_) => {}
             Err(error) => {
                 assert!(!error.to_string().is_empty() && !error.login_status().is_success());
-                over = true;
+                failed = true;
             }
         }
         assert_output_parses(&out);
-        assert_negotiated_values_valid(&machine, over);
+        assert_negotiated_values_valid(&negotiator, failed);
     }
 }
 
@@ -93,9 +93,9 @@ fn assert_output_parses(out: &TextWriter) {
 }
 
 /// Checks that the negotiated values are within the ranges of RFC 7143 13.
-fn assert_negotiated_values_valid(machine: &Negotiator, over: bool) {
-    let (session, connection) = (machine.session(), machine.connection());
-    if !over && machine.is_complete() {
+fn assert_negotiated_values_valid(negotiator: &Negotiator, failed: bool) {
+    let (session, connection) = (negotiator.session(), negotiator.connection());
+    if !failed && negotiator.is_complete() {
         assert!(session.first_burst_len <= session.max_burst_len, "{session:?}");
     }
     assert!((1..=8).contains(&session.max_connections) && session.error_recovery_level <= 2);
@@ -107,16 +107,16 @@ fn assert_negotiated_values_valid(machine: &Negotiator, over: bool) {
 }
 
 fn values(text: &Text) {
-    let answer = parse_records(text);
-    assert!(answer.records.len() + answer.skipped.len() <= text.len());
+    let parsed = parse_records(text);
+    assert!(parsed.records.len() + parsed.skipped.len() <= text.len());
     let mut settings = NegotiationSettings::default();
     for (key, value) in text.iter() {
         if let Ok(name) = IscsiName::parse(value) {
-            assert_eq!(name.as_str(), value, "kept as it is");
+            assert_eq!(name.as_str(), value, "parsing must preserve the name");
             assert_eq!(
                 IscsiName::parse(&value.to_lowercase()).ok().filter(|n| *n != name),
                 None,
-                "the same name"
+                "names must compare case-insensitively"
             );
         }
         if let Ok(address) = TargetAddress::parse(value) {

@@ -9,21 +9,21 @@ use crate::FuzzTarget;
 /// The input is one request.
 pub const FUSE: FuzzTarget = FuzzTarget {
     name: "fuse",
-    description: "requests of the kernel's FUSE client",
+    description: "requests from the kernel's FUSE client",
     input_bytes_max: 4096,
     run: fuse,
 };
 /// The input is the result of one receive.
 pub const NETLINK: FuzzTarget = FuzzTarget {
     name: "netlink",
-    description: "messages and attributes of netlink",
+    description: "netlink messages and attributes",
     input_bytes_max: 4096,
     run: netlink,
 };
 /// The input is the socket's byte stream, without the data of writes.
 pub const NBD: FuzzTarget = FuzzTarget {
     name: "nbd",
-    description: "requests of the kernel's NBD client",
+    description: "requests from the kernel's NBD client",
     input_bytes_max: 4096,
     run: attach::fuzz_nbd,
 };
@@ -37,7 +37,7 @@ pub const NBD_SERVER: FuzzTarget = FuzzTarget {
 /// The input is a URI, or an image name with its options.
 pub const REMOTE_NAME: FuzzTarget = FuzzTarget {
     name: "remote-name",
-    description: "names of NBD exports and of Ceph's images",
+    description: "names of NBD exports and Ceph images",
     input_bytes_max: 512,
     run: remote::fuzz_name,
 };
@@ -83,7 +83,7 @@ fn netlink(input: &[u8]) {
         // The header sizes of generic netlink, address and link messages.
         [4, 8, 16].iter().for_each(|&header| attributes(message.attributes(header), 0));
     }
-    assert!(bytes <= input.len(), "{bytes} bytes of messages in {}", input.len());
+    assert!(bytes <= input.len(), "parsed {bytes} bytes of messages from an input of {} bytes", input.len());
     attributes(ReceivedAttributes::new(input), 0);
 }
 
@@ -97,5 +97,5 @@ fn attributes(fields: ReceivedAttributes<'_>, depth: u32) {
             attributes(ReceivedAttributes::new(payload), depth + 1);
         }
     }
-    assert!(ReceivedAttributes::new(again.as_bytes()).eq(fields), "written and read again");
+    assert!(ReceivedAttributes::new(again.as_bytes()).eq(fields), "the attributes must round-trip");
 }

@@ -4,42 +4,42 @@ use crate::FuzzTarget;
 
 pub const TARGET: FuzzTarget = FuzzTarget {
     name: "lvm",
-    description: "label, metadata areas and texts of a disk that anybody could have written",
+    description: "the label, metadata areas and metadata text of an untrusted PV",
     input_bytes_max: 16 << 10,
     run: clvm_metadata::fuzz,
 };
 
 pub const SNAPSHOT: FuzzTarget = FuzzTarget {
     name: "lvm-snapshot",
-    description: "the store of a snapshot, its header and its exceptions",
+    description: "a snapshot store's header and exceptions",
     input_bytes_max: 16 << 10,
     run: clvm_snapshot::fuzz,
 };
 
 pub const THIN: FuzzTarget = FuzzTarget {
     name: "lvm-thin",
-    description: "metadata of a thin pool, with checksums that are right",
+    description: "thin pool metadata with valid checksums",
     input_bytes_max: 512,
     run: clvm_thin::fuzz,
 };
 
 pub const RAID: FuzzTarget = FuzzTarget {
     name: "lvm-raid",
-    description: "what the images of a raid1 say of themselves",
+    description: "the on-disk metadata of raid1 images",
     input_bytes_max: 256,
     run: clvm_map::fuzz,
 };
 
 pub const RECORD: FuzzTarget = FuzzTarget {
     name: "lvm-record",
-    description: "what a node says of the chunks that it has kept for a backup",
+    description: "a node's record of the chunks that it has copied for a backup",
     input_bytes_max: 512,
     run: clvm_snapshot::clustered::fuzz,
 };
 
 pub const BACKUP: FuzzTarget = FuzzTarget {
     name: "backup",
-    description: "the description of a backup, and its checksum's file",
+    description: "a backup's description file and checksum file",
     input_bytes_max: 512,
     run: clvm_backup::fuzz,
 };

@@ -1,5 +1,5 @@
 //! Fuzzes the load balancer's configuration files, and servers' replies to its health checks.
-#![allow(clippy::disallowed_types, reason = "the checks speak to sockets")]
+#![allow(clippy::disallowed_types, reason = "health checks use sockets")]
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener};
@@ -29,7 +29,7 @@ pub const LDIRECTORD: FuzzTarget = FuzzTarget {
 /// The first input byte selects the probe. A server on the loopback interface sends the rest.
 pub const CHECK_REPLIES: FuzzTarget = FuzzTarget {
     name: "lvs-answers",
-    description: "answers to health checks",
+    description: "replies to health checks",
     input_bytes_max: 4096,
     run: fuzz_probe_reply,
 };
@@ -42,12 +42,12 @@ fn file(path: &str, input: &[u8]) {
     let files = [(path.into(), input.into()), ("/d/pool".into(), "real_server 10.0.0.1".into())].into();
     match lvs_conf::read(path, &mut InMemoryHost { files, hostname: "lb1".into(), ..InMemoryHost::default() })
     {
-        Ok(wanted) => {
-            assert!(wanted.services.len() <= SERVICES_MAX && wanted.vrrp.check().is_ok());
-            assert!(wanted.notices.iter().all(|notice| is_printable(notice)));
-            for one in wanted.services {
-                assert!(one.servers.len() <= SERVERS_MAX && one.hysteresis < one.quorum);
-                let mut checks = one.servers.iter().flat_map(|server| &server.checks);
+        Ok(config) => {
+            assert!(config.services.len() <= SERVICES_MAX && config.vrrp.check().is_ok());
+            assert!(config.notices.iter().all(|notice| is_printable(notice)));
+            for service in config.services {
+                assert!(service.servers.len() <= SERVERS_MAX && service.hysteresis < service.quorum);
+                let mut checks = service.servers.iter().flat_map(|server| &server.checks);
                 assert!(
                     checks.all(|check| check.fall > 0
                         && check.timeout_ms > 0
@@ -56,7 +56,7 @@ fn file(path: &str, input: &[u8]) {
             }
         }
         Err(error) => {
-            assert!(error.location.starts_with('/') && is_printable(&error.to_string()), "{error:?}")
+            assert!(error.location.starts_with('/') && is_printable(&error.to_string()), "{error:?}");
         }
     }
 }
@@ -83,21 +83,21 @@ fn probe(choice: u8) -> Probe {
 
 fn fuzz_probe_reply(input: &[u8]) {
     static LISTENER: LazyLock<TcpListener> =
-        LazyLock::new(|| TcpListener::bind("127.0.0.1:0").expect("a port"));
-    let Some((choice, answer)) = input.split_first() else { return };
-    let check = Check::new(LISTENER.local_addr().expect("an address"), probe(*choice));
+        LazyLock::new(|| TcpListener::bind("127.0.0.1:0").expect("cannot bind a loopback port"));
+    let Some((choice, reply)) = input.split_first() else { return };
+    let check = Check::new(LISTENER.local_addr().expect("the listener has no address"), probe(*choice));
     let outcome = std::thread::scope(|scope| {
         scope.spawn(|| {
-            let (mut stream, _) = LISTENER.accept().expect("the check connects");
+            let (mut stream, _) = LISTENER.accept().expect("the health check did not connect");
             let _ = (
-                stream.write_all(answer),
+                stream.write_all(reply),
                 stream.shutdown(Shutdown::Write),
                 stream.read_to_end(&mut Vec::new()),
             );
         });
         lvs_checks::run_check_once(&check)
     });
-    if let CheckOutcome::Failed(why) = outcome {
-        assert!(is_printable(&why) && why.len() < 1024, "{why:?}");
+    if let CheckOutcome::Failed(reason) = outcome {
+        assert!(is_printable(&reason) && reason.len() < 1024, "{reason:?}");
     }
 }

@@ -18,7 +18,7 @@ use crate::FuzzTarget;
 
 pub const TABLE: FuzzTarget = FuzzTarget {
     name: "lvs-table",
-    description: "changes and packets to a director's table",
+    description: "changes and packets applied to a director's connection table",
     input_bytes_max: 1024,
     run: table,
 };
@@ -50,7 +50,7 @@ fn service(a: u8, b: u8) -> Service {
 }
 
 fn server(a: u8, b: u8) -> Server {
-    let ways = [
+    let methods = [
         ForwardMethod::Nat,
         ForwardMethod::Route,
         ForwardMethod::FullNat,
@@ -58,7 +58,7 @@ fn server(a: u8, b: u8) -> Server {
     ];
     let address = ([10, 1, 0, a >> 2 & 3], u16::from(a >> 4 & 1) * 80).into();
     let weight = [0, 1, 2, 3, 6, 1000, WEIGHT_MAX - 1, WEIGHT_MAX][usize::from(b & 7)];
-    Server { upper: (b >> 5).into(), ..Server::new(address, ways[usize::from(b >> 3 & 3)], weight) }
+    Server { upper: (b >> 5).into(), ..Server::new(address, methods[usize::from(b >> 3 & 3)], weight) }
 }
 
 fn make_packet_info(a: u8, b: u8) -> PacketInfo {
@@ -112,13 +112,15 @@ fn table(input: &[u8]) {
             (6, _) => drop(table.maintain(now)),
             (7, _) if a < 64 => drop(table.track_changes(b < 192)),
             (7, _) => {
-                assert!(table.changes(now).is_ok_and(|news| news.connections.iter().all(|c| !c.is_adopted)));
+                assert!(
+                    table.changes(now).is_ok_and(|changes| changes.connections.iter().all(|c| !c.is_adopted))
+                );
             }
             (8, Some(c)) => {
                 let server = if b & 1 == 0 { c.server } else { server(b, 0).address };
-                let told =
+                let synced =
                     Connection { server, is_adopted: b & 2 != 0, expires_ms: u32::from(b >> 5) * 9000, ..c };
-                assert!(table.adopt(&[told], now).is_ok());
+                assert!(table.adopt(&[synced], now).is_ok());
             }
             (9, Some(c)) => {
                 _ = table.packet(
@@ -142,9 +144,9 @@ fn table(input: &[u8]) {
 /// The input is a sequence of records: a mode byte, a length, and that many bytes. Each is delivered raw, or as the body of a
 /// sealed status or data message from a director that the receiver knows.
 fn sync(mut input: &[u8]) {
-    let reach = SyncTransport::Group { interface: "eth0".into(), address: IPVS_SYNC_GROUP, ttl: 1 };
+    let transport = SyncTransport::Group { interface: "eth0".into(), address: IPVS_SYNC_GROUP, ttl: 1 };
     let (settings, from, mut now) = (
-        SyncSettings { id: 7, transport: reach, bytes_max: 0 },
+        SyncSettings { id: 7, transport, bytes_max: 0 },
         SocketAddr::from(([10, 0, 0, 1], 8848)),
         Mono::ZERO,
     );
@@ -157,27 +159,27 @@ fn sync(mut input: &[u8]) {
         );
     }
     let mut head = Vec::new();
-    for turn in 0..6 {
-        let (machine, table) = &mut both[turn % 2];
-        machine.exchange_with_plane(table, now);
-        while let Some((_, bytes)) = both[turn % 2].0.transmit(now) {
-            both[1 - turn % 2].0.receive(from, &bytes, now);
+    for round in 0..6 {
+        let (state_machine, table) = &mut both[round % 2];
+        state_machine.exchange_with_plane(table, now);
+        while let Some((_, bytes)) = both[round % 2].0.transmit(now) {
+            both[1 - round % 2].0.receive(from, &bytes, now);
             head = bytes[..40].to_vec();
         }
     }
-    let [(mut machine, mut table), _] = both;
-    assert!(machine.view(now).peers[0].receives_from_us);
-    while let [how, length, rest @ ..] = input {
+    let [(mut state_machine, mut table), _] = both;
+    assert!(state_machine.view(now).peers[0].receives_from_us);
+    while let [mode, length, rest @ ..] = input {
         let piece;
         (piece, input) = rest.split_at(rest.len().min((*length).into()));
-        head[6] = how & 3;
+        head[6] = mode & 3;
         let sealed =
-            SyncCodec::new(7, None).seal([if how & 3 == 3 { &[][..] } else { &head }, piece].concat());
-        machine.receive(from, if how & 3 == 0 { piece } else { &sealed }, now);
-        now = now + Duration::from_millis(u64::from(how >> 2).pow(3));
-        machine.exchange_with_plane(&mut table, now);
-        assert!(std::iter::from_fn(|| machine.transmit(now)).take(1000).count() < 1000);
-        assert!(machine.view(now).peers.len() <= lvs_sync::PEERS_MAX);
+            SyncCodec::new(7, None).seal([if mode & 3 == 3 { &[][..] } else { &head }, piece].concat());
+        state_machine.receive(from, if mode & 3 == 0 { piece } else { &sealed }, now);
+        now = now + Duration::from_millis(u64::from(mode >> 2).pow(3));
+        state_machine.exchange_with_plane(&mut table, now);
+        assert!(std::iter::from_fn(|| state_machine.transmit(now)).take(1000).count() < 1000);
+        assert!(state_machine.view(now).peers.len() <= lvs_sync::PEERS_MAX);
         for c in checked(&mut table, now) {
             table.packet(&PacketInfo { tuple: c.tuple, ..make_packet_info(0, *length) }, now);
         }

@@ -10,7 +10,7 @@ use crate::FuzzTarget;
 /// controller device), payload length and payload. Mode 255 is followed by a complete raw header.
 pub const TARGET: FuzzTarget = FuzzTarget {
     name: "mgmt",
-    description: "requests of tgtadm, and what the daemon saves",
+    description: "tgtadm requests, and the daemon's saved state",
     input_bytes_max: 8192,
     run,
 };
@@ -54,7 +54,9 @@ fn run(input: &[u8]) {
         }
         request.payload = String::from_utf8_lossy(payload).replace('\0', " ");
         let bytes = request.encode();
-        let Some((header, text)) = bytes.split_first_chunk::<HEADER_BYTES>() else { panic!("no header") };
+        let Some((header, text)) = bytes.split_first_chunk::<HEADER_BYTES>() else {
+            panic!("the encoded request has no header")
+        };
         let decoded = RequestHeader::decode(header).and_then(|header| header.with_payload(text));
         assert_eq!(decoded.as_ref(), Ok(&request));
         apply(&mut control, &mut backend, &request);
@@ -78,7 +80,7 @@ fn raw<'i>(
 
 fn apply(control: &mut ControlState, backend: &mut FakeBackend, request: &MgmtRequest) {
     let outcome = control.apply(request, backend);
-    assert!(outcome.response.is_ok() || !outcome.changed, "a request that failed changed something");
+    assert!(outcome.response.is_ok() || !outcome.changed, "a failed request changed the state");
 }
 
 /// Checks that the accepted state can be saved and restored unchanged.

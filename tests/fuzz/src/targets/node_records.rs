@@ -35,7 +35,7 @@ fn round<R: Record>(text: &str) {
     let written = record.write();
     match R::parse(&written) {
         Ok(again) => assert_eq!(again.write(), written),
-        Err(e) => panic!("what was written is refused: {e}\n{written}"),
+        Err(e) => panic!("cannot parse the written record: {e}\n{written}"),
     }
     assert!(record.show(ShowOptions::default()).ends_with("# END RECORD\n"));
 }

@@ -10,7 +10,7 @@ use crate::FuzzTarget;
 /// one is used.
 pub const TARGET: FuzzTarget = FuzzTarget {
     name: "pcs",
-    description: "command lines of pcs and crm, on a cluster.conf",
+    description: "pcs and crm command lines applied to a cluster.conf",
     input_bytes_max: 2048,
     run,
 };

@@ -9,7 +9,7 @@ use crate::FuzzTarget;
 /// The input is one or more PDUs, as received on a connection without digests.
 pub const TARGET: FuzzTarget = FuzzTarget {
     name: "pdu",
-    description: "iSCSI headers, both directions, with additional header segments",
+    description: "iSCSI headers in both directions, with additional header segments",
     input_bytes_max: 4096,
     run,
 };
@@ -22,7 +22,11 @@ fn run(input: &[u8]) {
         let ahs = after.get(..frame.ahs_len).unwrap_or(after);
         segments(ahs);
         if ahs.len() == frame.ahs_len {
-            assert_eq!(digest::header(bhs, ahs), digest::data([&bhs[..], ahs]), "split or not");
+            assert_eq!(
+                digest::header(bhs, ahs),
+                digest::data([&bhs[..], ahs]),
+                "the digest must not depend on how the bytes are split"
+            );
         }
         rest = rest.get(frame.wire_len(false, false)..).unwrap_or_default();
     }
@@ -54,7 +58,7 @@ fn header(bhs: &Bhs, frame: SegmentLengths) {
         assert_eq!(SegmentLengths::of(&again), frame);
         let mut stable = [0; BHS_LEN];
         pdu.encode(&mut stable);
-        assert_eq!(again, stable, "encoding writes every byte");
+        assert_eq!(again, stable, "encoding must write every byte");
     }
 }
 

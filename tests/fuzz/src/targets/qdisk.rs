@@ -10,7 +10,7 @@ const SHARED_HEADER_BYTES: usize = 32;
 
 /// The input is a mode byte and a block. If the mode is odd, the block's checksums are corrected first.
 pub const TARGET: FuzzTarget =
-    FuzzTarget { name: "qdisk", description: "blocks of a quorum disk", input_bytes_max: 1024, run };
+    FuzzTarget { name: "qdisk", description: "quorum disk blocks", input_bytes_max: 1024, run };
 
 fn crc32(bytes: &[u8]) -> u32 {
     !bytes.iter().fold(u32::MAX, |sum, &byte| {
@@ -31,9 +31,9 @@ fn fix_checksums(block: &mut [u8]) {
 }
 
 fn run(input: &[u8]) {
-    let Some((&how, block)) = input.split_first() else { return };
+    let Some((&mode, block)) = input.split_first() else { return };
     let mut block = block.to_vec();
-    if how % 2 == 1 {
+    if mode % 2 == 1 {
         fix_checksums(&mut block);
     }
     let Some(layout) = Layout::new(512) else { return };
@@ -51,12 +51,12 @@ fn run(input: &[u8]) {
         assert_eq!(
             StatusBlock::decode(node, &status.encode(layout)),
             Ok(status.clone()),
-            "written and read again"
+            "the status block must round-trip"
         );
         assert_eq!(
             slot_liveness(Some(&status), &Ok(status.clone())),
             SlotLiveness::NoHeartbeat,
-            "the same block twice"
+            "an unchanged block must not count as a heartbeat"
         );
         assert!(status.online.iter().chain(status.members.iter()).all(|n| layout.slot(n).is_some()));
         status.listing(|s| s.to_string());

@@ -16,7 +16,7 @@ use crate::FuzzTarget;
 /// the SCSI status, the sense length and the data length follow, and then the sense data and the data.
 pub const TARGET: FuzzTarget = FuzzTarget {
     name: "unit",
-    description: "answers of a target to the initiator's scan and disk",
+    description: "a target's SCSI replies to the initiator's LUN scan and disk",
     input_bytes_max: 16384,
     run,
 };
@@ -66,12 +66,12 @@ impl<'a> FuzzedReplies<'a> {
     fn to(&mut self, command: Command) -> CompletedCommand {
         let (cdb, len) = (command.cdb, command.data.len());
         let mut bufs = command.data.into_bufs();
-        let how = self.byte();
+        let mode = self.byte();
         let mut fill = |data: &[u8]| {
-            let places = bufs.iter_mut().flat_map(|b| b.iter_mut());
-            places.zip(data).for_each(|(to, from)| *to = *from);
+            let bytes = bufs.iter_mut().flat_map(|b| b.iter_mut());
+            bytes.zip(data).for_each(|(to, from)| *to = *from);
         };
-        let outcome = match how {
+        let outcome = match mode {
             0xff => CommandOutcome::TimedOut,
             0xfe => CommandOutcome::ConnectionLost { sent: true },
             0..0x80 => {
@@ -98,9 +98,12 @@ struct CompletionCounter(Cell<u64>);
 
 impl CompletionHandler for CompletionCounter {
     fn complete(&self, token: u64, request: Request) {
-        assert_eq!(self.0.get() & 1 << token, 0, "{request:?} ended twice");
+        assert_eq!(self.0.get() & 1 << token, 0, "{request:?} completed twice");
         self.0.set(self.0.get() | 1 << token);
-        assert!(request.bufs.iter().all(|b| b.view() == (0..8192)), "{request:?} has other buffers");
+        assert!(
+            request.bufs.iter().all(|b| b.view() == (0..8192)),
+            "{request:?} completed with different buffers"
+        );
     }
 }
 
@@ -118,42 +121,42 @@ fn request(n: u64) -> Request {
     }
 }
 
-fn scan(cx: &mut DiskContext<'_>, answers: &mut FuzzedReplies<'_>) -> ScanResult {
+fn scan(cx: &mut DiskContext<'_>, replies: &mut FuzzedReplies<'_>) -> ScanResult {
     let mut scan = LunScan::new();
     for _ in 0..STEPS_MAX {
         if let Some(end) = scan.finish() {
             return end.unwrap_or_default();
         }
         if let Some(command) = scan.poll_command(cx) {
-            scan.completed(cx, answers.to(command));
+            scan.completed(cx, replies.to(command));
         }
         cx.now = cx.now.max(scan.next_deadline().min(cx.now + Duration::from_secs(1)));
     }
-    panic!("the scan does not end: {scan:?}");
+    panic!("the scan did not finish: {scan:?}");
 }
 
 fn run(input: &[u8]) {
-    let mut answers = FuzzedReplies(input);
-    let choices = answers.byte();
+    let mut replies = FuzzedReplies(input);
+    let choices = replies.byte();
     let pool = Pool::default();
     let mut cx = DiskContext { now: Mono::from_nanos(1), pool: &pool };
-    let mut units = scan(&mut cx, &mut answers).luns;
-    units.retain(|u| u.device_type == 0);
-    let Some(info) = units.pop() else { return };
+    let mut luns = scan(&mut cx, &mut replies).luns;
+    luns.retain(|u| u.device_type == 0);
+    let Some(info) = luns.pop() else { return };
     let mut disk = Disk::new(info.clone(), DiskConfig { shared: choices & 1 != 0, ..DiskConfig::default() });
     for path in 0..1 + u32::from(choices >> 1 & 1) {
         disk.add_path(&mut cx, PathId(path), info.clone());
     }
-    let users = Rc::new(CompletionCounter::default());
+    let completions = Rc::new(CompletionCounter::default());
     for n in 0..REQUESTS {
         let mut request = request(n);
-        request.push_frame(Rc::clone(&users) as Rc<dyn CompletionHandler>, n);
+        request.push_frame(Rc::clone(&completions) as Rc<dyn CompletionHandler>, n);
         disk.submit(&mut cx, request);
     }
     for step in 0..STEPS_MAX {
         match disk.poll_action() {
             Some(DiskAction::Issue { token, command, .. }) => {
-                disk.completed(&mut cx, token, answers.to(command));
+                disk.completed(&mut cx, token, replies.to(command));
             }
             Some(DiskAction::Finish { request, result }) => request.complete(result),
             Some(DiskAction::Reset { token, .. }) => {
@@ -161,7 +164,7 @@ fn run(input: &[u8]) {
                 disk.reset_done(&mut cx, token, end);
             }
             Some(DiskAction::Changed | DiskAction::Rescan(_) | DiskAction::Abort { .. }) => {}
-            None if users.0.get() == (1 << REQUESTS) - 1 => return,
+            None if completions.0.get() == (1 << REQUESTS) - 1 => return,
             None => {
                 if step % 64 == 63 {
                     disk.path_up(&mut cx, PathId(0));
@@ -171,5 +174,5 @@ fn run(input: &[u8]) {
             }
         }
     }
-    panic!("requests do not end: {:#?}", disk);
+    panic!("the requests did not complete: {:#?}", disk);
 }

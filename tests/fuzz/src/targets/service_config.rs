@@ -10,7 +10,7 @@ use crate::FuzzTarget;
 /// The input is one file.
 pub const TARGET: FuzzTarget = FuzzTarget {
     name: "services",
-    description: "the services of cluster.conf, and plans for them",
+    description: "the services in cluster.conf, and their placement plans",
     input_bytes_max: 8192,
     run,
 };
@@ -39,6 +39,6 @@ fn run(input: &[u8]) {
 fn plan_and_apply(rm: &Rm, state: &mut PlannerState) {
     let plan = plan(rm, state);
     let actions = plan.steps.iter().filter(|step| step.action != Action::Barrier).count();
-    assert_eq!(plan.waves().concat().len(), actions, "steps wait for each other");
+    assert_eq!(plan.waves().concat().len(), actions, "the plan's steps have a dependency cycle");
     state.apply_plan(&plan);
 }

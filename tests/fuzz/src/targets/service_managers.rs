@@ -17,7 +17,7 @@ use crate::FuzzTarget;
 /// node's state files.
 pub const TARGET: FuzzTarget = FuzzTarget {
     name: "managers",
-    description: "what the managers of services say to each other, and their files",
+    description: "messages between service managers, and their state files",
     input_bytes_max: 1024,
     run,
 };
@@ -31,7 +31,7 @@ const CONF: &str = r#"<cluster name="c" config_version="1"><clusternodes>
 <order first="c" first-action="promote" then="service:s"/></rm></cluster>"#;
 
 thread_local! {
-    static CATALOG: Catalog = Catalog::read(CONF).expect("it is in order");
+    static CATALOG: Catalog = Catalog::read(CONF).expect("the configuration is valid");
 }
 
 struct ManagerPair<'a> {
@@ -51,11 +51,11 @@ fn run(input: &[u8]) {
     let mut pair =
         ManagerPair { input, managers: Vec::new(), events: VecDeque::new(), messages_sent: 0, now };
     for node in 1..=2 {
-        let (kept, ledger) =
+        let (settings, ledger) =
             (stored::from_bytes(input).unwrap_or_default(), stored::from_bytes(input).unwrap_or_default());
         pair.managers.push(Manager::new(
             now,
-            ManagerSetup { me: NodeId(node), catalog: CATALOG.with(Clone::clone), settings: kept, ledger },
+            ManagerSetup { me: NodeId(node), catalog: CATALOG.with(Clone::clone), settings, ledger },
         ));
         let members = GroupMembers {
             position: node.into(),
@@ -70,12 +70,12 @@ fn run(input: &[u8]) {
         pair.exchange_messages();
     }
     let service = || "s".to_owned();
-    for wish in [
+    for request in [
         AdminRequest::Move { service: "c".into(), node: None },
         AdminRequest::Restart { resource: service() },
         AdminRequest::Cleanup { resource: None, node: None },
     ] {
-        let _ = pair.managers[1].submit_request(pair.now, &wish);
+        let _ = pair.managers[1].submit_request(pair.now, &request);
         pair.exchange_messages();
     }
     pair.managers[0].begin_shutdown(pair.now, false);
@@ -90,13 +90,13 @@ impl ManagerPair<'_> {
     fn exchange_messages(&mut self) {
         for _ in 0..MESSAGES_MAX {
             self.now.mono = self.now.mono + Duration::from_millis(100);
-            let news = self.events.pop_front();
-            let mut is_quiet = news.is_none();
+            let event = self.events.pop_front();
+            let mut is_quiet = event.is_none();
             for node in 0..self.managers.len() {
-                news.iter().for_each(|news| self.managers[node].on_group_event(self.now, news));
-                for act in self.managers[node].poll(self.now) {
+                event.iter().for_each(|event| self.managers[node].on_group_event(self.now, event));
+                for action in self.managers[node].poll(self.now) {
                     is_quiet = false;
-                    self.execute_action(node, act);
+                    self.execute_action(node, action);
                 }
             }
             if is_quiet {
@@ -105,8 +105,8 @@ impl ManagerPair<'_> {
         }
     }
 
-    fn execute_action(&mut self, node: usize, act: ManagerAction) {
-        match act {
+    fn execute_action(&mut self, node: usize, action: ManagerAction) {
+        match action {
             ManagerAction::Broadcast(mut bytes) if self.messages_sent < MESSAGES_MAX => {
                 for change in self.input.chunks_exact(4).filter(|change| change[0] == self.messages_sent) {
                     let at = usize::from(change[1]) % (bytes.len() + 1);

@@ -32,10 +32,10 @@ fn run(input: &[u8]) {
     }
     let unit = new_logical_unit();
     if unit.restore(text).is_ok() {
-        let (kept, again) = (unit.durable_state(), self::new_logical_unit());
-        let restored = again.restore(&kept);
-        assert!(restored.is_ok(), "{restored:?}: {}", String::from_utf8_lossy(&kept));
-        assert_eq!(again.durable_state(), kept);
+        let (persisted, again) = (unit.durable_state(), self::new_logical_unit());
+        let restored = again.restore(&persisted);
+        assert!(restored.is_ok(), "{restored:?}: {}", String::from_utf8_lossy(&persisted));
+        assert_eq!(again.durable_state(), persisted);
     }
 }
 

@@ -49,7 +49,7 @@ fn run(input: &[u8]) {
         Ok(loaded) => {
             assert!(
                 format!("{:?}", loaded.conf).len() < 64 * input.len().max(64) * 64,
-                "it grew without bound"
+                "the parsed configuration is disproportionately larger than the input"
             );
         }
         Err(error) => {

@@ -13,7 +13,7 @@ use crate::FuzzTarget;
 /// The input is a sequence of records: a mode byte, a time byte, a length byte, and that many bytes.
 pub const TARGET: FuzzTarget = FuzzTarget {
     name: "vrrp",
-    description: "adverts and claims for virtual routers",
+    description: "VRRP adverts, ARP packets and neighbour advertisements",
     input_bytes_max: 1024,
     run,
 };
@@ -38,42 +38,42 @@ fn setup() -> VrrpConfig {
 }
 
 fn run(mut input: &[u8]) {
-    let (setup, mut machine, mut now) = (setup(), VrrpStateMachine::default(), Mono::ZERO);
+    let (setup, mut state_machine, mut now) = (setup(), VrrpStateMachine::default(), Mono::ZERO);
     let link = TrackedLink { is_up: true, changes: 0, addresses: vec![ip(false, 2), ip(true, 2)] };
-    machine.set(&setup, now);
-    machine.set_links([("eth0".to_owned(), link)].into());
-    machine.set_may_become_master(true);
-    let turn = |machine: &mut VrrpStateMachine, now| {
-        assert!(machine.tick(now) > now, "it would never sleep");
-        for (name, action) in machine.actions() {
+    state_machine.set(&setup, now);
+    state_machine.set_links([("eth0".to_owned(), link)].into());
+    state_machine.set_may_become_master(true);
+    let run_once = |state_machine: &mut VrrpStateMachine, now| {
+        assert!(state_machine.tick(now) > now, "the next deadline must be in the future");
+        for (name, action) in state_machine.actions() {
             let instance = setup.instances.iter().find(|instance| instance.name == name);
             if let (Some(instance), VrrpAction::Send(packet)) = (instance, action) {
                 assert!(advert::read(instance, &packet).is_ok(), "{packet:?}");
             }
         }
     };
-    while let [how, time, length, rest @ ..] = input {
+    while let [mode, time, length, rest @ ..] = input {
         let (bytes, rest) = rest.split_at(rest.len().min((*length).into()));
         (input, now) = (rest, now + Duration::from_millis(u64::from(*time) * 20));
-        let instance = &setup.instances[usize::from(how & 3)];
+        let instance = &setup.instances[usize::from(mode & 3)];
         let to = if instance.peers.is_empty() { instance.multicast_group() } else { ip(false, 2) };
         let other = Instance { advert_ms: u32::from(*time) * 160, ..instance.clone() };
-        let from = ip(instance.is_v6(), how >> 6);
-        let whole = advert::write(if how & 8 == 0 { instance } else { &other }, *length, from, to);
-        machine.handle_packet(
-            &if how & 4 == 0 { whole } else { VrrpPacket { bytes: bytes.to_vec(), ..whole } },
+        let from = ip(instance.is_v6(), mode >> 6);
+        let valid_packet = advert::write(if mode & 8 == 0 { instance } else { &other }, *length, from, to);
+        state_machine.handle_packet(
+            &if mode & 4 == 0 { valid_packet } else { VrrpPacket { bytes: bytes.to_vec(), ..valid_packet } },
             now,
         );
         for claim in
             [AddressClaim::of_arp(bytes), AddressClaim::of_advertisement(bytes)].into_iter().flatten()
         {
-            machine.claimed("eth0", claim, now);
+            state_machine.claimed("eth0", claim, now);
         }
-        turn(&mut machine, now);
+        run_once(&mut state_machine, now);
     }
     for _ in 0..90 {
         now = now + Duration::from_secs(2);
-        turn(&mut machine, now);
+        run_once(&mut state_machine, now);
     }
-    assert_eq!(machine.masters().count(), 4, "{:?}", machine.views(now));
+    assert_eq!(state_machine.masters().count(), 4, "{:?}", state_machine.views(now));
 }

@@ -5,7 +5,7 @@ use crate::FuzzTarget;
 /// The input is one header per line, and a body.
 pub const REQUEST: FuzzTarget = FuzzTarget {
     name: "web-request",
-    description: "a browser's request to the page",
+    description: "a browser's request to the web UI",
     input_bytes_max: 2048,
     run: web::fuzz_request,
 };
@@ -13,7 +13,7 @@ pub const REQUEST: FuzzTarget = FuzzTarget {
 /// The input is JSON.
 pub const REPORT: FuzzTarget = FuzzTarget {
     name: "web-report",
-    description: "what a machine tells the page of another one",
+    description: "another host's status report to the web UI",
     input_bytes_max: 8192,
     run: web::fuzz_report,
 };

@@ -60,7 +60,7 @@ impl<'a> Suite<'a> {
 }
 
 #[derive(Parser)]
-#[command(about = "Runs test cases, each in its own namespaces. Needs root.", long_about = None)]
+#[command(about = "Run test cases, each in its own namespaces (needs root)", long_about = None)]
 struct Cli<O: clap::Args> {
     #[command(flatten)]
     libtest: libtest_mimic::Arguments,

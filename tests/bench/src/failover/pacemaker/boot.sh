@@ -1,6 +1,7 @@
 #!/bin/sh
-# The first process of a machine with new mount, PID, IPC and UTS namespaces: boot.sh NAME PACKAGES HOME SHARED OTHER ADDRESS
-# PACKAGES is where they are unpacked, HOME what outlives a crash, SHARED what both machines see, OTHER the other one's network.
+# The init process of a simulated host with new mount, PID, IPC and UTS namespaces: boot.sh NAME PACKAGES HOME SHARED OTHER ADDRESS
+# PACKAGES holds the unpacked packages, HOME the files that survive a crash, and SHARED the files that both hosts see.
+# OTHER is the other host's network namespace.
 set -eu
 name=$1 packages=$2 home=$3 shared=$4 other=$5 address=$6
 
@@ -24,7 +25,7 @@ for top in usr etc; do
 done
 if [ -d "$packages/lib" ]; then cp -a "$packages/lib/." /usr/lib; fi
 
-# What the packages' scripts would do.
+# Do the work of the packages' maintainer scripts.
 ln -sf xtables-nft-multi /usr/sbin/iptables
 getent group haclient >/dev/null || echo 'haclient:x:64189:' >>/etc/group
 getent passwd hacluster >/dev/null || echo 'hacluster:x:64189:64189::/var/lib/pacemaker:/usr/sbin/nologin' >>/etc/passwd
@@ -38,7 +39,7 @@ if [ ! -d "$home/var" ]; then
     chown -R hacluster:haclient "$home/var/lib/pacemaker" "$home/var/log/pacemaker"
 fi
 
-# The daemons get nothing of the outer machine: no socket, watchdog or cgroup, and no way to reset it.
+# Isolate the daemons from the real host: they cannot reach its sockets, watchdog or cgroups, and cannot reset it.
 for device in null zero random urandom; do
     touch "$new/dev/$device"
     mount --bind "/dev/$device" "$new/dev/$device"
@@ -55,7 +56,7 @@ if [ -e /proc/sysrq-trigger ]; then mount -n --bind /dev/null /proc/sysrq-trigge
 
 cd /
 tgtd -f &
-# It returns when it answers.
+# corosync returns once its daemon is ready.
 corosync
 pacemakerd &
 touch /var/booted

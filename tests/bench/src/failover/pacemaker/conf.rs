@@ -47,7 +47,7 @@ fn primitive(id: &str, agent: &str, monitor: &str, values: &[(&str, &str)]) -> S
 pub fn cib() -> String {
     let stock = |name: &str| format!(r#"class="ocf" provider="heartbeat" type="{name}""#);
     let (address, tgt) = (ADDRESSES[0].to_string(), ("implementation", "tgt"));
-    let unit = [tgt, ("target_iqn", IQN), ("lun", "1"), ("path", "/run/shared/disk")];
+    let lun = [tgt, ("target_iqn", IQN), ("lun", "1"), ("path", "/run/shared/disk")];
     // Makes the initiator notice the lost connection immediately instead of at TCP's next retransmission. The protocol is numeric
     // because the agent searches for it in the output of iptables, and iptables 1.8.9 prints the number.
     let tickle = [
@@ -64,7 +64,7 @@ pub fn cib() -> String {
             "10s",
             &[tgt, ("iqn", IQN), ("tid", "1"), ("allowed_initiators", "ALL")],
         ),
-        primitive("lun", &stock("iSCSILogicalUnit"), "10s", &unit),
+        primitive("lun", &stock("iSCSILogicalUnit"), "10s", &lun),
         primitive(
             "address",
             &stock("IPaddr2"),

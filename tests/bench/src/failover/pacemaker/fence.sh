@@ -1,5 +1,5 @@
 #!/bin/sh
-# A power switch that takes no time: the other machine, whose processes are dead already, leaves the network.
+# A fence agent that succeeds immediately. The other host's processes are already dead, so it only takes that host's link down.
 action=$(sed -n 's/^action=//p')
 case $action in
 off | reboot) exec nsenter --net=/run/other ip link set eth0 down ;;

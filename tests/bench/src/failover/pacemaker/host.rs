@@ -61,23 +61,23 @@ impl PacemakerHost {
         dir: &Path,
         token: Option<u32>,
     ) -> Result<PacemakerHost> {
-        let home = dir.join(id.to_string());
-        std::fs::create_dir_all(home.join("run"))?;
-        std::fs::write(home.join("boot.sh"), include_str!("boot.sh"))?;
-        std::fs::write(home.join("fence_bench"), include_str!("fence.sh"))?;
-        std::fs::write(home.join("corosync.conf"), conf::corosync(token))?;
-        std::fs::write(home.join("cib.xml"), conf::cib())?;
+        let host_dir = dir.join(id.to_string());
+        std::fs::create_dir_all(host_dir.join("run"))?;
+        std::fs::write(host_dir.join("boot.sh"), include_str!("boot.sh"))?;
+        std::fs::write(host_dir.join("fence_bench"), include_str!("fence.sh"))?;
+        std::fs::write(host_dir.join("corosync.conf"), conf::corosync(token))?;
+        std::fs::write(host_dir.join("cib.xml"), conf::cib())?;
         let network = |id: u8| format!("/run/netns/{}", star.namespace(Host(id)));
         let arguments = [
             format!("node{id}").into(),
             packages.to_owned(),
-            home.clone(),
+            host_dir.clone(),
             dir.join("shared"),
             network(3 - id).into(),
             ADDRESSES[0].to_string().into(),
         ];
         Ok(PacemakerHost {
-            directory: home,
+            directory: host_dir,
             network: format!("--net={}", network(id)),
             arguments,
             running: None,
@@ -86,34 +86,35 @@ impl PacemakerHost {
 
     /// Boots the host and waits until its daemons have been started.
     pub fn boot(&mut self) -> Result<()> {
-        let own = ["--mount", "--propagation=slave", "--ipc", "--uts", "--pid", "--fork", "--kill-child"];
-        let run = TestCommand::new("nsenter").arg(&self.network).arg("unshare").args(own).args(ENVIRONMENT);
+        let options = ["--mount", "--propagation=slave", "--ipc", "--uts", "--pid", "--fork", "--kill-child"];
+        let run =
+            TestCommand::new("nsenter").arg(&self.network).arg("unshare").args(options).args(ENVIRONMENT);
         let run = run.arg("sh").arg(self.directory.join("boot.sh")).args(&self.arguments);
         let mut parent = run.background(&self.directory.join("console"))?;
-        let booted = until(EVENT_TIMEOUT, "a machine of the peer has started", || {
-            ensure!(parent.is_running(), "a machine of the peer has ended as it started");
+        let booted = until(EVENT_TIMEOUT, "the Pacemaker host has booted", || {
+            ensure!(parent.is_running(), "the Pacemaker host exited during boot");
             Ok(std::fs::remove_file(self.directory.join("var/booted")).ok())
         });
         booted.with_context(|| self.output_tail())?;
-        let first = std::fs::read_to_string(self.directory.join("pid"))?.trim().parse()?;
-        self.running = Some((parent, Pid::from_raw(first).context("a process id")?));
+        let init_pid = std::fs::read_to_string(self.directory.join("pid"))?.trim().parse()?;
+        self.running = Some((parent, Pid::from_raw(init_pid).context("invalid process ID")?));
         Ok(())
     }
 
     /// Kills all of the host's processes with SIGKILL and waits until they have exited.
     pub fn kill(&mut self) -> Result<()> {
-        let (mut parent, first) = self.running.take().context("the machine does not run")?;
-        ensure!(parent.is_running(), "the machine has ended by itself\n{}", self.output_tail());
-        kill_process(first, Signal::KILL)?;
+        let (mut parent, init_pid) = self.running.take().context("the host is not running")?;
+        ensure!(parent.is_running(), "the host exited unexpectedly\n{}", self.output_tail());
+        kill_process(init_pid, Signal::KILL)?;
         parent.0.wait()?;
         Ok(())
     }
 
     /// Builds a command that runs on the host.
-    pub fn command(&self, words: &[&str]) -> Result<TestCommand> {
-        let (_, first) = self.running.as_ref().context("the machine does not run")?;
-        let enter = TestCommand::new("nsenter").arg(format!("--target={}", first.as_raw_nonzero()));
-        Ok(enter.args(["--net", "--mount", "--ipc", "--uts", "--pid"]).args(ENVIRONMENT).args(words))
+    pub fn command(&self, args: &[&str]) -> Result<TestCommand> {
+        let (_, init_pid) = self.running.as_ref().context("the host is not running")?;
+        let enter = TestCommand::new("nsenter").arg(format!("--target={}", init_pid.as_raw_nonzero()));
+        Ok(enter.args(["--net", "--mount", "--ipc", "--uts", "--pid"]).args(ENVIRONMENT).args(args))
     }
 
     /// Returns the Corosync and Pacemaker log lines after `since`.
@@ -144,7 +145,7 @@ impl Drop for PacemakerHost {
         if self.running.is_some()
             && let Err(error) = self.kill()
         {
-            eprintln!("cleaning up: {error:#}");
+            eprintln!("cleanup failed: {error:#}");
         }
     }
 }
@@ -175,6 +176,6 @@ mod tests {
             Some(midnight + Duration::from_secs(2))
         );
         assert_eq!(at("Oct 03 23:59:59.900 node1"), midnight.checked_sub(Duration::from_millis(100)));
-        assert_eq!(at("Oct 03 23:59:59  iSCSITarget(target)[9]: an agent's"), None);
+        assert_eq!(at("Oct 03 23:59:59  iSCSITarget(target)[9]: agent output"), None);
     }
 }

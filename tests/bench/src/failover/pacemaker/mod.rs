@@ -41,10 +41,10 @@ impl<'a> PacemakerCluster<'a> {
         std::fs::create_dir_all(&shared)?;
         sparse_file(&shared.join("disk"), DISK_BYTES)?;
         let make = |id| PacemakerHost::create(star, id, &packages, dir, token);
-        let mut machines = [make(1)?, make(2)?];
-        machines.iter_mut().try_for_each(PacemakerHost::boot)?;
+        let mut hosts = [make(1)?, make(2)?];
+        hosts.iter_mut().try_for_each(PacemakerHost::boot)?;
         let initiator = Node::start(programs, &dir.join("initiator"), Some(&star.namespace(INITIATOR)))?;
-        Ok(PacemakerCluster { initiator, hosts: machines, star, shared })
+        Ok(PacemakerCluster { initiator, hosts, star, shared })
     }
 
     fn host(&self, id: u8) -> &PacemakerHost {
@@ -63,12 +63,13 @@ impl<'a> PacemakerCluster<'a> {
     /// Returns the node that runs the group, if both nodes are online and the cluster is idle.
     fn owner(&self) -> Result<Option<u8>> {
         let status = self.command_output(1, &["crm_mon", "--one-shot"])?;
-        ensure!(!status.contains("Failed Resource Actions"), "an agent has failed:\n{status}");
-        let has = |id: &u8| {
+        ensure!(!status.contains("Failed Resource Actions"), "a resource agent failed:\n{status}");
+        let runs_group = |id: &u8| {
             let started = format!("Started node{id}");
             status.lines().any(|line| line.contains(LAST_RESOURCE) && line.ends_with(&started))
         };
-        let Some(owner) = (1..=2).find(has).filter(|_| status.contains("Online: [ node1 node2 ]")) else {
+        let Some(owner) = (1..=2).find(runs_group).filter(|_| status.contains("Online: [ node1 node2 ]"))
+        else {
             return Ok(None);
         };
         let states = self.state(1)? + &self.state(2)?;
@@ -79,18 +80,18 @@ impl<'a> PacemakerCluster<'a> {
     fn can_tickle(&self, owner: u8) -> Result<bool> {
         let address = ADDRESSES[0].to_string();
         let open = self.command_output(owner, &["ss", "-Htn", "state", "established", "src", &address])?;
-        let noted = std::fs::read_to_string(self.shared.join(address)).unwrap_or_default();
-        Ok(open.lines().filter_map(|line| line.split_whitespace().last()).all(|from| noted.contains(from)))
+        let recorded = std::fs::read_to_string(self.shared.join(address)).unwrap_or_default();
+        Ok(open.lines().filter_map(|line| line.split_whitespace().last()).all(|from| recorded.contains(from)))
     }
 }
 
 impl ClusterUnderTest for PacemakerCluster<'_> {
     fn versions(&self) -> Result<String> {
         let version = |program: &str, option: &str| {
-            let said = self.command_output(1, &[program, option])?;
-            let mut words = said.split(|c: char| c.is_whitespace() || c == '\'');
+            let output = self.command_output(1, &[program, option])?;
+            let mut words = output.split(|c: char| c.is_whitespace() || c == '\'');
             let version = words.find(|word| word.starts_with(|c: char| c.is_ascii_digit()));
-            version.map(str::to_owned).with_context(|| format!("no version in {said:?}"))
+            version.map(str::to_owned).with_context(|| format!("no version in {output:?}"))
         };
         let (corosync, pacemaker) = (version("corosync", "-v")?, version("pacemakerd", "--version")?);
         Ok(format!("corosync {corosync}, pacemaker {pacemaker}, tgt {}", version("tgtd", "--version")?))
@@ -104,7 +105,7 @@ impl ClusterUnderTest for PacemakerCluster<'_> {
     }
 
     fn wait_until_healthy(&self) -> Result<u8> {
-        until(EVENT_TIMEOUT, "both nodes of the peer are well", || {
+        until(EVENT_TIMEOUT, "both Pacemaker nodes are healthy", || {
             if let Some(owner) = self.owner()?
                 && self.can_tickle(owner)?
             {
@@ -125,23 +126,23 @@ impl ClusterUnderTest for PacemakerCluster<'_> {
         self.wait_until_healthy()
     }
 
-    fn crash(&mut self, id: u8, accident: FailoverTrigger) -> Result<()> {
-        if accident == FailoverTrigger::PowerOff {
+    fn crash(&mut self, id: u8, fault: FailoverTrigger) -> Result<()> {
+        if fault == FailoverTrigger::PowerOff {
             self.star.cable(Host(id), false)?;
         }
         self.hosts[usize::from(id) - 1].kill()
     }
 
     fn move_to(&self, id: u8) -> Result<()> {
-        let (machine, began) = (self.host(id), now());
-        machine.command(&["crm_resource", "-r", GROUP, "--move", &format!("--node=node{id}")])?.success()?;
+        let (host, began) = (self.host(id), now());
+        host.command(&["crm_resource", "-r", GROUP, "--move", &format!("--node=node{id}")])?.success()?;
         self.wait_for_takeover(id, began)?;
         // Otherwise the group would move back to this node after each of the node's crashes.
-        machine.command(&["crm_resource", "-r", GROUP, "--clear"])?.success().map(drop)
+        host.command(&["crm_resource", "-r", GROUP, "--clear"])?.success().map(drop)
     }
 
     fn wait_for_takeover(&self, id: u8, since: Duration) -> Result<Vec<LogLine>> {
-        until(EVENT_TIMEOUT, "the other node has the group", || {
+        until(EVENT_TIMEOUT, "the other node runs the resource group", || {
             std::thread::sleep(STATUS_POLL_INTERVAL);
             let lines = self.host(id).lines(since)?;
             Ok(lines.iter().any(|line| line.text.contains(conf::STARTED_LOG_TEXT)).then_some(lines))

@@ -144,17 +144,17 @@ impl InitiatorEnv {
                 return;
             }
         }
-        panic!("the machine never rests: {:?}", self.session.info());
+        panic!("the state machine never becomes idle: {:?}", self.session.info());
     }
 
     fn execute_action(&mut self, action: SessionAction) {
         assert!(
             !self.ended || !matches!(action, SessionAction::Connect { .. } | SessionAction::Up),
-            "after the end: {action:?}"
+            "action after the session ended: {action:?}"
         );
         match action {
             SessionAction::Connect { conn, .. } => {
-                assert!(self.opened.insert(conn), "{conn:?} for the second time");
+                assert!(self.opened.insert(conn), "{conn:?} was opened twice");
                 if self.refuses_connections || self.wires.len() > 8 {
                     self.session.connect_failed(cx!(self), conn, "refused");
                 } else {
@@ -164,17 +164,19 @@ impl InitiatorEnv {
                 }
             }
             SessionAction::Close(conn) => {
-                assert!(self.opened.remove(&conn), "{conn:?} was closed before");
+                assert!(self.opened.remove(&conn), "{conn:?} was already closed");
                 self.wires.retain(|w| w.id != conn);
             }
             SessionAction::Completed { token, completed } => {
                 let bytes = self.running.remove(&token);
-                let back = completed.bufs.iter().map(|b| b.len()).sum::<usize>();
-                assert_eq!(bytes, Some(back), "command {token}: buffers changed, or it ended twice");
+                let returned = completed.bufs.iter().map(|b| b.len()).sum::<usize>();
+                assert_eq!(bytes, Some(returned), "command {token} completed twice, or its buffers changed");
             }
-            SessionAction::Managed { token, .. } => assert!(self.managing.remove(&token), "ended twice"),
+            SessionAction::Managed { token, .. } => {
+                assert!(self.managing.remove(&token), "a task management function completed twice");
+            }
             SessionAction::Ended(_) => {
-                assert!(!self.ended, "ended twice");
+                assert!(!self.ended, "the session ended twice");
                 self.ended = true;
             }
             SessionAction::Transmit(_)
@@ -194,13 +196,14 @@ impl InitiatorEnv {
         while let Some(batch) = self.session.take_tx(cx!(self), id, 64, 256 * 1024) {
             batch.segments.iter().for_each(|&s| bytes.extend_from_slice(batch.bytes(s)));
             let n = batch.total;
-            assert!(n > 0, "an empty send");
+            assert!(n > 0, "the send batch is empty");
             self.session.tx_done(cx!(self), id, batch, n);
         }
         let mut rest = &bytes[..];
         while let Some(bhs) = rest.first_chunk::<BHS_LEN>() {
             let frame = SegmentLengths::of(bhs);
-            let request = RequestPdu::parse(bhs).unwrap_or_else(|e| panic!("it sends {bhs:02x?}: {e}"));
+            let request = RequestPdu::parse(bhs)
+                .unwrap_or_else(|e| panic!("the initiator sent an invalid header {bhs:02x?}: {e}"));
             let data = rest.get(frame.header_len()..).and_then(|d| d.get(..frame.data_len as usize));
             self.handle_request(at, bhs, &request, data.unwrap_or_default());
             rest = rest.get(frame.wire_len(false, false)..).unwrap_or_default();
@@ -227,10 +230,10 @@ impl InitiatorEnv {
         let Ok(RequestPdu::Login(p)) = RequestPdu::parse(bhs) else { return };
         let Some(negotiator) = self.wires.get_mut(at).and_then(|w| w.negotiator.as_mut()) else { return };
         let text = Text::parse(data.to_vec(), TextLimits::NEGOTIATION, DuplicateKeyPolicy::Refused);
-        let text = text.unwrap_or_else(|e| panic!("it sends a login text that is none: {e}"));
+        let text = text.unwrap_or_else(|e| panic!("the initiator sent invalid login text: {e}"));
         let mut out = TextWriter::new();
-        let Ok(heard) = negotiator.receive(&text, p.stage, &mut out) else { return };
-        if !heard.security.is_empty() {
+        let Ok(received) = negotiator.receive(&text, p.stage, &mut out) else { return };
+        if !received.security.is_empty() {
             out.pair("AuthMethod", "None");
             out.pair("TargetPortalGroupTag", 1);
         }
@@ -258,8 +261,8 @@ impl InitiatorEnv {
         let expected =
             if number >> 6 == 0 { self.cmd_sn } else { self.cmd_sn.wrapping_add(off(number >> 6)) };
         let window = [31, 0, u32::MAX, 1 << 30][usize::from(number >> 4 & 3)];
-        for (place, value) in [(24, stat_sn), (28, expected), (32, expected.wrapping_add(window))] {
-            head[place..place + 4].copy_from_slice(&value.to_be_bytes());
+        for (offset, value) in [(24, stat_sn), (28, expected), (32, expected.wrapping_add(window))] {
+            head[offset..offset + 4].copy_from_slice(&value.to_be_bytes());
         }
         set_data_len(&mut head, data.len() as u32);
         let mut bytes = head.to_vec();
@@ -309,7 +312,7 @@ impl InitiatorEnv {
                 bytes = &bytes[k..];
                 n += k;
             }
-            assert!(n > 0, "no room to receive into");
+            assert!(n > 0, "the receive batch has no buffer space");
             self.session.rx_done(cx!(self), id, batch, n);
         }
     }
@@ -342,7 +345,7 @@ impl InitiatorEnv {
             self.session.tick(cx!(self));
             self.run_until_idle();
         }
-        panic!("time does not pass: {:?} at {:?}", self.session.next_deadline(), self.now);
+        panic!("the deadline does not advance: {:?} at {:?}", self.session.next_deadline(), self.now);
     }
 
     pub fn fail_connection(&mut self, which: usize) {
@@ -376,9 +379,9 @@ impl InitiatorEnv {
             self.wait(SHUTDOWN_TIMEOUT.as_secs());
             self.run_until_idle();
         }
-        assert!(self.ended, "a logout does not end it: {:?}", self.session.info());
-        assert!(self.running.is_empty(), "commands {:?} never ended", self.running);
-        assert!(self.managing.is_empty(), "functions {:?} never ended", self.managing);
+        assert!(self.ended, "the logout did not end the session: {:?}", self.session.info());
+        assert!(self.running.is_empty(), "commands {:?} never completed", self.running);
+        assert!(self.managing.is_empty(), "task management functions {:?} never completed", self.managing);
         assert!(self.opened.is_empty(), "connections {:?} were never closed", self.opened);
     }
 }

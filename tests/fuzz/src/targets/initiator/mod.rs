@@ -12,7 +12,7 @@ use environment::{InitiatorEnv, PduShape};
 /// The first input byte selects the session's configuration. Operations follow.
 pub const TARGET: FuzzTarget = FuzzTarget {
     name: "initiator",
-    description: "the initiator's session machine: what a hostile target may send",
+    description: "the initiator's session state machine, with a hostile target",
     input_bytes_max: 8192,
     run,
 };
@@ -70,9 +70,9 @@ fn operate<'i>(world: &mut InitiatorEnv, op: u8, rest: &'i [u8]) -> &'i [u8] {
             rest
         }
         13 => {
-            let ([how], rest) = take_array(rest);
-            world.refuses_connections = how & 1 != 0;
-            world.honest = how & 2 != 0;
+            let ([mode], rest) = take_array(rest);
+            world.refuses_connections = mode & 1 != 0;
+            world.honest = mode & 2 != 0;
             rest
         }
         14 => {

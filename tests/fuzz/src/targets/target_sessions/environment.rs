@@ -39,8 +39,8 @@ impl LoginDirectory for SingleTargetDirectory {
         vec![TargetListing { name: TARGET.into(), portals: vec![at(3260), at(3261)] }; 3]
     }
 
-    fn login(&self, who: &LoginInitiator, target: &str) -> Result<TargetLogin, LoginRefusal> {
-        match (target, who.initiator.as_str().ends_with("stranger")) {
+    fn login(&self, initiator: &LoginInitiator, target: &str) -> Result<TargetLogin, LoginRefusal> {
+        match (target, initiator.initiator.as_str().ends_with("stranger")) {
             (TARGET, true) => return Err(LoginRefusal::NotAuthorized),
             (TARGET, false) => {}
             ("moved", _) => {
@@ -66,16 +66,16 @@ impl LoginDirectory for SingleTargetDirectory {
         })
     }
 
-    fn admit(&self, who: &LoginInitiator) -> Result<(), FenceScope> {
-        match &who.incarnation {
-            Some(life) if life.node.0 == 3 => Err(FenceScope::Incarnation),
+    fn admit(&self, initiator: &LoginInitiator) -> Result<(), FenceScope> {
+        match &initiator.incarnation {
+            Some(incarnation) if incarnation.node.0 == 3 => Err(FenceScope::Incarnation),
             _ => Ok(()),
         }
     }
 
     fn register_session(&mut self, key: &SessionKey, thread: u32) -> RegisterOutcome {
-        if let Some(place) = self.sessions.get(key) {
-            return RegisterOutcome::OnThread(place.thread);
+        if let Some(location) = self.sessions.get(key) {
+            return RegisterOutcome::OnThread(location.thread);
         }
         if self.sessions.len() == 4 {
             return RegisterOutcome::Full;
@@ -91,7 +91,11 @@ impl LoginDirectory for SingleTargetDirectory {
     }
 
     fn unregister_session(&mut self, key: &SessionKey, tsih: u16) {
-        assert_eq!(self.sessions.remove(key).map(|place| place.tsih), Some(tsih), "unregistered twice");
+        assert_eq!(
+            self.sessions.remove(key).map(|location| location.tsih),
+            Some(tsih),
+            "a session was unregistered twice"
+        );
     }
 }
 
@@ -230,7 +234,9 @@ impl TargetEnv {
         }
         let at = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
         let peer = PeerInfo { peer: at(40_000), local: at(3260), portal_group: 1 };
-        let Ok(id) = self.state_machine.accept(cx!(self), peer) else { panic!("refused below the limits") };
+        let Ok(id) = self.state_machine.accept(cx!(self), peer) else {
+            panic!("a connection was refused although no limit was reached")
+        };
         self.wires.push(FuzzConnection {
             id,
             to_target: Vec::new(),
@@ -311,15 +317,15 @@ impl TargetEnv {
         // Two values of `number` corrupt the digests.
         let digests = opcode != Opcode::LoginRequest;
         if wire.header_digest && digests {
-            let spoil = u8::from(number == 0x1e);
-            out.extend(digest::header(&bhs, &[]).map(|b| b ^ spoil));
+            let corruption = u8::from(number == 0x1e);
+            out.extend(digest::header(&bhs, &[]).map(|b| b ^ corruption));
         }
         if !data.is_empty() {
             out.extend_from_slice(data);
             out.resize(out.len() + iscsi::pdu::padding(data.len() as u32), 0);
             if wire.data_digest && digests {
-                let spoil = u8::from(number == 0x1d);
-                out.extend(digest::data([data]).map(|b| b ^ spoil));
+                let corruption = u8::from(number == 0x1d);
+                out.extend(digest::data([data]).map(|b| b ^ corruption));
             }
         }
     }
@@ -331,7 +337,7 @@ impl TargetEnv {
     pub(super) fn wait(&mut self, seconds: u64) {
         self.now = self.now + Duration::from_secs(seconds);
         self.state_machine.tick(cx!(self));
-        assert!(self.state_machine.next_deadline() > self.now, "a deadline that is not met");
+        assert!(self.state_machine.next_deadline() > self.now, "a deadline is still due after the tick");
     }
 
     /// Ends a connection, through a close by the peer or through an error.
@@ -348,9 +354,9 @@ impl TargetEnv {
         (!self.up.is_empty()).then(|| self.up[which % self.up.len()])
     }
 
-    pub(super) fn close_session(&mut self, which: usize, how: CloseMode) {
+    pub(super) fn close_session(&mut self, which: usize, mode: CloseMode) {
         if let Some(session) = self.session(which) {
-            self.state_machine.close_session(cx!(self), session, how);
+            self.state_machine.close_session(cx!(self), session, mode);
         }
     }
 
@@ -373,19 +379,19 @@ impl TargetEnv {
         }
     }
 
-    pub(super) fn finish_task(&mut self, which: usize, how: u8, len: u32) {
+    pub(super) fn finish_task(&mut self, which: usize, mode: u8, len: u32) {
         if self.tasks.is_empty() {
             return;
         }
         let running = self.tasks.swap_remove(which % self.tasks.len());
-        if running.aborting && how & 1 != 0 {
+        if running.aborting && mode & 1 != 0 {
             self.state_machine.task_aborted(cx!(self), running.id);
             return;
         }
         let len = len.min(running.expected_in);
-        let data_in = match how & 6 {
+        let data_in = match mode & 6 {
             0 => DataIn::None,
-            2 => DataIn::Bytes(vec![how; len as usize]),
+            2 => DataIn::Bytes(vec![mode; len as usize]),
             _ => {
                 let mut bufs = Bufs::new();
                 let mut left = len as usize;
@@ -397,14 +403,14 @@ impl TargetEnv {
                 DataIn::Bufs(bufs)
             }
         };
-        let (status, sense) = match how & 8 {
+        let (status, sense) = match mode & 8 {
             0 => (Status::Good, None),
             _ => (
                 Status::CheckCondition,
                 Some(vec![0x70, 0, 5, 0, 0, 0, 0, 10, 0, 0, 0, 0, 0x24, 0, 0, 0, 0, 0]),
             ),
         };
-        let transfer_len = u64::from(len) + u64::from(how >> 4) * 512;
+        let transfer_len = u64::from(len) + u64::from(mode >> 4) * 512;
         self.state_machine.task_done(
             cx!(self),
             running.id,
@@ -422,16 +428,16 @@ impl TargetEnv {
     /// Transfers bytes in both directions and runs actions until nothing is left to do.
     pub(super) fn run_until_idle(&mut self) {
         for round in 0.. {
-            assert!(round < 100_000, "no end of actions");
-            let mut moved = false;
+            assert!(round < 100_000, "the state machine never becomes idle");
+            let mut progressed = false;
             for i in 0..self.wires.len() {
-                moved |= self.feed(i);
+                progressed |= self.feed(i);
             }
             while let Some(action) = self.state_machine.poll_action() {
-                moved = true;
+                progressed = true;
                 self.execute_action(action);
             }
-            if !moved {
+            if !progressed {
                 return;
             }
         }
@@ -439,26 +445,26 @@ impl TargetEnv {
 
     fn feed(&mut self, i: usize) -> bool {
         let id = self.wires[i].id;
-        let mut moved = false;
+        let mut progressed = false;
         while !self.wires[i].to_target.is_empty() && !self.wires[i].closed {
             let Some(mut batch) = self.state_machine.take_rx(cx!(self), id) else { break };
             let mut n = 0;
             let bytes: Vec<u8> = self.wires[i].to_target.iter().copied().take(self.rx_chunk).collect();
-            for room in batch.direct.iter_mut().chain([&mut batch.staging]) {
-                let piece = room.len().min(bytes.len() - n);
-                room[..piece].copy_from_slice(&bytes[n..n + piece]);
+            for buffer in batch.direct.iter_mut().chain([&mut batch.staging]) {
+                let piece = buffer.len().min(bytes.len() - n);
+                buffer[..piece].copy_from_slice(&bytes[n..n + piece]);
                 n += piece;
             }
-            assert!(n > 0, "a receive without room");
+            assert!(n > 0, "the receive batch has no buffer space");
             self.wires[i].to_target.drain(..n);
             self.state_machine.rx_store(cx!(self), id, batch, n);
             if self.state_machine.pump_fast_path(cx!(self), id, &mut FastPathLuns, 16 * 1024) {
                 self.state_machine.pump(cx!(self), id);
             }
             self.drain(i);
-            moved = true;
+            progressed = true;
         }
-        moved
+        progressed
     }
 
     /// Sends the pending output. A `tx_chunk` of 0 simulates a blocked socket.
@@ -471,7 +477,7 @@ impl TargetEnv {
                 bytes.extend_from_slice(batch.bytes(segment));
             }
             assert_eq!(bytes.len(), batch.total);
-            assert!(!bytes.is_empty(), "an empty send");
+            assert!(!bytes.is_empty(), "the send batch is empty");
             bytes.truncate(self.tx_chunk);
             self.wires[i].from_target.extend_from_slice(&bytes);
             self.state_machine.tx_done(cx!(self), id, batch, bytes.len());
@@ -489,31 +495,38 @@ impl TargetEnv {
             TargetAction::Resume(_) => {}
             TargetAction::Execute { task, command, .. } => {
                 let out: usize = command.data_out.iter().map(|buf: &Buf| buf.len()).sum();
-                assert!(out <= command.expected_out as usize, "{out} bytes of {}", command.expected_out);
-                assert!(self.tasks.iter().all(|running| running.id != task), "executed twice");
+                assert!(
+                    out <= command.expected_out as usize,
+                    "the command has {out} bytes of data, expected at most {}",
+                    command.expected_out
+                );
+                assert!(self.tasks.iter().all(|running| running.id != task), "a task was executed twice");
                 self.tasks.push(RunningTask { id: task, expected_in: command.expected_in, aborting: false });
             }
             TargetAction::AbortTask { task } => {
                 if let Some(running) = self.tasks.iter_mut().find(|running| running.id == task) {
-                    assert!(!std::mem::replace(&mut running.aborting, true), "aborted twice");
+                    assert!(!std::mem::replace(&mut running.aborting, true), "a task was aborted twice");
                 }
             }
             TargetAction::Manage { tmf, .. } => self.tmfs.push(tmf),
             TargetAction::TasksAborted { token } => assert!(token <= self.aborts),
             TargetAction::SessionUp { session } => {
                 // The session may already have ended. In that case, `SessionDown` follows.
-                assert!(!self.up.contains(&session), "up twice");
+                assert!(!self.up.contains(&session), "a session came up twice");
                 self.up.push(session);
             }
             TargetAction::SessionDown { session, .. } => {
                 let at = self.up.iter().position(|&up| up == session);
-                assert!(at.is_some(), "a session ends that was not up");
+                assert!(at.is_some(), "a session went down without having been up");
                 self.up.retain(|&up| up != session);
             }
-            TargetAction::Handover { .. } => panic!("there is one thread"),
+            TargetAction::Handover { .. } => panic!("unexpected handover: there is only one thread"),
             TargetAction::Close(id) => {
                 let wire = self.wires.iter_mut().find(|wire| wire.id == id);
-                assert!(wire.is_some_and(|wire| !std::mem::replace(&mut wire.closed, true)), "closed twice");
+                assert!(
+                    wire.is_some_and(|wire| !std::mem::replace(&mut wire.closed, true)),
+                    "a connection was closed twice"
+                );
             }
         }
     }
@@ -537,15 +550,15 @@ impl TargetEnv {
             self.wait(4000);
             self.run_until_idle();
         }
-        assert!(self.wires.iter().all(|wire| wire.closed), "a connection without end");
+        assert!(self.wires.iter().all(|wire| wire.closed), "a connection was never closed");
         assert!(
             self.up.is_empty() && self.state_machine.sessions().next().is_none(),
-            "a session without end"
+            "a session never ended"
         );
-        assert!(self.directory.sessions.is_empty(), "a session that is still registered");
-        assert_eq!(self.state_machine.next_deadline(), Mono::NEVER, "a timer of nothing");
+        assert!(self.directory.sessions.is_empty(), "a session is still registered");
+        assert_eq!(self.state_machine.next_deadline(), Mono::NEVER, "a timer is still pending");
         drop(self.state_machine);
-        assert_eq!(self.pool.used_bytes(), 0, "buffers that did not come back");
+        assert_eq!(self.pool.used_bytes(), 0, "buffers were not returned to the pool");
     }
 }
 

@@ -15,7 +15,7 @@ use environment::TargetEnv;
 /// The first input byte selects the policy and the login. Operations follow.
 pub const TARGET: FuzzTarget = FuzzTarget {
     name: "session",
-    description: "the session machine: logins, commands, data, task management, recovery, management",
+    description: "the target's session state machine: logins, commands, data, task management, recovery and administration",
     input_bytes_max: 8192,
     run,
 };
@@ -72,13 +72,13 @@ fn operate<'i>(world: &mut TargetEnv, op: u8, rest: &'i [u8]) -> &'i [u8] {
             rest
         }
         8 | 9 => {
-            let ([how, len], rest) = take_array(rest);
-            world.finish_task(which, how, u32::from(len) * 64);
+            let ([mode, len], rest) = take_array(rest);
+            world.finish_task(which, mode, u32::from(len) * 64);
             rest
         }
         10 => {
-            let ([how], rest) = take_array(rest);
-            let response = match how & 3 {
+            let ([mode], rest) = take_array(rest);
+            let response = match mode & 3 {
                 0 => TmfResponse::LunDoesNotExist,
                 1 => TmfResponse::NotSupported,
                 2 => TmfResponse::Rejected,
@@ -97,8 +97,8 @@ fn operate<'i>(world: &mut TargetEnv, op: u8, rest: &'i [u8]) -> &'i [u8] {
             rest
         }
         13 => {
-            let ([how], rest) = take_array(rest);
-            world.close_connection(which, how & 1 != 0);
+            let ([mode], rest) = take_array(rest);
+            world.close_connection(which, mode & 1 != 0);
             rest
         }
         14 => {
@@ -107,8 +107,8 @@ fn operate<'i>(world: &mut TargetEnv, op: u8, rest: &'i [u8]) -> &'i [u8] {
             rest
         }
         _ => {
-            let ([how, seconds], rest) = take_array(rest);
-            match how & 7 {
+            let ([mode, seconds], rest) = take_array(rest);
+            match mode & 7 {
                 0 => world.close_session(which, CloseMode::DropNow),
                 1 => world.close_session(which, CloseMode::AsyncLogout { seconds: seconds.into() }),
                 2 => world.drop_connection(which),
@@ -118,7 +118,7 @@ fn operate<'i>(world: &mut TargetEnv, op: u8, rest: &'i [u8]) -> &'i [u8] {
                 ),
                 4 => world.send_async(which, AsyncEvent::TasksTerminated { lun: 1 << 48 }),
                 5 => world.close_session(which, CloseMode::Drop),
-                _ => world.abort_tasks(which, (how & 8 != 0).then_some(u64::from(seconds & 3) << 48)),
+                _ => world.abort_tasks(which, (mode & 8 != 0).then_some(u64::from(seconds & 3) << 48)),
             }
             rest
         }
