@@ -37,11 +37,11 @@ const OVERLAP_MS: u64 = 1000;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Requester {
     /// This host itself, or a node of its cluster.
-    SameCluster,
+    Member,
     /// A cluster that this host serves, while the host is not in a cluster itself.
-    ServedCluster,
+    Client,
     /// A cluster that this host serves in addition to its own. It learns nothing about the host's own cluster.
-    GuestCluster,
+    Guest,
 }
 
 /// The cluster keys, and the name of this host's own cluster.
@@ -133,9 +133,9 @@ async fn serve_connection(cache: &Arc<StatusCache>, stream: TcpStream, rings: &K
             bail!("the peer's key for cluster {cluster} is no longer valid");
         }
         let requester = match &ring.1 {
-            Some(own) if *own == cluster => Requester::SameCluster,
-            Some(_) => Requester::GuestCluster,
-            None => Requester::ServedCluster,
+            Some(own) if *own == cluster => Requester::Member,
+            Some(_) => Requester::Guest,
+            None => Requester::Client,
         };
         let answer = match serde_json::from_value(request) {
             Ok(request) => handle_request(cache, requester, request).await,
@@ -167,14 +167,14 @@ pub async fn handle_request(
             value(build_report(cache, requester, &called, clock_ms, mark))
         }
         PeerRequest::Explain(topic)
-            if requester != Requester::GuestCluster || topic.kind == TopicKind::Target =>
+            if requester != Requester::Guest || topic.kind == TopicKind::Target =>
         {
             value(explain::run(cache, topic).await?)
         }
-        PeerRequest::Verify(resource) if requester == Requester::SameCluster => {
+        PeerRequest::Verify(resource) if requester == Requester::Member => {
             value(run_blocking(move || verify(&own, &resource)).await?)
         }
-        PeerRequest::Verified(resource) if requester == Requester::SameCluster => {
+        PeerRequest::Verified(resource) if requester == Requester::Member => {
             value(run_blocking(move || verified(&own, &resource)).await?)
         }
         _ => Err(anyhow!("this host is not a node of that cluster; use its own web UI instead")),
@@ -193,7 +193,7 @@ fn build_report(
     let (mark, mut events) = cache.timeline.since(mark);
     let mut traces = lock(&cache.history).since(from_ms);
     let mut report = HostReport::of(cache, called);
-    if requester == Requester::GuestCluster {
+    if requester == Requester::Guest {
         report = report.redact_for_guests();
         traces.retain(|trace| trace.kind == history::TARGET);
         events.iter_mut().for_each(|all| all.retain(|event| event.kind == EventKind::Daemon.name()));

@@ -284,7 +284,7 @@ impl Peers {
     ) -> Result<T, ApiError> {
         self.register_viewer().await;
         let answer = if name == self.cache.name() {
-            peer_server::handle_request(&self.cache, Requester::SameCluster, request)
+            peer_server::handle_request(&self.cache, Requester::Member, request)
                 .await
                 .map_err(PeerRefusal::from)
         } else {

@@ -43,9 +43,9 @@ fn other<'v>(
 
 fn string_list_field(
     row: &ReportRow<'_>,
-    words: impl Fn(&clvm_metadata::VolumeGroup, &LogicalVolume) -> Vec<String>,
+    strings_of: impl Fn(&clvm_metadata::VolumeGroup, &LogicalVolume) -> Vec<String>,
 ) -> FieldValue {
-    row.group().zip(row.lv()).map_or(Blank, |(group, lv)| List(string_list_field(group, lv), ','))
+    row.group().zip(row.lv()).map_or(Blank, |(group, lv)| List(strings_of(group, lv), ','))
 }
 
 fn active<'v>(row: &ReportRow<'v>) -> Option<&'v ActiveVolume> {

@@ -76,7 +76,7 @@ impl World {
                 self.state.enabled.insert(name, is_enabled);
             }
             6 if self.mix.unmanaged_settings && !self.state.frozen.remove(&name) => {
-                drop(self.state.frozen.insert(name));
+                self.state.frozen.insert(name);
             }
             7 if self.random_below(2) == 0 => {
                 // Switch to a new configuration, in which the same names refer to different resources.
