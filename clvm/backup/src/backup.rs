@@ -110,8 +110,11 @@ impl BackupArgs {
                 .map_or_else(|| out.write_all(piece), |image| image.append(piece))
                 .with_context(writing)
         };
-        let request =
-            BackupRequest { name: name.clone(), cow_store_bytes: self.snapshot_size.map(|size| size.0), mounted };
+        let request = BackupRequest {
+            name: name.clone(),
+            cow_store_bytes: self.snapshot_size.map(|size| size.0),
+            mounted,
+        };
         let work =
             |connection| self.receive(connection, (root, &name, source_fs.as_ref()), quiet, &mut write);
         let (summary, remarks) = run_exchange::<Backup, _>(root, &request, work)?;

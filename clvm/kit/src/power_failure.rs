@@ -58,7 +58,7 @@ pub fn power_cuts(
         }
         if unflushed.len() > 1 {
             (0..RANDOM_SUBSETS).for_each(|_| {
-                cut(SurvivingWrites::RandomSubset, &mut |_| random.next_u64().is_multiple_of(2))
+                cut(SurvivingWrites::RandomSubset, &mut |_| random.next_u64().is_multiple_of(2));
             });
         }
         number += 1;

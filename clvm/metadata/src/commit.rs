@@ -147,11 +147,7 @@ impl MetadataCommit {
             if (location.bytes <= max_bytes || is_smaller) && fits {
                 return Ok((target, location));
             }
-            Err(CommitPlanError::TooLarge {
-                bytes: location.bytes,
-                area_bytes: target.area.bytes,
-                max_bytes,
-            })
+            Err(CommitPlanError::TooLarge { bytes: location.bytes, area_bytes: target.area.bytes, max_bytes })
         };
         let targets = targets.into_iter().map(placed).collect::<Result<_, _>>()?;
         Ok(MetadataCommit { text: sectors, targets, phase: CommitPhase::Texts })

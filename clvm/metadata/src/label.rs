@@ -201,7 +201,8 @@ impl Label {
             return Err(PvLayoutError::MetadataSize(metadata_bytes));
         }
         let device_bytes = device_bytes - device_bytes % SECTOR_BYTES;
-        let too_small = |min_bytes: u64| PvLayoutError::DeviceSize { actual: device_bytes, required: min_bytes };
+        let too_small =
+            |min_bytes: u64| PvLayoutError::DeviceSize { actual: device_bytes, required: min_bytes };
         let first = if copies > 0 { metadata_bytes } else { 0 };
         let aligned = |bytes: u64| bytes.checked_next_multiple_of(alignment).ok_or(too_small(bytes));
         let metadata_end = aligned(AREAS_AT.saturating_add(first))?.saturating_add(alignment_offset);
@@ -288,7 +289,12 @@ impl Label {
         let at = u32_at(bytes, 20) as usize;
         if !(HEADER_BYTES..SECTOR_BYTES as usize).contains(&at) {
             let (found, expected) = (at as u64, HEADER_BYTES as u64);
-            return Err(LabelError::Mismatch { sector: number, field: "header offset", actual: found, expected });
+            return Err(LabelError::Mismatch {
+                sector: number,
+                field: "header offset",
+                actual: found,
+                expected,
+            });
         }
         let uuid = Uuid::from_bytes(array_at(bytes, at))
             .map_err(|error| LabelError::Uuid { sector: number, error })?;

@@ -81,7 +81,8 @@ impl ExceptionTable {
                 self.area[(at * EXCEPTION_BYTES) as usize..].fill(0);
                 return Ok(false);
             }
-            let refused = |what| CowStoreError::Exception { index: self.count, origin_chunk: old, new, problem: what };
+            let refused =
+                |what| CowStoreError::Exception { index: self.count, origin_chunk: old, new, problem: what };
             if new >= chunks || new < 2 {
                 return Err(refused("outside the store"));
             }

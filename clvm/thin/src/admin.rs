@@ -120,7 +120,8 @@ impl Pool {
         io: &mut PoolIoFn<'_>,
     ) -> Result<Arc<Pool>, PoolOpenError> {
         let total = metadata_blocks(&*metadata);
-        let small = |what, found, wanted| Err(PoolOpenError::Small { device: what, actual: found, required: wanted });
+        let small =
+            |what, found, wanted| Err(PoolOpenError::Small { device: what, actual: found, required: wanted });
         if total < BLOCKS_MIN {
             return small("metadata", total * BLOCK_BYTES as u64, BLOCKS_MIN * BLOCK_BYTES as u64);
         }

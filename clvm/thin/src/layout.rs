@@ -175,8 +175,9 @@ impl Superblock {
         if bytes.iter().all(|byte| *byte == 0) {
             return Ok(None);
         }
-        let foreign =
-            |what, found, expected| Err(PoolOpenError::Unsupported { field: what, actual: found, supported: expected });
+        let foreign = |what, found, expected| {
+            Err(PoolOpenError::Unsupported { field: what, actual: found, supported: expected })
+        };
         if u64_at(bytes, 32) != MAGIC {
             return foreign("the magic number", u64_at(bytes, 32), "27022010, or zeroes for new metadata");
         }

@@ -62,7 +62,11 @@ fn nothing_to_extend(lv: &LogicalVolume, request: &ExtendLv<'_>, requested: u32)
         }
         _ => round_up_to_stripes(lv, requested),
     };
-    if requested == old { VgChangeError::SameSize(requested, old) } else { VgChangeError::NotLarger(requested, old) }
+    if requested == old {
+        VgChangeError::SameSize(requested, old)
+    } else {
+        VgChangeError::NotLarger(requested, old)
+    }
 }
 
 /// `lvextend`: extends an LV.

@@ -101,8 +101,10 @@ pub fn from_bytes<T: Stored>(bytes: &[u8]) -> Result<T, DecodeError> {
         Some(version) => version.as_u64().ok_or_else(|| content(&"the version is not a number"))?,
     };
     let known = T::VERSION;
-    let version =
-        u32::try_from(version).ok().filter(|v| *v <= known).ok_or(DecodeError::Newer { version, max_supported: known })?;
+    let version = u32::try_from(version)
+        .ok()
+        .filter(|v| *v <= known)
+        .ok_or(DecodeError::Newer { version, max_supported: known })?;
     for version in version..known {
         fields = T::next(version, fields).map_err(|e| content(&e))?;
     }

@@ -185,8 +185,9 @@ impl Nodes {
     pub fn evict(&self, node: u32) {
         for (_, member) in lock(&self.order).evicted.iter().filter(|(lost, _)| lost.0 == node) {
             drop(
-                member
-                    .send(GroupEvent::Evicted { reason: "the other nodes continued without this node".into() }),
+                member.send(GroupEvent::Evicted {
+                    reason: "the other nodes continued without this node".into(),
+                }),
             );
         }
     }

@@ -95,7 +95,7 @@ impl Subsystem for LunStateStore {
     fn prepare(&self, context: &Arc<NodeContext>) {
         let store = ledger_store(context);
         context.state::<Membership>().subscribe(move || {
-            store.notify_cluster_joined().unwrap_or_else(|error| tracing::error!("{error}"))
+            store.notify_cluster_joined().unwrap_or_else(|error| tracing::error!("{error}"));
         });
     }
 

@@ -166,9 +166,7 @@ pub async fn handle_request(
         PeerRequest::Report { host_name: called, clock_ms, mark } => {
             value(build_report(cache, requester, &called, clock_ms, mark))
         }
-        PeerRequest::Explain(topic)
-            if requester != Requester::Guest || topic.kind == TopicKind::Target =>
-        {
+        PeerRequest::Explain(topic) if requester != Requester::Guest || topic.kind == TopicKind::Target => {
             value(explain::run(cache, topic).await?)
         }
         PeerRequest::Verify(resource) if requester == Requester::Member => {

@@ -227,8 +227,8 @@ mod tests {
             let mut arbiter = ArbitrationRules::default();
             assert_eq!(arbiter.register_resource("r0", peer), []);
             arbiter.on_group_event(&members(&[ALICE, BOB], &[ALICE, BOB], &[], &[]));
-            let actions =
-                arbiter.on_group_event(&GroupEvent::Active { incarnation: incarnation_of(me), epoch: Epoch(1) });
+            let actions = arbiter
+                .on_group_event(&GroupEvent::Active { incarnation: incarnation_of(me), epoch: Epoch(1) });
             assert_eq!(actions, [deliver_verdict(ClusterVerdict::PeerIsMember)]);
             arbiter
         })

@@ -74,8 +74,7 @@ impl PersistedConfig {
     /// # Errors
     /// The state cannot be read.
     pub fn load(root: &Root) -> Result<Option<PersistedConfig>, StateError> {
-        let Some(StateFileContents { mut config }) = state::read(&root.join(PersistedConfig::FILE))?
-        else {
+        let Some(StateFileContents { mut config }) = state::read(&root.join(PersistedConfig::FILE))? else {
             return Ok(None);
         };
         crate::config_journal::replay(root, &mut config)?;

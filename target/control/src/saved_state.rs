@@ -276,8 +276,10 @@ impl ControlState {
         }
         if !target.luns.contains_key(&0) {
             let result = self.add_controller(&mut target, backend);
-            result
-                .map_err(|refusal| RestoreError::Engine { object: format!("{} LUN 0", saved.name), refusal })?;
+            result.map_err(|refusal| RestoreError::Engine {
+                object: format!("{} LUN 0", saved.name),
+                refusal,
+            })?;
         }
         self.conf.targets.insert(saved.tid, Arc::new(target));
         Ok(())

@@ -261,7 +261,7 @@ impl Node {
                 .map(|binary| TestCommand::new(binary).args(["attach-helper", "loop-detach"]))
             {
                 Ok(detach) => {
-                    run_cleanup_command(detach.arg(device).args([&format!("plinth:{id}"), "force"]))
+                    run_cleanup_command(detach.arg(device).args([&format!("plinth:{id}"), "force"]));
                 }
                 Err(error) => eprintln!("cannot detach {}: {error:#}", device.display()),
             }

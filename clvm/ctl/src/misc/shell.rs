@@ -69,7 +69,7 @@ fn run_command(words: &[String], t: &mut Terminal<'_>) -> i32 {
             let mut text =
                 "  Available lvm commands:\n  Use 'lvm help <command>' for more information\n\n".to_owned();
             COMMANDS.iter().for_each(|command| {
-                text.push_str(&format!("  {:<15} {}\n", command.name, command.description))
+                text.push_str(&format!("  {:<15} {}\n", command.name, command.description));
             });
             t.print(&text);
         }

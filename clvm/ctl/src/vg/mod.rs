@@ -145,7 +145,7 @@ pub fn check(session: &mut CommandSession<'_, '_>) -> CommandResult {
             let written =
                 written.map_err(|e| CommandError::failed(format!("Failed to write VG {name}: {e}")))?;
             written.iter().for_each(|device| {
-                session.print_message(&format!("Updated the metadata of VG {name} on {device}."))
+                session.print_message(&format!("Updated the metadata of VG {name} on {device}."));
             });
             return Ok(());
         }

@@ -98,7 +98,7 @@ fn without_missing(
     deactivate_for_removal(session, inventory, group, &removed)?;
     session.commit(inventory, Some(group), Some(&next))?;
     removed.iter().for_each(|lv| {
-        session.print_message(&format!("Logical volume \"{}\" successfully removed.", lv.name))
+        session.print_message(&format!("Logical volume \"{}\" successfully removed.", lv.name));
     });
     session.print_message(&format!("Wrote out consistent volume group {name}."));
     Ok(())

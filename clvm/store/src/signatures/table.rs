@@ -42,7 +42,12 @@ const fn at(offset: u64, bytes: &'static [u8], name: &'static str) -> Magic {
 }
 
 const fn magic_at_end(alignment: u64, back: u64, bytes: &'static [u8], name: &'static str) -> Magic {
-    Magic { name, position: MagicPosition::End { alignment, bytes_before_end: back }, bytes, confirmation: None }
+    Magic {
+        name,
+        position: MagicPosition::End { alignment, bytes_before_end: back },
+        bytes,
+        confirmation: None,
+    }
 }
 
 const K: u64 = 1024;

@@ -251,7 +251,9 @@ fn invalid_pool_message_changes_nothing() {
             .unwrap_err()
             .contains("thin device 9 does not exist")
     );
-    assert!(tell(PoolMessage::SetTransactionId { expected: 1, new: 2 }).unwrap_err().contains("is 0, expected 1"));
+    assert!(
+        tell(PoolMessage::SetTransactionId { expected: 1, new: 2 }).unwrap_err().contains("is 0, expected 1")
+    );
     assert_eq!(tell(PoolMessage::SetTransactionId { expected: 0, new: 2 }), Ok(()));
     assert_eq!(pool.status().transaction_id, 2);
     assert_eq!(check::check(&log.borrow().bytes).0.transaction_id, 2);

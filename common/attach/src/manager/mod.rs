@@ -551,7 +551,11 @@ fn check_options_match(
         _ if !wanted.read_only && existing.read_only && !is_inherently_read_only => "read-only",
         _ => return Ok(()),
     };
-    Err(AttachmentError::OptionsDiffer { name: existing.name.clone(), difference: how, path: existing.path.clone() })
+    Err(AttachmentError::OptionsDiffer {
+        name: existing.name.clone(),
+        difference: how,
+        path: existing.path.clone(),
+    })
 }
 
 #[cfg(test)]

@@ -218,7 +218,11 @@ impl FileDevice {
         }
         let bytes = options.block_bytes;
         if !bytes.is_power_of_two() || !(512..=4096).contains(&bytes) || bytes < limits.logical {
-            return Err(FileError::BlockSize { path: path.to_owned(), bytes, device_block_bytes: limits.logical });
+            return Err(FileError::BlockSize {
+                path: path.to_owned(),
+                bytes,
+                device_block_bytes: limits.logical,
+            });
         }
         let features = Features {
             read_only: options.read_only,

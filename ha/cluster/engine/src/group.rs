@@ -297,8 +297,10 @@ mod tests {
                 MembershipEntry { queue: Arc::clone(&queue), active: true, holds_resources: true },
             );
             let why = String::new();
-            memberships
-                .deliver("g", if evicted { GroupEvent::Evicted { reason: why } } else { GroupEvent::Suspended });
+            memberships.deliver(
+                "g",
+                if evicted { GroupEvent::Evicted { reason: why } } else { GroupEvent::Suspended },
+            );
             memberships.deliver("g", GroupEvent::Ended { reason: String::new() });
             memberships.renew(None);
             assert_eq!(queue.until.load(Ordering::Acquire), 0);

@@ -77,8 +77,11 @@ impl World {
                 fence.group(cx, &all);
             }
             if epoch == 1 {
-                let hello =
-                    FenceBroadcast::Hello { epoch: Epoch(1), incarnation: Incarnation(1), failed: Vec::new() };
+                let hello = FenceBroadcast::Hello {
+                    epoch: Epoch(1),
+                    incarnation: Incarnation(1),
+                    failed: Vec::new(),
+                };
                 world.broadcasts.push_back((FAULTY_NODE, hello.encode()));
             }
             // The state that a joining node receives comes from the fuzz input.

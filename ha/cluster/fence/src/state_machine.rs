@@ -310,7 +310,8 @@ impl Fence {
         let me = view.active_members().find(|m| m.id == self.me);
         if let (Some(me), true, false, None) = (me, all, self.join_progress.is_hello_sent, &self.shared) {
             let gone = self.join_progress.failed.iter().copied().collect();
-            let broadcast = FenceBroadcast::Hello { epoch: view.id.epoch, incarnation: me.incarnation, failed: gone };
+            let broadcast =
+                FenceBroadcast::Hello { epoch: view.id.epoch, incarnation: me.incarnation, failed: gone };
             self.join_progress.is_hello_sent = true;
             self.send_broadcast(broadcast);
         }

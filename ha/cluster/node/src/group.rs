@@ -370,8 +370,10 @@ impl Groups {
                 continue;
             }
             group.active = now;
-            let event =
-                now.map_or(GroupEvent::Suspended, |(_, epoch)| GroupEvent::Active { incarnation: life(), epoch });
+            let event = now.map_or(GroupEvent::Suspended, |(_, epoch)| GroupEvent::Active {
+                incarnation: life(),
+                epoch,
+            });
             if !(group.is_leaving || group.ended) {
                 self.pending_events.push((name.clone(), event));
             }
@@ -644,7 +646,10 @@ mod tests {
         groups.evict("it was fenced");
         groups.set_active(None, own);
         let evicted = GroupEvent::Evicted { reason: "it was fenced".into() };
-        assert_eq!(events(&mut groups), [GroupEvent::Active { incarnation: own(), epoch: Epoch(3) }, evicted]);
+        assert_eq!(
+            events(&mut groups),
+            [GroupEvent::Active { incarnation: own(), epoch: Epoch(3) }, evicted]
+        );
         assert!(groups.is_release_pending() && groups.send("g", b"1") == Err(GroupSendError::NoMember));
         groups.release("g");
         assert!(!groups.is_release_pending());

@@ -69,7 +69,10 @@ impl HandshakeParams {
         let life = &remote.node_identity.incarnation;
         if (&life.cluster, life.node) != (&self.local.incarnation.cluster, self.peer.0) {
             let wanted = format!("{} ({}/{})", self.peer.1, self.local.incarnation.cluster, self.peer.0);
-            return Err(SecureStreamError::OtherNode { found: remote.node_identity.to_string(), expected: wanted });
+            return Err(SecureStreamError::OtherNode {
+                found: remote.node_identity.to_string(),
+                expected: wanted,
+            });
         }
         match &self.ended {
             // A node that is in no cluster has no incarnation that could have ended.

@@ -194,7 +194,17 @@ mod tests {
         let wait = wire::WaitEdge { waiter: claim, blocker: claim, name: name.to_vec(), age_ms: id };
         let number = random.below(5);
         let message = match random.below(14) {
-            0..3 => Message::Lock { name, id, op, mode, requested: wanted, flags, pid: 0, age_us: u64::MAX, value },
+            0..3 => Message::Lock {
+                name,
+                id,
+                op,
+                mode,
+                requested: wanted,
+                flags,
+                pid: 0,
+                age_us: u64::MAX,
+                value,
+            },
             3 => Message::Unlock { shard: family, id, op, value },
             4 => {
                 let status = crate::LockStatus::Granted;

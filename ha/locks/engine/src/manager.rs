@@ -31,8 +31,7 @@ pub(crate) fn run_on_driver<T: Send + 'static>(
     call: impl FnOnce(&mut Driver, Mono) -> T + Send + 'static,
 ) -> Result<T, LockManagerError> {
     let (sender, receiver) = sync_channel(1);
-    let call =
-        DriverInput::Call(Box::new(move |driver, now| drop(sender.try_send(call(driver, now)))));
+    let call = DriverInput::Call(Box::new(move |driver, now| drop(sender.try_send(call(driver, now)))));
     inbox.send(call).map_err(|_| LockFailure::NoReply)?;
     receiver.recv_timeout(DRIVER_REPLY_TIMEOUT).map_err(|_| LockFailure::NoReply.into())
 }

@@ -215,7 +215,11 @@ fn finish_move(
     let root = &catalog.rm.resources[service.resources.start].name;
     let owner = agreed.state.running.keys().find(|instance| instance.resource == *root);
     let stays = owner.filter(|_| service.tree.is_some()).map(|instance| instance.node);
-    Some(ManagerMessage::MoveFinished { generation: agreed.generation, service: service.name.clone(), pin_to: stays })
+    Some(ManagerMessage::MoveFinished {
+        generation: agreed.generation,
+        service: service.name.clone(),
+        pin_to: stays,
+    })
 }
 
 /// Drops the state for names that are no longer configured, so that it cannot affect a future service or resource with the same

@@ -251,8 +251,12 @@ impl Handshake {
                     let hello = Hello::Features(self.config.offer).encode();
                     self.actions.push_back(HandshakeAction::Send(pair.data, hello));
                     let until = now + self.config.ping_timeout * 4;
-                    self.stage =
-                        HandshakeStage::Negotiating { pair, negotiation: Negotiation::new(), until, is_meta_closed: false };
+                    self.stage = HandshakeStage::Negotiating {
+                        pair,
+                        negotiation: Negotiation::new(),
+                        until,
+                        is_meta_closed: false,
+                    };
                 }
             }
             HandshakeStage::Negotiating { negotiation, until, is_meta_closed: broken, .. }

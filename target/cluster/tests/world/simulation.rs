@@ -598,7 +598,8 @@ impl Simulation {
                 }
                 IoOp::Write { offset, bufs, .. } => {
                     let (to, bytes) = (&mut self.disk[offset as usize..], bufs.iter().flat_map(|b| b.iter()));
-                    self.observations.push_back(Observation::Write { id: running.id, overwritten: number(to) });
+                    self.observations
+                        .push_back(Observation::Write { id: running.id, overwritten: number(to) });
                     to.iter_mut().zip(bytes).for_each(|(to, from)| *to = *from);
                 }
                 _ => {}

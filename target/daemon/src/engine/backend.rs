@@ -91,8 +91,7 @@ impl EngineBackend {
         let mut all: HashMap<LunHandle, Vec<NexusStats>> = HashMap::new();
         let ended =
             self.shared.units().into_iter().filter_map(|u| Some((u.handle, u.ended_session_totals.view()?)));
-        let active =
-            self.query_workers(|reply| WorkerMessage::AllStats { reply }).into_iter().flatten();
+        let active = self.query_workers(|reply| WorkerMessage::AllStats { reply }).into_iter().flatten();
         ended.chain(active).for_each(|(unit, stats)| all.entry(unit).or_default().push(stats));
         all
     }
@@ -406,9 +405,7 @@ impl Backend for EngineBackend {
     }
 
     fn is_busy(&self, handle: LunHandle) -> bool {
-        self.query_workers(|reply| WorkerMessage::CountTasks { unit: handle, reply })
-            .iter()
-            .any(|&n| n > 0)
+        self.query_workers(|reply| WorkerMessage::CountTasks { unit: handle, reply }).iter().any(|&n| n > 0)
     }
 
     fn close_lun(&mut self, handle: LunHandle) -> Result<(), MgmtError> {
@@ -464,8 +461,7 @@ impl Backend for EngineBackend {
     }
 
     fn drop_connection(&mut self, tid: Tid, sid: u64, cid: u32) -> Result<(), MgmtError> {
-        let replies =
-            self.query_workers(|reply| WorkerMessage::DropConnection { tid, sid, cid, reply });
+        let replies = self.query_workers(|reply| WorkerMessage::DropConnection { tid, sid, cid, reply });
         match replies.iter().find(|(session, _)| *session) {
             None => Err(TgtError::NoSession.into()),
             Some((_, false)) => Err(TgtError::NoConnection.into()),

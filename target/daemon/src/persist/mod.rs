@@ -64,7 +64,9 @@ pub enum PersistError {
 impl From<StateError> for PersistError {
     fn from(e: StateError) -> Self {
         match e {
-            StateError::Io { path, operation: what, source } => PersistError::Io { path, operation: what, source },
+            StateError::Io { path, operation: what, source } => {
+                PersistError::Io { path, operation: what, source }
+            }
             StateError::Corrupt { path, damage } => PersistError::Corrupt { path, damage },
         }
     }

@@ -45,7 +45,11 @@ impl ConfigStore {
         let path = path.into();
         if let Some(dir) = path.parent() {
             let what = "create the directory";
-            state::make_dir(dir).map_err(|source| PersistError::Io { path: dir.to_owned(), operation: what, source })?;
+            state::make_dir(dir).map_err(|source| PersistError::Io {
+                path: dir.to_owned(),
+                operation: what,
+                source,
+            })?;
         }
         let changes_path = path.with_extension("changes");
         Ok(ConfigStore { path, changes_path, base: None, changes: None })

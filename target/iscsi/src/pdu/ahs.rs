@@ -55,7 +55,9 @@ impl<'a> Ahs<'a> {
                     return invalid_field("AHSLength of a bidirectional read length must be 5");
                 }
                 _ => {
-                    return invalid_field("AHSType must be 1 (extended CDB) or 2 (bidirectional read length)");
+                    return invalid_field(
+                        "AHSType must be 1 (extended CDB) or 2 (bidirectional read length)",
+                    );
                 }
             }
             rest = rest.get((3 + len).next_multiple_of(4)..).unwrap_or_default();

@@ -98,7 +98,7 @@ impl KindRun {
             for test in tests.iter().filter(|t| t.split('.').next() == Some(suite)) {
                 match known_results::not_applicable(test, self.kind) {
                     Some(reason) => {
-                        drop(self.column.insert(test.clone(), TestOutcome::NotApplicable(reason)))
+                        drop(self.column.insert(test.clone(), TestOutcome::NotApplicable(reason)));
                     }
                     None => pending.push(test.clone()),
                 }

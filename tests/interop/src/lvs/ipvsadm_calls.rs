@@ -38,7 +38,7 @@ pub fn compare(stock: &Transcript, ours: &Transcript) -> Result<()> {
         let has_same_status = stock.lines().next() == ours.lines().next();
         match reason {
             Some(reason) if stock == ours => {
-                faults += &format!("\n  {call}: identical, but should differ: {reason}")
+                faults += &format!("\n  {call}: identical, but should differ: {reason}");
             }
             Some(reason) if has_same_status != reason.starts_with("status:") => {}
             None if stock == ours => {}

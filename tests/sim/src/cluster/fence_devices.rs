@@ -161,10 +161,16 @@ impl ClusterSim {
         match condition {
             DeviceCondition::Hung if fakes_success => self.push(after, answer(Ok(()))),
             DeviceCondition::Working => {
-                self.push(after, ClusterEvent::Effect { by, incarnation, run: run.clone(), reply_delay: after });
+                self.push(
+                    after,
+                    ClusterEvent::Effect { by, incarnation, run: run.clone(), reply_delay: after },
+                );
             }
             DeviceCondition::RepliesLate => {
-                self.push(after, ClusterEvent::Effect { by, incarnation, run: run.clone(), reply_delay: limit });
+                self.push(
+                    after,
+                    ClusterEvent::Effect { by, incarnation, run: run.clone(), reply_delay: limit },
+                );
             }
             DeviceCondition::Fails => self.push(after, answer(Err("no route to host".to_owned()))),
             DeviceCondition::Hung => {}

@@ -67,9 +67,10 @@ impl Director {
         let peer = |ip: &IpAddr| SocketAddr::new(*ip, address(node).port());
         let reach = match instance.peers.is_empty() {
             true => SyncTransport::Group { interface: INTERFACE.into(), address: IPVS_SYNC_GROUP, ttl: 1 },
-            false => {
-                SyncTransport::Peers { local: address(node), peers: instance.peers.iter().map(peer).collect() }
-            }
+            false => SyncTransport::Peers {
+                local: address(node),
+                peers: instance.peers.iter().map(peer).collect(),
+            },
         };
         let mut vrrp = lvs_vrrp::VrrpStateMachine::default();
         vrrp.set(&VrrpConfig { instances: vec![instance.clone()], ..VrrpConfig::default() }, now);

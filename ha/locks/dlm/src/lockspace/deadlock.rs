@@ -119,7 +119,10 @@ impl Lockspace {
         let (waits, released) = self.wait_edges(now);
         for waits in waits.chunks(WAITS_PER_MESSAGE) {
             let waits = waits.to_vec();
-            self.send_message(to, &Message::WaitEdges { number, is_last: false, edges: waits, released: Vec::new() });
+            self.send_message(
+                to,
+                &Message::WaitEdges { number, is_last: false, edges: waits, released: Vec::new() },
+            );
         }
         for released in released.chunks(WAITS_PER_MESSAGE) {
             let released = released.to_vec();

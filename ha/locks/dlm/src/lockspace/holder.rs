@@ -123,9 +123,15 @@ impl Lockspace {
         let awaits_grant = lock.is_awaiting_grant();
         let value = known_value.filter(|_| mode.is_some());
         let wanted = Some(wanted).filter(|_| awaits_grant);
-        self.send_message(to, &Message::Lock { name, id, op, mode, requested: wanted, flags, pid, age_us, value });
+        self.send_message(
+            to,
+            &Message::Lock { name, id, op, mode, requested: wanted, flags, pid, age_us, value },
+        );
         if let (PendingOp::Release, Some(wanted)) = (pending, mode) {
-            self.send_message(to, &Message::Convert { shard: family, id, op, requested: wanted, flags, value: None });
+            self.send_message(
+                to,
+                &Message::Convert { shard: family, id, op, requested: wanted, flags, value: None },
+            );
         }
         if awaits_grant && marks & CANCELLED != 0 {
             self.send_message(to, &Message::Cancel { shard: family, id, op });

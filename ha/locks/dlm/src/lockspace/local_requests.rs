@@ -138,7 +138,8 @@ impl Lockspace {
                 self.core.enqueue(l, LockQueue::Granted, false);
             }
             let master = self.shards[usize::from(family)].master;
-            let message = Message::Convert { shard: family, id: lock.0, op, requested: mode, flags, value: written };
+            let message =
+                Message::Convert { shard: family, id: lock.0, op, requested: mode, flags, value: written };
             self.send_message(master, &message);
         }
         Ok(self.reply(lock.0))

@@ -92,7 +92,10 @@ impl Lockspace {
         if is_new && self.core.lock_count >= LOCKS_MAX {
             let ReportedLock { id, op, .. } = *reported;
             let (status, mode) = (LockStatus::Full, None);
-            self.send_message(from.1, &Message::Done { shard: family, id, op, status, mode, status_flags: 0, value: None });
+            self.send_message(
+                from.1,
+                &Message::Done { shard: family, id, op, status, mode, status_flags: 0, value: None },
+            );
             return;
         }
         let r = self.core.find_or_create_resource(&name, family);
@@ -176,7 +179,10 @@ impl Lockspace {
 
     fn send_unlock_reply(&mut self, to: NodeId, (family, id, op): (u16, u64, u32)) {
         let (status, mode) = (LockStatus::Unlocked, None);
-        self.send_message(to, &Message::Done { shard: family, id, op, status, mode, status_flags: 0, value: None });
+        self.send_message(
+            to,
+            &Message::Done { shard: family, id, op, status, mode, status_flags: 0, value: None },
+        );
     }
 
     /// Handles a resent unlock, which the previous master may or may not have received. Its value counts unless a newer one was

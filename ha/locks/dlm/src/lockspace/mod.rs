@@ -365,7 +365,10 @@ impl Lockspace {
     fn send_completion(&mut self, done: &RequestDone) {
         let RequestDone { shard: family, id, op, status, mode, status_flags: marks, .. } = *done;
         let value = Some(done.value).filter(|v| status == LockStatus::Granted && (v.number > 0 || !v.valid));
-        self.notify_holder(done.holder, &Message::Done { shard: family, id, op, status, mode, status_flags: marks, value });
+        self.notify_holder(
+            done.holder,
+            &Message::Done { shard: family, id, op, status, mode, status_flags: marks, value },
+        );
     }
 
     fn reply(&mut self, id: u64) -> LockReply {

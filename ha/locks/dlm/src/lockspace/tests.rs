@@ -37,8 +37,10 @@ impl Nodes {
         self.all.push(Some(Lockspace::new(LockspaceConfig { me: incarnation_of(node).node, id: 1, tail })));
         self.members(vec![incarnation_of(node)], &[]);
         let now = self.now;
-        self.node(node)
-            .handle_group_event(now, &GroupEvent::Active { incarnation: incarnation_of(node), epoch: Epoch(1) });
+        self.node(node).handle_group_event(
+            now,
+            &GroupEvent::Active { incarnation: incarnation_of(node), epoch: Epoch(1) },
+        );
         self.node(node).handle_lease(now, Mono::NEVER);
         self.deliver_all();
         assert!(self.events.contains(&(node, LockEvent::Joined)));
@@ -345,9 +347,10 @@ fn suspended_master_does_not_refuse_free_lock() {
         nodes.deliver(&GroupEvent::Fenced(incarnation_of(2)));
         nodes.events.clear();
         assert_eq!(nodes.lock(1 - master, &name, Mode::Ex, Flags::NOQUEUE), None);
-        nodes
-            .node(master)
-            .handle_group_event(now, &GroupEvent::Active { incarnation: incarnation_of(master), epoch: Epoch(2) });
+        nodes.node(master).handle_group_event(
+            now,
+            &GroupEvent::Active { incarnation: incarnation_of(master), epoch: Epoch(2) },
+        );
         nodes.deliver_all();
         let ends = nodes.events.iter().filter_map(|(node, event)| match event {
             LockEvent::Done(done) => Some((*node, done.status)),

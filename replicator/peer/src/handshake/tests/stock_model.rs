@@ -221,7 +221,12 @@ impl StockNodeModel {
         self.actions.extend(self.backlog.drain(..).map(HandshakeAction::Close));
         self.actions.push_back(HandshakeAction::Send(pair.data, Hello::Features(self.config.offer).encode()));
         let until = now + self.config.ping_timeout * 4;
-        let stage = HandshakeStage::Negotiating { pair, negotiation: Negotiation::new(), until, is_meta_closed: false };
+        let stage = HandshakeStage::Negotiating {
+            pair,
+            negotiation: Negotiation::new(),
+            until,
+            is_meta_closed: false,
+        };
         let config = self.config.clone();
         let talk = Handshake { config, integrity: None, stage, actions: VecDeque::new() };
         self.phase = StockPhase::Negotiating(Box::new(talk));

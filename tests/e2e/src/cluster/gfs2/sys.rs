@@ -88,7 +88,7 @@ pub fn interrupt(thread: i32) -> io::Result<()> {
     // SAFETY: an all-zero `sigaction` is a valid action without flags, and the handler does nothing.
     unsafe {
         let mut action: libc::sigaction = std::mem::zeroed();
-        action.sa_sigaction = nothing as *const () as usize;
+        action.sa_sigaction = ignore_signal as *const () as usize;
         checked(libc::sigaction(libc::SIGUSR1, &raw const action, null_mut()))?;
         checked(libc::syscall(libc::SYS_tgkill, libc::getpid(), thread, libc::SIGUSR1)).map(drop)
     }

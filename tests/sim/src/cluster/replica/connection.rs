@@ -131,9 +131,10 @@ impl ReplicaSim {
         let last = &mut line.arrivals[to][usize::from(data)];
         *last = (cluster.time.now() + late).max(*last);
         line.sockets[to][usize::from(data)].push_back(wire);
-        cluster
-            .time
-            .at(*last, super::ClusterEvent::Replica(ReplicaEvent::PacketArrived { to, connection: number, data }));
+        cluster.time.at(
+            *last,
+            super::ClusterEvent::Replica(ReplicaEvent::PacketArrived { to, connection: number, data }),
+        );
     }
 
     pub fn deliver_packet(&mut self, cluster: &mut ClusterSim, to: usize, line: u32, data: bool) {
@@ -150,7 +151,8 @@ impl ReplicaSim {
             return cluster.plan(us(200), ReplicaEvent::PacketArrived { to, connection: line, data });
         }
         if !self.carries(cluster, 1 - to) {
-            return cluster.plan(RETRANSMIT_INTERVAL, ReplicaEvent::PacketArrived { to, connection: line, data });
+            return cluster
+                .plan(RETRANSMIT_INTERVAL, ReplicaEvent::PacketArrived { to, connection: line, data });
         }
         let socket = self.lines.get_mut(&line).map(|line| &mut line.sockets[to][usize::from(data)]);
         let now = cluster.time.now();
@@ -176,9 +178,10 @@ impl ReplicaSim {
         let Some(line) = live.connection.take().or(live.greets.take()) else { return };
         let last = self.lines.get(&line).map(|line| line.arrivals[1 - node]);
         let last = last.into_iter().flatten().max().unwrap_or(now).max(now);
-        cluster
-            .time
-            .at(last + us(50), super::ClusterEvent::Replica(ReplicaEvent::Closed { node: 1 - node, connection: line }));
+        cluster.time.at(
+            last + us(50),
+            super::ClusterEvent::Replica(ReplicaEvent::Closed { node: 1 - node, connection: line }),
+        );
         self.drop_connection(Some(line), node);
         if was_connected {
             cluster.trace.log(now, format_args!("replica {node}: closes connection {line}"));

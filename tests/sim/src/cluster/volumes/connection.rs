@@ -96,8 +96,10 @@ impl VolumeSim {
         let (flight, last) = Default::default();
         self.lines.all.insert(line, DlmConnection { ends: [node, peer], flight, last, stalled_since: None });
         let after = self.random.time(us(50), us(5000));
-        cluster
-            .schedule_volume_event(after, VolumeEvent::Accept { node: peer, incarnation, peer: node, connection: line });
+        cluster.schedule_volume_event(
+            after,
+            VolumeEvent::Accept { node: peer, incarnation, peer: node, connection: line },
+        );
         self.establish(cluster, node, peer, line);
     }
 

@@ -56,7 +56,8 @@ impl VolumeSim {
                 VolumeEvent::WriteCompleted { node, incarnation, number, succeeded: false },
             );
             let subject = write.writer;
-            cluster.push(super::super::MS, super::ClusterEvent::Refused { node, incarnation, fenced: subject });
+            cluster
+                .push(super::super::MS, super::ClusterEvent::Refused { node, incarnation, fenced: subject });
             return;
         }
         let longest = if self.random.one_in(40) { WRITE_LATENCY_MAX } else { super::super::MS };
