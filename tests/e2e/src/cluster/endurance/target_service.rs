@@ -181,7 +181,7 @@ impl<'w> TargetService<'w> {
             (NodeFault::Terminate, _) => self.pair.node_mut(victim).stop()?,
             (NodeFault::Pause, _) => self.paused = Some(PauseGuard::new(self.pair.node(victim).pid()?)?),
             (NodeFault::LinkCut, _) => {
-                self.star.drop_traffic(&pairs_between(&[Host(victim)], &[Host(other), WITNESS_HOST]))?
+                self.star.drop_traffic(&pairs_between(&[Host(victim)], &[Host(other), WITNESS_HOST]))?;
             }
             (NodeFault::ReplicationLinkCut, _) => {
                 self.star.close(&[REPLICATION_PORT])?;

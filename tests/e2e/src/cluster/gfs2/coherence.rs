@@ -99,7 +99,7 @@ impl Descriptors {
                 same(&buffer[..read], &model[at.min(size)..(at + len).min(size)], at)?;
             }
             Call::Write => {
-                self.file.write_all_at(bytes, at as u64).map(|()| write_to_model(model, at, bytes))?
+                self.file.write_all_at(bytes, at as u64).map(|()| write_to_model(model, at, bytes))?;
             }
             Call::SeekEndAndWrite => {
                 let end = self.file.seek(SeekFrom::End(0))?;
