@@ -21,7 +21,7 @@ const UNSYNCED_BYTES_MAX: u64 = 256 << 20;
 
 /// Returns the directory that contains a file.
 pub fn parent_directory(path: &Path) -> &Path {
-    path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
+    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
 /// A sparse file that is being written and does not have its final name yet.

@@ -78,13 +78,13 @@ impl Simulation {
         self.position += 1;
         let all = self.nodes.iter().filter(|(_, n)| !n.has_failed).map(|(id, _)| *id).collect();
         let lost = self.nodes.iter().filter(|(_, n)| n.has_failed).map(|(id, _)| *id).collect::<Vec<_>>();
-        let feared = lost.into_iter().map(|id| self.incarnation(id)).collect();
+        let awaiting_fence = lost.into_iter().map(|id| self.incarnation(id)).collect();
         self.deliver(&GroupEvent::Members(GroupMembers {
             position: self.position,
             all,
             joined,
             left,
-            awaiting_fence: feared,
+            awaiting_fence,
         }));
     }
 

@@ -194,7 +194,7 @@ fn origin_and_snapshots_are_activated_and_deactivated_together() {
     ] {
         host.ok(line);
         let (_, body) =
-            std::mem::take(&mut *lock(&daemon.0)).into_iter().find(|(asked, _)| asked == op).unwrap();
+            std::mem::take(&mut *lock(&daemon.0)).into_iter().find(|(name, _)| name == op).unwrap();
         let mut volumes: Vec<String> = serde_json::from_value(body["volumes"].clone()).unwrap();
         volumes.sort();
         assert_eq!(volumes, ["before", "home"], "{line}");

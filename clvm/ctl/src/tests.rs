@@ -157,8 +157,8 @@ fn foreign_groups_are_skipped_and_refused_if_named() {
         assert_eq!((code, err.as_str()), (0, ""), "{report}");
     }
     let (code, out, err) = host.run_with_input(&format!("vgs {web2} vg"), "");
-    let words = "  Cannot access VG vg with system ID web1 with local system ID web2.\n";
-    assert_eq!((code, out.as_str(), err.as_str()), (5, "", words));
+    let expected = "  Cannot access VG vg with system ID web1 with local system ID web2.\n";
+    assert_eq!((code, out.as_str(), err.as_str()), (5, "", expected));
     host.run_with_input(&format!("lvcreate {web1} -an -l1 -n data vg"), "");
     assert_eq!(host.run_ok(&format!("pvscan {web2} --cache -aay")), "");
     assert!(
@@ -213,8 +213,8 @@ fn disk_and_metadata_backup_problems_are_reported() {
     let host = TestHost::new(2);
     host.run_ok("vgcreate vg %0 %1");
     std::fs::File::options().write(true).open(host.disk(0)).unwrap().set_len(48 << 20).unwrap();
-    let words = "has size of 98304 sectors which is smaller than corresponding PV size of 131072 sectors. Was device resized?";
-    assert!(host.run_with_input("vgs", "").2.contains(&format!("/disks/0 {words}")));
+    let expected = "has size of 98304 sectors which is smaller than corresponding PV size of 131072 sectors. Was device resized?";
+    assert!(host.run_with_input("vgs", "").2.contains(&format!("/disks/0 {expected}")));
     // The archive directory cannot be created, and an editor has added a byte order mark to lvm.conf.
     let host = TestHost::new(1);
     let conf = host.test_dir.text("/etc/lvm/lvm.conf");
@@ -255,8 +255,8 @@ fn vgck_warns_of_interrupted_commit_but_succeeds() {
             .for_each(|write| looked.devices[write.device].write(write.offset, &write.bytes).unwrap());
     }
     let (code, out, err) = host.run_with_input("vgck vg", "");
-    let words = "  WARNING: VG vg: /disks/0, metadata area 1: the commit of seqno 2 was interrupted and never took effect.\n";
-    assert_eq!((code, out.as_str(), err.as_str()), (0, "", words));
+    let expected = "  WARNING: VG vg: /disks/0, metadata area 1: the commit of seqno 2 was interrupted and never took effect.\n";
+    assert_eq!((code, out.as_str(), err.as_str()), (0, "", expected));
     host.run_ok("vgchange --addtag new vg");
     host.run_ok("vgck vg");
 }
@@ -342,8 +342,8 @@ fn new_metadata_volumes_are_zeroed() {
                 .filter(|page| page.iter().all(|byte| *byte == 0))
                 .count()
         };
-        let places = if line.contains("raid1") { 2 } else { 1 };
-        assert_eq!(disks.iter().map(zeroes).sum::<usize>(), places * 16, "{line}");
+        let copies = if line.contains("raid1") { 2 } else { 1 };
+        assert_eq!(disks.iter().map(zeroes).sum::<usize>(), copies * 16, "{line}");
     }
 }
 
@@ -496,11 +496,11 @@ fn locking_type_is_set_and_honored() {
     };
     let (code, _, err) = change("");
     assert_eq!((code, err.contains("Falling back to local file-based locking")), (0, true), "{err}");
-    for (settings, words) in
+    for (settings, expected) in
         [("fallback_to_local_locking=0", "not in a cluster"), ("locking_type=4", "read-only")]
     {
         let (code, _, err) = change(settings);
-        assert_eq!((code, err.contains(words)), (5, true), "{err}");
+        assert_eq!((code, err.contains(expected)), (5, true), "{err}");
     }
     host.run_ok("lvmconf --disable-cluster");
     host.run_ok("vgchange --deltag a vg");
@@ -633,7 +633,7 @@ impl ControlHandler for MockDaemon {
         _: &mut dyn FnMut(Value),
     ) -> Result<Value, Failure> {
         self.requests.lock().unwrap_or_else(PoisonError::into_inner).push(op.to_owned());
-        self.handle_request(op, body).map_err(|words| Failure::new(api::REFUSED, words))
+        self.handle_request(op, body).map_err(|message| Failure::new(api::REFUSED, message))
     }
 }
 

@@ -15,7 +15,7 @@ const SIZE: u64 = 4 << 20;
 /// The mapping is inconsistent.
 pub fn fuzz(input: &[u8]) {
     // The disk is the input followed by zeroes, because most of a store is empty.
-    let mut io = |ask: StoreRequest<'_>| match ask {
+    let mut io = |request: StoreRequest<'_>| match request {
         StoreRequest::Read(at, _) if at >= SIZE => Err(IoError::at(IoErrorKind::OutOfRange, at)),
         StoreRequest::Read(at, len) => {
             let mut bytes = Buf::zeroed(len);
@@ -27,14 +27,14 @@ pub fn fuzz(input: &[u8]) {
     };
     let device = Arc::new(MemoryDevice::new(SIZE, SECTOR_BYTES as u32));
     let Ok(store) = CowStore::open(device, SIZE, 8, &mut io) else { return };
-    let figures = store.usage();
-    assert!(figures.metadata_bytes <= figures.used_bytes, "{figures:?}");
+    let usage = store.usage();
+    assert!(usage.metadata_bytes <= usage.used_bytes, "{usage:?}");
     let pieces = store.pieces(0, SIZE);
-    assert_eq!(pieces.is_ok(), figures.health == StoreValidity::Valid, "{figures:?}");
+    assert_eq!(pieces.is_ok(), usage.health == StoreValidity::Valid, "{usage:?}");
     let mut next = 0;
     for piece in pieces.unwrap_or_default() {
         assert!(piece.at == next && piece.len > 0, "{piece:?} after {next}");
-        assert!(piece.store_offset.is_none_or(|place| place + piece.len <= SIZE), "{piece:?}");
+        assert!(piece.store_offset.is_none_or(|offset| offset + piece.len <= SIZE), "{piece:?}");
         next += piece.len;
     }
     // Remove all exceptions, as a merge does.

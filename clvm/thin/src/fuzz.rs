@@ -13,9 +13,9 @@ const DATA_BYTES: u64 = 512 << 16;
 
 /// Performs a pool's I/O on this buffer.
 fn io(metadata: &RefCell<Vec<u8>>) -> Box<PoolIoFn<'_>> {
-    Box::new(|ask| {
+    Box::new(|request| {
         let mut bytes = metadata.borrow_mut();
-        match ask {
+        match request {
             PoolIoRequest::Read(at, len) => {
                 let found = bytes.get(at as usize..at as usize + len);
                 return found.map(Buf::copy_of).ok_or(IoError::at(IoErrorKind::OutOfRange, at));
@@ -38,12 +38,13 @@ fn open(metadata: &RefCell<Vec<u8>>) -> Option<Arc<Pool>> {
 fn exercise(pool: &Pool, io: &mut PoolIoFn<'_>) {
     for volume in 1..4 {
         for block in [0, 7, 150, 151, 9000] {
-            let Ok(Some(place)) = pool.until_done(io, |pool| pool.write().reserve(volume, block)) else {
+            let Ok(Some(reservation)) = pool.until_done(io, |pool| pool.write().reserve(volume, block))
+            else {
                 continue;
             };
-            assert!(place.data < DATA_BYTES >> 16, "allocated a data block beyond the device");
+            assert!(reservation.data < DATA_BYTES >> 16, "allocated a data block beyond the device");
             // An error is expected if the metadata is corrupt.
-            drop(pool.until_done(io, |pool| pool.write().map(&place)));
+            drop(pool.until_done(io, |pool| pool.write().map(&reservation)));
         }
         drop(pool.until_done(io, |pool| pool.write().unmap(volume, 100..160)));
     }
@@ -58,8 +59,8 @@ fn valid_pool_image() -> Vec<u8> {
             drop(pool.execute_message(message, &mut io));
         }
         for block in 0..300 {
-            if let Ok(Some(place)) = pool.until_done(&mut io, |pool| pool.write().reserve(1, block)) {
-                drop(pool.until_done(&mut io, |pool| pool.write().map(&place)));
+            if let Ok(Some(reservation)) = pool.until_done(&mut io, |pool| pool.write().reserve(1, block)) {
+                drop(pool.until_done(&mut io, |pool| pool.write().map(&reservation)));
             }
         }
         for volume in 3..7 {

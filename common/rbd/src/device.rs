@@ -48,12 +48,12 @@ impl Device {
         let image = Arc::new(Image::open(address, Box::new(move || _ = waker.try_send(())))?);
         let read_only = address.snapshot.is_some();
         let features = Features { read_only, discard: !read_only, ..Features::default() };
-        let (geometry, home, timeout) =
+        let (geometry, reactor, timeout) =
             (geometry(image.size()?), ReactorThread::start("rbd")?, address.timeout);
-        let served = ServedDevice::new(name, &home, geometry, features);
+        let served = ServedDevice::new(name, &reactor, geometry, features);
         let device = Device {
             served,
-            reactor: home,
+            reactor,
             timeout,
             health: Arc::default(),
             is_closed: Arc::default(),
@@ -64,11 +64,11 @@ impl Device {
         device.reactor.install(REACTOR_START_TIMEOUT, move |context, _| {
             Ok(RbdDriver::new(context.ring(), image_and_served, timeout, published_health))
         })?;
-        let (served, home, is_closed) =
+        let (served, reactor, is_closed) =
             (Arc::clone(&device.served), device.reactor.clone(), Arc::clone(&device.is_closed));
         task::detach("rbd-keeper", move || {
             track_image_size(&image, &served, &wakeups, &is_closed);
-            home.join();
+            reactor.join();
             drop(image);
             drop(lifetime_guard);
         })?;

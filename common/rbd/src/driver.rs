@@ -111,8 +111,8 @@ impl RbdDriver {
         self.health = health;
         *self.published_health.lock().unwrap_or_else(PoisonError::into_inner) = health;
         match health.problem(self.timeout) {
-            Some(trouble) => {
-                tracing::warn!(device = %self.served.name(), reason = %trouble, "the Ceph image is unhealthy");
+            Some(problem) => {
+                tracing::warn!(device = %self.served.name(), reason = %problem, "the Ceph image is unhealthy");
             }
             None => tracing::info!(device = %self.served.name(), "the Ceph cluster is responding again"),
         }

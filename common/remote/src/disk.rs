@@ -109,7 +109,7 @@ impl RemoteDisk {
 
     /// Returns the disk's status.
     pub fn view(&self) -> RemoteDiskStatus {
-        let trouble = match &self.backend {
+        let problem = match &self.backend {
             Backend::Nbd(device) => device.problem(),
             Backend::Rbd(device) => device.problem(),
         };
@@ -118,7 +118,7 @@ impl RemoteDisk {
             names,
             description: self.description.clone(),
             size_bytes: self.geometry().size_bytes,
-            problem: trouble,
+            problem,
         }
     }
 

@@ -30,10 +30,10 @@ impl Checker<'_> {
         let table = self.files.read_all(at);
         let table = self.record_corruption(table)?.unwrap_or_default();
         let mut leaves: Vec<(u64, u32, u32)> = Vec::new();
-        for (place, leaf) in (0..).zip(pointers(&table)) {
+        for (slot, leaf) in (0..).zip(pointers(&table)) {
             match leaves.last_mut() {
                 Some((last, _, count)) if *last == leaf => *count += 1,
-                _ => leaves.push((leaf, place, 1)),
+                _ => leaves.push((leaf, slot, 1)),
             }
         }
         Ok(leaves)
@@ -45,7 +45,7 @@ impl Checker<'_> {
             return Ok(0);
         }
         let mut count = 0;
-        for (leaf, place, pointers) in self.table(at)? {
+        for (leaf, slot, pointers) in self.table(at)? {
             let mut next = leaf;
             while next != 0 || next == leaf {
                 if !self.claim(at, "a pointer to a leaf", next, BlockState::Used) {
@@ -59,10 +59,9 @@ impl Checker<'_> {
                     break;
                 }
                 let wanted = 1u32 << dinode.depth.saturating_sub(head.depth).min(17);
-                if next == leaf && (pointers != wanted || place % wanted != 0) {
-                    let expected = format!(
-                        "must match the leaf's {pointers} hash table slots, starting at slot {place}"
-                    );
+                if next == leaf && (pointers != wanted || slot % wanted != 0) {
+                    let expected =
+                        format!("must match the leaf's {pointers} hash table slots, starting at slot {slot}");
                     self.report_fault(next, "lf_depth", head.depth.into(), expected);
                 }
                 next = head.next;
@@ -115,7 +114,7 @@ impl Checker<'_> {
         found: &mut FoundEntries,
     ) -> Result<(), FsReadError> {
         let mut done = HashSet::new();
-        for (leaf, place, _) in self.table(at)? {
+        for (leaf, slot, _) in self.table(at)? {
             let mut next = leaf;
             while next != 0 && next < self.blocks && done.insert(next) {
                 let block = self.files.block(next)?;
@@ -124,7 +123,7 @@ impl Checker<'_> {
                 }
                 let head = Leaf::read(&block);
                 let depth = head.depth.min(dinode.depth);
-                let prefix = (place >> (dinode.depth - depth), depth);
+                let prefix = (slot >> (dinode.depth - depth), depth);
                 let before = found.entries;
                 self.names(at, parent, &DirentBlock { at: next, prefix }, &block, Leaf::BYTES, found)?;
                 let here = found.entries - before;
@@ -141,21 +140,26 @@ impl Checker<'_> {
         &mut self,
         directory: u64,
         parent: u64,
-        place: &DirentBlock,
+        dirent_block: &DirentBlock,
         block: &[u8],
         start: usize,
         found: &mut FoundEntries,
     ) -> Result<(), FsReadError> {
-        for entry in dirents::entries(place.at, block, start) {
+        for entry in dirents::entries(dirent_block.at, block, start) {
             match entry {
                 Ok(entry) if entry.is_used() => {
                     found.entries += 1;
-                    self.name(directory, parent, place, &entry)?;
+                    self.name(directory, parent, dirent_block, &entry)?;
                     if !found.names.insert(entry.name.to_vec()) {
                         let name = String::from_utf8_lossy(entry.name);
                         let expected =
                             format!("belongs to a duplicate directory entry: {}", name.escape_debug());
-                        self.report_fault(place.at, "the name hash", entry.dirent.hash.into(), expected);
+                        self.report_fault(
+                            dirent_block.at,
+                            "the name hash",
+                            entry.dirent.hash.into(),
+                            expected,
+                        );
                     }
                 }
                 Ok(_) => {}
@@ -172,16 +176,16 @@ impl Checker<'_> {
         &mut self,
         directory: u64,
         parent: u64,
-        place: &DirentBlock,
+        dirent_block: &DirentBlock,
         entry: &ParsedDirent<'_>,
     ) -> Result<(), FsReadError> {
         let dirent = entry.dirent;
-        let (hash, (prefix, bits)) = (dirents::hash(entry.name), place.prefix);
+        let (hash, (prefix, bits)) = (dirents::hash(entry.name), dirent_block.prefix);
         if dirent.hash != hash {
-            self.report_fault(place.at, "de_hash", dirent.hash.into(), format!("must be {hash}"));
+            self.report_fault(dirent_block.at, "de_hash", dirent.hash.into(), format!("must be {hash}"));
         } else if bits > 0 && hash >> (32 - u32::from(bits)) != prefix {
             let expected = format!("must start with the leaf's {bits}-bit prefix {prefix:#x}");
-            self.report_fault(place.at, "de_hash", hash.into(), expected);
+            self.report_fault(dirent_block.at, "de_hash", hash.into(), expected);
         }
         let dot_target = match entry.name {
             b"." => Some(directory),
@@ -191,22 +195,22 @@ impl Checker<'_> {
         if let Some(expected) = dot_target.filter(|expected| *expected != dirent.inum.addr) {
             let name = String::from_utf8_lossy(entry.name);
             let expected = format!("must be {expected} for {name} in the directory at block {directory}");
-            self.report_fault(place.at, "de_inum.no_addr", dirent.inum.addr, expected);
+            self.report_fault(dirent_block.at, "de_inum.no_addr", dirent.inum.addr, expected);
             return Ok(());
         }
         if entry.name.contains(&b'/') || entry.name.contains(&0) {
             self.report_fault(
-                place.at,
+                dirent_block.at,
                 "the name hash",
                 hash.into(),
                 "belongs to a name that contains a slash or a NUL byte",
             );
         }
         let kind = InodeType::ALL.into_iter().find(|kind| *kind as u16 == dirent.kind);
-        self.visit_entry(place.at, dirent.inum, kind, directory)?;
+        self.visit_entry(dirent_block.at, dirent.inum, kind, directory)?;
         if dot_target.is_none() && self.has_other_parent(directory, dirent.inum.addr, kind) {
             let expected = "must not be a second link to a directory";
-            self.report_fault(place.at, "de_inum.no_addr", dirent.inum.addr, expected);
+            self.report_fault(dirent_block.at, "de_inum.no_addr", dirent.inum.addr, expected);
         }
         if let Some(visited) = self.inodes.get_mut(&dirent.inum.addr) {
             visited.names += 1;

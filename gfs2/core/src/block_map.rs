@@ -68,10 +68,10 @@ fn span(geometry: Geometry, level: u16) -> u64 {
 
 /// The byte offset of the pointer at `level` on the path to data block `index`.
 fn pointer_offset(geometry: Geometry, inode: &Dinode, level: u16, index: u64) -> usize {
-    let place = index / span(geometry, level);
+    let slot = index / span(geometry, level);
     let is_top_level = level + 1 == inode.height;
-    let place = if is_top_level { place } else { place % geometry.pointers() as u64 };
-    place as usize * 8 + if is_top_level { Dinode::BYTES } else { HEADER_BYTES }
+    let slot = if is_top_level { slot } else { slot % geometry.pointers() as u64 };
+    slot as usize * 8 + if is_top_level { Dinode::BYTES } else { HEADER_BYTES }
 }
 
 /// Maps data block `index` of an inode that is not stuffed.
@@ -84,11 +84,11 @@ pub fn find(view: &dyn BlockView, inode: &Dinode, index: u64) -> OpResult<Extent
     for level in (0..inode.height).rev() {
         let kind = if level + 1 == inode.height { MetaType::Dinode } else { MetaType::Indirect };
         let block = view.metadata(inode.inum.addr, at, kind)?;
-        let place = pointer_offset(geometry, inode, level, index);
-        at = pointer(block, place);
+        let offset = pointer_offset(geometry, inode, level, index);
+        at = pointer(block, offset);
         let run = |next: &dyn Fn(u64) -> u64| {
-            let more = (place..block.len() - 7).step_by(8).zip(0..);
-            more.take_while(|(place, number)| pointer(block, *place) == next(*number)).count() as u64
+            let more = (offset..block.len() - 7).step_by(8).zip(0..);
+            more.take_while(|(offset, number)| pointer(block, *offset) == next(*number)).count() as u64
         };
         let span = span(geometry, level);
         if at == 0 {
@@ -202,15 +202,15 @@ impl FsChange<'_> {
         }
         let mut at = inode.inum.addr;
         for level in (1..inode.height).rev() {
-            let place = pointer_offset(geometry, inode, level, index);
-            let next = pointer(self.block(inode.inum.addr, at)?, place);
+            let offset = pointer_offset(geometry, inode, level, index);
+            let next = pointer(self.block(inode.inum.addr, at)?, offset);
             if next != 0 {
                 self.metadata(inode.inum.addr, next, MetaType::Indirect)?;
                 at = next;
                 continue;
             }
             let new = self.allocate_metadata_block(inode, MetaType::Indirect)?;
-            set_pointer(self.edit(inode.inum.addr, at, BlockClass::Metadata)?, place, new);
+            set_pointer(self.edit(inode.inum.addr, at, BlockClass::Metadata)?, offset, new);
             at = new;
         }
         let found = find(self, inode, index)?;
@@ -219,10 +219,10 @@ impl FsChange<'_> {
             return Ok(MappedRun { block, count: want, is_new: false });
         }
         let (block, count) = self.allocate_for_inode(inode, want as u32)?;
-        let place = pointer_offset(geometry, inode, 0, index);
+        let offset = pointer_offset(geometry, inode, 0, index);
         let pointers = self.edit(inode.inum.addr, at, BlockClass::Metadata)?;
         for number in 0..count as usize {
-            set_pointer(pointers, place + number * 8, block + number as u64);
+            set_pointer(pointers, offset + number * 8, block + number as u64);
         }
         Ok(MappedRun { block, count: count.into(), is_new: true })
     }
@@ -261,19 +261,18 @@ impl FsChange<'_> {
             require_blocks(self, inode.inum.addr, &mapped.take(INDIRECT_READ_BATCH).collect::<Vec<_>>())?;
         }
         let mut rest = pointers.iter().filter(|to| **to != 0).count();
-        for (place, below) in
-            pointers.iter().enumerate().take(to).skip(from).filter(|(_, below)| **below != 0)
+        for (slot, below) in pointers.iter().enumerate().take(to).skip(from).filter(|(_, below)| **below != 0)
         {
             if *left == 0 || self.is_large() {
                 *left = 0;
                 return Ok(false);
             }
-            let next = first.saturating_add(span.saturating_mul(place as u64));
+            let next = first.saturating_add(span.saturating_mul(slot as u64));
             if level > 0 && !self.prune_below(inode, (*below, level - 1, next), range, left)? {
                 continue;
             }
             self.free_inode_block(inode, *below)?;
-            set_pointer(self.edit(inode.inum.addr, at, BlockClass::Metadata)?, start + place * 8, 0);
+            set_pointer(self.edit(inode.inum.addr, at, BlockClass::Metadata)?, start + slot * 8, 0);
             *left = left.saturating_sub(1);
             rest -= 1;
         }

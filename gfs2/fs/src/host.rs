@@ -46,8 +46,8 @@ pub struct Inbox {
 }
 
 impl Inbox {
-    pub fn new(home: ReactorThread) -> Inbox {
-        Inbox { queue: Arc::default(), reactor: home, has_lost_glocks: Arc::default() }
+    pub fn new(reactor: ReactorThread) -> Inbox {
+        Inbox { queue: Arc::default(), reactor, has_lost_glocks: Arc::default() }
     }
 
     pub fn push(&self, messages: impl IntoIterator<Item = NodeMessage>) {
@@ -114,7 +114,7 @@ impl ReactorHost {
         inbox: Inbox,
         session: Option<Session>,
     ) -> ReactorHost {
-        let (session, locks, told, kernel) =
+        let (session, locks, local_events, kernel) =
             (RefCell::new(session.map(Arc::new)), RefCell::default(), RefCell::default(), RefCell::default());
         ReactorHost {
             name,
@@ -123,7 +123,7 @@ impl ReactorHost {
             inbox,
             session,
             locks,
-            local_events: told,
+            local_events,
             kernel,
             dentries: RefCell::default(),
             names: Cell::default(),

@@ -322,11 +322,12 @@ impl MkfsPlan {
             trees.push(self.allocate_file(&is_journal, self.journal_mib * MIB, self.journal_blocks())?);
         }
         self.group = journals;
-        let place = |plan: &mut MkfsPlan| {
+        let allocate_inode = |plan: &mut MkfsPlan| {
             let addr = plan.allocate(1, BlockState::Dinode)?;
             Ok::<_, MkfsError>(plan.inum(addr))
         };
-        let (master, jindex, per_node) = (place(self)?, place(self)?, place(self)?);
+        let (master, jindex, per_node) =
+            (allocate_inode(self)?, allocate_inode(self)?, allocate_inode(self)?);
         let mut nodes: DirEntries = Vec::new();
         for (jid, (journal, tree)) in trees.iter().enumerate() {
             let range = self.file(&SYSTEM_FILE, &[0; InumRange::BYTES])?;
@@ -357,7 +358,7 @@ impl MkfsPlan {
         self.directory(jindex, master, 0o700, DinodeFlags::SYSTEM, journals.collect())?;
         self.directory(per_node, master, 0o700, DinodeFlags::SYSTEM, nodes)?;
         // These two files count everything else, so their content is added last.
-        let (inum, statfs) = (place(self)?, place(self)?);
+        let (inum, statfs) = (allocate_inode(self)?, allocate_inode(self)?);
         let index = self.index();
         let rindex = self.file(&InodeTemplate { payload: 1100, ..SYSTEM_FILE }, &index)?;
         let mut quota = [0; 2 * Quota::BYTES];
@@ -366,7 +367,7 @@ impl MkfsPlan {
             Quota { value: 1, ..Quota::default() }.write(record);
         }
         let quota = self.file(&InodeTemplate { payload: 1500, ..SYSTEM_FILE }, &quota)?;
-        let root = place(self)?;
+        let root = allocate_inode(self)?;
         self.directory(root, root, 0o755, 0, Vec::new())?;
         let named = [
             ("jindex", jindex, InodeType::Directory),
@@ -395,8 +396,8 @@ impl MkfsPlan {
 
     fn index(&self) -> Vec<u8> {
         let mut bytes = vec![0; self.groups.len() * Index::BYTES];
-        for (place, group) in bytes.chunks_exact_mut(Index::BYTES).zip(&self.groups) {
-            group.index.write(place);
+        for (entry, group) in bytes.chunks_exact_mut(Index::BYTES).zip(&self.groups) {
+            group.index.write(entry);
         }
         bytes
     }

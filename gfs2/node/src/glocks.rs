@@ -137,9 +137,9 @@ impl Node {
 
     /// Requests a glock, unless a request is in flight or the glock is being demoted. Returns whether operations can use it now.
     pub(crate) fn request(&self, glock: Glock, mode: GlockMode) -> bool {
-        let GlockEntry { held, requested: asked, is_usable, is_hold_expired: is_due, .. } =
+        let GlockEntry { held, requested, is_usable, is_hold_expired: is_due, .. } =
             self.peek(glock, GlockEntry::clone);
-        if held < Some(mode) && asked.is_none() && !is_due {
+        if held < Some(mode) && requested.is_none() && !is_due {
             // Upgrade with a try request, because two nodes that both waited while holding the glock shared would deadlock.
             self.request_glock(
                 glock,

@@ -12,14 +12,14 @@ const FLAGS_KNOWN: u32 = 0x1f;
 
 /// A fault for the first block with a wrong state, which also counts the others.
 fn bitmap_state_fault(
-    GroupBitmaps { index, on_disk: found, in_use: kept, .. }: &GroupBitmaps,
+    GroupBitmaps { index, on_disk: found, in_use, .. }: &GroupBitmaps,
 ) -> Option<FieldFault> {
-    let bytes = (0u32..).zip(found.iter().zip(kept)).filter(|(_, (found, kept))| found != kept);
+    let bytes = (0u32..).zip(found.iter().zip(in_use)).filter(|(_, (found, in_use))| found != in_use);
     let slots = bytes.flat_map(|(byte, _)| byte * 4..(byte * 4 + 4).min(index.data));
     let mut slots =
-        slots.filter(|slot| resource_group::state(found, *slot) != resource_group::state(kept, *slot));
+        slots.filter(|slot| resource_group::state(found, *slot) != resource_group::state(in_use, *slot));
     let first = slots.next()?;
-    let expected = match resource_group::state(kept, first) {
+    let expected = match resource_group::state(in_use, first) {
         BlockState::Free => "0 because the block is unreferenced",
         BlockState::Used => "1 because the block is in use",
         BlockState::Unlinked | BlockState::Dinode => "3 because the block is an inode",
@@ -52,8 +52,8 @@ impl RepairRun<'_> {
 
     /// The correct header of a group whose current header is `old`.
     fn header(&self, number: usize, old: &Group) -> Group {
-        let GroupBitmaps { index, generation, in_use: kept, .. } = &self.map.groups[number];
-        let [free, _, _, dinodes] = resource_group::count(kept, index.data);
+        let GroupBitmaps { index, generation, in_use, .. } = &self.map.groups[number];
+        let [free, _, _, dinodes] = resource_group::count(in_use, index.data);
         let used = self
             .inodes
             .range(index.data0..index.end())

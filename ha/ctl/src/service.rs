@@ -135,12 +135,12 @@ fn detach(wanted: bool, as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitE
 }
 
 fn send_admin_request(
-    wish: &AdminRequest,
+    request: &AdminRequest,
     line: &str,
     as_json: bool,
     t: &mut Terminal<'_>,
 ) -> Result<ManagerStatus, ExitError> {
-    let status: ManagerStatus = tool::request::<Administer>(&t.root, wish, LONG_REQUEST_TIMEOUT)?;
+    let status: ManagerStatus = tool::request::<Administer>(&t.root, request, LONG_REQUEST_TIMEOUT)?;
     if as_json {
         t.json(&status)?;
     } else {

@@ -46,16 +46,10 @@ impl TotalOrder {
     fn publish_membership(&mut self, group: &str, joined: Vec<NodeIncarnation>, left: Vec<NodeId>) {
         self.position += 1;
         let all = self.groups[group].keys().copied().collect();
-        let feared = self.awaiting_fence.iter().copied().map(incarnation_of).collect();
+        let awaiting_fence = self.awaiting_fence.iter().copied().map(incarnation_of).collect();
         self.publish(
             group,
-            &GroupEvent::Members(GroupMembers {
-                position: self.position,
-                all,
-                joined,
-                left,
-                awaiting_fence: feared,
-            }),
+            &GroupEvent::Members(GroupMembers { position: self.position, all, joined, left, awaiting_fence }),
         );
     }
 }

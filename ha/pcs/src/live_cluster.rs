@@ -261,13 +261,16 @@ impl Session<'_, '_> {
     }
 
     /// Sends a request, and returns the status once the cluster has finished all resulting actions. Returns `None` for a dry run.
-    fn send_admin_request(&mut self, wish: AdminRequest) -> Result<Option<ManagerStatus>> {
+    fn send_admin_request(&mut self, request: AdminRequest) -> Result<Option<ManagerStatus>> {
         if self.mode.dry_run {
-            return self.show_steps(&PreviewRequest { text: None, request: Some(wish) }).map(|()| None);
+            return self.show_steps(&PreviewRequest { text: None, request: Some(request) }).map(|()| None);
         }
         self.flush();
-        match tool::request::<Administer>(&self.t.root, &wish, self.mode.wait.unwrap_or(DEFAULT_WAIT_TIMEOUT))
-        {
+        match tool::request::<Administer>(
+            &self.t.root,
+            &request,
+            self.mode.wait.unwrap_or(DEFAULT_WAIT_TIMEOUT),
+        ) {
             Ok(status) => Ok(Some(status)),
             Err(CallError::TimedOut { .. }) => {
                 refuse("waiting timeout; the cluster is still processing the request")
@@ -335,8 +338,8 @@ impl Session<'_, '_> {
     /// Clears failures, and reports the outcome.
     pub fn cleanup(&mut self, id: Option<&str>, node: Option<&str>) -> Result {
         let (ServiceSnapshot { rm, status: before, .. }, node) = self.snapshot_for_resource(id, node)?;
-        let wish = AdminRequest::Cleanup { resource: id.map(Into::into), node: node.clone() };
-        let Some(status) = self.send_admin_request(wish)? else { return Ok(()) };
+        let request = AdminRequest::Cleanup { resource: id.map(Into::into), node: node.clone() };
+        let Some(status) = self.send_admin_request(request)? else { return Ok(()) };
         self.report.add_line(format!(
             "Cleaned up {} on {}",
             id.unwrap_or("all resources"),

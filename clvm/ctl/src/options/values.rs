@@ -34,8 +34,8 @@ pub fn check(takes: ArgumentType, text: &str) -> Result<(), Vec<String>> {
     match takes {
         // Units are validated later.
         ArgumentType::NoArgument | ArgumentType::Text | ArgumentType::Units => Ok(()),
-        ArgumentType::OneOf(words) if words.contains(&text) => Ok(()),
-        ArgumentType::OneOf(words) => Err(vec![format!("Expected one of: {}.", words.join(", "))]),
+        ArgumentType::OneOf(choices) if choices.contains(&text) => Ok(()),
+        ArgumentType::OneOf(choices) => Err(vec![format!("Expected one of: {}.", choices.join(", "))]),
         ArgumentType::Copies => require(["all", "unmanaged"].contains(&text) || text.parse::<u32>().is_ok()),
         ArgumentType::YesNo => require(["y", "n", "0", "1"].contains(&text)),
         ArgumentType::Number => require(text.parse::<u32>().is_ok()),

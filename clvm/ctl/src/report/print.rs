@@ -136,7 +136,7 @@ impl ReportPrinter<'_> {
         match value {
             FieldValue::Blank if field.is_right_aligned => Json::Null,
             FieldValue::Number(number) => Json::from(*number),
-            FieldValue::List(words, _) => Json::from(words.clone()),
+            FieldValue::List(items, _) => Json::from(items.clone()),
             FieldValue::Size(_) | FieldValue::Percent(_) | FieldValue::Is(_, _) => {
                 let shown = value.show(self.style);
                 match serde_json::from_str::<Json>(&shown) {

@@ -261,9 +261,9 @@ impl<'t> SelectParser<'t> {
 
     fn list(&mut self, field: &ReportField, end: &str) -> SelectResult<SelectOperand> {
         self.rest = &self.rest[1..];
-        let (mut words, mut requires_all) = (Vec::new(), true);
+        let (mut items, mut requires_all) = (Vec::new(), true);
         while !self.accept_token(&[end]) {
-            if !words.is_empty() {
+            if !items.is_empty() {
                 let is_any = self.accept_token(&["||", "#"]);
                 if !is_any && !self.accept_token(&["&&", ","]) {
                     return self.syntax_error(format!(
@@ -271,17 +271,17 @@ impl<'t> SelectParser<'t> {
                         field.name
                     ));
                 }
-                if words.len() > 1 && requires_all == is_any {
+                if items.len() > 1 && requires_all == is_any {
                     return self.syntax_error(
                         "Only one type of logical operator allowed in selection list at a time.",
                     );
                 }
                 requires_all &= !is_any;
             }
-            words.push(self.parse_value_token(field)?);
+            items.push(self.parse_value_token(field)?);
         }
-        let may_have_others = end == "}" && !words.is_empty();
-        Ok(SelectOperand::List(words, requires_all, may_have_others))
+        let may_have_others = end == "}" && !items.is_empty();
+        Ok(SelectOperand::List(items, requires_all, may_have_others))
     }
 
     /// Reads a regular expression. An unquoted one includes any single `|` and any parenthesized parts.
@@ -402,8 +402,8 @@ fn mismatch(
         (FieldValue::List(..), _)
         | (FieldValue::Text(_) | FieldValue::LvName(..), SelectOperand::Text(..)) => None,
         // Reports show hidden volumes as `[name]`. lvm2 accepts that spelling, and it matches nothing.
-        (FieldValue::Text(_) | FieldValue::LvName(..), SelectOperand::List(words, _, false))
-            if words.len() == 1 && operator == Operator::Is(true) =>
+        (FieldValue::Text(_) | FieldValue::LvName(..), SelectOperand::List(items, _, false))
+            if items.len() == 1 && operator == Operator::Is(true) =>
         {
             None
         }
@@ -415,16 +415,16 @@ fn compare(value: &FieldValue, operator: Operator, wanted: &SelectOperand) -> bo
     let (text, local) = match wanted {
         SelectOperand::Regex(regex) => {
             let is_regex_match = match value {
-                FieldValue::List(words, _) => words.iter().any(|word| regex.is_match(word)),
+                FieldValue::List(items, _) => items.iter().any(|item| regex.is_match(item)),
                 _ => regex.is_match(&value.key()),
             };
             return is_regex_match == (operator == Operator::MatchesRegex(true));
         }
-        SelectOperand::List(words, requires_all, may_have_others) => {
+        SelectOperand::List(items, requires_all, may_have_others) => {
             let FieldValue::List(has, _) = value else { return operator == Operator::Is(false) };
-            let found = words.iter().filter(|word| has.contains(word)).count();
+            let found = items.iter().filter(|item| has.contains(item)).count();
             let is_match = if *requires_all {
-                found == words.len() && (*may_have_others || has.len() == words.len())
+                found == items.len() && (*may_have_others || has.len() == items.len())
             } else {
                 found > 0
             };
@@ -449,7 +449,7 @@ fn compare(value: &FieldValue, operator: Operator, wanted: &SelectOperand) -> bo
         FieldValue::Is(Some(true), word) => [*word, "yes", "1"].contains(&text.as_str()),
         FieldValue::Is(Some(false), _) => ["no", "0", ""].contains(&text.as_str()),
         FieldValue::Is(None, _) => UNDEFINED_WORDS.contains(&text.as_str()),
-        FieldValue::List(words, _) if !text.is_empty() => words.contains(text),
+        FieldValue::List(items, _) if !text.is_empty() => items.contains(text),
         _ => value.key() == *text,
     };
     match operator {
@@ -574,7 +574,7 @@ mod tests {
             SelectExpr::parse("!(lv_name=a || lv_name=b), lv_size>1", "lv_", LocalTime::default()).unwrap();
         assert_eq!(select.fields().len(), 3);
         assert!(matches!(select, SelectExpr::All(parts) if matches!(&parts[0], SelectExpr::Not(_))));
-        for (text, words) in [
+        for (text, expected) in [
             ("zork=1", "Unrecognised selection field: zork"),
             ("lv_name", "Unrecognised comparison operator: "),
             ("lv_name=a b", "Expecting logical operator"),
@@ -582,7 +582,7 @@ mod tests {
             ("(lv_name=a", "Syntax error"),
         ] {
             let errors = SelectExpr::parse(text, "lv_", LocalTime::default()).err().unwrap();
-            assert!(errors[0].starts_with(words), "{errors:?}");
+            assert!(errors[0].starts_with(expected), "{errors:?}");
         }
         assert!(SelectExpr::parse(&"!".repeat(1000), "lv_", LocalTime::default()).is_err());
     }

@@ -97,9 +97,9 @@ impl FieldValue {
     }
 
     /// Creates an alphabetically sorted list, for example of tags.
-    pub fn sorted(mut words: Vec<String>) -> FieldValue {
-        words.sort_unstable();
-        FieldValue::List(words, ',')
+    pub fn sorted(mut items: Vec<String>) -> FieldValue {
+        items.sort_unstable();
+        FieldValue::List(items, ',')
     }
 
     /// Formats the value for a report.
@@ -119,7 +119,7 @@ impl FieldValue {
                 (None, false) => "unknown".to_owned(),
                 (None, true) => "-1".to_owned(),
             },
-            FieldValue::List(words, separator) => words.join(&separator.to_string()),
+            FieldValue::List(items, separator) => items.join(&separator.to_string()),
         }
     }
 
@@ -141,7 +141,7 @@ impl FieldValue {
             FieldValue::Is(Some(true), word) | FieldValue::NamedNumber(word, _) => (*word).to_owned(),
             FieldValue::Is(None, _) => "unknown".to_owned(),
             FieldValue::Number(number) => number.to_string(),
-            FieldValue::List(words, separator) => words.join(&separator.to_string()),
+            FieldValue::List(items, separator) => items.join(&separator.to_string()),
             _ => String::new(),
         }
     }

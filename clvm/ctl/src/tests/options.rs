@@ -117,7 +117,7 @@ fn with_option(line: &str, key: &str, file: &str) -> String {
         (_, ArgumentType::Size(_) | ArgumentType::SignedSize) => "4",
         (_, ArgumentType::Policy) => "normal",
         (_, ArgumentType::Permission) => "r",
-        (_, ArgumentType::OneOf(words)) => words[0],
+        (_, ArgumentType::OneOf(choices)) => choices[0],
         _ => "name",
     };
     format!("{line} --{} {value}", opt.name())

@@ -549,10 +549,11 @@ fn volume_activated_during_self_fencing_is_also_released() {
     }
     pair.activate(1, "one");
     let (volumes, first) = (Arc::clone(&pair.nodes[1].1), pair.device(1, "one"));
-    let (tell, active_volume) = std::sync::mpsc::channel();
+    let (sender, active_volume) = std::sync::mpsc::channel();
     let meanwhile = move || {
         let user = BlockingDevice::open(first).unwrap();
-        tell.send(std::thread::spawn(move || volumes.fence_clustered_volumes("this node was fenced")))
+        sender
+            .send(std::thread::spawn(move || volumes.fence_clustered_volumes("this node was fenced")))
             .unwrap();
         while user.write(0, &[1; 4096], true).is_ok() {}
     };

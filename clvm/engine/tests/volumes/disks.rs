@@ -38,9 +38,9 @@ fn activation_reports_undersized_disk_until_it_grows() {
     disk.set_len(15 * MIB).unwrap();
     node.activate("vgx", &["first"]).unwrap();
     let refused = node.activate("vgx", &["last"]).unwrap_err().message;
-    let words =
+    let expected =
         format!("vgx/last ends at byte {} of {}, which has only {} bytes", 17 * MIB, node.disks[0], 15 * MIB);
-    assert!(refused.contains(&words), "{refused}");
+    assert!(refused.contains(&expected), "{refused}");
     disk.set_len(17 * MIB).unwrap();
     node.activate("vgx", &["last"]).unwrap();
     node.open("/dev/vgx/last").write(8 * MIB - 512, &[1; 512], true).unwrap();

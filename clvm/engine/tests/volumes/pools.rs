@@ -90,17 +90,17 @@ fn extending_a_pool_does_not_deadlock_with_a_commit() {
 
 #[test]
 fn extending_a_pool_from_another_node_does_not_deadlock_with_a_commit() {
-    let (mut place, mut random) = (0, SeededRandom::new(1));
+    let (mut position, mut random) = (0, SeededRandom::new(1));
     change_during_first_writes(|node| {
         let group = node.group("vgx");
         let changed = ["pool", "pool_tdata"].map(|name| group.lv(name).unwrap().uuid);
-        node.volumes.suspend_for_peer(group.uuid, &changed, place).unwrap();
+        node.volumes.suspend_for_peer(group.uuid, &changed, position).unwrap();
         commit_from_other_host(
             node,
             &extend_pool(&group, &mut ChangeContext::new(&mut random, 0, "node2")).unwrap(),
         );
-        node.volumes.reload(group.uuid, place + 1).unwrap();
-        place += 2;
+        node.volumes.reload(group.uuid, position + 1).unwrap();
+        position += 2;
     });
 }
 

@@ -117,9 +117,13 @@ impl BlockDevice for SimDisk {
     }
 
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
-        let news = self.fault_device.clone();
+        let fault_device = self.fault_device.clone();
         let below = self.fault_device.open(context)?;
-        Ok(self.unmap_generation.guard(below, true, Some(Box::new(move || news.take_writeback_error()))))
+        Ok(self.unmap_generation.guard(
+            below,
+            true,
+            Some(Box::new(move || fault_device.take_writeback_error())),
+        ))
     }
 
     fn watch_size(&self, watcher: Weak<dyn ResizeWatcher>) {

@@ -41,7 +41,7 @@ impl Disks {
         }
     }
 
-    fn place(&mut self, random: &mut SeededRandom, bytes: u64) -> DeviceOffset {
+    fn allocate(&mut self, random: &mut SeededRandom, bytes: u64) -> DeviceOffset {
         let disk = random.below(self.disks.len() as u64) as usize;
         let offset = self.used[disk] + random.below(4) * BLOCK;
         self.used[disk] = offset + bytes;
@@ -57,9 +57,9 @@ impl Disks {
             let whole = (1 + random.below(40)) * chunk * stripes;
             let (bytes_here, kind) = if stripes == 1 || whole > bytes {
                 let here = ((1 + random.below(100)) * BLOCK).min(bytes);
-                (here, SegmentTarget::Linear(self.place(random, here)))
+                (here, SegmentTarget::Linear(self.allocate(random, here)))
             } else {
-                let stripes = (0..stripes).map(|_| self.place(random, whole / stripes)).collect();
+                let stripes = (0..stripes).map(|_| self.allocate(random, whole / stripes)).collect();
                 (whole, SegmentTarget::Striped { chunk_bytes: chunk, stripes })
             };
             parts.push(TableSegment { bytes: bytes_here, kind });

@@ -289,7 +289,7 @@ fn commit_can_be_reverted_until_its_last_step() {
 
 #[test]
 fn removal_fits_in_full_metadata_area() {
-    let target = |kept| CommitTarget { device: 0, area: SMALL_AREA, protected_text: kept };
+    let target = |protected_text| CommitTarget { device: 0, area: SMALL_AREA, protected_text };
     let mut world = CommitSimulation::new(5);
     let mut group = world.group.clone();
     // Fill the area to the last byte, using a short description.

@@ -58,7 +58,7 @@ proptest! {
         let header = AreaHeader { committed, precommitted, is_ignored };
         prop_assert_eq!(AreaHeader::decode(&header.encode(&area), &area), Ok(header));
         // Decoded text locations must lie within the area, after its header.
-        for parts in [committed, precommitted].into_iter().flatten().filter_map(|place| place.byte_ranges(&area).ok()) {
+        for parts in [committed, precommitted].into_iter().flatten().filter_map(|location| location.byte_ranges(&area).ok()) {
             prop_assert!(parts.iter().all(|part| part.start >= area.offset + 512 && part.end <= area.end()));
         }
     }

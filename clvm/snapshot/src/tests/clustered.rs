@@ -44,9 +44,9 @@ impl SimCluster {
     }
 
     /// Performs the I/O in two halves. Other nodes may write before each half.
-    fn io(&self, disk: usize, ask: StoreRequest<'_>) -> Buf {
-        let (StoreRequest::Read(at, _) | StoreRequest::Write(at, _)) = ask;
-        let mut buf = match ask {
+    fn io(&self, disk: usize, request: StoreRequest<'_>) -> Buf {
+        let (StoreRequest::Read(at, _) | StoreRequest::Write(at, _)) = request;
+        let mut buf = match request {
             StoreRequest::Read(_, len) => Buf::zeroed(len),
             StoreRequest::Write(_, bytes) => Buf::copy_of(bytes),
         };
@@ -56,7 +56,7 @@ impl SimCluster {
                 self.write(self.random_below(3), self.random_below(6)).unwrap();
             }
             let on_disk = &mut self.disks[disk].borrow_mut()[at..at + half];
-            if let StoreRequest::Read(..) = ask {
+            if let StoreRequest::Read(..) = request {
                 part.copy_from_slice(on_disk);
             } else {
                 on_disk.copy_from_slice(part);
@@ -68,8 +68,8 @@ impl SimCluster {
     fn write(&self, node: usize, chunk: usize) -> Result<(), InvalidationCause> {
         let Ok(mut index) = self.nodes[node].try_borrow_mut() else { return Ok(()) };
         let chunks: Vec<u64> = (chunk as u64..6).take(1 + self.random_below(2)).collect();
-        index.save_chunks(node as u32, &chunks, &mut |ask| Ok(self.io(0, ask)), &mut |ask| {
-            Ok(self.io(1, ask))
+        index.save_chunks(node as u32, &chunks, &mut |request| Ok(self.io(0, request)), &mut |request| {
+            Ok(self.io(1, request))
         })?;
         self.disks[0].borrow_mut()[chunk * CHUNK..SIZE.min((chunk + chunks.len()) * CHUNK)].fill(0xf0);
         Ok(())
@@ -77,7 +77,9 @@ impl SimCluster {
 
     fn read(&self, index: &mut SavedChunkIndex, at: usize) -> Result<Buf, InvalidationCause> {
         let len = (SIZE - at).min(2 * CHUNK);
-        index.read(at as u64, len, &mut |ask| Ok(self.io(0, ask)), &mut |ask| Ok(self.io(1, ask)))
+        index.read(at as u64, len, &mut |request| Ok(self.io(0, request)), &mut |request| {
+            Ok(self.io(1, request))
+        })
     }
 }
 
@@ -101,7 +103,9 @@ fn overflow_and_corruption_are_reported_and_old_snapshot_is_ignored() {
     let _busy: Vec<_> = cluster.nodes.iter().map(RefCell::borrow_mut).collect();
     let mut index = SavedChunkIndex::new(cluster.layout);
     let mut keep = |chunk| {
-        index.save_chunks(0, &[chunk], &mut |ask| Ok(cluster.io(0, ask)), &mut |ask| Ok(cluster.io(1, ask)))
+        index.save_chunks(0, &[chunk], &mut |request| Ok(cluster.io(0, request)), &mut |request| {
+            Ok(cluster.io(1, request))
+        })
     };
     assert_eq!([keep(1), keep(1), keep(2)], [Ok(()), Ok(()), Err(InvalidationCause::Full)]);
     cluster.disks[1].borrow_mut()[CHUNK] ^= 1;

@@ -55,8 +55,8 @@ fn merge_resumes_after_crash_and_preserves_other_snapshots() {
             }
             assert!(host.read_all(&*user).unwrap() == merged, "users do not see the merged data");
             let has_finished = outcome.get().is_some();
-            let figures = stores[0].usage();
-            assert_eq!(has_finished, figures.used_bytes == figures.metadata_bytes);
+            let usage = stores[0].usage();
+            assert_eq!(has_finished, usage.used_bytes == usage.metadata_bytes);
             drop((merger, user, merging, stores));
             if has_finished {
                 assert_eq!(outcome.get(), Some(Ok(())));

@@ -107,7 +107,7 @@ impl SimHost {
     fn store(&mut self, disk: usize, chunk_sectors: u32) -> Result<Arc<CowStore>, CowStoreError> {
         let device = self.disk(disk);
         let channel = device.open(&self.context).unwrap();
-        let mut io = |ask: StoreRequest<'_>| match ask {
+        let mut io = |request: StoreRequest<'_>| match request {
             StoreRequest::Read(at, len) => {
                 self.read(&*channel, at, len as u64).map(|bytes| Buf::copy_of(&bytes))
             }

@@ -29,8 +29,8 @@ fn concurrent_writes_to_same_chunk_share_one_copy() {
     run_request(&context, &*channel, write(0, &before)).result.unwrap();
     let device = Arc::new(MemoryDevice::new(SIZE + 16384, 512));
     let on_store = device.open(&context).unwrap();
-    let mut io = |asked: StoreRequest<'_>| {
-        let done = match asked {
+    let mut io = |store_request: StoreRequest<'_>| {
+        let done = match store_request {
             StoreRequest::Read(at, len) => {
                 run_request(&context, &*on_store, Request::read(at, Bufs::from_iter([Buf::zeroed(len)])))
             }

@@ -147,13 +147,13 @@ fn entries(name: &str) -> impl Iterator<Item = SettingSupport> {
         .into_iter()
         .filter(move |list| contains(list, name))
         .map(|_| SettingSupport::Implemented);
-    let harmless = IGNORED_SETTINGS
+    let ignored = IGNORED_SETTINGS
         .iter()
         .filter(move |(_, list)| contains(list, name))
         .map(|(reason, _)| SettingSupport::Ignored(reason));
     let unsupported =
         UNSUPPORTED.iter().filter(move |(listed, ..)| *listed == name).map(|_| SettingSupport::DefaultOnly);
-    read.chain(harmless).chain(unsupported)
+    read.chain(ignored).chain(unsupported)
 }
 
 /// How a setting is handled. `None` if lvm2 does not know it.

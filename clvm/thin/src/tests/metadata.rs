@@ -18,9 +18,9 @@ pub(super) type Model = BTreeMap<u32, BTreeMap<u64, u64>>;
 
 /// Allocates an unshared data block for a volume's block, as a write does. Returns false if the block already has one.
 fn map(pool: &Pool, io: &mut PoolIoFn<'_>, volume: u32, block: u64) -> bool {
-    let place = pool.until_done(io, |pool| pool.write().reserve(volume, block)).unwrap();
-    let Some(place) = place else { return false };
-    pool.until_done(io, |pool| pool.write().map(&place)).unwrap();
+    let reservation = pool.until_done(io, |pool| pool.write().reserve(volume, block)).unwrap();
+    let Some(reservation) = reservation else { return false };
+    pool.until_done(io, |pool| pool.write().map(&reservation)).unwrap();
     true
 }
 
@@ -214,10 +214,10 @@ fn pool_with_full_metadata_resumes_after_extension() {
     pool.execute_message(PoolMessage::CreateThin(1), &mut io(&log)).unwrap();
     let in_flight_counts = pool.join(1);
     let map = |block: u64| {
-        let place = pool.until_done(&mut io(&log), |pool| pool.reserve(1, block, &in_flight_counts))?;
-        let (place, phase) = place.unwrap();
+        let reservation = pool.until_done(&mut io(&log), |pool| pool.reserve(1, block, &in_flight_counts))?;
+        let (reservation, phase) = reservation.unwrap();
         pool.complete_in_flight(&in_flight_counts, phase);
-        pool.until_done(&mut io(&log), |pool| pool.write().map(&place))
+        pool.until_done(&mut io(&log), |pool| pool.write().map(&reservation))
     };
     let mut block = 0;
     let refused = loop {
@@ -242,19 +242,24 @@ fn pool_with_full_metadata_resumes_after_extension() {
 fn invalid_pool_message_changes_nothing() {
     let log = LoggingDevice::new(128);
     let pool = open(&log, 100);
-    let tell = |message| pool.execute_message(message, &mut io(&log)).map_err(|failure| failure.to_string());
-    assert_eq!(tell(PoolMessage::CreateThin(7)), Ok(()));
-    assert!(tell(PoolMessage::CreateThin(7)).unwrap_err().contains("already"));
-    assert!(tell(PoolMessage::CreateThin(1 << 24)).unwrap_err().contains("exceeds the maximum of 16777215"));
+    let execute =
+        |message| pool.execute_message(message, &mut io(&log)).map_err(|failure| failure.to_string());
+    assert_eq!(execute(PoolMessage::CreateThin(7)), Ok(()));
+    assert!(execute(PoolMessage::CreateThin(7)).unwrap_err().contains("already"));
     assert!(
-        tell(PoolMessage::CreateSnap { volume: 8, origin: 9 })
+        execute(PoolMessage::CreateThin(1 << 24)).unwrap_err().contains("exceeds the maximum of 16777215")
+    );
+    assert!(
+        execute(PoolMessage::CreateSnap { volume: 8, origin: 9 })
             .unwrap_err()
             .contains("thin device 9 does not exist")
     );
     assert!(
-        tell(PoolMessage::SetTransactionId { expected: 1, new: 2 }).unwrap_err().contains("is 0, expected 1")
+        execute(PoolMessage::SetTransactionId { expected: 1, new: 2 })
+            .unwrap_err()
+            .contains("is 0, expected 1")
     );
-    assert_eq!(tell(PoolMessage::SetTransactionId { expected: 0, new: 2 }), Ok(()));
+    assert_eq!(execute(PoolMessage::SetTransactionId { expected: 0, new: 2 }), Ok(()));
     assert_eq!(pool.status().transaction_id, 2);
     assert_eq!(check::check(&log.borrow().bytes).0.transaction_id, 2);
     assert_eq!(pool.write().reserve(9, 0), Err(WaitReason::Failed(block::IoErrorKind::Gone)));

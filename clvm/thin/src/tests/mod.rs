@@ -33,8 +33,8 @@ impl LoggingDevice {
         RefCell::new(LoggingDevice { bytes: vec![0; blocks * BLOCK_BYTES], ..LoggingDevice::default() })
     }
 
-    fn execute(&mut self, ask: PoolIoRequest<'_>) -> Result<Buf, IoError> {
-        match ask {
+    fn execute(&mut self, request: PoolIoRequest<'_>) -> Result<Buf, IoError> {
+        match request {
             PoolIoRequest::Read(at, len) => {
                 return Ok(Buf::copy_of(&self.bytes[at as usize..at as usize + len]));
             }
@@ -52,7 +52,7 @@ impl LoggingDevice {
 }
 
 fn io(log: &RefCell<LoggingDevice>) -> Box<PoolIoFn<'_>> {
-    Box::new(|ask| log.borrow_mut().execute(ask))
+    Box::new(|request| log.borrow_mut().execute(request))
 }
 
 /// Opens the pool whose metadata is in `log`.

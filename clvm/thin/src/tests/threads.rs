@@ -37,8 +37,8 @@ fn run_request(context: &ChannelContext, channel: &dyn Channel, mut request: Req
 fn blocking_io(metadata: &MemoryDevice, data: &MemoryDevice) -> Box<PoolIoFn<'static>> {
     let context = ChannelContext::in_memory_only();
     let (metadata, data) = (metadata.open(&context).unwrap(), data.open(&context).unwrap());
-    Box::new(move |asked| {
-        let (to, request) = match asked {
+    Box::new(move |pool_request| {
+        let (to, request) = match pool_request {
             PoolIoRequest::Read(at, len) => {
                 (&metadata, Request::read(at, Bufs::from_iter([Buf::zeroed(len)])))
             }
@@ -77,15 +77,15 @@ fn concurrent_threads_keep_pool_metadata_consistent() {
                 for round in 0..3 {
                     for at in (0..SIZE).step_by(16 << 10) {
                         // Each thread writes part of every block.
-                        let (channel, place) = (&volumes[(at >> 14) as usize % 2], at + thread * 4096);
+                        let (channel, offset) = (&volumes[(at >> 14) as usize % 2], at + thread * 4096);
                         let bytes = vec![(thread * 16 + round) as u8 + 1; 4096];
                         let write = Request::write(
-                            place,
+                            offset,
                             Bufs::from_iter([Buf::copy_of(&bytes)]),
                             at % (1 << 19) == 0,
                         );
                         run_request(&context, &**channel, write).result.unwrap();
-                        let read = Request::read(place, Bufs::from_iter([Buf::zeroed(4096)]));
+                        let read = Request::read(offset, Bufs::from_iter([Buf::zeroed(4096)]));
                         assert!(run_request(&context, &**channel, read).bufs[0][..] == bytes[..]);
                     }
                     run_request(&context, &*volumes[0], Request::flush()).result.unwrap();

@@ -96,8 +96,8 @@ impl SimHost {
             ..ChannelContext::in_memory_only()
         };
         let (metadata, data) = (self.metadata.open(&context).unwrap(), self.data.open(&context).unwrap());
-        Box::new(move |ask| {
-            let (to, request) = match ask {
+        Box::new(move |pool_request| {
+            let (to, request) = match pool_request {
                 PoolIoRequest::Read(at, len) => {
                     (&metadata, Request::read(at, Bufs::from_iter([Buf::zeroed(len)])))
                 }
@@ -161,7 +161,7 @@ fn blocks(random: &mut SeededRandom) -> Range<u64> {
 }
 
 impl Workload {
-    fn ask(&mut self, host: &SimHost, random: &mut SeededRandom) {
+    fn submit_io(&mut self, host: &SimHost, random: &mut SeededRandom) {
         let Some(at) = (random.next_u64() as usize).checked_rem(self.volumes.len()) else { return };
         let Some((&volume, (oracle, channels))) = self.volumes.iter_mut().nth(at) else { return };
         let range = blocks(random);
@@ -235,7 +235,7 @@ impl Workload {
         }
     }
 
-    fn tell(&mut self, host: &SimHost, pool: &Arc<Pool>, random: &mut SeededRandom) {
+    fn change_volumes(&mut self, host: &SimHost, pool: &Arc<Pool>, random: &mut SeededRandom) {
         let free = (0..4).find(|volume| !self.volumes.contains_key(volume));
         let some = self.volumes.keys().nth(random.next_u64() as usize % 4).copied();
         match (free, some) {
@@ -274,8 +274,8 @@ fn reads_return_written_data_across_snapshots_discards_and_crashes() {
             users.read_all(&host);
             for _ in 0..random.below(800) {
                 match random.below(60) {
-                    0 => users.tell(&host, &pool, &mut random),
-                    1..20 => users.ask(&host, &mut random),
+                    0 => users.change_volumes(&host, &pool, &mut random),
+                    1..20 => users.submit_io(&host, &mut random),
                     _ => host.step(),
                 }
                 users.collect_completions(&host);

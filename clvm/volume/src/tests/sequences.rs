@@ -23,19 +23,19 @@ use crate::{ChangeContext, ChangeResult, SizeSpec};
 
 /// Returns the location of each extent of the LVs that have their own extents. For a RAID, these are the extents of its images.
 fn extent_locations(group: &VolumeGroup) -> BTreeMap<(String, u64), AreaStart> {
-    let mut places = BTreeMap::new();
+    let mut locations = BTreeMap::new();
     for lv in &group.lvs {
         let Ok(volume) = volume(group, &lv.name) else { continue };
         for mapped in volume.table {
             if let MappingTarget::Linear(AreaStart::Pv { uuid, sector }) = mapped.target {
                 for extent in (0..mapped.sectors).step_by(2048) {
                     let on = AreaStart::Pv { uuid, sector: sector + extent };
-                    places.insert((lv.name.clone(), mapped.start + extent), on);
+                    locations.insert((lv.name.clone(), mapped.start + extent), on);
                 }
             }
         }
     }
-    places
+    locations
 }
 
 /// Applies a random change. Returns its result, and the LV that it may have removed or moved.

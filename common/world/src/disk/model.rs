@@ -614,7 +614,7 @@ impl DiskModel {
         let odds = 1 + self.random.below(99);
         let mut survivors: BTreeMap<(u64, u64), bool> = BTreeMap::new();
         for (block, versions) in cache {
-            let mut kept = None;
+            let mut last_survivor = None;
             let real: Vec<&CachedVersion> = versions.iter().filter(|v| !v.orphan).collect();
             for (i, v) in real.iter().enumerate() {
                 let unit = |tear| match tear {
@@ -635,11 +635,11 @@ impl DiskModel {
                     }
                 };
                 if keep {
-                    kept = Some(i);
+                    last_survivor = Some(i);
                 }
             }
             report.unflushed += 1;
-            if let Some(i) = kept {
+            if let Some(i) = last_survivor {
                 write_block(&mut self.medium, block, size, real[i]);
                 if i + 1 == versions.len() {
                     report.persisted += 1;

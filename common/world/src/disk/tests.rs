@@ -192,8 +192,8 @@ fn failed_flush_loses_writes_although_next_flush_succeeds() {
     assert_eq!(n.flush(), Ok(()));
     assert!((0..64).all(|b| n.read(b) == Ok(9)), "the cache must still hold the blocks");
     d.crash_with(CrashPolicy::KeepAll, InFlightPolicy::Drop);
-    let kept = (0..64).filter(|&b| n.read(b) == Ok(9)).count();
-    assert!(kept > 0 && kept < 64, "{kept} of 64 blocks survived");
+    let survived = (0..64).filter(|&b| n.read(b) == Ok(9)).count();
+    assert!(survived > 0 && survived < 64, "{survived} of 64 blocks survived");
 }
 
 #[test]

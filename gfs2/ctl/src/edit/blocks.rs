@@ -66,7 +66,7 @@ fn fields(all: &[Field], bytes: &[u8]) -> String {
     let one = |field: &Field| {
         let bytes = &bytes[field.at..field.at + field.bytes];
         match (bytes.first_chunk::<64>(), bytes.first_chunk::<16>()) {
-            (Some(words), _) => format!("  {:<22}{}\n", field.name, text(words).escape_debug()),
+            (Some(string), _) => format!("  {:<22}{}\n", field.name, text(string).escape_debug()),
             (_, Some(uuid)) if field.name == "sb_uuid" => {
                 format!("  {:<22}{}\n", "uuid", cli_common::uuid_text(uuid))
             }

@@ -248,10 +248,10 @@ fn dump(glock: &GlockInfo) -> String {
     )
 }
 
-fn format_lock_info(why: &PathLockInfo) -> String {
-    let glock = &why.glock;
-    let mut text = format!("{}: glock {}\n", escape_unprintable(&why.path), glock.name);
-    let Some(cluster) = &why.cluster else {
+fn format_lock_info(info: &PathLockInfo) -> String {
+    let glock = &info.glock;
+    let mut text = format!("{}: glock {}\n", escape_unprintable(&info.path), glock.name);
+    let Some(cluster) = &info.cluster else {
         return text + "  the file system is local to this node (lock_nolock)\n";
     };
     let mode = |mode: Option<&'static str>| mode.map_or("UN", |name| if name == "PR" { "SH" } else { name });
@@ -275,7 +275,7 @@ fn format_lock_info(why: &PathLockInfo) -> String {
         .blockers
         .iter()
         .for_each(|what| line(format!("the lock master, node {}, is waiting for {what}", cluster.master)));
-    why.blocked_by.iter().for_each(|what| line(format!("the file system is waiting for {what}")));
+    info.blocked_by.iter().for_each(|what| line(format!("the file system is waiting for {what}")));
     text
 }
 

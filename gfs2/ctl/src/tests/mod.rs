@@ -23,10 +23,10 @@ struct ImageFile {
 
 impl ImageFile {
     fn empty(mib: u64) -> ImageFile {
-        let folder = TestDir::new();
-        let path = folder.path("image");
+        let directory = TestDir::new();
+        let path = directory.path("image");
         File::create(&path).unwrap().set_len(mib << 20).unwrap();
-        ImageFile { path: path.display().to_string(), directory: folder }
+        ImageFile { path: path.display().to_string(), directory }
     }
 
     fn formatted(options: &str) -> ImageFile {

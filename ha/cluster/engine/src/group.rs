@@ -80,8 +80,8 @@ impl GroupEventQueue {
         state.events.push_back(event);
         let keeps_up = state.events.len() <= UNREAD_EVENTS_MAX && state.bytes <= UNREAD_BYTES_MAX;
         if !keeps_up {
-            let why = "this member has too many unread events";
-            (state.events, state.bytes) = ([GroupEvent::Ended { reason: why.into() }].into(), 0);
+            let reason = "this member has too many unread events";
+            (state.events, state.bytes) = ([GroupEvent::Ended { reason: reason.into() }].into(), 0);
         }
         state.ended = matches!(state.events.back(), Some(GroupEvent::Ended { .. }));
         self.available.notify_all();
@@ -177,7 +177,7 @@ impl Engine {
         }));
         match reply_rx.recv_timeout(timeout) {
             Ok(result) => Ok(result.map(|()| member)),
-            Err(why) => Err(why.into()),
+            Err(reason) => Err(reason.into()),
         }
     }
 }
@@ -296,11 +296,9 @@ mod tests {
                 "g".into(),
                 MembershipEntry { queue: Arc::clone(&queue), active: true, holds_resources: true },
             );
-            let why = String::new();
-            memberships.deliver(
-                "g",
-                if evicted { GroupEvent::Evicted { reason: why } } else { GroupEvent::Suspended },
-            );
+            let reason = String::new();
+            memberships
+                .deliver("g", if evicted { GroupEvent::Evicted { reason } } else { GroupEvent::Suspended });
             memberships.deliver("g", GroupEvent::Ended { reason: String::new() });
             memberships.renew(None);
             assert_eq!(queue.until.load(Ordering::Acquire), 0);

@@ -68,10 +68,10 @@ pub(crate) fn prefetch<'a>(names: impl Iterator<Item = &'a String>) {
 
 impl CachingResolver {
     fn new(
-        ask: impl Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync + 'static,
+        lookup: impl Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync + 'static,
     ) -> Arc<CachingResolver> {
         Arc::new(CachingResolver {
-            lookup_fn: Arc::new(ask),
+            lookup_fn: Arc::new(lookup),
             cache: Mutex::default(),
             lookup_done: Condvar::new(),
         })

@@ -79,12 +79,12 @@ impl Fence {
         let lost = lost.map(|(&id, known)| (id, known.member_incarnation));
         let victims =
             shared.victims.iter().filter_map(|(&id, victim)| Some((id, victim.member_incarnation?)));
-        let mut feared = BTreeMap::new();
+        let mut unfenced = BTreeMap::new();
         for (id, member_incarnation) in lost.chain(victims) {
-            let last = feared.entry(id).or_insert(member_incarnation);
+            let last = unfenced.entry(id).or_insert(member_incarnation);
             *last = member_incarnation.max(*last);
         }
-        feared
+        unfenced
             .into_iter()
             .map(|(id, member_incarnation)| (id, self.to_node_incarnation(id, member_incarnation)))
             .collect()

@@ -151,8 +151,8 @@ impl Links {
         for mut peer in removed {
             peer.send_close(cx.now, &mut self.shared, CloseReason::Removed);
             if peer.association.is_some() {
-                let why = "it was removed from the configuration".into();
-                self.shared.event(LinkEvent::Down { peer: peer.id, reason: why });
+                let reason = "it was removed from the configuration".into();
+                self.shared.event(LinkEvent::Down { peer: peer.id, reason });
             }
         }
         for new in peers {

@@ -208,12 +208,12 @@ impl Peer {
 
     fn establish(&mut self, shared: &mut LinkShared, new: Box<Association>) {
         if let Some(old) = self.association.take() {
-            let why = if old.incarnation == new.incarnation {
+            let reason = if old.incarnation == new.incarnation {
                 "the peer lost the connection and reconnected"
             } else {
                 "the peer restarted"
             };
-            shared.event(LinkEvent::Down { peer: self.id, reason: why.into() });
+            shared.event(LinkEvent::Down { peer: self.id, reason: reason.into() });
         }
         self.highest = new.incarnation;
         shared.event(LinkEvent::Up { peer: self.id, incarnation: new.incarnation });
@@ -261,7 +261,7 @@ impl Peer {
     }
 
     fn close_association(&mut self, cx: &mut Cx<'_>, shared: &mut LinkShared, cause: CloseCause) {
-        let (why, close_notice) = match cause {
+        let (reason, close_notice) = match cause {
             CloseCause::TimedOut(silent) => {
                 (format!("no heartbeat for {} ms", silent.as_millis()), Some(CloseReason::TimedOut))
             }
@@ -286,7 +286,7 @@ impl Peer {
             self.send_close(cx.now, shared, close_notice);
         }
         if self.association.take().is_some() {
-            shared.event(LinkEvent::Down { peer: self.id, reason: why });
+            shared.event(LinkEvent::Down { peer: self.id, reason });
         }
         self.interval = shared.timers.keepalive;
         self.next_connect_at = self.last_connect_at + self.interval;
@@ -294,9 +294,9 @@ impl Peer {
     }
 
     /// Tells the peer that its association and any candidate have ended.
-    pub fn send_close(&mut self, now: Mono, shared: &mut LinkShared, why: CloseReason) {
+    pub fn send_close(&mut self, now: Mono, shared: &mut LinkShared, reason: CloseReason) {
         for association in [&mut self.association, &mut self.candidate].into_iter().flatten() {
-            if let Some(bytes) = association.close_notice(now, why) {
+            if let Some(bytes) = association.close_notice(now, reason) {
                 shared.send_close(now, self.id, &self.addresses, &bytes);
             }
         }

@@ -254,12 +254,12 @@ impl Membership {
         match entry.body {
             EntryBody::Message { group, bytes } => {
                 if self.groups.get(&group).is_some_and(|g| g.contains(&self.config.me)) {
-                    let place = self.delivered_position();
+                    let position = self.delivered_position();
                     self.outputs.push_back(MembershipOutput::Deliver {
                         group,
                         from: entry.from,
                         bytes,
-                        position: place,
+                        position,
                     });
                 }
             }
@@ -311,8 +311,8 @@ impl Membership {
         }
         let me = self.config.me;
         if members.contains(&me) || left.contains(&me) {
-            let (group, place) = (group.to_owned(), self.delivered_position());
-            self.outputs.push_back(MembershipOutput::Group { group, members, joined, left, position: place });
+            let (group, position) = (group.to_owned(), self.delivered_position());
+            self.outputs.push_back(MembershipOutput::Group { group, members, joined, left, position });
         }
     }
 

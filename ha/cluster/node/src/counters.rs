@@ -41,10 +41,10 @@ impl CounterTracker {
 
     /// Records that the link to a node has ended. If the node fell silent, this happens `dead` after its last heartbeat.
     pub fn down(&mut self, now: Mono, node: NodeId, dead: Duration) {
-        let heard = self.last_received.entry(node).or_insert(now);
+        let last_received = self.last_received.entry(node).or_insert(now);
         // The node was late earlier, and has been heard since.
-        if now.since(*heard) > dead * 2 {
-            *heard = now;
+        if now.since(*last_received) > dead * 2 {
+            *last_received = now;
         }
     }
 
@@ -60,8 +60,8 @@ impl CounterTracker {
             return;
         }
         let lost = view.left.iter().map(|l| l.0).filter(|id| !view.left_cleanly.contains(id));
-        let heard = lost.filter_map(|id| self.last_received.remove(&id)).min();
-        self.counts.failover = heard.map(|at| now.since(at)).or(self.counts.failover);
+        let last_received = lost.filter_map(|id| self.last_received.remove(&id)).min();
+        self.counts.failover = last_received.map(|at| now.since(at)).or(self.counts.failover);
     }
 
     /// Records a device request.

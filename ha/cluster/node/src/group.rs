@@ -203,8 +203,8 @@ pub(crate) struct Groups {
 impl Groups {
     /// Creates an empty set of groups.
     pub fn new(me: NodeId) -> Self {
-        let (all, pending_ops, feared, news) = Default::default();
-        Groups { me, all, pending_ops, awaiting_fence: feared, in_flight: (0, 0), pending_events: news }
+        let (all, pending_ops, awaiting_fence, pending_events) = Default::default();
+        Groups { me, all, pending_ops, awaiting_fence, in_flight: (0, 0), pending_events }
     }
 
     /// Joins a group. Its events follow.
@@ -316,7 +316,7 @@ impl Groups {
     pub fn changed(
         &mut self,
         fencing: &impl Fencing,
-        place: u64,
+        position: u64,
         group: &str,
         all: &[NodeId],
         (joined, gone): (&[NodeId], &[NodeId]),
@@ -332,7 +332,7 @@ impl Groups {
         known.members.extend(new.iter().filter_map(|&id| Some((id, fencing.live_incarnation(id)?))));
         let joined = joined.iter().filter_map(|id| known.members.get(id).cloned()).collect();
         known.emit_event(
-            (self.me, group, place),
+            (self.me, group, position),
             (joined, left),
             (&[], &self.awaiting_fence),
             &mut self.pending_events,
@@ -340,7 +340,7 @@ impl Groups {
     }
 
     /// Handles a possible change in the fencing state.
-    pub fn fenced(&mut self, fencing: &impl Fencing, place: u64) {
+    pub fn fenced(&mut self, fencing: &impl Fencing, position: u64) {
         let before = std::mem::replace(&mut self.awaiting_fence, fencing.awaiting_fence());
         let fenced: Vec<NodeIncarnation> =
             before.into_values().filter(|l| !self.awaiting_fence.contains_key(&l.node)).collect();
@@ -353,7 +353,7 @@ impl Groups {
                 group.members.values().filter(|incarnation| !stays(incarnation)).cloned().collect();
             group.members.retain(|_, incarnation| !left.contains(incarnation));
             group.emit_event(
-                (self.me, name, place),
+                (self.me, name, position),
                 (Vec::new(), left),
                 (&fenced, &self.awaiting_fence),
                 &mut self.pending_events,
@@ -363,7 +363,7 @@ impl Groups {
 
     /// Tells the groups whether the node may act. If it may, `now` holds the epoch at which its incarnation joined and the view's
     /// epoch.
-    pub fn set_active(&mut self, now: Option<(Epoch, Epoch)>, life: impl Fn() -> NodeIncarnation) {
+    pub fn set_active(&mut self, now: Option<(Epoch, Epoch)>, incarnation: impl Fn() -> NodeIncarnation) {
         for (name, group) in &mut self.all {
             let now = now.filter(|_| group.receives_events(self.me) && !group.is_release_pending);
             if group.active == now {
@@ -371,7 +371,7 @@ impl Groups {
             }
             group.active = now;
             let event = now.map_or(GroupEvent::Suspended, |(_, epoch)| GroupEvent::Active {
-                incarnation: life(),
+                incarnation: incarnation(),
                 epoch,
             });
             if !(group.is_leaving || group.ended) {
@@ -435,21 +435,22 @@ impl JoinedGroup {
     /// `awaiting_fence`.
     fn emit_event(
         &self,
-        (me, name, place): (NodeId, &str, u64),
+        (me, name, position): (NodeId, &str, u64),
         (joined, left): (Vec<NodeIncarnation>, Vec<NodeIncarnation>),
-        (fenced, feared): (&[NodeIncarnation], &BTreeMap<NodeId, NodeIncarnation>),
+        (fenced, awaiting_fence): (&[NodeIncarnation], &BTreeMap<NodeId, NodeIncarnation>),
         events: &mut Vec<(String, GroupEvent)>,
     ) {
         if !self.receives_events(me) {
             return;
         }
         if !(joined.is_empty() && left.is_empty()) {
-            let (all, feared) = (self.members.keys().copied().collect(), feared.values().cloned().collect());
+            let (all, awaiting_fence) =
+                (self.members.keys().copied().collect(), awaiting_fence.values().cloned().collect());
             let left = left.iter().map(|l| l.node).collect();
-            let members = GroupMembers { position: place, all, joined, left, awaiting_fence: feared };
+            let members = GroupMembers { position, all, joined, left, awaiting_fence };
             events.push((name.to_owned(), GroupEvent::Members(members)));
         }
-        let left = left.iter().filter(|l| !feared.contains_key(&l.node) && !fenced.contains(l));
+        let left = left.iter().filter(|l| !awaiting_fence.contains_key(&l.node) && !fenced.contains(l));
         events.extend(
             fenced
                 .iter()
@@ -502,7 +503,12 @@ mod tests {
         }
     }
 
-    fn members(all: &[NodeId], joined: &[NodeId], left: &[NodeId], feared: &[NodeIncarnation]) -> GroupEvent {
+    fn members(
+        all: &[NodeId],
+        joined: &[NodeId],
+        left: &[NodeId],
+        awaiting_fence: &[NodeIncarnation],
+    ) -> GroupEvent {
         let joined = joined.iter().map(|&id| incarnation_of(id, 1)).collect();
         let [all, left] = [all, left].map(<[NodeId]>::to_vec);
         GroupEvent::Members(GroupMembers {
@@ -510,7 +516,7 @@ mod tests {
             all,
             joined,
             left,
-            awaiting_fence: feared.to_vec(),
+            awaiting_fence: awaiting_fence.to_vec(),
         })
     }
 
@@ -528,8 +534,8 @@ mod tests {
             (None, Some(("g".into(), PendingGroupOp::Join)))
         );
         groups.changed(known, POSITION, "g", all, (&[me], &[]));
-        let feared: Vec<NodeIncarnation> = known.awaiting_fence.values().cloned().collect();
-        assert_eq!(events(&mut groups), [members(all, &[me], &[], &feared)]);
+        let awaiting_fence: Vec<NodeIncarnation> = known.awaiting_fence.values().cloned().collect();
+        assert_eq!(events(&mut groups), [members(all, &[me], &[], &awaiting_fence)]);
         groups
     }
 

@@ -67,19 +67,19 @@ impl StatusReporter {
         let configured = conf.nodes.iter().map(|n| n.id);
         let present = node.view().into_iter().flat_map(|v| v.members.iter().map(|m| m.id));
         let all: BTreeSet<NodeId> = configured.chain(present).collect();
-        let way = match node.view() {
+        let state = match node.view() {
             _ if node.is_leaving() => MembershipState::Leaving,
             Some(view) if view.member(node.me()).is_some() => MembershipState::Member,
             _ => MembershipState::Joining,
         };
-        let fence = (way == MembershipState::Member).then(|| "fence".to_owned());
+        let fence = (state == MembershipState::Member).then(|| "fence".to_owned());
         ClusterStatus {
             name: conf.name.clone(),
             id: conf.cluster_id(),
             config_version: conf.version,
             multicast: conf.multicast_address(),
             me: node.me(),
-            state: way,
+            state,
             generation: node.view().map_or(0, |v| v.id.epoch.0),
             quorum: node.quorum(),
             two_node: conf.cman.two_node,

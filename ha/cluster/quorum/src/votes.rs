@@ -345,31 +345,31 @@ impl Quorum {
             .filter(|id| !self.present.contains(id))
             .map(|id| format!("node {id}"))
             .collect();
-        let why = if self.quorate {
+        let reason = if self.quorate {
             format!("{total} of {expected} votes present, {quorum} needed")
         } else {
-            let mut why = format!("{total} of {expected} votes present, {quorum} needed; missing: ");
-            why.push_str(&if missing.is_empty() { "no nodes".into() } else { missing.join(", ") });
+            let mut reason = format!("{total} of {expected} votes present, {quorum} needed; missing: ");
+            reason.push_str(&if missing.is_empty() { "no nodes".into() } else { missing.join(", ") });
             let excluded = self.excluded();
             if device == Some(0) && excluded.is_empty() {
-                why.push_str(", the quorum device");
+                reason.push_str(", the quorum device");
             }
             for id in excluded {
-                why.push_str(&format!(
+                reason.push_str(&format!(
                     "; node {id} has no vote because the cluster continued without it, so its data may be outdated"
                 ));
             }
             for id in &self.history.stateless_nodes {
-                why.push_str(&format!(
+                reason.push_str(&format!(
                     "; node {id} has no stored state, and too few other nodes know the last agreed membership"
                 ));
             }
             if self.rules.two_node && self.present.len() == 1 {
-                why.push_str("; this node continues once its peer has joined or been fenced");
+                reason.push_str("; this node continues once its peer has joined or been fenced");
             }
-            why
+            reason
         };
-        QuorumStatus { quorate: self.quorate, expected, device, total, quorum, reason: why }
+        QuorumStatus { quorate: self.quorate, expected, device, total, quorum, reason }
     }
 }
 

@@ -66,8 +66,8 @@ impl HandshakeParams {
         if let Some(reason) = &remote.refusal {
             return Err(SecureStreamError::Refused(self.name(), reason.clone()));
         }
-        let life = &remote.node_identity.incarnation;
-        if (&life.cluster, life.node) != (&self.local.incarnation.cluster, self.peer.0) {
+        let claimed = &remote.node_identity.incarnation;
+        if (&claimed.cluster, claimed.node) != (&self.local.incarnation.cluster, self.peer.0) {
             let wanted = format!("{} ({}/{})", self.peer.1, self.local.incarnation.cluster, self.peer.0);
             return Err(SecureStreamError::OtherNode {
                 found: remote.node_identity.to_string(),
@@ -76,10 +76,10 @@ impl HandshakeParams {
         }
         match &self.ended {
             // A node that is in no cluster has no incarnation that could have ended.
-            Some(ended) if life.incarnation.0 > 0 && life.is_covered_by(ended) => {
+            Some(ended) if claimed.incarnation.0 > 0 && claimed.is_covered_by(ended) => {
                 Err(SecureStreamError::IncarnationEnded {
                     name: self.name(),
-                    incarnation: life.clone().into(),
+                    incarnation: claimed.clone().into(),
                     ended: ended.clone().into(),
                 })
             }

@@ -70,14 +70,14 @@ impl HandshakePayload {
     }
 
     pub fn decode(mut bytes: &[u8]) -> Option<HandshakePayload> {
-        let (mut life, mut name, mut ciphers, mut refusal) = (None, String::new(), Vec::new(), None);
+        let (mut incarnation, mut name, mut ciphers, mut refusal) = (None, String::new(), Vec::new(), None);
         while !bytes.is_empty() {
             let (&[tag, l0, l1], rest) = bytes.split_first_chunk()?;
             let (value, rest) = rest.split_at_checked(usize::from(u16::from_be_bytes([l0, l1])))?;
             bytes = rest;
             match tag {
                 TAG_INCARNATION => {
-                    life = Some(std::str::from_utf8(value).ok()?.parse::<NodeIncarnation>().ok()?);
+                    incarnation = Some(std::str::from_utf8(value).ok()?.parse::<NodeIncarnation>().ok()?);
                 }
                 TAG_NAME => name = readable(value, NAME_BYTES_MAX),
                 TAG_CIPHERS => ciphers = value.iter().filter_map(|code| Cipher::from_code(*code)).collect(),
@@ -85,6 +85,10 @@ impl HandshakePayload {
                 _ => {}
             }
         }
-        Some(HandshakePayload { node_identity: NodeIdentity { incarnation: life?, name }, ciphers, refusal })
+        Some(HandshakePayload {
+            node_identity: NodeIdentity { incarnation: incarnation?, name },
+            ciphers,
+            refusal,
+        })
     }
 }

@@ -117,9 +117,9 @@ pub fn fuzz_witness(input: &[u8]) {
         return unauthenticated(rest, usize::from(who / 2));
     }
     let now = Mono::from_nanos(1_000_000_000);
-    let kept = PersistedLease::default();
-    let lease = VoteLease::new(now, kept.clone());
-    let mut world = World { now, lease, persisted: kept, node_leases: [(Mono::ZERO, 1); 3], number: 16 };
+    let persisted = PersistedLease::default();
+    let lease = VoteLease::new(now, persisted.clone());
+    let mut world = World { now, lease, persisted, node_leases: [(Mono::ZERO, 1); 3], number: 16 };
     while let Some(([low, high], after)) = rest.split_first_chunk::<2>() {
         let length = u16::from_le_bytes([*low, *high]);
         rest = after;

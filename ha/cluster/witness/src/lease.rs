@@ -68,9 +68,9 @@ fn after(now: Mono, time: Duration) -> Mono {
 
 impl VoteLease {
     /// Creates the lease for a witness that has just started, from its persisted state.
-    pub fn new(now: Mono, kept: PersistedLease) -> VoteLease {
-        let unknown_until = after(now, Duration::from_millis(kept.longest_ms));
-        VoteLease { stored_ms: kept.longest_ms, persisted: kept, grant: None, unknown_until }
+    pub fn new(now: Mono, persisted: PersistedLease) -> VoteLease {
+        let unknown_until = after(now, Duration::from_millis(persisted.longest_ms));
+        VoteLease { stored_ms: persisted.longest_ms, persisted, grant: None, unknown_until }
     }
 
     /// Returns the state to persist.
@@ -78,9 +78,9 @@ impl VoteLease {
         &self.persisted
     }
 
-    /// Records that `kept` is on disk.
-    pub fn stored(&mut self, kept: &PersistedLease) {
-        self.stored_ms = self.stored_ms.max(kept.longest_ms);
+    /// Records that `persisted` is on disk.
+    pub fn stored(&mut self, persisted: &PersistedLease) {
+        self.stored_ms = self.stored_ms.max(persisted.longest_ms);
     }
 
     fn busy(&mut self, now: Mono, claim: &VoteRequest) -> Option<VoteUnavailable> {

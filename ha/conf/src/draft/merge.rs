@@ -46,10 +46,10 @@ fn merge(now: &mut Element, old: &Element, new: &Element) -> Result<(), DraftErr
             None => drop(now.unset(name)),
         }
     }
-    let (olds, news, nows) = (by_key(old), by_key(new), sibling_keys(now));
+    let (old_children, new_children, current_keys) = (by_key(old), by_key(new), sibling_keys(now));
     let empty = Element::new("");
-    for (key, child) in nows.iter().zip(now.children_mut()) {
-        match (olds.get(key), news.get(key)) {
+    for (key, child) in current_keys.iter().zip(now.children_mut()) {
+        match (old_children.get(key), new_children.get(key)) {
             (Some(old), Some(new)) => merge(child, old, new)?,
             // Both sides have created this section.
             (None, Some(new)) if !key.0.contains(' ') => merge(child, &empty, new)?,
@@ -57,10 +57,11 @@ fn merge(now: &mut Element, old: &Element, new: &Element) -> Result<(), DraftErr
             _ => {}
         }
     }
-    let present: BTreeSet<&SiblingKey> = nows.iter().collect();
-    let was_removed =
-        |key: &&SiblingKey| !present.contains(key) && news.get(key).is_some_and(|new| *new != olds[key]);
-    if let Some(key) = olds.keys().find(was_removed) {
+    let present: BTreeSet<&SiblingKey> = current_keys.iter().collect();
+    let was_removed = |key: &&SiblingKey| {
+        !present.contains(key) && new_children.get(key).is_some_and(|new| *new != old_children[key])
+    };
+    if let Some(key) = old_children.keys().find(was_removed) {
         return Err(conflict(&key.0));
     }
     merge_children(now, old, new)
@@ -68,35 +69,36 @@ fn merge(now: &mut Element, old: &Element, new: &Element) -> Result<(), DraftErr
 
 /// Applies the additions, removals and reordering of child elements.
 fn merge_children(now: &mut Element, old: &Element, new: &Element) -> Result<(), DraftError> {
-    let (olds, news, mut nows) = (sibling_keys(old), sibling_keys(new), sibling_keys(now));
-    let [was, wanted]: [BTreeSet<&SiblingKey>; 2] = [&olds, &news].map(|all| all.iter().collect());
+    let (old_keys, new_keys, mut current_keys) = (sibling_keys(old), sibling_keys(new), sibling_keys(now));
+    let [was, wanted]: [BTreeSet<&SiblingKey>; 2] = [&old_keys, &new_keys].map(|all| all.iter().collect());
     let common = |all: &[SiblingKey]| {
         all.iter().filter(|key| was.contains(key) && wanted.contains(key)).cloned().collect::<Vec<_>>()
     };
     // The order of `rm`'s direct children is not significant enough to cause a conflict.
-    if common(&olds) != common(&news) && now.tag() != "rm" && nows != news {
-        if nows != olds {
+    if common(&old_keys) != common(&new_keys) && now.tag() != "rm" && current_keys != new_keys {
+        if current_keys != old_keys {
             return Err(conflict(&format!("the order in {} {}", now.tag(), now.id())));
         }
         let mut all: BTreeMap<SiblingKey, Element> =
-            nows.into_iter().zip(now.remove_children(|_| true)).collect();
-        news.iter()
+            current_keys.into_iter().zip(now.remove_children(|_| true)).collect();
+        new_keys
+            .iter()
             .zip(new.children())
             .for_each(|(key, child)| now.push(all.remove(key).unwrap_or_else(|| child.clone())));
         return Ok(());
     }
     let is_retained = |key: &SiblingKey| !was.contains(key) || wanted.contains(key);
-    let mut next = nows.iter();
+    let mut next = current_keys.iter();
     now.remove_children(|_| !next.next().is_some_and(is_retained));
-    nows.retain(is_retained);
+    current_keys.retain(is_retained);
     let mut at = 0;
-    for (key, child) in news.iter().zip(new.children()) {
-        match nows.iter().position(|own| own == key) {
+    for (key, child) in new_keys.iter().zip(new.children()) {
+        match current_keys.iter().position(|own| own == key) {
             Some(index) => at = index + 1,
             None if was.contains(key) => {}
             None => {
                 now.insert(at, child.clone());
-                nows.insert(at, key.clone());
+                current_keys.insert(at, key.clone());
                 at += 1;
             }
         }

@@ -12,8 +12,8 @@ pub(super) struct IgnoredAttributes {
     reason: &'static str,
 }
 
-const fn ignored_group(names: &'static [&'static str], why: &'static str) -> IgnoredAttributes {
-    IgnoredAttributes { names, matching_values: &[], reason: why }
+const fn ignored_group(names: &'static [&'static str], reason: &'static str) -> IgnoredAttributes {
+    IgnoredAttributes { names, matching_values: &[], reason }
 }
 
 const ON: &[&str] = &["1", "yes", "on", "true"];

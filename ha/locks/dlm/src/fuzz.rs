@@ -38,12 +38,12 @@ impl World {
             all.push(node);
             world.members(&all, vec![incarnation_of(node)], Vec::new());
             if node != FAULTY_NODE {
-                let machine = &mut world.lockspaces[all.len() - 1];
-                machine.handle_group_event(
+                let lockspace = &mut world.lockspaces[all.len() - 1];
+                lockspace.handle_group_event(
                     NOW,
                     &GroupEvent::Active { incarnation: incarnation_of(node), epoch: Epoch(1) },
                 );
-                machine.handle_lease(NOW, Mono::NEVER);
+                lockspace.handle_lease(NOW, Mono::NEVER);
             }
             world.deliver_all();
         }
@@ -64,20 +64,15 @@ impl World {
 
     fn members(&mut self, all: &[NodeId], joined: Vec<NodeIncarnation>, left: Vec<NodeId>) {
         self.position += 1;
-        let (all, feared) = (all.to_vec(), left.iter().map(|id| incarnation_of(*id)).collect());
-        let event = GroupEvent::Members(GroupMembers {
-            position: self.position,
-            all,
-            joined,
-            left,
-            awaiting_fence: feared,
-        });
-        self.lockspaces.iter_mut().for_each(|machine| machine.handle_group_event(NOW, &event));
+        let (all, awaiting_fence) = (all.to_vec(), left.iter().map(|id| incarnation_of(*id)).collect());
+        let event =
+            GroupEvent::Members(GroupMembers { position: self.position, all, joined, left, awaiting_fence });
+        self.lockspaces.iter_mut().for_each(|lockspace| lockspace.handle_group_event(NOW, &event));
     }
 
     fn deliver(&mut self, from: NodeId, bytes: Vec<u8>) {
         let event = GroupEvent::Message { from, bytes: bytes.into() };
-        self.lockspaces.iter_mut().for_each(|machine| machine.handle_group_event(NOW, &event));
+        self.lockspaces.iter_mut().for_each(|lockspace| lockspace.handle_group_event(NOW, &event));
         self.deliver_all();
     }
 
@@ -90,7 +85,7 @@ impl World {
                 let me = self.lockspaces[n].me();
                 while let Some((to, frame)) = self.lockspaces[n].poll_frame() {
                     (moved, outputs) = (true, outputs + 1);
-                    if let Some(to) = self.lockspaces.iter_mut().find(|machine| machine.me() == to) {
+                    if let Some(to) = self.lockspaces.iter_mut().find(|lockspace| lockspace.me() == to) {
                         assert_eq!(
                             to.handle_frame(NOW, me, &frame),
                             Ok(()),
@@ -101,7 +96,9 @@ impl World {
                 while let Some(broadcast) = self.lockspaces[n].poll_broadcast() {
                     (moved, outputs) = (true, outputs + 1);
                     let event = GroupEvent::Message { from: me, bytes: broadcast.into() };
-                    self.lockspaces.iter_mut().for_each(|machine| machine.handle_group_event(NOW, &event));
+                    self.lockspaces
+                        .iter_mut()
+                        .for_each(|lockspace| lockspace.handle_group_event(NOW, &event));
                 }
                 self.events.extend(std::iter::from_fn(|| self.lockspaces[n].poll_event()));
                 assert!(outputs < OUTPUTS_MAX, "endless output loop");
@@ -124,29 +121,29 @@ pub fn fuzz(input: &[u8]) {
             2 => world
                 .lockspaces
                 .iter_mut()
-                .for_each(|machine| machine.handle_connection_closed(NOW, FAULTY_NODE)),
+                .for_each(|lockspace| lockspace.handle_connection_closed(NOW, FAULTY_NODE)),
             n => {
-                let machine = &mut world.lockspaces[usize::from(n)];
-                let mut frame = wire::head(1, machine.epoch());
+                let lockspace = &mut world.lockspaces[usize::from(n)];
+                let mut frame = wire::head(1, lockspace.epoch());
                 frame.extend(bytes);
-                if machine.handle_frame(NOW, FAULTY_NODE, &frame).is_err() {
-                    machine.handle_connection_closed(NOW, FAULTY_NODE);
+                if lockspace.handle_frame(NOW, FAULTY_NODE, &frame).is_err() {
+                    lockspace.handle_connection_closed(NOW, FAULTY_NODE);
                 }
             }
         }
         world.deliver_all();
     }
-    for (machine, id) in world.lockspaces.iter().zip(&held) {
-        let mut own = machine.dump(NOW).map(|(_, lock)| lock);
-        let holds = own.any(|lock| lock.node == machine.me() && lock.lock == id.0 && lock.mode.is_some());
-        assert!(holds, "{} lost its lock", machine.me());
+    for (lockspace, id) in world.lockspaces.iter().zip(&held) {
+        let mut own = lockspace.dump(NOW).map(|(_, lock)| lock);
+        let holds = own.any(|lock| lock.node == lockspace.me() && lock.lock == id.0 && lock.mode.is_some());
+        assert!(holds, "{} lost its lock", lockspace.me());
     }
     world.members(&CORRECT_NODES, Vec::new(), vec![FAULTY_NODE]);
     let fenced = GroupEvent::Fenced(incarnation_of(FAULTY_NODE));
-    world.lockspaces.iter_mut().for_each(|machine| machine.handle_group_event(NOW, &fenced));
+    world.lockspaces.iter_mut().for_each(|lockspace| lockspace.handle_group_event(NOW, &fenced));
     world.deliver_all();
     let late = NOW + Duration::from_secs(1);
-    world.lockspaces.iter_mut().for_each(|machine| machine.tick(late));
+    world.lockspaces.iter_mut().for_each(|lockspace| lockspace.tick(late));
     world.deliver_all();
     world.events.clear();
     let request = LockRequest { name: b"free", mode: Mode::Nl, flags: Flags::EXPEDITE, pid: 1, token: 99 };

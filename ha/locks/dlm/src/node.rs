@@ -169,10 +169,10 @@ mod tests {
             NodeIncarnation { cluster: "c".into(), node, incarnation: Incarnation(1), epoch: Epoch(1) };
         let request = LockRequest { name: b"r", mode: Mode::Ex, flags: Flags::NOQUEUE, pid: 1, token: 1 };
         let mut lost = Vec::new();
-        for place in 1..4 {
+        for position in 1..4 {
             dlm.join("a", 0).unwrap();
             let members = GroupMembers {
-                position: place,
+                position,
                 all: vec![node],
                 joined: vec![own_incarnation.clone()],
                 ..GroupMembers::default()
@@ -204,8 +204,8 @@ mod tests {
         for name in ["a", "b"] {
             dlm.join(name, 0).unwrap();
             assert_eq!(dlm.join(name, 0), Err(LockspaceJoinError::Joined(name.into())));
-            let (place, all, joined) = (1, vec![NodeId(1)], vec![own_incarnation.clone()]);
-            let members = GroupMembers { position: place, all, joined, ..GroupMembers::default() };
+            let (position, all, joined) = (1, vec![NodeId(1)], vec![own_incarnation.clone()]);
+            let members = GroupMembers { position, all, joined, ..GroupMembers::default() };
             dlm.handle_group_event(NOW, &group_name(name), &GroupEvent::Members(members));
             assert_eq!(dlm.poll_event(), Some((name, LockEvent::Joined)));
         }

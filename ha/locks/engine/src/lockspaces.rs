@@ -82,10 +82,12 @@ impl Driver {
             GroupEvent::Members(group) => {
                 let (all, left) =
                     (list(&mut group.all.iter().copied()), list(&mut group.left.iter().copied()));
-                let [joined, feared] = [&group.joined, &group.awaiting_fence]
+                let [joined, awaiting_fence] = [&group.joined, &group.awaiting_fence]
                     .map(|incarnations| list(&mut incarnations.iter().map(|incarnation| incarnation.node)));
-                self.log
-                    .record(name, format!("members{all}; joined{joined}; left{left}; to be fenced{feared}"));
+                self.log.record(
+                    name,
+                    format!("members{all}; joined{joined}; left{left}; to be fenced{awaiting_fence}"),
+                );
                 self.spaces.get_mut(name).map(|space| space.recovering_since.get_or_insert(now));
             }
             GroupEvent::Fenced(incarnation) => {
@@ -207,7 +209,7 @@ impl Driver {
         member: &Arc<dyn GroupMember>,
     ) -> Result<(), LockFailure> {
         self.dlm.join(name, tail).map_err(LockFailure::JoinRefused)?;
-        let (words, outgoing) = sync_channel::<Vec<u8>>(QUEUED_BROADCASTS_MAX);
+        let (broadcasts, outgoing) = sync_channel::<Vec<u8>>(QUEUED_BROADCASTS_MAX);
         let thread = |body: Box<dyn FnOnce() + Send>| {
             task::detach("lock-group", body).map_err(|e| LockFailure::GroupThread(spawn_errno(&e)))
         };
@@ -241,7 +243,7 @@ impl Driver {
         let member = Arc::clone(member);
         let space = LockspaceEntry {
             member,
-            broadcasts: words,
+            broadcasts,
             is_joined: false,
             was_active: false,
             awaiting_fence: Vec::new(),

@@ -241,7 +241,7 @@ impl Driver {
                 vec![awaiting_fence_event(&space.awaiting_fence)]
             }
             GroupEvent::Fenced(incarnation) => {
-                space.awaiting_fence.retain(|feared| !feared.is_covered_by(incarnation));
+                space.awaiting_fence.retain(|unfenced| !unfenced.is_covered_by(incarnation));
                 vec![LockSessionEvent::Fenced(incarnation.node), awaiting_fence_event(&space.awaiting_fence)]
             }
             GroupEvent::Message { from, bytes } if bytes.first() == Some(&SESSION_MESSAGE_TAG) => {

@@ -308,7 +308,7 @@ impl Plane for Accelerator {
     fn path(&mut self) -> PathView {
         let expiry_error = self.apply_pending_expiries().err().map(|e| to_plane_error(e).0);
         let [entries, capacity, dropped_full] =
-            [GLOBAL_STATE.entries(), GLOBAL_STATE.room(), GLOBAL_STATE.dropped_full()]
+            [GLOBAL_STATE.entries(), GLOBAL_STATE.capacity(), GLOBAL_STATE.dropped_full()]
                 .map(|field| self.maps.global_state.load(0, field));
         let entry_bytes = if self.services.had[Family::Inet6 as usize] { INET6_BYTES } else { 0 };
         let mut problems = self.attached_interfaces.problems();

@@ -367,7 +367,7 @@ impl ConnectionAccess<'_> {
             return Ok(verdict::DONE);
         }
         let has_capacity = self.maps.global_state.load(0, GLOBAL_STATE.entries())
-            < self.maps.global_state.load(0, GLOBAL_STATE.room());
+            < self.maps.global_state.load(0, GLOBAL_STATE.capacity());
         let Some(slot) = services.slot(self.maps, server_key).filter(|_| has_capacity) else {
             return Ok(verdict::DROP);
         };
@@ -433,7 +433,7 @@ impl ConnectionAccess<'_> {
     pub fn sweep(self, services: &ServiceIndex, sweep: &mut SweepProgress) -> io::Result<()> {
         let (entries, capacity) = (
             self.maps.global_state.load(0, GLOBAL_STATE.entries()),
-            self.maps.global_state.load(0, GLOBAL_STATE.room()),
+            self.maps.global_state.load(0, GLOBAL_STATE.capacity()),
         );
         let mut is_urgent = entries >= capacity - capacity / 16;
         if sweep.at.is_none() && (self.now_ms >= sweep.next_ms || entries >= capacity) {

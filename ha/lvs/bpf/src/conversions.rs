@@ -9,7 +9,7 @@ use lvs_model::{
 };
 use zerocopy::{FromZeros, IntoBytes, transmute};
 
-use crate::layout::{Entry, Flow, Key, Name, Plan, TrafficCounters, kind, plan, way, word};
+use crate::layout::{Entry, Flow, Key, Name, Plan, TrafficCounters, kind, method, plan, word};
 use crate::maps::{FAMILIES, address_words, key_bytes, padded};
 
 pub(crate) fn millis(now: Mono) -> u64 {
@@ -35,38 +35,40 @@ pub(crate) fn family(is_inet6: bool) -> Family {
     FAMILIES[usize::from(is_inet6)]
 }
 
-/// Returns the values of [`Entry::way`] and [`Entry::port`].
+/// Returns the values of [`Entry::method`] and [`Entry::port`].
 pub(crate) fn encode_forward_method(forward: ForwardMethod) -> (u8, u16) {
     match forward {
-        ForwardMethod::Nat => (way::NAT, 0),
-        ForwardMethod::FullNat => (way::FULL_NAT, 0),
-        ForwardMethod::Route => (way::ROUTE, 0),
-        ForwardMethod::Tunnel(Tunnel::Ipip) => (way::IPIP, 0),
+        ForwardMethod::Nat => (method::NAT, 0),
+        ForwardMethod::FullNat => (method::FULL_NAT, 0),
+        ForwardMethod::Route => (method::ROUTE, 0),
+        ForwardMethod::Tunnel(Tunnel::Ipip) => (method::IPIP, 0),
         ForwardMethod::Tunnel(Tunnel::Gre { checksum }) => {
-            (if checksum { way::GRE_SUMMED } else { way::GRE }, 0)
+            (if checksum { method::GRE_SUMMED } else { method::GRE }, 0)
         }
         ForwardMethod::Tunnel(Tunnel::Gue { port, checksum: TunnelChecksum::None }) => {
-            (way::GUE, port.to_be())
+            (method::GUE, port.to_be())
         }
         ForwardMethod::Tunnel(Tunnel::Gue { port, checksum: TunnelChecksum::Outer }) => {
-            (way::GUE_SUMMED, port.to_be())
+            (method::GUE_SUMMED, port.to_be())
         }
         ForwardMethod::Tunnel(Tunnel::Gue { port, checksum: TunnelChecksum::Remote }) => {
-            (way::GUE_REMOTE, port.to_be())
+            (method::GUE_REMOTE, port.to_be())
         }
     }
 }
 
-pub(crate) fn forward(way: u8, port: u16) -> ForwardMethod {
+pub(crate) fn forward(method: u8, port: u16) -> ForwardMethod {
     let gue = |checksum| ForwardMethod::Tunnel(Tunnel::Gue { port: u16::from_be(port), checksum });
-    match way {
-        way::NAT => ForwardMethod::Nat,
-        way::FULL_NAT => ForwardMethod::FullNat,
-        way::ROUTE => ForwardMethod::Route,
-        way::IPIP => ForwardMethod::Tunnel(Tunnel::Ipip),
-        way::GRE | way::GRE_SUMMED => ForwardMethod::Tunnel(Tunnel::Gre { checksum: way == way::GRE_SUMMED }),
-        way::GUE => gue(TunnelChecksum::None),
-        way::GUE_SUMMED => gue(TunnelChecksum::Outer),
+    match method {
+        method::NAT => ForwardMethod::Nat,
+        method::FULL_NAT => ForwardMethod::FullNat,
+        method::ROUTE => ForwardMethod::Route,
+        method::IPIP => ForwardMethod::Tunnel(Tunnel::Ipip),
+        method::GRE | method::GRE_SUMMED => {
+            ForwardMethod::Tunnel(Tunnel::Gre { checksum: method == method::GRE_SUMMED })
+        }
+        method::GUE => gue(TunnelChecksum::None),
+        method::GUE_SUMMED => gue(TunnelChecksum::Outer),
         _ => gue(TunnelChecksum::Remote),
     }
 }
@@ -117,12 +119,12 @@ impl Key {
 impl Entry {
     /// Builds the entry for a connection received from another director, with the server in `slot`.
     pub fn adopted(remote: &Connection, slot: usize, now_ms: u64) -> Entry {
-        let (way, port) = encode_forward_method(remote.forward);
+        let (method, port) = encode_forward_method(remote.forward);
         Entry {
             word: (now_ms + u64::from(remote.expires_ms)) << word::EXPIRY_AT
                 | (slot as u64) << word::SLOT_AT
                 | (word::ADOPTED | word::SHARED | remote.state as u64),
-            way,
+            method,
             port: remote.local.map_or(port, |local| local.port().to_be()),
             local: remote.local.map_or([0; 4], |local| address(local.ip())),
             ..Entry::new_zeroed()
@@ -163,8 +165,8 @@ impl Flow {
             service,
             tuple: key.tuple(),
             server,
-            forward: forward(entry.way, entry.port),
-            local: (entry.way == way::FULL_NAT && !key.is_template()).then_some(local),
+            forward: forward(entry.method, entry.port),
+            local: (entry.method == method::FULL_NAT && !key.is_template()).then_some(local),
             state: entry.state(),
             expires_ms: left_ms.try_into().unwrap_or(u32::MAX),
             is_template: key.is_template(),

@@ -55,8 +55,8 @@ pub(crate) mod kind {
     pub const INET6: u32 = 1 << 10;
 }
 
-/// Forwarding methods for `Entry::way`. The NAT methods come first, and the methods that only the daemon implements come last.
-pub(crate) mod way {
+/// Forwarding methods for `Entry::method`. The NAT methods come first, and the methods that only the daemon implements come last.
+pub(crate) mod method {
     pub const NAT: u8 = 0;
     pub const FULL_NAT: u8 = 1;
     pub const ROUTE: u8 = 2;
@@ -140,7 +140,7 @@ record! {
         serial: u32,
         /// When to announce the entry to other directors again, if it has been extended.
         next_sync_at: u32,
-        way: u8,
+        method: u8,
         /// Nonzero if a newer connection has the same reply tuple.
         is_displaced: u8,
         /// The source port for full NAT, or the destination port for GUE.
@@ -171,7 +171,7 @@ record! {
         best: u32,
         best_index: u32,
         /// The next list index to examine.
-        place: u32,
+        next_index: u32,
         /// The minimum weight, or the offset for a hash scheduler.
         level: u32,
         /// A server to skip.
@@ -269,8 +269,8 @@ record! {
         is_inet6: u16,
         /// Nonzero if the row holds, or once held, a server.
         is_taken: u32,
-        /// [`Entry::way`] in the low 8 bits, and [`Entry::port`] above them.
-        way: u64,
+        /// [`Entry::method`] in the low 8 bits, and [`Entry::port`] above them.
+        method: u64,
         weight: u64,
         /// Active connections in the high 32 bits, inactive connections in the low 32 bits.
         load: u64,
@@ -338,7 +338,7 @@ record! {
     /// Global state.
     struct GlobalState {
         version: u64,
-        room: u64,
+        capacity: u64,
         /// The time in ms is the kernel's coarse time in ns divided by this value, plus `ahead`.
         divisor: u64,
         ahead: u64,

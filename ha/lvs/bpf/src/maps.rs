@@ -230,7 +230,7 @@ impl Maps {
             })
         })?;
         maps.global_state.store(0, GLOBAL_STATE.version(), LAYOUT_VERSION);
-        maps.global_state.store(0, GLOBAL_STATE.room(), capacity.into());
+        maps.global_state.store(0, GLOBAL_STATE.capacity(), capacity.into());
         Ok(maps)
     }
 

@@ -92,7 +92,7 @@ impl ServerRow {
     }
 
     fn stats(&self, counted: Counters) -> ServerStats {
-        let forward = conversions::forward(self.way as u8, (self.way >> 8) as u16);
+        let forward = conversions::forward(self.method as u8, (self.method >> 8) as u16);
         let [weight, upper, lower] = [self.weight, self.upper, self.lower].map(|number| number as u32);
         ServerStats {
             server: Server { address: self.real_server_key().1, forward, weight, upper, lower },
@@ -396,11 +396,11 @@ impl ServiceIndex {
             )));
         }
         prepare(slot);
-        let ((way, port), store) =
+        let ((method, port), store) =
             (conversions::encode_forward_method(server.forward), |field, value: u32| {
                 maps.servers.store(slot, field, value.into());
             });
-        store(SERVER.way(), u32::from(way) | u32::from(port) << 8);
+        store(SERVER.method(), u32::from(method) | u32::from(port) << 8);
         store(
             SERVER.overload_clear_threshold(),
             if server.lower == 0 { server.upper - server.upper / 4 } else { server.lower },

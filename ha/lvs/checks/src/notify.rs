@@ -51,11 +51,10 @@ mod tests {
     fn slow_notify_script_is_not_killed() {
         let directory = tempfile::tempdir().unwrap();
         let run = |text: &str, wait_limit| {
-            let words =
-                ["/bin/sh", "-c", &format!("cd \"$0\" && {text}"), directory.path().to_str().unwrap()];
+            let args = ["/bin/sh", "-c", &format!("cd \"$0\" && {text}"), directory.path().to_str().unwrap()];
             start_and_wait(
                 "V",
-                Script { args: words.map(str::to_owned).into(), ..Script::default() },
+                Script { args: args.map(str::to_owned).into(), ..Script::default() },
                 wait_limit,
             );
         };

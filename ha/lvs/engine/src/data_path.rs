@@ -49,23 +49,19 @@ impl DataPath {
     /// kernel.
     pub fn open(settings: &PathSettings) -> Result<DataPath, DataPathError> {
         let scheduling = settings.scheduling;
-        let of = |plane: SharedPlane, way| DataPath {
+        let of = |plane: SharedPlane, kind| DataPath {
             plane,
             table: None,
             kernel: None,
-            kind: way,
+            kind,
             scheduling,
             fallback_reason: None,
             trap: None,
         };
-        let in_daemon = |why| {
+        let in_daemon = |fallback_reason| {
             let table =
                 Arc::new(Mutex::new(Table::new(settings.connections, RandomState::new().hash_one(0))));
-            DataPath {
-                table: Some(Arc::clone(&table)),
-                fallback_reason: why,
-                ..of(table, DataPathKind::Packet)
-            }
+            DataPath { table: Some(Arc::clone(&table)), fallback_reason, ..of(table, DataPathKind::Packet) }
         };
         let hook = match settings.kind {
             DataPathKind::Auto => Hook::Auto,

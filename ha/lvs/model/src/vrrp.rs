@@ -201,10 +201,10 @@ pub struct Instance {
 
 impl Instance {
     /// Creates an instance with default settings. It still needs its interface, ID and addresses.
-    pub fn new(name: String, place: String) -> Instance {
+    pub fn new(name: String, location: String) -> Instance {
         Instance {
             name,
-            location: place,
+            location,
             interface: String::new(),
             id: 0,
             version: 2,
@@ -541,10 +541,10 @@ pub struct TrackedProcess {
 
 impl TrackedProcess {
     /// Creates a tracked process with default settings.
-    pub fn new(words: Vec<String>) -> TrackedProcess {
+    pub fn new(args: Vec<String>) -> TrackedProcess {
         let (quorum, quorum_max, up_delay_ms, down_delay_ms) = (1, u32::MAX, 0, 0);
         TrackedProcess {
-            args: words,
+            args,
             full_command: false,
             arguments: None,
             quorum,

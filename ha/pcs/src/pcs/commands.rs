@@ -35,12 +35,12 @@ pub struct PcsCommand {
 }
 
 const fn command(
-    words: &'static str,
+    name: &'static str,
     takes: &'static str,
     about: &'static str,
     run: PcsHandler,
 ) -> PcsCommand {
-    PcsCommand { name: words, syntax: takes, help: about, run }
+    PcsCommand { name, syntax: takes, help: about, run }
 }
 
 pub static COMMANDS: &[PcsCommand] = &[

@@ -105,8 +105,8 @@ impl LvmAgent<'_> {
         self.volume.map_or_else(|| self.group.to_owned(), |volume| format!("{}/{volume}", self.group))
     }
 
-    fn lvm(&self, command: &str, words: &[&str]) -> StepResult<ProgramExit> {
-        let exit = run_to_exit(self.environment.self_command(command).args(words), self.call, self.until)?;
+    fn lvm(&self, command: &str, args: &[&str]) -> StepResult<ProgramExit> {
+        let exit = run_to_exit(self.environment.self_command(command).args(args), self.call, self.until)?;
         if exit.code == 0 {
             return Ok(exit);
         }

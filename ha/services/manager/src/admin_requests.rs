@@ -20,8 +20,8 @@ pub(crate) struct RequestValidator<'a> {
     pub at: ClockReadings,
 }
 
-fn no<T>(refusal: AdminRefusal, words: String) -> Result<T, RefusedRequest> {
-    Err(RefusedRequest { refusal, message: words })
+fn no<T>(refusal: AdminRefusal, message: String) -> Result<T, RefusedRequest> {
+    Err(RefusedRequest { refusal, message })
 }
 
 impl Catalog {
@@ -97,13 +97,13 @@ impl RequestValidator<'_> {
     }
 
     fn of_service(&self, request: &AdminRequest, index: usize) -> Result<AdminChange, RefusedRequest> {
-        let (kept, of) = (&self.replicated.settings, &self.catalog.rm.services[index]);
+        let (settings, of) = (&self.replicated.settings, &self.catalog.rm.services[index]);
         let (service, resources) = (of.name.clone(), self.names(of.resources.clone()));
-        let is_new = !kept.enabled.contains_key(&service) && !kept.frozen.contains(&service);
-        let bytes: usize = kept.enabled.keys().chain(&kept.frozen).map(|name| name.len() + 4).sum();
+        let is_new = !settings.enabled.contains_key(&service) && !settings.frozen.contains(&service);
+        let bytes: usize = settings.enabled.keys().chain(&settings.frozen).map(|name| name.len() + 4).sum();
         if is_new && bytes > BATCH_BYTES_MAX {
-            let words = "too many services are manually enabled, disabled or frozen; use autostart or target-role instead";
-            return no(AdminRefusal::Impossible, words.into());
+            let message = "too many services are manually enabled, disabled or frozen; use autostart or target-role instead";
+            return no(AdminRefusal::Impossible, message.into());
         }
         if let AdminRequest::Freeze { .. } | AdminRequest::Unfreeze { .. } = request {
             return Ok(AdminChange::Freeze {
@@ -111,13 +111,13 @@ impl RequestValidator<'_> {
                 is_frozen: matches!(request, AdminRequest::Freeze { .. }),
             });
         }
-        if kept.frozen.contains(&service) {
+        if settings.frozen.contains(&service) {
             return no(AdminRefusal::Frozen, format!("{service} is frozen; unfreeze it with `clusvcadm -U`"));
         }
         match request {
             AdminRequest::Disable { .. } => return Ok(AdminChange::Disable { service }),
             AdminRequest::Stop { .. } => return Ok(AdminChange::Stop { service }),
-            _ if kept.locked => {
+            _ if settings.locked => {
                 return no(
                     AdminRefusal::Locked,
                     "services are locked; unlock them with `clusvcadm -u`".into(),
@@ -143,7 +143,7 @@ impl RequestValidator<'_> {
         match request {
             AdminRequest::Enable { node, .. } => {
                 let is_stopped =
-                    kept.enabled.get(&service) == Some(&false) || input.state.stopped.contains(&service);
+                    settings.enabled.get(&service) == Some(&false) || input.state.stopped.contains(&service);
                 let is_fully_running = resources.iter().all(|name| {
                     input.state.running.iter().any(|(one, run)| one.resource == *name && run.failed.is_none())
                 });
@@ -243,11 +243,11 @@ impl RequestValidator<'_> {
             state.moves.remove(name);
             state.apply_plan(&plan(&rm, &state));
             if service.tree.is_none() && self.owners(service, &state) == *owners {
-                let words = format!(
+                let message = format!(
                     "cannot move {name}: its scores would move it back immediately (see `plinth service explain {name}`); ban it from \
                      its current node, or increase its stickiness"
                 );
-                return no(AdminRefusal::Impossible, words);
+                return no(AdminRefusal::Impossible, message);
             }
             return Ok(change);
         }

@@ -83,14 +83,14 @@ impl<'a> PlannerInput<'a> {
         signs: &NodeConditions,
         at: ClockReadings,
     ) -> PlannerInput<'a> {
-        let kept = agreed.settings.clone();
+        let settings = agreed.settings.clone();
         let state = PlannerState {
             now_ms: at.cluster_time_ms,
             quorate: true,
             skip_rebalancing: true,
-            enabled: kept.enabled,
-            frozen: kept.frozen,
-            locked: kept.locked,
+            enabled: settings.enabled,
+            frozen: settings.frozen,
+            locked: settings.locked,
             ..agreed.state.clone()
         };
         let mut input =

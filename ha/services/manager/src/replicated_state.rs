@@ -139,7 +139,7 @@ impl ReplicatedState {
         self.state.moves.retain(|_, target| !target.from.is_empty());
         for &node in &members.left {
             if self.member(node).is_some() {
-                // The node left unannounced. If it was fenced before its absence was noticed, it is no longer listed in `feared`.
+                // The node left unannounced. If it was fenced before its absence was noticed, it is no longer listed in `awaiting_fence`.
                 self.remove_member(node, false);
                 self.absent.insert(node, Absence::AwaitingFence);
             } else {
@@ -270,7 +270,7 @@ impl ReplicatedState {
             ManagerMessage::Recovered(key) => {
                 self.state.running.get_mut(&key.on(from)).into_iter().for_each(|run| run.failed = None);
             }
-            ManagerMessage::Hello(kept) => self.hello(kept),
+            ManagerMessage::Hello(settings) => self.hello(settings),
             ManagerMessage::MaybeDetached(nodes) => {
                 self.assume_services_running(nodes.iter().take(base::NODES_MAX));
             }
@@ -284,10 +284,10 @@ impl ReplicatedState {
                 self.clear_detached_if_rejoined();
             }
             ManagerMessage::Score { service, score } => {
-                let place = (service.clone(), from);
+                let instance = (service.clone(), from);
                 match score {
-                    Some(score) => self.state.promotion.insert(place, *score),
-                    None => self.state.promotion.remove(&place),
+                    Some(score) => self.state.promotion.insert(instance, *score),
+                    None => self.state.promotion.remove(&instance),
                 };
             }
             ManagerMessage::AdminCommand { change, .. } => self.apply_admin_change(change),
@@ -384,12 +384,12 @@ impl ReplicatedState {
         self.instance_info.entry(instance).or_default().digest = probe_result.digest;
     }
 
-    fn hello(&mut self, kept: &AdminSettings) {
-        if kept.serial <= self.settings.serial {
+    fn hello(&mut self, settings: &AdminSettings) {
+        if settings.serial <= self.settings.serial {
             return;
         }
-        self.settings = kept.clone();
-        self.assume_services_running(&kept.detached);
+        self.settings = settings.clone();
+        self.assume_services_running(&settings.detached);
     }
 
     /// Assumes that services may be running on these nodes, unless their state is already known.
@@ -499,11 +499,12 @@ impl ReplicatedState {
 
     /// Returns the names of all services and resources that have any recorded state.
     pub fn names(&self) -> impl Iterator<Item = &String> {
-        let (kept, state) = (&self.settings, &self.state);
+        let (settings, state) = (&self.settings, &self.state);
         let pairs = state.failures.keys().map(|(name, _)| name);
-        kept.enabled
+        settings
+            .enabled
             .keys()
-            .chain(&kept.frozen)
+            .chain(&settings.frozen)
             .chain(&state.stopped)
             .chain(state.moves.keys())
             .chain(pairs)

@@ -108,14 +108,14 @@ pub struct Manager {
 impl Manager {
     /// Creates a manager, which starts probing at the first [`Manager::poll`].
     pub fn new(now: TimeAndLease, setup: ManagerSetup) -> Manager {
-        let ManagerSetup { me, catalog, settings: kept, ledger } = setup;
+        let ManagerSetup { me, catalog, settings, ledger } = setup;
         let grace = catalog.grace;
         let mut worker = Worker::new(me, ledger);
         worker.configure(&catalog);
         let mut manager = Manager {
             me,
             catalog,
-            persisted_settings: kept,
+            persisted_settings: settings,
             join_state: JoinState::Out,
             missed: Some(BTreeSet::new()),
             shutdown_state: ShutdownState::Serving,
@@ -291,7 +291,7 @@ impl Manager {
             JoinState::Out | JoinState::Evicted => return,
         };
         let is_applied = agreed.apply_message(from, at_ms, &message);
-        if matches!(message, ManagerMessage::StateChunk { sequence: place, is_last: true, .. } if place == agreed.sequence)
+        if matches!(message, ManagerMessage::StateChunk { sequence, is_last: true, .. } if sequence == agreed.sequence)
         {
             agreed.mark_state_transferred();
         }

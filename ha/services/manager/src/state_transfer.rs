@@ -82,7 +82,7 @@ impl StateTransfer {
         message: ManagerMessage,
     ) -> Result<Option<ReplicatedState>, StateTransferError> {
         let mut agreed = match message {
-            ManagerMessage::NoState { sequence: place } if place == self.members.position => {
+            ManagerMessage::NoState { sequence } if sequence == self.members.position => {
                 let (nodes, latest_ms) = &mut self.members_without_state;
                 nodes.insert(from);
                 *latest_ms = at_ms.max(*latest_ms);
@@ -91,9 +91,7 @@ impl StateTransfer {
                 }
                 ReplicatedState::initial_group_state(&self.members, *latest_ms)
             }
-            ManagerMessage::StateChunk { sequence: place, bytes, is_last }
-                if place == self.members.position =>
-            {
+            ManagerMessage::StateChunk { sequence, bytes, is_last } if sequence == self.members.position => {
                 self.pieces.extend(bytes);
                 if self.pieces.len() > STATE_BYTES_MAX {
                     return Err(StateTransferError::TooLarge);

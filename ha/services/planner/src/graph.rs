@@ -191,8 +191,8 @@ impl Graph<'_> {
                 slots.reverse();
             }
             let mut before = Vec::new();
-            for place in slots {
-                let ends = self.thread(sequence, operation, place, std::mem::take(&mut before));
+            for slot in slots {
+                let ends = self.thread(sequence, operation, slot, std::mem::take(&mut before));
                 if service.clone.is_some_and(|clone| clone.ordered) {
                     before = ends;
                 }
@@ -205,24 +205,24 @@ impl Graph<'_> {
         &mut self,
         sequence: &Sequence,
         operation: Operation,
-        place: (usize, usize),
+        slot: (usize, usize),
         before: Vec<usize>,
     ) -> Vec<usize> {
         match sequence {
             Sequence::Resource(resource) => {
                 let mark = self.resource_steps[*resource]
                     .iter()
-                    .find(|mark| (mark.operation, mark.location) == (operation, place));
+                    .find(|mark| (mark.operation, mark.location) == (operation, slot));
                 let Some(&ResourceStep { step, .. }) = mark else { return before };
                 self.steps[step].after.extend(before);
                 vec![step]
             }
             Sequence::Sequential(all) => {
-                all.iter().fold(before, |before, next| self.thread(next, operation, place, before))
+                all.iter().fold(before, |before, next| self.thread(next, operation, slot, before))
             }
             Sequence::Concurrent(all) => {
                 let mut ends: Vec<usize> =
-                    all.iter().flat_map(|one| self.thread(one, operation, place, before.clone())).collect();
+                    all.iter().flat_map(|one| self.thread(one, operation, slot, before.clone())).collect();
                 ends.sort_unstable();
                 ends.dedup();
                 ends

@@ -41,8 +41,8 @@ pub const fn failure_kind(refusal: AdminRefusal) -> FailureKind {
     FailureKind::new(refusal.kind())
 }
 
-fn refused(RefusedRequest { refusal, message: words }: RefusedRequest) -> Failure {
-    Failure::new(failure_kind(refusal), words)
+fn refused(RefusedRequest { refusal, message }: RefusedRequest) -> Failure {
+    Failure::new(failure_kind(refusal), message)
 }
 
 impl Runner {

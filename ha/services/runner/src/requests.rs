@@ -38,12 +38,12 @@ pub enum ConfRejection {
     Services(String),
 }
 
-fn impossible(words: impl Display) -> RefusedRequest {
-    RefusedRequest { refusal: AdminRefusal::Impossible, message: words.to_string() }
+fn impossible(message: impl Display) -> RefusedRequest {
+    RefusedRequest { refusal: AdminRefusal::Impossible, message: message.to_string() }
 }
 
-fn pending(words: impl Display) -> RefusedRequest {
-    RefusedRequest { refusal: AdminRefusal::Pending, message: words.to_string() }
+fn pending(message: impl Display) -> RefusedRequest {
+    RefusedRequest { refusal: AdminRefusal::Pending, message: message.to_string() }
 }
 
 impl Runner {

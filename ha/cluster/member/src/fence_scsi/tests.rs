@@ -32,9 +32,9 @@ struct Host {
 
 impl Host {
     fn new(id: u32, port: u16) -> Host {
-        let home = ReactorThread::start("host").unwrap();
+        let reactor = ReactorThread::start("host").unwrap();
         let registry = Arc::new(Registry::default());
-        let initiator = Initiator::start(&home, Arc::clone(&registry), |_| {}).unwrap();
+        let initiator = Initiator::start(&reactor, Arc::clone(&registry), |_| {}).unwrap();
         let connect = ConnectParams {
             target: Some(IQN.into()),
             shared: true,
@@ -46,7 +46,7 @@ impl Host {
         let registrations = Registrations { is_joining: true, ..Registrations::default() };
         Host {
             id: NodeId(id),
-            reactor: home,
+            reactor,
             registry,
             initiator,
             registered: RegisteredKey::default(),

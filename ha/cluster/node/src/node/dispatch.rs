@@ -94,12 +94,12 @@ impl Node {
                 self.fence.interrupted(fence_cx(cx));
                 self.emit_event(NodeEvent::Interrupted);
             }
-            MembershipOutput::View { view, position: place } => self.viewed(cx, view, place),
-            MembershipOutput::Deliver { group, from, bytes, position: place } if group == FENCE_GROUP => {
+            MembershipOutput::View { view, position } => self.viewed(cx, view, position),
+            MembershipOutput::Deliver { group, from, bytes, position } if group == FENCE_GROUP => {
                 if !self.evicted {
                     self.fence.delivered(fence_cx(cx), from, &bytes);
                     // Do this here, so that all members of a group learn of it at the same position in the total order.
-                    self.groups.fenced(&self.fence, place);
+                    self.groups.fenced(&self.fence, position);
                     self.emit_group_events();
                 }
             }
@@ -123,9 +123,9 @@ impl Node {
                     self.emit_group_events();
                 }
             }
-            MembershipOutput::Group { group, members, joined, left, position: place } => {
+            MembershipOutput::Group { group, members, joined, left, position } => {
                 if !self.evicted {
-                    self.groups.changed(&self.fence, place, &group, &members, (&joined, &left));
+                    self.groups.changed(&self.fence, position, &group, &members, (&joined, &left));
                     self.emit_group_events();
                 }
             }
@@ -133,7 +133,7 @@ impl Node {
         }
     }
 
-    pub(super) fn viewed(&mut self, cx: &mut Cx<'_>, view: View, place: u64) {
+    pub(super) fn viewed(&mut self, cx: &mut Cx<'_>, view: View, position: u64) {
         self.counter_tracker.viewed(cx.now, &view);
         let lines = log_lines::configuration(&self.addresses, &self.before, &view);
         lines.into_iter().for_each(|line| self.log(line));
@@ -156,7 +156,7 @@ impl Node {
             self.fence.view(fence_cx(cx), seen);
         }
         if quorate {
-            self.groups.fenced(&self.fence, place);
+            self.groups.fenced(&self.fence, position);
             self.emit_group_events();
         }
         self.update_startup_record(&view, quorate);

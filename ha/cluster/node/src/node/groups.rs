@@ -167,8 +167,8 @@ impl Node {
     }
 
     pub(super) fn emit_group_events(&mut self) {
-        for (group, news) in self.groups.take_pending_events() {
-            self.emit_event(NodeEvent::Group { group, event: news });
+        for (group, event) in self.groups.take_pending_events() {
+            self.emit_event(NodeEvent::Group { group, event });
         }
     }
 }

@@ -46,8 +46,8 @@ pub(super) struct PendingJoin {
 
 impl PendingJoin {
     fn is_matching_response(&self, me: NodeId, broadcast: &LockspaceBroadcast) -> bool {
-        let asked = self.delivered_state_request.as_ref().map(|(number, _)| *number);
-        matches!(broadcast, LockspaceBroadcast::State { to, number, .. } if *to == me && Some(*number) == asked)
+        let expected = self.delivered_state_request.as_ref().map(|(number, _)| *number);
+        matches!(broadcast, LockspaceBroadcast::State { to, number, .. } if *to == me && Some(*number) == expected)
     }
 }
 
@@ -123,16 +123,17 @@ impl Lockspace {
         }
         self.record_membership_change(group);
         let before = group.all.iter().copied().filter(|id| *id != self.me).collect();
-        let (all, feared, place) = (group.all.clone(), group.awaiting_fence.clone(), group.position);
+        let (all, awaiting_fence, position) =
+            (group.all.clone(), group.awaiting_fence.clone(), group.position);
         // A reply to an earlier join of this node may still arrive. It has another number, because each join has its own position
         // in the group's order.
-        let asked = place << EVENT_COUNTER_BITS;
+        let last_state_request = position << EVENT_COUNTER_BITS;
         self.join_state = JoinState::Joining(PendingJoin {
             all,
-            awaiting_fence: feared,
-            position: place,
+            awaiting_fence,
+            position,
             before,
-            last_state_request: asked,
+            last_state_request,
             ..PendingJoin::default()
         });
         self.request_or_create_state(now);
@@ -141,13 +142,16 @@ impl Lockspace {
     fn request_or_create_state(&mut self, now: Mono) {
         let JoinState::Joining(join) = &mut self.join_state else { return };
         if join.before.is_empty() {
-            let PendingJoin {
-                all, awaiting_fence: feared, position: place, had_state_source: has_met, ..
-            } = std::mem::take(join);
+            let PendingJoin { all, awaiting_fence, position, had_state_source, .. } = std::mem::take(join);
             // Exceed all earlier epochs, whose frames may still be in flight. The group's order restarts if all nodes had left.
-            self.epoch = (place << EVENT_COUNTER_BITS)
+            self.epoch = (position << EVENT_COUNTER_BITS)
                 .max(((self.last >> EVENT_COUNTER_BITS) + 1) << EVENT_COUNTER_BITS);
-            self.create_initial_state(now, &all, &feared, !has_met && feared.is_empty());
+            self.create_initial_state(
+                now,
+                &all,
+                &awaiting_fence,
+                !had_state_source && awaiting_fence.is_empty(),
+            );
         } else {
             join.had_state_source = true;
             join.last_state_request += 1;
@@ -161,7 +165,7 @@ impl Lockspace {
         &mut self,
         now: Mono,
         all: &[NodeId],
-        feared: &[NodeIncarnation],
+        awaiting_fence: &[NodeIncarnation],
         is_first: bool,
     ) {
         let present = |id: &NodeId| MemberEntry {
@@ -171,29 +175,25 @@ impl Lockspace {
             last_state_request: 0,
         };
         let others = all.iter().map(present).collect::<Vec<_>>();
-        self.add_members(&others, feared);
+        self.add_members(&others, awaiting_fence);
         self.complete_join(now);
         let moves: Vec<(u16, NodeId)> = (0..SHARDS as u16).map(|family| (family, self.me)).collect();
         self.transfer(now, &moves, !is_first);
     }
 
     /// Adds the current members, and the failed nodes that are not among them.
-    fn add_members(&mut self, all: &[MemberEntry], feared: &[NodeIncarnation]) {
-        self.awaiting_fence = feared.to_vec();
-        for &MemberEntry { node, is_synced: knows, is_leaving: leaves, last_state_request: asked } in all {
-            let member = Member {
-                is_synced: knows,
-                is_leaving: leaves,
-                last_state_request: asked,
-                ..Member::new(node)
-            };
+    fn add_members(&mut self, all: &[MemberEntry], awaiting_fence: &[NodeIncarnation]) {
+        self.awaiting_fence = awaiting_fence.to_vec();
+        for &MemberEntry { node, is_synced, is_leaving, last_state_request } in all {
+            let member = Member { is_synced, is_leaving, last_state_request, ..Member::new(node) };
             if node == self.me {
                 self.members.all[usize::from(LOCAL_HOLDER)] = Some(member);
             } else {
                 self.members.add(member);
             }
         }
-        for incarnation in feared.iter().filter(|incarnation| all.iter().all(|m| m.node != incarnation.node))
+        for incarnation in
+            awaiting_fence.iter().filter(|incarnation| all.iter().all(|m| m.node != incarnation.node))
         {
             let lost = Member {
                 incarnation: Some(incarnation.clone()),
@@ -228,7 +228,7 @@ impl Lockspace {
                 }
             }
             GroupEvent::Fenced(incarnation) => {
-                join.awaiting_fence.retain(|feared| !feared.is_covered_by(incarnation));
+                join.awaiting_fence.retain(|unfenced| !unfenced.is_covered_by(incarnation));
             }
             GroupEvent::Message { from, bytes } => match LockspaceBroadcast::decode(bytes) {
                 Some(LockspaceBroadcast::StateRequest { number }) if *from == self.me => {
@@ -263,10 +263,10 @@ impl Lockspace {
     fn adopt_state(&mut self, now: Mono, state: &LockspaceBroadcast, event: &GroupEvent) {
         let LockspaceBroadcast::State { epoch, tail, members, masters, .. } = state else { return };
         let JoinState::Joining(join) = &mut self.join_state else { return };
-        let Some((_, feared)) = join.delivered_state_request.take() else { return };
+        let Some((_, awaiting_fence)) = join.delivered_state_request.take() else { return };
         let later = std::mem::take(&mut join.backlog);
         (self.epoch, self.tail) = (*epoch, *tail);
-        self.add_members(members, &feared);
+        self.add_members(members, &awaiting_fence);
         let each = masters.iter().flat_map(|(node, count)| std::iter::repeat_n(*node, usize::from(*count)));
         for (family, master) in self.shards.iter_mut().zip(each) {
             (family.master, family.since) = (master, *epoch);
@@ -311,13 +311,13 @@ impl Lockspace {
             }
             LockspaceBroadcast::State { to, number, .. } => self.mark_synced(*to, *number),
             LockspaceBroadcast::Move { to, shards: families } => {
-                let knows = self.members.synced_members().contains(to);
+                let is_synced = self.members.synced_members().contains(to);
                 let is_senders =
                     |f: &&u16| self.shards.get(usize::from(**f)).is_some_and(|f| f.master == from);
                 let moves: Vec<_> = families.iter().filter(is_senders).map(|family| (*family, *to)).collect();
                 // Only the current master knows what a failed node holds, so shards do not move until all failed nodes are
                 // fenced.
-                if knows && *to != from && self.awaiting_fence.is_empty() {
+                if is_synced && *to != from && self.awaiting_fence.is_empty() {
                     self.transfer(now, &moves, false);
                     self.continue_retiring(now);
                 }
@@ -345,8 +345,8 @@ impl Lockspace {
         }
         let present = self.members.iter().filter(|(_, m)| !m.has_failed);
         let members = present.map(|(_, m)| {
-            let Member { node, is_synced: knows, is_leaving: leaves, last_state_request: asked, .. } = *m;
-            MemberEntry { node, is_synced: knows, is_leaving: leaves, last_state_request: asked }
+            let Member { node, is_synced, is_leaving, last_state_request, .. } = *m;
+            MemberEntry { node, is_synced, is_leaving, last_state_request }
         });
         let members = members.collect();
         let (epoch, tail) = (self.epoch, self.tail);
@@ -427,7 +427,7 @@ impl Lockspace {
 
     /// Frees the locks of an incarnation that has been fenced or has left.
     fn release(&mut self, now: Mono, incarnation: &NodeIncarnation) {
-        self.awaiting_fence.retain(|feared| !feared.is_covered_by(incarnation));
+        self.awaiting_fence.retain(|unfenced| !unfenced.is_covered_by(incarnation));
         let is_covered = |m: &Member| {
             m.has_failed
                 && m.node == incarnation.node

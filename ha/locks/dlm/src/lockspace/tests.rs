@@ -52,21 +52,21 @@ impl Nodes {
 
     fn deliver(&mut self, event: &GroupEvent) {
         let now = self.now;
-        self.all.iter_mut().flatten().for_each(|machine| machine.handle_group_event(now, event));
+        self.all.iter_mut().flatten().for_each(|lockspace| lockspace.handle_group_event(now, event));
         self.deliver_all();
     }
 
     fn members(&mut self, joined: Vec<NodeIncarnation>, left: &[usize]) {
         self.position += 1;
         let all = self.all.iter().flatten().map(Lockspace::me).collect();
-        let feared = left.iter().map(|n| incarnation_of(*n)).collect();
+        let awaiting_fence = left.iter().map(|n| incarnation_of(*n)).collect();
         let left = left.iter().map(|n| incarnation_of(*n).node).collect();
         self.deliver(&GroupEvent::Members(GroupMembers {
             position: self.position,
             all,
             joined,
             left,
-            awaiting_fence: feared,
+            awaiting_fence,
         }));
     }
 
@@ -80,10 +80,10 @@ impl Nodes {
         while std::mem::take(&mut moved) {
             for n in 0..self.all.len() {
                 let now = self.now;
-                let Some(machine) = self.all[n].as_mut() else { continue };
-                let me = machine.me();
-                let (frame, broadcast) = (machine.poll_frame(), machine.poll_broadcast());
-                self.events.extend(std::iter::from_fn(|| machine.poll_event()).map(|event| (n, event)));
+                let Some(lockspace) = self.all[n].as_mut() else { continue };
+                let me = lockspace.me();
+                let (frame, broadcast) = (lockspace.poll_frame(), lockspace.poll_broadcast());
+                self.events.extend(std::iter::from_fn(|| lockspace.poll_event()).map(|event| (n, event)));
                 moved |= frame.is_some() || broadcast.is_some();
                 if let Some((to, frame)) = frame {
                     self.frames += 1;
@@ -103,7 +103,7 @@ impl Nodes {
         for _ in 0..seconds {
             self.now = self.now + Duration::from_secs(1);
             let now = self.now;
-            self.all.iter_mut().flatten().for_each(|machine| machine.tick(now));
+            self.all.iter_mut().flatten().for_each(|lockspace| lockspace.tick(now));
             self.deliver_all();
         }
     }
@@ -258,11 +258,14 @@ fn locks_of_failed_node_are_held_until_it_is_fenced() {
     let tried = nodes.lock(2, &orphaned, Mode::Cr, Flags::NOQUEUE).unwrap();
     assert_eq!(tried.status, LockStatus::WouldBlock, "a NOQUEUE request must be refused immediately");
     let now = nodes.now;
-    let why = nodes.node(1).contention_report(now, held.as_bytes());
-    assert!(why.holders[0].is_awaiting_fence && why.waiters.len() == 1 && why.blockers.is_empty(), "{why:?}");
+    let report = nodes.node(1).contention_report(now, held.as_bytes());
+    assert!(
+        report.holders[0].is_awaiting_fence && report.waiters.len() == 1 && report.blockers.is_empty(),
+        "{report:?}"
+    );
     let master = nodes.node(1).master(orphaned.as_bytes()).0 as usize - 1;
-    let why = nodes.node(master).contention_report(now, orphaned.as_bytes());
-    assert_eq!(why.blockers, [GrantBlocker::Fencing(NodeId(1))]);
+    let report = nodes.node(master).contention_report(now, orphaned.as_bytes());
+    assert_eq!(report.blockers, [GrantBlocker::Fencing(NodeId(1))]);
     nodes.events.clear();
     nodes.deliver(&GroupEvent::Fenced(incarnation_of(0)));
     let done = |event: &(usize, LockEvent)| match event {
@@ -283,13 +286,14 @@ fn orphan_locks_outlive_their_process() {
         let now = nodes.now;
         nodes.node(0).exit(now, 1);
         assert_eq!(nodes.lock(1, &name, Mode::Cr, Flags::NOQUEUE).unwrap().status, LockStatus::WouldBlock);
-        let ask = |mode| LockRequest { name: name.as_bytes(), mode, flags: Flags::ORPHAN, pid: 2, token: 9 };
-        assert_eq!(nodes.node(0).lock(now, &ask(Mode::Pr)), Err(LockRefusal::OtherMode));
-        assert_eq!(nodes.node(1).lock(now, &ask(Mode::Ex)), Err(LockRefusal::NoOrphan));
-        let adopted = nodes.node(0).lock(now, &ask(Mode::Ex));
+        let request =
+            |mode| LockRequest { name: name.as_bytes(), mode, flags: Flags::ORPHAN, pid: 2, token: 9 };
+        assert_eq!(nodes.node(0).lock(now, &request(Mode::Pr)), Err(LockRefusal::OtherMode));
+        assert_eq!(nodes.node(1).lock(now, &request(Mode::Ex)), Err(LockRefusal::NoOrphan));
+        let adopted = nodes.node(0).lock(now, &request(Mode::Ex));
         assert!(matches!(adopted, Ok(LockReply::Done(done)) if done.lock == held.lock && done.token == 9));
         assert_eq!(
-            nodes.node(0).lock(now, &ask(Mode::Ex)),
+            nodes.node(0).lock(now, &request(Mode::Ex)),
             Err(LockRefusal::NoOrphan),
             "an adopted lock is no longer an orphan"
         );
@@ -317,8 +321,8 @@ fn no_lock_is_granted_without_quorum() {
         }
         let request = LockRequest { name: b"new", mode: Mode::Nl, flags: Flags::NONE, pid: 1, token: 1 };
         assert_eq!(nodes.node(0).lock(now, &request), Err(LockRefusal::NoQuorum));
-        let why = nodes.node(0).contention_report(now, name.as_bytes());
-        assert_eq!(why.blockers, [GrantBlocker::Quorum]);
+        let report = nodes.node(0).contention_report(now, name.as_bytes());
+        assert_eq!(report.blockers, [GrantBlocker::Quorum]);
         nodes
             .node(0)
             .handle_group_event(now, &GroupEvent::Active { incarnation: incarnation_of(0), epoch: Epoch(2) });
@@ -446,9 +450,9 @@ fn unused_resources_are_freed() {
 
 #[test]
 fn node_evicted_before_joining_lockspace_is_notified() {
-    let (now, why) = (Mono::from_nanos(1), "the other nodes continued without this node".to_owned());
-    let evicted = GroupEvent::Evicted { reason: why.clone() };
-    let mut machine = Lockspace::new(LockspaceConfig { me: incarnation_of(1).node, id: 1, tail: 0 });
+    let (now, reason) = (Mono::from_nanos(1), "the other nodes continued without this node".to_owned());
+    let evicted = GroupEvent::Evicted { reason: reason.clone() };
+    let mut lockspace = Lockspace::new(LockspaceConfig { me: incarnation_of(1).node, id: 1, tail: 0 });
     let all = vec![incarnation_of(0).node, incarnation_of(1).node];
     let join_event = GroupEvent::Members(GroupMembers {
         position: 1,
@@ -458,11 +462,11 @@ fn node_evicted_before_joining_lockspace_is_notified() {
     });
     // The node never learns the masters. It cannot become a member again until all lockspaces have released their locks.
     for event in [None, Some(join_event)] {
-        event.iter().for_each(|event| machine.handle_group_event(now, event));
-        machine.handle_group_event(now, &evicted);
+        event.iter().for_each(|event| lockspace.handle_group_event(now, event));
+        lockspace.handle_group_event(now, &evicted);
         assert_eq!(
-            [machine.poll_event(), machine.poll_event()],
-            [Some(LockEvent::Lost { reason: why.clone() }), None]
+            [lockspace.poll_event(), lockspace.poll_event()],
+            [Some(LockEvent::Lost { reason: reason.clone() }), None]
         );
     }
 }

@@ -148,7 +148,7 @@ impl World {
         for node in group {
             self.nodes[node].lease = until;
             let reported = self.distort_lease(until);
-            self.with_lockspace(node, |machine, now| machine.handle_lease(now, reported));
+            self.with_lockspace(node, |lockspace, now| lockspace.handle_lease(now, reported));
         }
     }
 
@@ -215,8 +215,8 @@ impl World {
         }
         if is_current(self.cluster.awaiting_fence.get(&node)) {
             say!(self, "{node} discards its state");
-            self.with_lockspace(node, |machine, now| {
-                machine.handle_group_event(
+            self.with_lockspace(node, |lockspace, now| {
+                lockspace.handle_group_event(
                     now,
                     &GroupEvent::Evicted { reason: "the other nodes continued without this node".into() },
                 );
@@ -253,7 +253,7 @@ impl World {
         }
         let Some(event) = self.cluster.inbox[node].pop_front() else { return };
         if let Some(event) = self.distort_event(node, event) {
-            self.with_lockspace(node, |machine, now| machine.handle_group_event(now, &event));
+            self.with_lockspace(node, |lockspace, now| lockspace.handle_group_event(now, &event));
         }
     }
 

@@ -141,8 +141,8 @@ impl World {
 
     /// Applies the mutation to an incoming frame.
     pub fn distort_epoch(&self, to: usize, frame: &mut [u8]) {
-        if let Some(machine) = self.nodes[to].lockspace.as_ref().filter(|_| self.does(RelabelEpoch)) {
-            let epoch = machine.epoch().max(wire::epoch(frame).unwrap());
+        if let Some(lockspace) = self.nodes[to].lockspace.as_ref().filter(|_| self.does(RelabelEpoch)) {
+            let epoch = lockspace.epoch().max(wire::epoch(frame).unwrap());
             frame[5..wire::HEADER_BYTES].copy_from_slice(&epoch.to_le_bytes());
         }
     }

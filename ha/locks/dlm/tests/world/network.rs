@@ -80,7 +80,9 @@ impl World {
         self.trace.record(self.time.now(), "frame", &[from as u64, to as u64, frame.len() as u64]);
         self.distort_epoch(to, &mut frame);
         let mut good = true;
-        self.with_lockspace(to, |machine, now| good = machine.handle_frame(now, id(from), &frame).is_ok());
+        self.with_lockspace(to, |lockspace, now| {
+            good = lockspace.handle_frame(now, id(from), &frame).is_ok();
+        });
         assert!(good, "{to} cannot decode a frame from {from}");
     }
 
@@ -109,8 +111,8 @@ impl World {
     pub fn deliver_stale_frame(&mut self, from: usize, to: usize, mut frame: Vec<u8>) {
         if !self.is_unreachable(to) && !self.is_unreachable(from) {
             self.distort_epoch(to, &mut frame);
-            self.with_lockspace(to, |machine, now| {
-                let _ = machine.handle_frame(now, id(from), &frame);
+            self.with_lockspace(to, |lockspace, now| {
+                let _ = lockspace.handle_frame(now, id(from), &frame);
             });
         }
     }
@@ -124,7 +126,7 @@ impl World {
         let Some(wire) = self.wires.all.get_mut(&ends) else { return };
         if number != 0 && wire.sides[side] == number {
             wire.sides[side] = 0;
-            self.with_lockspace(node, |machine, now| machine.handle_connection_closed(now, id(peer)));
+            self.with_lockspace(node, |lockspace, now| lockspace.handle_connection_closed(now, id(peer)));
         }
         self.schedule_connect(node, peer);
     }
@@ -190,16 +192,16 @@ impl World {
 
     pub fn drain(&mut self, node: usize) {
         loop {
-            let Some(machine) = &mut self.nodes[node].lockspace else { return };
-            if let Some((to, frame)) = machine.poll_frame() {
+            let Some(lockspace) = &mut self.nodes[node].lockspace else { return };
+            if let Some((to, frame)) = lockspace.poll_frame() {
                 self.send(node, slot_index_of(to), frame);
-            } else if let Some(broadcast) = machine.poll_broadcast() {
+            } else if let Some(broadcast) = lockspace.poll_broadcast() {
                 let incarnation = self.nodes[node].incarnation;
                 let at =
                     self.nodes[node].last_broadcast.max(self.time.now() + self.random.time(us(100), ms(5)));
                 self.nodes[node].last_broadcast = at;
                 self.time.at(at, SimEvent::Broadcast(node, incarnation, broadcast));
-            } else if let Some(event) = machine.poll_event() {
+            } else if let Some(event) = lockspace.poll_event() {
                 self.handle_lock_event(node, event);
             } else {
                 return;

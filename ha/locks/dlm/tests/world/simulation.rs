@@ -280,7 +280,7 @@ impl World {
                     for node in
                         (0..self.nodes.len()).filter(|n| !self.nodes[*n].is_paused).collect::<Vec<_>>()
                     {
-                        self.with_lockspace(node, |machine, now| machine.tick(now));
+                        self.with_lockspace(node, |lockspace, now| lockspace.tick(now));
                     }
                 }
                 TimelineStep::Finished => return,
@@ -291,8 +291,8 @@ impl World {
     /// Calls a node's state machine and dispatches its output.
     pub fn with_lockspace(&mut self, node: usize, f: impl FnOnce(&mut Lockspace, Mono)) {
         let now = self.time.now();
-        let Some(machine) = &mut self.nodes[node].lockspace else { return };
-        f(machine, now);
+        let Some(lockspace) = &mut self.nodes[node].lockspace else { return };
+        f(lockspace, now);
         self.drain(node);
     }
 
@@ -382,7 +382,7 @@ impl World {
                     self.unlock(node, token, plinth_ha_dlm::Flags::FORCEUNLOCK);
                 }
                 self.nodes[node].is_leaving = true;
-                self.with_lockspace(node, |machine, now| machine.retire(now));
+                self.with_lockspace(node, |lockspace, now| lockspace.retire(now));
             }
         }
     }
@@ -417,13 +417,13 @@ impl World {
     /// Checks that all members agree and that no recovery is in progress.
     fn check_members(&self) {
         self.check_masters();
-        for (n, machine) in self.lockspaces() {
-            let change = machine.change();
+        for (n, lockspace) in self.lockspaces() {
+            let change = lockspace.change();
             let over = change.sequence.0 == change.sequence.1 && change.fencing.is_empty();
             Invariant::Recovered.check(over && change.members.len() == self.nodes.len(), || {
                 format!(
                     "{n}: {change:?}, {:?}",
-                    machine.contention_report(self.time.now(), &crate::users::name(0))
+                    lockspace.contention_report(self.time.now(), &crate::users::name(0))
                 )
             });
         }
@@ -431,10 +431,10 @@ impl World {
 
     fn check_masters(&self) {
         let mut masters: BTreeMap<(u64, usize), _> = BTreeMap::new();
-        for (_, machine) in self.lockspaces() {
+        for (_, lockspace) in self.lockspaces() {
             for resource in 0..self.plan.resources as usize {
-                let master = machine.master(&crate::users::name(resource));
-                let known = *masters.entry((machine.epoch(), resource)).or_insert(master);
+                let master = lockspace.master(&crate::users::name(resource));
+                let known = *masters.entry((lockspace.epoch(), resource)).or_insert(master);
                 Invariant::OneMaster.check(known == master, || format!("{resource}: {known} and {master}"));
             }
         }
@@ -451,9 +451,9 @@ impl World {
     fn check_copies(&self) {
         let now = self.time.now();
         let mut copies: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for (n, machine) in self.lockspaces() {
-            for (name, lock) in machine.dump(now) {
-                let is_master = machine.master(name.as_bytes()) == id(n);
+        for (n, lockspace) in self.lockspaces() {
+            for (name, lock) in lockspace.dump(now) {
+                let is_master = lockspace.master(name.as_bytes()) == id(n);
                 Invariant::ConsistentCopies
                     .check(is_master || lock.node == id(n), || format!("{n} has {name} {lock:?}"));
                 let key = (name.to_string(), lock.node, lock.lock);
@@ -487,10 +487,10 @@ impl World {
         } else {
             Invariant::Progress
         };
-        let explain = |(n, machine): (usize, &Lockspace)| {
+        let explain = |(n, lockspace): (usize, &Lockspace)| {
             format!(
                 "{n}: {:?}",
-                machine.contention_report(self.time.now(), &crate::users::name(own.resource))
+                lockspace.contention_report(self.time.now(), &crate::users::name(own.resource))
             )
         };
         check.check(false, || {

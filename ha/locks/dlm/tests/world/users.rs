@@ -223,7 +223,7 @@ impl World {
             let open = &mut self.users.values.entry(own.resource).or_default().open;
             open.entry(under.writes.unwrap_or_default()).and_modify(|by| *by = NO_WRITER);
         }
-        self.with_lockspace(node, |machine, now| machine.exit(now, process as u32 + 1));
+        self.with_lockspace(node, |lockspace, now| lockspace.exit(now, process as u32 + 1));
         self.users.track_idle_resources(self.time.now());
     }
 
@@ -237,8 +237,8 @@ impl World {
         match self.random.below(12) {
             0 => {
                 say!(self, "{node} cancels {token}");
-                self.with_lockspace(node, |machine, now| {
-                    let _ = machine.cancel(now, id);
+                self.with_lockspace(node, |lockspace, now| {
+                    let _ = lockspace.cancel(now, id);
                 });
             }
             1 => self.unlock(node, token, Flags::FORCEUNLOCK),
@@ -278,7 +278,7 @@ impl World {
         let under = self.new_request(resource, RequestKind::New, mode, flags, None);
         let keeps = self.random.one_in(2);
         let incarnation = self.nodes[node].incarnation;
-        let (id, held, told) = (None, None, false);
+        let (id, held, is_notified) = (None, None, false);
         let own = UserLock {
             node,
             incarnation,
@@ -287,7 +287,7 @@ impl World {
             id,
             held,
             in_flight: under,
-            is_notified: told,
+            is_notified,
             holds_until_notified: keeps,
             since: self.time.now(),
         };
@@ -298,20 +298,20 @@ impl World {
         let pid = process as u32 + 1;
         let request = LockRequest { name: &name, mode, flags, pid, token };
         let mut reply = Err(LockRefusal::NoMember);
-        self.with_lockspace(node, |machine, now| reply = machine.lock(now, &request));
+        self.with_lockspace(node, |lockspace, now| reply = lockspace.lock(now, &request));
         self.handle_reply(node, token, reply);
     }
 
     fn new_request(
         &mut self,
         resource: usize,
-        ask: RequestKind,
+        kind: RequestKind,
         mode: Mode,
         flags: Flags,
         writes: Option<u64>,
     ) -> Option<InFlightRequest> {
         let committed = self.users.values.entry(resource).or_default().committed;
-        Some(InFlightRequest { kind: ask, mode, flags, since: self.time.now(), writes, committed })
+        Some(InFlightRequest { kind, mode, flags, since: self.time.now(), writes, committed })
     }
 
     /// Allocates the next value, if this change of mode may write the value block.
@@ -372,8 +372,8 @@ impl World {
         // A forced unlock first ends the pending request, whose completion is still reported.
         self.users.locks.insert(next, UserLock { in_flight: under, ..own });
         let mut reply = Err(LockRefusal::NoMember);
-        self.with_lockspace(node, |machine, now| {
-            reply = machine.unlock(now, id, flags, next, value.as_ref());
+        self.with_lockspace(node, |lockspace, now| {
+            reply = lockspace.unlock(now, id, flags, next, value.as_ref());
         });
         self.handle_reply(node, next, reply);
     }

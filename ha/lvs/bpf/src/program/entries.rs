@@ -5,7 +5,7 @@ use lvs_model::FlowState;
 use super::{BPF_ANY, BPF_NOEXIST, CodeEmitter, FLOW, GLOBAL_STATE, TCP};
 use crate::asm::{Asm, BpfHelper, MemOperand, Operand, R0, R1, R2, R3, R4, R5, R7, R8, R9, Reg, STACK};
 use crate::layout::{
-    Entry, Flow, Key, Plan, Reply, SYNC_TIME_SHIFT, ServerRow, kind, plan, verdict, way, word,
+    Entry, Flow, Key, Plan, Reply, SYNC_TIME_SHIFT, ServerRow, kind, method, plan, verdict, word,
 };
 use crate::maps::key_bytes;
 
@@ -110,7 +110,7 @@ impl CodeEmitter<'_> {
             .when(R1.is(0), |a| a.set(R1, key.ports().nth(1)))
             .set(KEY.ports().nth(0), R1);
         a.either(
-            entry.way().is(way::FULL_NAT),
+            entry.method().is(method::FULL_NAT),
             |a| {
                 self.copy_address(a, self.destination(KEY), entry.local())
                     .set(KEY.ports().nth(1), entry.port())
@@ -249,7 +249,7 @@ impl CodeEmitter<'_> {
             a.set(R1.to::<Entry>().is_displaced(), 1);
         };
         a.block(|a, done| {
-            a.jump_if(FLOW.entry().way().gt(way::FULL_NAT), done)
+            a.jump_if(FLOW.entry().method().gt(method::FULL_NAT), done)
                 .jump_if(FLOW.key().kind().has(kind::TEMPLATE), done);
             self.server(a, FLOW.entry().word(), R8, done);
             self.store_reply_record(a, server, BPF_NOEXIST).jump_if(R0.is(0), done);
@@ -282,7 +282,7 @@ impl CodeEmitter<'_> {
             a.set(R1, word::DEAD).set(R0, R9).compare_exchange(entry.word(), R1).jump_if(R0.not(R9), changed);
             self.copy_entry(a, FLOW.entry(), entry).set(FLOW.entry().word(), R9);
             let translates =
-                [FLOW.entry().way().le(way::FULL_NAT), FLOW.key().kind().has_no_bits(kind::TEMPLATE)];
+                [FLOW.entry().method().le(method::FULL_NAT), FLOW.key().kind().has_no_bits(kind::TEMPLATE)];
             a.all(&translates, |a| self.unlink(a, |a| self.delete(a)));
             self.release_binding(a);
             self.delete(self.copy_key(a, KEY, FLOW.key()));

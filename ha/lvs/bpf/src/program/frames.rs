@@ -11,7 +11,7 @@ use super::{CodeEmitter, GLOBAL_STATE, MAIN_CONTEXT, TCP, UDP, be, row};
 use crate::asm::{
     Asm, BpfHelper, Label, MemOperand, Operand, R0, R1, R2, R3, R4, R5, R6, R7, R8, Reg, STACK,
 };
-use crate::layout::{GlobalState, Hop, LINK_ROWS, Link, Prefix, Readers, Route, kind, link, way};
+use crate::layout::{GlobalState, Hop, LINK_ROWS, Link, Prefix, Readers, Route, kind, link, method};
 use crate::sys::ProgramType;
 
 /// The size of the Ethernet header.
@@ -245,9 +245,9 @@ impl FrameEmitter<'_> {
         self.lookup_next_hop(a).set(R1, LARGEST_PACKET_BYTES).jump_if(R1.gt(MTU), pass).set(ADDED_BYTES, 0);
         a.block(|a, ready| {
             a.jump_if(MAIN_CONTEXT.is_outbound().not(0), ready);
-            a.when(entry.way().gt(way::ROUTE), |a| self.grow_for_tunnel(a).goto(ready));
+            a.when(entry.method().gt(method::ROUTE), |a| self.grow_for_tunnel(a).goto(ready));
             a.set(R1, MAIN_CONTEXT.flow().key().kind()).and(R1, kind::PROTOCOL);
-            a.all(&[entry.way().is(way::FULL_NAT), R1.is(TCP)], |a| self.grow_for_client_option(a))
+            a.all(&[entry.method().is(method::FULL_NAT), R1.is(TCP)], |a| self.grow_for_client_option(a))
         });
         writer.advance(a, true)
     }

@@ -9,8 +9,8 @@ use super::{
 };
 use crate::asm::{Asm, BpfHelper, Label, MemOperand, Operand, R0, R1, R2, R3, R7, R8, R9, STACK};
 use crate::layout::{
-    Entry, Flow, GlobalState, Key, NO_SERVER, Name, Plan, ServerRow, TrafficCounters, Work, kind, plan,
-    verdict, way, word,
+    Entry, Flow, GlobalState, Key, NO_SERVER, Name, Plan, ServerRow, TrafficCounters, Work, kind, method,
+    plan, verdict, word,
 };
 
 const PLAN: MemOperand<Plan> = R7.to();
@@ -20,7 +20,7 @@ const SOURCE_ATTEMPTS_SQRT: usize = 16;
 
 /// Gives `entry` the forwarding method of [`SERVER`].
 fn copy_forward_method(a: &mut Asm, entry: MemOperand<Entry>) -> &mut Asm {
-    a.clear(entry).set(R1, SERVER.way()).set(entry.way(), R1).shr(R1, 8).set(entry.port(), R1)
+    a.clear(entry).set(R1, SERVER.method()).set(entry.method(), R1).shr(R1, 8).set(entry.port(), R1)
 }
 
 /// Builds the word of `entry` from the timeout in R2, the scheduler's choice, and the state and flags in R3.
@@ -90,7 +90,7 @@ impl CodeEmitter<'_> {
             )
         });
         stamp(build_state_word(a, entry), FLOW, entry);
-        a.when(entry.way().is(way::FULL_NAT), |a| {
+        a.when(entry.method().is(method::FULL_NAT), |a| {
             a.block(|a, claimed| {
                 a.times(R9, SOURCE_ATTEMPTS_SQRT, |a, _| {
                     run_with(a, self.family_functions.claim, CONTEXT, PLAN)
@@ -106,10 +106,10 @@ impl CodeEmitter<'_> {
         a.when(PLAN.flags().has(plan::PERSISTENT), |a| run(a, self.family_functions.tie, FLOW));
         run(a, self.family_functions.insert, FLOW).when(R0.not(verdict::DONE), |a| {
             a.set(R9, R0)
-                .when(entry.way().is(way::FULL_NAT), |a| run(a, self.family_functions.abandon, FLOW));
+                .when(entry.method().is(method::FULL_NAT), |a| run(a, self.family_functions.abandon, FLOW));
             a.exit(R9)
         });
-        a.all(&[entry.way().is(way::NAT), entry.word().has_no_bits(word::ONE_SHOT)], |a| {
+        a.all(&[entry.method().is(method::NAT), entry.word().has_no_bits(word::ONE_SHOT)], |a| {
             run(a, self.family_functions.link, FLOW)
         });
         a.block(|a, counted| {
@@ -156,7 +156,7 @@ impl CodeEmitter<'_> {
             self.template_key(a, key, FLOW.key(), PLAN)
         });
         self.global_state(a, R1, GLOBAL_STATE).add(R9, state.entries());
-        a.when(R9.gt(state.room()), |a| a.atomic_add(state.dropped_full(), 1).exit(verdict::DROP));
+        a.when(R9.gt(state.capacity()), |a| a.atomic_add(state.dropped_full(), 1).exit(verdict::DROP));
         let retry = a.label();
         a.when(best.not(NO_SERVER), |a| {
             self.look_up(a, key, R8, retry).set(R9, entry.word());

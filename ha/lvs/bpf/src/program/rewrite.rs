@@ -9,7 +9,7 @@ use super::frames::{
 use super::track::SERVER;
 use super::{CONTEXT, HANDSHAKE_STATES, MAIN_CONTEXT, UDP, be, run};
 use crate::asm::{Asm, BpfHelper, Label, MemOperand, Operand, R0, R1, R2, R3, R4, R5, R6, R7, R8, R9, Reg};
-use crate::layout::{Work, kind, way, word};
+use crate::layout::{Work, kind, method, word};
 use crate::sys::ProgramType;
 
 /// The TCP option that carries the client's port and address.
@@ -18,7 +18,7 @@ const TCP_BYTES: i16 = 20;
 const OPTION_WORDS: i16 = 10;
 /// The tunnel types that the program supports, each with the number of bytes between the two IP headers and its
 /// BPF_F_ADJ_ROOM_ENCAP_L4_* flag.
-const TUNNELS: [(u8, i16, i32); 3] = [(way::IPIP, 0, 0), (way::GRE, 4, 8), (way::GUE, 12, 16)];
+const TUNNELS: [(u8, i16, i32); 3] = [(method::IPIP, 0, 0), (method::GRE, 4, 8), (method::GUE, 12, 16)];
 /// For each address family: its header size and its BPF_F_ADJ_ROOM_ENCAP_L3_* flag.
 const OUTER_HEADERS: [(i16, i32); 2] = [(20, 2), (40, 4)];
 const FIXED_GSO: i32 = 1;
@@ -113,12 +113,12 @@ impl FrameEmitter<'_> {
 
     /// Grows the frame to fit the tunnel headers.
     pub fn grow_for_tunnel(self, a: &mut Asm) -> &mut Asm {
-        let (pass, way) = (self.exits.pass, MAIN_CONTEXT.flow().entry().way());
-        a.jump_if(way.gt(way::GUE), pass).jump_if(SERVER.source().is(0), pass);
+        let (pass, method) = (self.exits.pass, MAIN_CONTEXT.flow().entry().method());
+        a.jump_if(method.gt(method::GUE), pass).jump_if(SERVER.source().is(0), pass);
         let [four, six] = OUTER_HEADERS.map(|(bytes, flag)| (i32::from(bytes), flag | FIXED_GSO));
         a.set(R2, four.0).set(R4, four.1).when(SERVER.is_inet6().not(0), |a| a.set(R2, six.0).set(R4, six.1));
-        a.each(&TUNNELS[1..], |a, (method, bytes, flag)| {
-            a.when(way.is(*method), |a| a.add(R2, i32::from(*bytes)).or(R4, *flag))
+        a.each(&TUNNELS[1..], |a, (tunnel, bytes, flag)| {
+            a.when(method.is(*tunnel), |a| a.add(R2, i32::from(*bytes)).or(R4, *flag))
         });
         a.set(ADDED_BYTES, R2).set(R1, LARGEST_PACKET_BYTES).add(R1, R2).jump_if(R1.gt(MTU), pass);
         a.set(R1, MAIN_CONTEXT.bytes()).add(R1, R2).jump_if(R1.gt(0xffff), pass).set(R1, R6);
@@ -132,17 +132,17 @@ impl FrameEmitter<'_> {
 
     /// Rewrites the frame for transmission. R8 points to the server.
     pub fn rewrite(self, a: &mut Asm) -> &mut Asm {
-        let (drop, way) = (self.exits.drop, MAIN_CONTEXT.flow().entry().way());
+        let (drop, method) = (self.exits.drop, MAIN_CONTEXT.flow().entry().method());
         self.load_and_check_bounds(a, self.transport() + 8, drop)
             .copy(R2.to(), HOP.mac())
             .copy(R2.at(6), OUT_LINK.mac());
         a.block(|a, done| {
-            a.when(way.le(way::FULL_NAT), |a| self.translate(a).goto(done)).set(PSEUDO_HEADER_DELTA, 0);
-            a.when(way.is(way::ROUTE), |a| self.decrement_ttl(a, ETHERNET_BYTES).goto(done));
+            a.when(method.le(method::FULL_NAT), |a| self.translate(a).goto(done)).set(PSEUDO_HEADER_DELTA, 0);
+            a.when(method.is(method::ROUTE), |a| self.decrement_ttl(a, ETHERNET_BYTES).goto(done));
             a.each([false, true], |a, is_inet6| {
-                a.each(TUNNELS, |a, (method, encap_bytes, _)| {
-                    let conditions = [way.is(method), SERVER.is_inet6().is(u8::from(is_inet6))];
-                    a.all(&conditions, |a| self.wrap(a, is_inet6, method, encap_bytes).goto(done))
+                a.each(TUNNELS, |a, (tunnel, encap_bytes, _)| {
+                    let conditions = [method.is(tunnel), SERVER.is_inet6().is(u8::from(is_inet6))];
+                    a.all(&conditions, |a| self.wrap(a, is_inet6, tunnel, encap_bytes).goto(done))
                 })
             })
             .goto(drop)
@@ -175,7 +175,7 @@ impl FrameEmitter<'_> {
 
     fn translate(self, a: &mut Asm) -> &mut Asm {
         let (writer, key, entry) = (self.writer, MAIN_CONTEXT.flow().key(), MAIN_CONTEXT.flow().entry());
-        let is_full = entry.way().is(way::FULL_NAT);
+        let is_full = entry.method().is(method::FULL_NAT);
         a.set(PSEUDO_HEADER_DELTA, 0).set(REMAINDER_DELTA, 0).either(
             MAIN_CONTEXT.is_outbound().is(0),
             |a| {
@@ -248,12 +248,12 @@ impl FrameEmitter<'_> {
     }
 
     /// Writes the tunnel headers into the space before the packet.
-    fn wrap(self, a: &mut Asm, is_inet6: bool, way: u8, encap_bytes: i16) -> &mut Asm {
+    fn wrap(self, a: &mut Asm, is_inet6: bool, method: u8, encap_bytes: i16) -> &mut Asm {
         let (at, is_inner6) = (ETHERNET_BYTES, self.writer.is_inet6());
         let encap_offset = at + OUTER_HEADERS[usize::from(is_inet6)].0;
         let inner = encap_offset + encap_bytes;
         let inner_protocol: u8 = if is_inner6 { 41 } else { 4 };
-        let protocol = [inner_protocol, 47, UDP as u8][usize::from(way - way::IPIP)];
+        let protocol = [inner_protocol, 47, UDP as u8][usize::from(method - method::IPIP)];
         a.only(!is_inet6, |a| a.call(BpfHelper::Random).set(R9, R0));
         self.decrement_ttl(self.load_and_check_bounds(a, inner + self.ip_bytes(), self.exits.drop), inner);
         a.set(R2.u16(12), be(ETHER_TYPES[usize::from(is_inet6)]));
@@ -284,11 +284,11 @@ impl FrameEmitter<'_> {
         a.only(!is_inet6, |a| {
             sum_header(a.and(R2.u16(at + 6), be(0x4000)), at).xor(R4, 0xffff).set(R2.u16(at + 10), R4)
         });
-        a.only(way == way::GRE, |a| {
+        a.only(method == method::GRE, |a| {
             a.set(R2.u16(encap_offset), 0)
                 .set(R2.u16(encap_offset + 2), be(ETHER_TYPES[usize::from(is_inner6)]))
         });
-        a.only(way == way::GUE, |a| {
+        a.only(method == method::GUE, |a| {
             // The same source port for all packets of a connection.
             let key = MAIN_CONTEXT.flow().key();
             a.set(R4, key.ports().field_at::<u32>(0))

@@ -40,7 +40,7 @@ fn continue_scan(a: &mut Asm, function: Label, list: MemOperand<List>) -> &mut A
 }
 
 fn scan(a: &mut Asm, function: Label, list: MemOperand<List>) -> &mut Asm {
-    continue_scan(a.set(SCAN.place(), 0), function, list)
+    continue_scan(a.set(SCAN.next_index(), 0), function, list)
 }
 
 /// Points `to` at `list`, shifted so that its first slot is the slot at `index`. The index must be below [`SERVERS_MAX`].
@@ -122,8 +122,8 @@ impl CodeEmitter<'_> {
         a.function("locality", all.locality, &with_plan, |a| self.locality(a));
         a.function("probes", all.probes, &with_plan, |a| {
             a.times(R9, PROBES_PER_CALL, |a, _| {
-                a.set(R1, SCAN.place()).set(R2, PLAN.buckets()).when(R1.ge(R2), |a| a.exit(SCAN_DONE));
-                a.add(SCAN.place(), 1).add(R1, SCAN.first_bucket()).rem(R1, R2).set(SCAN.level(), R1);
+                a.set(R1, SCAN.next_index()).set(R2, PLAN.buckets()).when(R1.ge(R2), |a| a.exit(SCAN_DONE));
+                a.add(SCAN.next_index(), 1).add(R1, SCAN.first_bucket()).rem(R1, R2).set(SCAN.level(), R1);
                 run_with(a, all.probe, CONTEXT, PLAN).when(SCAN.best().not(NO_SERVER), |a| a.exit(SCAN_DONE))
             })
             .exit(0)
@@ -146,10 +146,11 @@ impl CodeEmitter<'_> {
             let finished = a.label();
             a.times(R9, SERVERS_PER_CALL, |a, _| {
                 a.block(|a, next| {
-                    a.set(R8, SCAN.place())
+                    a.set(R8, SCAN.next_index())
                         .jump_if(R8.ge(LIST.count()), finished)
                         .jump_if(R8.ge(SERVERS_MAX), finished);
-                    shifted(a.add(SCAN.place(), 1), R1, LIST, R8).set(R1, R1.to::<List>().slots().nth(0));
+                    shifted(a.add(SCAN.next_index(), 1), R1, LIST, R8)
+                        .set(R1, R1.to::<List>().slots().nth(0));
                     row(a.jump_if(R1.is(SCAN.skipped_server()), next), &self.maps.servers.map, R1, R1, next);
                     a.set(R2, SERVER.service()).jump_if(R2.not(CONTEXT.service()), next);
                     a.only(!takes_all, |a| a.jump_if(SERVER.is_overloaded().not(0), next));
@@ -192,9 +193,9 @@ impl CodeEmitter<'_> {
         a.function("shift", all.shift, &[size_of::<Work>(), size_of::<List>()], |a| {
             let slots = R1.to::<List>().slots();
             a.times(R9, SERVERS_PER_CALL, |a, _| {
-                a.set(R8, SCAN.place())
+                a.set(R8, SCAN.next_index())
                     .when(R8.ge(SERVERS_MAX - 1), |a| a.exit(SCAN_DONE))
-                    .add(SCAN.place(), 1);
+                    .add(SCAN.next_index(), 1);
                 shifted(a, R1, LIST, R8).set(slots.nth(0), slots.nth(1))
             })
             .exit(0)
@@ -231,7 +232,9 @@ impl CodeEmitter<'_> {
                     .jump_if(PLAN.flags().has_no_bits(plan::FALLBACK), done);
                 // If all servers are down, avoid computing thousands of hashes per client.
                 scan(a, all.first, PLAN.list()).jump_if(SCAN.best().is(NO_SERVER), done);
-                a.set(SCAN.best(), NO_SERVER).set(SCAN.place(), 0).set(SCAN.first_bucket(), SCAN.bucket());
+                a.set(SCAN.best(), NO_SERVER)
+                    .set(SCAN.next_index(), 0)
+                    .set(SCAN.first_bucket(), SCAN.bucket());
                 a.times(R9, HASH_BUCKETS_MAX / PROBES_PER_CALL, |a, end| {
                     run_with(a, all.probes, CONTEXT, PLAN).jump_if(R0.is(SCAN_DONE), end)
                 })
@@ -270,7 +273,7 @@ impl CodeEmitter<'_> {
         let (service, all, level, finished): (MemOperand<ServiceRow>, _, _, _) =
             (R8.to(), self.all, SCAN.level(), a.label());
         row(a.set(R1, CONTEXT.service()).sub(R1, 1), &self.maps.services.map, R1, R8, finished);
-        a.set(R1, service.cursor()).set(OLD_CURSOR, R1).set(level, R1).shr(R1, 32).set(SCAN.place(), R1);
+        a.set(R1, service.cursor()).set(OLD_CURSOR, R1).set(level, R1).shr(R1, 32).set(SCAN.next_index(), R1);
         a.when(PLAN.scheduler().is(Scheduler::Rr as u8), |a| a.set(level, 0));
         a.block(|a, moved| {
             continue_scan(a, all.first, PLAN.list()).when(SCAN.best().is(NO_SERVER), |a| {
@@ -311,7 +314,7 @@ impl CodeEmitter<'_> {
             |a| {
                 scan(a, all.crowded, set.list()).set(SCAN.skipped_server(), SCAN.best());
                 a.all(&[SCAN.best().not(NO_SERVER), is_real], |a| {
-                    self.remove_from_server_set(a.set(SCAN.place(), SCAN.best_index()), set)
+                    self.remove_from_server_set(a.set(SCAN.next_index(), SCAN.best_index()), set)
                 })
             },
         );
@@ -356,7 +359,7 @@ impl CodeEmitter<'_> {
         scan(a, all.same, set.list()).when(SCAN.best().is(NO_SERVER), |a| {
             a.when(PLAN.scheduler().is(Scheduler::Lblc as u8), |a| a.set(set.list().count(), 0));
             a.when(set.list().count().ge(SERVERS_MAX), |a| {
-                self.remove_from_server_set(a.set(SCAN.place(), 0), set)
+                self.remove_from_server_set(a.set(SCAN.next_index(), 0), set)
             });
             a.set(R2, set.list().count()).and(R2, SERVERS_MAX - 1);
             shifted(a, R1, set.list(), R2).set(R1.to::<List>().slots().nth(0), chosen);

@@ -8,7 +8,9 @@ use super::{
     run_with,
 };
 use crate::asm::{Asm, BpfHelper, Label, MemOperand, Operand, R0, R1, R2, R3, R4, R5, R7, R8, R9, Reg};
-use crate::layout::{Entry, Reply, SERVER_ROWS, ServerRow, TrafficCounters, Work, kind, verdict, way, word};
+use crate::layout::{
+    Entry, Reply, SERVER_ROWS, ServerRow, TrafficCounters, Work, kind, method, verdict, word,
+};
 use crate::maps::{STRIPES_MAX, entry_bytes};
 
 /// Valid after [`CodeEmitter::find`].
@@ -105,7 +107,7 @@ impl CodeEmitter<'_> {
         a.either(
             work.is_outbound().not(0),
             |a| a.add(R2, 64),
-            |a| a.when(work.flow().entry().way().le(way::FULL_NAT), |a| a.add(R2, 32)),
+            |a| a.when(work.flow().entry().method().le(method::FULL_NAT), |a| a.add(R2, 32)),
         );
         self.global_state(a, R1, GLOBAL_STATE.steps()).shl(R2, 3).add(R1, R2).set(R4, R1.u64(0));
         a.set(R2, old).and(R2, word::STATE).shl(R2, 2).shr(R4, R2).and(R4, word::STATE);

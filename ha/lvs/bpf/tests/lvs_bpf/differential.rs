@@ -41,12 +41,12 @@ pub fn director() -> TestHost {
     net
 }
 
-pub fn open(net: &TestHost, hook: Hook, room: u32) -> Accelerator {
-    open_with(net, hook, room, Scheduling::BeforeFirewall)
+pub fn open(net: &TestHost, hook: Hook, capacity: u32) -> Accelerator {
+    open_with(net, hook, capacity, Scheduling::BeforeFirewall)
 }
 
-fn open_with(net: &TestHost, hook: Hook, room: u32, scheduling: Scheduling) -> Accelerator {
-    let settings = AcceleratorOptions { hook, interfaces: Vec::new(), capacity: room, scheduling };
+fn open_with(net: &TestHost, hook: Hook, capacity: u32, scheduling: Scheduling) -> Accelerator {
+    let settings = AcceleratorOptions { hook, interfaces: Vec::new(), capacity, scheduling };
     let mut plane = net.in_namespace(|| Accelerator::open(&settings).unwrap_or_else(|e| panic!("{e}")));
     plane.maintain(Mono::ZERO).unwrap();
     plane
@@ -476,8 +476,8 @@ impl DifferentialPair {
 }
 
 fn differential_pair(net: &TestHost, seed: u64) -> DifferentialPair {
-    let room = if seed % 4 == 3 { 40 } else { 4096 };
-    let mut table = Table::new(room, seed);
+    let capacity = if seed % 4 == 3 { 40 } else { 4096 };
+    let mut table = Table::new(capacity, seed);
     let shards = [Family::Inet, Family::Inet6];
     table.set_sources(
         shards
@@ -500,7 +500,7 @@ fn differential_pair(net: &TestHost, seed: u64) -> DifferentialPair {
     keys.push(port(other, Protocol::Udp, 123));
     let (random, scheduler) = (SeededRandom::new(seed), Scheduler::ALL[seed as usize % 13].0);
     let scheduling = if seed % 4 == 1 { Scheduling::AfterFirewall } else { Scheduling::BeforeFirewall };
-    let (plane, now) = (open_with(net, Hook::Xdp, room, scheduling), Mono::from_nanos(8_000_000_000));
+    let (plane, now) = (open_with(net, Hook::Xdp, capacity, scheduling), Mono::from_nanos(8_000_000_000));
     DifferentialPair { table, plane, random, now, keys, scheduler, recent: Vec::new(), fast: 0 }
 }
 

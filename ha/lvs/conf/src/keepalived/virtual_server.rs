@@ -200,7 +200,7 @@ const KEYWORDS: Keywords<VirtualServerDraft> = &[
     ("lvs_sched lb_algo", Set(|v, a| a.parse(value::scheduler).map(|one| v.scheduler = Some(one)))),
     (
         "flag-1 flag-2 flag-3 sh-port sh-fallback mh-port mh-fallback",
-        Set(|v, a| value::scheduler_flag(&a.keyword.raw, &mut v.flags).map_err(|why| a.error(why))),
+        Set(|v, a| value::scheduler_flag(&a.keyword.raw, &mut v.flags).map_err(|reason| a.error(reason))),
     ),
     ("ops", Set(|v, a| a.parse_bool().map(|on| v.one_packet = on))),
     (

@@ -205,7 +205,7 @@ impl<'a> CheckBuilder<'a> {
             .command
             .as_ref()
             .map_or(("/bin/true", self.location), |value| (&value.text, &value.location));
-        let words = [
+        let args = [
             program.into(),
             service_name(self.key),
             self.key.port().to_string(),
@@ -213,7 +213,7 @@ impl<'a> CheckBuilder<'a> {
             server.port().to_string(),
         ];
         let perl = (kind == CheckType::Perl).then(|| "perl".to_owned());
-        let script = Script { args: perl.into_iter().chain(words).collect(), ..Script::default() };
+        let script = Script { args: perl.into_iter().chain(args).collect(), ..Script::default() };
         let program = &script.args[0];
         match resolver.files.script_problem(&script) {
             Some(ScriptProblem::Missing) => notices.record(

@@ -330,6 +330,8 @@ pub(crate) fn contexts() -> Vec<crate::keyword_audit::AuditContext> {
     let six = "virtual6=[fd00::80]:80;";
     let texts = kinds.map(|kind| section(kind) + "\t@@").into_iter();
     let texts = texts.chain([format!("@@;{}", section("service=http")), format!("{six}\t@@")]);
-    let words = || KEYWORDS.iter().flat_map(|(names, ..)| names.split(' ')).collect();
-    texts.map(|text| crate::keyword_audit::AuditContext { path: "/a.cf", text, keywords: words() }).collect()
+    let keywords = || KEYWORDS.iter().flat_map(|(names, ..)| names.split(' ')).collect();
+    texts
+        .map(|text| crate::keyword_audit::AuditContext { path: "/a.cf", text, keywords: keywords() })
+        .collect()
 }

@@ -89,7 +89,7 @@ fn sort_wrapping<T>(all: &mut Vec<T>, key: impl Fn(&T) -> Vec<u32>) {
 /// The two header lines of a service listing.
 pub(super) fn title(columns: Columns) -> String {
     let (service, server) = ("Prot LocalAddress:Port", "  -> RemoteAddress:Port");
-    let figures = match columns {
+    let headings = match columns {
         Columns::Standard | Columns::Tunnels => {
             let tunnel = if columns == Columns::Tunnels { "TunnelInfo    " } else { "" };
             return format!(
@@ -101,7 +101,7 @@ pub(super) fn title(columns: Columns) -> String {
         Columns::Thresholds => "Uthreshold Lthreshold ActiveConn InActConn ",
         Columns::Templates => "Weight    PersistConn ActiveConn InActConn ",
     };
-    format!("{service:<33} {figures}\n{server}\n")
+    format!("{service:<33} {headings}\n{server}\n")
 }
 
 /// Formats a service and its servers.

@@ -104,7 +104,7 @@ enum LvsCommand {
 #[derive(Debug, Args)]
 struct DataPathArgs {
     #[command(flatten)]
-    way: DataPathKindArgs,
+    kind: DataPathKindArgs,
     /// Attach the BPF program only to this interface; `all` selects every interface that needs it
     #[arg(long, value_name = "NAME")]
     interface: Vec<String>,
@@ -336,7 +336,7 @@ fn withdraw(json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
 }
 
 fn path(args: DataPathArgs, json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
-    let DataPathKindArgs { auto, xdp, tc, packet, kernel } = args.way;
+    let DataPathKindArgs { auto, xdp, tc, packet, kernel } = args.kind;
     let kinds = [
         (auto, DataPathKind::Auto),
         (xdp, DataPathKind::Xdp),

@@ -54,12 +54,12 @@ proptest! {
         let (server, own, router) = (host(outer_is_v4, SERVER), host(outer_is_v4, DIRECTOR), host(outer_is_v4, ROUTER));
         course.destination.set_ip(server);
         let (mut fixture, client) = (ForwarderFixture::new(course), host(is_v4, CLIENT));
-        let (large, room) = (packet(&course.tuple, &[], &[7; 1380]), 1400 - tunnel_bytes(tunnel, server));
+        let (large, inner_mtu) = (packet(&course.tuple, &[], &[7; 1380]), 1400 - tunnel_bytes(tunnel, server));
         let outer = fixture.forward_one(&large, server);
         let icmp_error = fixture.forward_one(&too_big(router, own, 1400, &outer[..200]), client);
         let inside = &outer[tunnel_bytes(tunnel, server)..200];
-        prop_assert_eq!(icmp_error, too_big(host(is_v4, VIRTUAL), client, room, inside));
-        prop_assert_eq!(fixture.forward_one(&large, client), too_big(host(is_v4, VIRTUAL), client, room, quote(&large)));
+        prop_assert_eq!(icmp_error, too_big(host(is_v4, VIRTUAL), client, inner_mtu, inside));
+        prop_assert_eq!(fixture.forward_one(&large, client), too_big(host(is_v4, VIRTUAL), client, inner_mtu, quote(&large)));
         fixture.now = fixture.now + Duration::from_secs(600);
         fixture.forward_one(&large, server);
 

@@ -83,15 +83,15 @@ proptest! {
 
     #[test]
     fn full_nat_address_option_carries_only_the_real_client_address(
-        is_v4: bool, is_opening: bool, data in bytes(40), room in 0_usize..40,
+        is_v4: bool, is_opening: bool, data in bytes(40), headroom in 0_usize..40,
         options in vec(select(&[0_u8, 1, 1, 1, 2, 3, 4, 8, 20, 254, 254][..]), 0..=40),
     ) {
         let course = forwarding_info(is_v4, Protocol::Tcp, ForwardMethod::FullNat);
         let (mut fixture, received) = (ForwarderFixture::new(course), packet(&course.tuple, &options, &data));
-        (fixture.flows.is_in_handshake, fixture.mtu.0) = (is_opening, Some(received.len() + room));
+        (fixture.flows.is_in_handshake, fixture.mtu.0) = (is_opening, Some(received.len() + headroom));
         let left = read(&fixture.forward_one(&received, host(is_v4, SERVER)));
         let ours: &[u8] = if is_v4 { &[254, 8, 156, 64, 10, 0, 0, 1] } else { &[254, 20, 156, 64, 0xfd, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1] };
-        let fits = options.len().next_multiple_of(4) + ours.len() <= 40 && ours.len() <= room;
+        let fits = options.len().next_multiple_of(4) + ours.len() <= 40 && ours.len() <= headroom;
         let mut expected = Vec::from_iter((is_opening && fits).then(|| ours.to_vec()));
         expected.extend(options_of(&read(&received).payload).into_iter().filter(|option| option[0] != 254));
         prop_assert_eq!((left.checksum_residue, options_of(&left.payload)), (0, expected));

@@ -65,7 +65,7 @@ impl Manager {
     }
 
     fn replicated_state(&self) -> Result<&ReplicatedState, RefusedRequest> {
-        let refuse = |refusal, words: &str| Err(RefusedRequest { refusal, message: words.to_owned() });
+        let refuse = |refusal, message: &str| Err(RefusedRequest { refusal, message: message.to_owned() });
         match &self.join_state {
             _ if matches!(self.shutdown_state, ShutdownState::ShuttingDown | ShutdownState::Left) => {
                 refuse(AdminRefusal::Pending, "this node is leaving the cluster")
@@ -166,8 +166,9 @@ impl Manager {
         request: &AdminRequest,
     ) -> Result<Ticket, RefusedRequest> {
         let agreed = self.replicated_state()?;
-        let pending =
-            |words: &str| Err(RefusedRequest { refusal: AdminRefusal::Pending, message: words.to_owned() });
+        let pending = |message: &str| {
+            Err(RefusedRequest { refusal: AdminRefusal::Pending, message: message.to_owned() })
+        };
         if self.pending_requests.len() >= PENDING_REQUESTS_MAX {
             return pending("too many commands are waiting to complete");
         }

@@ -201,12 +201,12 @@ impl World {
     pub fn boot(&mut self, node: usize) {
         self.log_event(node, "starts");
         let (now, version, host) = (self.now(node), self.confs.len() - 1, &mut self.hosts[node]);
-        let (catalog, kept, ledger) =
+        let (catalog, settings, ledger) =
             (self.confs[version].1.clone(), host.settings.clone(), host.ledger.clone());
         host.incarnation += 1;
         host.unreachable_since = None;
         host.daemon = Some(Daemon {
-            manager: Manager::new(now, ManagerSetup { me: id(node), catalog, settings: kept, ledger }),
+            manager: Manager::new(now, ManagerSetup { me: id(node), catalog, settings, ledger }),
             version,
             inbox: VecDeque::new(),
             outbox: VecDeque::new(),
@@ -259,7 +259,7 @@ impl World {
             }
             ManagerAction::Run(ticket, call) => self.start_agent(node, ticket, call),
             ManagerAction::SaveLedger(ledger) if mutation != Some(Mutation::NoLedger) => host.ledger = ledger,
-            ManagerAction::PersistSettings(kept) => host.settings = kept,
+            ManagerAction::PersistSettings(settings) => host.settings = settings,
             ManagerAction::Announce if mutation != Some(Mutation::SkipAnnounce) => {
                 daemon.announced = now;
             }

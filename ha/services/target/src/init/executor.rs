@@ -67,10 +67,8 @@ impl StepAction {
             StepAction::Key { path, .. } => {
                 Some(format!("install -D -m 600 KEY {path}    # the same 32 random bytes on every host"))
             }
-            StepAction::Run { args: words, input } if input.is_empty() => Some(words.join(" ")),
-            StepAction::Run { args: words, input } => {
-                Some(format!("echo {} | {}", input.trim(), words.join(" ")))
-            }
+            StepAction::Run { args, input } if input.is_empty() => Some(args.join(" ")),
+            StepAction::Run { args, input } => Some(format!("echo {} | {}", input.trim(), args.join(" "))),
             StepAction::WaitForEngines(_) | StepAction::WaitForService(_) => None,
         }
     }
@@ -166,8 +164,8 @@ fn perform(
     match action {
         StepAction::Write { path, text, mode } => write(root, &path, text.as_bytes(), mode),
         StepAction::Key { path, key } => write(root, &path, &key, 0o600),
-        StepAction::Run { args: words, input } => {
-            run_step_command(root, &words.iter().map(String::as_str).collect::<Vec<_>>(), &input).map(drop)
+        StepAction::Run { args, input } => {
+            run_step_command(root, &args.iter().map(String::as_str).collect::<Vec<_>>(), &input).map(drop)
         }
         StepAction::WaitForEngines(wanted) => until(|| engines(root, daemon, &wanted)),
         StepAction::WaitForService(service) => until(|| check_service_running(root, daemon, &service)),
@@ -187,13 +185,13 @@ fn resolve_under_root(root: &Root, word: &str) -> PathBuf {
 }
 
 /// Runs a command and returns its output.
-pub fn run(root: &Root, words: &[&str], input: &str) -> anyhow::Result<String> {
-    read_output(run_step_command(root, words, input)?).with_context(|| words.join(" "))
+pub fn run(root: &Root, args: &[&str], input: &str) -> anyhow::Result<String> {
+    read_output(run_step_command(root, args, input)?).with_context(|| args.join(" "))
 }
 
 /// Runs an external program or a Plinth subcommand, and returns the file that holds its output.
-fn run_step_command(root: &Root, words: &[&str], input: &str) -> anyhow::Result<File> {
-    let mut command = match words.first() {
+fn run_step_command(root: &Root, args: &[&str], input: &str) -> anyhow::Result<File> {
+    let mut command = match args.first() {
         Some(first) if EXTERNAL_PROGRAMS.contains(first) => Command::new(first),
         first => {
             let mut own = Command::new(std::env::current_exe()?);
@@ -202,9 +200,9 @@ fn run_step_command(root: &Root, words: &[&str], input: &str) -> anyhow::Result<
         }
     };
     command
-        .args(words.iter().skip(1).map(|word| resolve_under_root(root, word)))
+        .args(args.iter().skip(1).map(|word| resolve_under_root(root, word)))
         .env(ROOT_VARIABLE, root.dir());
-    run_captured(command, input, false).with_context(|| words.join(" "))
+    run_captured(command, input, false).with_context(|| args.join(" "))
 }
 
 /// Runs `command` and returns the file that holds its output. If `may_prompt` is set, it may prompt on the terminal, and so stays in

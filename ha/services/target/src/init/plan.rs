@@ -249,11 +249,11 @@ impl InitPlan {
         let mut hosts = [(ends.0, paths[0].as_str()), (ends.1, paths[1].as_str())];
         // Sort, so that running the init on either host generates the same file.
         hosts.sort_unstable();
-        let is_in_dump = |words: String| nodes.iter().any(|(_, facts)| facts.resources.contains(&words));
+        let is_in_dump = |text: String| nodes.iter().any(|(_, facts)| facts.resources.contains(&text));
         let minor = match nodes.iter().find_map(|(_, facts)| facts.files.get(&path)) {
             Some(text) => {
-                let mut words = text.split_once("device minor ").map(|(_, rest)| rest.split(';').next());
-                let minor = words.take().flatten().and_then(|minor| minor.trim().parse().ok());
+                let mut minor_text = text.split_once("device minor ").map(|(_, rest)| rest.split(';').next());
+                let minor = minor_text.take().flatten().and_then(|minor| minor.trim().parse().ok());
                 let has_all = hosts
                     .iter()
                     .all(|(ip, disk)| text.contains(&ip.to_string()) && text.contains(&format!(" {disk};")));
@@ -357,8 +357,8 @@ impl InitPlan {
             bail!("{path} contains data; use --overwrite to discard it");
         }
         let path = here.quorum_disk_device.as_ref().unwrap_or(path);
-        let words = ["mkqdisk", "-c", path, "-l", &options.name].map(str::to_owned).to_vec();
-        self.add(HostRole::Local, StepAction::Run { args: words, input: "y\n".into() });
+        let args = ["mkqdisk", "-c", path, "-l", &options.name].map(str::to_owned).to_vec();
+        self.add(HostRole::Local, StepAction::Run { args, input: "y\n".into() });
         Ok(())
     }
 
@@ -479,10 +479,10 @@ impl InitPlan {
                  create another service"
             );
         }
-        let words = |key: &'static str| {
+        let values = |key: &'static str| {
             parameters().filter(move |(k, _)| k == key).flat_map(|(_, value)| value.split_whitespace())
         };
-        let rules: BTreeSet<&str> = words("allowed_initiators").collect();
+        let rules: BTreeSet<&str> = values("allowed_initiators").collect();
         if !options.initiator.is_empty() && rules != options.initiator.iter().map(String::as_str).collect() {
             bail!(
                 "service {name} already exists with different access rules or none; change them with `pcs resource update \
@@ -491,7 +491,7 @@ impl InitPlan {
             );
         }
         self.has_access_control = !rules.is_empty() && !rules.contains("ALL")
-            || words("incoming_username").chain(words("incoming_accounts")).next().is_some();
+            || values("incoming_username").chain(values("incoming_accounts")).next().is_some();
         if here.files.contains_key(PENDING_CLUSTER_CONF) {
             self.run(HostRole::Local, &format!("rm {PENDING_CLUSTER_CONF}"));
         }

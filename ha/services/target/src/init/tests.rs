@@ -62,7 +62,7 @@ impl SimulatedHosts {
             StepAction::WaitForEngines(engines) => {
                 (facts.engines, facts.serves) = (Some(engines.clone()), vec!["san".into()]);
             }
-            StepAction::Run { args: words, .. } => match words.join(" ").as_str() {
+            StepAction::Run { args, .. } => match args.join(" ").as_str() {
                 line if line.starts_with("dd ") => facts.disk = EMPTY,
                 line if line.ends_with("wipe-md") => facts.disk = USED,
                 "drbdadm -- --force create-md san" => {
@@ -74,9 +74,9 @@ impl SimulatedHosts {
                     }
                 }
                 "drbdadm primary --force san" => facts.disk.is_consistent = true,
-                line if line.starts_with("rm ") => drop(facts.files.remove(&words[1])),
+                line if line.starts_with("rm ") => drop(facts.files.remove(&args[1])),
                 line if line.starts_with("ccs_tool update") => {
-                    let text = facts.files[&words[2]].clone();
+                    let text = facts.files[&args[2]].clone();
                     self.0[..2]
                         .iter_mut()
                         .for_each(|facts| drop(facts.files.insert(CLUSTER_CONF.into(), text.clone())));
@@ -124,7 +124,7 @@ fn init_resumes_after_interruption_at_any_step() {
             .iter()
             .filter_map(|step| Some(format!("{:?} {}", step.at, step.action.text()?)))
             .collect();
-        let count = |words: &str| before.iter().chain(&rest).filter(|line| line.starts_with(words)).count();
+        let count = |prefix: &str| before.iter().chain(&rest).filter(|line| line.starts_with(prefix)).count();
         let counts = [
             "Here dd",
             "Here drbdadm -- --force create-md",
@@ -143,7 +143,7 @@ fn init_resumes_after_interruption_at_any_step() {
 #[test]
 fn existing_data_is_overwritten_only_with_an_explicit_option() {
     let small = DiskFacts { bytes: 1 << 20, ..EMPTY };
-    for (disks, more, words) in [
+    for (disks, more, expected) in [
         ([USED, EMPTY], "", "10.0.0.1: /dev/sdb contains data"),
         ([EMPTY, USED], "--keep-data", "10.0.0.2: /dev/sdb contains data"),
         ([EMPTY, REPLICATED], "", "10.0.0.2: /dev/sdb contains data"),
@@ -155,7 +155,7 @@ fn existing_data_is_overwritten_only_with_an_explicit_option() {
         ([USED, small], "--keep-data", "the data needs"),
     ] {
         let message = SimulatedHosts::with(disks).plan(more).unwrap_err().to_string();
-        assert!(message.contains(words), "{more}: {message}");
+        assert!(message.contains(expected), "{more}: {message}");
     }
 }
 
@@ -235,7 +235,7 @@ fn names_and_addresses_are_validated_on_each_host() {
         change(&mut hosts.0[at]);
         hosts.plan("--witness san3").unwrap_err().to_string()
     };
-    for (message, words) in [
+    for (message, expected) in [
         (
             error_after(1, &|f| f.resolved = [("san3".into(), Vec::new())].into()),
             "10.0.0.2 cannot resolve san3",
@@ -255,7 +255,7 @@ fn names_and_addresses_are_validated_on_each_host() {
             "no interface of 10.0.0.2 is in the subnet",
         ),
     ] {
-        assert!(message.contains(words), "{message}");
+        assert!(message.contains(expected), "{message}");
     }
     let mut hosts = SimulatedHosts::with([EMPTY; 2]);
     (hosts.0[0].host, hosts.0[0].local_names) = ("san1".into(), ["san1".into()].into());
@@ -302,7 +302,7 @@ fn invalid_setup_is_rejected_before_any_step() {
     let mut foreign = SimulatedHosts::with([EMPTY; 2]);
     foreign.0[0].files.insert(DRBD_CONF.into(), "global { }".into());
     let made = SimulatedHosts::after([EMPTY; 2], "");
-    for (hosts, more, words) in [
+    for (hosts, more, expected) in [
         (&fresh, "--name a/b", "--name"),
         (&fresh, "--witness 10.0.0.2", "third host"),
         (&fresh, "--peer-disk sdb", "absolute path"),
@@ -317,7 +317,7 @@ fn invalid_setup_is_rejected_before_any_step() {
         (&made, "--witness san1", "does not use this witness or quorum disk"),
     ] {
         let message = hosts.plan(more).unwrap_err().to_string();
-        assert!(message.contains(words), "{more}: {message}");
+        assert!(message.contains(expected), "{more}: {message}");
     }
     assert!(
         ["10.0.0.5/33", "0.0.0.0", "san", "fd00::5/"]
