@@ -61,11 +61,11 @@ impl Commands {
 
     /// The completions of each command.
     pub fn completions(&self) -> BTreeMap<String, CompletionWords> {
-        let words = |(name, text): (&String, &String)| {
+        let entry = |(name, text): (&String, &String)| {
             let typed = name.rsplit(' ').next().unwrap_or(name);
             (name.clone(), completion_words(typed, text))
         };
-        self.helps.iter().map(words).collect()
+        self.helps.iter().map(entry).collect()
     }
 }
 

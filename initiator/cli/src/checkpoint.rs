@@ -40,9 +40,9 @@ impl Stored for CheckpointState {
         }
         let position =
             fields.get("position").and_then(Value::as_u64).ok_or(UpgradeError::MissingField("position"))?;
-        let kept =
+        let saved_state =
             fields.get("sha256").and_then(Value::as_str).ok_or(UpgradeError::MissingField("checksum"))?;
-        let hash = Sha256::restore_legacy_hash_state(kept, position)
+        let hash = Sha256::restore_legacy_hash_state(saved_state, position)
             .ok_or(UpgradeError::InvalidField("checksum"))?;
         fields.insert("sha256".into(), hash.serialize_hash_state().into());
         Ok(fields)
@@ -178,9 +178,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state");
         // The state as the first release wrote it after 256 MiB of zeroes.
-        let words = "92c2e12dc5bd6376507922ce036770ec23f6356d07a63d4d72f6b61dfd123194";
+        let state_hex = "92c2e12dc5bd6376507922ce036770ec23f6356d07a63d4d72f6b61dfd123194";
         let text = format!(
-            r#"{{"version":1,"from":"a","to":"b","size_bytes":629145600,"position":268435456,"sha256":"{words}0000400000000000{:0128}"}}"#,
+            r#"{{"version":1,"from":"a","to":"b","size_bytes":629145600,"position":268435456,"sha256":"{state_hex}0000400000000000{:0128}"}}"#,
             0
         );
         std::fs::write(&path, &text).unwrap();

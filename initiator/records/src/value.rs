@@ -99,7 +99,7 @@ macro_rules! numbers {
 numbers!(i32, u8, u16, u32);
 
 /// Defines an enum whose variants are keywords.
-macro_rules! words {
+macro_rules! keyword_enum {
     ($(#[$about:meta])* $name:ident { $($(#[$line:meta])* $variant:ident = $word:literal,)* }) => {
         $(#[$about])*
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -137,15 +137,15 @@ macro_rules! words {
     };
 }
 
-fn one_of(words: &[&str]) -> String {
-    match words {
+fn one_of(keywords: &[&str]) -> String {
+    match keywords {
         [] => "nothing".to_owned(),
         [one] => (*one).to_owned(),
         [first @ .., last] => format!("{} or {last}", first.join(", ")),
     }
 }
 
-words! {
+keyword_enum! {
     /// `Yes` and `No`.
     Switch {
         /// No.
@@ -163,7 +163,7 @@ impl Switch {
     }
 }
 
-words! {
+keyword_enum! {
     /// When a session is started.
     Startup {
         /// Only by `--login`.
@@ -176,7 +176,7 @@ words! {
     }
 }
 
-words! {
+keyword_enum! {
     /// The authentication method.
     AuthMethod {
         /// None.
@@ -187,7 +187,7 @@ words! {
     }
 }
 
-words! {
+keyword_enum! {
     /// Whether new LUNs are scanned for automatically.
     Scan {
         /// Only by `--rescan`.
@@ -198,7 +198,7 @@ words! {
     }
 }
 
-words! {
+keyword_enum! {
     /// Which digests are proposed, in order.
     Digest {
         /// No digest.
@@ -213,7 +213,7 @@ words! {
     }
 }
 
-words! {
+keyword_enum! {
     /// The origin of a node record, with the keywords that node records use.
     Origin {
         /// A SendTargets discovery.
@@ -232,7 +232,7 @@ words! {
     }
 }
 
-words! {
+keyword_enum! {
     /// The discovery method, with the keywords that discovery records use.
     Method {
         /// SendTargets.

@@ -41,7 +41,7 @@ enum ProgressFormat {
 }
 
 /// Runs the demo until it is told to stop, and then removes everything that it created.
-pub fn run(folder: &DemoDir, params: ClusterParams, arguments: &Arguments) -> Result<()> {
+pub fn run(directory: &DemoDir, params: ClusterParams, arguments: &Arguments) -> Result<()> {
     crate::requirements::all()?;
     let shutdown = ShutdownReceiver::default();
     let hangup_sender = shutdown.sender();
@@ -51,12 +51,12 @@ pub fn run(folder: &DemoDir, params: ClusterParams, arguments: &Arguments) -> Re
         (_, true) => ProgressFormat::Titles,
         _ => ProgressFormat::Commands,
     };
-    let locked_dir = folder.create_and_lock()?;
-    let result = Rack::new(folder, params).and_then(|room| {
-        let settings = SiteSettings::of(params, room.switch.subnet, &password()?);
-        let (room, is_ready) = (Mutex::new(Some(room)), AtomicBool::new(false));
-        let (folder, is_bare, teller) = (folder.clone(), arguments.bare, shutdown.sender());
-        Arc::new(Demo { directory: folder, rack: room, settings, is_bare, is_ready, shutdown_sender: teller })
+    let locked_dir = directory.create_and_lock()?;
+    let result = Rack::new(directory, params).and_then(|rack| {
+        let settings = SiteSettings::of(params, rack.switch.subnet, &password()?);
+        let (rack, is_ready) = (Mutex::new(Some(rack)), AtomicBool::new(false));
+        let (directory, is_bare, teller) = (directory.clone(), arguments.bare, shutdown.sender());
+        Arc::new(Demo { directory, rack, settings, is_bare, is_ready, shutdown_sender: teller })
             .run_until_shutdown(params, progress_format, &shutdown)
     });
     result.and(locked_dir.remove())?;
@@ -88,8 +88,8 @@ impl Demo {
             });
             let result = shutdown.wait();
             // Powering off a machine also ends any step that is running on it.
-            let room = self.rack.lock().unwrap_or_else(PoisonError::into_inner).take();
-            result.and(room.map_or(Ok(()), Rack::shut_down))
+            let rack = self.rack.lock().unwrap_or_else(PoisonError::into_inner).take();
+            result.and(rack.map_or(Ok(()), Rack::shut_down))
         })
     }
 
@@ -117,7 +117,7 @@ impl Demo {
         };
         let names: Vec<String> = params.hosts().into_iter().map(|(name, _)| name).collect();
         title(0, &format!("Start the machines and connect them to a switch: {}", names.join(", ")));
-        names.iter().try_for_each(|name| self.with(|room| room.power_on(name)).map(drop))?;
+        names.iter().try_for_each(|name| self.with(|rack| rack.power_on(name)).map(drop))?;
         for (number, step) in (1..).zip(&steps) {
             title(number, step.title);
             if progress_format == ProgressFormat::Commands {
@@ -135,7 +135,7 @@ impl Demo {
     }
 
     fn host_handle(&self, name: &str) -> Result<MachineHandle> {
-        self.with(|room| room.host(name)?.host_handle().with_context(|| format!("{name} is off")))
+        self.with(|rack| rack.host(name)?.host_handle().with_context(|| format!("{name} is off")))
     }
 
     /// Runs a step on all of its machines concurrently.
@@ -167,15 +167,15 @@ impl Demo {
     }
 
     fn overview(&self) -> Result<Overview> {
-        self.with(|room| {
+        self.with(|rack| {
             Ok(Overview {
                 ready: self.is_ready.load(Ordering::Acquire),
                 bare: self.is_bare,
-                interface: room.switch.interface.clone(),
-                address: room.switch.subnet.address(plan::SITE_OCTET),
+                interface: rack.switch.interface.clone(),
+                address: rack.switch.subnet.address(plan::SITE_OCTET),
                 user: plan::USER.into(),
                 password: self.settings.fill("@PASSWORD@"),
-                hosts: room.hosts(),
+                hosts: rack.hosts(),
             })
         })
     }
@@ -186,17 +186,17 @@ impl Demo {
             "the demo is not ready yet; use `status --wait` to wait for it"
         );
         match what {
-            MachineAction::Kill => self.with(|room| room.power_off(name))?,
-            MachineAction::Cut => self.with(|room| room.plug(name, false))?,
-            MachineAction::Heal => self.with(|room| room.plug(name, true))?,
+            MachineAction::Kill => self.with(|rack| rack.power_off(name))?,
+            MachineAction::Cut => self.with(|rack| rack.plug(name, false))?,
+            MachineAction::Heal => self.with(|rack| rack.plug(name, true))?,
             MachineAction::Start => {
-                let machine_handle = self.with(|room| room.power_on(name))?;
+                let machine_handle = self.with(|rack| rack.power_on(name))?;
                 let start = format!("[ ! -x {0} ] || {0}", plan::RC_LOCAL);
                 let started = machine_handle.run(&["sh", "-c", &start], &[], STEP_TIMEOUT)?.success();
                 started.with_context(|| format!("{name} is on, but its {} failed", plan::RC_LOCAL))?;
             }
         }
-        self.with(|room| room.host(name))
+        self.with(|rack| rack.host(name))
     }
 }
 

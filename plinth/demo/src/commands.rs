@@ -21,10 +21,10 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(120);
 /// The caller's environment variables that are passed to a command on a machine.
 const FORWARDED_VARIABLES: [&str; 2] = ["TERM", "NO_COLOR"];
 
-fn request<O: Operation>(folder: &DemoDir, body: &O::Request) -> Result<O::Reply> {
+fn request<O: Operation>(directory: &DemoDir, body: &O::Request) -> Result<O::Reply> {
     crate::requirements::root()?;
     let not_running = || {
-        let (dir, demo) = (folder.dir().display(), folder.command());
+        let (dir, demo) = (directory.dir().display(), directory.command());
         ExitError::new(
             EXIT_NO_DEMO,
             format!(
@@ -32,9 +32,9 @@ fn request<O: Operation>(folder: &DemoDir, body: &O::Request) -> Result<O::Reply
             ),
         )
     };
-    let (_open, socket) = match folder.socket() {
+    let (_open, socket) = match directory.socket() {
         Err(e) if e.kind() == ErrorKind::NotFound => return Err(not_running().into()),
-        socket => socket.with_context(|| folder.dir().display().to_string())?,
+        socket => socket.with_context(|| directory.dir().display().to_string())?,
     };
     match ControlClient::connect_to(&socket).and_then(|mut demo| demo.request::<O>(body, REQUEST_TIMEOUT)) {
         Err(CallError::NoDaemon { .. } | CallError::Broken { .. }) => Err(not_running().into()),
@@ -46,15 +46,15 @@ pub fn is_no_demo_error(error: &anyhow::Error) -> bool {
     error.downcast_ref::<ExitError>().is_some_and(|exit| exit.code == EXIT_NO_DEMO)
 }
 
-pub fn overview(folder: &DemoDir) -> Result<Overview> {
-    request::<GetOverview>(folder, &())
+pub fn overview(directory: &DemoDir) -> Result<Overview> {
+    request::<GetOverview>(directory, &())
 }
 
 /// Replaces this process with a command that runs on the machine `name`.
-pub fn on(folder: &DemoDir, name: &str, argv: &[OsString]) -> Result<Infallible> {
-    let machines = overview(folder)?.hosts;
-    let handle = machines[protocol::find(machines.iter(), name)?].host_handle();
-    let off = || format!("{name} is off; power it on with `{} start {name}`", folder.command());
+pub fn on(directory: &DemoDir, name: &str, argv: &[OsString]) -> Result<Infallible> {
+    let hosts = overview(directory)?.hosts;
+    let handle = hosts[protocol::find(hosts.iter(), name)?].host_handle();
+    let off = || format!("{name} is off; power it on with `{} start {name}`", directory.command());
     let mut command = handle.with_context(off)?.command();
     command.envs(FORWARDED_VARIABLES.iter().filter_map(|name| Some((name, std::env::var_os(name)?))));
     match argv {
@@ -64,12 +64,12 @@ pub fn on(folder: &DemoDir, name: &str, argv: &[OsString]) -> Result<Infallible>
     Err(command.exec()).context("cannot run nsenter")
 }
 
-pub fn control_host(folder: &DemoDir, action: MachineAction, name: &str, json: bool) -> Result<()> {
-    let machine = request::<SwitchMachine>(folder, &(action, name.to_owned()))?;
+pub fn control_host(directory: &DemoDir, action: MachineAction, name: &str, json: bool) -> Result<()> {
+    let host = request::<SwitchMachine>(directory, &(action, name.to_owned()))?;
     match action {
-        _ if json => say!("{}", serde_json::to_string_pretty(&machine)?),
+        _ if json => say!("{}", serde_json::to_string_pretty(&host)?),
         MachineAction::Kill => say!("{name} is off."),
-        MachineAction::Start if machine.is_unplugged => {
+        MachineAction::Start if host.is_unplugged => {
             say!("{name} is on, but its network cable is still unplugged.");
         }
         MachineAction::Start => say!("{name} is on."),
@@ -80,15 +80,15 @@ pub fn control_host(folder: &DemoDir, action: MachineAction, name: &str, json: b
 }
 
 /// Stops the demo and waits until its files are gone. It also removes what a killed demo left behind.
-pub fn stop(folder: &DemoDir, json: bool) -> Result<()> {
-    let (existed, deadline) = (folder.is_used(), Instant::now() + STOP_TIMEOUT);
+pub fn stop(directory: &DemoDir, json: bool) -> Result<()> {
+    let (existed, deadline) = (directory.is_used(), Instant::now() + STOP_TIMEOUT);
     loop {
-        match request::<StopDemo>(folder, &()) {
+        match request::<StopDemo>(directory, &()) {
             Err(e) if !existed || !is_no_demo_error(&e) => return Err(e),
-            _ if !folder.is_used() => break,
-            _ if !folder.is_locked() => {
+            _ if !directory.is_used() => break,
+            _ if !directory.is_locked() => {
                 // Take the directory first, because the demo may have cleaned up since the check.
-                folder.create_and_lock()?.remove()?;
+                directory.create_and_lock()?.remove()?;
                 break;
             }
             _ => {
@@ -102,7 +102,7 @@ pub fn stop(folder: &DemoDir, json: bool) -> Result<()> {
         std::thread::sleep(Duration::from_millis(50));
     }
     // The demo process may not have removed the directories yet.
-    folder.remove_if_empty();
+    directory.remove_if_empty();
     say!("{}", if json { "{\"stopped\": true}" } else { "The demo has stopped." });
     Ok(())
 }

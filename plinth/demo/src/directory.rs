@@ -51,21 +51,21 @@ impl DemoDir {
     }
 
     /// A machine's root directory.
-    pub fn root(&self, machine: &str) -> PathBuf {
-        self.cluster_dir.join(machine)
+    pub fn root(&self, host: &str) -> PathBuf {
+        self.cluster_dir.join(host)
     }
 
     /// The file that receives the output of a machine's init. It stays locked while any process of the machine runs.
-    pub fn console(&self, machine: &str) -> PathBuf {
-        self.cluster_dir.join(format!("{machine}.{CONSOLE}"))
+    pub fn console(&self, host: &str) -> PathBuf {
+        self.cluster_dir.join(format!("{host}.{CONSOLE}"))
     }
 
     /// The path of the control socket, valid while the returned file is open. It goes through /proc because the real path may be
     /// too long for a socket.
     pub fn socket(&self) -> io::Result<(File, PathBuf)> {
-        let folder = File::open(&self.cluster_dir)?;
-        let path = format!("/proc/self/fd/{}/control", folder.as_raw_fd());
-        Ok((folder, path.into()))
+        let directory = File::open(&self.cluster_dir)?;
+        let path = format!("/proc/self/fd/{}/control", directory.as_raw_fd());
+        Ok((directory, path.into()))
     }
 
     /// Whether a demo was started here and has not cleaned up.

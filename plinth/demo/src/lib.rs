@@ -59,29 +59,29 @@ pub fn main(argv: &[OsString]) -> i32 {
 
 fn run(arguments: &Arguments, argv: &[OsString]) -> Result<i32> {
     let (dir, json) = (arguments.dir(), arguments.json);
-    let folder = DemoDir::of(&dir);
+    let directory = DemoDir::of(&dir);
     match (&arguments.verb, arguments.cluster_params()) {
         (None, None) => quickstart::run(&dir, &arguments.target, &quickstart::quoted_current_exe())?,
         (None, Some(params)) => match &arguments.print {
             Some(file) => script::print(params, file)?,
-            None => cluster::run(&folder, params, arguments)?,
+            None => cluster::run(&directory, params, arguments)?,
         },
-        (Some(DemoCommand::On { node, command }), _) => match commands::on(&folder, node, command)? {},
+        (Some(DemoCommand::On { node, command }), _) => match commands::on(&directory, node, command)? {},
         (Some(DemoCommand::Kill { node }), _) => {
-            commands::control_host(&folder, MachineAction::Kill, node, json)?;
+            commands::control_host(&directory, MachineAction::Kill, node, json)?;
         }
         (Some(DemoCommand::Start { node }), _) => {
-            commands::control_host(&folder, MachineAction::Start, node, json)?;
+            commands::control_host(&directory, MachineAction::Start, node, json)?;
         }
         (Some(DemoCommand::Disconnect { node }), _) => {
-            commands::control_host(&folder, MachineAction::Cut, node, json)?;
+            commands::control_host(&directory, MachineAction::Cut, node, json)?;
         }
         (Some(DemoCommand::Reconnect { node }), _) => {
-            commands::control_host(&folder, MachineAction::Heal, node, json)?;
+            commands::control_host(&directory, MachineAction::Heal, node, json)?;
         }
-        (Some(DemoCommand::Load(options)), _) => return load::run(&folder, options, json),
-        (Some(DemoCommand::Status { wait }), _) => return status::run(&folder, *wait, json),
-        (Some(DemoCommand::Stop), _) => commands::stop(&folder, json)?,
+        (Some(DemoCommand::Load(options)), _) => return load::run(&directory, options, json),
+        (Some(DemoCommand::Status { wait }), _) => return status::run(&directory, *wait, json),
+        (Some(DemoCommand::Stop), _) => commands::stop(&directory, json)?,
         (Some(DemoCommand::Serve(options)), _) => serve::run(options, argv)?,
     }
     Ok(0)

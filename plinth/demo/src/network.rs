@@ -111,20 +111,20 @@ impl Switch {
     }
 
     /// Creates eth0 in the network namespace of `pid`. Its MAC address is the same on every boot.
-    pub fn connect(&self, machine: &str, address: Ipv4Addr, pid: u32) -> Result<()> {
+    pub fn connect(&self, host: &str, address: Ipv4Addr, pid: u32) -> Result<()> {
         let mac_suffix: String = address.octets().iter().map(|byte| format!(":{byte:02x}")).collect();
         self.ip(&format!(
-            "link add {machine} type veth peer name eth0 address 02:00{mac_suffix} netns {pid}\n\
-             link set {machine} master switch"
+            "link add {host} type veth peer name eth0 address 02:00{mac_suffix} netns {pid}\n\
+             link set {host} master switch"
         ))
     }
 
-    pub fn plug(&self, machine: &str, is_plugged_in: bool) -> Result<()> {
-        self.ip(&format!("link set {machine} {}", if is_plugged_in { "up" } else { "down" }))
+    pub fn plug(&self, host: &str, is_plugged_in: bool) -> Result<()> {
+        self.ip(&format!("link set {host} {}", if is_plugged_in { "up" } else { "down" }))
     }
 
-    pub fn disconnect(&self, machine: &str) -> Result<()> {
-        self.ip(&format!("link delete {machine}"))
+    pub fn disconnect(&self, host: &str) -> Result<()> {
+        self.ip(&format!("link delete {host}"))
     }
 
     /// Deletes the host's interface explicitly, because the kernel would only remove it after a delay.

@@ -50,10 +50,10 @@ impl ClusterParams {
 }
 
 /// The file systems that a machine has mounted once setup is complete.
-pub fn mounts(machine: &str) -> &'static [&'static str] {
-    match machine {
+pub fn mounts(host: &str) -> &'static [&'static str] {
+    match host {
         "san1" => &[],
-        _ if REPLICA_NODES.contains(&machine) => &["/srv/www", "/srv/mirror"],
+        _ if REPLICA_NODES.contains(&host) => &["/srv/www", "/srv/mirror"],
         _ => &["/srv/www"],
     }
 }

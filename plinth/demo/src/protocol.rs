@@ -65,9 +65,9 @@ impl MachineInfo {
     }
 }
 
-/// The index of `name` in `machines`.
-pub fn find<'a>(machines: impl Iterator<Item = &'a MachineInfo>, name: &str) -> anyhow::Result<usize> {
-    let names: Vec<&str> = machines.map(|machine| machine.name.as_str()).collect();
+/// The index of `name` in `hosts`.
+pub fn find<'a>(hosts: impl Iterator<Item = &'a MachineInfo>, name: &str) -> anyhow::Result<usize> {
+    let names: Vec<&str> = hosts.map(|host| host.name.as_str()).collect();
     let index = names.iter().position(|candidate| *candidate == name);
     index.ok_or_else(|| {
         anyhow::anyhow!("unknown machine {name:?}; the demo's machines are {}", names.join(", "))

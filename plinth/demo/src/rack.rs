@@ -22,27 +22,27 @@ pub struct Rack {
 
 impl Rack {
     /// Creates the switch. All machines are initially off.
-    pub fn new(folder: &DemoDir, params: ClusterParams) -> Result<Rack> {
+    pub fn new(directory: &DemoDir, params: ClusterParams) -> Result<Rack> {
         let program = std::env::current_exe().context("cannot find the path of the running executable")?;
         let switch = Switch::start()?;
-        let machine = |(name, last)| {
+        let new_host = |(name, last)| {
             let address = switch.subnet.address(last);
             let (page, metrics) =
                 (format!("https://{address}:{WEB_UI_PORT}/"), (address, METRICS_PORT).into());
             (MachineInfo { name, address, pid: None, is_unplugged: false, page, metrics }, None)
         };
-        let machines = params.hosts().into_iter().map(machine).collect();
-        Ok(Rack { directory: folder.clone(), program, switch, hosts: machines })
+        let hosts = params.hosts().into_iter().map(new_host).collect();
+        Ok(Rack { directory: directory.clone(), program, switch, hosts })
     }
 
     pub fn hosts(&mut self) -> Vec<MachineInfo> {
-        for (machine, power) in &mut self.hosts {
+        for (host, power) in &mut self.hosts {
             // The machine's init was killed externally.
             if power.take_if(|power| !power.is_running()).is_some() {
-                machine.pid = None;
+                host.pid = None;
             }
         }
-        self.hosts.iter().map(|(machine, _)| machine.clone()).collect()
+        self.hosts.iter().map(|(host, _)| host.clone()).collect()
     }
 
     fn find(&mut self, name: &str) -> Result<usize> {
@@ -63,24 +63,24 @@ impl Rack {
         if !file.is_symlink() && !file.exists() {
             std::fs::write(&file, format!("127.0.0.1 localhost\n{hosts}"))?;
         }
-        let (machine, powered) = &mut self.hosts[index];
-        self.switch.connect(name, machine.address, handle.0)?;
+        let (host, powered) = &mut self.hosts[index];
+        self.switch.connect(name, host.address, handle.0)?;
         let mut ip = handle.command();
         ip.arg("ip");
         network::ip(
             ip,
-            &format!("link set lo up\naddress add {}/24 dev eth0\nlink set eth0 up", machine.address),
+            &format!("link set lo up\naddress add {}/24 dev eth0\nlink set eth0 up", host.address),
         )?;
-        self.switch.plug(name, !machine.is_unplugged)?;
-        (machine.pid, *powered) = (Some(handle.0), Some(power));
+        self.switch.plug(name, !host.is_unplugged)?;
+        (host.pid, *powered) = (Some(handle.0), Some(power));
         Ok(handle)
     }
 
     pub fn power_off(&mut self, name: &str) -> Result<()> {
         let index = self.find(name)?;
-        let (machine, power) = &mut self.hosts[index];
+        let (host, power) = &mut self.hosts[index];
         let power = power.take().with_context(|| format!("{name} is already off"))?;
-        machine.pid = None;
+        host.pid = None;
         // Disconnect first. Otherwise, the machine's network stack would tell its peers that its connections have closed.
         let disconnected = self.switch.disconnect(name);
         disconnected.and(self.shut_down_host(name, power))
@@ -95,16 +95,16 @@ impl Rack {
 
     pub fn plug(&mut self, name: &str, is_plugged_in: bool) -> Result<()> {
         let index = self.find(name)?;
-        let (machine, power) = &mut self.hosts[index];
+        let (host, power) = &mut self.hosts[index];
         ensure!(
-            machine.is_unplugged == is_plugged_in,
+            host.is_unplugged == is_plugged_in,
             "{name}'s network cable is already {}",
             if is_plugged_in { "plugged in" } else { "unplugged" }
         );
         if power.is_some() {
             self.switch.plug(name, is_plugged_in)?;
         }
-        machine.is_unplugged = !is_plugged_in;
+        host.is_unplugged = !is_plugged_in;
         Ok(())
     }
 
@@ -112,7 +112,7 @@ impl Rack {
     pub fn shut_down(mut self) -> Result<()> {
         self.hosts.iter_mut().filter_map(|(_, power)| power.as_mut()).for_each(ChildGuard::unplug);
         let on = std::mem::take(&mut self.hosts).into_iter();
-        let ends = on.filter_map(|(machine, power)| Some(self.shut_down_host(&machine.name, power?)));
+        let ends = on.filter_map(|(host, power)| Some(self.shut_down_host(&host.name, power?)));
         ends.fold(Ok(()), Result::and).and(self.switch.shut_down())
     }
 }

@@ -21,7 +21,7 @@ pub fn format_step(step: &Step, settings: &SiteSettings) -> String {
 }
 
 fn head(params: ClusterParams, settings: &SiteSettings) -> String {
-    let machines: Vec<String> = params.hosts().into_iter().map(|(name, _)| name).collect();
+    let host_names: Vec<String> = params.hosts().into_iter().map(|(name, _)| name).collect();
     let values: String =
         settings.0.iter().map(|(name, value)| format!("{name}=${{{name}:-{value}}}\n")).collect();
     let names = settings.0.iter().map(|(name, _)| name).filter(|name| *name != "PASSWORD");
@@ -50,7 +50,7 @@ on() {{
     for machine; do printf '%s\n' "$commands" | $SSH "$machine" sh -e; done
 }}
 "#,
-        machines.join(", "),
+        host_names.join(", "),
         params.nodes
     )
 }

@@ -28,7 +28,7 @@ const READERS_MAX: usize = 32;
 pub struct ServeOptions {
     /// Directory to serve; in .html files, {node} is replaced with this host's name
     #[arg(value_name = "DIR")]
-    folder: PathBuf,
+    directory: PathBuf,
     /// Address to listen on
     #[arg(long, value_name = "ADDRESS:PORT", default_value = "127.0.0.1:8080")]
     listen: SocketAddr,
@@ -93,9 +93,9 @@ async fn handle_request(State(site): State<Arc<Site>>, name: Option<extract::Pat
     (status, headers, body).into_response()
 }
 
-fn site(folder: &Path) -> Result<Site> {
+fn site(directory: &Path) -> Result<Site> {
     let node = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    Ok(Site { directory: folder.canonicalize().with_context(|| folder.display().to_string())?, node })
+    Ok(Site { directory: directory.canonicalize().with_context(|| directory.display().to_string())?, node })
 }
 
 /// Runs until a signal stops it.
@@ -109,7 +109,7 @@ pub fn run(options: &ServeOptions, argv: &[OsString]) -> Result<()> {
     service::run(start_options, |service| {
         let _pid_file = options.pid_file.as_deref().map(PidFile::acquire).transpose()?;
         let routes = Router::new().route("/", get(handle_request)).route("/{*name}", get(handle_request));
-        let routes = routes.with_state(Arc::new(site(&options.folder)?));
+        let routes = routes.with_state(Arc::new(site(&options.directory)?));
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         runtime.enable_all().max_blocking_threads(READERS_MAX).build()?.block_on(async {
             let listener = tokio::net::TcpListener::bind(options.listen).await;

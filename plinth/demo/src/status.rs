@@ -48,10 +48,10 @@ fn degraded(handle: MachineHandle) -> Result<Vec<String>> {
     Ok(node.degraded)
 }
 
-fn probe_host(overview: &Overview, machine: &MachineInfo) -> MachineStatus {
+fn probe_host(overview: &Overview, host: &MachineInfo) -> MachineStatus {
     let mut seen = MachineStatus::default();
-    seen.problems.extend(machine.is_unplugged.then(|| "network cable is unplugged".into()));
-    let Some(handle) = machine.host_handle() else {
+    seen.problems.extend(host.is_unplugged.then(|| "network cable is unplugged".into()));
+    let Some(handle) = host.host_handle() else {
         seen.problems.push("powered off".into());
         return seen;
     };
@@ -66,16 +66,15 @@ fn probe_host(overview: &Overview, machine: &MachineInfo) -> MachineStatus {
     );
     seen.is_director = addresses.is_ok_and(|output| !output.out.is_empty());
     if overview.ready && !overview.bare {
-        let missing =
-            plan::mounts(&machine.name).iter().filter(|at| !seen.mounted.iter().any(|is| is == *at));
+        let missing = plan::mounts(&host.name).iter().filter(|at| !seen.mounted.iter().any(|is| is == *at));
         seen.problems.extend(missing.map(|at| format!("{at} is not mounted")));
         seen.problems.extend(degraded(handle).unwrap_or_else(|e| vec![format!("{e:#}")]));
     }
     seen
 }
 
-fn collect_status(folder: &DemoDir) -> Result<DemoStatus> {
-    let overview = commands::overview(folder)?;
+fn collect_status(directory: &DemoDir) -> Result<DemoStatus> {
+    let overview = commands::overview(directory)?;
     let seen: Vec<MachineStatus> = std::thread::scope(|scope| {
         let all: Vec<_> =
             overview.hosts.iter().map(|one| scope.spawn(|| probe_host(&overview, one))).collect();
@@ -83,9 +82,9 @@ fn collect_status(folder: &DemoDir) -> Result<DemoStatus> {
     })
     .context("a thread panicked")?;
     let (mut directors, mut problems) = (Vec::new(), Vec::new());
-    for (machine, seen) in overview.hosts.iter().zip(&seen) {
-        directors.extend(seen.is_director.then(|| machine.name.clone()));
-        problems.extend(seen.problems.iter().map(|problem| format!("{}: {problem}", machine.name)));
+    for (host, seen) in overview.hosts.iter().zip(&seen) {
+        directors.extend(seen.is_director.then(|| host.name.clone()));
+        problems.extend(seen.problems.iter().map(|problem| format!("{}: {problem}", host.name)));
     }
     if !overview.ready {
         problems = vec!["demo: not ready yet".into()];
@@ -96,10 +95,10 @@ fn collect_status(folder: &DemoDir) -> Result<DemoStatus> {
 }
 
 /// Prints the status. With `wait`, it also waits for a demo that is still starting.
-pub fn run(folder: &DemoDir, wait: Option<u32>, json: bool) -> Result<i32> {
+pub fn run(directory: &DemoDir, wait: Option<u32>, json: bool) -> Result<i32> {
     let deadline = Instant::now() + Duration::from_secs(wait.unwrap_or(0).into());
     let status = loop {
-        match collect_status(folder) {
+        match collect_status(directory) {
             status if Instant::now() >= deadline => break status?,
             Ok(status) if status.problems.is_empty() => break status,
             Err(e) if !commands::is_no_demo_error(&e) => return Err(e),
@@ -116,23 +115,22 @@ pub fn url_list(overview: &Overview) -> String {
         return String::new();
     }
     // Skip the storage machine: its web UI shows only itself, whereas the nodes' UIs show all machines.
-    let reachable =
-        overview.hosts.iter().skip(1).rfind(|machine| machine.pid.is_some() && !machine.is_unplugged);
-    let page = reachable.map(|machine| {
+    let reachable = overview.hosts.iter().skip(1).rfind(|host| host.pid.is_some() && !host.is_unplugged);
+    let page = reachable.map(|host| {
         let Overview { user, password, .. } = overview;
-        format!("  web UI     {}   user {user}, password {password}\n", machine.page)
+        format!("  web UI     {}   user {user}, password {password}\n", host.page)
     });
     format!("  web site   http://{}/\n{}\n", overview.address, page.unwrap_or_default())
 }
 
 fn text(status: &DemoStatus) -> String {
     let mut table = tool::Table::new(["HOST", "ADDRESS", "POWER", "CABLE", "MOUNTED", ""]);
-    for (machine, seen) in status.overview.hosts.iter().zip(&status.host_statuses) {
+    for (host, seen) in status.overview.hosts.iter().zip(&status.host_statuses) {
         table.row([
-            machine.name.clone(),
-            machine.address.to_string(),
-            if machine.pid.is_some() { "on" } else { "off" }.into(),
-            if machine.is_unplugged { "out" } else { "in" }.into(),
+            host.name.clone(),
+            host.address.to_string(),
+            if host.pid.is_some() { "on" } else { "off" }.into(),
+            if host.is_unplugged { "out" } else { "in" }.into(),
             seen.mounted.join(" "),
             if seen.is_director { "load balancer" } else { "" }.into(),
         ]);

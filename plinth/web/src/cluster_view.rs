@@ -224,7 +224,7 @@ fn placements(
         let terms =
             candidate.terms.iter().filter(|term| term.counted && (allowed || term.score < Score::ZERO));
         let reasons = terms.map(|term| term.reason.as_str()).collect::<Vec<_>>().join("; ");
-        let why = if allowed && follows {
+        let reason = if allowed && follows {
             "can move there together with the resources that it depends on".to_owned()
         } else if reasons.is_empty() {
             candidate.verdict.clone()
@@ -235,7 +235,7 @@ fn placements(
             node: name.clone(),
             allowed,
             next: allowed && takes_over && !candidate.chosen,
-            why,
+            why: reason,
         });
     }
     placements
@@ -278,25 +278,27 @@ pub fn lock_waits(facts: &NodeFacts, view: &ClusterFacts, me: &str) -> Vec<LockW
     let all =
         facts.locks.iter().flat_map(|space| space.contended.iter().map(move |one| (&space.lockspace, one)));
     let one =
-        |(lockspace, (resource, why)): (&String, &(String, ha_locks::api::ResourceContention))| LockWait {
-            lockspace: lockspace.clone(),
-            resource: resource.clone(),
-            level: match why.waiters.iter().any(|waiter| waiter.seconds > LONG_WAIT_S) {
-                _ if why.holders.iter().any(|holder| holder.is_awaiting_fence) => HealthLevel::Bad,
-                true => HealthLevel::Warn,
-                false => HealthLevel::Ok,
-            },
-            holders: why
-                .holders
-                .iter()
-                .map(|one| party(one, one.mode.map(|mode| format!("{mode:?}").to_uppercase())))
-                .collect(),
-            waiters: why
-                .waiters
-                .iter()
-                .map(|one| party(one, one.requested.map(|mode| format!("{mode:?}").to_uppercase())))
-                .collect(),
-            explain: topic(TopicKind::Locks, me, lockspace),
+        |(lockspace, (resource, contention)): (&String, &(String, ha_locks::api::ResourceContention))| {
+            LockWait {
+                lockspace: lockspace.clone(),
+                resource: resource.clone(),
+                level: match contention.waiters.iter().any(|waiter| waiter.seconds > LONG_WAIT_S) {
+                    _ if contention.holders.iter().any(|holder| holder.is_awaiting_fence) => HealthLevel::Bad,
+                    true => HealthLevel::Warn,
+                    false => HealthLevel::Ok,
+                },
+                holders: contention
+                    .holders
+                    .iter()
+                    .map(|one| party(one, one.mode.map(|mode| format!("{mode:?}").to_uppercase())))
+                    .collect(),
+                waiters: contention
+                    .waiters
+                    .iter()
+                    .map(|one| party(one, one.requested.map(|mode| format!("{mode:?}").to_uppercase())))
+                    .collect(),
+                explain: topic(TopicKind::Locks, me, lockspace),
+            }
         };
     all.map(one).collect()
 }

@@ -31,8 +31,8 @@ impl HostSnapshot {
 /// Builds the overview. The first of `snapshots` must be this host.
 pub fn of(snapshots: &[HostSnapshot]) -> Overview {
     let reports = || snapshots.iter().filter_map(HostSnapshot::received_report);
-    let machine = snapshots.first().map(|own| own.name.clone()).unwrap_or_default();
-    let mut all = Overview { at_ms: now_ms(), machine, ..Overview::default() };
+    let host = snapshots.first().map(|own| own.name.clone()).unwrap_or_default();
+    let mut all = Overview { at_ms: now_ms(), machine: host, ..Overview::default() };
     // Use the first node that has a view, so that a node that has left its cluster can still show it.
     let mut views = snapshots
         .iter()
@@ -75,7 +75,7 @@ pub fn of(snapshots: &[HostSnapshot]) -> Overview {
 
 fn add_host_overview(all: &mut Overview, snapshot: &HostSnapshot) {
     let name = &snapshot.name;
-    let known = all.machines.iter().position(|machine| machine.name == *name);
+    let known = all.machines.iter().position(|host| host.name == *name);
     let at = known.unwrap_or_else(|| {
         let is_node = snapshot.role == HostRole::Node;
         let (state, level) = match &snapshot.report {
@@ -98,27 +98,24 @@ fn add_host_overview(all: &mut Overview, snapshot: &HostSnapshot) {
         });
         all.machines.len() - 1
     });
-    let machine = &mut all.machines[at];
+    let host = &mut all.machines[at];
     match &snapshot.report {
-        None => machine.silent = Some("waiting for its first reply".into()),
+        None => host.silent = Some("waiting for its first reply".into()),
         Some(Err(error)) => {
-            machine.silent = Some(format!("{error:#}"));
+            host.silent = Some(format!("{error:#}"));
             // Do not report silence from a node that is already known to be down.
-            if machine.level < HealthLevel::Bad {
-                machine.level = HealthLevel::Warn;
+            if host.level < HealthLevel::Bad {
+                host.level = HealthLevel::Warn;
                 let text = format!("{name} is not reporting its status: {error:#}");
                 all.problems.push(Problem { level: HealthLevel::Warn, text, ..Problem::default() });
             }
         }
         Some(Ok(report)) => {
-            machine.level = machine.level.max(if report.degraded.is_empty() {
-                HealthLevel::Ok
-            } else {
-                HealthLevel::Warn
-            });
-            (machine.version, machine.uptime_s) = (Some(report.version.clone()), report.uptime_s);
-            machine.page = report.page.clone().filter(|page| page.starts_with("https://"));
-            machine.engines.clone_from(&report.engines);
+            host.level =
+                host.level.max(if report.degraded.is_empty() { HealthLevel::Ok } else { HealthLevel::Warn });
+            (host.version, host.uptime_s) = (Some(report.version.clone()), report.uptime_s);
+            host.page = report.page.clone().filter(|page| page.starts_with("https://"));
+            host.engines.clone_from(&report.engines);
         }
     }
 }
@@ -178,10 +175,10 @@ fn add_storage(all: &mut Overview, groups: &mut Vec<IdentifiedGroup>, report: Ho
 /// The problems with storage, locks, services and load balancers. Lesser degradations are in each host's own status lines.
 fn collect_problems(all: &Overview) -> Vec<Problem> {
     let mut problems = Vec::new();
-    let mut add_problem = |level, machine: Option<&String>, explain: &ExplainTopic, text| {
+    let mut add_problem = |level, host: Option<&String>, explain: &ExplainTopic, text| {
         problems.push(Problem {
             level,
-            machines: machine.into_iter().cloned().collect(),
+            machines: host.into_iter().cloned().collect(),
             text,
             explain: Some(explain.clone()),
         });
@@ -277,14 +274,14 @@ fn describe_unhealthy_mount(mount: &Mount) -> String {
 }
 
 /// Adds a host's problem, merging identical lines from several hosts.
-fn add_host_problem(all: &mut Overview, machine: &str, line: &str) {
+fn add_host_problem(all: &mut Overview, host: &str, line: &str) {
     match all.problems.iter_mut().find(|known| known.text == line) {
-        Some(known) => known.machines.push(machine.to_owned()),
+        Some(known) => known.machines.push(host.to_owned()),
         None => all.problems.push(Problem {
             level: HealthLevel::Warn,
-            machines: vec![machine.to_owned()],
+            machines: vec![host.to_owned()],
             text: line.to_owned(),
-            explain: Some(topic(TopicKind::Host, machine, "")),
+            explain: Some(topic(TopicKind::Host, host, "")),
         }),
     }
 }

@@ -170,8 +170,8 @@ impl PeerChannel {
         let mut socket = FramedSocket::new(stream);
         let hello = socket.read(first).await?;
         match accept(&hello, keys, &mut SystemEntropy) {
-            Ok((cluster, cipher, answer)) => {
-                socket.write(&answer).await.map(|()| (PeerChannel { socket, cipher }, cluster))
+            Ok((cluster, cipher, reply)) => {
+                socket.write(&reply).await.map(|()| (PeerChannel { socket, cipher }, cluster))
             }
             Err(error) => {
                 socket.write(&error.refusal_frame().unwrap_or_default()).await.and(Err(error.into()))

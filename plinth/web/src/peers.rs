@@ -60,25 +60,25 @@ impl Roster {
             is_node: true,
             hosts: std::iter::once(&node.name).chain(&node.alternatives).cloned().collect(),
         };
-        let mut machines: Vec<ConfiguredHost> = conf.nodes.iter().map(node).collect();
+        let mut hosts: Vec<ConfiguredHost> = conf.nodes.iter().map(node).collect();
         let storages =
             conf.devices.values().filter(|device| ha_conf::agent_name(device) == ha_conf::STORAGE_AGENT);
         let storages = storages.filter_map(|device| device.get("ipaddr")).flat_map(|list| list.split(','));
         let witness = conf.quorumd.iter().filter_map(|quorumd| quorumd.witness.as_deref());
         for (host, _) in witness.chain(storages).filter_map(|server| ha_conf::server(server.trim())) {
-            if !machines.iter().any(|known| known.hosts.iter().any(|known| known == host)) {
-                machines.push(ConfiguredHost {
+            if !hosts.iter().any(|known| known.hosts.iter().any(|known| known == host)) {
+                hosts.push(ConfiguredHost {
                     name: host.to_owned(),
                     is_node: false,
                     hosts: vec![host.to_owned()],
                 });
             }
         }
-        machines.truncate(HOSTS_MAX);
+        hosts.truncate(HOSTS_MAX);
         let named = std::fs::read_to_string(root.join(ha_engine::NODE_NAME_PATH));
         let me = conf.node_of_host(named.as_deref().map_or(host, str::trim)).map(|node| node.name.clone());
         let keys = ha_engine::read_key(root).map(|key| (conf.name.clone(), key)).into_iter().collect();
-        Roster { cluster: conf.name, keys, hosts: machines, me }
+        Roster { cluster: conf.name, keys, hosts, me }
     }
 }
 
@@ -127,22 +127,22 @@ impl Peers {
         self.reload_roster().await;
         let others = self.other_hosts();
         {
-            let mut heard = lock(&self.peer_data);
-            heard.retain(|name, heard| {
-                heard.polling_since.is_some() || others.iter().any(|other| other.name == *name)
+            let mut peer_data = lock(&self.peer_data);
+            peer_data.retain(|name, peer_data| {
+                peer_data.polling_since.is_some() || others.iter().any(|other| other.name == *name)
             });
             for other in others {
-                let heard = heard.entry(other.name.clone()).or_default();
-                if heard.polling_since.is_none() {
-                    heard.polling_since = Some(Instant::now());
+                let peer_data = peer_data.entry(other.name.clone()).or_default();
+                if peer_data.polling_since.is_none() {
+                    peer_data.polling_since = Some(Instant::now());
                     tokio::spawn(Arc::clone(self).poll_peer(other));
                 }
             }
         }
         self.cache.wait_for_fresh_status().await;
-        let is_due = |heard: &PeerData| {
-            heard.report.is_none()
-                && heard.polling_since.is_some_and(|since| since.elapsed() < FRESH_DATA_TIMEOUT)
+        let is_due = |peer_data: &PeerData| {
+            peer_data.report.is_none()
+                && peer_data.polling_since.is_some_and(|since| since.elapsed() < FRESH_DATA_TIMEOUT)
         };
         while lock(&self.peer_data).values().any(is_due) {
             sleep(FRESH_POLL_INTERVAL).await;
@@ -189,7 +189,8 @@ impl Peers {
     async fn poll_peer(self: Arc<Self>, peer: ConfiguredHost) {
         let mut open = None;
         while self.cache.interest() == ViewerPresence::Local && self.other_hosts().contains(&peer) {
-            let known = lock(&self.peer_data).get(&peer.name).map(|heard| (heard.clock_ms, heard.mark));
+            let known =
+                lock(&self.peer_data).get(&peer.name).map(|peer_data| (peer_data.clock_ms, peer_data.mark));
             let (clock_ms, mark) = known.unwrap_or_default();
             let request = PeerRequest::Report { host_name: peer.name.clone(), clock_ms, mark };
             let reply = async {
@@ -205,8 +206,8 @@ impl Peers {
             self.record_reply(&peer, reply);
             sleep(POLL_INTERVAL).await;
         }
-        if let Some(heard) = lock(&self.peer_data).get_mut(&peer.name) {
-            (heard.polling_since, heard.report) = (None, None);
+        if let Some(peer_data) = lock(&self.peer_data).get_mut(&peer.name) {
+            (peer_data.polling_since, peer_data.report) = (None, None);
         }
     }
 
@@ -222,13 +223,13 @@ impl Peers {
             _ => Ok(reply),
         });
         let mut all = lock(&self.peer_data);
-        let Some(heard) = all.get_mut(&peer.name) else { return };
-        heard.report =
+        let Some(peer_data) = all.get_mut(&peer.name) else { return };
+        peer_data.report =
             Some(reply.map_err(Arc::new).map(|ReportReply { report, clock_ms, traces, mark, events }| {
-                (heard.clock_ms, heard.mark) = (Some(clock_ms), Some(mark));
-                heard.history.extend(traces);
+                (peer_data.clock_ms, peer_data.mark) = (Some(clock_ms), Some(mark));
+                peer_data.history.extend(traces);
                 if let Some(events) = events {
-                    heard.events = events.into_iter().take(EVENTS_MAX).collect();
+                    peer_data.events = events.into_iter().take(EVENTS_MAX).collect();
                 }
                 report
             }));
@@ -240,10 +241,10 @@ impl Peers {
         let mut seen = vec![self.cache.instance.as_str()];
         let mut found = Vec::new();
         for other in &others {
-            let heard = all.get(&other.name).unwrap_or(&no_data);
-            let instance = heard.report.iter().flatten().map(|report| report.instance.as_str()).next();
+            let peer_data = all.get(&other.name).unwrap_or(&no_data);
+            let instance = peer_data.report.iter().flatten().map(|report| report.instance.as_str()).next();
             if instance.is_none_or(|instance| !seen.contains(&instance)) {
-                found.push(what(other, heard));
+                found.push(what(other, peer_data));
             }
             seen.extend(instance);
         }
@@ -255,10 +256,10 @@ impl Peers {
         let name = self.cache.name();
         let report = HostReport::of(&self.cache, &name);
         let role = if report.node.is_some() { HostRole::Node } else { HostRole::Standalone };
-        let others = self.each(|peer, heard| HostSnapshot {
+        let others = self.each(|peer, peer_data| HostSnapshot {
             name: peer.name.clone(),
             role: if peer.is_node { HostRole::Node } else { HostRole::Storage },
-            report: heard.report.clone(),
+            report: peer_data.report.clone(),
         });
         std::iter::once(HostSnapshot { name, role, report: Some(Ok(report)) }).chain(others).collect()
     }
@@ -266,13 +267,13 @@ impl Peers {
     pub fn history(&self) -> api::History {
         let name = self.cache.name();
         let mut series = lock(&self.cache.history).series(&name);
-        series.extend(self.each(|peer, heard| heard.history.series(&peer.name)).concat());
+        series.extend(self.each(|peer, peer_data| peer_data.history.series(&peer.name)).concat());
         api::History { at_ms: now_ms(), series }
     }
 
     pub fn events(&self) -> api::Events {
         let mut all = vec![(self.cache.name(), self.cache.timeline.since(None).1.unwrap_or_default())];
-        all.extend(self.each(|peer, heard| (peer.name.clone(), heard.events.clone())));
+        all.extend(self.each(|peer, peer_data| (peer.name.clone(), peer_data.events.clone())));
         api::Events { events: timeline::merge(all) }
     }
 
@@ -283,7 +284,7 @@ impl Peers {
         request: PeerRequest,
     ) -> Result<T, ApiError> {
         self.register_viewer().await;
-        let answer = if name == self.cache.name() {
+        let reply = if name == self.cache.name() {
             peer_server::handle_request(&self.cache, Requester::Member, request)
                 .await
                 .map_err(PeerRefusal::from)
@@ -299,7 +300,7 @@ impl Peers {
                 .await
                 .map_err(|error| ApiError::Unavailable(format!("{name} is not responding: {error:#}")))?
         };
-        serde_json::from_value(answer.map_err(|refusal| ApiError::Refused(refusal.to_string()))?)
+        serde_json::from_value(reply.map_err(|refusal| ApiError::Refused(refusal.to_string()))?)
             .map_err(|e| ApiError::Unavailable(format!("invalid reply from {name}: {e}")))
     }
 }

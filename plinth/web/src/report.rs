@@ -45,8 +45,8 @@ pub struct ClusterReport {
     pub lock_waits: Vec<LockWait>,
 }
 
-pub fn topic(kind: TopicKind, machine: &str, name: &str) -> ExplainTopic {
-    ExplainTopic { kind, host: machine.to_owned(), name: name.to_owned() }
+pub fn topic(kind: TopicKind, host: &str, name: &str) -> ExplainTopic {
+    ExplainTopic { kind, host: host.to_owned(), name: name.to_owned() }
 }
 
 impl HostReport {

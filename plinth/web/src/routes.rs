@@ -174,8 +174,8 @@ async fn events(State(app): AppStateExtractor, _: AuthenticatedUser) -> Response
 
 async fn explain(State(app): AppStateExtractor, _: AuthenticatedUser, request_body: Body) -> RouteResult {
     let topic: ExplainTopic = body(request_body).await?;
-    let machine = topic.host.clone();
-    let explanation: api::Explanation = app.peers.request(&machine, PeerRequest::Explain(topic)).await?;
+    let host = topic.host.clone();
+    let explanation: api::Explanation = app.peers.request(&host, PeerRequest::Explain(topic)).await?;
     Ok(json(&explanation))
 }
 

@@ -216,15 +216,15 @@ impl StatusCache {
     /// The subsystems that do not respond, each with a message.
     pub fn unresponsive_subsystems(&self) -> BTreeMap<&'static str, String> {
         let watch = lock(&self.polling);
-        let why = |(&subsystem, run_poll): (&&'static str, &PollRecord)| {
+        let describe = |(&subsystem, run_poll): (&&'static str, &PollRecord)| {
             let stuck =
                 run_poll.began.map(|began| began.elapsed()).filter(|waited| *waited > STALL_THRESHOLD);
-            let why = stuck
+            let reason = stuck
                 .map(|waited| format!("no reply for {} s", waited.as_secs()))
                 .or(run_poll.problem.clone())?;
-            Some((subsystem, format!("the data for {subsystem} may be stale: {why}")))
+            Some((subsystem, format!("the data for {subsystem} may be stale: {reason}")))
         };
-        watch.poll_records.iter().filter_map(why).collect()
+        watch.poll_records.iter().filter_map(describe).collect()
     }
 
     pub fn shut_down(&self) {

@@ -88,13 +88,13 @@ pub fn file_system_name(mount: &MountStatus) -> String {
 
 pub fn file_systems(facts: &NodeFacts, me: &str) -> Vec<FileSystem> {
     let one = |mount: &MountStatus| {
-        let why = mount
+        let reason = mount
             .withdraw_reason
             .clone()
             .or_else(|| mount.blocked_by.as_ref().map(|what| format!("waiting for {what}")));
-        let why =
-            why.or_else(|| mount.corruption.as_ref().map(|fault| format!("corruption detected: {fault}")));
-        let level = match (&why, mount.mount_state()) {
+        let reason =
+            reason.or_else(|| mount.corruption.as_ref().map(|fault| format!("corruption detected: {fault}")));
+        let level = match (&reason, mount.mount_state()) {
             (Some(_), _) => HealthLevel::Bad,
             (None, Some(MountState::Mounted)) => HealthLevel::Ok,
             (None, _) => HealthLevel::Warn,
@@ -114,7 +114,7 @@ pub fn file_systems(facts: &NodeFacts, me: &str) -> Vec<FileSystem> {
                 device: mount.options.device.clone(),
                 state: mount.state.clone(),
                 journal: mount.jid.map(|jid| jid as u32),
-                why,
+                why: reason,
                 glocks: mount.glocks as u64,
                 open_files: mount.open_files,
                 explain: topic(TopicKind::FileSystem, me, &mount.options.path),

@@ -178,7 +178,7 @@ impl Timeline {
 pub fn merge(hosts: Vec<(String, Vec<Event>)>) -> Vec<Event> {
     let mut all: Vec<Event> = Vec::new();
     let mut seen: HashMap<String, Vec<u64>> = HashMap::new();
-    for (machine, events) in hosts {
+    for (host, events) in hosts {
         let is_common = |e: &Event| {
             [EventKind::View, EventKind::Fence, EventKind::Service].iter().any(|k| k.name() == e.kind)
         };
@@ -191,7 +191,7 @@ pub fn merge(hosts: Vec<(String, Vec<Event>)>) -> Vec<Event> {
             .iter()
             .filter(|e| is_common(e))
             .for_each(|e| seen.entry(e.text.clone()).or_default().push(e.at_ms));
-        all.extend(new_events.into_iter().map(|event| Event { machine: machine.clone(), ..event }));
+        all.extend(new_events.into_iter().map(|event| Event { machine: host.clone(), ..event }));
     }
     all.sort_by_key(|event| (event.at_ms, KINDS.iter().position(|kind| *kind == event.kind)));
     all.into_iter().rev().take(EVENTS_MAX).collect()

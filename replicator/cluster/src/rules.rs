@@ -206,14 +206,14 @@ mod tests {
         NodeIncarnation { cluster: "c".into(), node, incarnation: Incarnation(1), epoch: Epoch(1) }
     }
 
-    fn members(all: &[NodeId], joined: &[NodeId], left: &[NodeId], feared: &[NodeId]) -> GroupEvent {
+    fn members(all: &[NodeId], joined: &[NodeId], left: &[NodeId], awaiting_fence: &[NodeId]) -> GroupEvent {
         let incarnations = |ids: &[NodeId]| ids.iter().map(|&id| incarnation_of(id)).collect();
         GroupEvent::Members(GroupMembers {
             position: 1,
             all: all.to_vec(),
             joined: incarnations(joined),
             left: left.to_vec(),
-            awaiting_fence: incarnations(feared),
+            awaiting_fence: incarnations(awaiting_fence),
         })
     }
 

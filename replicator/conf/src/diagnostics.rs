@@ -45,21 +45,21 @@ pub(crate) struct DiagnosticSink {
 }
 
 impl DiagnosticSink {
-    /// Records an error at `place`.
-    pub fn problem(&mut self, place: &SourceLocation, message: impl Into<String>) {
+    /// Records an error at `location`.
+    pub fn problem(&mut self, location: &SourceLocation, message: impl Into<String>) {
         match self.problems.len() {
-            0..PROBLEMS_MAX => push(&mut self.problems, place, message.into()),
+            0..PROBLEMS_MAX => push(&mut self.problems, location, message.into()),
             PROBLEMS_MAX => {
-                push(&mut self.problems, place, "too many errors; the rest are not shown".into());
+                push(&mut self.problems, location, "too many errors; the rest are not shown".into());
             }
             _ => {}
         }
     }
 
-    /// Warns that the statement at `place` is accepted but does not have its intended effect.
-    pub fn warn(&mut self, place: &SourceLocation, message: impl Into<String>) {
+    /// Warns that the statement at `location` is accepted but does not have its intended effect.
+    pub fn warn(&mut self, location: &SourceLocation, message: impl Into<String>) {
         if self.warnings.len() < PROBLEMS_MAX {
-            push(&mut self.warnings, place, message.into());
+            push(&mut self.warnings, location, message.into());
         }
     }
 
@@ -75,8 +75,8 @@ impl DiagnosticSink {
     }
 }
 
-fn push(list: &mut Vec<ConfigDiagnostic>, place: &SourceLocation, message: String) {
-    let problem = ConfigDiagnostic { location: place.clone(), message };
+fn push(list: &mut Vec<ConfigDiagnostic>, location: &SourceLocation, message: String) {
+    let problem = ConfigDiagnostic { location: location.clone(), message };
     if !list.contains(&problem) {
         list.push(problem);
     }

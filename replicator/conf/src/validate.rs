@@ -55,12 +55,12 @@ impl<'c> ExclusiveItems<'c> {
         if first.shares && owner.shares {
             return;
         }
-        let (what, place, other) = (&key.1, first.location, first.resource);
+        let (what, location, other) = (&key.1, first.location, first.resource);
         let on = if host.is_empty() { String::new() } else { format!(" on {host}") };
         let message = match owner.resource {
             resource if resource == other => format!("resource {resource} uses {what}{on} twice"),
             resource => format!(
-                "resource {resource} cannot use {what}{on}: it is already used by resource {other} at {place}"
+                "resource {resource} cannot use {what}{on}: it is already used by resource {other} at {location}"
             ),
         };
         findings.problem(owner.location, message);

@@ -86,8 +86,8 @@ impl XmlPrinter {
     }
 
     fn resource(&mut self, resource: &ResourceSection) {
-        let (name, place) = (escaped(&resource.name), resource.location.to_string());
-        let head = format!("resource name=\"{name}\" conf-file-line=\"{}\"", escaped(&place));
+        let (name, location) = (escaped(&resource.name), resource.location.to_string());
+        let head = format!("resource name=\"{name}\" conf-file-line=\"{}\"", escaped(&location));
         self.element(format_args!("{head}"), "resource", |out| {
             resource.hosts.iter().for_each(|host| out.host(host));
             out.sections(&resource.sections);

@@ -73,7 +73,7 @@ pub(crate) fn is_volume(path: &str) -> bool {
 fn open(registry: &Registry, path: &str, location: MetadataLocation) -> Result<OpenedDisk, RequestRefusal> {
     if remote::is_name(path) {
         return Ok(OpenedDisk {
-            device: remote::open(path).map_err(|why| RequestRefusal::new(104, why.to_string()))?,
+            device: remote::open(path).map_err(|error| RequestRefusal::new(104, error.to_string()))?,
             file: None,
         });
     }

@@ -290,12 +290,12 @@ fn full_store_allows_writes_and_fails_reads_of_lost_chunks() {
         host.write(&cow_channel, chunk * CHUNK, &[0xee; 512]).unwrap();
     }
     assert_eq!(*events.borrow(), [SnapshotEvent::CopyFailed(IoErrorKind::NoSpace.into())]);
-    let figures =
+    let expected =
         SnapshotStatistics { stored_bytes: 3 * CHUNK, lost_bytes: 2 * CHUNK, is_invalidated: false };
-    assert_eq!(snapshot.stats(), figures);
+    assert_eq!(snapshot.stats(), expected);
     host.crash();
     let snapshot = host.load(0);
-    assert_eq!(snapshot.stats(), figures);
+    assert_eq!(snapshot.stats(), expected);
     let disk = host.disk.clone();
     let device = SnapshotDevice::new(snapshot, move || Ok(Arc::new(disk.clone())));
     let channel = block::BlockDevice::open(&device, &host.context).unwrap();

@@ -79,7 +79,7 @@ pub fn fuzz(data: &[u8]) {
     machine.configure(NodeId(1), [NodeId(1)].into());
     let unit = LogicalUnit::controller(LuConfig::default());
     unit.attach_to_cluster(Box::new(StubCluster), true);
-    let (seat, is_served, told) = (LocalLunId(1), Arc::default(), Box::new(drop));
+    let (seat, is_served, on_result) = (LocalLunId(1), Arc::default(), Box::new(drop));
     run(
         &mut machine,
         &posted,
@@ -89,13 +89,13 @@ pub fn fuzz(data: &[u8]) {
             is_shared: true,
             unit,
             is_served,
-            on_result: told,
+            on_result,
         }),
     );
-    let members = |place, all: &[u32], joined: &[u32], left: &[u32]| {
+    let members = |position, all: &[u32], joined: &[u32], left: &[u32]| {
         let [all, left] = [all, left].map(|ids| ids.iter().copied().map(NodeId).collect());
         let joined = joined.iter().copied().map(incarnation).collect();
-        GroupEvent::Members(GroupMembers { position: place, all, joined, left, awaiting_fence: Vec::new() })
+        GroupEvent::Members(GroupMembers { position, all, joined, left, awaiting_fence: Vec::new() })
     };
     // Either the other node joined first and this node has no ledger, or the other node joins second and is sent the ledger.
     if data.first().is_some_and(|kind| kind & 0x80 != 0) {

@@ -266,12 +266,14 @@ impl LedgerMachine {
         if let GroupEvent::Message { from, bytes } = &event {
             weight += bytes.len();
             match decode(*from, bytes) {
-                Some(LedgerMessage::Hello { membership_seq: place, have })
-                    if current_sequence == Some(place) =>
+                Some(LedgerMessage::Hello { membership_seq, have })
+                    if current_sequence == Some(membership_seq) =>
                 {
                     drop(membership.files.insert(*from, have));
                 }
-                Some(LedgerMessage::Accept { membership_seq: place }) if current_sequence == Some(place) => {
+                Some(LedgerMessage::Accept { membership_seq })
+                    if current_sequence == Some(membership_seq) =>
+                {
                     membership.is_accepted = true;
                 }
                 Some(LedgerMessage::Offer(to)) => {

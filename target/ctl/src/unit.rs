@@ -69,7 +69,7 @@ fn run(Arguments { command, json }: Arguments, t: &mut Terminal<'_>) -> Result<(
 
 fn text(report: &LedgerReport) -> String {
     let mut table = Table::new(["UNIT", "NODES", "GENERATION", "RESERVATION", "KEYS"]);
-    let list = |words: Vec<String>| if words.is_empty() { "-".into() } else { words.join(", ") };
+    let list = |items: Vec<String>| if items.is_empty() { "-".into() } else { items.join(", ") };
     let mut notes = String::new();
     for unit in &report.units {
         let nodes = unit.nodes.iter().map(|node| format!("{} ({})", node.node, node.state)).collect();

@@ -551,14 +551,14 @@ impl LedgerDriver {
         self.machine.configure(me, all);
         self.membership_count += 1;
         let (number, has_ended) = (self.membership_count, Arc::<AtomicBool>::default());
-        let ((outgoing, outgoing_rx), (credits, heard)) =
+        let ((outgoing, outgoing_rx), (credits, event_credits)) =
             (sync_channel(QUEUED_MESSAGES_MAX), sync_channel(QUEUED_EVENTS_MAX));
         let share = || (Arc::clone(&member), self.store.inbox.clone(), Arc::clone(&has_ended));
         let (send_handles, receive_handles) = (share(), share());
         spawn("units-send", move || send_group_messages(number, &outgoing_rx, &send_handles))?;
         spawn("units-hear", move || listen(number, &credits, &receive_handles))?;
         *self.store.member.write().unwrap_or_else(PoisonError::into_inner) = Some(member);
-        self.membership_period = Some(MembershipPeriod { number, outgoing, event_credits: heard, has_ended });
+        self.membership_period = Some(MembershipPeriod { number, outgoing, event_credits, has_ended });
         Ok(())
     }
 

@@ -152,7 +152,7 @@ pub(crate) fn change(
 
 /// Parses tgt's `mode_page` parameter: `page:subpage:length:byte:byte...`, with decimal or 0x hexadecimal numbers.
 pub fn parse_mode_page(text: &str) -> Result<ModePage, ConfigError> {
-    let bad = |why| ConfigError::ModePageSyntax { text: text.to_owned(), reason: why };
+    let bad = |reason| ConfigError::ModePageSyntax { text: text.to_owned(), reason };
     let number = |part: &str| -> Result<u16, ConfigError> {
         let part = part.trim();
         match part.strip_prefix("0x").or_else(|| part.strip_prefix("0X")) {
@@ -189,7 +189,7 @@ pub(crate) const CUSTOM_PAGES_MAX: usize = 32;
 /// Validates a manually configured page.
 pub(crate) fn check(p: &ModePage) -> Result<(), ConfigError> {
     let (page, subpage) = (p.page, p.subpage);
-    let refuse = |why| Err(ConfigError::ModePage { page, subpage, reason: why });
+    let refuse = |reason| Err(ConfigError::ModePage { page, subpage, reason });
     if page == 0 || page >= 0x3f || subpage == 0xff {
         return refuse("the page code must be 1 to 62 and the subpage code 0 to 254");
     }

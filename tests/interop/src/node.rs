@@ -104,9 +104,9 @@ impl Node {
         // Use nsenter instead of `ip netns exec`, as for the target.
         let network = self.env.namespace.iter().map(|name| format!("--net=/run/netns/{name}"));
         let entered = network.flat_map(|net| ["nsenter".to_owned(), net]);
-        let mut words = entered.chain(around.iter().cloned()).map(OsString::from).chain([program.into()]);
-        let first = words.next().unwrap_or_default();
-        TestCommand::new(first).args(words).env("PLINTH_ROOT", &self.root).limit(COMMAND_TIMEOUT)
+        let mut argv = entered.chain(around.iter().cloned()).map(OsString::from).chain([program.into()]);
+        let first = argv.next().unwrap_or_default();
+        TestCommand::new(first).args(argv).env("PLINTH_ROOT", &self.root).limit(COMMAND_TIMEOUT)
     }
 
     /// Builds a command that runs `plinth`.

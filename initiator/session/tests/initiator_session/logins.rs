@@ -223,7 +223,7 @@ fn fenced_incarnation_never_retries_login() {
 
 #[test]
 fn other_login_refusals_are_not_treated_as_fencing() {
-    for (life, status, text) in [
+    for (incarnation, status, text) in [
         (None, LoginStatus::AuthorizationFailure, FENCED),
         (cluster_node_config().incarnation, LoginStatus::AuthorizationFailure, ""),
         (
@@ -233,8 +233,7 @@ fn other_login_refusals_are_not_treated_as_fencing() {
         ),
         (cluster_node_config().incarnation, LoginStatus::NotFound, FENCED),
     ] {
-        let mut p =
-            ScriptedTarget::connected(initiator_session::SessionConfig { incarnation: life, ..config() });
+        let mut p = ScriptedTarget::connected(initiator_session::SessionConfig { incarnation, ..config() });
         let (first, _) = login_request(&mut p);
         respond(&mut p, &first, status, text);
         let refused = SessionEndReason::Failed(LoginFailure::Refused(status));

@@ -34,8 +34,8 @@ impl MachineHandle {
 }
 
 /// Boots a machine. It has no network yet, and runs only its init.
-pub fn boot(folder: &DemoDir, name: &str, program: &Path) -> Result<(ChildGuard, MachineHandle)> {
-    let (root, console) = (folder.root(name), folder.console(name));
+pub fn boot(directory: &DemoDir, name: &str, program: &Path) -> Result<(ChildGuard, MachineHandle)> {
+    let (root, console) = (directory.root(name), directory.console(name));
     std::fs::create_dir_all(&root).with_context(|| root.display().to_string())?;
     let mut command = process::clean_command("unshare");
     command.args(["--pid", "--fork", "--mount", "--net", "--uts", "--ipc", "sh", "-c", BOOT_SCRIPT, "boot"]);

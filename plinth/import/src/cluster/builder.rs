@@ -137,8 +137,8 @@ impl<'a> ClusterConfBuilder<'a> {
     }
 
     /// Applies a pcs command to the draft, and returns the warnings about its omitted parts.
-    pub fn pcs(&mut self, words: &[String]) -> Result<Vec<String>> {
-        let (text, warnings) = ha_pcs::apply(words, &self.draft.text().map_err(Error::msg)?, &|agent| {
+    pub fn pcs(&mut self, args: &[String]) -> Result<Vec<String>> {
+        let (text, warnings) = ha_pcs::apply(args, &self.draft.text().map_err(Error::msg)?, &|agent| {
             self.host_info.fence_agent(agent)
         })
         .map_err(|e| anyhow!(e))?;

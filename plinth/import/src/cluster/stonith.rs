@@ -53,12 +53,12 @@ fn try_add_fence_device(
     let has_hosts = parameters
         .iter()
         .any(|(name, value)| HOST_PARAMETERS.contains(&name.as_str()) && !value.trim().is_empty());
-    let mut words = ["pcs", "stonith", "create", id, agent].map(String::from).to_vec();
-    words.extend(parameters.iter().map(|(name, value)| format!("{name}={value}")));
+    let mut args = ["pcs", "stonith", "create", id, agent].map(String::from).to_vec();
+    args.extend(parameters.iter().map(|(name, value)| format!("{name}={value}")));
     if unfences {
-        words.extend(["meta".into(), "provides=unfencing".into()]);
+        args.extend(["meta".into(), "provides=unfencing".into()]);
     }
-    let warnings = builder.pcs(&words)?;
+    let warnings = builder.pcs(&args)?;
     if !has_hosts && !can_identify_nodes(builder, id) {
         bail!(
             "Pacemaker queried {agent} for the nodes that it can fence, but Plinth needs them listed: set pcmk_host_list or pcmk_host_map"

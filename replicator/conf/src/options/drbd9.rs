@@ -79,7 +79,7 @@ const HANDLERS: &[Drbd9Keyword] = &[
 
 /// Looks up `word` among the DRBD 9 keywords of `section`, or among those outside option sections.
 pub fn find_keyword(section: Option<OptionSection>, word: &str) -> Option<Drbd9Keyword> {
-    let words = match section {
+    let keywords = match section {
         None => BLOCKS,
         Some(OptionSection::Options) => OPTIONS,
         Some(OptionSection::Net) => NET,
@@ -87,5 +87,5 @@ pub fn find_keyword(section: Option<OptionSection>, word: &str) -> Option<Drbd9K
         Some(OptionSection::Handlers) => HANDLERS,
         Some(OptionSection::Startup | OptionSection::Proxy) => &[],
     };
-    words.iter().find(|later| later.keyword == word).copied()
+    keywords.iter().find(|later| later.keyword == word).copied()
 }

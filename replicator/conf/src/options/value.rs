@@ -92,10 +92,10 @@ impl OptionKind {
                 let number = number(text, unit).filter(|n| (min..=max).contains(n));
                 number.map(OptionValue::Number).ok_or_else(invalid)
             }
-            OptionKind::Choice(words) => {
-                let word = words.iter().find(|w| w.eq_ignore_ascii_case(text));
+            OptionKind::Choice(choices) => {
+                let word = choices.iter().find(|w| w.eq_ignore_ascii_case(text));
                 word.map(|word| OptionValue::Text(word)).ok_or_else(|| {
-                    let near = base::nearest(text, words.iter().copied());
+                    let near = base::nearest(text, choices.iter().copied());
                     let hint = near.map_or(String::new(), |near| format!("; did you mean {near}?"));
                     InvalidOptionValue(format!("{}{hint}", invalid().0))
                 })
@@ -120,7 +120,7 @@ impl OptionKind {
         match self {
             OptionKind::Boolean { default } => OptionValue::Boolean(default),
             OptionKind::Number { default, .. } => OptionValue::Number(default),
-            OptionKind::Choice(words) => OptionValue::Text(words.first().copied().unwrap_or_default()),
+            OptionKind::Choice(choices) => OptionValue::Text(choices.first().copied().unwrap_or_default()),
             OptionKind::Text(_) | OptionKind::Volume => OptionValue::Text(""),
         }
     }
@@ -136,11 +136,11 @@ impl fmt::Display for OptionKind {
                 let name = unit.name();
                 if name.is_empty() { Ok(()) } else { write!(f, " ({name})") }
             }
-            OptionKind::Choice(words) => {
-                for (at, word) in words.iter().enumerate() {
+            OptionKind::Choice(choices) => {
+                for (at, word) in choices.iter().enumerate() {
                     f.write_str(match at {
                         0 => "",
-                        _ if at + 1 == words.len() => " or ",
+                        _ if at + 1 == choices.len() => " or ",
                         _ => ", ",
                     })?;
                     f.write_str(word)?;

@@ -64,10 +64,9 @@ impl ConfigParser<'_, '_> {
             },
         };
         words.expect_end()?;
-        let place = self.location(statement.line());
+        let location = self.location(statement.line());
         let (volumes, alternate_link_address, proxy) = (Vec::new(), None, None);
-        let mut host =
-            HostDraft { identity, location: place, address, alternate_link_address, proxy, volumes };
+        let mut host = HostDraft { identity, location, address, alternate_link_address, proxy, volumes };
         if statement.block.is_none() && host.identity == HostIdentity::Address {
             return Ok(host);
         }
@@ -124,10 +123,10 @@ impl ConfigParser<'_, '_> {
         statement: &Statement,
         volumes: &mut Vec<VolumeDraft>,
     ) -> StatementResult<()> {
-        let place = self.location(statement.line());
+        let location = self.location(statement.line());
         let draft = |number, explicit| VolumeDraft {
             number,
-            location: place,
+            location,
             explicit,
             device: None,
             disk: None,

@@ -12,11 +12,11 @@ pub(super) fn resources(drafts: Vec<ResourceDraft>, findings: &mut DiagnosticSin
 }
 
 fn resource(draft: ResourceDraft, findings: &mut DiagnosticSink) -> ResourceSection {
-    let ResourceDraft { name, location: place, sections, hosts, volumes } = draft;
+    let ResourceDraft { name, location, sections, hosts, volumes } = draft;
     let hosts: Vec<HostSection> =
         hosts.into_iter().filter_map(|h| host(h, &name, &volumes, findings)).collect();
     check_same_volumes(&name, &hosts, findings);
-    ResourceSection { name, location: place, sections, hosts }
+    ResourceSection { name, location, sections, hosts }
 }
 
 fn host(
@@ -25,7 +25,7 @@ fn host(
     inherited: &[VolumeDraft],
     findings: &mut DiagnosticSink,
 ) -> Option<HostSection> {
-    let HostDraft { identity, location: place, address, alternate_link_address, proxy, mut volumes } = draft;
+    let HostDraft { identity, location, address, alternate_link_address, proxy, mut volumes } = draft;
     for volume in inherited {
         match volumes.iter_mut().find(|own| own.number == volume.number) {
             Some(own) => fill(own, volume),
@@ -38,20 +38,20 @@ fn host(
         let message = format!(
             "resource {resource} mixes numbered volumes with an unnumbered one; put each volume in a volume N {{ ... }} section"
         );
-        findings.problem(&place, message);
+        findings.problem(&location, message);
     }
     let Some(address) = address else {
-        findings.problem(&place, format!("{} has no address in resource {resource}", name_of(&identity)));
+        findings.problem(&location, format!("{} has no address in resource {resource}", name_of(&identity)));
         return None;
     };
     let is_stacked = matches!(identity, HostIdentity::Stacked { .. });
     let volumes = volumes
         .into_iter()
         .filter_map(|volume| {
-            complete_volume(volume, is_stacked, resource, &name_of(&identity), &place, findings)
+            complete_volume(volume, is_stacked, resource, &name_of(&identity), &location, findings)
         })
         .collect();
-    Some(HostSection { identity, location: place, address, alternate_link_address, proxy, explicit, volumes })
+    Some(HostSection { identity, location, address, alternate_link_address, proxy, explicit, volumes })
 }
 
 fn name_of(identity: &HostIdentity) -> String {
@@ -75,14 +75,16 @@ fn complete_volume(
     is_stacked: bool,
     resource: &str,
     host: &str,
-    place: &SourceLocation,
+    location: &SourceLocation,
     findings: &mut DiagnosticSink,
 ) -> Option<VolumeSection> {
     let VolumeDraft { number, device, disk, meta_disk, disk_options, .. } = draft;
     let mut need = |missing: bool, what: &str| {
         if missing {
-            findings
-                .problem(place, format!("{host} has no {what} for volume {number} of resource {resource}"));
+            findings.problem(
+                location,
+                format!("{host} has no {what} for volume {number} of resource {resource}"),
+            );
         }
     };
     need(device.is_none(), "device");

@@ -48,18 +48,18 @@ impl ConfigParser<'_, '_> {
         statement: &Statement,
         inside: &[Statement],
     ) -> ResourceDraft {
-        let place = self.location(statement.line());
+        let location = self.location(statement.line());
         if name.is_empty() || name.len() > NAME_BYTES_MAX || name.contains(base::text::is_nonprinting) {
             let message = format!(
                 "invalid resource name {}: expected 1 to {NAME_BYTES_MAX} bytes of printable characters",
                 quote_for_display(name)
             );
-            self.findings.problem(&place, message);
+            self.findings.problem(&location, message);
         }
         let (hosts, volumes) = (Vec::new(), Vec::new());
         let mut draft = ResourceDraft {
             name: name.to_owned(),
-            location: place,
+            location,
             sections: OptionSections::default(),
             hosts,
             volumes,
@@ -69,9 +69,9 @@ impl ConfigParser<'_, '_> {
     }
 
     pub(super) fn common(&mut self, inside: &[Statement]) -> OptionSections {
-        let place = self.location(inside.first().map_or(0, Statement::line));
+        let location = self.location(inside.first().map_or(0, Statement::line));
         let (sections, hosts, volumes) = (OptionSections::default(), Vec::new(), Vec::new());
-        let mut draft = ResourceDraft { name: "common".into(), location: place, sections, hosts, volumes };
+        let mut draft = ResourceDraft { name: "common".into(), location, sections, hosts, volumes };
         self.body(inside, &mut draft, true);
         for volume in &draft.volumes {
             self.findings.warn(

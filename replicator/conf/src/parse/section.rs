@@ -112,7 +112,7 @@ impl ConfigParser<'_, '_> {
         let elsewhere = OptionSection::ALL.into_iter().find(|other| {
             Some(*other) != section && *other != OptionSection::Proxy && other.option(name).is_some()
         });
-        let words = || -> Vec<&str> {
+        let keywords = || -> Vec<&str> {
             let names = section.map_or_else(crate::options::syncer_keywords, |s| {
                 s.options().iter().map(|spec| spec.name).collect()
             });
@@ -138,7 +138,7 @@ impl ConfigParser<'_, '_> {
             format!(
                 "unknown option {} in {section_name}{}",
                 quote_for_display(name),
-                self.findings.hint(name, words().into_iter())
+                self.findings.hint(name, keywords().into_iter())
             )
         };
         StatementError { line: statement.line(), message }

@@ -20,8 +20,8 @@ pub(super) struct CurrentSetup {
 /// Options that apply only when the disk is attached.
 const ATTACH_ONLY_OPTIONS: [&str; 2] = ["size", "max-bio-bvecs"];
 
-fn node(words: &[&str], request: ReplicatorRequest) -> PlannedStep {
-    CommandStep::node_request(words.iter().map(|word| (*word).to_owned()).collect(), request).into()
+fn node(args: &[&str], request: ReplicatorRequest) -> PlannedStep {
+    CommandStep::node_request(args.iter().map(|word| (*word).to_owned()).collect(), request).into()
 }
 
 /// A step that sets these options and resets all others.
@@ -30,11 +30,11 @@ fn change(
     settings: Vec<(&'static OptionSpec, String)>,
     request: impl FnOnce(OptionChanges) -> ReplicatorRequest,
 ) -> PlannedStep {
-    let mut words: Vec<String> = head.iter().map(|word| (*word).to_owned()).collect();
-    words.push("--set-defaults".to_owned());
-    words.extend(settings.iter().map(|(spec, value)| format!("--{}={value}", spec.name)));
+    let mut args: Vec<String> = head.iter().map(|word| (*word).to_owned()).collect();
+    args.push("--set-defaults".to_owned());
+    args.extend(settings.iter().map(|(spec, value)| format!("--{}={value}", spec.name)));
     let settings = settings.into_iter().map(|(spec, value)| (spec.name.to_owned(), value)).collect();
-    CommandStep::node_request(words, request(OptionChanges { set_defaults: true, settings })).into()
+    CommandStep::node_request(args, request(OptionChanges { set_defaults: true, settings })).into()
 }
 
 impl CurrentSetup {
@@ -79,7 +79,7 @@ impl CurrentSetup {
     }
 
     fn resource(&self, name: &str, wanted: &ResourceOptions) -> Option<Vec<PlannedStep>> {
-        let (_, options) = self.persisted.resources().find(|(kept, _)| *kept == name)?;
+        let (_, options) = self.persisted.resources().find(|(persisted_name, _)| *persisted_name == name)?;
         if options == wanted {
             return Some(Vec::new());
         }

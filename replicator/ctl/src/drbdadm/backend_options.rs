@@ -26,18 +26,18 @@ pub(super) fn options(command: &DrbdadmCommand) -> Vec<(&'static str, bool)> {
     command.flags.iter().chain(more).copied().chain(of_file).collect()
 }
 
-/// Normalizes `words` to `--name` or `--name=value`, with full names. An error names the option that `command` does not accept.
-pub(super) fn check(command: &DrbdadmCommand, words: &[String]) -> anyhow::Result<Vec<String>> {
+/// Normalizes `args` to `--name` or `--name=value`, with full names. An error names the option that `command` does not accept.
+pub(super) fn check(command: &DrbdadmCommand, args: &[String]) -> anyhow::Result<Vec<String>> {
     if DRBDMETA_COMMANDS.contains(&command.name) {
-        return Ok(words.to_vec());
+        return Ok(args.to_vec());
     }
     let mut known = options(command);
     // Scripts add `--force` to any command. If the command has no use for it, it only confirms drbdmeta's prompts.
     known.push(("force", false));
     known.sort_unstable();
     known.dedup();
-    let (mut words, mut checked) = (words.iter(), Vec::new());
-    while let Some(word) = words.next() {
+    let (mut args, mut checked) = (args.iter(), Vec::new());
+    while let Some(word) = args.next() {
         let long = match word.as_str() {
             "-f" => "force",
             "-o" if command.name == "primary" => "force",
@@ -58,7 +58,7 @@ pub(super) fn check(command: &DrbdadmCommand, words: &[String]) -> anyhow::Resul
                 bail!("invalid value \"{value}\" for --{name}: expected yes or no");
             }
             (None, true) => {
-                format!("--{name}={}", words.next().ok_or_else(|| anyhow!("--{name} needs a value"))?)
+                format!("--{name}={}", args.next().ok_or_else(|| anyhow!("--{name} needs a value"))?)
             }
         });
     }

@@ -29,8 +29,8 @@ pub(super) enum CommandStep {
 }
 
 impl CommandStep {
-    pub fn node_request(words: Vec<String>, request: ReplicatorRequest) -> CommandStep {
-        CommandStep::Node(words, Box::new(request))
+    pub fn node_request(args: Vec<String>, request: ReplicatorRequest) -> CommandStep {
+        CommandStep::Node(args, Box::new(request))
     }
 }
 
@@ -56,7 +56,7 @@ impl CommandStep {
     /// The device that the step affects.
     pub fn minor(&self) -> Option<u32> {
         match self {
-            CommandStep::Meta(words) => words.first()?.parse().ok(),
+            CommandStep::Meta(args) => args.first()?.parse().ok(),
             CommandStep::Node(_, request) => match **request {
                 ReplicatorRequest::NewMinor { minor, .. }
                 | ReplicatorRequest::Attach { minor, .. }
@@ -84,10 +84,10 @@ impl CommandStep {
     /// The arguments of the equivalent program call.
     pub fn args(&self) -> &[String] {
         match self {
-            CommandStep::Node(words, _)
-            | CommandStep::Wait(words, _)
-            | CommandStep::RecordSize(words, _)
-            | CommandStep::Meta(words) => words,
+            CommandStep::Node(args, _)
+            | CommandStep::Wait(args, _)
+            | CommandStep::RecordSize(args, _)
+            | CommandStep::Meta(args) => args,
             CommandStep::Print(_) | CommandStep::Missing(_) => &[],
         }
     }
@@ -127,14 +127,14 @@ impl DrbdadmContext<'_> {
                 }
             }
             "status" => {
-                let words = |name: &str| self.with_backend_options(["status".to_owned(), name.to_owned()]);
-                let ask = |name: &String| {
+                let args = |name: &str| self.with_backend_options(["status".to_owned(), name.to_owned()]);
+                let status_step = |name: &String| {
                     CommandStep::node_request(
-                        words(name),
+                        args(name),
                         ReplicatorRequest::Status { resource: Some(name.clone()) },
                     )
                 };
-                steps.extend(chosen.iter().map(|selected| ask(&selected.resource.name).into()));
+                steps.extend(chosen.iter().map(|selected| status_step(&selected.resource.name).into()));
             }
             "sh-b-pri" => {
                 for selected in chosen.iter().filter(|selected| self.becomes_primary(selected)) {
@@ -166,18 +166,15 @@ impl DrbdadmContext<'_> {
                 vec![self.connection(selected, self.command.name)?.into()]
             }
             "down" => {
-                let words = self.with_backend_options(["down".to_owned(), resource.clone()]);
-                vec![CommandStep::node_request(words, ReplicatorRequest::Down { resource }).into()]
+                let args = self.with_backend_options(["down".to_owned(), resource.clone()]);
+                vec![CommandStep::node_request(args, ReplicatorRequest::Down { resource }).into()]
             }
             "resource-options" => {
-                let words = self.with_backend_options(["resource-options".to_owned(), resource.clone()]);
+                let args = self.with_backend_options(["resource-options".to_owned(), resource.clone()]);
                 let changes = self.changes(OptionSection::Options)?;
                 vec![
-                    CommandStep::node_request(
-                        words,
-                        ReplicatorRequest::ResourceOptions { resource, changes },
-                    )
-                    .into(),
+                    CommandStep::node_request(args, ReplicatorRequest::ResourceOptions { resource, changes })
+                        .into(),
                 ]
             }
             _ => {
@@ -197,7 +194,7 @@ impl DrbdadmContext<'_> {
         volume: &VolumeSection,
     ) -> Result<Vec<PlannedStep>, ExitError> {
         let name = self.command.name;
-        let ask = |action| vec![PlannedStep::from(self.device(name, volume, action))];
+        let device_steps = |action| vec![PlannedStep::from(self.device(name, volume, action))];
         let or_meta = |action| {
             let fallback = Some(CommandStep::Meta(self.meta(volume, name)));
             vec![PlannedStep { step: self.device(name, volume, action), fallback }]
@@ -207,28 +204,28 @@ impl DrbdadmContext<'_> {
                 vec![CommandStep::Meta(self.meta(volume, name)).into()]
             }
             "detach" => {
-                let words = self.with_backend_options([name.to_owned(), volume.device.minor.to_string()]);
+                let args = self.with_backend_options([name.to_owned(), volume.device.minor.to_string()]);
                 let request =
                     ReplicatorRequest::Detach { minor: volume.device.minor, force: self.has("force") };
-                vec![CommandStep::node_request(words, request).into()]
+                vec![CommandStep::node_request(args, request).into()]
             }
             "disk-options" => {
-                let words = self.with_backend_options([name.to_owned(), volume.device.minor.to_string()]);
+                let args = self.with_backend_options([name.to_owned(), volume.device.minor.to_string()]);
                 let changes = self.changes(OptionSection::Disk)?;
                 vec![
                     CommandStep::node_request(
-                        words,
+                        args,
                         ReplicatorRequest::DiskOptions { minor: volume.device.minor, changes },
                     )
                     .into(),
                 ]
             }
-            "primary" => {
-                ask(DeviceAction::Primary { force: self.has("force") || self.has("overwrite-data-of-peer") })
-            }
-            "secondary" => ask(DeviceAction::Secondary),
+            "primary" => device_steps(DeviceAction::Primary {
+                force: self.has("force") || self.has("overwrite-data-of-peer"),
+            }),
+            "secondary" => device_steps(DeviceAction::Secondary),
             "invalidate" => or_meta(DeviceAction::Invalidate),
-            "invalidate-remote" => ask(DeviceAction::InvalidateRemote),
+            "invalidate-remote" => device_steps(DeviceAction::InvalidateRemote),
             "outdate" => or_meta(DeviceAction::Outdate),
             "resize" | "check-resize" => {
                 let me = |resource: &ResourceSection| self.node.host(resource).cloned();
@@ -243,30 +240,30 @@ impl DrbdadmContext<'_> {
                 };
                 let minor = volume.device.minor;
                 let check = vec!["check-resize".to_owned(), minor.to_string()];
-                let words =
+                let args =
                     ["resize".to_owned(), minor.to_string()].into_iter().chain(settings_to_args(&of_file));
                 vec![
                     CommandStep::node_request(
-                        self.with_backend_options(words),
+                        self.with_backend_options(args),
                         ReplicatorRequest::Device { minor, action: resize },
                     )
                     .into(),
                     CommandStep::RecordSize(check, volume.device.minor).into(),
                 ]
             }
-            "verify" => ask(DeviceAction::Verify {
+            "verify" => device_steps(DeviceAction::Verify {
                 start_sector: self.sectors("start")?,
                 stop_sector: self.sectors("stop")?,
             }),
-            "pause-sync" => ask(DeviceAction::PauseSync),
-            "resume-sync" => ask(DeviceAction::ResumeSync),
-            "suspend-io" => ask(DeviceAction::SuspendIo),
-            "resume-io" => ask(DeviceAction::ResumeIo),
+            "pause-sync" => device_steps(DeviceAction::PauseSync),
+            "resume-sync" => device_steps(DeviceAction::ResumeSync),
+            "suspend-io" => device_steps(DeviceAction::SuspendIo),
+            "resume-io" => device_steps(DeviceAction::ResumeIo),
             "new-current-uuid" => {
-                ask(DeviceAction::NewCurrentUuid { clear_bitmap: self.has("clear-bitmap") })
+                device_steps(DeviceAction::NewCurrentUuid { clear_bitmap: self.has("clear-bitmap") })
             }
-            "role" => ask(DeviceAction::Role),
-            "cstate" => ask(DeviceAction::ConnectionState),
+            "role" => device_steps(DeviceAction::Role),
+            "cstate" => device_steps(DeviceAction::ConnectionState),
             "dstate" => or_meta(DeviceAction::DiskState),
             "show-gi" => or_meta(DeviceAction::ShowGi),
             "get-gi" => or_meta(DeviceAction::GetGi),
@@ -280,9 +277,9 @@ impl DrbdadmContext<'_> {
         })
     }
 
-    /// Appends the backend options from the command line to `words`.
-    fn with_backend_options(&self, words: impl IntoIterator<Item = String>) -> Vec<String> {
-        words.into_iter().chain(self.arguments.backend.iter().cloned()).collect()
+    /// Appends the backend options from the command line to `args`.
+    fn with_backend_options(&self, args: impl IntoIterator<Item = String>) -> Vec<String> {
+        args.into_iter().chain(self.arguments.backend.iter().cloned()).collect()
     }
 
     /// The value of a command-line option; empty if it was given without one.
@@ -338,9 +335,9 @@ impl DrbdadmContext<'_> {
         let mut options = self.configuration.resource_options(resource);
         set(&self.changes(OptionSection::Options)?.settings, |name, value| options.set(name, value))?;
         let head = ["new-resource".to_owned(), resource.name.clone()];
-        let words = self.with_backend_options(head.into_iter().chain(settings_to_args(&settings)));
+        let args = self.with_backend_options(head.into_iter().chain(settings_to_args(&settings)));
         Ok(CommandStep::node_request(
-            words,
+            args,
             ReplicatorRequest::NewResource { resource: resource.name.clone(), options },
         ))
     }
@@ -360,7 +357,7 @@ impl DrbdadmContext<'_> {
                 MetaDisk::Indexed(disk, index) => (disk, index.to_string()),
             };
             let head = ["attach".to_owned(), minor.to_string(), disk.clone(), meta.clone(), index];
-            let words = self.with_backend_options(head.into_iter().chain(settings_to_args(&settings)));
+            let args = self.with_backend_options(head.into_iter().chain(settings_to_args(&settings)));
             let request = ReplicatorRequest::Attach {
                 minor,
                 disk: disk.clone(),
@@ -368,7 +365,7 @@ impl DrbdadmContext<'_> {
                 options,
             };
             steps.push(CommandStep::Meta(self.meta(volume, "apply-al")).into());
-            steps.push(CommandStep::node_request(words, request).into());
+            steps.push(CommandStep::node_request(args, request).into());
         }
         Ok(steps)
     }
@@ -394,8 +391,7 @@ impl DrbdadmContext<'_> {
         let proxy = selected.me.proxy.as_ref().map(|proxy| proxy.inside.clone());
         let (local, peer) = (selected.me.address.clone(), proxy.unwrap_or_else(|| peer.address.clone()));
         let ends = [format_endpoint(&local), format_endpoint(&peer)];
-        let head =
-            |words: &[&str]| words.iter().map(|word| (*word).to_owned()).chain(ends).collect::<Vec<_>>();
+        let head = |args: &[&str]| args.iter().map(|word| (*word).to_owned()).chain(ends).collect::<Vec<_>>();
         Ok(match name {
             "disconnect" => {
                 let request = ReplicatorRequest::Disconnect { local, peer, force: self.has("force") };
@@ -412,11 +408,11 @@ impl DrbdadmContext<'_> {
                 let settings = self.configuration.net_settings(selected.resource, selected.me);
                 let mut options = self.configuration.net_options(selected.resource, selected.me);
                 set(&self.changes(OptionSection::Net)?.settings, |name, value| options.set(name, value))?;
-                let words = head(&["connect", &resource]).into_iter().chain(settings_to_args(&settings));
+                let args = head(&["connect", &resource]).into_iter().chain(settings_to_args(&settings));
                 let (discard_my_data, tentative) = (self.has("discard-my-data"), self.has("tentative"));
                 let request =
                     ReplicatorRequest::Connect { resource, local, peer, options, discard_my_data, tentative };
-                CommandStep::node_request(self.with_backend_options(words), request)
+                CommandStep::node_request(self.with_backend_options(args), request)
             }
         })
     }
@@ -453,9 +449,9 @@ impl DrbdadmContext<'_> {
     }
 
     fn sh_status(&self, selected: &SelectedResource<'_>) -> Vec<PlannedStep> {
-        let place = &selected.resource.location;
+        let location = &selected.resource.location;
         let mut text = format!(
-            "_conf_res_name={}\n_conf_file_line={place}\n\n",
+            "_conf_res_name={}\n_conf_file_line={location}\n\n",
             quoted_for_shell(&selected.resource.name)
         );
         let (lower, device, minor) = match &selected.me.identity {
@@ -482,8 +478,8 @@ impl DrbdadmContext<'_> {
 
 fn new_minor(resource: &ResourceSection, volume: &VolumeSection) -> CommandStep {
     let (minor, volume, resource) = (volume.device.minor, volume.number, resource.name.clone());
-    let words = vec!["new-minor".to_owned(), resource.clone(), minor.to_string(), volume.to_string()];
-    CommandStep::node_request(words, ReplicatorRequest::NewMinor { resource, minor, volume })
+    let args = vec!["new-minor".to_owned(), resource.clone(), minor.to_string(), volume.to_string()];
+    CommandStep::node_request(args, ReplicatorRequest::NewMinor { resource, minor, volume })
 }
 
 /// `ipv4:10.0.0.1:7789`

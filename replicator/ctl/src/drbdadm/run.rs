@@ -107,9 +107,9 @@ fn run_steps(
             Ok(()) => continue,
             Err(failure) if failure.from_daemon => {
                 let ExitError { code: exit_code, message } = failure.stop;
-                let words = step.args().join(" ");
+                let args = step.args().join(" ");
                 t.print_stderr(&format!(
-                    "{message}\nCommand 'drbdsetup {words}' terminated with exit code {exit_code}\n"
+                    "{message}\nCommand 'drbdsetup {args}' terminated with exit code {exit_code}\n"
                 ));
                 if !brings_up && !step.is_independent_step() {
                     return Ok(exit_code);
@@ -145,14 +145,14 @@ fn current_setup(context: &DrbdadmContext<'_>, t: &Terminal<'_>) -> Result<Curre
 impl DrbdadmContext<'_> {
     /// Strips the backend options if the command attaches disks. They are meant for the node, although they are also printed with
     /// `apply-al`.
-    pub(super) fn drbdmeta_args<'w>(&self, words: &'w [String]) -> &'w [String] {
+    pub(super) fn drbdmeta_args<'w>(&self, args: &'w [String]) -> &'w [String] {
         let attaches = matches!(self.command.name, "attach" | "up" | "adjust" | "adjust-with-progress");
-        &words[..words.len().saturating_sub(if attaches { self.arguments.backend.len() } else { 0 })]
+        &args[..args.len().saturating_sub(if attaches { self.arguments.backend.len() } else { 0 })]
     }
 
     fn step(&self, step: &CommandStep, t: &mut Terminal<'_>) -> Result<(), RequestFailure> {
         let arguments = self.arguments;
-        let words = step.args();
+        let args = step.args();
         let program = match step {
             CommandStep::Meta(_) => arguments.drbdmeta.as_deref().unwrap_or("drbdmeta"),
             CommandStep::Print(text) => {
@@ -163,8 +163,8 @@ impl DrbdadmContext<'_> {
             _ => arguments.drbdsetup.as_deref().unwrap_or("drbdsetup"),
         };
         if arguments.dry_run || arguments.verbose {
-            let words: Vec<String> = words.iter().map(|word| quoted_for_shell(word)).collect();
-            t.print(&format!("{program} {}\n", words.join(" ")));
+            let args: Vec<String> = args.iter().map(|word| quoted_for_shell(word)).collect();
+            t.print(&format!("{program} {}\n", args.join(" ")));
         }
         match step {
             _ if arguments.dry_run => Ok(()),
@@ -172,7 +172,7 @@ impl DrbdadmContext<'_> {
             CommandStep::Node(_, request)
                 if matches!(**request, ReplicatorRequest::Status { .. }) && !arguments.backend.is_empty() =>
             {
-                match crate::drbdsetup::run(&[&["drbdsetup".to_owned()], words].concat(), t) {
+                match crate::drbdsetup::run(&[&["drbdsetup".to_owned()], args].concat(), t) {
                     0 => Ok(()),
                     code => Err(ExitError::already_reported(code).into()),
                 }
@@ -194,7 +194,7 @@ impl DrbdadmContext<'_> {
             }
             CommandStep::Wait(_, wait) => wait.run(t),
             CommandStep::RecordSize(_, minor) => daemon_client::record_device_size(*minor, t),
-            _ => match meta::run(arguments.drbdmeta.as_deref(), self.drbdmeta_args(words), t)? {
+            _ => match meta::run(arguments.drbdmeta.as_deref(), self.drbdmeta_args(args), t)? {
                 0 => Ok(()),
                 code => Err(ExitError::already_reported(code).into()),
             },

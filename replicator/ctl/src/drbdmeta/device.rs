@@ -33,9 +33,9 @@ impl Drop for CloseGuard {
 }
 
 impl MetadataDevice {
-    /// Opens the device, or its slot `place`, exclusively. Fails if it is mounted or in use by a daemon.
-    pub fn open(path: &str, place: MetadataLocation, write: bool) -> Result<MetadataDevice, ExitError> {
-        MetadataDevice::open_as(path, place, if write { DiskAccess::Write } else { DiskAccess::Read })
+    /// Opens the device, or its slot `location`, exclusively. Fails if it is mounted or in use by a daemon.
+    pub fn open(path: &str, location: MetadataLocation, write: bool) -> Result<MetadataDevice, ExitError> {
+        MetadataDevice::open_as(path, location, if write { DiskAccess::Write } else { DiskAccess::Read })
     }
 
     /// Opens the device for reading, even if it is in use.
@@ -43,12 +43,16 @@ impl MetadataDevice {
         MetadataDevice::open_as(path, MetadataLocation::Internal, DiskAccess::Inspect)
     }
 
-    fn open_as(path: &str, place: MetadataLocation, access: DiskAccess) -> Result<MetadataDevice, ExitError> {
+    fn open_as(
+        path: &str,
+        location: MetadataLocation,
+        access: DiskAccess,
+    ) -> Result<MetadataDevice, ExitError> {
         let failed = |reason: String| ExitError::new(code::USAGE, reason);
         let (device, file): (Arc<dyn BlockDevice>, _) = if remote::is_name(path) {
             (remote::open(path).map_err(|e| failed(e.to_string()))?, None)
         } else {
-            let file = local_disk::open(Path::new(path), place, access, DISK_RELEASE_TIMEOUT)
+            let file = local_disk::open(Path::new(path), location, access, DISK_RELEASE_TIMEOUT)
                 .map_err(|e| failed(e.to_string()))?;
             (Arc::new(file.clone()), Some(file))
         };

@@ -27,15 +27,15 @@ pub fn dump(context: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
         context.command_line
     ));
     context.t.print(&head(&found.superblock, &found.layout, &remark));
-    let (mut at, mut words) = (found.layout.bitmap, BitmapPrinter::default());
+    let (mut at, mut printer) = (found.layout.bitmap, BitmapPrinter::default());
     let end = at + found.layout.bitmap_bytes_of(found.superblock.size_sectors);
     while at < end {
         let bytes = context.device.read(at, READ_BYTES.min(end - at))?;
-        let text = words.block(&bytes);
+        let text = printer.block(&bytes);
         context.t.print(&text);
         at += bytes.len() as u64;
     }
-    context.t.print(&words.finish());
+    context.t.print(&printer.finish());
     Ok(0)
 }
 

@@ -172,7 +172,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
 
 fn start(args: &[String], given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
     let usage = |message: String| ExitError::new(code::USAGE, message);
-    let [minor, format, device, place, name, rest @ ..] = &given.operands[..] else {
+    let [minor, format, device, location, name, rest @ ..] = &given.operands[..] else {
         return Err(usage(format!(
             "missing arguments: MINOR, v08, DEVICE, LOCATION and COMMAND are required\n{USAGE}"
         )));
@@ -181,7 +181,7 @@ fn start(args: &[String], given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i3
         return Err(usage(format!("unsupported metadata format '{format}'; only v08 is supported")));
     }
     let minor: Minor = minor.parse().map_err(|e| usage(format!("{e:#}")))?;
-    let place: MetadataLocation = place.parse().map_err(|e| usage(format!("{e}")))?;
+    let location: MetadataLocation = location.parse().map_err(|e| usage(format!("{e}")))?;
     let is_verify_dump = name == "verify-dump";
     let Some(command) =
         COMMANDS.iter().find(|c| c.name == name).or(COMMANDS.first().filter(|_| is_verify_dump))
@@ -210,14 +210,14 @@ fn start(args: &[String], given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i3
     if is_verify_dump {
         return restore::verify(&rest[0], t);
     }
-    let device = MetadataDevice::open(device, place, command.writes)?;
+    let device = MetadataDevice::open(device, location, command.writes)?;
     (command.run)(&mut DrbdmetaContext {
         t,
         args: given,
         command_line: args.join(" "),
         minor,
         device,
-        location: place,
+        location,
     })
 }
 
@@ -285,17 +285,20 @@ impl DrbdmetaContext<'_, '_> {
     }
 }
 
-/// Returns the block that would hold the superblock for `place` on the disk `path`, and the disk's size. The disk may be in use.
+/// Returns the block that would hold the superblock for `location` on the disk `path`, and the disk's size. The disk may be in use.
 ///
 /// # Errors
 /// The disk cannot be read, or is too small.
 pub fn superblock_at(
     path: &str,
-    place: replicator_ondisk::MetadataLocation,
+    location: replicator_ondisk::MetadataLocation,
 ) -> anyhow::Result<(Vec<u8>, u64)> {
     let device = device::MetadataDevice::open_read_only(path)?;
-    let layout =
-        replicator_ondisk::MetadataLayout::new(place, device.bytes, replicator_ondisk::LogStripes::default());
+    let layout = replicator_ondisk::MetadataLayout::new(
+        location,
+        device.bytes,
+        replicator_ondisk::LogStripes::default(),
+    );
     let at = layout.map_err(|e| anyhow!("{path}: {e}"))?.superblock;
     Ok((device.read(at, replicator_ondisk::BLOCK_BYTES)?, device.bytes))
 }

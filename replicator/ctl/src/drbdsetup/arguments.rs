@@ -17,14 +17,14 @@ pub(super) struct DrbdsetupArguments {
 }
 
 impl DrbdsetupArguments {
-    /// Parses `words`, which start with the command.
-    pub fn read(words: &[String]) -> anyhow::Result<DrbdsetupArguments> {
-        let [name, rest @ ..] = words else { bail!("no command specified") };
+    /// Parses `args`, which start with the command.
+    pub fn read(args: &[String]) -> anyhow::Result<DrbdsetupArguments> {
+        let [name, rest @ ..] = args else { bail!("no command specified") };
         let (command, mut given) = match (command::find(name), rest) {
             (Some(command), _) => (command, rest.to_vec()),
             (None, [second, rest @ ..]) if command::find(second).is_some() => {
-                let words = std::iter::once(name.clone()).chain(rest.iter().cloned()).collect();
-                (command::find(second).ok_or_else(|| anyhow!(unknown(name)))?, words)
+                let args = std::iter::once(name.clone()).chain(rest.iter().cloned()).collect();
+                (command::find(second).ok_or_else(|| anyhow!(unknown(name)))?, args)
             }
             _ => bail!(unknown(name)),
         };

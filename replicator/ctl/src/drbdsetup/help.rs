@@ -93,7 +93,7 @@ fn values(kind: OptionKind) -> String {
     match kind {
         OptionKind::Boolean { .. } => "{yes|no}".to_owned(),
         OptionKind::Number { min, max, .. } => format!("({min} ... {max})"),
-        OptionKind::Choice(words) => format!("{{{}}}", words.join("|")),
+        OptionKind::Choice(choices) => format!("{{{}}}", choices.join("|")),
         OptionKind::Text(_) => "<str>".to_owned(),
         OptionKind::Volume => format!("(-1 ... {})", replicator_conf::options::MINOR_MAX),
     }
@@ -139,8 +139,8 @@ fn xml_type_and_limits(name: &str, takes: OptionArgument) -> (&'static str, Vec<
         OptionKind::Boolean { default } => {
             ("boolean", vec![("default", if default { "yes" } else { "no" }.to_owned())])
         }
-        OptionKind::Choice(words) => {
-            ("handler", words.iter().map(|word| ("handler", (*word).to_owned())).collect())
+        OptionKind::Choice(choices) => {
+            ("handler", choices.iter().map(|word| ("handler", (*word).to_owned())).collect())
         }
         OptionKind::Text(_) => ("string", Vec::new()),
         OptionKind::Volume => {

@@ -19,8 +19,8 @@ use super::command::COMMANDS;
 
 /// A mock daemon that records requests, and gives a fixed reply.
 struct MockDaemon {
-    asked: Mutex<Vec<ReplicatorRequest>>,
-    answer: ReplicatorReply,
+    requests: Mutex<Vec<ReplicatorRequest>>,
+    reply: ReplicatorReply,
     all: Vec<ResourceStatus>,
 }
 
@@ -40,8 +40,8 @@ impl ControlHandler for MockDaemon {
         };
         Ok(match op {
             api::op::Request::NAME => {
-                self.asked.lock().unwrap().push(serde_json::from_value(body).unwrap());
-                json!(self.answer)
+                self.requests.lock().unwrap().push(serde_json::from_value(body).unwrap());
+                json!(self.reply)
             }
             api::op::View::NAME => json!(self.all),
             api::op::Configuration::NAME => {
@@ -116,18 +116,18 @@ fn resource(state: ConnectionState) -> ResourceStatus {
 
 fn run_drbdsetup(
     line: &str,
-    answer: ReplicatorReply,
+    reply: ReplicatorReply,
     state: ConnectionState,
 ) -> ((i32, String, String), Vec<ReplicatorRequest>) {
     let dir = world::TestDir::new();
-    let daemon = Arc::new(MockDaemon { asked: Mutex::default(), answer, all: vec![resource(state)] });
+    let daemon = Arc::new(MockDaemon { requests: Mutex::default(), reply, all: vec![resource(state)] });
     let socket = dir.path("run/plinth/control");
     let server = ControlServer::bind(&socket, Arc::clone(&daemon) as Arc<dyn ControlHandler>).unwrap();
     let args: Vec<String> = std::iter::once("drbdsetup").chain(line.split(' ')).map(str::to_owned).collect();
-    let said = Terminal::capture(dir.root(), "", |t| super::run(&args, t));
+    let output = Terminal::capture(dir.root(), "", |t| super::run(&args, t));
     drop(server);
-    let requests = std::mem::take(&mut *daemon.asked.lock().unwrap());
-    (said, requests)
+    let requests = std::mem::take(&mut *daemon.requests.lock().unwrap());
+    (output, requests)
 }
 
 fn make_reply(code: u8, complaint: &str, absent: bool) -> ReplicatorReply {
@@ -203,16 +203,16 @@ fn each_command_maps_to_its_request() {
 
 #[test]
 fn errors_use_drbd_messages_and_exit_codes() {
-    let said = |line, answer| run_drbdsetup(line, answer, ConnectionState::Connected).0;
+    let run = |line, reply| run_drbdsetup(line, reply, ConnectionState::Connected).0;
     let refused = make_reply(17, "0: State change failed: (-2) Need access to UpToDate data\n", false);
     let text = "0: State change failed: (-2) Need access to UpToDate data\n".to_owned();
-    assert_eq!(said("primary 0", refused), (17, String::new(), text));
+    assert_eq!(run("primary 0", refused), (17, String::new(), text));
     // `down` succeeds for an unknown resource, because there is nothing to do.
-    assert_eq!(said("down r9", make_reply(10, "r9: Failure: (158) Unknown resource\n", true)).0, 0);
-    assert_eq!(said("primary 9", make_reply(10, "9: Failure: (127) ...\n", true)).0, 10);
+    assert_eq!(run("down r9", make_reply(10, "r9: Failure: (158) Unknown resource\n", true)).0, 0);
+    assert_eq!(run("primary 9", make_reply(10, "9: Failure: (127) ...\n", true)).0, 10);
     let nothing = || make_reply(0, "", false);
-    assert_eq!(said("status r9", nothing()), (10, String::new(), "r9: No such resource\n".into()));
-    assert_eq!(said("attach 0 a b internal", nothing()).0, 20);
+    assert_eq!(run("status r9", nothing()), (10, String::new(), "r9: No such resource\n".into()));
+    assert_eq!(run("attach 0 a b internal", nothing()).0, 20);
     let (code, _, err) = Terminal::capture(&base::Root::new("/nonexistent"), "", |t| {
         super::run(&["drbdsetup", "role", "0"].map(str::to_owned), t)
     });
@@ -221,25 +221,30 @@ fn errors_use_drbd_messages_and_exit_codes() {
 
 #[test]
 fn query_commands_print_drbd_compatible_output() {
-    let said = |line| {
+    let stdout_of = |line| {
         let ((code, out, err), requests) =
             run_drbdsetup(line, make_reply(0, "", false), ConnectionState::WFConnection);
         assert_eq!((code, err.as_str(), requests.len()), (0, "", 0), "{line}");
         out
     };
     assert_eq!(
-        said("status --color=never"),
+        stdout_of("status --color=never"),
         "r0 role:Secondary\n  disk:UpToDate\n  peer connection:Connecting\n\n"
     );
-    assert!(said("sh-status r0").contains("_cstate=WFConnection\n") && said("sh-status r9").is_empty());
-    assert!(said("show").starts_with("resource r0 {\n") && said("show 3").starts_with("resource r0 {\n"));
+    assert!(
+        stdout_of("sh-status r0").contains("_cstate=WFConnection\n") && stdout_of("sh-status r9").is_empty()
+    );
+    assert!(
+        stdout_of("show").starts_with("resource r0 {\n")
+            && stdout_of("show 3").starts_with("resource r0 {\n")
+    );
     assert_eq!(
-        said("udev 3"),
+        stdout_of("udev 3"),
         "DEVICE=drbd3\nSYMLINK_BY_RES=drbd/by-res/r0/0\nSYMLINK_BY_DISK=drbd/by-disk/vg/r0\n"
     );
-    assert_eq!(said("events2 --now"), "a name:r0\nb name:r1\nexists -\n");
-    assert_eq!(said("events2 r1 --now --statistics"), "b name:r1 more:1\nexists -\n");
-    let timed = said("events2 --now --timestamps");
+    assert_eq!(stdout_of("events2 --now"), "a name:r0\nb name:r1\nexists -\n");
+    assert_eq!(stdout_of("events2 r1 --now --statistics"), "b name:r1 more:1\nexists -\n");
+    let timed = stdout_of("events2 --now --timestamps");
     let texts: Vec<&str> =
         timed.lines().filter_map(|line| line.split_once(' ')).map(|(_, text)| text).collect();
     assert_eq!(texts, ["a name:r0", "b name:r1", "exists -"]);
@@ -313,7 +318,7 @@ fn each_accepted_option_is_read_or_refused() {
         for (name, takes) in command.options() {
             let value = match takes {
                 OptionArgument::Value(OptionKind::Number { max, .. }) => max.to_string(),
-                OptionArgument::Value(OptionKind::Choice(words)) => words[1].to_owned(),
+                OptionArgument::Value(OptionKind::Choice(choices)) => choices[1].to_owned(),
                 OptionArgument::Value(OptionKind::Boolean { default: true }) => "no".to_owned(),
                 OptionArgument::Value(OptionKind::Volume) => "7".to_owned(),
                 _ => "yes".to_owned(),

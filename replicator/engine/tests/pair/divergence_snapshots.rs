@@ -176,8 +176,8 @@ fn snapshot_that_missed_disk_writes_never_returns_newer_data() {
     assert!(b.snapshots()[0].is_complete);
     b.stop();
 
-    let (kept, away) = (dir.path().join("kept1"), dir.path().join("away"));
-    std::fs::rename(&kept, &away).unwrap();
+    let (snapshot_dir, away) = (dir.path().join("kept1"), dir.path().join("away"));
+    std::fs::rename(&snapshot_dir, &away).unwrap();
     let b = TestNode::start(dir.path(), 1);
     let problems = b.replicator.list_divergence_snapshots().unwrap().problems;
     assert!(problems.len() == 1 && problems[0].contains("refers to divergence snapshots"), "{problems:?}");
@@ -186,8 +186,8 @@ fn snapshot_that_missed_disk_writes_never_returns_newer_data() {
     a.writes(&[(10 * MIB, MIB)], 3);
     b.stop();
 
-    let _ = std::fs::remove_dir_all(&kept);
-    std::fs::rename(&away, &kept).unwrap();
+    let _ = std::fs::remove_dir_all(&snapshot_dir);
+    std::fs::rename(&away, &snapshot_dir).unwrap();
     for _ in 0..2 {
         let b = TestNode::start(dir.path(), 1);
         let version = b.snapshots().remove(0);
@@ -257,8 +257,8 @@ fn auto_recovery_takes_a_snapshot_and_resyncs_even_if_that_fails() {
     b.connect_with_policy([two, one], false, least);
     a.wait_for("the resync", synced);
     assert_eq!(a.bytes(0, 4096), [4; 4096]);
-    let kept = a.replicator.list_divergence_snapshots().unwrap();
-    assert!(kept.snapshots.is_empty() && kept.problems[0].contains("is NOT retained"), "{kept:?}");
+    let listing = a.replicator.list_divergence_snapshots().unwrap();
+    assert!(listing.snapshots.is_empty() && listing.problems[0].contains("is NOT retained"), "{listing:?}");
     assert!(b.read_snapshot(&all[0])[..8192] == [[2; 4096], [9; 4096]].concat());
     a.stop();
     b.stop();

@@ -24,8 +24,8 @@ impl TestNode {
         });
     }
 
-    fn wait_for_error(&self, words: &str) {
-        self.connection(words, |_, complaint| complaint.contains(words));
+    fn wait_for_error(&self, expected: &str) {
+        self.connection(expected, |_, complaint| complaint.contains(expected));
     }
 }
 
@@ -155,9 +155,10 @@ impl CorruptingProxy {
                 let Ok(called) = TcpStream::connect((Ipv4Addr::LOCALHOST, to)) else { continue };
                 let back = (called.try_clone().unwrap(), caller.try_clone().unwrap());
                 let changes = Some((Arc::clone(&flags.0), Arc::clone(&flags.1)));
-                let (there, here) = if changes_calls { (changes, None) } else { (None, changes) };
-                threads.push(std::thread::spawn(move || forward(caller, called, there.as_ref())));
-                threads.push(std::thread::spawn(move || forward(back.0, back.1, here.as_ref())));
+                let (call_changes, reply_changes) =
+                    if changes_calls { (changes, None) } else { (None, changes) };
+                threads.push(std::thread::spawn(move || forward(caller, called, call_changes.as_ref())));
+                threads.push(std::thread::spawn(move || forward(back.0, back.1, reply_changes.as_ref())));
             }
             threads.into_iter().for_each(|thread| thread.join().unwrap());
         });

@@ -37,11 +37,11 @@ pub fn create_with(path: &Path, bytes: u64) {
     create_at(path, bytes, MetadataLocation::Internal, layout.data_sectors_max());
 }
 
-/// Creates a file of `bytes` bytes with metadata at `place`, for `sectors` sectors of data.
-pub fn create_at(path: &Path, bytes: u64, place: MetadataLocation, sectors: u64) {
+/// Creates a file of `bytes` bytes with metadata at `location`, for `sectors` sectors of data.
+pub fn create_at(path: &Path, bytes: u64, location: MetadataLocation, sectors: u64) {
     let file = std::fs::File::create(path).unwrap();
     file.set_len(bytes).unwrap();
-    let layout = MetadataLayout::new(place, bytes, LogStripes::default()).unwrap();
+    let layout = MetadataLayout::new(location, bytes, LogStripes::default()).unwrap();
     for step in change::create(&Superblock::default(), &layout, sectors) {
         match step {
             MetadataStep::Write { offset, block } => file.write_all_at(&block[..], offset).unwrap(),

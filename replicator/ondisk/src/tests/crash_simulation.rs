@@ -90,8 +90,8 @@ impl CrashSimulation {
     fn begin_random_write(&mut self) {
         let len = self.random.pick(&[1, 1, 2, 300, 2000]);
         // Some extents are written repeatedly.
-        let place = if self.random.one_in(3) { 5 * EXTENT_BLOCKS } else { self.blocks };
-        let first = self.random.below(place - len);
+        let range_end = if self.random.one_in(3) { 5 * EXTENT_BLOCKS } else { self.blocks };
+        let first = self.random.below(range_end - len);
         let (id, blocks) = (self.next_id, first..first + len);
         self.next_id += 1;
         match self.metadata.begin_write(id, &blocks).unwrap() {

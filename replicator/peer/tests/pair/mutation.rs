@@ -110,12 +110,12 @@ impl PairSimulation {
                 let equal = Uuids { bits_set: 0, flags: UuidFlags::NONE, ..own };
                 SimSocket::Data(DataPacket::Uuids(equal), rest)
             }
-            (WrongDigest, SimSocket::Data(DataPacket::OvReply(asked), mut digest)) => {
-                let sectors = asked.extent.sector().byte()..asked.extent.end().byte();
+            (WrongDigest, SimSocket::Data(DataPacket::OvReply(request), mut digest)) => {
+                let sectors = request.extent.sector().byte()..request.extent.end().byte();
                 if sectors.contains(&block_offset(5)) {
                     digest[0] ^= 1;
                 }
-                SimSocket::Data(DataPacket::OvReply(asked), digest)
+                SimSocket::Data(DataPacket::OvReply(request), digest)
             }
             (_, wire) => wire,
         })

@@ -57,11 +57,12 @@ fn disconnect_request_uses_packet_that_peer_version_supports() {
             EngineAction::Data { packet, .. } => Some(packet),
             _ => None,
         });
-        let (DataPacket::ConnStChgReq(asked) | DataPacket::StateChgReq(asked)) = packet.clone().unwrap()
+        let (DataPacket::ConnStChgReq(requested) | DataPacket::StateChgReq(requested)) =
+            packet.clone().unwrap()
         else {
             panic!("{packet:?}")
         };
-        assert_eq!(asked.connection, Some(Conn::Disconnecting));
+        assert_eq!(requested.connection, Some(Conn::Disconnecting));
         assert_eq!(matches!(packet, Some(DataPacket::ConnStChgReq(_))), knows, "{packet:?}");
     }
 }

@@ -187,7 +187,7 @@ pub fn number(block: &[u8]) -> u64 {
 
 impl Simulation {
     pub fn new(seed: u64, nodes: usize, mutation: Option<Mutation>) -> Simulation {
-        let (members, feared, seen, pool) = Default::default();
+        let (members, awaiting_fence, seen, pool) = Default::default();
         let (random, nodes) =
             (SeededRandom::new(seed), (0..nodes).map(|_| SimulatedNode::default()).collect());
         Simulation {
@@ -195,7 +195,7 @@ impl Simulation {
             nodes,
             mutation,
             members,
-            awaiting_fence: feared,
+            awaiting_fence,
             observations: seen,
             disk: vec![0; 8 * BLOCK],
             slowness: [2, 4, 8, 30][seed as usize / 2 % 4],
@@ -365,7 +365,7 @@ impl Simulation {
             discard_granularity_bytes: 0,
         };
         let unit = LogicalUnit::new(LuConfig::default(), geometry, Features::default());
-        let (is_served, told, sessions, tasks, after) =
+        let (is_served, open_result, sessions, tasks, after) =
             <(Arc<AtomicBool>, Arc<Mutex<_>>, _, _, _)>::default();
         let (events, has_lease) = (Arc::clone(&daemon.events), Arc::clone(&daemon.has_lease));
         let clock = Arc::clone(&self.clock);
@@ -385,14 +385,14 @@ impl Simulation {
             lun_id: seat,
             unit,
             is_served,
-            open_result: told,
+            open_result,
             sessions,
             tasks,
             after,
         });
         let (unit, is_served, to) =
             (Arc::clone(&lun.unit), Arc::clone(&lun.is_served), Arc::clone(&lun.open_result));
-        let told = Box::new(move |result| *to.lock().unwrap() = Some(result));
+        let on_result = Box::new(move |result| *to.lock().unwrap() = Some(result));
         self.post(
             node,
             LedgerEvent::Open(OpenLunRequest {
@@ -401,7 +401,7 @@ impl Simulation {
                 is_shared,
                 unit,
                 is_served,
-                on_result: told,
+                on_result,
             }),
         );
     }
@@ -475,10 +475,10 @@ impl Simulation {
         };
         let event = match event {
             None => return false,
-            Some(LedgerEvent::Fence(change, Some(told)))
+            Some(LedgerEvent::Fence(change, Some(on_result)))
                 if self.mutation == Some(Mutation::FencesStayOnOneNode) =>
             {
-                told(Ok(()));
+                on_result(Ok(()));
                 LedgerEvent::Fence(change, None)
             }
             Some(event) => event,

@@ -690,14 +690,14 @@ impl StoreConf {
     pub fn options(&self, forced: bool) -> String {
         let path = (!self.path.is_empty()).then(|| format!("path={}", self.path));
         let option = |key: &str, v: &Option<LocatedValue>| v.as_ref().map(|v| format!("{key}={}", v.text));
-        let words = [
+        let options = [
             path,
             option("bstype", &self.bs_type),
             self.backing_options(forced).map(|o| format!("bsopts={o}")),
             option("bsoflags", &self.bsoflags),
             option("blocksize", &self.block_size),
         ];
-        words.into_iter().flatten().collect::<Vec<_>>().join(",")
+        options.into_iter().flatten().collect::<Vec<_>>().join(",")
     }
 
     /// The value of a parameter.

@@ -24,7 +24,7 @@ const SIZE_OPTIONS: [&str; 5] = [
 fn boolean_keywords(name: &str) -> Option<[&'static str; 2]> {
     match LunParameter::find(name).map(|p| p.kind) {
         Some(ParameterKind::Flag) => Some(["1", "0"]),
-        _ => BOOLEAN_OPTIONS.iter().find(|(n, _)| *n == name).map(|(_, words)| *words),
+        _ => BOOLEAN_OPTIONS.iter().find(|(n, _)| *n == name).map(|(_, keywords)| *keywords),
     }
 }
 

@@ -18,8 +18,8 @@ pub(super) struct KnownAccounts {
 
 impl KnownAccounts {
     pub fn of(current: &DaemonState) -> KnownAccounts {
-        let there = current.saved.accounts.iter().map(|a| a.user.clone()).collect();
-        KnownAccounts { existing: there, planned: BTreeSet::new() }
+        let existing = current.saved.accounts.iter().map(|a| a.user.clone()).collect();
+        KnownAccounts { existing, planned: BTreeSet::new() }
     }
 
     /// Whether the account already exists.

@@ -65,14 +65,14 @@ impl DaemonState {
             });
         }
         let shown = text(link, Mode::Target, Op::Show, "")?;
-        let (saved, way) = match query(verb::STATE)? {
+        let (saved, apply_mode) = match query(verb::STATE)? {
             ClientReply::Text(text) => {
                 (SavedState::from_json(&text).map_err(|e| parse_error(&e))?, ApplyMode::Steps)
             }
             ClientReply::Refused { .. } => (Self::from_stock(link, &shown)?, ApplyMode::Stock),
         };
         let sessions = sessions(&shown);
-        Ok(DaemonState { saved, apply_mode: way, sessions, revision: 0, persistent: false, pid: None })
+        Ok(DaemonState { saved, apply_mode, sessions, revision: 0, persistent: false, pid: None })
     }
 
     fn from_stock(link: &dyn ControlPlane, shown: &str) -> Result<SavedState, ConnectionFailure> {

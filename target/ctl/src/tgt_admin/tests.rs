@@ -503,25 +503,25 @@ fn same_incoming_and_outgoing_secret_causes_warning() {
 fn dump_reproduces_the_same_state() {
     let d = TestDaemon::new();
     d.apply(FULL_CONFIG, "-e");
-    let ask = |mode, op, tid, lun, payload: &str| d.tgtadm(mode, op, tid, lun, payload);
-    ask(Mode::Account, Op::New, -1, 0, "user=loose,password=with \"quotes\" # and $igns");
-    ask(Mode::Account, Op::Bind, 5, 0, "user=loose");
-    ask(Mode::Target, Op::New, 9, 0, "targetname=iqn.closed");
-    ask(Mode::Device, Op::New, 9, 1, "");
-    ask(Mode::Device, Op::New, 9, 2, "path=/null,bstype=null");
+    let tgtadm = |mode, op, tid, lun, payload: &str| d.tgtadm(mode, op, tid, lun, payload);
+    tgtadm(Mode::Account, Op::New, -1, 0, "user=loose,password=with \"quotes\" # and $igns");
+    tgtadm(Mode::Account, Op::Bind, 5, 0, "user=loose");
+    tgtadm(Mode::Target, Op::New, 9, 0, "targetname=iqn.closed");
+    tgtadm(Mode::Device, Op::New, 9, 1, "");
+    tgtadm(Mode::Device, Op::New, 9, 2, "path=/null,bstype=null");
     let odd = d.file(r#"the "old" one\#1"#);
     std::fs::write(&odd, "x").unwrap();
-    ask(Mode::Device, Op::New, 9, 3, &format!("path={odd}"));
-    ask(
+    tgtadm(Mode::Device, Op::New, 9, 3, &format!("path={odd}"));
+    tgtadm(
         Mode::Device,
         Op::Update,
         9,
         2,
         "targetOps online=0,readonly=1,lbppbe=3,write-cache=off,vendor_id=A # B,",
     );
-    ask(Mode::Target, Op::Update, 9, 0, "RedirectAddress=1.2.3.4");
-    ask(Mode::Target, Op::Update, 9, 0, "RedirectReason=Temporary");
-    ask(Mode::Portal, Op::New, -1, 0, "portalOps portal=[::1]:99,");
+    tgtadm(Mode::Target, Op::Update, 9, 0, "RedirectAddress=1.2.3.4");
+    tgtadm(Mode::Target, Op::Update, 9, 0, "RedirectReason=Temporary");
+    tgtadm(Mode::Portal, Op::New, -1, 0, "portalOps portal=[::1]:99,");
     let (code, dump, err) = d.admin("--dump");
     assert_eq!((code, err.as_str()), (0, ""));
     let same = d.test_dir.dir().join("dumped.conf");

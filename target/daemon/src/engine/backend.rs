@@ -172,10 +172,10 @@ impl EngineBackend {
         let Some(medium) = spec.medium() else { return Ok(None) };
         let path = &*medium;
         let known = match remote::is_name(path) {
-            true => {
-                Some(remote::open(path).map_err(|why| MgmtError::new(TgtError::Unknown, why.to_string()))?
-                    as Arc<dyn BlockDevice>)
-            }
+            true => Some(
+                remote::open(path).map_err(|error| MgmtError::new(TgtError::Unknown, error.to_string()))?
+                    as Arc<dyn BlockDevice>,
+            ),
             false => self.shared.config.registry.get(path),
         };
         if let Some(device) = known {

@@ -105,9 +105,9 @@ pub(super) fn lu_config(spec: &LunSpec) -> LuConfig {
 /// The LUN settings that depend on its device, which may be shared with other nodes or temporarily read-only.
 pub(super) fn of_device(device: &dyn BlockDevice) -> LuChange {
     let common = device.common();
-    let (at_once, place) = common.map_or((false, 0), |common| (common.is_concurrent, common.node_index));
+    let (at_once, node_index) = common.map_or((false, 0), |common| (common.is_concurrent, common.node_index));
     let is_protected = Some(device.features().read_only);
-    LuChange { is_shared: Some(at_once), node_index: Some(place), is_protected, ..LuChange::default() }
+    LuChange { is_shared: Some(at_once), node_index: Some(node_index), is_protected, ..LuChange::default() }
 }
 
 /// The configured NAA designator, or else one generated as tgt does it: the IEEE extended format without a company ID, filled

@@ -104,10 +104,10 @@ impl Worker {
 
     /// Asks the kernel for the time since the session's last packet.
     fn silence(&self, session: SessionId, owner: &SessionOwner) -> Duration {
-        let (now, heard) = (clock::now().as_nanos(), &owner.liveness.last_seen);
+        let (now, last_seen) = (clock::now().as_nanos(), &owner.liveness.last_seen);
         let silences = self.connections(session).filter_map(|id| net::silence(&*self.conn(id)?.handle));
         if let Some(silence) = silences.min() {
-            heard.set(Mono::from_nanos(now.saturating_sub(silence.as_nanos() as u64)));
+            last_seen.set(Mono::from_nanos(now.saturating_sub(silence.as_nanos() as u64)));
         }
         owner.liveness.silence()
     }

@@ -105,7 +105,12 @@ pub(super) use with_machine;
 
 impl Worker {
     /// Creates worker `index` on the reactor `reactor_context`.
-    pub fn new(index: u32, shared: &Arc<EngineShared>, reactor_context: &ReactorContext, lane: u8) -> Self {
+    pub fn new(
+        index: u32,
+        shared: &Arc<EngineShared>,
+        reactor_context: &ReactorContext,
+        token_range: u8,
+    ) -> Self {
         let ring = Rc::clone(reactor_context.ring());
         ring.set_busy_polling(shared.config.spin);
         let lock_file = Handle::new(&ring, shared.admission.io_lock());
@@ -119,7 +124,7 @@ impl Worker {
         });
         Worker {
             index,
-            token_range: lane,
+            token_range,
             shared: Arc::clone(shared),
             context: ring.channel_context(),
             sender: mailbox.sender(),

@@ -201,15 +201,15 @@ fn keys_are_accepted_only_in_their_login_stage() {
 #[test]
 fn incarnation_can_be_declared_in_any_login_stage() {
     assert_eq!(Key::parse(base::INCARNATION_KEY), Some(Key::Life));
-    let life = text("X-dev.plinth.life=mycluster/4/12/17");
+    let incarnation = text("X-dev.plinth.life=mycluster/4/12/17");
     for stage in [LoginStage::Security, LoginStage::Operational] {
         let (mut n, mut out) = (target(), TextWriter::new());
-        n.receive(&life, stage, &mut out).unwrap();
+        n.receive(&incarnation, stage, &mut out).unwrap();
         assert_eq!(n.declared().incarnation.as_ref().unwrap().to_string(), "mycluster/4/12/17");
         assert!(out.is_empty(), "a declaration must get no reply");
         assert!(n.receive(&text("X-dev.plinth.life=mycluster/4/12/18"), stage, &mut out).is_err());
     }
-    assert!(target().receive(&life, LoginStage::FullFeature, &mut TextWriter::new()).is_err());
+    assert!(target().receive(&incarnation, LoginStage::FullFeature, &mut TextWriter::new()).is_err());
     let mut initiator = Negotiator::leading(Role::Initiator, NegotiationSettings::default());
     for reply in ["X-dev.plinth.life=NotUnderstood", "X-dev.plinth.life=Fenced"] {
         let mut out = TextWriter::new();

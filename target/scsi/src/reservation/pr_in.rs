@@ -28,8 +28,8 @@ impl Reservations {
         if self.legacy.is_some() {
             return Err(ReservationError::Conflict);
         }
-        let room = usize::from(u16::from_be_bytes([cdb[7], cdb[8]]));
-        let mut out = TruncatedData { bytes: Vec::new(), allocation_length: room, total: 0 };
+        let allocation_length = usize::from(u16::from_be_bytes([cdb[7], cdb[8]]));
+        let mut out = TruncatedData { bytes: Vec::new(), allocation_length, total: 0 };
         match cdb[1] & 0x1f {
             0x00 => self.read_keys(&mut out),
             0x01 => self.read_reservation(&mut out),

@@ -58,7 +58,7 @@ const INCARNATION: &str = "mycluster/4/12/17";
 /// Fences the incarnation [`INCARNATION`].
 fn close_admission(w: &Harness) {
     w.dir.0.borrow_mut().fenced = Box::new(|who| match &who.incarnation {
-        Some(life) if life.to_string() == INCARNATION => Err(FenceScope::Incarnation),
+        Some(incarnation) if incarnation.to_string() == INCARNATION => Err(FenceScope::Incarnation),
         _ => Ok(()),
     });
 }
@@ -149,7 +149,7 @@ fn all_connections_of_a_session_must_have_same_incarnation() {
     w.dir.0.borrow_mut().params.session.max_connections = 4;
     let mut i = TestInitiator::new(&mut w);
     i.login(&mut w, &[(base::INCARNATION_KEY, INCARNATION), ("MaxConnections", "4")]);
-    for (life, status) in [
+    for (incarnation, status) in [
         (Some("mycluster/4/12/18"), LoginStatus::CannotIncludeInSession),
         (None, LoginStatus::CannotIncludeInSession),
         (Some(INCARNATION), LoginStatus::Success),
@@ -157,9 +157,9 @@ fn all_connections_of_a_session_must_have_same_incarnation() {
         let mut other = TestInitiator::new(&mut w);
         (other.tsih, other.cid) = (i.tsih, 1);
         let mut names = vec![("InitiatorName", INITIATOR), ("TargetName", TARGET)];
-        names.extend(life.map(|life| (base::INCARNATION_KEY, life)));
+        names.extend(incarnation.map(|incarnation| (base::INCARNATION_KEY, incarnation)));
         let (pdu, _) = other.login_step(&mut w, Operational, Some(FullFeature), &text(&names));
-        assert_eq!(pdu.status, status, "{life:?}");
+        assert_eq!(pdu.status, status, "{incarnation:?}");
     }
 }
 

@@ -62,7 +62,7 @@ pub struct LvsBenchArgs {
         value_delimiter = ',',
         default_value = "nat,dr,tun,full-nat"
     )]
-    ways: Vec<ForwardingMethod>,
+    methods: Vec<ForwardingMethod>,
     /// Load balancers to compare with, comma-separated; without a value, none
     #[arg(long = "baselines", alias = "rivals", value_name = "BASELINES", value_delimiter = ',', num_args = 0..=1, default_value = "bare,dnat,masquerade,fwd,haproxy")]
     rivals: Vec<OtherBalancer>,
@@ -144,7 +144,7 @@ impl LvsBenchArgs {
     fn subjects(&self) -> Vec<DirectorKind> {
         let mut all: Vec<DirectorKind> = self.rivals.iter().copied().map(DirectorKind::Rival).collect();
         for (&path, &method) in
-            self.paths.iter().flat_map(|path| self.ways.iter().map(move |method| (path, method)))
+            self.paths.iter().flat_map(|path| self.methods.iter().map(move |method| (path, method)))
         {
             all.push(DirectorKind::Plinth(DirectorVariant { path, sync: false, method }));
             if !self.without_sync && (path == DataPath::Xdp || method == ForwardingMethod::Nat) {

@@ -71,10 +71,10 @@ fn lock(number: u32, mode: Mode) -> LockSessionRequest {
 fn mastered(nodes: &Nodes, master: u32, count: u32) -> Result<Vec<u32>> {
     let mut all = Vec::new();
     for number in 0..count * 20 + 100 {
-        let why = nodes
+        let contention = nodes
             .node(1)
             .explain_contention(LOCKSPACE, &String::from_utf8_lossy(&super::dlm::name(number)))?;
-        all.extend((why.master == master && why.blockers.is_empty()).then_some(number));
+        all.extend((contention.master == master && contention.blockers.is_empty()).then_some(number));
         if all.len() == count as usize {
             return Ok(all);
         }
@@ -84,7 +84,7 @@ fn mastered(nodes: &Nodes, master: u32, count: u32) -> Result<Vec<u32>> {
 
 /// Starts `count` nodes with one client each, and waits until each node masters its share of the resources.
 fn cluster(count: u32) -> Result<(Nodes, Vec<LockClient>)> {
-    let nodes = Nodes::start(count).map_err(|why| anyhow!(why))?;
+    let nodes = Nodes::start(count).map_err(|error| anyhow!(error))?;
     let clients = (1..=count).map(|node| LockClient::new(&nodes, node)).collect::<Result<_>>()?;
     // Masters rebalance resources once per second.
     std::thread::sleep(Duration::from_millis(1500));

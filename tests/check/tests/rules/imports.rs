@@ -22,18 +22,18 @@ impl Module {
         Ok(module)
     }
 
-    fn name(&mut self, words: &[String]) {
-        let above = words.iter().take_while(|w| *w == "super").count();
-        let base = match words.first().map(String::as_str) {
+    fn name(&mut self, segments: &[String]) {
+        let above = segments.iter().take_while(|w| *w == "super").count();
+        let base = match segments.first().map(String::as_str) {
             Some("crate") => &[][..],
             Some("self") => &self.path[..],
             Some("super") => &self.path[..self.path.len().saturating_sub(above)],
             // A submodule or another crate. A path into another crate matches no module.
             _ => &self.path[..],
         };
-        let rest = words
+        let rest = segments
             .iter()
-            .skip(above.max(usize::from(words.first().is_some_and(|w| w == "crate" || w == "self"))));
+            .skip(above.max(usize::from(segments.first().is_some_and(|w| w == "crate" || w == "self"))));
         self.referenced_paths.insert(base.iter().chain(rest).cloned().collect());
     }
 
@@ -58,9 +58,9 @@ impl<'ast> Visit<'ast> for Module {
     }
 
     fn visit_path(&mut self, path: &'ast Path) {
-        let words: Vec<String> = path.segments.iter().map(|s| s.ident.to_string()).collect();
-        if words.len() > 1 {
-            self.name(&words);
+        let segments: Vec<String> = path.segments.iter().map(|s| s.ident.to_string()).collect();
+        if segments.len() > 1 {
+            self.name(&segments);
         }
         visit::visit_path(self, path);
     }

@@ -189,11 +189,11 @@ impl Member {
         log::read(self.node.log())
     }
 
-    /// Waits for the first log line after `since` that contains all of `words`.
-    pub fn wait_for_log(&self, since: Duration, words: &[&str]) -> Result<LogLine> {
-        let what = format!("{} logs {words:?}", self.name());
+    /// Waits for the first log line after `since` that contains all of `phrases`.
+    pub fn wait_for_log(&self, since: Duration, phrases: &[&str]) -> Result<LogLine> {
+        let what = format!("{} logs {phrases:?}", self.name());
         let found = until(WAIT_TIMEOUT, &what, || {
-            let wanted = |l: &LogLine| l.at >= since && words.iter().all(|w| l.text.contains(w));
+            let wanted = |l: &LogLine| l.at >= since && phrases.iter().all(|w| l.text.contains(w));
             Ok(self.log()?.into_iter().find(wanted))
         });
         found.with_context(|| format!("log:\n{}", tail(self.node.log(), 40)))

@@ -78,7 +78,7 @@ fn merge_identical_lines(mut lines: Vec<(LogLine, String)>) -> Vec<TimelineEntry
     for (line, name) in lines {
         let known = last.get(&line.text).map(|&n| &mut all[n]);
         match known.filter(|s| line.at.saturating_sub(s.line.at) <= MERGE_WINDOW && !s.by.contains(&name)) {
-            Some(said) => said.by.push(name),
+            Some(entry) => entry.by.push(name),
             None => {
                 last.insert(line.text.clone(), all.len());
                 all.push(TimelineEntry { line, by: vec![name] });
@@ -89,14 +89,14 @@ fn merge_identical_lines(mut lines: Vec<(LogLine, String)>) -> Vec<TimelineEntry
 }
 
 /// Formats the timeline. Marks show the time of day, and log lines show the time since the preceding mark.
-fn text(marks: &[LogLine], said: &[TimelineEntry]) -> String {
+fn text(marks: &[LogLine], entries: &[TimelineEntry]) -> String {
     let mut text = String::new();
-    let mut said = said.iter().peekable();
+    let mut entries = entries.iter().peekable();
     for (n, mark) in marks.iter().enumerate() {
         let ms = mark.at.as_millis() % 86_400_000;
         let (h, m, s) = (ms / 3_600_000, ms / 60_000 % 60, ms / 1000 % 60);
         let _ = writeln!(text, "  {h:02}:{m:02}:{s:02}.{:03} {}", ms % 1000, mark.text);
-        while let Some(one) = said.next_if(|s| marks.get(n + 1).is_none_or(|next| s.line.at < next.at)) {
+        while let Some(one) = entries.next_if(|s| marks.get(n + 1).is_none_or(|next| s.line.at < next.at)) {
             let Some(after) = one.line.at.checked_sub(mark.at) else { continue };
             let truncated: String = one.line.text.chars().take(LINE_WIDTH_MAX).collect();
             let _ = writeln!(text, "    {:>+6} ms  {}: {truncated}", after.as_millis(), one.by.join(" "));

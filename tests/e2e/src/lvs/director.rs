@@ -117,14 +117,14 @@ impl Director {
         Ok(std::fs::read_to_string(self.node.log())?)
     }
 
-    /// Counts the log lines that contain all of `words`.
-    pub fn count_log_lines(&self, words: &[&str]) -> Result<usize> {
-        Ok(self.log()?.lines().filter(|line| words.iter().all(|word| line.contains(word))).count())
+    /// Counts the log lines that contain all of `phrases`.
+    pub fn count_log_lines(&self, phrases: &[&str]) -> Result<usize> {
+        Ok(self.log()?.lines().filter(|line| phrases.iter().all(|word| line.contains(word))).count())
     }
 
-    /// Waits for a log line that contains all of `words`.
-    pub fn wait_for_log(&self, words: &[&str]) -> Result<()> {
-        becomes(&format!("a log line with {words:?}"), &true, || Ok(self.count_log_lines(words)? > 0))
+    /// Waits for a log line that contains all of `phrases`.
+    pub fn wait_for_log(&self, phrases: &[&str]) -> Result<()> {
+        becomes(&format!("a log line with {phrases:?}"), &true, || Ok(self.count_log_lines(phrases)? > 0))
     }
 
     pub fn metrics(&self) -> Result<String> {

@@ -46,10 +46,10 @@ impl ConnectionLoad {
             if lock(&shared).lost_connections.is_empty() {
                 let batch = &flows[at..flows.len().min(at + BATCH)];
                 let sent = batch.iter().try_for_each(|(flow, _)| flow.send(b"who\n"));
-                let heard = |(flow, reply): &(Flow, ServerReply)| {
+                let check_reply = |(flow, reply): &(Flow, ServerReply)| {
                     super::same("a reply", &flow.receive_reply()?, reply)
                 };
-                let lost = sent.and_then(|()| batch.iter().try_for_each(heard)).err();
+                let lost = sent.and_then(|()| batch.iter().try_for_each(check_reply)).err();
                 at = (at + batch.len()) % flows.len();
                 let mut tally = lock(&shared);
                 tally.lost_connections.extend(lost.map(|error| format!("{error:#}")));
@@ -93,20 +93,20 @@ impl OutageProbe {
     pub fn start(to: SocketAddr) -> Result<OutageProbe> {
         let socket = UdpSocket::bind(Address::client(9999).at(family(to), 0))?;
         socket.set_nonblocking(true)?;
-        let heard =
+        let stats =
             Arc::new(Mutex::new(ProbeStats { last: Instant::now(), longest: Duration::ZERO, replies: 0 }));
-        let shared = heard.clone();
+        let shared = stats.clone();
         let worker = Worker::start(socket, move |socket| {
             socket.send_to(b"who\n", to)?;
             std::thread::sleep(REQUEST_INTERVAL);
             while socket.recv(&mut [0; 256]).is_ok() {
-                let mut heard = lock(&shared);
-                let longest = heard.longest.max(heard.last.elapsed());
-                *heard = ProbeStats { last: Instant::now(), longest, replies: heard.replies + 1 };
+                let mut stats = lock(&shared);
+                let longest = stats.longest.max(stats.last.elapsed());
+                *stats = ProbeStats { last: Instant::now(), longest, replies: stats.replies + 1 };
             }
             Ok(())
         });
-        Ok(OutageProbe { stats: heard, _worker: worker })
+        Ok(OutageProbe { stats, _worker: worker })
     }
 
     /// Waits for responses, and returns the longest silence since the previous call.

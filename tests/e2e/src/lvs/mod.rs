@@ -132,9 +132,9 @@ fn becomes<T: PartialEq + Debug>(
     waited.with_context(|| format!("expected {expected:?}, last saw {last:?}"))
 }
 
-/// Asserts that `text` contains all of `words`.
-fn has(text: &str, words: &[&str]) -> Result<()> {
-    let missing = words.iter().find(|word| !text.contains(**word));
+/// Asserts that `text` contains all of `expected`.
+fn has(text: &str, expected: &[&str]) -> Result<()> {
+    let missing = expected.iter().find(|word| !text.contains(**word));
     missing.map_or(Ok(()), |word| Err(anyhow!("no {word:?} in:\n{text}")))
 }
 

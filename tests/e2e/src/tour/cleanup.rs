@@ -37,13 +37,13 @@ struct LoopDevice {
 
 impl LoopDevice {
     /// Makes a host write endlessly to a file system on a device that its daemon serves.
-    fn busy_on(demo: &Demo, machine: &str) -> Result<LoopDevice> {
+    fn busy_on(demo: &Demo, host: &str) -> Result<LoopDevice> {
         let commands = "plinthd; truncate -s 32M /srv/disk; device=$(plinth attach /srv/disk --backend fuse)
             mkfs.ext4 -qF $device; mount $device /mnt
             while dd if=/dev/zero of=/mnt/file bs=64k count=16 oflag=sync; do sleep 0.01; done >/dev/null 2>&1 &
             find /dev -type b";
-        let devices = demo.on(machine, commands).success()?.stdout;
-        ensure!(devices.lines().count() == 1, "{machine} sees disks that are not its own: {devices}");
+        let devices = demo.on(host, commands).success()?.stdout;
+        ensure!(devices.lines().count() == 1, "{host} sees disks that are not its own: {devices}");
         let sys = Path::new("/sys/class/block").join(devices.trim().trim_start_matches("/dev/"));
         let device = LoopDevice { sequence: std::fs::read_to_string(sys.join("diskseq"))?, sys };
         ensure!(device.is_attached(), "{devices} is not a loop device");
@@ -106,18 +106,18 @@ pub fn two_demos_run_concurrently(scratch: &Path) -> Result<()> {
     host.is_clean(&long)
 }
 
-fn refuses(command: TestCommand, code: i32, words: &str) -> Result<()> {
+fn refuses(command: TestCommand, code: i32, expected: &str) -> Result<()> {
     let output = command.output()?;
     ensure!(
-        output.code == Some(code) && output.text().contains(words),
-        "expected exit code {code} and {words:?}: {output:?}"
+        output.code == Some(code) && output.text().contains(expected),
+        "expected exit code {code} and {expected:?}: {output:?}"
     );
     Ok(())
 }
 
 pub fn refusals(scratch: &Path) -> Result<()> {
     let host = UserHost::create(scratch)?;
-    let demo = |words: &str| host.command("plinth").arg("demo").args(words.split(' '));
+    let demo = |args: &str| host.command("plinth").arg("demo").args(args.split(' '));
     refuses(demo("--cluster 1"), 2, "2..=16")?;
     refuses(demo("--print"), 2, "--cluster")?;
     refuses(demo("kill web1"), 20, "no cluster is running in plinth-demo")?;

@@ -52,10 +52,10 @@ impl UserHost {
         let dir = self.dir().canonicalize()?.join(name);
         let mut left = Vec::from_iter(dir.exists().then(|| "its directory".to_owned()));
         // The process that holds a host's namespaces has the host's directory among its arguments, and exits last.
-        let machines = format!("{}/cluster/", dir.display());
+        let cluster_dir = format!("{}/cluster/", dir.display());
         for process in std::fs::read_dir("/proc")?.flatten() {
             let cmdline = std::fs::read(process.path().join("cmdline")).unwrap_or_default();
-            if String::from_utf8_lossy(&cmdline).contains(&machines) {
+            if String::from_utf8_lossy(&cmdline).contains(&cluster_dir) {
                 left.push(format!("process {}", process.file_name().display()));
             }
         }
@@ -152,8 +152,8 @@ impl Demo {
     }
 
     /// Builds a shell command on one of the demo's hosts.
-    pub fn on(&self, machine: &str, command: &str) -> TestCommand {
-        self.verb(&format!("on {machine} sh -ec")).arg(command)
+    pub fn on(&self, host: &str, command: &str) -> TestCommand {
+        self.verb(&format!("on {host} sh -ec")).arg(command)
     }
 
     pub fn status(&self) -> Result<DemoStatus> {

@@ -75,9 +75,8 @@ fn printed(scratch: &Path) -> Result<()> {
     host.command("plinth").args("demo --cluster 3 --print make-san".split(' ')).success()?;
     host.is_clean("plinth-demo")?;
     let demo = Demo::launch(&host, "bare", &["3", "--bare"])?.ready()?;
-    let machines = demo.status()?.hosts;
-    let addresses =
-        machines.iter().map(|machine| format!("{}={}", machine.name.to_uppercase(), machine.address));
+    let hosts = demo.status()?.hosts;
+    let addresses = hosts.iter().map(|info| format!("{}={}", info.name.to_uppercase(), info.address));
     let script = host.command("env").args(addresses).args(["SITE=10.77.2.200", "SOURCE=10.77.2.201"]);
     script.args(["SSH=plinth demo --dir bare on", "sh", "make-san"]).success()?;
     wait_for_responses(&demo, "10.77.2.200", &["web1", "web2", "web3"])?;
@@ -92,11 +91,11 @@ fn two(scratch: &Path) -> Result<()> {
     let status: DemoStatus = demo.status()?;
     ensure!(status.directors == ["web1"] && status.problems.is_empty(), "{status:?}");
     ensure!(status.user == "admin" && status.password.len() == 16, "{status:?}");
-    for machine in &status.hosts {
-        let metrics = demo.user_host.get(&format!("http://{}/metrics", machine.metrics))?;
-        ensure!(metrics.contains("plinth_degraded"), "the metrics of {}: {metrics}", machine.name);
-        let page = demo.user_host.command("curl").args(["-fsSk", &machine.page]).success()?.stdout;
-        ensure!(page.contains("<html"), "the web UI of {}: {page}", machine.name);
+    for host in &status.hosts {
+        let metrics = demo.user_host.get(&format!("http://{}/metrics", host.metrics))?;
+        ensure!(metrics.contains("plinth_degraded"), "the metrics of {}: {metrics}", host.name);
+        let page = demo.user_host.command("curl").args(["-fsSk", &host.page]).success()?.stdout;
+        ensure!(page.contains("<html"), "the web UI of {}: {page}", host.name);
     }
     demo.verb("kill web2").success()?;
     demo.on("web1", "echo alone > /srv/mirror/file; sync /srv/mirror/file").success()?;

@@ -33,8 +33,8 @@ impl WebUiFixture {
     }
 
     /// Runs a command on a host and returns its stdout.
-    pub fn run_on_host(&self, machine: &str, command: &str) -> Result<String> {
-        Ok(self.demo.on(machine, command).success()?.stdout)
+    pub fn run_on_host(&self, host: &str, command: &str) -> Result<String> {
+        Ok(self.demo.on(host, command).success()?.stdout)
     }
 
     pub fn director(&self) -> Result<String> {
@@ -42,8 +42,8 @@ impl WebUiFixture {
     }
 
     /// Loads a host's web UI, and returns whether it asks for a login.
-    pub fn open(&self, machine: &str) -> Result<bool> {
-        let known = self.status.hosts.iter().find(|one| one.name == machine).context("no such machine")?;
+    pub fn open(&self, host: &str) -> Result<bool> {
+        let known = self.status.hosts.iter().find(|one| one.name == host).context("no such machine")?;
         self.browser.window(DESKTOP)?;
         self.browser.prefer("light")?;
         self.browser.open(&known.page)?;
@@ -64,8 +64,8 @@ impl WebUiFixture {
     }
 
     /// Opens a host's web UI as the demo's user, and waits until it reports a healthy cluster.
-    pub fn open_and_log_in(&self, machine: &str) -> Result<()> {
-        if self.open(machine)? {
+    pub fn open_and_log_in(&self, host: &str) -> Result<()> {
+        if self.open(host)? {
             self.log_in(&self.status.user, &self.status.password)?;
         }
         self.wait_until_healthy()
@@ -92,7 +92,7 @@ impl WebUiFixture {
         ensure!(console_errors.is_empty(), "the console has {console_errors:#?}");
         let mut requests = self.browser.requests()?;
         ensure!(!requests.is_empty(), "no request was recorded");
-        requests.retain(|url| !self.status.hosts.iter().any(|machine| url.starts_with(&machine.page)));
+        requests.retain(|url| !self.status.hosts.iter().any(|host| url.starts_with(&host.page)));
         ensure!(requests.is_empty(), "the page requested foreign URLs: {requests:#?}");
         Ok(())
     }

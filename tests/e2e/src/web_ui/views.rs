@@ -45,9 +45,9 @@ pub fn sections(fixture: &WebUiFixture) -> Result<()> {
     );
     browser.wait_for_text(".tiles > div", &["Quorum quorate", &votes])?;
     browser.wait_for_text(".tiles > div", &["Can still lose 1 node"])?;
-    for machine in &fixture.status.hosts {
-        let state = if machine.name == "san1" { " up " } else { " member " };
-        browser.wait_for_text(HOST_ROWS, &[&machine.name, state, env!("CARGO_PKG_VERSION")])?;
+    for host in &fixture.status.hosts {
+        let state = if host.name == "san1" { " up " } else { " member " };
+        browser.wait_for_text(HOST_ROWS, &[&host.name, state, env!("CARGO_PKG_VERSION")])?;
     }
 
     let director = fixture.director()?;

@@ -37,12 +37,12 @@ pub fn run(ceph: &Ceph, programs: &Programs) -> Result<()> {
 }
 
 impl RbdFixture<'_> {
-    fn rbd(&self, words: &str) -> Result<String> {
-        Ok(self.ceph.tool("rbd")?.args(["-p", POOL]).args(words.split(' ')).success()?.stdout)
+    fn rbd(&self, args: &str) -> Result<String> {
+        Ok(self.ceph.tool("rbd")?.args(["-p", POOL]).args(args.split(' ')).success()?.stdout)
     }
 
-    fn lun_command(&self, lun: &str, words: &[&str]) -> Result<Output> {
-        self.target.admin_output(&[&["-m", "logicalunit", "-t", "1", "-l", lun], words].concat())
+    fn lun_command(&self, lun: &str, args: &[&str]) -> Result<Output> {
+        self.target.admin_output(&[&["-m", "logicalunit", "-t", "1", "-l", lun], args].concat())
     }
 
     fn new_lun(&self, lun: &str, image: &str, more: &str) -> Result<Output> {
@@ -69,10 +69,10 @@ impl RbdFixture<'_> {
         self.ceph.network().run("qemu-io").args(read).arg(self.ceph.name("one")).success().map(drop)
     }
 
-    fn wait_for_show_output(&self, words: &str, times: usize) -> Result<()> {
-        until(WAIT_TIMEOUT, words, || {
+    fn wait_for_show_output(&self, expected: &str, times: usize) -> Result<()> {
+        until(WAIT_TIMEOUT, expected, || {
             let shown = self.target.admin_output(&["-m", "target", "-o", "show"])?.stdout;
-            Ok((shown.matches(words).count() >= times).then_some(()))
+            Ok((shown.matches(expected).count() >= times).then_some(()))
         })
     }
 
@@ -104,9 +104,9 @@ impl RbdFixture<'_> {
             ("disks/one", ";colour=red", "unknown option `colour`"),
             ("disks/cached", "", "rbd_cache is set on the image or its pool"),
         ];
-        for (image, more, words) in invalid {
+        for (image, more, expected) in invalid {
             let result = self.new_lun("3", image, more)?;
-            ensure!(!result.ok() && result.text().contains(words), "{image}{more}: {}", result.text());
+            ensure!(!result.ok() && result.text().contains(expected), "{image}{more}: {}", result.text());
         }
         Ok(())
     }

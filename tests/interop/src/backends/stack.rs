@@ -58,8 +58,8 @@ fn attach(node: &Node, name: &str) -> Result<PathBuf> {
     Ok(node.plinth(&["attach", name])?.success()?.stdout.trim().into())
 }
 
-fn dd(words: &[String]) -> Result<()> {
-    TestCommand::new("dd").arg("bs=1M").args(words).limit(WAIT_TIMEOUT).success().map(drop)
+fn dd(args: &[String]) -> Result<()> {
+    TestCommand::new("dd").arg("bs=1M").args(args).limit(WAIT_TIMEOUT).success().map(drop)
 }
 
 impl<'a> StackFixture<'a> {
@@ -92,7 +92,7 @@ impl<'a> StackFixture<'a> {
         write_file(&self.node.root().join("etc/drbd.conf"), &resource)?;
         ["create-md r0", "up r0", "primary --force r0"]
             .iter()
-            .try_for_each(|words| self.run(&format!("drbdadm {words}")).map(drop))?;
+            .try_for_each(|args| self.run(&format!("drbdadm {args}")).map(drop))?;
         self.run(&format!("pvcreate {}", names[2]))?;
         self.run(&format!("vgcreate far {}", names[2]))?;
         self.run("lvcreate -L 16M -n one far")?;
@@ -107,8 +107,8 @@ impl<'a> StackFixture<'a> {
     }
 
     /// Runs a `plinth` command, which must succeed.
-    fn run(&self, words: &str) -> Result<String> {
-        Ok(self.node.plinth(&words.split(' ').collect::<Vec<_>>())?.success()?.stdout)
+    fn run(&self, command: &str) -> Result<String> {
+        Ok(self.node.plinth(&command.split(' ').collect::<Vec<_>>())?.success()?.stdout)
     }
 
     pub fn logs(&self) -> String {
@@ -299,10 +299,10 @@ impl<'a> StackFixture<'a> {
         self.client.logout(IQN, "127.0.0.1:3260")?;
         let (detach, remove) =
             (format!("detach {}", self.fronts[3].name), format!("remote remove {}", next.name));
-        for words in
+        for command in
             ["tgt-admin --force --delete ALL", "drbdadm down r0", "vgchange -an far", &detach, &remove]
         {
-            self.run(words)?;
+            self.run(command)?;
         }
         let left = || self.run("remote list --json");
         until(WAIT_TIMEOUT, "all remote disks are closed", || Ok((left()?.trim() == "[]").then_some(())))

@@ -243,13 +243,13 @@ pub struct ResourcePair<'a> {
 
 impl ResourcePair<'_> {
     /// Runs `drbdadm WORDS RESOURCE` on the Plinth node.
-    pub fn plinth_drbdadm(&self, words: &str) -> Result<String> {
-        self.rig.plinth_drbdadm(&format!("{words} {}", self.name))
+    pub fn plinth_drbdadm(&self, args: &str) -> Result<String> {
+        self.rig.plinth_drbdadm(&format!("{args} {}", self.name))
     }
 
     /// Runs `drbdadm WORDS RESOURCE` in the guest.
-    pub fn peer(&self, words: &str) -> Result<String> {
-        self.rig.peer(&format!("drbdadm {words} {}", self.name))
+    pub fn peer(&self, args: &str) -> Result<String> {
+        self.rig.peer(&format!("drbdadm {args} {}", self.name))
     }
 
     /// The device in the guest.

@@ -66,12 +66,12 @@ pub fn replica() -> Result<()> {
     for host in HOSTS {
         let (own, disk) = (dir.path().join(host.0.to_string()), dir.path().join(format!("{}.img", host.0)));
         sparse_file(&disk, 8 << 20)?;
-        for words in [&["create-md"][..], &["set-gi", "123456789ABCDEF0:0:0:0:1:1"]] {
+        for args in [&["create-md"][..], &["set-gi", "123456789ABCDEF0:0:0:0:1:1"]] {
             let meta = TestCommand::new(our_binary()?)
                 .args(["drbdmeta", "--force", "43", "v08"])
                 .arg(&disk)
                 .arg("internal");
-            meta.args(words).env("PLINTH_ROOT", own.join("root")).success()?;
+            meta.args(args).env("PLINTH_ROOT", own.join("root")).success()?;
         }
         let (name, text) = sample!("drbd.conf");
         let text = placed(text).replace("/srv/r0.img", &disk.to_string_lossy());

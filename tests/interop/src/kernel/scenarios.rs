@@ -161,8 +161,8 @@ impl ScenarioEnv {
 
 /// Builds the attach crate's tests and returns the executable's path.
 fn attach_tests() -> Result<PathBuf> {
-    let words = ["test", "--no-run", "--workspace", "--test", "attach", "--message-format", "json"];
-    let built = TestCommand::new("cargo").args(words).limit(Duration::from_secs(900)).success()?;
+    let args = ["test", "--no-run", "--workspace", "--test", "attach", "--message-format", "json"];
+    let built = TestCommand::new("cargo").args(args).limit(Duration::from_secs(900)).success()?;
     let path = built.stdout.lines().find_map(|line| {
         let (_, rest) = line.split_once("\"executable\":\"")?;
         Some(PathBuf::from(rest.split_once('"')?.0))

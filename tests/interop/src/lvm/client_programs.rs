@@ -265,16 +265,16 @@ fn run_and_check(rig: &LvmFixture, node: &Node, line: &str, expected: &[&str]) -
     let is_usual =
         |line: &str| line.contains("not zeroed") || line.contains("TEST MODE") || line.contains("Sum of all");
     ensure!(is_refused || result.stderr.lines().all(is_usual), "unexpected warnings: {}", result.stderr);
-    for (number, words) in expected.iter().enumerate() {
-        let words = with_devices(words.trim_start_matches('!'));
+    for (number, phrase) in expected.iter().enumerate() {
+        let phrase = with_devices(phrase.trim_start_matches('!'));
         let text = if is_refused { &result.stderr } else { &result.stdout };
         // If the first expected string is indented like a report line, it must be at the start of the output.
-        let is_found = if number == 0 && words.starts_with("  ") {
-            text.starts_with(&words)
+        let is_found = if number == 0 && phrase.starts_with("  ") {
+            text.starts_with(&phrase)
         } else {
-            text.contains(&words)
+            text.contains(&phrase)
         };
-        ensure!(is_found, "expected {words:?}:\n{text}");
+        ensure!(is_found, "expected {phrase:?}:\n{text}");
     }
     ensure!(!expected.is_empty() || result.stdout.is_empty(), "expected no output:\n{}", result.stdout);
     Ok(())

@@ -39,9 +39,9 @@ pub fn register(round: &mut CaseGroup<'_, '_>) {
 }
 
 /// Runs a Plinth command with the rig's settings.
-pub fn run_plinth(rig: &LvmFixture, binary: &Path, words: &[String]) -> Result<Output> {
+pub fn run_plinth(rig: &LvmFixture, binary: &Path, args: &[String]) -> Result<Output> {
     let run =
-        TestCommand::new(binary).args(words).env("LVM_SYSTEM_DIR", rig.dir()).env("PLINTH_ROOT", rig.dir());
+        TestCommand::new(binary).args(args).env("LVM_SYSTEM_DIR", rig.dir()).env("PLINTH_ROOT", rig.dir());
     run.env("TZ", "UTC").output()
 }
 
@@ -77,13 +77,13 @@ fn normalize_output(rig: &LvmFixture, text: &str) -> String {
     for (at, path) in devices {
         text = text.replace(path, &format!("/dev/P{at}"));
     }
-    let is_kernel = |line: &&str| !NO_DM_MESSAGES.iter().any(|words| line.contains(words));
-    let words = |line: &str| {
+    let is_kernel = |line: &&str| !NO_DM_MESSAGES.iter().any(|message| line.contains(message));
+    let normalize_line = |line: &str| {
         let is_uuid = |word: &str| word.len() == 38 && word.split('-').count() == 7;
         let word = |word: &str| if is_uuid(word) { "UUID".to_owned() } else { word.to_owned() };
         line.split_whitespace().map(word).collect::<Vec<_>>().join(" ")
     };
-    text.lines().filter(is_kernel).map(words).collect::<Vec<_>>().join("\n")
+    text.lines().filter(is_kernel).map(normalize_line).collect::<Vec<_>>().join("\n")
 }
 
 fn normalized(rig: &LvmFixture, output: &Output) -> (Option<i32>, String, String) {
@@ -136,7 +136,7 @@ fn reports(lines: &str) -> Result<()> {
         let plinth = run_plinth(&rig, &binary, &without_kernel(&rig, line))?;
         // Compare exactly, including the column widths.
         let comparable = |output: &Output| {
-            let is_kernel = |line: &&str| !NO_DM_MESSAGES.iter().any(|words| line.contains(words));
+            let is_kernel = |line: &&str| !NO_DM_MESSAGES.iter().any(|message| line.contains(message));
             (
                 output.code,
                 output.stdout.clone(),

@@ -219,21 +219,21 @@ impl ArgumentPicker<'_> {
 
     /// Chooses the PVs for new extents, often none to allow any PV.
     fn choose_pvs(&mut self, group: &str) -> String {
-        let mut places = String::new();
+        let mut pvs = String::new();
         if self.below(3) == 0 {
             for _ in 0..=self.below(2) {
                 let device = self.device(Some(group));
-                if places.contains(&device) {
+                if pvs.contains(&device) {
                     continue;
                 }
-                places += &format!(" {device}");
+                pvs += &format!(" {device}");
                 if self.below(4) == 0 {
                     let start = self.below(8);
-                    places += &format!(":{start}-{}", start + self.below(8));
+                    pvs += &format!(":{start}-{}", start + self.below(8));
                 }
             }
         }
-        places
+        pvs
     }
 
     fn policy(&mut self) -> &'static str {
@@ -278,8 +278,8 @@ impl ArgumentPicker<'_> {
             " --setautoactivation n",
             " -r 64",
         ]);
-        let places = if kind.contains("type") { String::new() } else { self.choose_pvs(&group) };
-        format!("lvcreate -y -an -Zn -Wn -n {name} {size}{kind}{policy}{more} {group}{places}")
+        let pvs = if kind.contains("type") { String::new() } else { self.choose_pvs(&group) };
+        format!("lvcreate -y -an -Zn -Wn -n {name} {size}{kind}{policy}{more} {group}{pvs}")
     }
 
     fn resize(&mut self) -> String {

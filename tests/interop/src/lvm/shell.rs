@@ -113,20 +113,20 @@ fn read(lines: &[String]) -> LvmOutput {
     let title = report.iter().position(|line| line.trim().starts_with("===")).map_or(0, |line| line + 1);
     let is_warning = |line: &&String| line.contains("WARNING") || line.contains("unrecognized option");
     let rows = report[title..].iter().filter(|row| !row.trim().is_empty()).cloned().collect();
-    let trouble = report.iter().filter(is_warning).cloned().collect();
-    let mut printed = LvmOutput { diagnostics: trouble, rows, ..LvmOutput::default() };
+    let diagnostics = report.iter().filter(is_warning).cloned().collect();
+    let mut printed = LvmOutput { diagnostics, rows, ..LvmOutput::default() };
     for row in log.iter().skip(3) {
         let mut words = row.trim().splitn(2, ' ');
         let (kind, rest) = (words.next().unwrap_or_default(), words.next().unwrap_or_default().trim());
-        let (code, words) = rest.split_once(' ').unwrap_or((rest, ""));
+        let (code, message) = rest.split_once(' ').unwrap_or((rest, ""));
         match kind {
             "status" => printed.code = code.parse().map_or(5, |code: i32| if code == 1 { 0 } else { code }),
             "print" => {}
             _ if IGNORED_WARNINGS.iter().any(|usual| row.contains(usual)) => {}
-            _ => printed.diagnostics.push(words.trim().to_owned()),
+            _ => printed.diagnostics.push(message.trim().to_owned()),
         }
     }
-    if printed.diagnostics.iter().any(|words| words.starts_with("Error during parsing")) {
+    if printed.diagnostics.iter().any(|message| message.starts_with("Error during parsing")) {
         // After a parse error, the logged codes belong to the previous command.
         printed.code = 3;
     }

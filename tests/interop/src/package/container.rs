@@ -48,9 +48,9 @@ impl Container {
         fs::create_dir(&context)?;
         fs::write(context.join("Containerfile"), CONTAINERFILE)?;
         fs::hard_link(job.join("first.deb"), context.join("plinth_1.deb"))?;
-        let words =
+        let args =
             ["build", "--pull-never", "--format=docker", "--build-arg=BASE=localhost/base", "--tag=plinth"];
-        self.buildah().args(words).arg(context).success()?;
+        self.buildah().args(args).arg(context).success()?;
         let image = self.buildah().args(["inspect", "--type=image", "plinth"]).success()?.stdout;
         let image: Value = serde_json::from_str(&image)?;
         self.entrypoint = serde_json::from_value(image["OCIv1"]["config"]["Entrypoint"].clone())?;

@@ -34,9 +34,9 @@ fn cached(kind: &str, make: fn(&Path, &str, &str) -> Result<()>) -> Result<PathB
 pub fn bootable_system() -> Result<PathBuf> {
     cached("whole", |root, archive, release| {
         apt::require(&[("debootstrap", "debootstrap")])?;
-        let words = ["--variant=minbase", &format!("--include={FULL_SYSTEM_PACKAGES}"), release];
+        let args = ["--variant=minbase", &format!("--include={FULL_SYSTEM_PACKAGES}"), release];
         TestCommand::online("debootstrap")
-            .args(words)
+            .args(args)
             .arg(root)
             .arg(archive)
             .limit(BOOTSTRAP_TIMEOUT)
@@ -94,9 +94,9 @@ fn archive() -> Result<(String, String)> {
     let release = release
         .context("/etc/os-release has no VERSION_CODENAME; this round needs Debian")?
         .trim_matches('"');
-    let words = ["indextargets", "--format", "$(REPO_URI) $(RELEASE)", "Created-By: Packages"];
+    let args = ["indextargets", "--format", "$(REPO_URI) $(RELEASE)", "Created-By: Packages"];
     let find_uri = || -> Result<Option<String>> {
-        let listed = TestCommand::new("apt-get").args(words).success()?.stdout;
+        let listed = TestCommand::new("apt-get").args(args).success()?.stdout;
         let find =
             |l: &str| l.split_once(' ').filter(|(_, name)| *name == release).map(|(uri, _)| uri.to_owned());
         Ok(listed.lines().find_map(find))

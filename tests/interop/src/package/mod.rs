@@ -79,9 +79,9 @@ fn pack(dir: &Path, job: &Path) -> Result<()> {
     let program = dir.join("plinth");
     TestCommand::new("strip").arg("-o").arg(&program).arg(our_binary()?).limit(STEP_TIMEOUT).success()?;
     let make = |name: &str, revision: &str| -> Result<()> {
-        let words = ["--format", "deb,rpm", "--plain", "--revision", revision, "--program"];
+        let args = ["--format", "deb,rpm", "--plain", "--revision", revision, "--program"];
         let made = TestCommand::new(&packer)
-            .args(words)
+            .args(args)
             .arg(&program)
             .arg("--out")
             .arg(job)

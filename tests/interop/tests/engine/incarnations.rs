@@ -47,8 +47,8 @@ fn raw_command_returns_status_and_validates_lun_and_length() {
     let rig = EngineFixture::new(1);
     let sid = rig.initiator.login(&rig.connect(0)).unwrap();
     let limit = Duration::from_secs(20);
-    let send = |lun, cdb, room| {
-        rig.initiator.command(sid, lun, RawCommand { cdb, out: Vec::new(), data_in_len: room, limit })
+    let send = |lun, cdb, data_in_len| {
+        rig.initiator.command(sid, lun, RawCommand { cdb, out: Vec::new(), data_in_len, limit })
     };
     let reply = send(1, cdb::inquiry(None, 96), 96).unwrap();
     assert!(reply.status == Status::Good && reply.data.len() >= 36, "{reply:?}");

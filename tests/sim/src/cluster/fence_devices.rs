@@ -157,9 +157,9 @@ impl ClusterSim {
         let limit = u64::try_from(run.limit.as_nanos()).unwrap_or(u64::MAX);
         let fakes_success = self.mutation == Some(Mutation::TimeoutIsSuccess);
         let (incarnation, id) = (self.hosts[&by].incarnation, run.id);
-        let answer = |result| ClusterEvent::FenceReply { node: by, incarnation, id, result };
+        let reply = |result| ClusterEvent::FenceReply { node: by, incarnation, id, result };
         match condition {
-            DeviceCondition::Hung if fakes_success => self.push(after, answer(Ok(()))),
+            DeviceCondition::Hung if fakes_success => self.push(after, reply(Ok(()))),
             DeviceCondition::Working => {
                 self.push(
                     after,
@@ -172,25 +172,28 @@ impl ClusterSim {
                     ClusterEvent::Effect { by, incarnation, run: run.clone(), reply_delay: limit },
                 );
             }
-            DeviceCondition::Fails => self.push(after, answer(Err("no route to host".to_owned()))),
+            DeviceCondition::Fails => self.push(after, reply(Err("no route to host".to_owned()))),
             DeviceCondition::Hung => {}
         }
     }
 
     /// A device performs the requested action, and replies later.
-    pub(super) fn affect(&mut self, by: NodeId, incarnation: u64, run: &FenceRun, answer: u64) {
+    pub(super) fn affect(&mut self, by: NodeId, incarnation: u64, run: &FenceRun, reply_delay: u64) {
         let (id, node) = (run.id, run.node);
         let storage = run.device == STORAGE;
         if storage && self.devices.refuses(&run.by) {
             let result = Err("the requesting node is itself fenced".to_owned());
-            self.push(answer, ClusterEvent::FenceReply { node: by, incarnation, id, result });
+            self.push(reply_delay, ClusterEvent::FenceReply { node: by, incarnation, id, result });
             // The refusal tells the node that its peer continues, as a refused write would. The engine reports it after the
             // reply.
-            self.push(answer + 1, ClusterEvent::Refused { node: by, incarnation, fenced: run.by.clone() });
+            self.push(
+                reply_delay + 1,
+                ClusterEvent::Refused { node: by, incarnation, fenced: run.by.clone() },
+            );
             return;
         }
         if !storage && self.mutation == Some(Mutation::FalsePowerOff) {
-            self.push(answer, ClusterEvent::FenceReply { node: by, incarnation, id, result: Ok(()) });
+            self.push(reply_delay, ClusterEvent::FenceReply { node: by, incarnation, id, result: Ok(()) });
             return;
         }
         let on = matches!(run.verb, DeviceAction::On);
@@ -200,7 +203,7 @@ impl ClusterSim {
             self.devices.busy.get(&node).filter(|_| drains).map_or(0, |&b| b.saturating_sub(self.now()));
         let rest = if storage { 0 } else { POWER_REPLY_DELAY };
         self.push(
-            answer.max(busy).max(rest),
+            reply_delay.max(busy).max(rest),
             ClusterEvent::FenceReply { node: by, incarnation, id, result: Ok(()) },
         );
         if run.verb == DeviceAction::Status {

@@ -108,11 +108,11 @@ macro_rules! wrong {
 }
 
 macro_rules! mutations {
-    ($($test:ident: $side:ident $mutation:ident in $scenario:literal says $says:literal;)*) => {
+    ($($test:ident: $side:ident $mutation:ident in $scenario:literal says $expected:literal;)*) => {
         $(
             #[test]
             fn $test() {
-                assert_detected($scenario, wrong!($side $mutation), $says);
+                assert_detected($scenario, wrong!($side $mutation), $expected);
             }
         )*
 

@@ -255,7 +255,7 @@ impl ScriptedTarget {
         self.poll();
         let at = self.actions.iter().position(|a| matches!(a, SessionAction::Down { .. }));
         match at.map(|at| self.actions.remove(at)) {
-            Some(SessionAction::Down { reason: why }) => why,
+            Some(SessionAction::Down { reason }) => reason,
             _ => panic!("the session is still up: {:?}", self.actions),
         }
     }

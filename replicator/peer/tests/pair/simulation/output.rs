@@ -47,10 +47,10 @@ impl PairSimulation {
             Told::AdminResult(Err(reason)) if self.plan.has_accidents() => {
                 say!(self, "{node} rejects the action: {reason:?}");
             }
-            Told::AdminResult(answer) => assert_eq!(answer, Ok(()), "{:?}", self.plan),
+            Told::AdminResult(result) => assert_eq!(result, Ok(()), "{:?}", self.plan),
             Told::PeerRestarting => say!(self, "{node}'s peer is restarting"),
-            Told::DisconnectResult(answer) => {
-                say!(self, "{node} has the reply to its disconnect request: {answer:?}");
+            Told::DisconnectResult(result) => {
+                say!(self, "{node} has the reply to its disconnect request: {result:?}");
             }
             Told::DiskFailed => {
                 self.has_failed[node] = true;
@@ -127,10 +127,10 @@ impl PairSimulation {
 /// DRBD replies to all resync and verify requests with the same block ID, whatever ID the request had.
 fn is_named_as_drbd_wants(packet: &DataPacket) -> bool {
     match packet {
-        DataPacket::RsDataRequest(asked)
-        | DataPacket::RsThinReq(asked)
-        | DataPacket::CsumRsRequest(asked)
-        | DataPacket::OvRequest(asked) => asked.id == BlockId::SYNCER,
+        DataPacket::RsDataRequest(request)
+        | DataPacket::RsThinReq(request)
+        | DataPacket::CsumRsRequest(request)
+        | DataPacket::OvRequest(request) => request.id == BlockId::SYNCER,
         _ => true,
     }
 }

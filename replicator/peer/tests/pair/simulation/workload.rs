@@ -35,13 +35,13 @@ impl PairSimulation {
         let first = self.random.below(blocks().end);
         let count = 1 + self.random.below(BLOCKS_PER_EXTENT - first % BLOCKS_PER_EXTENT);
         let value = self.clock;
-        let (mut request, asked) = self.request(first, count, value);
-        say!(self, "{node} submits {value}: {asked:?}");
+        let (mut request, user_request) = self.request(first, count, value);
+        say!(self, "{node} submits {value}: {user_request:?}");
         request.push_frame(self.users.clone(), value);
-        self.pending_requests.insert(value, (node, asked.clone()));
+        self.pending_requests.insert(value, (node, user_request.clone()));
         let now = self.time.now();
         self.nodes[node].call(now, |r, cx| r.submit(cx, 0, request));
-        if let UserRequest::Write { blocks, value } = asked
+        if let UserRequest::Write { blocks, value } = user_request
             && self.does(Mutation::CompleteEarly)
         {
             self.record_write(node, &blocks, value, false);
@@ -110,11 +110,11 @@ impl PairSimulation {
     fn finished(&mut self, node: usize, name: u64, request: &Request) {
         self.clock += 1;
         let now = self.clock;
-        let Some((_, asked)) = self.pending_requests.remove(&name) else {
+        let Some((_, user_request)) = self.pending_requests.remove(&name) else {
             panic!("{request:?} had already completed")
         };
         say!(self, "{node} completes request {name}");
-        match asked {
+        match user_request {
             UserRequest::Flush { started_at: begin } => {
                 assert_eq!(request.op, Op::Flush);
                 self.registers.values_mut().for_each(|register| register.record_flush(begin));

@@ -51,8 +51,8 @@ impl<'a> PacemakerCluster<'a> {
         &self.hosts[usize::from(id) - 1]
     }
 
-    fn command_output(&self, id: u8, words: &[&str]) -> Result<String> {
-        Ok(self.host(id).command(words)?.output()?.text())
+    fn command_output(&self, id: u8, argv: &[&str]) -> Result<String> {
+        Ok(self.host(id).command(argv)?.output()?.text())
     }
 
     /// Returns the state of a node's Pacemaker controller.

@@ -29,10 +29,10 @@ impl<'a> AgentHost<'a> {
         AgentHost { star, host, agents: Agents::new(&Root::new("/nonexistent"), Vec::new()) }
     }
 
-    fn ip(&self, words: &str) -> Result<String> {
+    fn ip(&self, args: &str) -> Result<String> {
         Ok(TestCommand::new("ip")
             .args(["-n", &self.star.namespace(self.host)])
-            .args(words.split(' '))
+            .args(args.split(' '))
             .success()?
             .stdout)
     }
@@ -214,7 +214,7 @@ fn many_addresses(world: &ClusterEnv, one: &AgentHost<'_>) -> Result<()> {
 }
 
 fn invalid_parameters(one: &AgentHost<'_>) -> Result<()> {
-    for (ip, extra_parameters, code, words) in [
+    for (ip, extra_parameters, code, expected) in [
         ("10.81.0.1", "", OcfCode::InvalidParameter, "no interface is in the subnet"),
         (SERVICE_ADDRESSES[0], "nic=eth7", OcfCode::InvalidParameter, "interface eth7 does not exist"),
         (SERVICE_ADDRESSES[0], "cidr_netmask=255.0.255.0", OcfCode::NotConfigured, "prefix"),
@@ -224,7 +224,7 @@ fn invalid_parameters(one: &AgentHost<'_>) -> Result<()> {
         (SERVICE_ADDRESSES[0], "iflabel=muchtoolongforit", OcfCode::NotConfigured, "15 bytes"),
     ] {
         let reason = one.run_expecting(Start, ip, extra_parameters, code)?;
-        ensure!(reason.contains(words) && !one.has(ip)?, "{extra_parameters}: {reason}");
+        ensure!(reason.contains(expected) && !one.has(ip)?, "{extra_parameters}: {reason}");
         one.run_ok(Stop, ip, extra_parameters)?;
     }
     Ok(())

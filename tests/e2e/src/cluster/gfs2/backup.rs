@@ -60,9 +60,9 @@ impl SyncedFileCounts {
     /// Runs `work` while all nodes write.
     fn during<T>(&self, shared: &Gfs2Cluster<'_>, work: impl FnOnce() -> Result<T>) -> Result<T> {
         std::thread::scope(|scope| {
-            let places = shared.mount_points().into_iter().enumerate();
+            let mount_points = shared.mount_points().into_iter().enumerate();
             let threads: Vec<_> =
-                places.map(|(node, at)| scope.spawn(move || self.write(node, &at))).collect();
+                mount_points.map(|(node, at)| scope.spawn(move || self.write(node, &at))).collect();
             let result = work();
             self.stop.store(true, SeqCst);
             threads

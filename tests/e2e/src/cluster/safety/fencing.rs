@@ -25,9 +25,9 @@ fn fence_live_member(world: &ClusterEnv) -> Result<()> {
         cluster.member(survivor).ok(&format!("fence_node web{victim}"))?;
         cluster.settles(&[survivor]).with_context(|| format!("after fencing web{victim}"))?;
         ensure!(!cluster.member_mut(victim).node.is_running(), "web{victim} still runs");
-        let asked = cluster.fence_requests()?;
-        let offs = asked.iter().filter(|action| **action == format!("off web{victim}")).count();
-        ensure!(offs == 1, "web{victim} was not turned off exactly once: {asked:?}");
+        let requests = cluster.fence_requests()?;
+        let offs = requests.iter().filter(|action| **action == format!("off web{victim}")).count();
+        ensure!(offs == 1, "web{victim} was not turned off exactly once: {requests:?}");
         cluster.launch(victim)?;
         cluster.settles(&[1, 2])?;
     }

@@ -108,9 +108,9 @@ impl<'a> SimulatedHosts<'a> {
     /// Boots a host without starting any units.
     pub fn boot(&self, host: Host) -> Result<()> {
         ensure!(!self.running().contains_key(&host), "{} is already powered on", name(host));
-        let (home, star) = (self.log_directory(host), &self.env.star);
-        let (log, pid_file) = (home.join("boot.log"), home.join("init"));
-        std::fs::create_dir_all(&home)?;
+        let (log_dir, star) = (self.log_directory(host), &self.env.star);
+        let (log, pid_file) = (log_dir.join("boot.log"), log_dir.join("init"));
+        std::fs::create_dir_all(&log_dir)?;
         std::fs::write(&pid_file, "")?;
         star.renew(host)?;
         let mut outside = TestCommand::new("flock")
@@ -118,7 +118,7 @@ impl<'a> SimulatedHosts<'a> {
             .arg(self.dir.join("power").join(name(host) + ".lock"))
             .args(["nsenter", &format!("--net=/run/netns/{}", star.namespace(host))])
             .args(["unshare", "--mount", "--uts", "--ipc", "--pid", "--kill-child", "sh"])
-            .args([source("tests/e2e/src/cluster/tutorials/machine/boot"), home, name(host).into()])
+            .args([source("tests/e2e/src/cluster/tutorials/machine/boot"), log_dir, name(host).into()])
             .args([our_binary()?.canonicalize()?, source("packaging/systemd")])
             .env("PATH", PATH)
             .background(&log)?;

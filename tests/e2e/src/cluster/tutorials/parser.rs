@@ -66,18 +66,18 @@ fn steps(page: &str, title: &str) -> Result<Vec<TutorialStep>> {
 
 /// Whether `output` matches the page, ignoring spacing and empty lines. `...` matches any text within a line, or any lines if it
 /// stands alone.
-pub fn output_matches(answer: &[String], output: &str) -> bool {
+pub fn output_matches(expected: &[String], output: &str) -> bool {
     fn normalize_lines<'a>(lines: impl Iterator<Item = &'a str>) -> Vec<String> {
         lines
             .map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "))
             .filter(|line| !line.is_empty())
             .collect()
     }
-    lines_match(&normalize_lines(answer.iter().map(String::as_str)), &normalize_lines(output.lines()))
+    lines_match(&normalize_lines(expected.iter().map(String::as_str)), &normalize_lines(output.lines()))
 }
 
-fn lines_match(answer: &[String], output: &[String]) -> bool {
-    match answer {
+fn lines_match(expected: &[String], output: &[String]) -> bool {
+    match expected {
         [] => output.is_empty(),
         [any, rest @ ..] if any == "..." => (0..=output.len()).any(|n| lines_match(rest, &output[n..])),
         [line, rest @ ..] => {
@@ -114,15 +114,15 @@ mod tests {
 
     #[test]
     fn output_may_differ_only_at_ellipses() {
-        let answer = ["Nodes:  2", "...", "Id ... of ..."].map(String::from);
+        let expected = ["Nodes:  2", "...", "Id ... of ..."].map(String::from);
         assert!(
-            output_matches(&answer, "Nodes: 2\n\nId 7 of 9\n")
-                && output_matches(&answer, " Nodes: 2\nx\ny\nId 1 of 2")
+            output_matches(&expected, "Nodes: 2\n\nId 7 of 9\n")
+                && output_matches(&expected, " Nodes: 2\nx\ny\nId 1 of 2")
         );
         for other in
             ["Nodes: 21\nId 7 of 9", "x\nNodes: 2\nId 7 of 9", "Nodes: 2\nId 7 of 9\nx", "Nodes: 2", ""]
         {
-            assert!(!output_matches(&answer, other), "{other}");
+            assert!(!output_matches(&expected, other), "{other}");
         }
         assert!(output_matches(&[], "\n") && !output_matches(&[], "a warning"));
     }

@@ -122,9 +122,9 @@ impl ReplicaSim {
         let own = &mut self.nodes[node];
         let local = own.clock.local(now);
         own.disk.clear_all();
-        let machine = SimReplica::start(own.disk.clone(), config(), self.random.next_u64(), local);
+        let state_machine = SimReplica::start(own.disk.clone(), config(), self.random.next_u64(), local);
         let mut live = RunningReplica {
-            state_machine: machine,
+            state_machine,
             guard: ResourceGuard::default(),
             arbiter: ReplicaArbiter::default(),
             connection: None,

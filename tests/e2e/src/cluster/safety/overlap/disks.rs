@@ -142,7 +142,8 @@ impl DataDisk {
             server
                 .add(connection, false, |_, _| Ok::<_, std::io::Error>(Rc::new(served) as Rc<dyn FileSystem>))
         };
-        let handler = server.install(DEFAULT_TIMEOUT, |context, lane| Ok(FuseServer::new(context, lane)))?;
+        let handler = server
+            .install(DEFAULT_TIMEOUT, |context, token_range| Ok(FuseServer::new(context, token_range)))?;
         handler.call(DEFAULT_TIMEOUT, add).map_err(|error| anyhow!("{error}"))??;
         File::create(path)?;
         move_mount(&*mounted.root, "", CWD, path, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?;
