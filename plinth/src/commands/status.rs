@@ -128,7 +128,8 @@ fn show(s: &DaemonStatus) -> String {
         format!("{} is {} ({backend}{notes})", a.path.display(), a.name)
     });
     for (name, lines) in &s.sections {
-        section(&mut text, name, lines, Clone::clone);
+        // "Page" is a released JSON key.
+        section(&mut text, if name == "Page" { "Web UI" } else { name }, lines, Clone::clone);
     }
     section(&mut text, "Problems", &s.degraded, Clone::clone);
     text

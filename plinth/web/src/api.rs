@@ -170,6 +170,7 @@ data! {
         pub expected_votes: u32,
         pub quorum_votes: u32,
         /// How many more nodes, whichever they are, can fail simultaneously without losing quorum.
+        #[serde(rename = "may_lose")]
         pub tolerated_failures: Option<u32>,
         /// The epoch of the current view.
         pub generation: u64,
@@ -210,6 +211,7 @@ data! {
         /// The URL of its web UI.
         pub page: Option<String>,
         /// The effect that its failure would have on quorum.
+        #[serde(rename = "if_lost")]
         pub failure_effect: Option<String>,
         pub id: Option<u32>,
         pub votes: Option<u32>,
@@ -232,6 +234,7 @@ data! {
         pub frozen: bool,
         pub changed_ms: Option<u64>,
         /// Each node, and whether the service may run there.
+        #[serde(rename = "places")]
         pub placements: Vec<Placement>,
         /// How long the service is unavailable if its node fails.
         pub failover_ms: Option<u64>,
