@@ -1,5 +1,7 @@
-//! The requests that the commands send to the node daemon. The daemon reports the path of a data socket, and replies with its
-//! warnings after it has cleaned up.
+//! The requests that the commands send to the node daemon. For each request, the daemon reports the path of a data socket. It
+//! replies with its warnings after it has cleaned up.
+//!
+//! The diagram shows the traffic on the data socket. `─▶` points from the command to the daemon.
 //!
 //! ```text
 //!   BACKUP                                               RESTORE
@@ -23,6 +25,7 @@ control::operations! {
     Restore = "volumes.restore": RestoreRequest => Vec<String>;
 }
 
+/// The byte with which each side tells the other to continue with the next step.
 pub(crate) const PROCEED_BYTE: u8 = b'.';
 /// The size of each read and write.
 pub(crate) const IO_CHUNK_BYTES: usize = 1 << 20;
@@ -50,17 +53,18 @@ impl FromStr for VolumeName {
 
     /// Parses `VG/LV`, `/dev/VG/LV` or `/dev/mapper/VG-LV`.
     fn from_str(text: &str) -> Result<VolumeName, InvalidVolumeName> {
-        let plain = match text.strip_prefix("/dev/mapper/") {
+        let vg_lv = match text.strip_prefix("/dev/mapper/") {
             Some(mapped) => {
                 mapped.split("--").map(|part| part.replace('-', "/")).collect::<Vec<_>>().join("-")
             }
             None => text.strip_prefix("/dev/").unwrap_or(text).to_owned(),
         };
-        let is_name = |name: &str| {
+        let is_valid_name = |name: &str| {
             let is_allowed = |c: char| c.is_ascii_alphanumeric() || "+_.-".contains(c);
             !["", ".", ".."].contains(&name) && !name.starts_with('-') && name.chars().all(is_allowed)
         };
-        let parts = plain.split_once('/').filter(|(group, volume)| is_name(group) && is_name(volume));
+        let parts =
+            vg_lv.split_once('/').filter(|(group, volume)| is_valid_name(group) && is_valid_name(volume));
         let (group, volume) = parts.ok_or_else(|| InvalidVolumeName(text.to_owned()))?;
         Ok(VolumeName { group: group.to_owned(), volume: volume.to_owned() })
     }
@@ -81,7 +85,7 @@ pub struct BackupRequest {
     pub(crate) mounted: MountScope,
 }
 
-/// The daemon's message that it is ready to take the snapshot.
+/// The message that the daemon sends when it is ready to take the snapshot.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct BackupPrepared {
     pub uuid: String,

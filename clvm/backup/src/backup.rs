@@ -61,7 +61,7 @@ pub struct BackupSummary {
     pub description: ImageDescription,
     /// The path of the image.
     pub file: String,
-    /// The total size of the pieces that contained only zeroes.
+    /// The total size of the chunks of the image that contained only zeroes.
     pub zero_bytes: u64,
     /// The duration of the backup.
     pub seconds: f64,
@@ -69,7 +69,7 @@ pub struct BackupSummary {
     pub frozen_seconds: Option<f64>,
     /// Whether the image was read back and verified.
     pub verified: bool,
-    /// Warnings about anything that could not be returned to its previous state.
+    /// Warnings about cleanup steps that failed.
     #[serde(rename = "remarks")]
     pub warnings: Vec<String>,
 }
@@ -94,21 +94,23 @@ impl BackupArgs {
             Some(source_fs) if source_fs.kind != GFS2 => MountScope::ThisNode,
             _ => MountScope::AnyNode,
         };
-        let writing = || {
+        let write_failed = || {
             format!(
                 "cannot write {}",
                 if self.is_streamed() { "the image".into() } else { self.to.to_string_lossy() }
             )
         };
-        let mut image =
-            (!self.is_streamed()).then(|| SparseImage::create(&self.to)).transpose().with_context(writing)?;
+        let mut image = (!self.is_streamed())
+            .then(|| SparseImage::create(&self.to))
+            .transpose()
+            .with_context(write_failed)?;
         // Bypass the line buffering of `Stdout`.
-        let mut out = File::from(std::io::stdout().as_fd().try_clone_to_owned()?);
+        let mut stdout = File::from(std::io::stdout().as_fd().try_clone_to_owned()?);
         let mut write = |piece: &[u8]| {
             image
                 .as_mut()
-                .map_or_else(|| out.write_all(piece), |image| image.append(piece))
-                .with_context(writing)
+                .map_or_else(|| stdout.write_all(piece), |image| image.append(piece))
+                .with_context(write_failed)
         };
         let request = BackupRequest {
             name: name.clone(),
@@ -117,37 +119,40 @@ impl BackupArgs {
         };
         let work =
             |connection| self.receive(connection, (root, &name, source_fs.as_ref()), quiet, &mut write);
-        let (summary, remarks) = run_exchange::<Backup, _>(root, &request, work)?;
+        let (summary, warnings) = run_exchange::<Backup, _>(root, &request, work)?;
         if let Some(image) = image {
-            self.commit_files(image, &summary.description, quiet).with_context(writing)?;
+            self.commit_files(image, &summary.description, quiet).with_context(write_failed)?;
         } else {
-            if out.metadata()?.is_file() {
-                out.sync_all().with_context(writing)?;
+            if stdout.metadata()?.is_file() {
+                stdout.sync_all().with_context(write_failed)?;
             }
             if let Some(path) = &self.description {
                 let written = state::write_durably(path, summary.description.text()?.as_bytes(), 0o644);
                 written.with_context(|| path.display().to_string())?;
             }
         }
-        Ok(BackupSummary { seconds: started.elapsed().as_secs_f64(), warnings: remarks, ..summary })
+        Ok(BackupSummary { seconds: started.elapsed().as_secs_f64(), warnings, ..summary })
     }
 
-    fn names(&self) -> OutputPaths<'_> {
+    fn output_paths(&self) -> OutputPaths<'_> {
         let image = (!self.is_streamed()).then_some(self.to.as_path());
         OutputPaths { image, description: self.description.as_deref(), force: self.force }
     }
 
     /// Checks the output paths up front, so that the backup does not fail hours later.
     fn check_output_paths(&self, source_fs: Option<&SourceFileSystem>) -> Result<()> {
-        self.names().check()?;
+        self.output_paths().check()?;
         for path in self.description.iter().chain((!self.is_streamed()).then_some(&self.to)) {
-            let shown = path.display();
+            let display_path = path.display();
             let directory = parent_directory(path)
                 .metadata()
                 .with_context(|| parent_directory(path).display().to_string())?;
             let is_on_source =
-                source_fs.is_some_and(|source_fs| source_fs.number == source::number(directory.dev()));
-            ensure!(!is_on_source, "cannot write {shown}: it is on the volume that is being backed up");
+                source_fs.is_some_and(|source_fs| source_fs.number == source::device_number(directory.dev()));
+            ensure!(
+                !is_on_source,
+                "cannot write {display_path}: it is on the volume that is being backed up"
+            );
         }
         if self.is_streamed() {
             ensure!(!self.verify, "--verify requires a FILE, because standard output cannot be read back");
@@ -156,6 +161,7 @@ impl BackupArgs {
         Ok(())
     }
 
+    /// Freezes the file system while the daemon takes the snapshot, and then passes the image to `write` in chunks.
     fn receive(
         &self,
         mut connection: DataConnection,
@@ -163,26 +169,26 @@ impl BackupArgs {
         quiet: bool,
         write: &mut dyn FnMut(&[u8]) -> Result<()>,
     ) -> Result<BackupSummary> {
-        let BackupPrepared { uuid, bytes, has_cow_store: has_room } = connection.read_message()?;
-        if !has_room && self.snapshot_size.is_none() {
+        let BackupPrepared { uuid, bytes, has_cow_store } = connection.read_message()?;
+        if !has_cow_store && self.snapshot_size.is_none() {
             let warning = "has no free extents for a snapshot; the backup will fail if the volume is written to before it finishes";
             tool::output::print_stderr(format_args!("plinth backup: {} {warning}\n", name.group));
         }
         let started = Instant::now();
         let frozen = source_fs.map(|source_fs| FreezeGuard::new(root, source_fs)).transpose()?;
         connection.send_proceed()?;
-        connection.await_start_signal()?;
+        connection.await_proceed()?;
         let frozen_seconds =
             frozen.map(FreezeGuard::thaw).transpose()?.map(|()| started.elapsed().as_secs_f64());
-        let (taken, progress) = (tool::time::now(), Progress::bytes(Some(bytes), quiet));
+        let (snapshot_time, progress) = (tool::time::now(), Progress::bytes(Some(bytes), quiet));
         let (mut hash, mut piece, mut zero_bytes) = (Sha256::new(), vec![0; IO_CHUNK_BYTES], 0);
-        for at in (0..bytes).step_by(IO_CHUNK_BYTES) {
-            let piece = &mut piece[..(bytes - at).min(IO_CHUNK_BYTES as u64) as usize];
+        for offset in (0..bytes).step_by(IO_CHUNK_BYTES) {
+            let piece = &mut piece[..(bytes - offset).min(IO_CHUNK_BYTES as u64) as usize];
             connection.receive(piece)?;
             hash.update(&*piece);
             zero_bytes += if is_zero(piece) { piece.len() as u64 } else { 0 };
             write(piece)?;
-            progress.at(at);
+            progress.at(offset);
         }
         progress.done();
         let (sha256, file_system) =
@@ -194,7 +200,7 @@ impl BackupArgs {
                 uuid,
                 bytes,
                 sha256,
-                snapshot_time: taken,
+                snapshot_time,
                 file_system,
             },
             file: self.to.to_string_lossy().into_owned(),
@@ -215,10 +221,10 @@ impl BackupArgs {
     ) -> Result<()> {
         image.sync()?;
         if self.verify {
-            let found = image::read(&image.file, image.bytes, quiet, |_| Ok(()))?;
+            let actual = image::read(&image.file, image.bytes, quiet, |_| Ok(()))?;
             ensure!(
-                found == image_description.sha256,
-                "verification failed: read back SHA-256 {found}, expected {}",
+                actual == image_description.sha256,
+                "verification failed: read back SHA-256 {actual}, expected {}",
                 image_description.sha256
             );
         }
@@ -227,7 +233,7 @@ impl BackupArgs {
             file.append(text).and_then(|()| file.sync()).map(|()| (file, path.to_owned()))
         };
         let name = self.to.file_name().unwrap_or_default().as_bytes();
-        let mut all = vec![write_small_file(
+        let mut files = vec![write_small_file(
             &with_suffix(&self.to, ".sha256"),
             &checksum_line(&image_description.sha256, name),
         )?];
@@ -237,13 +243,13 @@ impl BackupArgs {
         if self.description.is_some() {
             description.0.file.set_permissions(Permissions::from_mode(0o644))?;
         }
-        all.extend([description, (image, self.to.clone())]);
-        self.names().check()?;
+        files.extend([description, (image, self.to.clone())]);
+        self.output_paths().check()?;
         // Link all files first: a new directory entry may need free space, but a rename over an existing one does not.
-        for (file, path) in &mut all {
+        for (file, path) in &mut files {
             file.link(path).with_context(|| path.display().to_string())?;
         }
-        self.names().remove_outdated()?;
-        Ok(all.into_iter().try_for_each(|(file, path)| file.name(&path))?)
+        self.output_paths().remove_outdated()?;
+        Ok(files.into_iter().try_for_each(|(file, path)| file.rename_to(&path))?)
     }
 }

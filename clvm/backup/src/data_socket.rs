@@ -11,8 +11,8 @@ use control::{ControlClient, Operation};
 
 use crate::api::PROCEED_BYTE;
 
-/// The reply timeout is very long because the daemon limits each of its own waits, and sends nothing while it reads back a large
-/// volume.
+/// The timeout for the daemon's reply. It is very long because the daemon sends nothing while it reads back a large volume. The
+/// daemon has its own timeout for each step.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// The data socket was closed. The daemon's reply gives the reason.
@@ -48,7 +48,7 @@ impl DataConnection {
         self.send(&[PROCEED_BYTE])
     }
 
-    pub fn await_start_signal(&mut self) -> Result<()> {
+    pub fn await_proceed(&mut self) -> Result<()> {
         self.receive(&mut [0])
     }
 }
@@ -59,17 +59,17 @@ pub fn run_exchange<O: Operation<Reply = Vec<String>>, T>(
     body: &O::Request,
     work: impl FnOnce(DataConnection) -> Result<T>,
 ) -> Result<(T, Vec<String>)> {
-    let (mut work, mut done) = (Some(work), None);
+    let (mut work, mut result) = (Some(work), None);
     let reply = ControlClient::connect(root)?.request_with::<O>(body, REPLY_TIMEOUT, |socket| {
         let Some(work) = work.take() else { return };
-        done = Some(serde_json::from_value::<PathBuf>(socket).map_err(Into::into).and_then(|socket| {
+        result = Some(serde_json::from_value::<PathBuf>(socket).map_err(Into::into).and_then(|socket| {
             work(DataConnection(BufReader::new(UnixStream::connect(socket).map_err(DataSocketClosed)?)))
         }));
     });
-    match (done, reply) {
+    match (result, reply) {
         (Some(Err(e)), reply) if reply.is_ok() || !e.is::<DataSocketClosed>() => Err(e),
         (_, Err(e)) => Err(e.into()),
-        (Some(done), Ok(warnings)) => Ok((done?, warnings)),
+        (Some(result), Ok(warnings)) => Ok((result?, warnings)),
         (None, Ok(_)) => {
             Err(anyhow!("the node daemon replied to `{}` without providing a data socket", O::NAME))
         }

@@ -19,7 +19,7 @@ pub struct ImageDescription {
     pub volume: String,
     /// The UUID of the source volume.
     pub uuid: String,
-    /// The image's length.
+    /// The size of the image in bytes.
     pub bytes: u64,
     /// The image's checksum.
     pub sha256: String,
@@ -42,7 +42,7 @@ impl ImageDescription {
             "unsupported version {version}: this release reads version {VERSION}"
         );
         let description: ImageDescription = serde_json::from_value(value)?;
-        Ok(ImageDescription { sha256: checksum(&description.sha256)?, ..description })
+        Ok(ImageDescription { sha256: normalize_checksum(&description.sha256)?, ..description })
     }
 
     pub(crate) fn text(&self) -> Result<String> {
@@ -63,7 +63,7 @@ fn read_small_file(path: &Path) -> Result<Vec<u8>> {
 }
 
 /// Validates a SHA-256 checksum and converts it to lowercase.
-pub fn checksum(text: &str) -> Result<String> {
+pub fn normalize_checksum(text: &str) -> Result<String> {
     ensure!(
         text.len() == 64 && text.bytes().all(|b| b.is_ascii_hexdigit()),
         "invalid SHA-256 checksum: expected 64 hexadecimal digits"
@@ -87,14 +87,14 @@ pub fn checksum_line(sha256: &str, name: &[u8]) -> Vec<u8> {
         other => vec![*other],
     };
     let escaped: Vec<u8> = name.iter().flat_map(escape).collect();
-    let mark = if escaped == name { "" } else { "\\" };
-    [format!("{mark}{sha256}  ").as_bytes(), &escaped, b"\n"].concat()
+    let escape_prefix = if escaped == name { "" } else { "\\" };
+    [format!("{escape_prefix}{sha256}  ").as_bytes(), &escaped, b"\n"].concat()
 }
 
 fn parse_checksum(text: &[u8]) -> Result<String> {
     let text = String::from_utf8_lossy(text);
     ensure!(text.lines().count() == 1, "invalid checksum file: expected one line of sha256sum output");
-    checksum(text.trim_start_matches('\\').split_whitespace().next().unwrap_or_default())
+    normalize_checksum(text.trim_start_matches('\\').split_whitespace().next().unwrap_or_default())
 }
 
 /// Reads the checksum from a file in `sha256sum` format.

@@ -1,7 +1,7 @@
-//! Freezes a file system from a helper process, so that the freeze ends however the requesting command exits.
+//! Freezes a file system from a helper process, so that it is thawed even if the backup command is killed.
 //!
 //! The helper prints a line once the file system is frozen. It thaws the file system when its standard input closes or after
-//! [`FREEZE_TIMEOUT`], and succeeds only if the input closed first.
+//! [`FREEZE_TIMEOUT`], whichever comes first. It exits with 0 only if the input closed first.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -19,30 +19,36 @@ use base::Root;
 use gfs2_fs::api::{AdminCommand, AdminRequest, Administer, DeviceNumber};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
-use crate::source::{GFS2, SourceFileSystem, number};
+use crate::source::{GFS2, SourceFileSystem, device_number};
 use crate::sys;
 
 /// The command name under which the binary runs [`main`].
 pub const COMMAND: &str = "freeze-helper";
-/// The longest freeze. The node daemon thaws a GFS2 file system after the same time, in case the helper is killed too.
+/// The maximum duration of a freeze. The node daemon thaws a GFS2 file system after the same time, in case the helper is killed
+/// too.
 const FREEZE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A file system that is frozen until this is dropped.
 pub(crate) struct FreezeGuard(Child);
 
 impl FreezeGuard {
-    pub fn new(root: &Root, system: &SourceFileSystem) -> Result<FreezeGuard> {
+    pub fn new(root: &Root, source_fs: &SourceFileSystem) -> Result<FreezeGuard> {
         let mut command = Command::new("/proc/self/exe");
         command
-            .args([COMMAND, &system.kind, &system.number.0.to_string(), &system.number.1.to_string()])
-            .arg(&system.at);
+            .args([
+                COMMAND,
+                &source_fs.kind,
+                &source_fs.number.0.to_string(),
+                &source_fs.number.1.to_string(),
+            ])
+            .arg(&source_fs.mount_point);
         command.env(base::root::ROOT_VARIABLE, root.dir()).process_group(0);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut frozen = FreezeGuard(command.spawn().context("cannot start the freeze helper")?);
         let output = frozen.0.stdout.as_mut().map(|out| BufReader::new(out).read_line(&mut String::new()));
         if !matches!(output, Some(Ok(1..))) {
             frozen.thaw()?;
-            bail!("cannot freeze {}", system.at.display());
+            bail!("cannot freeze {}", source_fs.mount_point.display());
         }
         Ok(frozen)
     }
@@ -69,13 +75,13 @@ impl Drop for FreezeGuard {
     }
 }
 
-/// Freezes or thaws a file system. A thaw returns whether it was still frozen.
+/// Freezes a file system if the argument is true, and thaws it otherwise. A thaw returns whether the file system was still frozen.
 type FreezeFn = Box<dyn Fn(bool) -> Result<bool>>;
 
 fn freeze_fn(kind: &str, device: DeviceNumber, mount_point: &Path) -> Result<FreezeFn> {
     if kind == GFS2 {
-        return Ok(Box::new(move |freezes| {
-            let order = if freezes { AdminCommand::Freeze } else { AdminCommand::Thaw };
+        return Ok(Box::new(move |should_freeze| {
+            let order = if should_freeze { AdminCommand::Freeze } else { AdminCommand::Thaw };
             let reply = tool::request::<Administer>(
                 &tool::root(),
                 &AdminRequest { number: device, order },
@@ -86,15 +92,15 @@ fn freeze_fn(kind: &str, device: DeviceNumber, mount_point: &Path) -> Result<Fre
         }));
     }
     let directory = File::open(mount_point)?;
-    // Files on btrfs have their own device numbers.
+    // Skip the check for btrfs, whose files do not report the number of the underlying device.
     ensure!(
-        number(directory.metadata()?.dev()) == device || kind == "btrfs",
+        device_number(directory.metadata()?.dev()) == device || kind == "btrfs",
         "another file system is mounted over it"
     );
-    Ok(Box::new(move |freezes| match sys::set_frozen(&directory, freezes) {
-        Err(e) if freezes && e.raw_os_error() == Some(libc::EBUSY) => bail!("it is already frozen"),
-        Err(e) if !freezes && e.raw_os_error() == Some(libc::EINVAL) => Ok(false),
-        done => Ok(done.map(|()| true)?),
+    Ok(Box::new(move |should_freeze| match sys::set_frozen(&directory, should_freeze) {
+        Err(e) if should_freeze && e.raw_os_error() == Some(libc::EBUSY) => bail!("it is already frozen"),
+        Err(e) if !should_freeze && e.raw_os_error() == Some(libc::EINVAL) => Ok(false),
+        result => Ok(result.map(|()| true)?),
     }))
 }
 
@@ -104,7 +110,7 @@ fn hold_frozen(arguments: &[OsString]) -> Result<()> {
     };
     let (device, mount_point) =
         ((major.to_string_lossy().parse()?, minor.to_string_lossy().parse()?), Path::new(mount_point));
-    // Ignore these signals: stopping a service sends them to all of its processes.
+    // Ignore these signals, which all processes of a service receive when it is stopped.
     for signal in [SIGHUP, SIGINT, SIGTERM] {
         signal_hook::flag::register(signal, Arc::default())?;
     }
@@ -113,11 +119,11 @@ fn hold_frozen(arguments: &[OsString]) -> Result<()> {
     let freeze_failed = || {
         format!("cannot freeze {} (use --no-freeze to back it up without freezing)", mount_point.display())
     };
-    let switch = freeze_fn(&kind.to_string_lossy(), device, mount_point).with_context(freeze_failed)?;
-    switch(true).with_context(freeze_failed)?;
+    let set_frozen = freeze_fn(&kind.to_string_lossy(), device, mount_point).with_context(freeze_failed)?;
+    set_frozen(true).with_context(freeze_failed)?;
     tool::output::print(format_args!("frozen\n"));
     let is_in_time = closed_receiver.recv_timeout(FREEZE_TIMEOUT).is_ok();
-    let was_frozen = switch(false).with_context(|| format!("cannot thaw {}", mount_point.display()))?;
+    let was_frozen = set_frozen(false).with_context(|| format!("cannot thaw {}", mount_point.display()))?;
     ensure!(
         is_in_time,
         "{} was thawed because the snapshot took longer than {} s",

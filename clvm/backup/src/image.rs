@@ -14,9 +14,10 @@ use tool::Progress;
 use crate::api::IO_CHUNK_BYTES;
 use crate::description::with_suffix;
 
-/// The smallest hole.
+/// The size of the smallest hole that is left in an image.
 const HOLE_BYTES: usize = 4096;
-/// The limit on unsynced data. It delays the host's other writers, and a full disk may be reported only by the sync.
+/// The maximum amount of data to write between syncs. A large amount of dirty data delays the host's other writers, and the file
+/// system may not report a full disk until the sync.
 const UNSYNCED_BYTES_MAX: u64 = 256 << 20;
 
 /// Returns the directory that contains a file.
@@ -28,9 +29,9 @@ pub fn parent_directory(path: &Path) -> &Path {
 pub struct SparseImage {
     pub file: File,
     /// The file's temporary name. It has one from the start if the file system does not support `O_TMPFILE`.
-    partial: Option<PathBuf>,
+    partial_path: Option<PathBuf>,
     pub bytes: u64,
-    unsynced: u64,
+    unsynced_bytes: u64,
 }
 
 impl SparseImage {
@@ -38,26 +39,28 @@ impl SparseImage {
     pub fn create(path: &Path) -> io::Result<SparseImage> {
         let mut options = File::options();
         options.read(true).write(true).mode(0o600);
-        let (file, partial) = match options.clone().custom_flags(libc::O_TMPFILE).open(parent_directory(path))
-        {
-            Err(e) if e.raw_os_error() == Some(libc::EOPNOTSUPP) => {
-                let partial = with_suffix(path, ".partial");
-                let file = options.create(true).custom_flags(libc::O_NOFOLLOW).open(&partial)?;
-                let busy = |_| io::Error::other(format!("another command is writing {}", partial.display()));
-                file.try_lock().map_err(busy)?;
-                let metadata = file.metadata()?;
-                if metadata.nlink() != 1 || metadata.uid() != rustix::process::geteuid().as_raw() {
-                    return Err(io::Error::other(format!(
-                        "{} belongs to another user or has hard links",
-                        partial.display()
-                    )));
+        let (file, partial_path) =
+            match options.clone().custom_flags(libc::O_TMPFILE).open(parent_directory(path)) {
+                Err(e) if e.raw_os_error() == Some(libc::EOPNOTSUPP) => {
+                    let partial_path = with_suffix(path, ".partial");
+                    let file = options.create(true).custom_flags(libc::O_NOFOLLOW).open(&partial_path)?;
+                    let busy = |_| {
+                        io::Error::other(format!("another command is writing {}", partial_path.display()))
+                    };
+                    file.try_lock().map_err(busy)?;
+                    let metadata = file.metadata()?;
+                    if metadata.nlink() != 1 || metadata.uid() != rustix::process::geteuid().as_raw() {
+                        return Err(io::Error::other(format!(
+                            "{} belongs to another user or has hard links",
+                            partial_path.display()
+                        )));
+                    }
+                    file.set_len(0)?;
+                    (file, Some(partial_path))
                 }
-                file.set_len(0)?;
-                (file, Some(partial))
-            }
-            opened => (opened?, None),
-        };
-        Ok(SparseImage { file, partial, bytes: 0, unsynced: 0 })
+                opened => (opened?, None),
+            };
+        Ok(SparseImage { file, partial_path, bytes: 0, unsynced_bytes: 0 })
     }
 
     /// Appends bytes, leaving holes for zeroes.
@@ -68,16 +71,16 @@ impl SparseImage {
             let (part, more) = rest.split_at(rest.len().min(run.len() * HOLE_BYTES));
             if !run[0] {
                 self.file.write_all_at(part, self.bytes)?;
-                self.unsynced += part.len() as u64;
+                self.unsynced_bytes += part.len() as u64;
             }
             (self.bytes, rest) = (self.bytes + part.len() as u64, more);
         }
-        if self.unsynced >= UNSYNCED_BYTES_MAX { self.sync() } else { Ok(()) }
+        if self.unsynced_bytes >= UNSYNCED_BYTES_MAX { self.sync() } else { Ok(()) }
     }
 
     /// Syncs the file and drops it from the page cache, so that the next read comes from stable storage.
     pub fn sync(&mut self) -> io::Result<()> {
-        self.unsynced = 0;
+        self.unsynced_bytes = 0;
         self.file.set_len(self.bytes)?;
         self.file.sync_all()?;
         Ok(rustix::fs::fadvise(&self.file, 0, None, Advice::DontNeed)?)
@@ -85,22 +88,22 @@ impl SparseImage {
 
     /// Gives the file a temporary name next to `path`, unless it has one.
     pub fn link(&mut self, path: &Path) -> io::Result<()> {
-        if self.partial.is_none() {
-            let partial = with_suffix(path, ".partial");
-            fs::remove_file(&partial)
+        if self.partial_path.is_none() {
+            let partial_path = with_suffix(path, ".partial");
+            fs::remove_file(&partial_path)
                 .or_else(|e| if e.kind() == ErrorKind::NotFound { Ok(()) } else { Err(e) })?;
             let fd_path = format!("/proc/self/fd/{}", self.file.as_raw_fd());
-            rustix::fs::linkat(CWD, fd_path, CWD, &partial, AtFlags::SYMLINK_FOLLOW)?;
-            self.partial = Some(partial);
+            rustix::fs::linkat(CWD, fd_path, CWD, &partial_path, AtFlags::SYMLINK_FOLLOW)?;
+            self.partial_path = Some(partial_path);
         }
         Ok(())
     }
 
     /// Renames the file to `path`, replacing any existing file.
-    pub fn name(mut self, path: &Path) -> io::Result<()> {
+    pub fn rename_to(mut self, path: &Path) -> io::Result<()> {
         self.link(path)?;
         fs::rename(with_suffix(path, ".partial"), path)?;
-        self.partial = None;
+        self.partial_path = None;
         File::open(parent_directory(path))?.sync_all()
     }
 }
@@ -108,26 +111,26 @@ impl SparseImage {
 impl Drop for SparseImage {
     fn drop(&mut self) {
         // If this fails, the next run reuses the file.
-        let _ = self.partial.as_ref().map(fs::remove_file);
+        let _ = self.partial_path.as_ref().map(fs::remove_file);
     }
 }
 
-/// Passes the first `bytes` of a file to `each`, piece by piece, and returns their checksum.
+/// Passes the first `bytes` of a file to `consume` in chunks, and returns their checksum.
 pub fn read(
     file: &File,
     bytes: u64,
     quiet: bool,
-    mut each: impl FnMut(&[u8]) -> anyhow::Result<()>,
+    mut consume: impl FnMut(&[u8]) -> anyhow::Result<()>,
 ) -> anyhow::Result<String> {
     let (mut hash, mut piece, progress) =
         (Sha256::new(), vec![0; IO_CHUNK_BYTES], Progress::bytes(Some(bytes), quiet));
-    for at in (0..bytes).step_by(IO_CHUNK_BYTES) {
-        let piece = &mut piece[..(bytes - at).min(IO_CHUNK_BYTES as u64) as usize];
-        file.read_exact_at(piece, at)
-            .map_err(|e| anyhow::anyhow!("cannot read the image at byte {at}: {e}"))?;
+    for offset in (0..bytes).step_by(IO_CHUNK_BYTES) {
+        let piece = &mut piece[..(bytes - offset).min(IO_CHUNK_BYTES as u64) as usize];
+        file.read_exact_at(piece, offset)
+            .map_err(|e| anyhow::anyhow!("cannot read the image at byte {offset}: {e}"))?;
         hash.update(&*piece);
-        each(piece)?;
-        progress.at(at);
+        consume(piece)?;
+        progress.at(offset);
     }
     progress.done();
     Ok(base::hex::encode(&hash.finalize()))
@@ -143,7 +146,7 @@ fn image_is_sparse_and_gets_its_name_only_when_complete() -> anyhow::Result<()> 
     bytes.chunks(IO_CHUNK_BYTES - 512).try_for_each(|piece| image.append(piece))?;
     image.sync()?;
     assert!(!path.exists());
-    image.name(&path)?;
+    image.rename_to(&path)?;
     assert!(fs::read(&path)? == bytes && path.metadata()?.blocks() < 1024);
     assert_eq!(fs::read_dir(dir.path())?.count(), 1);
     Ok(())

@@ -1,4 +1,4 @@
-//! Handling of existing files that have the names of a backup's output files.
+//! Decides which existing files a backup may replace.
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
@@ -22,16 +22,20 @@ impl OutputPaths<'_> {
     /// Checks that the paths may be written. Call this before the copy and again after it, because the copy may take hours.
     ///
     /// # Errors
-    /// A file that must be kept would be replaced. The checksum and description left over from a deleted image may be replaced.
+    /// The backup would replace an existing file without `force`. Checksum and description files that are left over from a
+    /// deleted image do not count.
     pub fn check(&self) -> Result<()> {
         let check = |path: &Path, is_leftover: bool| {
-            let (shown, existing) = (path.display(), path.symlink_metadata().ok());
+            let (display_path, existing) = (path.display(), path.symlink_metadata().ok());
             let is_file = existing.as_ref().is_none_or(std::fs::Metadata::is_file)
                 && !path.as_os_str().as_bytes().ends_with(b"/");
-            ensure!(is_file, "{shown} is not a regular file; use - to write the image to standard output");
+            ensure!(
+                is_file,
+                "{display_path} is not a regular file; use - to write the image to standard output"
+            );
             ensure!(
                 existing.is_none() || self.force || is_leftover,
-                "{shown} already exists; use --force to replace it"
+                "{display_path} already exists; use --force to replace it"
             );
             Ok(())
         };

@@ -12,11 +12,11 @@ use tool::Progress;
 
 use crate::api::{IO_CHUNK_BYTES, Restore, RestoreRequest, VolumeName};
 use crate::data_socket::run_exchange;
-use crate::description::{ImageDescription, checksum, read_checksum, with_suffix};
+use crate::description::{ImageDescription, normalize_checksum, read_checksum, with_suffix};
 use crate::image::{self, SparseImage};
 
-/// The timeout of the trial request. The daemon may have to wait for a failed node.
-const TRIAL_TIMEOUT: Duration = Duration::from_secs(240);
+/// The timeout of the dry run. The daemon may have to wait for a failed node to be fenced.
+const DRY_RUN_TIMEOUT: Duration = Duration::from_secs(240);
 
 /// The arguments of `plinth restore`.
 #[derive(Debug, clap::Args)]
@@ -38,7 +38,7 @@ pub struct RestoreArgs {
     #[arg(long, value_name = "FILE")]
     description: Option<PathBuf>,
     /// Checksum of the image, if it has neither a description nor FILE.sha256
-    #[arg(long, value_name = "SUM", value_parser = checksum, conflicts_with = "description")]
+    #[arg(long, value_name = "SUM", value_parser = normalize_checksum, conflicts_with = "description")]
     sha256: Option<String>,
     /// Directory in which to store standard input until its checksum has been verified
     #[arg(long, value_name = "DIR", default_value = "/var/tmp")]
@@ -53,7 +53,7 @@ pub struct RestoreArgs {
 pub struct RestoreSummary {
     /// The name of the restored volume, as `VG/LV`.
     pub volume: String,
-    /// The image's length.
+    /// The size of the image in bytes.
     pub bytes: u64,
     /// The image's checksum.
     pub sha256: String,
@@ -61,7 +61,7 @@ pub struct RestoreSummary {
     pub seconds: f64,
     /// Whether the volume was read back and verified.
     pub verified: bool,
-    /// Warnings about anything that could not be returned to its previous state.
+    /// Warnings about cleanup steps that failed.
     #[serde(rename = "remarks")]
     pub warnings: Vec<String>,
 }
@@ -76,15 +76,16 @@ impl RestoreArgs {
     /// # Errors
     /// The restore failed. The volume is unchanged unless the message says otherwise.
     pub fn run(&self, root: &Root, quiet: bool) -> Result<RestoreSummary> {
-        let (started, shown) = (Instant::now(), self.from.display());
+        let (started, display_path) = (Instant::now(), self.from.display());
         let file = (!self.is_streamed())
             .then(|| File::open(&self.from))
             .transpose()
-            .with_context(|| shown.to_string())?;
-        let (sha256, description) = self.expected()?;
+            .with_context(|| display_path.to_string())?;
+        let (sha256, description) = self.expected_checksum()?;
         let length = |mut file: &File| {
-            file.seek(SeekFrom::End(0))
-                .with_context(|| format!("cannot determine the size of {shown} (use - to read from a pipe)"))
+            file.seek(SeekFrom::End(0)).with_context(|| {
+                format!("cannot determine the size of {display_path} (use - to read from a pipe)")
+            })
         };
         let expected_bytes = description.as_ref().map(|description| description.bytes);
         let mut request = RestoreRequest {
@@ -95,7 +96,7 @@ impl RestoreArgs {
             is_dry_run: true,
         };
         request.bytes = expected_bytes.or(file.as_ref().map(length).transpose()?).unwrap_or(request.bytes);
-        tool::request::<Restore>(root, &request, TRIAL_TIMEOUT)?;
+        tool::request::<Restore>(root, &request, DRY_RUN_TIMEOUT)?;
         self.confirm(description.as_ref())?;
         let spooled = file.is_none().then(|| self.spool(expected_bytes, quiet)).transpose();
         let spooled = spooled
@@ -105,14 +106,14 @@ impl RestoreArgs {
         let bytes = length(file)?;
         if let Some(expected_bytes) = expected_bytes.filter(|expected_bytes| *expected_bytes != bytes) {
             bail!(
-                "{shown} does not match the size in its description ({expected_bytes} bytes); nothing was written"
+                "{display_path} does not match the size in its description ({expected_bytes} bytes); nothing was written"
             );
         }
-        ensure!(bytes > 0, "{shown} is empty");
-        let found = image::read(file, bytes, quiet, |_| Ok(()))?;
+        ensure!(bytes > 0, "{display_path} is empty");
+        let actual = image::read(file, bytes, quiet, |_| Ok(()))?;
         ensure!(
-            found == sha256,
-            "{shown} is corrupt: its SHA-256 is {found}, expected {sha256}; nothing was written"
+            actual == sha256,
+            "{display_path} is corrupt: its SHA-256 is {actual}, expected {sha256}; nothing was written"
         );
         let request = RestoreRequest {
             bytes,
@@ -120,21 +121,21 @@ impl RestoreArgs {
             is_dry_run: false,
             ..request
         };
-        let ((), remarks) = run_exchange::<Restore, _>(root, &request, |mut connection| {
-            connection.await_start_signal()?;
+        let ((), warnings) = run_exchange::<Restore, _>(root, &request, |mut connection| {
+            connection.await_proceed()?;
             let partially_written =
                 || format!("{} is partially written, and unusable until it is restored again", self.to);
             let sent = image::read(file, bytes, quiet, |piece| connection.send(piece))
                 .with_context(partially_written)?;
-            ensure!(sent == sha256, "{shown} changed during the restore: {}", partially_written());
+            ensure!(sent == sha256, "{display_path} changed during the restore: {}", partially_written());
             connection.send_proceed()
         })?;
         let (volume, seconds) = (self.to.to_string(), started.elapsed().as_secs_f64());
-        Ok(RestoreSummary { volume, bytes, sha256, seconds, verified: self.verify, warnings: remarks })
+        Ok(RestoreSummary { volume, bytes, sha256, seconds, verified: self.verify, warnings })
     }
 
     /// Returns the image's expected checksum, and its description if it has one.
-    fn expected(&self) -> Result<(String, Option<ImageDescription>)> {
+    fn expected_checksum(&self) -> Result<(String, Option<ImageDescription>)> {
         if let Some(sha256) = &self.sha256 {
             return Ok((sha256.clone(), None));
         }
@@ -156,8 +157,8 @@ impl RestoreArgs {
         if self.yes || self.create {
             return Ok(());
         }
-        let can_ask = !self.is_streamed() && std::io::stdin().is_terminal();
-        ensure!(can_ask, "the restore would overwrite all data on {}; use --yes to confirm", self.to);
+        let can_prompt = !self.is_streamed() && std::io::stdin().is_terminal();
+        ensure!(can_prompt, "the restore would overwrite all data on {}; use --yes to confirm", self.to);
         let source = description.map_or_else(
             || self.from.display().to_string(),
             |description| {

@@ -31,7 +31,7 @@ fn connection_lost(e: impl std::fmt::Display) -> VolumeError {
     VolumeError::new(format!("lost the connection to the command: {e}"))
 }
 
-fn lvm(root: &Root, args: &[&str]) -> Result<(), VolumeError> {
+fn run_lvm(root: &Root, args: &[&str]) -> Result<(), VolumeError> {
     let program = Program {
         path: Path::new("/proc/self/exe"),
         arguments: args,
@@ -79,13 +79,13 @@ fn accept_data_connection(
 }
 
 /// Logs the outcome and builds the reply to the command.
-fn outcome(
+fn log_outcome(
     operation: &str,
-    done: Result<(), VolumeError>,
+    result: Result<(), VolumeError>,
     warnings: Vec<String>,
 ) -> Result<Vec<String>, VolumeError> {
     warnings.iter().for_each(|warning| tracing::warn!(%operation, %warning, "cleanup was incomplete"));
-    let Err(e) = done else {
+    let Err(e) = result else {
         tracing::info!(%operation, "operation completed");
         return Ok(warnings);
     };
@@ -104,11 +104,11 @@ pub fn backup(
     request: &BackupRequest,
     report_socket: &mut dyn FnMut(&Path),
 ) -> Result<Vec<String>, VolumeError> {
-    let lvm = |args: &[&str]| lvm(root, args);
+    let lvm = |args: &[&str]| run_lvm(root, args);
     let mut backup = BackupCoordinator::of(volumes, request.name.vg_and_lv(), &lvm)?;
-    let done =
+    let result =
         accept_data_connection(root, report_socket).and_then(|stream| send(&mut backup, request, stream));
-    outcome(&format!("backup of {}", request.name), done, backup.finish())
+    log_outcome(&format!("backup of {}", request.name), result, backup.finish())
 }
 
 fn send(
@@ -127,12 +127,12 @@ fn send(
         .write_all(&[PROCEED_BYTE])
         .and_then(|()| stream.set_write_timeout(Some(SNAPSHOT_CHECK_INTERVAL)))
         .map_err(connection_lost)?;
-    let (mut done, mut checked) = (0, Instant::now());
-    while done < size {
-        let piece = backup.read(done, (size - done).min(IO_CHUNK_BYTES as u64) as usize)?;
-        done += piece.len() as u64;
-        if done == size {
-            backup.check(done)?;
+    let (mut bytes_read, mut last_check) = (0, Instant::now());
+    while bytes_read < size {
+        let piece = backup.read(bytes_read, (size - bytes_read).min(IO_CHUNK_BYTES as u64) as usize)?;
+        bytes_read += piece.len() as u64;
+        if bytes_read == size {
+            backup.check(bytes_read)?;
         }
         let mut rest = &piece[..];
         while !rest.is_empty() {
@@ -141,9 +141,9 @@ fn send(
                 Err(e) if matches!(e.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {}
                 Err(e) => return Err(connection_lost(e)),
             }
-            if done < size && checked.elapsed() >= SNAPSHOT_CHECK_INTERVAL {
-                backup.check(done)?;
-                checked = Instant::now();
+            if bytes_read < size && last_check.elapsed() >= SNAPSHOT_CHECK_INTERVAL {
+                backup.check(bytes_read)?;
+                last_check = Instant::now();
             }
         }
     }
@@ -160,7 +160,7 @@ pub fn restore(
     request: &RestoreRequest,
     report_socket: &mut dyn FnMut(&Path),
 ) -> Result<Vec<String>, VolumeError> {
-    let (lvm, name) = (|args: &[&str]| lvm(root, args), &request.name);
+    let (lvm, name) = (|args: &[&str]| run_lvm(root, args), &request.name);
     match (RestoreCoordinator::volume_exists(volumes, name.vg_and_lv())?, request.create) {
         (true, true) => {
             return Err(VolumeError::new(format!(
@@ -184,22 +184,22 @@ pub fn restore(
     if request.is_dry_run {
         return Ok(Vec::new());
     }
-    let done = accept_data_connection(root, report_socket)
+    let result = accept_data_connection(root, report_socket)
         .and_then(|stream| receive(restore.borrow(&lvm)?, request, stream));
-    outcome(&format!("restore of {name}"), done, restore.finish())
+    log_outcome(&format!("restore of {name}"), result, restore.finish())
 }
 
-/// Writes the image to the volume. The first piece is zeroed until all the rest is on stable storage, so that a partial restore
-/// does not look like a file system.
+/// Writes the image to the volume. The start of the volume is zeroed first, and gets its data only after the rest is on stable
+/// storage, so that a partial restore does not look like a file system.
 fn receive(
     device: Arc<dyn BlockDevice>,
     request: &RestoreRequest,
     mut stream: UnixStream,
 ) -> Result<(), VolumeError> {
-    let block = device.geometry().logical_block_bytes;
-    if !request.bytes.is_multiple_of(block.into()) {
+    let block_bytes = device.geometry().logical_block_bytes;
+    if !request.bytes.is_multiple_of(block_bytes.into()) {
         return Err(VolumeError::new(format!(
-            "the image size of {} bytes is not a multiple of the volume's block size of {block} bytes",
+            "the image size of {} bytes is not a multiple of the volume's block size of {block_bytes} bytes",
             request.bytes
         )));
     }
@@ -214,23 +214,23 @@ fn receive(
     let pieces = || {
         (0..request.bytes)
             .step_by(IO_CHUNK_BYTES)
-            .map(|at| (at, (request.bytes - at).min(IO_CHUNK_BYTES as u64) as usize))
+            .map(|offset| (offset, (request.bytes - offset).min(IO_CHUNK_BYTES as u64) as usize))
     };
-    let mut first = vec![0; pieces().next().map_or(0, |(_, len)| len)];
+    let mut first_piece = vec![0; pieces().next().map_or(0, |(_, len)| len)];
     stream
         .write_all(&[PROCEED_BYTE])
-        .and_then(|()| stream.read_exact(&mut first))
+        .and_then(|()| stream.read_exact(&mut first_piece))
         .map_err(connection_lost)?;
     let failed = |e: IoError| VolumeError::new(e.to_string());
     let mut write = || {
         let mut piece = vec![0; IO_CHUNK_BYTES];
-        volume.write(0, &piece[..first.len()], true).map_err(failed)?;
-        for (at, len) in pieces().skip(1) {
+        volume.write(0, &piece[..first_piece.len()], true).map_err(failed)?;
+        for (offset, len) in pieces().skip(1) {
             stream.read_exact(&mut piece[..len]).map_err(connection_lost)?;
-            write_or_unmap(&volume, at, &piece[..len]).map_err(failed)?;
+            write_or_unmap(&volume, offset, &piece[..len]).map_err(failed)?;
         }
         stream.read_exact(&mut [0]).map_err(connection_lost)?;
-        volume.flush().and_then(|()| volume.write(0, &first, true)).map_err(failed)
+        volume.flush().and_then(|()| volume.write(0, &first_piece, true)).map_err(failed)
     };
     write().map_err(|e| {
         VolumeError::new(format!(
@@ -240,23 +240,23 @@ fn receive(
     let Some(expected) = &request.verify else { return Ok(()) };
     let mut hash = Sha256::new();
     pieces()
-        .try_for_each(|(at, len)| volume.read(at, len).map(|piece| hash.update(&*piece)))
+        .try_for_each(|(offset, len)| volume.read(offset, len).map(|piece| hash.update(&*piece)))
         .map_err(failed)?;
-    let found = base::hex::encode(&hash.finalize());
-    if found == *expected {
+    let actual = base::hex::encode(&hash.finalize());
+    if actual == *expected {
         Ok(())
     } else {
-        Err(VolumeError::new(format!("verification failed: read back SHA-256 {found}, expected {expected}")))
+        Err(VolumeError::new(format!("verification failed: read back SHA-256 {actual}, expected {expected}")))
     }
 }
 
-/// Writes a piece. Zeroes are unmapped, so that they take no space in a thin volume.
-fn write_or_unmap(volume: &BlockingDevice, at: u64, piece: &[u8]) -> Result<(), IoError> {
+/// Writes a piece of the image. A piece that contains only zeroes is unmapped instead, so that it takes no space in a thin volume.
+fn write_or_unmap(volume: &BlockingDevice, offset: u64, piece: &[u8]) -> Result<(), IoError> {
     if is_zero(piece) {
-        match volume.apply(Op::WriteZeroes { unmap: true }, at, piece.len() as u64) {
+        match volume.apply(Op::WriteZeroes { unmap: true }, offset, piece.len() as u64) {
             Err(e) if e.kind == IoErrorKind::Unsupported => {}
-            done => return done.map(drop),
+            result => return result.map(drop),
         }
     }
-    volume.write(at, piece, false)
+    volume.write(offset, piece, false)
 }

@@ -20,11 +20,12 @@ pub struct SourceFileSystem {
     device: String,
     /// The device number that its files report.
     pub number: DeviceNumber,
-    pub at: PathBuf,
+    pub mount_point: PathBuf,
     pub kind: String,
 }
 
-pub fn number(device: u64) -> DeviceNumber {
+/// Splits a `dev_t` into its major and minor numbers.
+pub fn device_number(device: u64) -> DeviceNumber {
     (rustix::fs::major(device), rustix::fs::minor(device))
 }
 
@@ -32,33 +33,38 @@ fn file_systems(root: &Root) -> Result<Vec<SourceFileSystem>> {
     let mounts: Vec<MountStatus> = tool::request::<ListMounts>(root, &(), SHORT_REQUEST_TIMEOUT)?;
     let attached: Vec<Attachment> = tool::request::<ListAttachments>(root, &(), SHORT_REQUEST_TIMEOUT)?;
     let mount_table = service::mounts::all().context("cannot read the mount table")?;
-    let gfs2 = |MountStatus { number, options, .. }| {
+    let from_gfs2_mount = |MountStatus { number, options, .. }| {
         Some(SourceFileSystem {
             device: options.device,
             number: number?,
-            at: options.path.into(),
+            mount_point: options.path.into(),
             kind: GFS2.into(),
         })
     };
-    let of_kernel = |Attachment { name, path, .. }| {
-        let device_number = number(path.metadata().ok()?.rdev());
-        let mount = mount_table.iter().find(|mount| mount.number == device_number || mount.source == path)?;
+    let from_attachment = |Attachment { name, path, .. }| {
+        let attached_number = device_number(path.metadata().ok()?.rdev());
+        let mount =
+            mount_table.iter().find(|mount| mount.number == attached_number || mount.source == path)?;
         Some(SourceFileSystem {
             device: name,
             number: mount.number,
-            at: mount.at.clone(),
+            mount_point: mount.at.clone(),
             kind: mount.kind.clone(),
         })
     };
-    Ok(mounts.into_iter().filter_map(gfs2).chain(attached.into_iter().filter_map(of_kernel)).collect())
+    Ok(mounts
+        .into_iter()
+        .filter_map(from_gfs2_mount)
+        .chain(attached.into_iter().filter_map(from_attachment))
+        .collect())
 }
 
 /// Resolves `text`, which is a volume name or a mount point.
 pub fn find(root: &Root, text: &str) -> Result<(VolumeName, Option<SourceFileSystem>)> {
-    let all = file_systems(root)?;
-    let real = Path::new(text).canonicalize().ok();
+    let candidates = file_systems(root)?;
+    let canonical_path = Path::new(text).canonicalize().ok();
     let mount_table = service::mounts::all()?;
-    let Some(mount) = mount_table.iter().rfind(|mount| Some(&mount.at) == real.as_ref()) else {
+    let Some(mount) = mount_table.iter().rfind(|mount| Some(&mount.at) == canonical_path.as_ref()) else {
         let unknown = |_| {
             anyhow!(
                 "{} is neither a logical volume (VG/LV) nor a mount point",
@@ -66,16 +72,16 @@ pub fn find(root: &Root, text: &str) -> Result<(VolumeName, Option<SourceFileSys
             )
         };
         let name: VolumeName = text.parse().map_err(unknown)?;
-        let mounted = all.into_iter().find(|file_system| file_system.device == format!("/dev/{name}"));
+        let mounted = candidates.into_iter().find(|file_system| file_system.device == format!("/dev/{name}"));
         return Ok((name, mounted));
     };
-    let mounted = all.into_iter().find(|file_system| file_system.number == mount.number);
+    let mounted = candidates.into_iter().find(|file_system| file_system.number == mount.number);
     let name =
         mounted.as_ref().and_then(|file_system| file_system.device.strip_prefix("/dev/")?.parse().ok());
     let not_a_volume =
         || format!("{text} is on {}, which is not a logical volume on this node", mount.source.display());
     Ok((
         name.with_context(not_a_volume)?,
-        mounted.map(|file_system| SourceFileSystem { at: mount.at.clone(), ..file_system }),
+        mounted.map(|file_system| SourceFileSystem { mount_point: mount.at.clone(), ..file_system }),
     ))
 }

@@ -31,7 +31,7 @@ pub enum BroadcastError {
 pub struct BroadcastId {
     /// The node that sent the request.
     pub node: NodeId,
-    start: u64,
+    incarnation: u64,
     number: u64,
 }
 
@@ -59,9 +59,10 @@ struct PendingBroadcast {
 #[derive(Debug)]
 pub struct Broadcaster {
     me: NodeId,
-    /// Distinguishes this start of the node from other starts.
-    start: u64,
-    number: u64,
+    /// Distinguishes this node's requests from those that it sent before it last joined.
+    incarnation: u64,
+    /// The number of this node's most recent request.
+    last_number: u64,
     is_active: bool,
     members: BTreeSet<NodeId>,
     /// Nodes that have left but are not fenced yet, and so may still write.
@@ -72,12 +73,12 @@ pub struct Broadcaster {
 }
 
 impl Broadcaster {
-    /// Creates the state of a starting node. `start` must differ on each start.
-    pub fn new(me: NodeId, start: u64) -> Broadcaster {
+    /// Creates the state of a node that is joining. `incarnation` must differ each time the node joins.
+    pub fn new(me: NodeId, incarnation: u64) -> Broadcaster {
         Broadcaster {
             me,
-            start,
-            number: 0,
+            incarnation,
+            last_number: 0,
             is_active: false,
             members: BTreeSet::new(),
             awaiting_fence: BTreeSet::new(),
@@ -93,7 +94,10 @@ impl Broadcaster {
 
     /// Returns the nodes that a request is still waiting for.
     pub fn missing(&self, number: u64) -> Vec<NodeId> {
-        self.pending_requests.get(&number).map(|q| q.missing.iter().copied().collect()).unwrap_or_default()
+        self.pending_requests
+            .get(&number)
+            .map(|pending| pending.missing.iter().copied().collect())
+            .unwrap_or_default()
     }
 
     /// Asks all nodes to run a task. Returns the request number, which [`BroadcastAction::Completed`] reports on completion.
@@ -107,18 +111,18 @@ impl Broadcaster {
         if self.pending_requests.len() == PENDING_REQUESTS_MAX {
             return Err(BroadcastError::TooManyPending);
         }
-        let (start, number) = (self.start, self.number + 1);
-        let bytes = BroadcastMessage::Request { start, number, task: task.encode()? }.encode()?;
-        self.number = number;
+        let (incarnation, number) = (self.incarnation, self.last_number + 1);
+        let bytes = BroadcastMessage::Request { incarnation, number, task: task.encode()? }.encode()?;
+        self.last_number = number;
         self.pending_requests.insert(number, PendingBroadcast::default());
         Ok((number, BroadcastAction::Send(bytes)))
     }
 
     /// Builds the reply after this node has run a task, successfully or not.
     pub fn done(&self, requester: BroadcastId, result: Result<(), String>) -> Option<BroadcastAction> {
-        let BroadcastId { node, start, number } = requester;
+        let BroadcastId { node, incarnation, number } = requester;
         let error = result.err().map(|reason| reason.chars().take(ERROR_CHARACTERS_MAX).collect());
-        let bytes = BroadcastMessage::Reply { to: node.0, start, number, error }.encode().ok()?;
+        let bytes = BroadcastMessage::Reply { to: node.0, incarnation, number, error }.encode().ok()?;
         self.members.contains(&self.me).then_some(BroadcastAction::Send(bytes))
     }
 
@@ -152,13 +156,13 @@ impl Broadcaster {
 
     fn on_message(&mut self, from: NodeId, message: BroadcastMessage) -> Vec<BroadcastAction> {
         match message {
-            BroadcastMessage::Request { start, number, task } => {
-                if (from, start) == (self.me, self.start)
+            BroadcastMessage::Request { incarnation, number, task } => {
+                if (from, incarnation) == (self.me, self.incarnation)
                     && let Some(pending) = self.pending_requests.get_mut(&number)
                 {
                     pending.missing = self.members.union(&self.awaiting_fence).copied().collect();
                 }
-                let requester = BroadcastId { node: from, start, number };
+                let requester = BroadcastId { node: from, incarnation, number };
                 let Some(task) = VolumeTask::decode(&task) else {
                     let unsupported = "this node's Plinth release does not support the request".to_owned();
                     return self.done(requester, Err(unsupported)).into_iter().collect();
@@ -170,8 +174,8 @@ impl Broadcaster {
                 }
                 vec![BroadcastAction::RunTask(Some(requester), task)]
             }
-            BroadcastMessage::Reply { to, start, number, error } => {
-                if (to, start) != (self.me.0, self.start) {
+            BroadcastMessage::Reply { to, incarnation, number, error } => {
+                if (to, incarnation) != (self.me.0, self.incarnation) {
                     return Vec::new();
                 }
                 if let Some(pending) = self.pending_requests.get_mut(&number)
@@ -184,7 +188,7 @@ impl Broadcaster {
         }
     }
 
-    /// Stops waiting for `node` in the request `only`, or in all requests.
+    /// Stops waiting for `node` to reply to request number `only`, or to any request if `only` is `None`.
     fn stop_waiting_for(&mut self, node: NodeId, only: Option<u64>) -> Vec<BroadcastAction> {
         let mut actions = Vec::new();
         self.pending_requests.retain(|&number, pending| {
@@ -198,15 +202,19 @@ impl Broadcaster {
         actions
     }
 
-    /// Handles the fencing of a node.
+    /// Stops waiting for a fenced node, and reloads the VGs that it left suspended.
     fn on_fenced(&mut self, node: NodeId) -> Vec<BroadcastAction> {
         self.awaiting_fence.remove(&node);
         if self.members.contains(&node) {
-            // This was an earlier incarnation of a member. Its fencing was awaited before the member joined.
+            // The fenced incarnation is an earlier one of a current member, which could join only after that fencing.
             return Vec::new();
         }
         let mut actions = self.stop_waiting_for(node, None);
-        let orphaned = self.suspended.iter().filter(|(_, by)| **by == node).map(|(group, _)| group.clone());
+        let orphaned = self
+            .suspended
+            .iter()
+            .filter(|(_, suspended_by)| **suspended_by == node)
+            .map(|(group, _)| group.clone());
         for group in orphaned.collect::<Vec<String>>() {
             self.suspended.remove(&group);
             actions.push(BroadcastAction::RunTask(None, VolumeTask::Reload { group }));

@@ -3,9 +3,9 @@
 //!
 //! ```text
 //!   node that changes a VG        all nodes, including the requester
-//!   ask(Suspend) ───────────────▶ suspend I/O to the volumes whose tables change ─▶ done
+//!   broadcast(Suspend) ─────────▶ suspend I/O to the volumes whose tables change ─▶ done
 //!   writes the VG's new metadata
-//!   ask(Reload) ────────────────▶ load the tables from disk, resume I/O ──────────▶ done
+//!   broadcast(Reload) ──────────▶ load the tables from disk, resume I/O ──────────▶ done
 //! ```
 //!
 //! All messages go through a cluster process group ([`ha_node::group`]), so all nodes receive them in the same order. Invariants:

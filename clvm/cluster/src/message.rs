@@ -64,7 +64,7 @@ pub enum BackupStep {
     },
     /// Start the snapshot. The volume is suspended on all nodes, and its current contents are preserved.
     Begin(u64),
-    /// Report whether the snapshot is still valid. Data before `done` is no longer needed.
+    /// Report whether the snapshot is still valid. The first `done` bytes of the volume no longer have to be preserved.
     Check {
         /// The snapshot ID.
         id: u64,
@@ -73,7 +73,7 @@ pub enum BackupStep {
     },
     /// End the snapshot.
     End(u64),
-    /// Report any user of the volume.
+    /// Fail if the volume is in use, and name its user.
     Unused,
     /// Take the volume out of use until [`BackupStep::ReturnToService`].
     #[serde(rename = "Lend")]
@@ -86,14 +86,20 @@ pub enum BackupStep {
 /// A message to the process group.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum BroadcastMessage {
-    /// A request. `start` and `number` identify it among the sender's requests.
+    /// A request. `incarnation` and `number` identify it among the sender's requests.
     #[serde(rename = "Ask")]
-    Request { start: u64, number: u64, task: Vec<u8> },
+    Request {
+        #[serde(rename = "start")]
+        incarnation: u64,
+        number: u64,
+        task: Vec<u8>,
+    },
     /// A reply to a request from node `to`. `error` is `None` on success.
     #[serde(rename = "Answer")]
     Reply {
         to: u32,
-        start: u64,
+        #[serde(rename = "start")]
+        incarnation: u64,
         number: u64,
         #[serde(rename = "trouble")]
         error: Option<String>,

@@ -1,5 +1,5 @@
-//! Simulates nodes that take turns changing one volume group while nodes join, leave and fail. A failed node keeps writing until
-//! it is fenced.
+//! Simulates a cluster whose nodes take turns changing one volume group (VG). Meanwhile, nodes join, leave and fail. A failed
+//! node keeps writing until it is fenced.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -17,26 +17,26 @@ const NODES: u32 = 4;
 enum Mutation {
     None,
     /// A failed node is reported as fenced immediately.
-    Unfenced,
-    /// The node that changes the group does not ask the others to suspend first.
+    ReportFencedEarly,
+    /// The node that changes the VG does not ask the others to suspend first.
     SkipSuspend,
-    /// The node that changes the group reports completion before the others have reloaded.
+    /// The node that changes the VG reports completion before the others have reloaded.
     CompleteEarly,
 }
 
-/// The current phase of a node's change to the group.
+/// The current phase of a node's change to the VG.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ChangePhase {
-    Suspends(u64),
-    Writes,
-    Reloads(u64),
+    Suspending(u64),
+    Writing,
+    Reloading(u64),
 }
 
 struct SimNode {
     broadcaster: Broadcaster,
     inbox: VecDeque<GroupEvent>,
-    /// The metadata seqno of the node's tables, if its volumes are active. `is_suspended` is set while I/O is suspended.
-    table: Option<u32>,
+    /// The metadata seqno of the node's tables, if its volumes are active.
+    table_seqno: Option<u32>,
     is_suspended: bool,
     change: Option<ChangePhase>,
     /// The node no longer receives events, and does not know it.
@@ -51,10 +51,10 @@ struct Simulation {
     position: u64,
     /// The seqno of the metadata on disk.
     seqno: u32,
-    /// The node that holds the group's lock.
+    /// The node that holds the VG lock.
     lock: Option<NodeId>,
     changes: u32,
-    requests: u32,
+    io_requests: u32,
 }
 
 impl Simulation {
@@ -74,11 +74,11 @@ impl Simulation {
             .for_each(|node| node.inbox.push_back(event.clone()));
     }
 
-    fn members(&mut self, joined: Vec<NodeIncarnation>, left: Vec<NodeId>) {
+    fn deliver_membership(&mut self, joined: Vec<NodeIncarnation>, left: Vec<NodeId>) {
         self.position += 1;
         let all = self.nodes.iter().filter(|(_, n)| !n.has_failed).map(|(id, _)| *id).collect();
-        let lost = self.nodes.iter().filter(|(_, n)| n.has_failed).map(|(id, _)| *id).collect::<Vec<_>>();
-        let awaiting_fence = lost.into_iter().map(|id| self.incarnation(id)).collect();
+        let failed = self.nodes.iter().filter(|(_, n)| n.has_failed).map(|(id, _)| *id).collect::<Vec<_>>();
+        let awaiting_fence = failed.into_iter().map(|id| self.incarnation(id)).collect();
         self.deliver(&GroupEvent::Members(GroupMembers {
             position: self.position,
             all,
@@ -94,14 +94,14 @@ impl Simulation {
         let node = SimNode {
             broadcaster,
             inbox: VecDeque::new(),
-            table: None,
+            table_seqno: None,
             is_suspended: false,
             change: None,
             has_failed: false,
         };
         self.nodes.insert(id, node);
         let incarnation = self.incarnation(id);
-        self.members(vec![incarnation.clone()], Vec::new());
+        self.deliver_membership(vec![incarnation.clone()], Vec::new());
         self.nodes
             .get_mut(&id)
             .unwrap()
@@ -111,8 +111,8 @@ impl Simulation {
 
     fn partition_node(&mut self, id: NodeId) {
         self.nodes.get_mut(&id).unwrap().has_failed = true;
-        self.members(Vec::new(), vec![id]);
-        if self.mutation == Mutation::Unfenced {
+        self.deliver_membership(Vec::new(), vec![id]);
+        if self.mutation == Mutation::ReportFencedEarly {
             self.deliver(&GroupEvent::Fenced(self.incarnation(id)));
         }
     }
@@ -120,7 +120,7 @@ impl Simulation {
     fn fence(&mut self, id: NodeId) {
         let incarnation = self.incarnation(id);
         self.nodes.remove(&id);
-        if self.mutation != Mutation::Unfenced {
+        if self.mutation != Mutation::ReportFencedEarly {
             self.deliver(&GroupEvent::Fenced(incarnation));
         }
         if self.lock == Some(id) {
@@ -129,23 +129,23 @@ impl Simulation {
     }
 
     /// Issues an I/O request to the node's volumes.
-    fn request(&mut self, id: NodeId) {
+    fn issue_io(&mut self, id: NodeId) {
         let node = &self.nodes[&id];
-        if let Some(table) = node.table.filter(|_| !node.is_suspended) {
-            assert_eq!(table, self.seqno, "node {id} writes to extents that belong to another volume");
-            self.requests += 1;
+        if let Some(table_seqno) = node.table_seqno.filter(|_| !node.is_suspended) {
+            assert_eq!(table_seqno, self.seqno, "node {id} writes to extents that belong to another volume");
+            self.io_requests += 1;
         }
     }
 
     fn request_task(&mut self, id: NodeId, task: &VolumeTask) -> Option<u64> {
-        let (number, act) = self.nodes.get_mut(&id).unwrap().broadcaster.broadcast(task).ok()?;
-        self.apply_action(id, act);
+        let (number, action) = self.nodes.get_mut(&id).unwrap().broadcaster.broadcast(task).ok()?;
+        self.apply_action(id, action);
         Some(number)
     }
 
-    fn apply_action(&mut self, id: NodeId, act: BroadcastAction) {
+    fn apply_action(&mut self, id: NodeId, action: BroadcastAction) {
         let node = self.nodes.get_mut(&id).unwrap();
-        match act {
+        match action {
             BroadcastAction::Send(_) if node.has_failed => {}
             BroadcastAction::Send(bytes) => {
                 self.deliver(&GroupEvent::Message { from: id, bytes: bytes.into() });
@@ -154,7 +154,7 @@ impl Simulation {
                 match task {
                     VolumeTask::Suspend { .. } => node.is_suspended = true,
                     _ => {
-                        (node.table, node.is_suspended) = (node.table.map(|_| self.seqno), false);
+                        (node.table_seqno, node.is_suspended) = (node.table_seqno.map(|_| self.seqno), false);
                     }
                 }
                 let reply = requester.and_then(|requester| node.broadcaster.done(requester, Ok(())));
@@ -165,61 +165,61 @@ impl Simulation {
             BroadcastAction::Completed(number, node_errors) => {
                 let is_ok = node_errors.is_empty();
                 match node.change {
-                    Some(ChangePhase::Suspends(pending)) if pending == number => {
-                        node.change = is_ok.then_some(ChangePhase::Writes);
+                    Some(ChangePhase::Suspending(pending)) if pending == number => {
+                        node.change = is_ok.then_some(ChangePhase::Writing);
                     }
-                    Some(ChangePhase::Reloads(pending)) if pending == number => {
+                    Some(ChangePhase::Reloading(pending)) if pending == number => {
                         node.change = None;
                         if is_ok {
                             self.changes += 1;
-                            self.changed(id);
+                            self.finish_change(id);
                         }
                     }
                     change => panic!("unexpected reply to request {number} in phase {change:?}"),
                 }
             }
-            BroadcastAction::ReleaseVolumes(_) => (node.table, node.is_suspended) = (None, false),
+            BroadcastAction::ReleaseVolumes(_) => (node.table_seqno, node.is_suspended) = (None, false),
         }
     }
 
     /// Ends the command, and checks that every node that can write has the new tables.
-    fn changed(&mut self, id: NodeId) {
+    fn finish_change(&mut self, id: NodeId) {
         self.lock = self.lock.filter(|holder| *holder != id);
         for (other, node) in &self.nodes {
             assert!(
-                node.table.is_none_or(|table| table == self.seqno),
+                node.table_seqno.is_none_or(|table_seqno| table_seqno == self.seqno),
                 "node {other} was not notified of the change"
             );
         }
     }
 
-    /// Advances the node's change to the group by one step.
-    fn change(&mut self, id: NodeId) {
+    /// Advances the node's change to the VG by one step.
+    fn advance_change(&mut self, id: NodeId) {
         let group = || "g".to_owned();
         match self.nodes[&id].change {
             None if self.lock.is_none() && !self.nodes[&id].has_failed => {
                 // Activation builds the tables from the metadata on disk, under the lock.
-                if self.nodes[&id].table.is_none() {
+                if self.nodes[&id].table_seqno.is_none() {
                     let node = self.nodes.get_mut(&id).unwrap();
-                    node.table = node.inbox.is_empty().then_some(self.seqno);
+                    node.table_seqno = node.inbox.is_empty().then_some(self.seqno);
                     return;
                 }
                 let change = match self.mutation {
-                    Mutation::SkipSuspend => Some(ChangePhase::Writes),
+                    Mutation::SkipSuspend => Some(ChangePhase::Writing),
                     _ => self
                         .request_task(id, &VolumeTask::Suspend { group: group(), volumes: Vec::new() })
-                        .map(ChangePhase::Suspends),
+                        .map(ChangePhase::Suspending),
                 };
                 self.lock = change.map(|_| id);
                 self.nodes.get_mut(&id).unwrap().change = change;
             }
-            Some(ChangePhase::Writes) => {
+            Some(ChangePhase::Writing) => {
                 self.seqno += 1;
                 let change =
-                    self.request_task(id, &VolumeTask::Reload { group: group() }).map(ChangePhase::Reloads);
+                    self.request_task(id, &VolumeTask::Reload { group: group() }).map(ChangePhase::Reloading);
                 self.nodes.get_mut(&id).unwrap().change = change;
                 if self.mutation == Mutation::CompleteEarly {
-                    self.changed(id);
+                    self.finish_change(id);
                 }
             }
             _ => {}
@@ -228,13 +228,13 @@ impl Simulation {
 
     fn deliver_next_event(&mut self, id: NodeId) {
         let Some(event) = self.nodes.get_mut(&id).and_then(|node| node.inbox.pop_front()) else { return };
-        let acts = self.nodes.get_mut(&id).unwrap().broadcaster.handle_event(&event);
-        acts.into_iter().for_each(|act| self.apply_action(id, act));
+        let actions = self.nodes.get_mut(&id).unwrap().broadcaster.handle_event(&event);
+        actions.into_iter().for_each(|action| self.apply_action(id, action));
     }
 }
 
 fn run(seed: u64, mutation: Mutation) -> Simulation {
-    let mut world = Simulation {
+    let mut simulation = Simulation {
         random: SeededRandom::new(seed),
         mutation,
         nodes: BTreeMap::new(),
@@ -243,53 +243,57 @@ fn run(seed: u64, mutation: Mutation) -> Simulation {
         seqno: 1,
         lock: None,
         changes: 0,
-        requests: 0,
+        io_requests: 0,
     };
-    (1..=NODES).for_each(|id| world.start(NodeId(id)));
+    (1..=NODES).for_each(|id| simulation.start(NodeId(id)));
     for _ in 0..3000 {
-        let id = NodeId(world.random.below(NODES.into()) as u32 + 1);
-        let dice = world.random.below(400);
-        match (world.nodes.get(&id).map(|node| node.has_failed), dice) {
-            (None, 0..20) => world.start(id),
+        let id = NodeId(simulation.random.below(NODES.into()) as u32 + 1);
+        let roll = simulation.random.below(400);
+        match (simulation.nodes.get(&id).map(|node| node.has_failed), roll) {
+            (None, 0..20) => simulation.start(id),
             (None, _) => {}
-            (Some(true), 0..20) => world.fence(id),
-            (Some(false), 0..2) => world.partition_node(id),
-            (Some(_), 2..100) => world.request(id),
-            (Some(_), 100..200) => world.change(id),
-            (Some(_), _) => world.deliver_next_event(id),
+            (Some(true), 0..20) => simulation.fence(id),
+            (Some(false), 0..2) => simulation.partition_node(id),
+            (Some(_), 2..100) => simulation.issue_io(id),
+            (Some(_), 100..200) => simulation.advance_change(id),
+            (Some(_), _) => simulation.deliver_next_event(id),
         }
     }
     // Run all pending work to completion.
-    let lost: Vec<NodeId> = world.nodes.iter().filter(|(_, n)| n.has_failed).map(|(id, _)| *id).collect();
-    lost.into_iter().for_each(|id| world.fence(id));
-    while world.nodes.values().any(|node| !node.inbox.is_empty() || node.change == Some(ChangePhase::Writes))
+    let failed: Vec<NodeId> =
+        simulation.nodes.iter().filter(|(_, n)| n.has_failed).map(|(id, _)| *id).collect();
+    failed.into_iter().for_each(|id| simulation.fence(id));
+    while simulation
+        .nodes
+        .values()
+        .any(|node| !node.inbox.is_empty() || node.change == Some(ChangePhase::Writing))
     {
-        for id in (1..=NODES).map(NodeId).filter(|id| world.nodes.contains_key(id)).collect::<Vec<_>>() {
-            world.deliver_next_event(id);
-            if world.nodes[&id].change == Some(ChangePhase::Writes) {
-                world.change(id);
+        for id in (1..=NODES).map(NodeId).filter(|id| simulation.nodes.contains_key(id)).collect::<Vec<_>>() {
+            simulation.deliver_next_event(id);
+            if simulation.nodes[&id].change == Some(ChangePhase::Writing) {
+                simulation.advance_change(id);
             }
         }
     }
-    for (id, node) in &world.nodes {
+    for (id, node) in &simulation.nodes {
         assert!(!node.is_suspended && node.change.is_none(), "node {id} waits forever: {:?}", node.change);
     }
-    world
+    simulation
 }
 
 #[test]
 fn change_reaches_all_nodes_before_io_resumes() {
-    let (mut changes, mut requests) = (0, 0);
+    let (mut changes, mut io_requests) = (0, 0);
     each_seed(300, |seed| {
-        let world = run(seed, Mutation::None);
-        (changes, requests) = (changes + world.changes, requests + world.requests);
+        let simulation = run(seed, Mutation::None);
+        (changes, io_requests) = (changes + simulation.changes, io_requests + simulation.io_requests);
     });
-    assert!(changes > 0 && requests > 0);
+    assert!(changes > 0 && io_requests > 0);
 }
 
 #[test]
 fn simulator_detects_every_mutation() {
-    for mutation in [Mutation::Unfenced, Mutation::SkipSuspend, Mutation::CompleteEarly] {
+    for mutation in [Mutation::ReportFencedEarly, Mutation::SkipSuspend, Mutation::CompleteEarly] {
         assert!((0..300).any(|seed| catch_panic(|| run(seed, mutation)).is_err()), "{mutation:?}");
     }
 }
@@ -306,12 +310,12 @@ fn evicted_node_is_notified_and_releases_its_volumes() {
         epoch: Epoch(1),
     };
     broadcaster.handle_event(&GroupEvent::Active { incarnation, epoch: Epoch(1) });
-    let long = VolumeTask::Activate { group: "g".into(), volumes: vec!["v".repeat(127); 2000] };
-    assert_eq!(broadcaster.broadcast(&long), Err(BroadcastError::TooLong));
+    let oversized = VolumeTask::Activate { group: "g".into(), volumes: vec!["v".repeat(127); 2000] };
+    assert_eq!(broadcaster.broadcast(&oversized), Err(BroadcastError::TooLong));
     let (number, _) = broadcaster.broadcast(&reload()).unwrap();
-    let acts = broadcaster.handle_event(&GroupEvent::Evicted { reason: "it was fenced".into() });
+    let actions = broadcaster.handle_event(&GroupEvent::Evicted { reason: "it was fenced".into() });
     let reply = BroadcastAction::Completed(number, vec![(NodeId(1), "it was fenced".into())]);
-    assert_eq!(acts, [reply, BroadcastAction::ReleaseVolumes("it was fenced".into())]);
+    assert_eq!(actions, [reply, BroadcastAction::ReleaseVolumes("it was fenced".into())]);
     assert_eq!(broadcaster.broadcast(&reload()), Err(BroadcastError::Inactive));
     // A later release sends an unknown request.
     let incarnation = NodeIncarnation {
@@ -326,9 +330,11 @@ fn evicted_node_is_notified_and_releases_its_volumes() {
         ..GroupMembers::default()
     };
     broadcaster.handle_event(&GroupEvent::Members(members));
-    let new = message::BroadcastMessage::Request { start: 1, number: 1, task: vec![99] }.encode().unwrap();
-    let acts = broadcaster.handle_event(&GroupEvent::Message { from: NodeId(2), bytes: new.into() });
-    assert!(matches!(&acts[..], [BroadcastAction::Send(_)]), "{acts:?}");
+    let unknown_request =
+        message::BroadcastMessage::Request { incarnation: 1, number: 1, task: vec![99] }.encode().unwrap();
+    let actions =
+        broadcaster.handle_event(&GroupEvent::Message { from: NodeId(2), bytes: unknown_request.into() });
+    assert!(matches!(&actions[..], [BroadcastAction::Send(_)]), "{actions:?}");
     assert_eq!(
         broadcaster
             .handle_event(&GroupEvent::Message { from: NodeId(2), bytes: vec![VERSION + 1, 0, 0].into() }),

@@ -13,7 +13,7 @@ use crate::inventory::Inventory;
 use crate::session::{CommandError, CommandResult, CommandSession};
 
 /// Whether lvm.conf disables the activation that udev rules request when a PV appears.
-pub fn ignores_events(session: &CommandSession<'_, '_>) -> bool {
+pub fn is_event_activation_disabled(session: &CommandSession<'_, '_>) -> bool {
     !session.conf.is_on("global/event_activation")
 }
 
@@ -21,32 +21,33 @@ pub fn ignores_events(session: &CommandSession<'_, '_>) -> bool {
 ///
 /// # Errors
 /// The daemon refuses or is not running.
-pub fn change(
+pub fn apply_activate_arg(
     session: &mut CommandSession<'_, '_>,
     inventory: &Inventory,
     group: &VolumeGroup,
     lvs: &[String],
-    wanted: ActivateArg,
+    activate_arg: ActivateArg,
 ) -> CommandResult {
-    if wanted == ActivateArg::Inactive {
+    if activate_arg == ActivateArg::Inactive {
         confirm_origins(session, group, lvs)?;
         let lvs = with_snapshots(group, lvs);
         // Include inactive LVs: they may be active on another node, or the daemon may be waiting to reactivate them.
         deactivate(session, inventory, group, &lvs)?;
-        let mapped = lvs
+        let active_in_dm = lvs
             .iter()
             .filter(|name| group.lv(name).is_some_and(|lv| inventory.states.is_active_in_dm(group, lv)));
         let lines: Vec<String> =
-            mapped.map(|lv| clvm_store::device_mapper::refusal(&group.name, lv)).collect();
+            active_in_dm.map(|lv| clvm_store::device_mapper::refusal(&group.name, lv)).collect();
         return if lines.is_empty() { Ok(()) } else { Err(CommandError { code: 5, lines }) };
     }
-    if wanted == ActivateArg::Automatic {
+    if activate_arg == ActivateArg::Automatic {
         warn_of_unused_devices_file(session);
     }
-    let is_meant =
-        |name: &&String| group.lv(name).is_some_and(|lv| activation_applies(session, group, lv, wanted));
-    let selected: Vec<String> = lvs.iter().filter(is_meant).cloned().collect();
-    let is_automatic = wanted == ActivateArg::Automatic;
+    let is_selected = |name: &&String| {
+        group.lv(name).is_some_and(|lv| activation_applies(session, group, lv, activate_arg))
+    };
+    let selected: Vec<String> = lvs.iter().filter(is_selected).cloned().collect();
+    let is_automatic = activate_arg == ActivateArg::Automatic;
     let lists = [volume_lists::VOLUME_LIST, volume_lists::AUTO_ACTIVATION_LIST];
     let mut listed = selected;
     for list in lists.into_iter().take(1 + usize::from(is_automatic)) {
@@ -108,11 +109,11 @@ fn confirm_origins(
     Ok(())
 }
 
-/// Some builds of lvm2 use the devices file although lvm.conf does not say so.
+/// Warns if a devices file exists but lvm.conf does not enable it, because some builds of lvm2 would use the file by default.
 fn warn_of_unused_devices_file(session: &mut CommandSession<'_, '_>) {
     let path = DevicesFile::path(&session.conf, &session.conf.text("devices/devicesfile"));
-    let is_decided = session.conf.set().iter().any(|(name, _)| name == "devices/use_devicesfile");
-    if !is_decided && !session.args.has_any(&["devicesfile", "devices"]) && path.exists() {
+    let is_configured = session.conf.set().iter().any(|(name, _)| name == "devices/use_devicesfile");
+    if !is_configured && !session.args.has_any(&["devicesfile", "devices"]) && path.exists() {
         let path = path.display();
         session.defer_warning(&format!(
             "WARNING: {path} is ignored. Set devices/use_devicesfile = 1 in lvm.conf to use it."
@@ -125,28 +126,28 @@ fn activation_applies(
     session: &CommandSession<'_, '_>,
     group: &VolumeGroup,
     lv: &LogicalVolume,
-    wanted: ActivateArg,
+    activate_arg: ActivateArg,
 ) -> bool {
     let is_skipped = lv.flags.has(&Flags::ACTIVATION_SKIP) && !session.args.has("ignoreactivationskip");
     let is_automatic = !lv.flags.has(&Flags::NOAUTOACTIVATE) && !group.flags.has(&Flags::NOAUTOACTIVATE);
     // The COW store of a merging snapshot is part of its origin.
     let is_merging = clvm_volume::snapshot::snapshot_of_cow_store(group, &lv.name)
         .is_some_and(|snapshot| snapshot.is_merging);
-    !is_skipped && !is_merging && (wanted != ActivateArg::Automatic || is_automatic)
+    !is_skipped && !is_merging && (activate_arg != ActivateArg::Automatic || is_automatic)
 }
 
 /// Checks that volumes can be activated. Call this before changing anything.
 ///
 /// # Errors
 /// The daemon is not running or does not respond.
-pub fn check(inventory: &Inventory, what: &str) -> CommandResult {
+pub fn check_daemon_available(inventory: &Inventory, subject: &str) -> CommandResult {
     match &inventory.states.daemon {
         DaemonState::Absent => Err(CommandError::failed(format!(
-            "Cannot activate {what}: no node daemon with volume support is running on this host. Start `plinthd`, or use -an to skip \
+            "Cannot activate {subject}: no node daemon with volume support is running on this host. Start `plinthd`, or use -an to skip \
              activation."
         ))),
         DaemonState::Unresponsive(reason) => {
-            Err(CommandError::failed(format!("Cannot activate {what}: {reason}.")))
+            Err(CommandError::failed(format!("Cannot activate {subject}: {reason}.")))
         }
         DaemonState::NotQueried | DaemonState::Running(_) => Ok(()),
     }
@@ -162,7 +163,7 @@ pub fn activate(
     group: &VolumeGroup,
     lvs: &[String],
 ) -> CommandResult {
-    let share = match (session.args.value("activate"), is_activated_per_node(group)) {
+    let cluster_activation = match (session.args.value("activate"), is_activated_per_node(group)) {
         (Some("ey"), _) => ClusterActivation::Exclusive,
         (Some("sy"), true) => {
             if let Some(name) = lvs.iter().find(|name| !clvm_engine::can_be_shared(group, name)) {
@@ -179,7 +180,7 @@ pub fn activate(
         (Some("ly"), _) => ClusterActivation::Local,
         _ => ClusterActivation::Automatic,
     };
-    activate_as(session, inventory, group, lvs, share)
+    activate_as(session, inventory, group, lvs, cluster_activation)
 }
 
 /// Implements `--refresh`: reloads the active LVs among `lvs` from the on-disk metadata. They stay active on the same nodes.
@@ -200,7 +201,7 @@ pub fn refresh(
     activate_as(session, inventory, group, &active, ClusterActivation::Same)
 }
 
-/// Asks the daemon to activate LVs on the nodes that `share` selects.
+/// Asks the daemon to activate LVs on the nodes that `cluster_activation` selects.
 ///
 /// # Errors
 /// The daemon refuses or is not running.
@@ -209,38 +210,38 @@ pub fn activate_as(
     inventory: &Inventory,
     group: &VolumeGroup,
     lvs: &[String],
-    share: ClusterActivation,
+    cluster_activation: ClusterActivation,
 ) -> CommandResult {
     if lvs.is_empty() || session.is_test() || matches!(inventory.states.daemon, DaemonState::NotQueried) {
         return Ok(());
     }
-    check(inventory, &format!("{}/{}", group.name, lvs.join(", ")))?;
+    check_daemon_available(inventory, &format!("{}/{}", group.name, lvs.join(", ")))?;
     session.check_duplicates(&inventory.scan, group, "activate LVs in", true)?;
-    let body = request(session, inventory, group, lvs, share);
+    let body = build_request(session, inventory, group, lvs, cluster_activation);
     let send = |body: &ActivateRequest| {
         inventory.states.daemon.request::<api::Activate>(body).map(drop).map_err(CommandError::from)
     };
-    let Err(refused) = send(&body) else { return Ok(()) };
+    let Err(error) = send(&body) else { return Ok(()) };
     if lvs.len() == 1 {
-        return Err(refused);
+        return Err(error);
     }
     // Retry one by one, so that an unusable LV does not block the others.
-    let mut done = Ok(());
+    let mut result = Ok(());
     for lv in lvs {
         if let Err(error) = send(&ActivateRequest { volumes: vec![lv.clone()], ..body.clone() }) {
-            done = Err(session.print_failure(error));
+            result = Err(session.print_failure(error));
         }
     }
-    done
+    result
 }
 
-/// The request that activates `lvs` with the command's options and settings.
-pub fn request(
+/// Builds the request that activates `lvs` with the command's options and settings.
+pub fn build_request(
     session: &CommandSession<'_, '_>,
     inventory: &Inventory,
     group: &VolumeGroup,
     lvs: &[String],
-    share: ClusterActivation,
+    cluster_activation: ClusterActivation,
 ) -> ActivateRequest {
     let list = VolumeList::read_only(&session.conf);
     let is_read_only = |name: &&String| group.lv(name).is_some_and(|lv| list.admits(group, lv));
@@ -254,7 +255,7 @@ pub fn request(
         devices: crate::vg_commit::devices(&inventory.scan, std::iter::once(group)),
         partial: mode == "partial" || session.args.has("partial"),
         degraded: mode != "complete",
-        cluster_activation: share,
+        cluster_activation,
         read_only: Some(lvs.iter().filter(is_read_only).cloned().collect()),
     }
 }
@@ -272,7 +273,7 @@ pub fn deactivate(
     let mut named =
         group.lvs.iter().filter_map(|lv| Some((lv, inventory.states.orphaned_attachment(group, lv)?)));
     if let Some((lv, attachment)) = named.find(|(lv, _)| lvs.contains(&lv.name)) {
-        return Err(crate::vg_commit::stale_attachment_error(group, &lv.name, &attachment.path));
+        return Err(crate::vg_commit::orphaned_attachment_error(group, &lv.name, &attachment.path));
     }
     if lvs.is_empty() || session.is_test() {
         return Ok(());
@@ -282,8 +283,8 @@ pub fn deactivate(
         DaemonState::NotQueried => return Ok(()),
         DaemonState::Unresponsive(reason) => return Err(deactivation_error(reason)),
         DaemonState::Absent => {
-            let forgotten = clvm_engine::deactivate_persisted(&session.t.root, group, lvs);
-            return forgotten.map_err(|e| {
+            let result = clvm_engine::deactivate_persisted(&session.t.root, group, lvs);
+            return result.map_err(|e| {
                 CommandError::failed(format!("The next node daemon would activate the volumes again: {e}"))
             });
         }

@@ -1,4 +1,4 @@
-//! What `-a` asks for, and on which nodes it applies.
+//! The value of the `-a` option, and the nodes to which it applies.
 
 use clvm_metadata::VolumeGroup;
 use clvm_metadata::vg::Flags;

@@ -2,9 +2,9 @@
 
 use crate::options::LvmCommand;
 use crate::session::{CommandResult, CommandSession};
-use crate::{lv, misc, pv, report, validate, vg};
+use crate::{host_commands, lv, pv, report, validate, vg};
 
-macro_rules! reported {
+macro_rules! with_report_options {
     ($($more:literal)?) => {
         concat!(
             "all options sort aligned binary configreport foreign ignorelockingfailure logonly nameprefixes noheadings nosuffix partial ",
@@ -13,7 +13,7 @@ macro_rules! reported {
         )
     };
 }
-macro_rules! displayed {
+macro_rules! with_display_options {
     ($more:literal) => {
         concat!(
             "colon columns options sort aligned binary configreport foreign ignorelockingfailure logonly noheadings nosuffix partial ",
@@ -37,22 +37,22 @@ const RESIZE_OPTIONS: &str = "size extents fs fsmode resizefs stripes stripesize
                       noudevsync reportformat type";
 
 macro_rules! commands {
-    ($($name:literal, $about:literal, $operands:literal $least:literal, $options:expr, $run:path;)*) => {
+    ($($name:literal, $description:literal, $operands:literal $min_operands:literal, $options:expr, $run:path;)*) => {
         /// All commands, sorted by name.
         pub const COMMANDS: &[LvmCommand] = &[$(LvmCommand {
             name: $name,
-            description: $about,
+            description: $description,
             operands: $operands,
-            min_operands: $least,
+            min_operands: $min_operands,
             options: $options,
         }),*];
 
         /// Checks the options against the modes of the session's command, then runs it.
         pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
-            validate::admit(session)?;
+            validate::check_command_line(session)?;
             match session.command.name {
                 $($name => $run(session),)*
-                _ => Err(session.syntax()),
+                _ => Err(session.syntax_error()),
             }
         }
     };
@@ -80,22 +80,22 @@ commands! {
          ignoreactivationskip permission readahead wipesignatures zero addtag alloc setautoactivation ignoremonitoring metadataprofile \
          minor monitor nosync noudevsync reportformat",
         lv::create::run;
-    "lvdisplay", "Show details of logical volumes", "[VG/LV/Tag ...]" 0, displayed!("all history maps segments"), lv::display::run;
+    "lvdisplay", "Show details of logical volumes", "[VG/LV/Tag ...]" 0, with_display_options!("all history maps segments"), lv::display::run;
     "lvextend", "Increase the size of a logical volume", "-L [+]Size LV [PV...]" 0, RESIZE_OPTIONS, lv::resize::extend;
     "lvmconf", "Set the locking type in lvm.conf", "--enable-cluster|--disable-cluster" 0,
-        "enable-cluster disable-cluster enable-halvm disable-halvm file lockinglib lockinglibdir services mirrorservice startstopservices", misc::lvmconf::run;
+        "enable-cluster disable-cluster enable-halvm disable-halvm file lockinglib lockinglibdir services mirrorservice startstopservices", host_commands::lvmconf::run;
     "lvmconfig", "Show the LVM configuration", "[section/name ...]" 0,
         "file list atversion typeconfig type ignoreadvanced ignoreunsupported ignorelocal mergedconfig metadataprofile sinceversion \
          showdeprecated showunsupported validate withsummary withcomments withgeneralpreamble withlocalpreamble withspaces unconfigured \
          withversions",
-        misc::config::run;
+        host_commands::lvmconfig::run;
     "lvmdevices", "List the devices that LVM scans", "" 0, "check update adddev deviceidtype deldev addpvid delpvid",
-        misc::devices;
+        host_commands::lvmdevices;
     "lvreduce", "Reduce the size of a logical volume", "-L/--size [-]Size[m/UNIT] LV" 1, RESIZE_OPTIONS, lv::resize::reduce;
     "lvremove", "Remove logical volumes", "VG/LV/Tag/Select ..." 1, "autobackup force nohistory noudevsync reportformat", lv::remove::run;
     "lvrename", "Rename a logical volume", "VG LV LV_new|LV LV_new" 2, "autobackup noudevsync reportformat", lv::rename;
     "lvresize", "Resize a logical volume", "-L [+/-]Size LV [PV...]" 0, RESIZE_OPTIONS, lv::resize::resize;
-    "lvs", "Report information about logical volumes", "[VG/LV/Tag ...]" 0, reported!("history segments"), report::lvs;
+    "lvs", "Report information about logical volumes", "[VG/LV/Tag ...]" 0, with_report_options!("history segments"), report::lvs;
     "lvscan", "List logical volumes", "" 0, "all blockdevice ignorelockingfailure partial readonly reportformat", lv::scan;
     "pvchange", "Change attributes of physical volumes", "PV/Tag ..." 0,
         "all allocatable uuid- addtag deltag metadataignore autobackup force reportformat", pv::change::run;
@@ -103,12 +103,12 @@ commands! {
         "dump file settings pvmetadatacopies repairtype repair labelsector", pv::check::run;
     "pvcreate", "Initialize devices as physical volumes", "PV ..." 1,
         with_label_options!("uuid bootloaderareasize metadataignore norestorefile setphysicalvolumesize restorefile"), pv::create::run;
-    "pvdisplay", "Show details of physical volumes", "[PV/Tag ...]" 0, displayed!("all maps short"), pv::display::run;
+    "pvdisplay", "Show details of physical volumes", "[PV/Tag ...]" 0, with_display_options!("all maps short"), pv::display::run;
     "pvmove", "Move extents to other physical volumes while they are in use", "PV[:Extents] [PV...]|--abort" 0,
         "autobackup name alloc atomic noudevsync reportformat background interval abort", pv::pvmove::run;
     "pvremove", "Remove the LVM label from physical volumes", "PV ..." 1, "force reportformat", pv::create::remove;
     "pvresize", "Resize physical volumes to match their devices", "PV ..." 1, "setphysicalvolumesize reportformat", pv::resize;
-    "pvs", "Report information about physical volumes", "[PV/Tag ...]" 0, reported!("segments"), report::pvs;
+    "pvs", "Report information about physical volumes", "[PV/Tag ...]" 0, with_report_options!("segments"), report::pvs;
     "pvscan", "List physical volumes", "[PV ...]" 0,
         "exported novolumegroup short uuid- ignorelockingfailure reportformat cache- major minor noudevsync autoactivation activate \
          checkcomplete vgonline udevoutput listlvs listvg",
@@ -129,7 +129,7 @@ commands! {
              shared systemid locktype setautoactivation"
         ),
         vg::create::run;
-    "vgdisplay", "Show details of volume groups", "[VG/Tag ...]" 0, displayed!("activevolumegroups short"), vg::display::run;
+    "vgdisplay", "Show details of volume groups", "[VG/Tag ...]" 0, with_display_options!("activevolumegroups short"), vg::display::run;
     "vgexport", "Export volume groups so that another host can import them", "VG ..." 0, "all reportformat", vg::export;
     "vgextend", "Add physical volumes to a volume group", "VG PV ..." 2,
         with_label_options!("autobackup metadataignore restoremissing"), vg::create::extend;
@@ -138,7 +138,7 @@ commands! {
         "all removemissing mirrorsonly autobackup force reportformat", vg::reduce::run;
     "vgremove", "Remove volume groups", "VG/Tag ..." 1, "force noudevsync reportformat", vg::reduce::remove;
     "vgrename", "Rename a volume group", "VG VG_new|VG_UUID VG_new" 2, "autobackup force reportformat", vg::rename;
-    "vgs", "Report information about volume groups", "[VG/Tag ...]" 0, reported!(), report::vgs;
+    "vgs", "Report information about volume groups", "[VG/Tag ...]" 0, with_report_options!(), report::vgs;
     "vgscan", "List volume groups", "" 0, "cache- ignorelockingfailure mknodes notifydbus partial reportformat", vg::scan;
 }
 

@@ -22,27 +22,27 @@ const DEVICE_IO_TIMEOUT: Duration = Duration::from_secs(20);
 /// The timeout for a change, which is written to all devices.
 pub const CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Replaces /dev/disk aliases in the operands with the imported disk's primary name, which is the only name of its PV. Extent
-/// ranges are preserved.
+/// Replaces each /dev/disk alias of an imported disk in the operands with the disk's primary name, because its PV is known only
+/// by that name. Extent ranges are preserved.
 pub fn canonicalize_disk_names(root: &Root, operands: &mut [String]) {
     let mut disks = operands.iter_mut().filter(|operand| operand.starts_with("/dev/disk/")).peekable();
     if disks.peek().is_none() {
         return;
     }
     // An unresponsive daemon is reported later, by the device scan.
-    let all = tool::query::<ListDevices>(root).unwrap_or_default();
+    let devices = tool::query::<ListDevices>(root).unwrap_or_default();
     for operand in disks {
-        let renamed = |known: &DeviceView| {
-            let links = known.links.iter().filter_map(|link| link.to_str());
-            let mut rests = known
+        let primary_name = |device: &DeviceView| {
+            let links = device.links.iter().filter_map(|link| link.to_str());
+            let mut suffixes = device
                 .aliases
                 .iter()
                 .map(String::as_str)
                 .chain(links)
                 .filter_map(|other| operand.strip_prefix(other));
-            Some(known.name.clone() + rests.find(|rest| rest.is_empty() || rest.starts_with(':'))?)
+            Some(device.name.clone() + suffixes.find(|suffix| suffix.is_empty() || suffix.starts_with(':'))?)
         };
-        if let Some(name) = all.iter().find_map(renamed) {
+        if let Some(name) = devices.iter().find_map(primary_name) {
             *operand = name;
         }
     }
@@ -121,8 +121,9 @@ pub fn deactivation_error(reason: &str) -> CommandError {
     ))
 }
 
-/// Returns the devices that underlie other devices, according to the running daemon or else to the last daemon's saved state. The
-/// next daemon restores the replicated devices, and a write that bypassed them would make them differ from their peers.
+/// Returns the backing disks of stacked devices, which commands must not use directly. If no daemon is running, the list comes
+/// from its saved state: the next daemon restores the replicated devices, and a direct write to a backing disk would make the
+/// replica differ from its peer.
 ///
 /// # Errors
 /// No daemon is running, and the saved state is corrupt or cannot be read.
@@ -188,10 +189,10 @@ impl Device for DaemonDevice {
 
     fn read(&self, offset: u64, bytes: &mut [u8]) -> io::Result<()> {
         let mut client = ControlClient::connect_read_only(&self.root).map_err(io_error)?;
-        let mut at = offset;
+        let mut position = offset;
         for part in bytes.chunks_mut(DEVICE_IO_BYTES_MAX as usize) {
-            let wanted = self.device_range(at, part.len() as u64, String::new());
-            let piece = client.request::<api::ReadDevice>(&wanted, DEVICE_IO_TIMEOUT).map_err(io_error)?;
+            let range = self.device_range(position, part.len() as u64, String::new());
+            let piece = client.request::<api::ReadDevice>(&range, DEVICE_IO_TIMEOUT).map_err(io_error)?;
             if hex_encoding::decode(&piece.data, part).is_none() {
                 let message = format!(
                     "short read from the node daemon: got {} of {} bytes",
@@ -200,18 +201,18 @@ impl Device for DaemonDevice {
                 );
                 return Err(io::Error::new(io::ErrorKind::InvalidData, message));
             }
-            at += part.len() as u64;
+            position += part.len() as u64;
         }
         Ok(())
     }
 
     fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let mut client = ControlClient::connect(&self.root).map_err(io_error)?;
-        let mut at = offset;
+        let mut position = offset;
         for part in bytes.chunks(DEVICE_IO_BYTES_MAX as usize) {
-            let piece = self.device_range(at, part.len() as u64, hex_encoding::encode(part));
+            let piece = self.device_range(position, part.len() as u64, hex_encoding::encode(part));
             client.request::<api::WriteDevice>(&piece, DEVICE_IO_TIMEOUT).map_err(io_error)?;
-            at += part.len() as u64;
+            position += part.len() as u64;
         }
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! Decides which devices a command scans, and under which names.
 //!
 //! A command reads a device of the node daemon through the daemon, not through its attachment. It does not read logical volumes
-//! unless `devices/scan_lvs` is set. It keeps no attachment open, because it would count as a user of the volume.
+//! unless `devices/scan_lvs` is set. It keeps no attachment open, because the command would then count as a user of the volume.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -35,12 +35,14 @@ fn first_pv_operand(command: &str) -> Option<usize> {
     }
 }
 
-fn attached(attachments: &[Attachment]) -> AttachedDevices {
-    AttachedDevices::new(attachments.iter().map(|one| (one.name.clone(), one.path.clone())))
+fn attached_devices(attachments: &[Attachment]) -> AttachedDevices {
+    AttachedDevices::new(
+        attachments.iter().map(|attachment| (attachment.name.clone(), attachment.path.clone())),
+    )
 }
 
 impl CommandSession<'_, '_> {
-    /// Replaces each operand that is a path to a disk with the name that scans give the disk. Extent ranges are kept.
+    /// Replaces each operand that is a path to a disk with the name under which the disk is scanned. Extent ranges are kept.
     ///
     /// # Errors
     /// The settings are invalid.
@@ -51,7 +53,7 @@ impl CommandSession<'_, '_> {
         if !self.args.operands.iter().skip(first).any(|operand| is_path(operand)) {
             return Ok(());
         }
-        let attached = attached(&attach::orphaned_attachments(&self.t.root));
+        let attached = attached_devices(&attach::orphaned_attachments(&self.t.root));
         let candidates = discovery::list_candidates(&self.conf, &[], &UnderlyingDevices::default())?;
         let filters = DeviceFilter::of(&self.conf)?;
         let mut registered: Option<Vec<api::CandidateDevice>> = None;
@@ -68,7 +70,7 @@ impl CommandSession<'_, '_> {
                 registered.get_or_insert_with(|| tool::query::<api::ListDevices>(&root).unwrap_or_default());
             match registered.iter().any(|device| device.name == name) {
                 true if filters.iter().all(|filter| filter.accepts(&[name])) => Some(name.to_owned()),
-                // The path of a logical volume stays as it is: the operand may mean the volume.
+                // Keep the path of a logical volume, because the operand may name an origin or a pool rather than a PV.
                 false if self.command.name == "lvcreate" && path == name => None,
                 false if !self.conf.is_on("devices/scan_lvs") => None,
                 _ => candidate().map(str::to_owned),
@@ -77,7 +79,7 @@ impl CommandSession<'_, '_> {
         for operand in self.args.operands.iter_mut().skip(first).filter(|operand| is_path(operand)) {
             // Names in /dev/disk/by-path contain colons too, so use the longest prefix that exists as a path.
             let mut ends =
-                std::iter::once(operand.len()).chain(operand.rmatch_indices(':').map(|(at, _)| at));
+                std::iter::once(operand.len()).chain(operand.rmatch_indices(':').map(|(index, _)| index));
             if let Some(end) = ends.find(|end| DiskIdentity::of(&operand[..*end]).is_some())
                 && let Some(name) = scanned_name(&operand[..end])
             {
@@ -109,37 +111,36 @@ impl CommandSession<'_, '_> {
             (DaemonState::NotQueried, Vec::new(), Vec::new())
         };
         if let DaemonState::Unresponsive(reason) = &daemon {
-            if crate::inaccessible_vgs::is_leaving(self) {
+            if crate::inaccessible_vgs::is_deactivation_only(self) {
                 return Err(daemon::deactivation_error(reason));
             }
             self.warn(&format!("WARNING: Cannot determine which volumes are active: {reason}."));
         }
         let attachments = attach::orphaned_attachments(&self.t.root);
-        self.attached = attached(&attachments);
+        self.attached = attached_devices(&attachments);
         self.rules = ScanRules::of(&self.conf, self.args.value("devicesfile"))?;
         if self.args.has("devices") {
             // As in lvm2, --devices overrides the devices file.
             self.rules.devices_file = None;
         }
-        let DeviceSelection { devices, skipped: mut passed_over } =
-            self.select(&daemon, &active, &registered)?;
-        let mut looked = self.read(devices.clone());
-        if !looked.duplicates.is_empty() && !active.is_empty() {
+        let DeviceSelection { devices, mut skipped } = self.select_devices(&daemon, &active, &registered)?;
+        let mut scan = self.scan_devices(devices.clone());
+        if !scan.duplicates.is_empty() && !active.is_empty() {
             // An older daemon does not support this query. The duplicates then stay unresolved, so more operations are refused.
             let open: BTreeMap<String, String> =
                 tool::query::<api::ListOpenPvs>(&self.t.root).unwrap_or_default();
             self.rules.in_use =
                 open.into_iter().filter_map(|(pv, name)| Some((pv.parse().ok()?, name))).collect();
-            looked = self.read(devices);
+            scan = self.scan_devices(devices);
         }
         // Use lvm2's order: the VG that was found last comes first.
-        looked.assembled.groups.reverse();
-        for warning in &looked.warnings {
+        scan.assembled.groups.reverse();
+        for warning in &scan.warnings {
             self.warn(&format!("WARNING: {warning}"));
             if let ScanWarning::TimedOut(name, _) = warning
-                && let Some(at) = looked.device(name)
+                && let Some(index) = scan.device(name)
             {
-                looked.devices[at].abandon();
+                scan.devices[index].abandon();
             }
         }
         if let Some(file) = &self.rules.devices_file {
@@ -147,26 +148,22 @@ impl CommandSession<'_, '_> {
                 let entry = format!("IDTYPE=devname IDNAME={name} DEVNAME={name} PVID=.");
                 format!("device is not in devices file; add the line \"{entry}\" to {}", file.path.display())
             };
-            passed_over.extend(looked.unlisted.iter().map(|name| (name.clone(), reason(name))));
+            skipped.extend(scan.unlisted.iter().map(|name| (name.clone(), reason(name))));
         }
-        self.warn_undersized_devices(&looked);
-        let left = if daemon.is_running() { Vec::new() } else { attachments };
-        Ok(Inventory {
-            scan: looked,
-            states: ActivationStates::of(daemon, active, left),
-            skipped: passed_over,
-        })
+        self.warn_undersized_devices(&scan);
+        let orphaned = if daemon.is_running() { Vec::new() } else { attachments };
+        Ok(Inventory { scan, states: ActivationStates::of(daemon, active, orphaned), skipped })
     }
 
-    fn select(
+    fn select_devices(
         &mut self,
         daemon: &DaemonState,
         active: &[ActiveVolume],
         registered: &[api::CandidateDevice],
     ) -> CommandResult<DeviceSelection> {
-        let mut only: Vec<String> =
+        let mut requested_devices: Vec<String> =
             self.args.values("devices").iter().flat_map(|list| list.split(',')).map(str::to_owned).collect();
-        daemon::canonicalize_disk_names(&self.t.root, &mut only);
+        daemon::canonicalize_disk_names(&self.t.root, &mut requested_devices);
         let filters = DeviceFilter::of(&self.conf)?;
         let volumes: HashSet<String> =
             active.iter().map(|lv| format!("/dev/{}/{}", lv.group, lv.name)).collect();
@@ -174,7 +171,7 @@ impl CommandSession<'_, '_> {
         let mut selection = DeviceSelection::default();
         let mut through_daemon: HashSet<&str> = HashSet::new();
         for device in registered {
-            let is_selected = only.is_empty() || only.contains(&device.name);
+            let is_selected = requested_devices.is_empty() || requested_devices.contains(&device.name);
             let is_admitted = is_selected && filters.iter().all(|filter| filter.accepts(&[&device.name]));
             if let Some(reason) = &device.skip_reason {
                 selection.skipped.push((device.name.clone(), reason.clone()));
@@ -185,15 +182,18 @@ impl CommandSession<'_, '_> {
                     .push(Arc::new(DaemonDevice { device: device.clone(), root: self.t.root.clone() }));
             }
         }
-        let below = daemon::underlying_devices(daemon, registered, &self.t.root)?;
-        for PvCandidate { path, names, identity } in discovery::list_candidates(&self.conf, &only, &below)? {
-            let presents = self.attached.presents(identity);
-            let is_read = matches!(presents, Some(AttachedAs::Whole(name)) if through_daemon.contains(name));
-            if is_read || names.iter().any(|name| through_daemon.contains(name.as_str())) {
+        let underlying = daemon::underlying_devices(daemon, registered, &self.t.root)?;
+        for PvCandidate { path, names, identity } in
+            discovery::list_candidates(&self.conf, &requested_devices, &underlying)?
+        {
+            let attached_as = self.attached.presents(identity);
+            let is_read_through_daemon =
+                matches!(attached_as, Some(AttachedAs::Whole(name)) if through_daemon.contains(name));
+            if is_read_through_daemon || names.iter().any(|name| through_daemon.contains(name.as_str())) {
                 continue;
             }
-            let skip_reason =
-                presents.and_then(|(AttachedAs::Whole(name) | AttachedAs::Partition(name))| match daemon {
+            let skip_reason = attached_as.and_then(
+                |(AttachedAs::Whole(name) | AttachedAs::Partition(name))| match daemon {
                     DaemonState::Absent | DaemonState::Unresponsive(_) => {
                         Some("its I/O is blocked until the node daemon responds".to_owned())
                     }
@@ -201,7 +201,8 @@ impl CommandSession<'_, '_> {
                         "device is an LV; set devices/scan_lvs = 1 in lvm.conf to use it as a PV".to_owned(),
                     ),
                     _ => registered.iter().find(|device| device.name == name)?.skip_reason.clone(),
-                });
+                },
+            );
             if let Some(reason) = skip_reason {
                 selection.skipped.push((path.to_string_lossy().into_owned(), reason));
                 continue;
@@ -217,19 +218,19 @@ impl CommandSession<'_, '_> {
     }
 
     /// Refuses a VG with a PV that appears on two disks, unless lvm.conf allows it. `action` names the operation in the message.
-    /// With `accepts_in_use`, a PV that active volumes use is accepted.
+    /// If `accepts_in_use` is set, a duplicated PV is accepted if active volumes already use it.
     ///
     /// # Errors
     /// The VG has such a PV. The message names the disks and says what to do.
     pub fn check_duplicates(
         &self,
-        looked: &ScanResult,
+        scan: &ScanResult,
         group: &clvm_metadata::VolumeGroup,
         action: &str,
         accepts_in_use: bool,
     ) -> CommandResult {
         let duplicates =
-            looked.duplicates_of(group).filter(|duplicate| !(accepts_in_use && duplicate.is_in_use));
+            scan.duplicates_of(group).filter(|duplicate| !(accepts_in_use && duplicate.is_in_use));
         let advice: Vec<String> = duplicates.map(clvm_store::scanner::DuplicatePv::advice).collect();
         if advice.is_empty() || self.conf.is_on("devices/allow_changes_with_duplicate_pvs") {
             return Ok(());

@@ -1,4 +1,4 @@
-//! Which disks commands use, and that they write nothing before a change is certain.
+//! Tests which disks the commands use, and that a refused command writes nothing.
 
 use std::sync::{Arc, Mutex};
 
@@ -38,22 +38,22 @@ impl TestHost {
         clvm_store::open(&self.path(disk)).unwrap().write(offset, bytes).unwrap();
     }
 
-    /// The exit code, standard output and standard error.
+    /// Runs a command, and returns its exit code, standard output and standard error. `@` stands for the disk directory.
     fn run(&self, line: &str) -> (i32, String, String) {
         let dir = self.0.path("disks").to_string_lossy().into_owned();
-        let words: Vec<String> = line.split_whitespace().map(|word| word.replace('@', &dir)).collect();
-        let (code, out, err) = Terminal::capture(self.0.root(), "", |t| super::run(&words, t));
+        let args: Vec<String> = line.split_whitespace().map(|arg| arg.replace('@', &dir)).collect();
+        let (code, out, err) = Terminal::capture(self.0.root(), "", |t| super::run(&args, t));
         (code, out.replace(&dir, "@"), err.replace(&dir, "@"))
     }
 
-    fn ok(&self, line: &str) -> String {
+    fn run_ok(&self, line: &str) -> String {
         let (code, out, err) = self.run(line);
         assert_eq!(code, 0, "{line}: {err}");
         out.split_whitespace().collect::<Vec<_>>().join(" ")
     }
 
     /// Asserts that the command fails with `text`, and changes no disk.
-    fn refuses(&self, line: &str, text: &str) {
+    fn assert_refused(&self, line: &str, text: &str) {
         let disks = || ["a", "b", "c"].map(|disk| std::fs::read(self.path(disk)).ok());
         let before = disks();
         let (code, _, err) = self.run(line);
@@ -82,22 +82,25 @@ impl ControlHandler for RecordingDaemon {
 #[test]
 fn group_with_a_duplicate_pv_is_neither_changed_nor_activated() {
     let host = TestHost::new();
-    host.ok("vgcreate vg @/b");
-    host.ok("lvcreate -an -l1 -n home vg");
+    host.run_ok("vgcreate vg @/b");
+    host.run_ok("lvcreate -an -l1 -n home vg");
     std::fs::copy(host.path("b"), host.path("a")).unwrap();
-    host.refuses("lvcreate -an -l1 vg", "Cannot update VG vg while PVs appear on duplicate devices");
-    host.refuses("vgextend vg @/c", "duplicate devices");
+    host.assert_refused("lvcreate -an -l1 vg", "Cannot update VG vg while PVs appear on duplicate devices");
+    host.assert_refused("vgextend vg @/c", "duplicate devices");
     for disk in ["@/a", "@/b"] {
-        host.refuses(&format!("pvcreate {disk}"), "without -ff");
-        host.refuses(&format!("vgcreate other {disk}"), "with duplicates");
+        host.assert_refused(&format!("pvcreate {disk}"), "without -ff");
+        host.assert_refused(&format!("vgcreate other {disk}"), "with duplicates");
     }
     let server =
         ControlServer::bind(&host.0.root().join(control::SOCKET), Arc::<RecordingDaemon>::default()).unwrap();
-    host.refuses("vgchange -ay vg", "Cannot activate LVs in VG vg while PVs appear on duplicate devices");
-    host.ok("vgchange -an vg");
-    host.ok("vgchange -ay --devices @/b vg");
-    host.ok("pvremove -ff -y @/a");
-    host.ok("vgchange -ay vg");
+    host.assert_refused(
+        "vgchange -ay vg",
+        "Cannot activate LVs in VG vg while PVs appear on duplicate devices",
+    );
+    host.run_ok("vgchange -an vg");
+    host.run_ok("vgchange -ay --devices @/b vg");
+    host.run_ok("pvremove -ff -y @/a");
+    host.run_ok("vgchange -ay vg");
     drop(server);
 }
 
@@ -105,33 +108,33 @@ fn group_with_a_duplicate_pv_is_neither_changed_nor_activated() {
 fn member_of_an_md_array_is_no_pv() {
     for superblock in [DISK_BYTES - 8192, DISK_BYTES - 65536] {
         let host = TestHost::new();
-        host.ok("pvcreate -y --setphysicalvolumesize 15m @/a");
-        host.ok("vgcreate vg @/a @/b");
+        host.run_ok("pvcreate -y --setphysicalvolumesize 15m @/a");
+        host.run_ok("vgcreate vg @/a @/b");
         host.write("a", superblock, MD_MAGIC);
         // Inside a PV, an md superblock is part of a volume's data.
         host.write("b", superblock, MD_MAGIC);
-        assert_eq!(host.ok("pvs --noheadings -o pv_name"), "@/b [unknown]");
-        host.refuses("pvcreate @/a", "linux_raid_member signature detected");
+        assert_eq!(host.run_ok("pvs --noheadings -o pv_name"), "@/b [unknown]");
+        host.assert_refused("pvcreate @/a", "linux_raid_member signature detected");
         assert_eq!(
-            host.ok("pvs --noheadings -o pv_name --config devices/md_component_detection=0"),
+            host.run_ok("pvs --noheadings -o pv_name --config devices/md_component_detection=0"),
             "@/a @/b"
         );
-        host.ok("pvcreate -y @/a");
+        host.run_ok("pvcreate -y @/a");
     }
 }
 
 #[test]
 fn pv_of_an_invisible_group_is_not_free() {
     let host = TestHost::new();
-    host.ok("pvcreate --metadatacopies 0 @/b");
-    host.ok("vgcreate vg @/a @/b");
-    host.ok("vgcreate other @/c");
+    host.run_ok("pvcreate --metadatacopies 0 @/b");
+    host.run_ok("vgcreate vg @/a @/b");
+    host.run_ok("vgcreate other @/c");
     std::fs::remove_file(host.path("a")).unwrap();
     for line in ["vgextend other @/b", "vgcreate third @/b", "pvremove @/b"] {
-        host.refuses(line, "is used by a VG but its metadata is missing");
+        host.assert_refused(line, "is used by a VG but its metadata is missing");
     }
-    host.ok("pvremove -ff -y @/b");
-    host.ok("vgextend other @/b");
+    host.run_ok("pvremove -ff -y @/b");
+    host.run_ok("vgextend other @/b");
 }
 
 #[test]
@@ -139,22 +142,22 @@ fn disk_can_be_addressed_by_any_alias() {
     let host = TestHost::new();
     std::os::unix::fs::symlink("a", host.path("wwn-1")).unwrap();
     std::os::unix::fs::symlink("b", host.path("pci-0000:00:1f.2")).unwrap();
-    host.ok("vgcreate vg @/wwn-1 @/a");
-    host.ok("vgextend vg @/pci-0000:00:1f.2");
-    host.ok("lvcreate -an -l1 -n home vg @/pci-0000:00:1f.2:1-2");
-    assert_eq!(host.ok("lvs --noheadings -o devices"), "@/b(1)");
-    host.ok("pvmove @/pci-0000:00:1f.2 @/../disks/a");
-    host.ok("vgreduce vg @/pci-0000:00:1f.2");
-    assert_eq!(host.ok("pvs --noheadings -o pv_name,vg_name @/wwn-1"), "@/a vg");
+    host.run_ok("vgcreate vg @/wwn-1 @/a");
+    host.run_ok("vgextend vg @/pci-0000:00:1f.2");
+    host.run_ok("lvcreate -an -l1 -n home vg @/pci-0000:00:1f.2:1-2");
+    assert_eq!(host.run_ok("lvs --noheadings -o devices"), "@/b(1)");
+    host.run_ok("pvmove @/pci-0000:00:1f.2 @/../disks/a");
+    host.run_ok("vgreduce vg @/pci-0000:00:1f.2");
+    assert_eq!(host.run_ok("pvs --noheadings -o pv_name,vg_name @/wwn-1"), "@/a vg");
 }
 
 #[test]
 fn devices_file_hides_other_disks_and_follows_a_renamed_one() {
     let host = TestHost::new();
-    host.ok("vgcreate own @/a");
-    host.ok("vgcreate guest @/b");
-    let uuid = host.ok("pvs --noheadings -o pv_uuid @/a").replace('-', "");
-    let groups = || host.ok("vgs --noheadings -o vg_name --config devices/use_devicesfile=1");
+    host.run_ok("vgcreate own @/a");
+    host.run_ok("vgcreate guest @/b");
+    let uuid = host.run_ok("pvs --noheadings -o pv_uuid @/a").replace('-', "");
+    let groups = || host.run_ok("vgs --noheadings -o vg_name --config devices/use_devicesfile=1");
     assert_eq!(groups(), "guest own");
     for name in ["a", "b"] {
         let name = host.path(name).to_string_lossy().into_owned();
@@ -162,37 +165,37 @@ fn devices_file_hides_other_disks_and_follows_a_renamed_one() {
         host.0.write_file("/etc/lvm/devices/system.devices", entry);
         assert_eq!(groups(), "own");
     }
-    host.refuses("pvremove -ff -y --devicesfile system.devices @/b", "device is not in devices file");
-    host.refuses("vgs --devicesfile missing.devices", "missing.devices");
+    host.assert_refused("pvremove -ff -y --devicesfile system.devices @/b", "device is not in devices file");
+    host.assert_refused("vgs --devicesfile missing.devices", "missing.devices");
 }
 
 #[test]
 fn refused_command_writes_no_label() {
     let host = TestHost::new();
-    host.ok("vgcreate -p 1 vg @/a");
+    host.run_ok("vgcreate -p 1 vg @/a");
     host.write("b", 1080, b"\x53\xef");
-    host.refuses("vgextend -y missing @/b", "not found");
-    host.refuses("vgextend -y vg @/b", "vg");
-    host.refuses("vgcreate -y -s 1g other @/b", "@/b");
-    host.refuses("pvcreate -y --config global/metadata_read_only=1 @/b", "metadata_read_only");
+    host.assert_refused("vgextend -y missing @/b", "not found");
+    host.assert_refused("vgextend -y vg @/b", "vg");
+    host.assert_refused("vgcreate -y -s 1g other @/b", "@/b");
+    host.assert_refused("pvcreate -y --config global/metadata_read_only=1 @/b", "metadata_read_only");
 }
 
 #[test]
 fn origin_and_snapshots_are_activated_and_deactivated_together() {
     let host = TestHost::new();
-    host.ok("vgcreate vg @/a");
-    host.ok("lvcreate -an -l1 -n home vg");
-    host.ok("lvcreate -an -s -l1 -n before vg/home");
+    host.run_ok("vgcreate vg @/a");
+    host.run_ok("lvcreate -an -l1 -n home vg");
+    host.run_ok("lvcreate -an -s -l1 -n before vg/home");
     let daemon = Arc::<RecordingDaemon>::default();
     let _server = ControlServer::bind(&host.0.root().join(control::SOCKET), daemon.clone()).unwrap();
-    host.refuses("lvchange -an vg/before", "will also change its origin vg/home");
+    host.assert_refused("lvchange -an vg/before", "will also change its origin vg/home");
     for (line, op) in [
         ("lvchange -ay vg/home", api::Activate::NAME),
         ("lvchange -ay vg/before", api::Activate::NAME),
         ("lvchange -an vg/home", api::Deactivate::NAME),
         ("lvchange -y -an vg/before", api::Deactivate::NAME),
     ] {
-        host.ok(line);
+        host.run_ok(line);
         let (_, body) =
             std::mem::take(&mut *lock(&daemon.0)).into_iter().find(|(name, _)| name == op).unwrap();
         let mut volumes: Vec<String> = serde_json::from_value(body["volumes"].clone()).unwrap();
@@ -204,13 +207,13 @@ fn origin_and_snapshots_are_activated_and_deactivated_together() {
 #[test]
 fn deactivation_fails_if_the_daemon_does_not_answer() {
     let host = TestHost::new();
-    host.ok("vgcreate vg @/a");
-    host.ok("lvcreate -an -l1 -n home vg");
+    host.run_ok("vgcreate vg @/a");
+    host.run_ok("lvcreate -an -l1 -n home vg");
     let socket = host.0.root().join(control::SOCKET);
     std::fs::create_dir_all(socket.parent().unwrap()).unwrap();
     let listener = std::os::unix::net::UnixListener::bind(socket).unwrap();
     std::thread::spawn(move || listener.incoming().for_each(drop));
     for line in ["lvchange -an vg/home", "vgchange -an"] {
-        host.refuses(line, "Cannot deactivate volumes");
+        host.assert_refused(line, "Cannot deactivate volumes");
     }
 }

@@ -3,7 +3,7 @@
 use tool::Terminal;
 
 use crate::session::{CommandError, CommandSession, OpenDeviceFn};
-use crate::{commands, misc, options};
+use crate::{commands, host_commands, options};
 
 /// Runs the command that the first argument names.
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
@@ -16,31 +16,31 @@ pub fn run_on(open: &OpenDeviceFn, args: &[String], t: &mut Terminal<'_>) -> i32
         t.print_stderr("  No such command.  Try 'lvm help'.\n");
         return 2;
     };
-    let Some(given) = options::read(command, args, t) else { return 3 };
-    if given.has_any(&["help", "longhelp"]) {
+    let Some(parsed) = options::read(command, args, t) else { return 3 };
+    if parsed.has_any(&["help", "longhelp"]) {
         t.print(&options::help(command));
         return 0;
     }
-    if given.has("version") {
-        t.print(&misc::version(false));
+    if parsed.has("version") {
+        t.print(&host_commands::version(false));
         return 0;
     }
-    let lacks_operands = given.operands.len() < command.min_operands && !given.has("select");
-    let done = CommandSession::new(command, given, args, t, open).and_then(|mut session| {
-        let done = if lacks_operands {
-            Err(session.syntax())
+    let lacks_operands = parsed.operands.len() < command.min_operands && !parsed.has("select");
+    let result = CommandSession::new(command, parsed, args, t, open).and_then(|mut session| {
+        let result = if lacks_operands {
+            Err(session.syntax_error())
         } else {
             session.canonicalize_disk_names().and_then(|()| commands::run(&mut session))
         };
         session.leave_stale_lockspaces();
-        let done = done.map_err(|error| session.print_failure(error));
+        let result = result.map_err(|error| session.print_failure(error));
         session.print_deferred_warnings();
-        done
+        result
     });
-    match done {
+    match result {
         Ok(()) => 0,
         Err(CommandError { code, lines }) => {
-            // Errors from reading the settings have not been printed yet.
+            // Only an error from reading the settings still has lines to print. The session has printed all others.
             lines.iter().for_each(|line| t.print_stderr(&format!("  {line}\n")));
             code
         }
@@ -48,14 +48,14 @@ pub fn run_on(open: &OpenDeviceFn, args: &[String], t: &mut Terminal<'_>) -> i32
 }
 
 /// Implements `lvm systemid` and `lvm tags`, which print one line derived from the host's settings.
-pub fn from_host_settings(
+pub fn print_host_setting(
     args: &[String],
     t: &mut Terminal<'_>,
     line: fn(&CommandSession<'_, '_>) -> String,
 ) -> i32 {
     let Some(command) = commands::find("vgs") else { return 5 };
-    let Some(given) = options::read(command, args, t) else { return 3 };
-    let result = CommandSession::new(command, given, args, t, &clvm_store::open).map(|mut session| {
+    let Some(parsed) = options::read(command, args, t) else { return 3 };
+    let result = CommandSession::new(command, parsed, args, t, &clvm_store::open).map(|mut session| {
         let line = line(&session);
         if !line.is_empty() {
             session.print_message(&line);

@@ -9,18 +9,22 @@ use crate::options::{changes_lv_metadata, changes_vg_metadata};
 use crate::session::{CommandError, CommandResult, CommandSession};
 
 /// Whether the command only deactivates volumes.
-pub fn is_leaving(session: &CommandSession<'_, '_>) -> bool {
-    let changes = match session.command.name {
+pub fn is_deactivation_only(session: &CommandSession<'_, '_>) -> bool {
+    let changes_metadata = match session.command.name {
         "vgchange" => changes_vg_metadata(&session.args),
         "lvchange" => changes_lv_metadata(&session.args),
         _ => true,
     };
-    !changes && ActivateArg::of(session) == Some(ActivateArg::Inactive) && !session.is_test()
+    !changes_metadata && ActivateArg::of(session) == Some(ActivateArg::Inactive) && !session.is_test()
 }
 
 /// Deactivates all volumes of a VG, or only `lv`. Returns `None` if the node daemon has no such volume.
-pub fn leave(session: &mut CommandSession<'_, '_>, group: &str, lv: Option<&str>) -> Option<CommandResult> {
-    if !is_leaving(session) {
+pub fn deactivate(
+    session: &mut CommandSession<'_, '_>,
+    group: &str,
+    lv: Option<&str>,
+) -> Option<CommandResult> {
+    if !is_deactivation_only(session) {
         return None;
     }
     let volumes = lv.map(str::to_owned).into_iter().collect();

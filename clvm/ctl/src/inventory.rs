@@ -26,7 +26,7 @@ pub struct Inventory {
 
 impl Inventory {
     /// Explains why a named device was not scanned. Uses lvm2's message if the reason is unknown.
-    pub fn no_device(&self, name: &str) -> String {
+    pub fn missing_device_message(&self, name: &str) -> String {
         let is_match = |(other, _): &&(String, String)| UnderlyingDevices::new(vec![other.clone()]).has(name);
         match self.skipped.iter().find(is_match) {
             Some((_, reason)) => format!("Cannot use {name}: {reason}."),
@@ -43,15 +43,15 @@ pub struct ActivationStates {
     active: HashMap<String, ActiveVolume>,
     /// The LVs that another program has activated in device-mapper.
     pub kernel: DeviceMapperLvs,
-    /// Devices that are attached although no node daemon is running. Their users are waiting for the next daemon.
+    /// Devices that are attached although no node daemon is running. Their I/O is blocked until the daemon restarts.
     orphaned_attachments: Vec<Attachment>,
 }
 
 impl ActivationStates {
     /// Combines the daemon's replies with the state of device-mapper, which it reads.
-    pub fn of(daemon: DaemonState, active: Vec<ActiveVolume>, left: Vec<Attachment>) -> ActivationStates {
+    pub fn of(daemon: DaemonState, active: Vec<ActiveVolume>, orphaned: Vec<Attachment>) -> ActivationStates {
         let active = active.into_iter().map(|active| (active.uuid.clone(), active)).collect();
-        ActivationStates { daemon, active, kernel: DeviceMapperLvs::read(), orphaned_attachments: left }
+        ActivationStates { daemon, active, kernel: DeviceMapperLvs::read(), orphaned_attachments: orphaned }
     }
 
     /// Returns the daemon's status of an LV, if the daemon has activated it.
@@ -64,10 +64,10 @@ impl ActivationStates {
         self.active.values().map(|active| active.group.clone()).collect()
     }
 
-    /// Returns an LV's attachment that has outlived its node daemon.
+    /// Returns the LV's attachment if the node daemon that created it has exited.
     pub fn orphaned_attachment(&self, group: &VolumeGroup, lv: &LogicalVolume) -> Option<&Attachment> {
         let name = format!("/dev/{}/{}", group.name, lv.name);
-        self.orphaned_attachments.iter().find(|left| left.name == name)
+        self.orphaned_attachments.iter().find(|orphaned| orphaned.name == name)
     }
 
     /// Whether the LV is active in device-mapper.
@@ -114,14 +114,14 @@ impl ActivationStates {
 
     /// Whether an LV that is active in the daemon is open. A pool is open if any of its volumes is active.
     pub fn is_open(&self, group: &VolumeGroup, lv: &LogicalVolume) -> bool {
-        let is_on = |other: &&LogicalVolume| {
+        let is_in_pool = |other: &&LogicalVolume| {
             let kinds = other.segments.iter().map(|segment| &segment.kind);
             kinds.into_iter().any(|kind| matches!(kind, SegmentKind::Thin(thin) if thin.pool == lv.name))
         };
         let is_pool =
             matches!(lv.segments.first().map(|segment| &segment.kind), Some(SegmentKind::ThinPool(_)));
         self.active(lv).is_some_and(|active| !active.users.is_empty())
-            || is_pool && group.lvs.iter().filter(is_on).any(|other| self.active(other).is_some())
+            || is_pool && group.lvs.iter().filter(is_in_pool).any(|other| self.active(other).is_some())
     }
 }
 
@@ -170,8 +170,8 @@ impl<'w> VgView<'w> {
 
     /// Returns an LV's name, in brackets if the LV is hidden.
     pub fn display_name(&self, name: &str) -> String {
-        let at = self.group.lvs.iter().position(|lv| lv.name == name);
-        if at.is_some_and(|at| !self.visible[at]) { format!("[{name}]") } else { name.to_owned() }
+        let index = self.group.lvs.iter().position(|lv| lv.name == name);
+        if index.is_some_and(|index| !self.visible[index]) { format!("[{name}]") } else { name.to_owned() }
     }
 }
 

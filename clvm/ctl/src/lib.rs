@@ -4,17 +4,17 @@
 //!   arguments ─▶ options ─▶ CommandSession ─▶ Inventory: devices, VGs, active volumes
 //!                                               │  clvm/volume plans the changed VG
 //!                                               ▼
-//!                                 change: through the node daemon, or directly on the devices
+//!                                 commit: through the node daemon, or directly on the devices
 //! ```
 //!
 //! | module | purpose |
 //! |---|---|
 //! | [`commands`], [`options`] | the command and option tables, which drive parsing, validation and help |
-//! | `dispatch`, `validate` | running a command line, and rejecting what a command would ignore |
+//! | `dispatch`, `validate` | running a command line, and rejecting options that the command would ignore |
 //! | `session`, `device_selection`, `inventory` | a command's context and its view of the system |
 //! | `locks`, `vg_commit` | locking and committing changes |
 //! | `report` | reports, with a table of fields |
-//! | `pv`, `vg`, `lv`, `misc` | the commands |
+//! | `pv`, `vg`, `lv`, `host_commands` | the commands |
 //!
 //! Each command is a function that takes its arguments, starting with the program name, and returns an exit code. The multi-call
 //! binary calls it.
@@ -28,11 +28,11 @@ mod device_selection;
 #[cfg(test)]
 mod disk_tests;
 mod dispatch;
+mod host_commands;
 mod inaccessible_vgs;
 mod inventory;
 mod locks;
 mod lv;
-mod misc;
 mod operands;
 mod options;
 mod pv;
@@ -70,12 +70,12 @@ commands! {
 
 /// Runs `lvm`.
 pub fn lvm(args: &[OsString]) -> i32 {
-    Terminal::run("lvm", args, misc::shell::lvm)
+    Terminal::run("lvm", args, host_commands::shell::lvm)
 }
 
 /// Runs `plinth dmsetup`.
 pub fn dmsetup(args: &[OsString]) -> i32 {
-    Terminal::run("dmsetup", args, misc::dmsetup::run)
+    Terminal::run("dmsetup", args, host_commands::dmsetup::run)
 }
 
 /// The names of all commands.

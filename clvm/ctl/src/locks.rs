@@ -48,19 +48,20 @@ impl Drop for CommandLocks {
     }
 }
 
-/// How long to wait for an active thin pool to process the previous command's messages, and the poll interval.
+/// How long to wait for an active thin pool to process the messages that the previous command queued.
 const POOL_MESSAGE_TIMEOUT: Duration = Duration::from_secs(15);
+/// How often to check whether a thin pool has processed its messages.
 const POOL_POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Whether an active thin pool has pending messages, which the daemon is about to remove from the metadata.
 fn has_pending_pool_messages(inventory: &Inventory, group: &VolumeGroup) -> bool {
-    let is_waiting = |lv: &LogicalVolume| {
+    let has_messages = |lv: &LogicalVolume| {
         lv.segments
             .iter()
             .any(|segment| matches!(&segment.kind, SegmentKind::ThinPool(pool) if !pool.messages.is_empty()))
     };
     let is_active = |pool: &LogicalVolume| {
-        let is_of = |lv: &LogicalVolume| {
+        let is_in_pool = |lv: &LogicalVolume| {
             lv.segments
                 .iter()
                 .any(|segment| matches!(&segment.kind, SegmentKind::Thin(thin) if thin.pool == pool.name))
@@ -68,16 +69,16 @@ fn has_pending_pool_messages(inventory: &Inventory, group: &VolumeGroup) -> bool
         group
             .lvs
             .iter()
-            .any(|lv| (lv.uuid == pool.uuid || is_of(lv)) && inventory.states.active(lv).is_some())
+            .any(|lv| (lv.uuid == pool.uuid || is_in_pool(lv)) && inventory.states.active(lv).is_some())
     };
-    group.lvs.iter().any(|lv| is_waiting(lv) && is_active(lv))
+    group.lvs.iter().any(|lv| has_messages(lv) && is_active(lv))
 }
 
 /// A cluster-wide lock.
 struct ClusterLock {
-    /// For messages: `VG data`.
+    /// What the lock protects, as shown in messages, for example `VG data`.
     subject: String,
-    at: LockQuery,
+    query: LockQuery,
     /// The mode that a change requires.
     mode: Mode,
 }
@@ -85,7 +86,11 @@ struct ClusterLock {
 /// Returns the VG's cluster lock, named as clvmd or lvmlockd would name it.
 fn cluster_lock(group: &VolumeGroup) -> Option<ClusterLock> {
     let lock = |lockspace: String, name: String, mode| {
-        Some(ClusterLock { subject: format!("VG {}", group.name), at: LockQuery { lockspace, name }, mode })
+        Some(ClusterLock {
+            subject: format!("VG {}", group.name),
+            query: LockQuery { lockspace, name },
+            mode,
+        })
     };
     if group.flags.has(&Flags::CLUSTERED) {
         return lock("clvmd".to_owned(), format!("V_{}", group.name), Mode::Pw);
@@ -106,7 +111,7 @@ impl CommandSession<'_, '_> {
     }
 
     /// How long to wait for a cluster lock. A member with quorum takes cluster locks even with `--nolocking`, because other nodes
-    /// rely on them. Without quorum or a cluster, that option still lets an operator recover a shared VG.
+    /// rely on them. If there is no quorum or no cluster, `--nolocking` skips them, so that an operator can recover a shared VG.
     fn cluster_lock_timeout(&self) -> Option<Duration> {
         let is_quorate = || {
             let cluster = tool::request::<GetClusterStatus>(&self.t.root, &(), tool::SHORT_REQUEST_TIMEOUT);
@@ -128,10 +133,14 @@ impl CommandSession<'_, '_> {
             return Err(CommandError::failed(format!("Cannot change PVs or volume groups: {reason}.")));
         }
         let mut locks = CommandLocks::default();
-        if let Some(limit) = self.lock_timeout() {
-            locks._local.push(lock::acquire(&lock::global_path(&self.conf), lock::VgLockMode::Write, limit)?);
+        if let Some(timeout) = self.lock_timeout() {
+            locks._local.push(lock::acquire(
+                &lock::global_path(&self.conf),
+                lock::VgLockMode::Write,
+                timeout,
+            )?);
         }
-        let Some(limit) = self.cluster_lock_timeout().filter(|_| !self.is_test()) else { return Ok(locks) };
+        let Some(timeout) = self.cluster_lock_timeout().filter(|_| !self.is_test()) else { return Ok(locks) };
         let quorum = match tool::request::<GetClusterStatus>(&self.t.root, &(), tool::SHORT_REQUEST_TIMEOUT) {
             Ok(cluster) => cluster.quorum,
             Err(e @ (CallError::TimedOut { .. } | CallError::Broken { .. })) => {
@@ -144,16 +153,16 @@ impl CommandSession<'_, '_> {
             self.warn("WARNING: Skipping the cluster's global lock, because there is no quorum.");
             return Ok(locks);
         }
-        let at = LockQuery { lockspace: "lvm_global".to_owned(), name: "GLLK".to_owned() };
-        let global = ClusterLock { subject: "LVM's global lock".to_owned(), at, mode: Mode::Ex };
-        let (held_lock, liveness) = self.lock_in_cluster(&global, limit)?;
+        let query = LockQuery { lockspace: "lvm_global".to_owned(), name: "GLLK".to_owned() };
+        let global = ClusterLock { subject: "LVM's global lock".to_owned(), query, mode: Mode::Ex };
+        let (held_lock, liveness) = self.lock_in_cluster(&global, timeout)?;
         locks.cluster.push((self.t.root.clone(), held_lock, liveness));
         Ok(locks)
     }
 
     /// Whether the settings, options or operands show that other nodes use the disks of this command.
     fn needs_cluster(&self) -> bool {
-        let given = &self.args;
+        let args = &self.args;
         let has_imported_disk = || {
             let devices = tool::query::<api::ListDevices>(&self.t.root);
             let is_imported = |name: &String| {
@@ -162,12 +171,12 @@ impl CommandSession<'_, '_> {
                         .as_ref()
                         .map_or(true, |devices| devices.iter().any(|device| device.name == *name))
             };
-            given.operands.iter().any(|name| remote::is_name(name) || is_imported(name))
+            args.operands.iter().any(|name| remote::is_name(name) || is_imported(name))
         };
         let creates_shared = || {
-            given.has("shared")
-                || given.yes_no_value("clustered") == Some(true)
-                || given.value("locktype").is_some_and(|kind| kind != "none")
+            args.has("shared")
+                || args.yes_no_value("clustered") == Some(true)
+                || args.value("locktype").is_some_and(|kind| kind != "none")
         };
         self.conf.is_on("global/use_lvmlockd")
             || self.conf.text("global/locking_type") == "3"
@@ -175,7 +184,7 @@ impl CommandSession<'_, '_> {
             || has_imported_disk()
     }
 
-    /// Leaves the lockspaces of VGs that no longer exist under that name.
+    /// Leaves the lockspaces of the shared VGs that this command removed or renamed.
     pub fn leave_stale_lockspaces(&mut self) {
         for lockspace in std::mem::take(&mut self.stale_lockspaces) {
             let joined = tool::request::<ListLockspaces>(&self.t.root, &(), tool::SHORT_REQUEST_TIMEOUT);
@@ -209,7 +218,8 @@ impl CommandSession<'_, '_> {
     /// Another command holds one of the locks.
     pub fn lock_and_scan(&mut self, groups: &[&str]) -> CommandResult<(CommandLocks, Inventory)> {
         self.print_deferred_warnings();
-        let (is_locked, limit) = self.lock_timeout().map_or((false, Duration::ZERO), |limit| (true, limit));
+        let (takes_locks, timeout) =
+            self.lock_timeout().map_or((false, Duration::ZERO), |timeout| (true, timeout));
         let mut paths: Vec<_> = groups.iter().map(|group| lock::path(&self.conf, group)).collect();
         // Lock in a fixed order to avoid deadlocks between commands.
         paths.sort_unstable();
@@ -217,25 +227,25 @@ impl CommandSession<'_, '_> {
         // Only these commands must wait for a pool's pending messages: an origin must remain until its snapshots have been
         // created.
         let waits_for_pool = ["lvremove", "lvconvert"].contains(&self.command.name);
-        let until = Instant::now() + POOL_MESSAGE_TIMEOUT;
+        let deadline = Instant::now() + POOL_MESSAGE_TIMEOUT;
         let (mut locks, mut inventory) = loop {
             let mut locks = CommandLocks::default();
-            for path in paths.iter().filter(|_| is_locked) {
-                locks._local.push(lock::acquire(path, lock::VgLockMode::Write, limit)?);
+            for path in paths.iter().filter(|_| takes_locks) {
+                locks._local.push(lock::acquire(path, lock::VgLockMode::Write, timeout)?);
             }
             let inventory = self.scan_inventory()?;
             let is_busy = groups
                 .iter()
                 .flat_map(|name| inventory.scan.groups_named(name))
                 .any(|found| has_pending_pool_messages(&inventory, &found.group));
-            if !is_busy || !waits_for_pool || Instant::now() > until {
+            if !is_busy || !waits_for_pool || Instant::now() > deadline {
                 break (locks, inventory);
             }
             // The daemon needs the lock to remove the messages.
             drop(locks);
             std::thread::sleep(POOL_POLL_INTERVAL);
         };
-        let shared: Vec<_> = groups
+        let cluster_locks: Vec<_> = groups
             .iter()
             .flat_map(|name| inventory.scan.groups_named(name))
             .filter_map(|found| cluster_lock(&found.group))
@@ -244,14 +254,14 @@ impl CommandSession<'_, '_> {
         let is_local = |found: &AssembledGroup| {
             self.args.value("activate") == Some("ln") || is_activated_per_node(&found.group)
         };
-        let is_leaving = inaccessible_vgs::is_leaving(self)
+        let is_local_deactivation = inaccessible_vgs::is_deactivation_only(self)
             && groups.iter().flat_map(|name| inventory.scan.groups_named(name)).all(is_local);
-        if !shared.is_empty()
-            && !is_leaving
-            && let Some(limit) = self.cluster_lock_timeout()
+        if !cluster_locks.is_empty()
+            && !is_local_deactivation
+            && let Some(timeout) = self.cluster_lock_timeout()
         {
-            for lock in shared {
-                let (held_lock, liveness) = self.lock_in_cluster(&lock, limit)?;
+            for lock in cluster_locks {
+                let (held_lock, liveness) = self.lock_in_cluster(&lock, timeout)?;
                 locks.cluster.push((self.t.root.clone(), held_lock, liveness));
             }
             // Another node may have changed the VG before the lock was granted.
@@ -267,9 +277,9 @@ impl CommandSession<'_, '_> {
     fn lock_in_cluster(
         &mut self,
         lock: &ClusterLock,
-        limit: Duration,
+        timeout: Duration,
     ) -> CommandResult<(HeldLockRef, LivenessPipes)> {
-        let ClusterLock { subject, at, mode } = lock;
+        let ClusterLock { subject, query, mode } = lock;
         let failed =
             |reason: &dyn std::fmt::Display| CommandError::failed(format!("Cannot lock {subject}: {reason}"));
         if let Some(reason) = self.quorum_loss_reason() {
@@ -278,26 +288,26 @@ impl CommandSession<'_, '_> {
         let liveness = LivenessPipes::new().map_err(|e| failed(&e))?;
         let (started, mut waiter, mut is_reported) = (Instant::now(), Waiter::default(), false);
         loop {
-            let LockQuery { lockspace, name } = at.clone();
-            let timeout_ms = limit.saturating_sub(started.elapsed()).as_millis() as u64;
-            let wanted =
+            let LockQuery { lockspace, name } = query.clone();
+            let timeout_ms = timeout.saturating_sub(started.elapsed()).as_millis() as u64;
+            let take_request =
                 TakeLockRequest { lockspace, name, mode: *mode, timeout_ms, pid: std::process::id() };
             let request = PolledLockRequest {
-                request: wanted,
+                request: take_request,
                 pipes: liveness.pipes(),
                 enclosing_pid: None,
                 writes: false,
             };
-            let (reason, timeout) = match waiter.poll(&self.t.root, &request) {
+            let (reason, grace_period) = match waiter.poll(&self.t.root, &request) {
                 Ok(PollResult::Granted(held)) => {
                     let held_lock =
-                        HeldLockRef { lockspace: at.lockspace.clone(), lock: held.lock, value: None };
+                        HeldLockRef { lockspace: query.lockspace.clone(), lock: held.lock, value: None };
                     return Ok((held_lock, liveness));
                 }
                 Ok(PollResult::Pending) => {
                     if !is_reported && started.elapsed() >= LOCK_REPORT_DELAY {
                         is_reported = true;
-                        let holder = self.describe_lock_holder(at, Duration::ZERO);
+                        let holder = self.describe_lock_holder(query, Duration::ZERO);
                         self.warn(&format!("{subject} is {holder}: waiting for it."));
                     }
                     continue;
@@ -309,18 +319,18 @@ impl CommandSession<'_, '_> {
                 },
                 Ok(PollResult::Suspended(reason)) => (reason, SUSPENSION_TIMEOUT),
                 Err(CallError::Refused(failure)) if failure.kind == Failure::BUSY => {
-                    return Err(failed(&self.describe_lock_holder(at, limit)));
+                    return Err(failed(&self.describe_lock_holder(query, timeout)));
                 }
                 Err(e) => return Err(failed(&e)),
             };
-            if started.elapsed() >= timeout {
+            if started.elapsed() >= grace_period {
                 return Err(failed(&reason));
             }
         }
     }
 
-    /// Returns why there is no quorum, if the node has been suspended for longer than a membership change takes. Commands do not
-    /// wait in that case.
+    /// Returns the reason for the loss of quorum if the node has been suspended for longer than a membership change takes.
+    /// Commands then fail immediately instead of waiting for a lock.
     pub fn quorum_loss_reason(&self) -> Option<String> {
         let suspended =
             tool::request::<api::SuspendedMillis>(&self.t.root, &(), tool::SHORT_REQUEST_TIMEOUT).ok()?;
@@ -363,10 +373,11 @@ impl CommandSession<'_, '_> {
     }
 
     /// Describes the holder of a lock that could not be acquired.
-    fn describe_lock_holder(&self, at: &LockQuery, limit: Duration) -> String {
+    fn describe_lock_holder(&self, query: &LockQuery, timeout: Duration) -> String {
         let contention: Result<ResourceContention, CallError> =
-            tool::request::<ExplainContention>(&self.t.root, at, tool::SHORT_REQUEST_TIMEOUT);
-        let waited = if limit.is_zero() { String::new() } else { format!("; waited {} s", limit.as_secs()) };
+            tool::request::<ExplainContention>(&self.t.root, query, tool::SHORT_REQUEST_TIMEOUT);
+        let waited =
+            if timeout.is_zero() { String::new() } else { format!("; waited {} s", timeout.as_secs()) };
         // The holder may have released the lock in the meantime.
         format!(
             "in use on {}{waited}",

@@ -16,7 +16,7 @@ pub struct ResolvedOperands<T> {
     /// The objects, in VG order.
     pub found: Vec<T>,
     /// An error if an operand was not found. The error has already been printed.
-    pub done: CommandResult,
+    pub result: CommandResult,
 }
 
 /// Checks that the tags and `--select` still match, now that the VG is locked.
@@ -41,19 +41,19 @@ pub fn confirm_selection(
         return Ok(());
     };
     let (group, view) = (&found.group, VgView::of(&found.group));
-    let whole = ReportRow::of(inventory, Some(&view));
+    let vg_row = ReportRow::of(inventory, Some(&view));
     let (kind, rows) = match selected {
-        SelectedObjects::Group(_) => (ReportKind::Vgs, vec![whole]),
+        SelectedObjects::Group(_) => (ReportKind::Vgs, vec![vg_row]),
         SelectedObjects::Lvs(_, lvs) => {
-            let named = (0..group.lvs.len()).filter(|at| lvs.contains(&group.lvs[*at].name));
-            (ReportKind::Lvs, named.map(|at| ReportRow { lv: Some(at), ..whole }).collect())
+            let named = (0..group.lvs.len()).filter(|index| lvs.contains(&group.lvs[*index].name));
+            (ReportKind::Lvs, named.map(|index| ReportRow { lv: Some(index), ..vg_row }).collect())
         }
         SelectedObjects::Pv(_, uuid) => {
             let named = group.pvs.iter().enumerate().filter(|(_, pv)| pv.uuid == *uuid);
-            let row = |(at, pv): (usize, &PhysicalVolume)| ReportRow {
-                pv: Some(at),
+            let row = |(index, pv): (usize, &PhysicalVolume)| ReportRow {
+                pv: Some(index),
                 device: inventory.scan.device_index(pv.uuid),
-                ..whole
+                ..vg_row
             };
             (ReportKind::Pvs, named.map(row).collect())
         }
@@ -64,13 +64,13 @@ pub fn confirm_selection(
                 || pv.tags.iter().any(|tag| tags.contains(&tag.as_str()))
                 || operands.iter().any(|operand| *operand == pv.device || *operand == pv.uuid.to_string());
         }
-        let own_tags = group.tags.iter().chain(row.lv().into_iter().flat_map(|lv| &lv.tags));
+        let row_tags = group.tags.iter().chain(row.lv().into_iter().flat_map(|lv| &lv.tags));
         let names_row = |(vg, lv): (String, Option<String>)| {
             (vg == *name || vg == group.uuid.to_string())
-                && lv.is_none_or(|lv| row.lv().is_some_and(|own| own.name == lv))
+                && lv.is_none_or(|lv| row.lv().is_some_and(|row_lv| row_lv.name == lv))
         };
         tags.is_empty()
-            || own_tags.into_iter().any(|tag| tags.contains(&tag.as_str()))
+            || row_tags.into_iter().any(|tag| tags.contains(&tag.as_str()))
             || operands.iter().filter_map(|operand| split(operand).ok()).any(names_row)
     };
     let count = rows.len();
@@ -117,26 +117,26 @@ pub fn vg_not_found(session: &mut CommandSession<'_, '_>, name: &str) -> Command
 }
 
 /// Returns the VGs that the operands name, or all VGs if there are no operands.
-pub fn groups<'v>(
+pub fn resolve_vgs<'v>(
     session: &mut CommandSession<'_, '_>,
     views: &'v [VgView<'v>],
 ) -> ResolvedOperands<&'v VgView<'v>> {
     let operands = session.args.operands.clone();
     if operands.is_empty() {
-        return ResolvedOperands { found: views.iter().collect(), done: Ok(()) };
+        return ResolvedOperands { found: views.iter().collect(), result: Ok(()) };
     }
-    let (mut found, mut done) = (Vec::<&VgView<'_>>::new(), Ok(()));
+    let (mut found, mut result) = (Vec::<&VgView<'_>>::new(), Ok(()));
     for operand in &operands {
         let tag = operand.strip_prefix('@');
         let name = strip_dev_prefix(operand);
         let is_match = |view: &&VgView<'_>| match tag {
-            Some(tag) => view.group.tags.iter().any(|has| has == tag),
+            Some(tag) => view.group.tags.iter().any(|other| other == tag),
             None => view.group.name == name || view.group.uuid.to_string() == name,
         };
         let matching: Vec<&VgView<'_>> = views.iter().filter(is_match).collect();
         if matching.is_empty() && tag.is_none() {
-            let deactivated = inaccessible_vgs::leave(session, &name, None);
-            done = deactivated.unwrap_or_else(|| Err(vg_not_found(session, &name))).and(done);
+            let deactivated = inaccessible_vgs::deactivate(session, &name, None);
+            result = deactivated.unwrap_or_else(|| Err(vg_not_found(session, &name))).and(result);
         }
         for view in matching {
             if !found.iter().any(|known| known.group.uuid == view.group.uuid) {
@@ -144,26 +144,28 @@ pub fn groups<'v>(
             }
         }
     }
-    ResolvedOperands { found, done }
+    ResolvedOperands { found, result }
 }
 
-/// Returns the LVs that the operands name, as indices within each VG, or all visible LVs if there are no operands. `has_hidden`
-/// includes hidden LVs.
-pub fn lvs<'v>(
+/// Returns the LVs that the operands name, as indices within each VG, or all visible LVs if there are no operands. Hidden LVs are
+/// included if `include_hidden` is set.
+pub fn resolve_lvs<'v>(
     session: &mut CommandSession<'_, '_>,
     views: &'v [VgView<'v>],
-    has_hidden: bool,
+    include_hidden: bool,
 ) -> ResolvedOperands<(&'v VgView<'v>, Vec<usize>)> {
     let operands = session.args.operands.clone();
     // The internal LV that links a snapshot to its origin is not a real volume.
-    let is_real = |view: &VgView<'_>, at: usize| {
-        view.group.lvs[at].segments.first().is_none_or(|segment| !segment.descriptor().is_link)
+    let is_real = |view: &VgView<'_>, index: usize| {
+        view.group.lvs[index].segments.first().is_none_or(|segment| !segment.descriptor().is_link)
     };
-    let is_shown = |view: &VgView<'_>, at: usize| view.visible[at] || (has_hidden && is_real(view, at));
-    let all =
-        |view: &VgView<'_>| (0..view.group.lvs.len()).filter(|at| is_shown(view, *at)).collect::<Vec<_>>();
+    let is_shown =
+        |view: &VgView<'_>, index: usize| view.visible[index] || (include_hidden && is_real(view, index));
+    let all = |view: &VgView<'_>| {
+        (0..view.group.lvs.len()).filter(|index| is_shown(view, *index)).collect::<Vec<_>>()
+    };
     let mut found: Vec<Vec<usize>> = vec![Vec::new(); views.len()];
-    let mut done = Ok(());
+    let mut result = Ok(());
     if operands.is_empty() {
         for (view, found) in
             views.iter().zip(&mut found).filter(|(view, _)| !view.group.flags.has(&Flags::EXPORTED))
@@ -173,9 +175,10 @@ pub fn lvs<'v>(
     }
     for operand in &operands {
         if let Some(tag) = operand.strip_prefix('@') {
-            let has = |tags: &[String]| tags.iter().any(|has| has == tag);
+            let has_tag = |tags: &[String]| tags.iter().any(|other| other == tag);
             for (view, found) in views.iter().zip(&mut found) {
-                let is_selected = |at: &usize| has(&view.group.tags) || has(&view.group.lvs[*at].tags);
+                let is_selected =
+                    |index: &usize| has_tag(&view.group.tags) || has_tag(&view.group.lvs[*index].tags);
                 found.extend(all(view).into_iter().filter(is_selected));
             }
             continue;
@@ -183,65 +186,65 @@ pub fn lvs<'v>(
         let (group, lv) = match split(operand) {
             Ok(names) => names,
             Err(error) => {
-                done = Err(session.print_failure(error));
+                result = Err(session.print_failure(error));
                 continue;
             }
         };
-        let Some(at) = views.iter().position(|view| view.group.name == group) else {
-            let deactivated = inaccessible_vgs::leave(session, &group, lv.as_deref());
-            done = deactivated.unwrap_or_else(|| Err(vg_not_found(session, &group))).and(done);
+        let Some(index) = views.iter().position(|view| view.group.name == group) else {
+            let deactivated = inaccessible_vgs::deactivate(session, &group, lv.as_deref());
+            result = deactivated.unwrap_or_else(|| Err(vg_not_found(session, &group))).and(result);
             continue;
         };
-        let view = &views[at];
+        let view = &views[index];
         if view.group.flags.has(&Flags::EXPORTED) {
-            done =
+            result =
                 Err(session.print_failure(CommandError::failed(format!("Volume group {group} is exported"))));
             continue;
         }
         match lv {
-            None => found[at].extend(all(view)),
+            None => found[index].extend(all(view)),
             Some(lv) => match view.group.lvs.iter().position(|other| other.name == lv) {
-                Some(lv) => found[at].push(lv),
+                Some(lv) => found[index].push(lv),
                 None => {
                     let missing = format!("Failed to find logical volume \"{group}/{lv}\"");
-                    let deactivated = inaccessible_vgs::leave(session, &group, Some(&lv));
-                    done = deactivated
+                    let deactivated = inaccessible_vgs::deactivate(session, &group, Some(&lv));
+                    result = deactivated
                         .unwrap_or_else(|| Err(session.print_failure(CommandError::failed(missing))))
-                        .and(done);
+                        .and(result);
                 }
             },
         }
     }
     let found = views.iter().zip(found).map(|(view, lvs)| (view, view.sort_in_lvm2_order(lvs)));
-    ResolvedOperands { found: found.filter(|(_, lvs)| !lvs.is_empty()).collect(), done }
+    ResolvedOperands { found: found.filter(|(_, lvs)| !lvs.is_empty()).collect(), result }
 }
 
-/// Returns a report row for each PV that the operands name, or for all PVs if there are no operands. `has_others` includes
-/// devices that are not PVs.
-pub fn pvs<'v>(
+/// Returns a report row for each PV that the operands name, or for all PVs if there are no operands. Devices that are not PVs are
+/// included if `include_non_pvs` is set.
+pub fn resolve_pvs<'v>(
     session: &mut CommandSession<'_, '_>,
     inventory: &'v Inventory,
     views: &'v [VgView<'v>],
-    has_others: bool,
+    include_non_pvs: bool,
 ) -> ResolvedOperands<ReportRow<'v>> {
     let operands = session.args.operands.clone();
-    let all = rows_of_pvs(inventory, views, has_others || !operands.is_empty());
+    let all = rows_of_pvs(inventory, views, include_non_pvs || !operands.is_empty());
     if operands.is_empty() {
-        return ResolvedOperands { found: all, done: Ok(()) };
+        return ResolvedOperands { found: all, result: Ok(()) };
     }
-    let mut done = Ok(());
+    let mut result = Ok(());
     let mut found: Vec<ReportRow<'v>> = Vec::new();
     for operand in &operands {
         let tag = operand.strip_prefix('@');
         let is_match = |row: &&ReportRow<'_>| match (tag, row.pv()) {
-            (Some(tag), pv) => pv.is_some_and(|pv| pv.tags.iter().any(|has| has == tag)),
+            (Some(tag), pv) => pv.is_some_and(|pv| pv.tags.iter().any(|other| other == tag)),
             (None, Some(pv)) => pv.device == *operand || pv.uuid.to_string() == *operand,
-            (None, None) => row.device.is_some_and(|at| inventory.scan.devices[at].name() == operand),
+            (None, None) => row.device.is_some_and(|index| inventory.scan.devices[index].name() == operand),
         };
         let matching: Vec<ReportRow<'v>> = all.iter().filter(is_match).copied().collect();
         if tag.is_none() && !matching.iter().any(|row| row.pv.is_some() || row.scanned_pv().is_some()) {
-            let at = inventory.scan.device(operand).and_then(|at| inventory.scan.pvs[at].as_ref());
-            let owner = at.and_then(|found| inventory.scan.owner(found.label.uuid));
+            let scanned = inventory.scan.device(operand).and_then(|index| inventory.scan.pvs[index].as_ref());
+            let owner = scanned.and_then(|found| inventory.scan.owner(found.label.uuid));
             let message = if let Some(owner) = owner {
                 format!("Cannot use PV {operand} in foreign VG {}.", owner.name)
             } else if matching.is_empty() {
@@ -249,7 +252,7 @@ pub fn pvs<'v>(
             } else {
                 format!("Failed to find physical volume \"{operand}\".")
             };
-            done = Err(session.print_failure(CommandError::failed(message)));
+            result = Err(session.print_failure(CommandError::failed(message)));
             continue;
         }
         let is_new =
@@ -257,30 +260,30 @@ pub fn pvs<'v>(
         let matching: Vec<ReportRow<'v>> = matching.into_iter().filter(is_new).collect();
         found.extend(matching);
     }
-    ResolvedOperands { found, done }
+    ResolvedOperands { found, result }
 }
 
 fn rows_of_pvs<'v>(
     inventory: &'v Inventory,
     views: &'v [VgView<'v>],
-    has_others: bool,
+    include_non_pvs: bool,
 ) -> Vec<ReportRow<'v>> {
     let mut rows = Vec::new();
     for view in views {
         let row = ReportRow::of(inventory, Some(view));
-        let of_pv = |(at, pv): (usize, &PhysicalVolume)| ReportRow {
-            pv: Some(at),
+        let of_pv = |(index, pv): (usize, &PhysicalVolume)| ReportRow {
+            pv: Some(index),
             device: inventory.scan.device_index(pv.uuid),
             ..row
         };
         rows.extend(view.group.pvs.iter().enumerate().map(of_pv));
     }
     let known: Vec<Option<usize>> = rows.iter().map(|row| row.device).collect();
-    for (at, pv) in inventory.scan.pvs.iter().enumerate() {
+    for (index, pv) in inventory.scan.pvs.iter().enumerate() {
         // A PV of a foreign VG must not be listed as an orphan.
         let is_owned = pv.as_ref().is_some_and(|pv| inventory.scan.owner(pv.label.uuid).is_some());
-        if !known.contains(&Some(at)) && !is_owned && (pv.is_some() || has_others) {
-            rows.push(ReportRow { device: Some(at), ..ReportRow::of(inventory, None) });
+        if !known.contains(&Some(index)) && !is_owned && (pv.is_some() || include_non_pvs) {
+            rows.push(ReportRow { device: Some(index), ..ReportRow::of(inventory, None) });
         }
     }
     rows
@@ -290,7 +293,7 @@ fn rows_of_pvs<'v>(
 ///
 /// # Errors
 /// The LV does not exist. The message is lvm2's.
-pub fn lv<'g>(group: &'g VolumeGroup, name: &str) -> CommandResult<&'g LogicalVolume> {
+pub fn find_lv<'g>(group: &'g VolumeGroup, name: &str) -> CommandResult<&'g LogicalVolume> {
     group.lv(name).ok_or_else(|| {
         CommandError::failed(format!("Failed to find logical volume \"{}/{name}\"", group.name))
     })
@@ -302,11 +305,11 @@ mod tests {
 
     #[test]
     fn operands_split_into_vg_and_lv_names() {
-        let two = |group: &str, lv: &str| (group.to_owned(), Some(lv.to_owned()));
+        let vg_and_lv = |group: &str, lv: &str| (group.to_owned(), Some(lv.to_owned()));
         assert_eq!(split("vg").unwrap(), ("vg".to_owned(), None));
-        assert_eq!(split("vg/lv").unwrap(), two("vg", "lv"));
-        assert_eq!(split("/dev/vg/lv").unwrap(), two("vg", "lv"));
-        assert_eq!(split("/dev/mapper/my--vg-my--lv").unwrap(), two("my-vg", "my-lv"));
+        assert_eq!(split("vg/lv").unwrap(), vg_and_lv("vg", "lv"));
+        assert_eq!(split("/dev/vg/lv").unwrap(), vg_and_lv("vg", "lv"));
+        assert_eq!(split("/dev/mapper/my--vg-my--lv").unwrap(), vg_and_lv("my-vg", "my-lv"));
         assert_eq!(split("a/b/c").unwrap_err().lines, ["\"a/b/c\": Invalid path for Logical Volume."]);
     }
 }

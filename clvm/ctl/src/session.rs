@@ -114,7 +114,7 @@ pub struct CommandSession<'s, 't> {
     pending_notices: Vec<&'static str>,
     /// The UUID of the VG to change, in case several VGs have the same name.
     pub target_vg_uuid: Option<Uuid>,
-    /// What `--select` or a tag selected before the lock was taken. It is checked again under the next lock.
+    /// What `--select` or a tag selected before the lock was taken. The selection is checked again once the VG is locked.
     pub selected: Option<SelectedObjects>,
     /// The names of foreign VGs, each with the error to report if the user names it.
     pub foreign_vgs: Vec<(String, CommandError)>,
@@ -142,24 +142,24 @@ impl<'s, 't> CommandSession<'s, 't> {
     /// The settings are invalid.
     pub fn new(
         command: &'static LvmCommand,
-        given: ParsedArgs,
+        parsed: ParsedArgs,
         args: &[String],
         t: &'s mut Terminal<'t>,
         open: &'s OpenDeviceFn,
     ) -> CommandResult<CommandSession<'s, 't>> {
         let dir = t.variable("LVM_SYSTEM_DIR").filter(|dir| !dir.is_empty()).map(str::to_owned);
-        let overrides = given.values("config");
+        let overrides = parsed.values("config");
         let conf = LvmConf::read(&t.root, dir.as_deref().map(Path::new), &overrides).map_err(|error| {
             let usage = format!("Run `{} --help' for more information.", command.name);
-            let what = if overrides.is_empty() {
+            let summary = if overrides.is_empty() {
                 "Failed to load config."
             } else {
                 "Failed to set overridden configuration entries."
             };
-            CommandError { code: 3, lines: vec![error.to_string(), what.to_owned(), usage] }
+            CommandError { code: 3, lines: vec![error.to_string(), summary.to_owned(), usage] }
         })?;
-        let set = conf.text("global/units");
-        let units = Units::parse(given.value("units").unwrap_or(&set));
+        let configured_units = conf.text("global/units");
+        let units = Units::parse(parsed.value("units").unwrap_or(&configured_units));
         let Some(mut units) = units else {
             let usage = format!("Run `{} --help' for more information.", command.name);
             return Err(CommandError {
@@ -167,25 +167,25 @@ impl<'s, 't> CommandSession<'s, 't> {
                 lines: vec!["Invalid units specification".to_owned(), usage],
             });
         };
-        units.has_suffix = conf.is_on("global/suffix") && !given.has("nosuffix");
+        units.has_suffix = conf.is_on("global/suffix") && !parsed.has("nosuffix");
         let now = tool::time::now();
         let prefix = conf.text("log/prefix");
         let mut pending_notices = Vec::new();
-        if given.has("test") || conf.is_on("global/test") {
+        if parsed.has("test") || conf.is_on("global/test") {
             pending_notices
                 .push("TEST MODE: Metadata will NOT be updated and volumes will not be (de)activated.");
         }
-        if given.yes_no_value("driverloaded") == Some(false) && !given.has("readonly") {
+        if parsed.yes_no_value("driverloaded") == Some(false) && !parsed.has("readonly") {
             pending_notices
                 .push("WARNING: Activation disabled. No device-mapper interaction will be attempted.");
         }
         Ok(CommandSession {
             t,
             command,
-            args: given,
+            args: parsed,
             conf,
             units,
-            local: local(now, &tool::time::iso(now)),
+            local: local_time_zone(now, &tool::time::iso(now)),
             prefix,
             command_line: args.join(" "),
             pending_notices,
@@ -209,7 +209,7 @@ impl<'s, 't> CommandSession<'s, 't> {
         }
     }
 
-    /// Defers a warning until the end.
+    /// Queues a warning for [`CommandSession::print_deferred_warnings`], unless it is already queued.
     pub fn defer_warning(&mut self, message: &str) {
         if !self.deferred_warnings.iter().any(|known| known == message) {
             self.deferred_warnings.push(message.to_owned());
@@ -246,7 +246,7 @@ impl<'s, 't> CommandSession<'s, 't> {
     }
 
     /// Creates a usage error.
-    pub fn usage(&self, message: impl Into<String>) -> CommandError {
+    pub fn usage_error(&self, message: impl Into<String>) -> CommandError {
         let usage = format!("Run `{} --help' for more information.", self.command.name);
         CommandError { code: 3, lines: vec![message.into(), usage] }
     }
@@ -262,7 +262,7 @@ impl<'s, 't> CommandSession<'s, 't> {
     }
 
     /// Reports that the arguments match no form of the command.
-    pub fn syntax(&mut self) -> CommandError {
+    pub fn syntax_error(&mut self) -> CommandError {
         self.pending_notices.clear();
         let name = self.command.name;
         self.warn(&format!(
@@ -292,7 +292,7 @@ impl<'s, 't> CommandSession<'s, 't> {
     }
 
     /// Returns the allocation policy from `--alloc` or `--contiguous`.
-    pub fn policy(&self) -> Option<Allocation> {
+    pub fn allocation_policy(&self) -> Option<Allocation> {
         let contiguous = self.args.yes_no_value("contiguous");
         let contiguous = contiguous
             .map(|is_contiguous| if is_contiguous { Allocation::Contiguous } else { Allocation::Inherit });
@@ -303,7 +303,7 @@ impl<'s, 't> CommandSession<'s, 't> {
     ///
     /// # Errors
     /// An operand names no PV of the VG.
-    pub fn choice(&self, group: &VolumeGroup, pvs: &[&str]) -> CommandResult<PvSelection> {
+    pub fn pv_selection(&self, group: &VolumeGroup, pvs: &[&str]) -> CommandResult<PvSelection> {
         Ok(PvSelection::parse(group, pvs)?.with_sites(&self.conf.list("allocation/cling_tag_list")))
     }
 
@@ -314,11 +314,11 @@ impl<'s, 't> CommandSession<'s, 't> {
 
     /// Reads the labels and metadata on `devices`. A missing PV gets no device name, because another disk may have its old name
     /// now.
-    pub fn read(&mut self, devices: Vec<Arc<dyn Device>>) -> ScanResult {
-        let mut looked = scanner::scan_with_rules(devices, scanner::DEVICE_SCAN_TIMEOUT, &self.rules);
-        self.close_attached(&looked);
-        let present: Vec<Uuid> = looked.pvs.iter().flatten().map(|found| found.label.uuid).collect();
-        for found in &mut looked.assembled.groups {
+    pub fn scan_devices(&mut self, devices: Vec<Arc<dyn Device>>) -> ScanResult {
+        let mut scan = scanner::scan_with_rules(devices, scanner::DEVICE_SCAN_TIMEOUT, &self.rules);
+        self.close_attached(&scan);
+        let present: Vec<Uuid> = scan.pvs.iter().flatten().map(|found| found.label.uuid).collect();
+        for found in &mut scan.assembled.groups {
             // As in lvm2, a PV that reappears and holds no extents is a full member again.
             let group = &mut found.group;
             let has_returned =
@@ -329,29 +329,28 @@ impl<'s, 't> CommandSession<'s, 't> {
                     .pvs
                     .iter_mut()
                     .enumerate()
-                    .filter(|(at, pv)| has_returned(pv) && space.used_count(*at) == 0);
+                    .filter(|(index, pv)| has_returned(pv) && space.used_count(*index) == 0);
                 unused.for_each(|(_, pv)| pv.flags.set(&Flags::MISSING, false));
             }
         }
-        let pvs = looked.assembled.groups.iter_mut().flat_map(|found| &mut found.group.pvs);
+        let pvs = scan.assembled.groups.iter_mut().flat_map(|found| &mut found.group.pvs);
         for pv in pvs.filter(|pv| pv.flags.has(&Flags::MISSING) && !present.contains(&pv.uuid)) {
             self.last_known_devices
                 .insert(pv.uuid, std::mem::replace(&mut pv.device, UNKNOWN_DEVICE.to_owned()));
         }
-        looked
+        scan
     }
 
     /// Closes the attachments that were read. A hung attachment stays open, because closing it could block.
-    fn close_attached(&self, looked: &ScanResult) {
-        let hangs = |name: &str| {
-            looked
-                .warnings
+    fn close_attached(&self, scan: &ScanResult) {
+        let is_hung = |name: &str| {
+            scan.warnings
                 .iter()
-                .any(|remark| matches!(remark, ScanWarning::TimedOut(silent, _) if silent == name))
+                .any(|warning| matches!(warning, ScanWarning::TimedOut(timed_out, _) if timed_out == name))
         };
-        for device in &looked.devices {
+        for device in &scan.devices {
             if device.identity().is_some_and(|id| self.attached.presents(id).is_some())
-                && !hangs(device.name())
+                && !is_hung(device.name())
             {
                 device.close();
             }
@@ -360,21 +359,21 @@ impl<'s, 't> CommandSession<'s, 't> {
 
     /// Restores the last known device names of missing PVs before a VG is written, unless another of its PVs has that name now.
     pub fn restore_missing_pv_names(&self, group: &mut VolumeGroup) {
-        for at in 0..group.pvs.len() {
+        for index in 0..group.pvs.len() {
             let name = self
                 .last_known_devices
-                .get(&group.pvs[at].uuid)
-                .filter(|_| group.pvs[at].device == UNKNOWN_DEVICE);
+                .get(&group.pvs[index].uuid)
+                .filter(|_| group.pvs[index].device == UNKNOWN_DEVICE);
             if let Some(name) = name.filter(|name| group.pvs.iter().all(|other| other.device != **name)) {
-                group.pvs[at].device.clone_from(name);
+                group.pvs[index].device.clone_from(name);
             }
         }
     }
 
     /// Warns about devices that are smaller than their PVs.
-    pub fn warn_undersized_devices(&mut self, looked: &ScanResult) {
-        for pv in looked.assembled.groups.iter().flat_map(|found| &found.group.pvs) {
-            let Some(device) = looked.device_index(pv.uuid).and_then(|at| looked.devices.get(at)) else {
+    pub fn warn_undersized_devices(&mut self, scan: &ScanResult) {
+        for pv in scan.assembled.groups.iter().flat_map(|found| &found.group.pvs) {
+            let Some(device) = scan.device_index(pv.uuid).and_then(|index| scan.devices.get(index)) else {
                 continue;
             };
             let sectors = device.size_bytes() / SECTOR_BYTES;
@@ -416,14 +415,14 @@ impl<'s, 't> CommandSession<'s, 't> {
         let text = |text: &std::ffi::CStr| text.to_string_lossy().into_owned();
         let parts =
             [system.sysname(), system.nodename(), system.release(), system.version(), system.machine()];
-        let made = CreationInfo {
+        let info = CreationInfo {
             by: format!("Plinth {}", env!("CARGO_PKG_VERSION")),
             description: format!("Write from {}.", self.command_line),
             host: text(system.nodename()),
             system: parts.map(text).join(" "),
             ..CreationInfo::default()
         };
-        made.at(tool::time::now(), self.local)
+        info.at(tool::time::now(), self.local)
     }
 
     /// Plans a change to a VG, and prints the planner's notices.
@@ -444,7 +443,7 @@ impl<'s, 't> CommandSession<'s, 't> {
 }
 
 /// Derives the host's UTC offset from a timestamp and its local representation.
-fn local(now: u64, shown: &str) -> LocalTime {
+fn local_time_zone(now: u64, shown: &str) -> LocalTime {
     let offsets = (-56..=56).map(|quarters| LocalTime { offset_seconds: quarters * 900 });
     offsets.into_iter().find(|local| local.short(now).starts_with(shown)).unwrap_or_default()
 }
@@ -459,7 +458,7 @@ mod tests {
         for offset_seconds in [0, 3600, -12600] {
             let local_time = LocalTime { offset_seconds };
             let shown = local_time.short(now);
-            assert_eq!(local(now, &shown[..19]), local_time);
+            assert_eq!(local_time_zone(now, &shown[..19]), local_time);
         }
     }
 }

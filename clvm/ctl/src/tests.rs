@@ -44,22 +44,22 @@ impl TestHost {
 
     /// Runs a command, and returns its exit code, stdout and stderr. `%0` stands for the first disk.
     fn run_with_input(&self, line: &str, input: &str) -> (i32, String, String) {
-        let mut words: Vec<String> = Vec::new();
+        let mut args: Vec<String> = Vec::new();
         let mut is_quoted = false;
         for part in line.split('\'') {
             if is_quoted {
-                words.push(part.to_owned());
+                args.push(part.to_owned());
             } else {
-                words.extend(part.split_whitespace().map(str::to_owned));
+                args.extend(part.split_whitespace().map(str::to_owned));
             }
             is_quoted = !is_quoted;
         }
-        for word in &mut words {
-            (0..9).for_each(|number| *word = word.replace(&format!("%{number}"), &self.disk(number)));
+        for arg in &mut args {
+            (0..9).for_each(|number| *arg = arg.replace(&format!("%{number}"), &self.disk(number)));
         }
-        let (code, out, err) = Terminal::capture(self.test_dir.root(), input, |t| super::run(&words, t));
-        let plain = |text: String| text.replace(&*self.test_dir.dir().to_string_lossy(), "");
-        (code, plain(out), plain(err))
+        let (code, out, err) = Terminal::capture(self.test_dir.root(), input, |t| super::run(&args, t));
+        let without_test_dir = |text: String| text.replace(&*self.test_dir.dir().to_string_lossy(), "");
+        (code, without_test_dir(out), without_test_dir(err))
     }
 
     /// Runs a command that must succeed without warnings, and returns its stdout.
@@ -201,7 +201,8 @@ fn attached_volume_stays_in_use_while_daemon_is_down() {
         );
     }
     let args = "dmsetup info -c --noheadings -S vg_name=vg".split(' ').map(str::to_owned).collect::<Vec<_>>();
-    let (_, listed, _) = Terminal::capture(host.test_dir.root(), "", |t| crate::misc::dmsetup::run(&args, t));
+    let (_, listed, _) =
+        Terminal::capture(host.test_dir.root(), "", |t| crate::host_commands::dmsetup::run(&args, t));
     assert!(listed.starts_with("vg-data:"), "{listed}");
     host.run_ok("lvextend -L 12m vg/data");
     std::fs::remove_file(host.test_dir.path("/run/plinth/attach/a.json")).unwrap();
@@ -243,16 +244,16 @@ fn pvmove_copies_extents_of_inactive_volume() {
 fn vgck_warns_of_interrupted_commit_but_succeeds() {
     let host = TestHost::new(1);
     host.run_ok("vgcreate vg %0");
-    let looked = scan_selected(vec![open(host.disk(0).as_ref()).unwrap()], scanner::DEVICE_SCAN_TIMEOUT);
-    let mut next = looked.groups_named("vg").next().unwrap().group.clone();
+    let scan = scan_selected(vec![open(host.disk(0).as_ref()).unwrap()], scanner::DEVICE_SCAN_TIMEOUT);
+    let mut next = scan.groups_named("vg").next().unwrap().group.clone();
     next.seqno += 1;
-    let areas = targets(&next, &looked.pvs);
+    let areas = targets(&next, &scan.pvs);
     let mut change = MetadataCommit::new(&text_for(&next, &CreationInfo::default(), &areas), areas).unwrap();
     while change.phase() < CommitPhase::Commit {
         change
             .next_step()
             .iter()
-            .for_each(|write| looked.devices[write.device].write(write.offset, &write.bytes).unwrap());
+            .for_each(|write| scan.devices[write.device].write(write.offset, &write.bytes).unwrap());
     }
     let (code, out, err) = host.run_with_input("vgck vg", "");
     let expected = "  WARNING: VG vg: /disks/0, metadata area 1: the commit of seqno 2 was interrupted and never took effect.\n";
@@ -387,9 +388,11 @@ fn replacement_disk_is_not_mistaken_for_missing_pv() {
     assert!(err.contains("(last written to /disks/1)"), "{err}");
     assert!(host.run_with_input("pvs %1", "").2.contains("Failed to find physical volume"));
     // The commands that a node needs to take over the group still work.
-    let own = "--config global{system_id_source=\"lvmlocal\"}local{system_id=\"web2\"}";
+    let local_config = "--config global{system_id_source=\"lvmlocal\"}local{system_id=\"web2\"}";
     assert!(
-        host.run_with_input(&format!("vgchange {own} --systemid web2 vg"), "").2.contains("PVs are missing")
+        host.run_with_input(&format!("vgchange {local_config} --systemid web2 vg"), "")
+            .2
+            .contains("PVs are missing")
     );
     for line in ["vgchange --addtag web2 vg", "lvchange --addtag web2 vg/two", "vgextend vg %1"] {
         let (code, _, err) = host.run_with_input(line, "");
@@ -402,10 +405,13 @@ fn replacement_disk_is_not_mistaken_for_missing_pv() {
         "lvconvert -y --repair vg/two %1",
         "vgreduce --removemissing vg",
     ] {
-        let (code, _, err) = host.run_with_input(&format!("{line} {own}"), "");
+        let (code, _, err) = host.run_with_input(&format!("{line} {local_config}"), "");
         assert_eq!(code, 0, "{line}: {err}");
     }
-    assert_eq!(host.run_ok(&format!("vgs {own} --noheadings -o pv_count,systemid")), "    2 web2     \n");
+    assert_eq!(
+        host.run_ok(&format!("vgs {local_config} --noheadings -o pv_count,systemid")),
+        "    2 web2     \n"
+    );
 }
 
 #[test]
@@ -595,8 +601,8 @@ impl MockDaemon {
             api::Activate::NAME => {
                 let request: ActivateRequest = read(body)?;
                 let devices = request.devices.values().map(|name| open(&self.path(name)).unwrap()).collect();
-                let looked = scan_selected(devices, scanner::DEVICE_SCAN_TIMEOUT);
-                let group = &looked.groups_named(&request.group).next().ok_or("no such group")?.group;
+                let scan = scan_selected(devices, scanner::DEVICE_SCAN_TIMEOUT);
+                let group = &scan.groups_named(&request.group).next().ok_or("no such group")?.group;
                 for name in request.volumes {
                     let lv = group.lv(&name).ok_or("no such volume")?;
                     active.push(ActiveVolume {
@@ -610,14 +616,14 @@ impl MockDaemon {
             }
             api::Deactivate::NAME => {
                 let request: DeactivateRequest = read(body)?;
-                let is_meant = |one: &ActiveVolume| {
-                    one.group == request.group
-                        && (request.volumes.is_empty() || request.volumes.contains(&one.name))
+                let is_selected = |volume: &ActiveVolume| {
+                    volume.group == request.group
+                        && (request.volumes.is_empty() || request.volumes.contains(&volume.name))
                 };
-                let (left, stay): (Vec<_>, Vec<_>) =
-                    std::mem::take(&mut *active).into_iter().partition(is_meant);
-                *active = stay;
-                json!(left.into_iter().map(|one| one.name).collect::<Vec<_>>())
+                let (deactivated, remaining): (Vec<_>, Vec<_>) =
+                    std::mem::take(&mut *active).into_iter().partition(is_selected);
+                *active = remaining;
+                json!(deactivated.into_iter().map(|volume| volume.name).collect::<Vec<_>>())
             }
             _ => return Err(format!("unknown operation {op}")),
         })
@@ -641,19 +647,19 @@ impl ControlHandler for MockDaemon {
 fn new_volumes_are_activated_and_wiped_by_the_daemon() {
     let host = TestHost::new(2);
     let root = host.test_dir.root().clone();
-    let node =
+    let daemon =
         Arc::new(MockDaemon { root: root.clone(), active: Mutex::default(), requests: Mutex::default() });
-    let _server = ControlServer::bind(&root.join(control::SOCKET), node.clone()).unwrap();
+    let _server = ControlServer::bind(&root.join(control::SOCKET), daemon.clone()).unwrap();
     host.run_ok("vgcreate vg %0 %1");
     let mut old = vec![7; 8 << 20];
     old[1080..1082].copy_from_slice(b"\x53\xef");
     host.test_dir.write_file("volumes/_dev_vg_data", old);
     let out = host.run_ok("lvcreate -y -L 8m -n data vg");
     assert_eq!(out, "  Wiping ext4 signature on /dev/vg/data.\n  Logical volume \"data\" created.\n");
-    let now = std::fs::read(host.test_dir.path("volumes/_dev_vg_data")).unwrap();
-    assert!(now[..4096].iter().all(|byte| *byte == 0) && now[4096] == 7);
+    let contents = std::fs::read(host.test_dir.path("volumes/_dev_vg_data")).unwrap();
+    assert!(contents[..4096].iter().all(|byte| *byte == 0) && contents[4096] == 7);
     assert_eq!(host.run_ok("lvs --noheadings -o lv_attr,lv_active"), "  -wi-a----- active\n");
-    let requests = node.requests.lock().unwrap().clone();
+    let requests = daemon.requests.lock().unwrap().clone();
     let changes: Vec<&String> =
         requests.iter().filter(|op| *op == api::Commit::NAME || *op == api::Activate::NAME).collect();
     assert_eq!(changes, [api::Commit::NAME, api::Commit::NAME, api::Activate::NAME]);
@@ -675,7 +681,7 @@ fn new_volumes_are_activated_and_wiped_by_the_daemon() {
         name: name.into(),
         ..ActiveVolume::default()
     };
-    *node.active.lock().unwrap() = ["one", "two", "three"].map(lost).into();
+    *daemon.active.lock().unwrap() = ["one", "two", "three"].map(lost).into();
     assert_eq!(host.run_ok("lvchange -an lost/one"), "");
     assert_eq!(
         host.run_ok("vgchange -an lost"),

@@ -23,23 +23,23 @@ impl Units {
         Units { factor: None, letter: 'r', is_decimal: false, marks_rounding: true, has_suffix: true }
     }
 
-    /// Parses `r`, `h`, `b`, `s` or a size letter. Capitals select powers of 1000. A leading number defines a custom unit of that
-    /// multiple.
+    /// Parses `r`, `h`, `b`, `s` or a size letter. Capitals select powers of 1000. A leading number defines a custom unit, such
+    /// as `4m`.
     pub fn parse(text: &str) -> Option<Units> {
         let letter = text.chars().last()?;
         let number = &text[..text.len() - letter.len_utf8()];
-        let small = letter.to_ascii_lowercase();
+        let lowercase = letter.to_ascii_lowercase();
         let is_decimal = letter.is_ascii_uppercase();
         let units =
-            Units { factor: None, letter, is_decimal, marks_rounding: small == 'r', has_suffix: true };
-        if small == 'r' || small == 'h' {
+            Units { factor: None, letter, is_decimal, marks_rounding: lowercase == 'r', has_suffix: true };
+        if lowercase == 'r' || lowercase == 'h' {
             return number.is_empty().then_some(units);
         }
         let base: f64 = if is_decimal { 1000.0 } else { 1024.0 };
-        let (factor, letter) = match small {
+        let (factor, letter) = match lowercase {
             'b' => (1.0, 'B'),
             's' => (512.0, 'S'),
-            _ => (base.powi(UNIT_LETTERS.find(small)? as i32 + 1), letter),
+            _ => (base.powi(UNIT_LETTERS.find(lowercase)? as i32 + 1), letter),
         };
         if number.is_empty() {
             return Some(Units { factor: Some(factor), letter, ..units });
@@ -65,11 +65,11 @@ impl Units {
         self.format_sectors(sectors, unit, "   ")
     }
 
-    fn format_sectors(&self, sectors: u64, unit: impl Fn(char) -> String, nothing: &str) -> String {
+    fn format_sectors(&self, sectors: u64, unit: impl Fn(char) -> String, zero_padding: &str) -> String {
         let bytes = sectors as f64 * 512.0;
         let suffix = |letter: char| if self.has_suffix { unit(letter) } else { String::new() };
         // If the unit is chosen per size, the suffix is always shown.
-        let own = &unit;
+        let forced_suffix = &unit;
         if let Some(factor) = self.factor {
             let number = bytes / factor;
             let is_whole = self.letter == 'B' || self.letter == 'S' || sectors == 0;
@@ -77,19 +77,23 @@ impl Units {
             return number + &suffix(self.letter);
         }
         if sectors == 0 {
-            return format!("0{}", if self.has_suffix { nothing } else { "" });
+            return format!("0{}", if self.has_suffix { zero_padding } else { "" });
         }
         let base: f64 = if self.is_decimal { 1000.0 } else { 1024.0 };
         let power = (1..=6).rev().find(|power| bytes >= base.powi(*power)).unwrap_or(0);
         if power == 0 {
-            return format!("{bytes:.0}{}", own('B'));
+            return format!("{bytes:.0}{}", forced_suffix('B'));
         }
         let letter = UNIT_LETTERS.chars().nth(power as usize - 1).unwrap_or('k');
         let letter = if self.is_decimal { letter.to_ascii_uppercase() } else { letter };
         let number = bytes / base.powi(power);
         let shown = format!("{number:.2}");
-        let is_more = shown.parse::<f64>().is_ok_and(|shown| shown > number);
-        format!("{}{shown}{}", if self.marks_rounding && is_more { "<" } else { "" }, own(letter))
+        let is_rounded_up = shown.parse::<f64>().is_ok_and(|shown| shown > number);
+        format!(
+            "{}{shown}{}",
+            if self.marks_rounding && is_rounded_up { "<" } else { "" },
+            forced_suffix(letter)
+        )
     }
 }
 

@@ -9,7 +9,7 @@ use crate::session::{CommandError, CommandResult, CommandSession};
 /// Options whose arguments accumulate. For any other option, a second argument would override the first.
 const REPEATABLE: [&str; 6] = ["addtag", "config", "deltag", "devices", "options", "sort"];
 
-/// Pairs of which a command would honor only one.
+/// Pairs of options that cannot be combined, because a command would honor only one of the two.
 const EXCLUSIVE: [(&str, &str); 6] = [
     ("alloc", "contiguous"),
     ("exported", "novolumegroup"),
@@ -19,7 +19,7 @@ const EXCLUSIVE: [(&str, &str); 6] = [
     ("colon", "maps"),
 ];
 
-/// Settings that are the default of an option: the setting, the option, and the unit of the setting's value.
+/// Settings that provide an option's default. Each entry holds the setting, the option, and the unit of the setting's value.
 const DEFAULTS: [(&str, &str, &str); 9] = [
     ("activation/error_when_full", "errorwhenfull", ""),
     ("activation/mirror_region_size", "regionsize", "k"),
@@ -35,24 +35,24 @@ const DEFAULTS: [(&str, &str, &str); 9] = [
 /// Checks the command line and the settings, and applies the defaults of lvm.conf.
 ///
 /// # Errors
-/// The command would ignore something that it was asked for.
-pub fn admit(session: &mut CommandSession<'_, '_>) -> CommandResult {
+/// The command would ignore an option, an operand or a setting.
+pub fn check_command_line(session: &mut CommandSession<'_, '_>) -> CommandResult {
     #[cfg(test)]
     let reads = crate::options::READS.take();
     let mode = modes::select(session.command.name, &session.args);
     // Choosing the mode does not count as reading an option.
     #[cfg(test)]
     crate::options::READS.set(reads);
-    let mode = mode.ok_or_else(|| session.syntax())?;
+    let mode = mode.ok_or_else(|| session.syntax_error())?;
     for (key, value) in session.args.all() {
         let Some(opt) = OPTIONS.iter().find(|opt| opt.key == *key) else { continue };
         check_option(session, mode, opt, value)?;
     }
-    if let Some((one, other)) = conflict(&session.args) {
-        return Err(session.usage(format!("Options --{one} and --{other} cannot be used together.")));
+    if let Some((one, other)) = find_conflict(&session.args) {
+        return Err(session.usage_error(format!("Options --{one} and --{other} cannot be used together.")));
     }
     if let Some(extra) = session.args.operands.get(mode.max_operands) {
-        return Err(session.usage(format!("Command does not accept argument: {extra}.")));
+        return Err(session.usage_error(format!("Command does not accept argument: {extra}.")));
     }
     check_settings(session, mode.name)?;
     apply_defaults(session, mode)
@@ -68,7 +68,7 @@ fn check_option(
     let typed = typed.trim_end();
     let is_overridden = |(key, other): &(&str, String)| *key == opt.key && other != value;
     if !REPEATABLE.contains(&opt.key) && session.args.all().iter().any(is_overridden) {
-        return Err(session.usage(format!("Option --{} may not be repeated.", opt.name())));
+        return Err(session.usage_error(format!("Option --{} may not be repeated.", opt.name())));
     }
     match opt.support {
         OptionSupport::Advisory(_) | OptionSupport::Ignored(_) => Ok(()),
@@ -78,7 +78,7 @@ fn check_option(
         }
         OptionSupport::Read(_) if mode.accepts(opt.key, value) => Ok(()),
         OptionSupport::Read(_) => {
-            let mut error = session.usage(format!("Command does not accept option: {typed}."));
+            let mut error = session.usage_error(format!("Command does not accept option: {typed}."));
             let detail = match mode.ignored(opt.key) {
                 Some(ignored) => format!(
                     "Only --{} {} is supported here: {}.",
@@ -94,11 +94,11 @@ fn check_option(
     }
 }
 
-fn conflict(given: &ParsedArgs) -> Option<(&'static str, &'static str)> {
-    EXCLUSIVE.into_iter().find(|(one, other)| given.has_any(&[one]) && given.has_any(&[other]))
+fn find_conflict(args: &ParsedArgs) -> Option<(&'static str, &'static str)> {
+    EXCLUSIVE.into_iter().find(|(one, other)| args.has_any(&[one]) && args.has_any(&[other]))
 }
 
-/// Rejects settings that would change the result of the mode with this name, but are not implemented.
+/// Rejects unimplemented settings that would affect the mode named `mode`.
 ///
 /// # Errors
 /// There is such a setting.
@@ -116,7 +116,7 @@ pub fn check_settings(session: &CommandSession<'_, '_>, mode: &str) -> CommandRe
 }
 
 fn apply_defaults(session: &mut CommandSession<'_, '_>, mode: &CommandMode) -> CommandResult {
-    // Of two settings for one option, the later one wins.
+    // If two settings apply to one option, the later entry in `DEFAULTS` wins.
     for (setting, key, unit) in DEFAULTS.into_iter().rev() {
         let Some(opt) = session.command.all_options().find(|opt| opt.key == key) else { continue };
         let is_read = mode.reads(key) || matches!(opt.support, OptionSupport::Advisory(_));

@@ -24,7 +24,7 @@ impl CommandSession<'_, '_> {
     ///
     /// # Errors
     /// No VG has this name, or several do.
-    pub fn group<'w>(&mut self, inventory: &'w Inventory, name: &str) -> CommandResult<&'w VolumeGroup> {
+    pub fn find_vg<'w>(&mut self, inventory: &'w Inventory, name: &str) -> CommandResult<&'w VolumeGroup> {
         let named = inventory.scan.assembled.groups.iter().filter(|found| found.group.name == name);
         let found: Vec<_> = named.collect();
         let group = match (&found[..], self.target_vg_uuid) {
@@ -46,7 +46,7 @@ impl CommandSession<'_, '_> {
     }
 
     /// Returns the VGs that this host may view. Records why each other VG is hidden, in case the user names it.
-    pub fn views<'w>(&mut self, inventory: &'w Inventory) -> Vec<VgView<'w>> {
+    pub fn visible_vgs<'w>(&mut self, inventory: &'w Inventory) -> Vec<VgView<'w>> {
         let mut views = Vec::new();
         for found in &inventory.scan.assembled.groups {
             match self.check_owner(&found.group) {
@@ -152,7 +152,7 @@ impl CommandSession<'_, '_> {
             .as_ref()
             .map_or_else(String::new, |next| text_for(next, &creation, &targets(next, &inventory.scan.pvs)));
         let change = MetadataChange { uuid: group.uuid, from, text: &text };
-        // A running daemon must learn of the change, even if the command did not query the activation state.
+        // A running daemon must be notified of the change, even if the command did not query the activation state.
         let daemon = match &inventory.states.daemon {
             DaemonState::NotQueried => DaemonState::find(&self.t.root)?.0,
             known => known.clone(),
@@ -171,11 +171,11 @@ impl CommandSession<'_, '_> {
             let is_used = |device: &&std::sync::Arc<dyn clvm_store::Device>| {
                 devices.values().any(|name| name == device.name())
             };
-            let now = clvm_store::scan_selected(
+            let fresh_scan = clvm_store::scan_selected(
                 inventory.scan.devices.iter().filter(is_used).cloned().collect(),
                 clvm_store::scanner::DEVICE_SCAN_TIMEOUT,
             );
-            let written = commit_directly(&now, &change, next.as_ref(), &zero);
+            let written = commit_directly(&fresh_scan, &change, next.as_ref(), &zero);
             written.map_err(|e| CommandError::failed(format!("Failed to write VG {}: {e}", group.name)))?
         };
         warnings.iter().for_each(|warning| self.warn(&format!("WARNING: {warning}")));
@@ -198,7 +198,7 @@ impl CommandSession<'_, '_> {
         if self.is_test() {
             return inventory;
         }
-        Inventory { scan: self.read(inventory.scan.devices), ..inventory }
+        Inventory { scan: self.scan_devices(inventory.scan.devices), ..inventory }
     }
 }
 
@@ -232,32 +232,33 @@ fn commit_in_daemon(
 
 /// Writes a change without a node daemon. Returns its warnings.
 fn commit_directly(
-    looked: &ScanResult,
+    scan: &ScanResult,
     change: &MetadataChange<'_>,
     next: Option<&VolumeGroup>,
     zero: &[String],
 ) -> Result<Vec<String>, Box<dyn std::error::Error>> {
     if let Some(next) = next {
         next.check()?;
-        commit::check(looked, change, Some(next))?;
-        zero_stripe_starts(looked, next, zero)?;
+        commit::check(scan, change, Some(next))?;
+        zero_stripe_starts(scan, next, zero)?;
     }
-    Ok(commit_group(looked, change, next)?)
+    Ok(commit_group(scan, change, next)?)
 }
 
 /// Maps the UUIDs of the VGs' PVs to their device names.
 pub fn devices<'g>(
-    looked: &ScanResult,
+    scan: &ScanResult,
     groups: impl Iterator<Item = &'g VolumeGroup>,
 ) -> BTreeMap<String, String> {
     let pv_device = |pv: &clvm_metadata::vg::PhysicalVolume| {
-        let device = looked.devices.get(looked.device_index(pv.uuid)?)?;
+        let device = scan.devices.get(scan.device_index(pv.uuid)?)?;
         Some((pv.uuid.to_string(), device.name().to_owned()))
     };
     groups.flat_map(|group| &group.pvs).filter_map(pv_device).collect()
 }
 
-/// Refuses to remove a volume or any of its extents while its users are waiting for the next node daemon.
+/// Refuses to remove a volume or any of its extents while it is still attached and its users are waiting for the node daemon to
+/// restart.
 ///
 /// # Errors
 /// An affected volume has such users.
@@ -266,32 +267,32 @@ fn check_no_waiting_users(
     old: &VolumeGroup,
     next: Option<&VolumeGroup>,
 ) -> CommandResult {
-    let moved = next.map_or_else(Vec::new, |next| clvm_engine::remapped_lvs(old, next));
+    let remapped = next.map_or_else(Vec::new, |next| clvm_engine::remapped_lvs(old, next));
     // An LV that only grows keeps its existing extents.
     let grows = |lv: &LogicalVolume| {
         let new = next.and_then(|next| next.lv(&lv.name)).map_or(&[][..], |new| &new.segments);
-        let has = |(old, new): (&Segment, &Segment)| {
+        let is_extension_of = |(old, new): (&Segment, &Segment)| {
             let extent_count = old.extent_count.min(new.extent_count);
             Segment { extent_count, ..new.clone() } == *old
         };
-        new.len() >= lv.segments.len() && lv.segments.iter().zip(new).all(has)
+        new.len() >= lv.segments.len() && lv.segments.iter().zip(new).all(is_extension_of)
     };
-    let stays = |lv: &LogicalVolume| {
+    let is_preserved = |lv: &LogicalVolume| {
         let is_same = |next: &VolumeGroup| {
             next.name == old.name && next.lv(&lv.name).is_some_and(|other| other.uuid == lv.uuid)
         };
-        next.is_some_and(is_same) && (!moved.contains(&lv.uuid) || grows(lv))
+        next.is_some_and(is_same) && (!remapped.contains(&lv.uuid) || grows(lv))
     };
-    let left = |lv: &LogicalVolume| {
-        let left = inventory.states.orphaned_attachment(old, lv).filter(|_| !stays(lv))?;
-        Some((lv.name.clone(), left.path.clone()))
+    let orphaned = |lv: &LogicalVolume| {
+        let orphaned = inventory.states.orphaned_attachment(old, lv).filter(|_| !is_preserved(lv))?;
+        Some((lv.name.clone(), orphaned.path.clone()))
     };
-    let Some((name, path)) = old.lvs.iter().find_map(left) else { return Ok(()) };
-    Err(stale_attachment_error(old, &name, &path))
+    let Some((name, path)) = old.lvs.iter().find_map(orphaned) else { return Ok(()) };
+    Err(orphaned_attachment_error(old, &name, &path))
 }
 
 /// The error for an LV that cannot be changed because it was attached when its daemon exited.
-pub fn stale_attachment_error(group: &VolumeGroup, name: &str, path: &std::path::Path) -> CommandError {
+pub fn orphaned_attachment_error(group: &VolumeGroup, name: &str, path: &std::path::Path) -> CommandError {
     CommandError::failed(format!(
         "Logical volume {}/{name} is attached as {}, and its users are waiting for the node daemon. Start plinthd first.",
         group.name,
@@ -303,7 +304,7 @@ pub fn stale_attachment_error(group: &VolumeGroup, name: &str, path: &std::path:
 ///
 /// # Errors
 /// Another program has activated the volume.
-pub fn check_dm_extents_kept(
+pub fn check_not_active_in_dm(
     inventory: &Inventory,
     group: &VolumeGroup,
     lv: &LogicalVolume,

@@ -3,14 +3,14 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod cluster;
+mod lock_daemon_stub;
 mod maintenance;
-mod placeholder;
 mod requests;
 mod status;
 mod volume_service;
 
 pub use cluster::{ClusterHost, ClusterMembership};
-pub use placeholder::run_placeholder;
+pub use lock_daemon_stub::run_placeholder;
 pub use requests::{OPERATIONS, READ_ONLY_OPERATIONS};
 pub use status::VolumeStatus;
 pub use volume_service::VolumeService;

@@ -1,4 +1,4 @@
-//! Starts and stops the engine's background worker, which runs while any volume is active or awaited.
+//! Starts and stops the engine's background worker, which runs while any volume is active or waiting to be reactivated.
 
 use std::sync::{Arc, Mutex};
 
@@ -29,7 +29,7 @@ impl Maintenance {
     /// Stops the worker and waits for it.
     pub fn stop(&self) {
         let worker = lock(&self.0).take();
-        // Drop it outside the lock, because it may be in the middle of a task.
+        // Drop the worker outside the lock, because dropping waits for its current task.
         drop(worker);
     }
 }

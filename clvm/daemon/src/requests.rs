@@ -28,8 +28,8 @@ pub const OPERATIONS: &[&str] = &[
     Restore::NAME,
 ];
 
-/// The operations that read-only clients may use. Reporting commands must find the PVs and their groups, so these clients can read
-/// that metadata, but no data.
+/// The operations that read-only clients may use. Reporting commands must find the PVs and VGs, so these clients may read LVM
+/// metadata from a device, but not volume data.
 pub const READ_ONLY_OPERATIONS: &[&str] = &[
     api::ListDevices::NAME,
     api::ListVolumes::NAME,

@@ -18,27 +18,27 @@ pub struct VolumeStatus {
 }
 
 impl VolumeStatus {
-    /// The status lines about the volume at `path` and the pool that contains it. `all` are the node's active volumes.
+    /// Returns the status lines for the volume at `path` and for the pool that contains it. `all` lists the node's active volumes.
     pub fn status_lines(all: &[ActiveVolume], path: &str) -> Vec<String> {
-        let is_about = |active: &&ActiveVolume| {
+        let is_relevant = |active: &&ActiveVolume| {
             let Some(name) = path.strip_prefix(&format!("/dev/{}/", active.group)) else { return false };
             let upper = active.upper_volumes();
             let is_shown = active.metadata.is_some() || upper.is_empty();
             is_shown && (active.name == name || upper.contains(&name))
         };
-        all.iter().filter(is_about).map(summary).collect()
+        all.iter().filter(is_relevant).map(summary).collect()
     }
 
     /// Describes the volumes that have a device in `registry`, and the thin pools.
     pub fn of(engine: &VolumeEngine, registry: &Registry) -> VolumeStatus {
         let path = |active: &ActiveVolume| format!("/dev/{}/{}", active.group, active.name);
         let mut shown = engine.list();
-        // Include pools, which have no device, because a pool's problems show before those of its volumes.
+        // Include pools, which have no device, because a pool reports a problem before its volumes do.
         shown.retain(|active| active.metadata.is_some() || registry.get(&path(active)).is_some());
         let problem = |active: &ActiveVolume| {
             Some((path(active), format!("{}: {}", path(active), active.problem.as_ref()?)))
         };
-        let awaited = |(name, reason): (String, String)| {
+        let reactivation_line = |(name, reason): (String, String)| {
             let message = format!("{name} was active before and is waiting to be reactivated: {reason}");
             (name, message)
         };
@@ -46,7 +46,11 @@ impl VolumeStatus {
             volumes: shown.iter().map(summary).collect(),
             backups: engine.copies(),
             degraded: shown.iter().filter_map(problem).collect(),
-            awaiting_reactivation: engine.awaiting_reactivation().into_iter().map(awaited).collect(),
+            awaiting_reactivation: engine
+                .awaiting_reactivation()
+                .into_iter()
+                .map(reactivation_line)
+                .collect(),
         }
     }
 }

@@ -49,7 +49,7 @@ impl VolumeService {
         Ok(())
     }
 
-    /// Connects the volumes to the node's cluster, immediately if the node is a member.
+    /// Connects the volumes to the node's cluster as soon as the node is a member.
     ///
     /// # Errors
     /// A thread cannot be started.
@@ -63,7 +63,7 @@ impl VolumeService {
         Ok(())
     }
 
-    /// Implements [`clvm_engine::VolumeHost::meet`].
+    /// Implements [`clvm_engine::VolumeHost::wait_for_join`].
     ///
     /// # Errors
     /// The node is in a cluster, but the engine has not joined within `timeout`.

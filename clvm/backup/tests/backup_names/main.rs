@@ -13,30 +13,34 @@ fn description() -> String {
 #[test]
 fn only_leftover_backup_files_are_replaced_without_force() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
-    let [image, about, sum] = ["home", "home.json", "home.sha256"].map(|name| dir.path().join(name));
-    let names = OutputPaths { image: Some(&image), description: None, force: false };
-    for (path, left) in [(&about, description()), (&sum, format!("{}  home\n", "0".repeat(64)))] {
+    let [image, description_path, checksum_path] =
+        ["home", "home.json", "home.sha256"].map(|name| dir.path().join(name));
+    let paths = OutputPaths { image: Some(&image), description: None, force: false };
+    for (path, leftover) in
+        [(&description_path, description()), (&checksum_path, format!("{}  home\n", "0".repeat(64)))]
+    {
         write(path, "{}")?;
-        assert!(names.check().is_err_and(|e| e.to_string().contains("use --force to replace it")));
-        OutputPaths { force: true, ..names }.check()?;
-        write(path, left)?;
-        names.check()?;
+        assert!(paths.check().is_err_and(|e| e.to_string().contains("use --force to replace it")));
+        OutputPaths { force: true, ..paths }.check()?;
+        write(path, leftover)?;
+        paths.check()?;
     }
     write(&image, "another backup")?;
-    assert!(names.check().is_err());
-    assert!(OutputPaths { description: Some(&sum), force: true, ..names }.check().is_err());
+    assert!(paths.check().is_err());
+    assert!(OutputPaths { description: Some(&checksum_path), force: true, ..paths }.check().is_err());
     Ok(())
 }
 
 #[test]
 fn stale_description_of_previous_image_is_removed() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
-    let [image, about, elsewhere] = ["home", "home.json", "other"].map(|name| dir.path().join(name));
-    let names = OutputPaths { image: Some(&image), description: Some(&elsewhere), force: true };
-    for (text, stays) in [("{}".to_owned(), true), (description(), false)] {
-        write(&about, text)?;
-        names.remove_outdated()?;
-        assert_eq!(about.exists(), stays);
+    let [image, description_path, elsewhere] =
+        ["home", "home.json", "other"].map(|name| dir.path().join(name));
+    let paths = OutputPaths { image: Some(&image), description: Some(&elsewhere), force: true };
+    for (text, is_kept) in [("{}".to_owned(), true), (description(), false)] {
+        write(&description_path, text)?;
+        paths.remove_outdated()?;
+        assert_eq!(description_path.exists(), is_kept);
     }
     Ok(())
 }

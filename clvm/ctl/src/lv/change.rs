@@ -14,51 +14,51 @@ const ACTION_OPTIONS: [&str; 4] = ["activate", "refresh", "poll", "monitor"];
 
 /// `lvchange`
 pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
-    let given = &session.args;
-    if !changes_lv_metadata(given) && !given.has_any(&ACTION_OPTIONS)
-        || (given.operands.is_empty() && !given.has("select"))
+    let args = &session.args;
+    if !changes_lv_metadata(args) && !args.has_any(&ACTION_OPTIONS)
+        || (args.operands.is_empty() && !args.has("select"))
     {
-        return Err(session.syntax());
+        return Err(session.syntax_error());
     }
     super::create::check_minor(session)?;
-    super::each(session, false, |session, name, lvs| {
+    super::for_each_vg(session, false, |session, name, lvs| {
         if session.args.has("resync") {
             return lvs.iter().try_for_each(|lv| {
                 let (_locks, inventory) = session.lock_and_scan(&[name])?;
-                let group = session.group(&inventory, name)?;
+                let group = session.find_vg(&inventory, name)?;
                 super::resync::run(session, &inventory, group, lv)
             });
         }
         let (_locks, inventory) = session.lock_and_scan(&[name])?;
-        let group = session.group(&inventory, name)?;
+        let group = session.find_vg(&inventory, name)?;
         if changes_lv_metadata(&session.args) {
-            change(session, &inventory, group, lvs)?;
+            change_lvs(session, &inventory, group, lvs)?;
         }
         if session.args.has("refresh") {
             activate::refresh(session, &inventory, group, lvs)?;
         }
         match ActivateArg::of(session) {
-            Some(wanted) => activate::change(session, &inventory, group, lvs, wanted),
+            Some(activate_arg) => activate::apply_activate_arg(session, &inventory, group, lvs, activate_arg),
             None => Ok(()),
         }
     })
 }
 
 /// Changes all the LVs in one commit. An LV that cannot be changed is reported and skipped.
-fn change(
+fn change_lvs(
     session: &mut CommandSession<'_, '_>,
     inventory: &Inventory,
     group: &VolumeGroup,
     lvs: &[String],
 ) -> CommandResult {
-    let (mut next, mut changed, mut done) = (group.clone(), Vec::new(), Ok(()));
+    let (mut next, mut changed, mut result) = (group.clone(), Vec::new(), Ok(()));
     for lv in lvs {
         match change_lv(session, &next, lv) {
             Ok(updated) => {
                 next = updated;
                 changed.push(lv);
             }
-            Err(error) => done = Err(session.print_failure(error)),
+            Err(error) => result = Err(session.print_failure(error)),
         }
     }
     if !changed.is_empty() {
@@ -67,7 +67,7 @@ fn change(
             .iter()
             .for_each(|lv| session.print_message(&format!("Logical volume {}/{lv} changed.", group.name)));
     }
-    done
+    result
 }
 
 fn change_lv(
@@ -75,16 +75,15 @@ fn change_lv(
     group: &VolumeGroup,
     name: &str,
 ) -> CommandResult<VolumeGroup> {
-    let given = &session.args;
-    let tags = |name: &str| {
-        given.values(name).into_iter().map(|tag| tag.trim_start_matches('@')).collect::<Vec<_>>()
-    };
+    let args = &session.args;
+    let tags =
+        |name: &str| args.values(name).into_iter().map(|tag| tag.trim_start_matches('@')).collect::<Vec<_>>();
     // Call this even without tags, because it checks that the VG may be changed.
     let mut next = clvm_volume::group::tag_lv(group, name, &tags("addtag"), &tags("deltag"))?;
     let path = format!("{}/{name}", group.name);
     let Some(lv) = next.lv_mut(name) else { return Err(CommandError::already_reported(5)) };
-    check_kind(given, group, lv)?;
-    if let Some(permission) = given.value("permission") {
+    check_lv_type(args, group, lv)?;
+    if let Some(permission) = args.value("permission") {
         let is_writeable = permission == "rw";
         if lv.flags.has(&Flags::WRITE) == is_writeable {
             let state = if is_writeable { "writable" } else { "read only" };
@@ -92,7 +91,7 @@ fn change_lv(
         }
         lv.flags.set(&Flags::WRITE, is_writeable);
     }
-    if let Some(policy) = session.policy() {
+    if let Some(policy) = session.allocation_policy() {
         if lv.allocation.unwrap_or(clvm_metadata::vg::Allocation::Inherit) == policy {
             return Err(CommandError::failed(format!(
                 "Allocation policy of logical volume {path} is already {policy}."
@@ -100,31 +99,31 @@ fn change_lv(
         }
         lv.allocation = Some(policy).filter(|policy| *policy != clvm_metadata::vg::Allocation::Inherit);
     }
-    super::recovery_rate::set(given, lv, &path)?;
-    if given.has("readahead") {
-        let wanted = super::create::parse_read_ahead(given.value("readahead"))?;
-        if lv.read_ahead == wanted {
-            let shown = match wanted {
+    super::recovery_rate::set(args, lv, &path)?;
+    if args.has("readahead") {
+        let read_ahead = super::create::parse_read_ahead(args.value("readahead"))?;
+        if lv.read_ahead == read_ahead {
+            let shown = match read_ahead {
                 None => "auto".to_owned(),
                 Some(-1) => "none".to_owned(),
                 Some(sectors) => sectors.to_string(),
             };
             return Err(CommandError::failed(format!("Read ahead is already {shown} for {path}.")));
         }
-        lv.read_ahead = wanted;
+        lv.read_ahead = read_ahead;
     }
     for (option, flag, is_set_by_yes) in [
         ("setactivationskip", &Flags::ACTIVATION_SKIP, true),
         ("setautoactivation", &Flags::NOAUTOACTIVATE, false),
         ("errorwhenfull", &Flags::ERROR_WHEN_FULL, true),
     ] {
-        if let Some(is_yes) = given.yes_no_value(option) {
+        if let Some(is_yes) = args.yes_no_value(option) {
             lv.flags.set(flag, is_yes == is_set_by_yes);
         }
     }
-    match given.yes_no_value("persistent") {
+    match args.yes_no_value("persistent") {
         Some(true) => {
-            let minor = given
+            let minor = args
                 .number("minor")
                 .ok_or_else(|| CommandError::failed("Minor number must be specified with -My"))?;
             lv.flags.set(&Flags::FIXED_MINOR, true);
@@ -136,40 +135,40 @@ fn change_lv(
         }
         None => {}
     }
-    if given.has("detachprofile") {
+    if args.has("detachprofile") {
         lv.profile = None;
     }
     if let Some(SegmentKind::ThinPool(pool)) = lv.segments.first_mut().map(|segment| &mut segment.kind) {
-        if let Some(is_zeroed) = given.yes_no_value("zero") {
+        if let Some(is_zeroed) = args.yes_no_value("zero") {
             pool.zero_new_blocks = is_zeroed;
         }
-        if let Some(discards) = given.value("discards") {
+        if let Some(discards) = args.value("discards") {
             let found = Discards::ALL.into_iter().find(|known| known.name() == discards);
             pool.discards = found.ok_or_else(|| {
                 CommandError::failed("Invalid discards mode. Use passdown, nopassdown or ignore.")
             })?;
         }
-    } else if given.has_any(&["zero", "discards", "errorwhenfull"]) {
+    } else if args.has_any(&["zero", "discards", "errorwhenfull"]) {
         return Err(CommandError::failed(format!("Logical volume {path} is not a thin pool.")));
     }
     Ok(next)
 }
 
 /// Checks that the options apply to this type of LV.
-fn check_kind(given: &ParsedArgs, group: &VolumeGroup, lv: &LogicalVolume) -> CommandResult {
+fn check_lv_type(args: &ParsedArgs, group: &VolumeGroup, lv: &LogicalVolume) -> CommandResult {
     let path = format!("{}/{}", group.name, lv.name);
-    if lv.flags.has(&Flags::LOCKED) && !given.has_any(&["addtag", "deltag"]) {
+    if lv.flags.has(&Flags::LOCKED) && !args.has_any(&["addtag", "deltag"]) {
         return Err(CommandError::failed(format!("Can't change locked logical volume {path}.")));
     }
     let is_pool = matches!(lv.segments.first().map(|segment| &segment.kind), Some(SegmentKind::ThinPool(_)));
-    if is_pool && given.has("permission") {
+    if is_pool && args.has("permission") {
         let message = format!("Command on LV {path} uses options invalid with LV type thinpool.");
         return Err(CommandError {
             code: 5,
             lines: vec![message, format!("Command not permitted on LV {path}.")],
         });
     }
-    if given.has_any(&["alloc", "contiguous", "readahead"])
+    if args.has_any(&["alloc", "contiguous", "readahead"])
         && clvm_volume::snapshot::has_snapshots(group, &lv.name)
     {
         let message = format!(

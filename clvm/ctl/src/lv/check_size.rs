@@ -10,7 +10,7 @@ use crate::inventory::Inventory;
 use crate::session::{CommandError, CommandResult};
 use crate::units::Units;
 
-/// Covers every superblock that [`declared_bytes`] reads.
+/// The number of bytes to read from the start of a volume. This covers every superblock that [`declared_bytes`] reads.
 const HEAD_BYTES: u64 = 68 << 10;
 
 /// Refuses to reduce a volume to `new_bytes` if that would cut off a file system or other recognized contents.
@@ -18,14 +18,15 @@ const HEAD_BYTES: u64 = 68 << 10;
 /// # Errors
 /// The contents are larger, their size is unknown, or the volume cannot be read.
 pub fn check_contents_fit(
-    world: &Inventory,
+    inventory: &Inventory,
     group: &VolumeGroup,
     lv: &LogicalVolume,
     new_bytes: u64,
 ) -> CommandResult {
     let path = format!("{}/{}", group.name, lv.name);
-    let active = super::wipe::device(world, group, &lv.name).filter(|_| world.states.active(lv).is_some());
-    let offline = OfflineVolume { inventory: world, group, lv };
+    let active = super::wipe::active_device(inventory, group, &lv.name)
+        .filter(|_| inventory.states.active(lv).is_some());
+    let offline = OfflineVolume { inventory, group, lv };
     let device: &dyn Device = match &active {
         Some(device) => device,
         None => &offline,
@@ -42,8 +43,8 @@ pub fn check_contents_fit(
         found.map_err(|error| refuse(vec![format!("Cannot check {path} for a file system: {error}.")]))?;
     for signature in found {
         let (name, size) = (signature.name, |bytes: u64| Units::default_units().long(bytes / SECTOR_BYTES));
-        let grown = if name == "xfs" { xfs_secondary_bytes(device, &head) } else { None };
-        match declared_bytes(name, &head).map(|bytes| bytes.max(grown.unwrap_or(0))) {
+        let secondary_bytes = if name == "xfs" { xfs_secondary_bytes(device, &head) } else { None };
+        match declared_bytes(name, &head).map(|bytes| bytes.max(secondary_bytes.unwrap_or(0))) {
             Some(bytes) if bytes <= new_bytes => {}
             Some(bytes) => {
                 let advice = if name.starts_with("ext") {
@@ -74,37 +75,40 @@ pub fn check_contents_fit(
 /// The size in the superblock of allocation group 1. After `xfs_growfs`, the primary superblock may be current only in the log.
 fn xfs_secondary_bytes(device: &dyn Device, head: &[u8]) -> Option<u64> {
     // struct xfs_dsb: sb_blocksize, sb_agblocks.
-    let word = |at: usize| Some(u64::from(u32::from_be_bytes(*head.get(at..)?.first_chunk()?)));
+    let read_u32 =
+        |position: usize| Some(u64::from(u32::from_be_bytes(*head.get(position..)?.first_chunk()?)));
     let mut secondary = vec![0; 4096];
-    device.read(word(4)? * word(84)?, &mut secondary).ok()?;
+    device.read(read_u32(4)? * read_u32(84)?, &mut secondary).ok()?;
     declared_bytes("xfs", &secondary).filter(|_| secondary.starts_with(b"XFSB"))
 }
 
 /// The size that the superblock in `head` declares, for contents with this signature.
 fn declared_bytes(signature: &str, head: &[u8]) -> Option<u64> {
     let fold = |number: u64, byte: &u8| number << 8 | u64::from(*byte);
-    let little = |at: usize, len: usize| Some(head.get(at..at + len)?.iter().rev().fold(0, fold));
-    let big = |at: usize, len: usize| Some(head.get(at..at + len)?.iter().fold(0, fold));
+    let read_le =
+        |position: usize, len: usize| Some(head.get(position..position + len)?.iter().rev().fold(0, fold));
+    let read_be =
+        |position: usize, len: usize| Some(head.get(position..position + len)?.iter().fold(0, fold));
     match signature {
         // struct ext4_super_block: s_blocks_count_lo, s_log_block_size, and s_blocks_count_hi with INCOMPAT_64BIT.
         "ext2" | "ext3" | "ext4" => {
-            let high = if little(1024 + 0x60, 4)? & 0x80 == 0 { 0 } else { little(1024 + 0x150, 4)? };
-            let shift = little(1024 + 0x18, 4).filter(|shift| *shift <= 6)?;
-            (high << 32 | little(1024 + 4, 4)?).checked_mul(1024 << shift)
+            let high = if read_le(1024 + 0x60, 4)? & 0x80 == 0 { 0 } else { read_le(1024 + 0x150, 4)? };
+            let shift = read_le(1024 + 0x18, 4).filter(|shift| *shift <= 6)?;
+            (high << 32 | read_le(1024 + 4, 4)?).checked_mul(1024 << shift)
         }
         // struct xfs_dsb: sb_blocksize, sb_dblocks.
-        "xfs" => big(4, 4)?.checked_mul(big(8, 8)?),
+        "xfs" => read_be(4, 4)?.checked_mul(read_be(8, 8)?),
         // struct btrfs_super_block: dev_item.total_bytes.
-        "btrfs" => little(65536 + 0xc9 + 8, 8),
+        "btrfs" => read_le(65536 + 0xc9 + 8, 8),
         // union swap_header: last_page, with pages of 4 KiB.
-        "swap" if head.get(4086..4096)? == b"SWAPSPACE2" => Some((little(1028, 4)? + 1) * 4096),
+        "swap" if head.get(4086..4096)? == b"SWAPSPACE2" => Some((read_le(1028, 4)? + 1) * 4096),
         // The boot sector: bytes per sector, and sectors. NTFS has a backup boot sector after them.
-        "ntfs" => little(11, 2)?.checked_mul(little(40, 8)?.checked_add(1)?),
-        "vfat" => Some(little(11, 2)? * little(19, 2)?.max(little(32, 4)?)),
+        "ntfs" => read_le(11, 2)?.checked_mul(read_le(40, 8)?.checked_add(1)?),
+        "vfat" => Some(read_le(11, 2)? * read_le(19, 2)?.max(read_le(32, 4)?)),
         // The four primary partitions: first sector, and sectors.
         "dos" => (0..4).try_fold(0, |end: u64, entry| {
-            let at = 446 + 16 * entry;
-            Some(end.max((little(at + 8, 4)? + little(at + 12, 4)?) * SECTOR_BYTES))
+            let position = 446 + 16 * entry;
+            Some(end.max((read_le(position + 8, 4)? + read_le(position + 12, 4)?) * SECTOR_BYTES))
         }),
         _ => None,
     }
@@ -122,26 +126,32 @@ impl OfflineVolume<'_> {
         u64::from(self.group.extent_size) * SECTOR_BYTES
     }
 
-    /// The device that holds a byte of `lv`, the offset on it, and the number of bytes that follow contiguously.
+    /// Maps `offset` in `lv` to a device. Returns the device, the offset on it, and the number of contiguous bytes from there.
     fn locate(&self, lv: &LogicalVolume, offset: u64) -> Option<(&dyn Device, u64, u64)> {
         let bytes = |extents: u32| u64::from(extents) * self.extent_bytes();
         let segment = lv.segments.iter().rfind(|segment| bytes(segment.start_extent) <= offset)?;
-        let within = offset - bytes(segment.start_extent);
-        let remaining = bytes(segment.extent_count).checked_sub(within).filter(|bytes| *bytes > 0)?;
+        let segment_offset = offset - bytes(segment.start_extent);
+        let remaining = bytes(segment.extent_count).checked_sub(segment_offset).filter(|bytes| *bytes > 0)?;
         match &segment.kind {
             SegmentKind::Striped(striped) => {
                 let count = striped.stripes.len() as u64;
-                let stripe = if count > 1 { u64::from(striped.stripe_size) * SECTOR_BYTES } else { u64::MAX };
-                let (number, inside) = (within.checked_div(stripe)?, within % stripe);
+                let stripe_bytes =
+                    if count > 1 { u64::from(striped.stripe_size) * SECTOR_BYTES } else { u64::MAX };
+                let (stripe_index, stripe_offset) =
+                    (segment_offset.checked_div(stripe_bytes)?, segment_offset % stripe_bytes);
                 let SegmentArea::Pv { pv, extent } =
-                    striped.stripes.get(number.checked_rem(count)? as usize)?
+                    striped.stripes.get(stripe_index.checked_rem(count)? as usize)?
                 else {
                     return None;
                 };
                 let pv = self.group.pvs.get(*pv)?;
                 let device = self.inventory.scan.devices.get(self.inventory.scan.device_index(pv.uuid)?)?;
                 let start = pv.pe_start * SECTOR_BYTES + bytes(*extent);
-                Some((&**device, start + number / count * stripe + inside, remaining.min(stripe - inside)))
+                Some((
+                    &**device,
+                    start + stripe_index / count * stripe_bytes + stripe_offset,
+                    remaining.min(stripe_bytes - stripe_offset),
+                ))
             }
             _ => None,
         }
@@ -151,11 +161,11 @@ impl OfflineVolume<'_> {
     fn read_from(&self, lv: &LogicalVolume, mut offset: u64, mut bytes: &mut [u8]) -> io::Result<()> {
         while !bytes.is_empty() {
             let located = self.locate(lv, offset);
-            let (device, at, contiguous) =
+            let (device, position, contiguous) =
                 located.ok_or_else(|| io::Error::other("the LV must be active to safely reduce it"))?;
             let len = contiguous.min(bytes.len() as u64);
             let (piece, rest) = bytes.split_at_mut(len as usize);
-            device.read(at, piece)?;
+            device.read(position, piece)?;
             (offset, bytes) = (offset + len, rest);
         }
         Ok(())

@@ -22,17 +22,17 @@ const MERGE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// `lvconvert`
 pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
-    let given = &session.args;
-    if given.has_any(&["merge", "mergesnapshot", "mergethin"]) {
+    let args = &session.args;
+    if args.has_any(&["merge", "mergesnapshot", "mergethin"]) {
         return merge(session);
     }
-    if given.has("repair") {
+    if args.has("repair") {
         return repair_raid(session);
     }
-    let requested = match (given.value("type"), given.value("mirrors").and_then(number)) {
-        (Some("linear"), None | Some((ValueSign::To, 0))) => Some((ValueSign::To, 0)),
+    let requested = match (args.value("type"), args.value("mirrors").and_then(number)) {
+        (Some("linear"), None | Some((ValueSign::Absolute, 0))) => Some((ValueSign::Absolute, 0)),
         (Some("linear"), Some(_)) => {
-            return Err(session.usage("A linear volume has no mirrors. Use --type raid1."));
+            return Err(session.usage_error("A linear volume has no mirrors. Use --type raid1."));
         }
         (Some("raid1"), requested) | (None, requested @ Some(_)) => requested,
         (Some(kind), _) => {
@@ -40,18 +40,21 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
                 "Conversion to type {kind} is not supported. The supported types are linear and raid1."
             )));
         }
-        (None, None) => return Err(session.syntax()),
+        (None, None) => return Err(session.syntax_error()),
     };
-    images(session, requested)
+    change_mirror_count(session, requested)
 }
 
-/// Changes the number of mirrors. `None` asks for a raid1 with any number of them.
-fn images(session: &mut CommandSession<'_, '_>, requested: Option<(ValueSign, u32)>) -> CommandResult {
+/// Changes the number of mirrors. `None` requests a raid1 with the current number of mirrors, or with one if the LV is linear.
+fn change_mirror_count(
+    session: &mut CommandSession<'_, '_>,
+    requested: Option<(ValueSign, u32)>,
+) -> CommandResult {
     let operands = session.args.operands.clone();
     let (group, name) = super::parse_lv_operand(session, &operands[0])?;
     let (_locks, inventory) = session.lock_and_scan(&[&group])?;
-    let group = session.group(&inventory, &group)?;
-    let lv = crate::operands::lv(group, &name)?;
+    let group = session.find_vg(&inventory, &group)?;
+    let lv = crate::operands::find_lv(group, &name)?;
     let path = format!("{}/{name}", group.name);
     if lv.flags.has(&Flags::LOCKED) {
         return Err(CommandError::failed(format!(
@@ -62,9 +65,9 @@ fn images(session: &mut CommandSession<'_, '_>, requested: Option<(ValueSign, u3
     let old = convert::images(group, &name).len().saturating_sub(1) as u32;
     let new = match requested {
         None => old.max(1),
-        Some((ValueSign::To, count)) => count,
-        Some((ValueSign::More, count)) => old.saturating_add(count),
-        Some((ValueSign::Less, count)) => old.checked_sub(count).ok_or_else(|| {
+        Some((ValueSign::Absolute, count)) => count,
+        Some((ValueSign::Plus, count)) => old.saturating_add(count),
+        Some((ValueSign::Minus, count)) => old.checked_sub(count).ok_or_else(|| {
             CommandError::failed(format!(
                 "Unable to reduce images by specified amount - only {} in {path}",
                 old + 1
@@ -85,7 +88,7 @@ fn images(session: &mut CommandSession<'_, '_>, requested: Option<(ValueSign, u3
     }
     let prompt = format!(
         "Are you sure you want to convert {} LV {path} to raid1 with {} images? [y/n]: ",
-        kind(old),
+        type_for_mirror_count(old),
         new + 1
     );
     let prompt = if new == 0 {
@@ -102,7 +105,7 @@ fn images(session: &mut CommandSession<'_, '_>, requested: Option<(ValueSign, u3
     let mut next =
         if new < old { without_images(&inventory, group, &name, old - new, &pvs)? } else { group.clone() };
     for _ in old..new {
-        let choice = session.choice(&next, &pvs)?;
+        let choice = session.pv_selection(&next, &pvs)?;
         next = with_policy(session, &next, |group, context| add_image(group, &name, &choice, context))?;
     }
     session.commit(&inventory, Some(group), Some(&next))?;
@@ -110,7 +113,7 @@ fn images(session: &mut CommandSession<'_, '_>, requested: Option<(ValueSign, u3
     Ok(())
 }
 
-/// Returns the VG, updated with the node daemon's knowledge of which images of an active raid1 are current.
+/// Returns a copy of the VG in which the images of an active raid1 are marked as current or stale, as the node daemon reports them.
 fn with_live_state(inventory: &Inventory, group: &VolumeGroup, name: &str) -> VolumeGroup {
     let Some(active) = group.lv(name).and_then(|lv| inventory.states.active(lv)) else {
         return group.clone();
@@ -132,34 +135,34 @@ fn without_images(
     pvs: &[&str],
 ) -> CommandResult<VolumeGroup> {
     let path = format!("{}/{name}", group.name);
-    let mut on = Vec::new();
+    let mut pv_indices = Vec::new();
     for operand in pvs {
-        let is_named = |at: &usize| match operand.strip_prefix('@') {
-            Some(tag) => group.pvs[*at].tags.iter().any(|has| has == tag),
-            None => group.pvs[*at].device == *operand,
+        let is_named = |index: &usize| match operand.strip_prefix('@') {
+            Some(tag) => group.pvs[*index].tags.iter().any(|other| other == tag),
+            None => group.pvs[*index].device == *operand,
         };
         let named: Vec<usize> =
-            (0..group.pvs.len()).filter(is_named).filter(|at| has_image_on(group, name, *at)).collect();
+            (0..group.pvs.len()).filter(is_named).filter(|index| has_image_on(group, name, *index)).collect();
         if named.is_empty() {
             return Err(CommandError::failed(format!(
                 "{path} has no image on {operand}. See lvs -a -o+devices {}.",
                 group.name
             )));
         }
-        on.extend(named);
+        pv_indices.extend(named);
     }
     let live = with_live_state(inventory, group, name);
-    let next = (0..count).try_fold(live.clone(), |next, _| remove_image_on(&next, name, &on))?;
-    // Of two images, the one that stays becomes the volume itself, so find the remaining ones by their extents.
+    let next = (0..count).try_fold(live.clone(), |next, _| remove_image_on(&next, name, &pv_indices))?;
+    // If only one image remains, it becomes the volume itself and loses its name, so also compare the segments.
     let remains = |image: &str| {
         next.lv(image).is_some()
             || live.lv(image).map(|lv| &lv.segments) == next.lv(name).map(|lv| &lv.segments)
     };
-    let (images, broken) = (convert::images(&live, name), incomplete_images(&live, name));
-    if (0..images.len()).all(|at| broken.contains(&at) || remains(images[at])) {
+    let (images, incomplete) = (convert::images(&live, name), incomplete_images(&live, name));
+    if (0..images.len()).all(|index| incomplete.contains(&index) || remains(images[index])) {
         return Ok(next);
     }
-    match inventory.states.active(crate::operands::lv(group, name)?) {
+    match inventory.states.active(crate::operands::find_lv(group, name)?) {
         None => Err(CommandError::failed(format!(
             "Unable to extract an image of {path} while it is inactive: activate it first, so that its images can be confirmed to be \
              in sync."
@@ -183,8 +186,8 @@ fn repair_raid(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let operands = session.args.operands.clone();
     let (group, name) = super::parse_lv_operand(session, &operands[0])?;
     let (_locks, inventory) = session.lock_and_scan(&[&group])?;
-    let group = session.group(&inventory, &group)?;
-    let lv = crate::operands::lv(group, &name)?;
+    let group = session.find_vg(&inventory, &group)?;
+    let lv = crate::operands::find_lv(group, &name)?;
     let path = format!("{}/{name}", group.name);
     let prompt = "Attempt to replace failed RAID images (requires full device resync)? [y/n]: ";
     if session.args.has("usepolicies") {
@@ -196,7 +199,7 @@ fn repair_raid(session: &mut CommandSession<'_, '_>) -> CommandResult {
         return Err(CommandError::failed(format!("Logical volume {path} NOT repaired.")));
     }
     let pvs: Vec<&str> = operands[1..].iter().map(String::as_str).collect();
-    let choice = session.choice(group, &pvs)?;
+    let choice = session.pv_selection(group, &pvs)?;
     let mut replaced = 0;
     let next = with_policy(session, &with_live_state(&inventory, group, &name), |group, context| {
         let (next, count) = repair(group, &name, &choice, context)?;
@@ -217,23 +220,23 @@ fn repair_raid(session: &mut CommandSession<'_, '_>) -> CommandResult {
     Ok(())
 }
 
-fn kind(images: u32) -> &'static str {
-    if images == 0 { "linear" } else { "raid1" }
+fn type_for_mirror_count(mirrors: u32) -> &'static str {
+    if mirrors == 0 { "linear" } else { "raid1" }
 }
 
 /// Implements `--merge`.
 fn merge(session: &mut CommandSession<'_, '_>) -> CommandResult {
-    super::each(session, false, |session, name, lvs| {
+    super::for_each_vg(session, false, |session, name, lvs| {
         for lv in lvs {
             let (locks, inventory) = session.lock_and_scan(&[name])?;
-            let group = session.group(&inventory, name)?;
+            let group = session.find_vg(&inventory, name)?;
             merge_one_snapshot(session, &inventory, group, lv)?;
             // The daemon needs the locks to complete the merge.
             drop(locks);
             let origin = snapshot_of_cow_store(group, lv).and_then(|snapshot| group.lv(&snapshot.origin));
-            let is_watched = !session.args.has("background") && !session.is_test();
+            let should_wait = !session.args.has("background") && !session.is_test();
             if let Some(origin) =
-                origin.filter(|origin| is_watched && inventory.states.active(origin).is_some())
+                origin.filter(|origin| should_wait && inventory.states.active(origin).is_some())
             {
                 wait_for_merge(session, name, lv, &origin.name)?;
             }
@@ -255,7 +258,7 @@ fn wait_for_merge(
     let mut last_report: Option<Instant> = None;
     loop {
         let inventory = session.scan_inventory()?;
-        let group = session.group(&inventory, group)?;
+        let group = session.find_vg(&inventory, group)?;
         let Some(lv) = group
             .lv(store)
             .filter(|_| snapshot_of_cow_store(group, store).is_some_and(|snapshot| snapshot.is_merging))
@@ -272,8 +275,8 @@ fn wait_for_merge(
             return Err(CommandError::failed(format!("Cannot complete the merge into {path}: {problem}.")));
         }
         if last_report.is_none_or(|last_report| last_report.elapsed() >= interval) {
-            let share = base::percent::HUNDRED_PERCENT.saturating_sub(active.data.unwrap_or(0));
-            session.print_message(&format!("{path}: Merged: {}.{:02}%", share / 100, share % 100));
+            let hundredths = base::percent::HUNDRED_PERCENT.saturating_sub(active.data.unwrap_or(0));
+            session.print_message(&format!("{path}: Merged: {}.{:02}%", hundredths / 100, hundredths % 100));
             last_report = Some(Instant::now());
         }
         drop(inventory);
@@ -287,9 +290,15 @@ fn merge_one_snapshot(
     group: &VolumeGroup,
     name: &str,
 ) -> CommandResult {
-    let lv = crate::operands::lv(group, name)?;
+    let lv = crate::operands::find_lv(group, name)?;
     if let Some(SegmentKind::Thin(thin)) = lv.segments.first().map(|segment| &segment.kind) {
-        return replace(session, inventory, group, name, thin.origin.as_deref().unwrap_or_default());
+        return merge_thin_snapshot(
+            session,
+            inventory,
+            group,
+            name,
+            thin.origin.as_deref().unwrap_or_default(),
+        );
     }
     let next = merge_snapshot(group, name)?;
     let origin =
@@ -306,7 +315,7 @@ fn merge_one_snapshot(
 }
 
 /// Merges a thin snapshot. It needs no copying and replaces its origin immediately. Neither volume may be in use.
-fn replace(
+fn merge_thin_snapshot(
     session: &mut CommandSession<'_, '_>,
     inventory: &Inventory,
     group: &VolumeGroup,
@@ -318,11 +327,11 @@ fn replace(
     let active: Vec<String> =
         [origin, name].into_iter().filter(|name| is_active(name)).map(str::to_owned).collect();
     activate::deactivate(session, inventory, group, &active)?;
-    let changed = session.commit(inventory, Some(group), Some(&next));
-    let now = if changed.is_ok() { &next } else { group };
-    let to_reactivate: Vec<String> = active.into_iter().filter(|name| now.lv(name).is_some()).collect();
-    let done = activate::activate(session, inventory, now, &to_reactivate);
-    changed?;
+    let committed = session.commit(inventory, Some(group), Some(&next));
+    let current = if committed.is_ok() { &next } else { group };
+    let to_reactivate: Vec<String> = active.into_iter().filter(|name| current.lv(name).is_some()).collect();
+    let result = activate::activate(session, inventory, current, &to_reactivate);
+    committed?;
     session.print_message(&format!("Volume {0}/{name} replaced origin {0}/{origin}.", group.name));
-    done
+    result
 }

@@ -58,7 +58,7 @@ const LVM2_SEGMENT_TYPES: [&str; 37] = [
     "free",
 ];
 
-/// The volume that the command line asks for.
+/// The volume to create, as specified on the command line.
 struct LvCreateArgs {
     kind: VolumeKind,
     group: String,
@@ -75,17 +75,17 @@ struct LvCreateArgs {
 /// `lvcreate`
 pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let mut request = parse_create_args(session)?;
-    check(session, &request)?;
+    check_args(session, &request)?;
     let (_locks, inventory) = session.lock_and_scan(&[&request.group])?;
-    let group = session.group(&inventory, &request.group)?;
+    let group = session.find_vg(&inventory, &request.group)?;
     if request.kind == VolumeKind::ThinSnapshot {
         request.pool = Some(pool_of_origin(session, group, &request)?);
     }
-    let is_skipped = is_skipped(session, &request);
-    let is_ignored = session.args.has("ignoreactivationskip");
-    let is_active = ActivateArg::of(session) != Some(ActivateArg::Inactive) && (!is_skipped || is_ignored);
+    let is_skipped = has_activation_skip(session, &request);
+    let ignores_skip = session.args.has("ignoreactivationskip");
+    let is_active = ActivateArg::of(session) != Some(ActivateArg::Inactive) && (!is_skipped || ignores_skip);
     if is_active {
-        activate::check(&inventory, &format!("a new volume in VG {}", group.name))?;
+        activate::check_daemon_available(&inventory, &format!("a new volume in VG {}", group.name))?;
     }
     let next = match request.kind {
         VolumeKind::PoolAndThin => new_pool(session, group, request.pool.as_deref(), &request)?,
@@ -98,22 +98,22 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
         && (ActivateArg::of(session) != Some(ActivateArg::Automatic)
             || is_autoactivated(session, &next, &name));
     let can_be_zeroed = matches!(request.kind, VolumeKind::Linear | VolumeKind::Raid1);
-    let to_wipe = if can_be_zeroed { to_wipe(session, is_active)? } else { WipeOptions::default() };
+    let to_wipe = if can_be_zeroed { wipe_options(session, is_active)? } else { WipeOptions::default() };
     let has_device = is_active && !matches!(inventory.states.daemon, DaemonState::NotQueried);
     let is_new = |lv: &&LogicalVolume| group.lv(&lv.name).is_none();
     next.lvs
         .iter()
         .filter(is_new)
-        .for_each(|lv| super::thin_messages::print_max_pool_size(session, &next, &lv.name));
+        .for_each(|lv| super::thin_notices::print_max_pool_size(session, &next, &lv.name));
     session.commit(&inventory, Some(group), Some(&next))?;
     if has_device && !session.is_test() {
         let inventory = session.rescan(inventory);
-        finish(session, &inventory, &request.group, &name, to_wipe)?;
+        activate_and_wipe(session, &inventory, &request.group, &name, to_wipe)?;
     }
-    if can_be_zeroed && !(has_device && to_wipe.start) && !session.is_test() {
+    if can_be_zeroed && !(has_device && to_wipe.zero_start) && !session.is_test() {
         session.warn(&format!("WARNING: Logical volume {}/{name} not zeroed.", request.group));
     }
-    super::thin_messages::warn_overprovisioned(session, &next, &name);
+    super::thin_notices::warn_overprovisioned(session, &next, &name);
     session.print_message(&format!("Logical volume \"{name}\" created."));
     Ok(())
 }
@@ -127,15 +127,15 @@ fn pool_of_origin(
     let origin = request
         .origin
         .as_deref()
-        .ok_or_else(|| session.usage("Please specify an origin volume, or a size."))?;
-    match crate::operands::lv(group, origin)?.segments.first().map(|segment| &segment.kind) {
+        .ok_or_else(|| session.usage_error("Please specify an origin volume, or a size."))?;
+    match crate::operands::find_lv(group, origin)?.segments.first().map(|segment| &segment.kind) {
         Some(SegmentKind::Thin(thin)) if request.pool.as_ref().is_none_or(|pool| *pool == thin.pool) => {
             Ok(thin.pool.clone())
         }
         _ if request.pool.is_some() => Err(CommandError::failed(format!(
             "{origin} is not in that pool, and external origins are not supported."
         ))),
-        _ => Err(session.usage("Please specify either size or extents with snapshots.")),
+        _ => Err(session.usage_error("Please specify either size or extents with snapshots.")),
     }
 }
 
@@ -148,17 +148,18 @@ fn is_autoactivated(session: &CommandSession<'_, '_>, group: &VolumeGroup, name:
         .is_some_and(|lv| is_enabled(&group.flags) && is_enabled(&lv.flags) && list.admits(group, lv))
 }
 
-/// Only an active, writable volume can be wiped. Otherwise the default is skipped, and an explicit request is refused.
-fn to_wipe(session: &CommandSession<'_, '_>, is_active: bool) -> CommandResult<WipeOptions> {
-    let given = &session.args;
-    let (zero, signatures) = (given.yes_no_value("zero"), given.yes_no_value("wipesignatures"));
-    if is_active && given.value("permission") != Some("r") {
-        let start = zero != Some(false);
-        let default = start && session.conf.is_on("allocation/wipe_signatures_when_zeroing_new_lvs");
-        return Ok(WipeOptions { start, signatures: signatures.unwrap_or(default) });
+/// Returns what to wipe on the new volume. Only an active, writable volume can be wiped. For any other volume, this skips the
+/// default wipe, and fails if the user requested one.
+fn wipe_options(session: &CommandSession<'_, '_>, is_active: bool) -> CommandResult<WipeOptions> {
+    let args = &session.args;
+    let (zero, signatures) = (args.yes_no_value("zero"), args.yes_no_value("wipesignatures"));
+    if is_active && args.value("permission") != Some("r") {
+        let zero_start = zero != Some(false);
+        let default = zero_start && session.conf.is_on("allocation/wipe_signatures_when_zeroing_new_lvs");
+        return Ok(WipeOptions { zero_start, signatures: signatures.unwrap_or(default) });
     }
     if zero == Some(true) || signatures == Some(true) {
-        return Err(session.usage("Cannot zero or wipe a logical volume that is read-only or not activated. Use -Zn -Wn, or run lvchange afterwards."));
+        return Err(session.usage_error("Cannot zero or wipe a logical volume that is read-only or not activated. Use -Zn -Wn, or run lvchange afterwards."));
     }
     Ok(WipeOptions::default())
 }
@@ -169,30 +170,31 @@ pub fn with_policy(
     group: &VolumeGroup,
     plan: impl FnOnce(&VolumeGroup, &mut clvm_volume::ChangeContext<'_>) -> clvm_volume::ChangeResult,
 ) -> CommandResult<VolumeGroup> {
-    let policy = session.policy().filter(|policy| *policy != clvm_metadata::vg::Allocation::Inherit);
+    let policy =
+        session.allocation_policy().filter(|policy| *policy != clvm_metadata::vg::Allocation::Inherit);
     let changed = VolumeGroup { allocation: policy.or(group.allocation), ..group.clone() };
     let next = session.plan(|context| plan(&changed, context))?;
     Ok(VolumeGroup { allocation: group.allocation, ..next })
 }
 
 /// Activates a new volume and wipes its start. Removes the volume again if either step fails.
-fn finish(
+fn activate_and_wipe(
     session: &mut CommandSession<'_, '_>,
     inventory: &Inventory,
     group: &str,
     name: &str,
     to_wipe: WipeOptions,
 ) -> CommandResult {
-    let group = session.group(inventory, group)?;
+    let group = session.find_vg(inventory, group)?;
     let names = [name.to_owned()];
-    let made = activate::change(session, inventory, group, &names, ActivateArg::Active);
-    let made = made.and_then(|()| wipe(session, inventory, group, name, to_wipe));
-    let Err(error) = made else { return Ok(()) };
+    let result = activate::apply_activate_arg(session, inventory, group, &names, ActivateArg::Active);
+    let result = result.and_then(|()| wipe(session, inventory, group, name, to_wipe));
+    let Err(error) = result else { return Ok(()) };
     let error = session.print_failure(error);
-    let undone = activate::deactivate(session, inventory, group, &names)
+    let rollback = activate::deactivate(session, inventory, group, &names)
         .and_then(|()| Ok(clvm_volume::remove::remove(group, name)?))
         .and_then(|next| session.commit(inventory, Some(group), Some(&next)));
-    if let Err(undo_error) = undone {
+    if let Err(undo_error) = rollback {
         session.print_failure(undo_error);
         session.warn(&format!(
             "WARNING: Logical volume {}/{name} was created, but could not be removed after the failure.",
@@ -203,11 +205,11 @@ fn finish(
 }
 
 fn parse_create_args(session: &mut CommandSession<'_, '_>) -> CommandResult<LvCreateArgs> {
-    let given = &session.args;
-    let operands = given.operands.clone();
-    let has_size = given.has_any(&["size", "extents"]);
-    let Some(kind) = VolumeKind::of(given) else {
-        let kind = given.value("type").unwrap_or_default().to_owned();
+    let args = &session.args;
+    let operands = args.operands.clone();
+    let has_size = args.has_any(&["size", "extents"]);
+    let Some(kind) = VolumeKind::of(args) else {
+        let kind = args.value("type").unwrap_or_default().to_owned();
         if LVM2_SEGMENT_TYPES.contains(&kind.as_str()) {
             return Err(CommandError::failed(format!(
                 "Cannot create volumes of type {kind}. The supported types are {}.",
@@ -217,17 +219,17 @@ fn parse_create_args(session: &mut CommandSession<'_, '_>) -> CommandResult<LvCr
         let reason = format!("WARNING: Unrecognised segment type {kind}");
         return Err(session.bad_argument("type", &kind, Some(&reason)));
     };
-    let is_size_known = has_size || given.has("virtualsize") || kind == VolumeKind::ThinSnapshot;
-    let name = given.value("name").map(str::to_owned);
+    let is_size_known = has_size || args.has("virtualsize") || kind == VolumeKind::ThinSnapshot;
+    let name = args.value("name").map(str::to_owned);
     let named = name.as_deref().map(split).transpose()?;
     // The VG may be given as a prefix of the name or of the pool.
-    let others = [name.as_deref(), given.value("thinpool")];
+    let others = [name.as_deref(), args.value("thinpool")];
     let with_group = others.into_iter().flatten().find(|other| other.contains('/')).map(str::to_owned);
     let Some(first) = operands.first().cloned().or(with_group) else {
-        return Err(session.syntax());
+        return Err(session.syntax_error());
     };
     if !is_size_known {
-        return Err(session.syntax());
+        return Err(session.syntax_error());
     }
     let (group, lv) = split(&first)?;
     // `-n VG/LV` names both the VG and the LV.
@@ -235,57 +237,56 @@ fn parse_create_args(session: &mut CommandSession<'_, '_>) -> CommandResult<LvCr
     let name = match named {
         Some((other, Some(_))) if other != group => {
             let message = format!("Inconsistent volume group names given: \"{other}\" and \"{group}\"");
-            return Err(session.usage(message));
+            return Err(session.usage_error(message));
         }
         Some((_, Some(name)) | (name, None)) => Some(name),
         None => None,
     };
     let pool = match session.args.value("thinpool").map(split).transpose()? {
         Some((other, Some(_))) if other != group => {
-            return Err(
-                session.usage(format!("Inconsistent volume group names given: \"{other}\" and \"{group}\""))
-            );
+            return Err(session
+                .usage_error(format!("Inconsistent volume group names given: \"{other}\" and \"{group}\"")));
         }
         Some((_, Some(pool)) | (pool, None)) => Some(pool),
         None => None,
     };
-    let one_pool = |names: &[&Option<String>]| {
-        let mut names = names.iter().copied().flatten();
-        let first = names.next();
-        match first.zip(names.find(|name| Some(*name) != first)) {
-            Some((one, other)) => {
-                Err(session.usage(format!("Different thin pool names given: \"{one}\" and \"{other}\"")))
+    let single_pool_name =
+        |names: &[&Option<String>]| {
+            let mut names = names.iter().copied().flatten();
+            let first = names.next();
+            match first.zip(names.find(|name| Some(*name) != first)) {
+                Some((one, other)) => Err(session
+                    .usage_error(format!("Different thin pool names given: \"{one}\" and \"{other}\""))),
+                None => Ok(first.cloned()),
             }
-            None => Ok(first.cloned()),
-        }
-    };
+        };
     let mut request =
         LvCreateArgs { kind, group, name, origin: None, pool, pvs: operands.into_iter().skip(1).collect() };
     match kind {
         VolumeKind::Snapshot | VolumeKind::ThinSnapshot => request.origin = lv,
-        VolumeKind::Thin | VolumeKind::PoolAndThin => request.pool = one_pool(&[&lv, &request.pool])?,
-        VolumeKind::Pool => request.name = one_pool(&[&lv, &request.pool, &request.name])?,
-        _ if lv.is_some() => return Err(session.syntax()),
+        VolumeKind::Thin | VolumeKind::PoolAndThin => request.pool = single_pool_name(&[&lv, &request.pool])?,
+        VolumeKind::Pool => request.name = single_pool_name(&[&lv, &request.pool, &request.name])?,
+        _ if lv.is_some() => return Err(session.syntax_error()),
         _ => {}
     }
     Ok(request)
 }
 
 /// Runs the checks that do not need the VG. They fail with lvm2's exit code for invalid arguments.
-fn check(session: &mut CommandSession<'_, '_>, request: &LvCreateArgs) -> CommandResult {
-    let given = session.args.clone();
-    if given.has("size") && given.has("extents") {
-        return Err(session.usage("Please specify either size or extents (not both)."));
+fn check_args(session: &mut CommandSession<'_, '_>, request: &LvCreateArgs) -> CommandResult {
+    let args = session.args.clone();
+    if args.has("size") && args.has("extents") {
+        return Err(session.usage_error("Please specify either size or extents (not both)."));
     }
     for name in ["size", "extents"] {
-        let is_zero = given.value(name).is_some_and(|text| match name {
+        let is_zero = args.value(name).is_some_and(|text| match name {
             "size" => options::size(text, 'm').is_ok_and(|(_, sectors)| sectors == 0),
             _ => options::extents(text).is_ok_and(|extents| extents.number == 0),
         });
         if is_zero {
-            return Err(session.usage(format!("--{name} may not be zero.")));
+            return Err(session.usage_error(format!("--{name} may not be zero.")));
         }
-        if let Some(text) = given.value(name).filter(|text| text.starts_with('-')).map(str::to_owned) {
+        if let Some(text) = args.value(name).filter(|text| text.starts_with('-')).map(str::to_owned) {
             let reason = if name == "size" {
                 "Size may not be negative."
             } else {
@@ -297,44 +298,43 @@ fn check(session: &mut CommandSession<'_, '_>, request: &LvCreateArgs) -> Comman
     if let Some(name) = &request.name
         && let Err(refusal) = clvm_volume::check_lv_name(name)
     {
-        return Err(session.usage(refusal.to_string()));
+        return Err(session.usage_error(refusal.to_string()));
     }
-    if given.has("virtualsize") && request.kind == VolumeKind::Virtual && given.has_any(&["size", "extents"])
-    {
-        return Err(session.usage("Please specify either size or virtual size (not both)."));
+    if args.has("virtualsize") && request.kind == VolumeKind::Virtual && args.has_any(&["size", "extents"]) {
+        return Err(session.usage_error("Please specify either size or virtual size (not both)."));
     }
-    if given.value("mirrors").is_some_and(|count| count.starts_with('-')) {
-        return Err(session.usage("Mirrors argument may not be negative."));
+    if args.value("mirrors").is_some_and(|count| count.starts_with('-')) {
+        return Err(session.usage_error("Mirrors argument may not be negative."));
     }
-    match given.number("stripes") {
-        Some(0) => return Err(session.usage("--stripes may not be zero.")),
-        Some(2..) if given.value("type") == Some("linear") => {
-            return Err(session.usage("A linear volume has one stripe. Use --type striped."));
+    match args.number("stripes") {
+        Some(0) => return Err(session.usage_error("--stripes may not be zero.")),
+        Some(2..) if args.value("type") == Some("linear") => {
+            return Err(session.usage_error("A linear volume has one stripe. Use --type striped."));
         }
         _ => {}
     }
     check_minor(session)?;
-    if let Some(size) = given.sectors("stripesize", 'k')
+    if let Some(size) = args.sectors("stripesize", 'k')
         && (size < 8 || !size.is_power_of_two())
     {
-        return Err(session.usage(format!("Invalid stripe size {}.", display_size(size))));
+        return Err(session.usage_error(format!("Invalid stripe size {}.", display_size(size))));
     }
     Ok(())
 }
 
-/// A device number is stored only with `--persistent y`.
+/// Rejects `--minor` without `--persistent y`, because the device number would not be stored.
 ///
 /// # Errors
 /// `--minor` would be ignored.
 pub fn check_minor(session: &CommandSession<'_, '_>) -> CommandResult {
     if session.args.has("minor") && session.args.yes_no_value("persistent") != Some(true) {
-        return Err(session.usage("--minor requires --persistent y."));
+        return Err(session.usage_error("--minor requires --persistent y."));
     }
     Ok(())
 }
 
 /// Returns the size that `-L` or `-l` specifies.
-fn amount(
+fn requested_size(
     session: &CommandSession<'_, '_>,
     group: &VolumeGroup,
     request: &LvCreateArgs,
@@ -350,19 +350,20 @@ fn amount(
         Some("PVS") => SizeSpec::PercentPvs(requested.number),
         Some("VG") => SizeSpec::PercentGroup(requested.number),
         Some("ORIGIN") => {
-            let origin = crate::operands::lv(group, request.origin.as_deref().unwrap_or_default())?.extents();
+            let origin =
+                crate::operands::find_lv(group, request.origin.as_deref().unwrap_or_default())?.extents();
             let part = u32::try_from((u64::from(origin) * u64::from(requested.number)).div_ceil(100))
                 .unwrap_or(u32::MAX);
             // Add space for the exception table.
             let max_extents =
-                snapshot::store_extents_max(group, origin, chunk(session, snapshot::CHUNK_SIZE));
+                snapshot::store_extents_max(group, origin, chunk_size_or(session, snapshot::CHUNK_SIZE));
             SizeSpec::Extents(max_extents.saturating_sub(origin).saturating_add(part))
         }
-        Some(_) => return Err(session.usage("Please express size as %FREE, %PVS, %VG or %ORIGIN.")),
+        Some(_) => return Err(session.usage_error("Please express size as %FREE, %PVS, %VG or %ORIGIN.")),
     })
 }
 
-fn chunk(session: &CommandSession<'_, '_>, default: u32) -> u32 {
+fn chunk_size_or(session: &CommandSession<'_, '_>, default: u32) -> u32 {
     session
         .args
         .sectors("chunksize", 'k')
@@ -387,7 +388,7 @@ fn vg_with_new_lv(
                 }
             };
             let pool = request.pool.as_deref();
-            let pool = pool.ok_or_else(|| session.usage("Please specify name of existing pool."))?;
+            let pool = pool.ok_or_else(|| session.usage_error("Please specify name of existing pool."))?;
             if group.lv(pool).is_none() {
                 let message = format!("Pool {pool} not found in Volume group {}.", group.name);
                 return Err(CommandError::failed(message));
@@ -397,59 +398,63 @@ fn vg_with_new_lv(
         }
         VolumeKind::Snapshot => {
             let origin = request.origin.as_deref().ok_or_else(|| {
-                session.usage("Please specify a logical volume to act as the snapshot origin.")
+                session.usage_error("Please specify a logical volume to act as the snapshot origin.")
             })?;
-            let size = amount(session, group, request)?;
-            let chunk_size = chunk(session, snapshot::CHUNK_SIZE);
-            let choice = session.choice(group, &pvs)?;
+            let size = requested_size(session, group, request)?;
+            let chunk_size = chunk_size_or(session, snapshot::CHUNK_SIZE);
+            let choice = session.pv_selection(group, &pvs)?;
             let request = CreateSnapshot { name, origin, size, chunk_size, choice, is_read_only };
             with_policy(session, group, |group, context| create_snapshot(group, &request, context))
         }
         VolumeKind::Virtual => {
             let size = match session.args.sectors("virtualsize", 'm') {
                 Some(sectors) => SizeSpec::Sectors(sectors),
-                None => amount(session, group, request)?,
+                None => requested_size(session, group, request)?,
             };
             let layout = LvLayout::Virtual(if session.args.value("type") == Some(ZERO_SEGMENT_TYPE) {
                 ZERO_SEGMENT_TYPE
             } else {
                 ERROR_SEGMENT_TYPE
             });
-            let request =
-                CreateLv { name, layout, allocation: session.policy(), ..CreateLv::linear(group, size) };
+            let request = CreateLv {
+                name,
+                layout,
+                allocation: session.allocation_policy(),
+                ..CreateLv::linear(group, size)
+            };
             session.plan(|context| create(group, &request, context))
         }
         VolumeKind::Linear | VolumeKind::Raid1 => {
-            let size = amount(session, group, request)?;
-            let layout = layout(session, request);
+            let size = requested_size(session, group, request)?;
+            let layout = lv_layout(session, request);
             let tags = session
                 .args
                 .values("addtag")
                 .into_iter()
                 .map(|tag| tag.trim_start_matches('@').to_owned())
                 .collect();
-            let choice = session.choice(group, &pvs)?;
-            let allocation = session.policy();
+            let choice = session.pv_selection(group, &pvs)?;
+            let allocation = session.allocation_policy();
             let request = CreateLv { name, size, layout, choice, allocation, tags, is_read_only };
             session.plan(|context| create(group, &request, context))
         }
     }
 }
 
-fn layout(session: &mut CommandSession<'_, '_>, request: &LvCreateArgs) -> LvLayout {
-    let given = &session.args;
+fn lv_layout(session: &mut CommandSession<'_, '_>, request: &LvCreateArgs) -> LvLayout {
+    let args = &session.args;
     if request.kind == VolumeKind::Raid1 {
-        let images = given.number("mirrors").unwrap_or(1) as usize + 1;
+        let images = args.number("mirrors").unwrap_or(1) as usize + 1;
         let region_size =
-            given.sectors("regionsize", 'm').map(|sectors| u32::try_from(sectors).unwrap_or(u32::MAX));
-        return LvLayout::Raid1 { images, region_size, is_synced: given.has("nosync") };
+            args.sectors("regionsize", 'm').map(|sectors| u32::try_from(sectors).unwrap_or(u32::MAX));
+        return LvLayout::Raid1 { images, region_size, is_synced: args.has("nosync") };
     }
-    let (stripes, stripe_size) = stripes(session);
+    let (stripes, stripe_size) = stripe_options(session);
     LvLayout::Striped { stripes, stripe_size }
 }
 
 /// The number of stripes, and their size in sectors.
-fn stripes(session: &mut CommandSession<'_, '_>) -> (usize, u32) {
+fn stripe_options(session: &mut CommandSession<'_, '_>) -> (usize, u32) {
     let stripes = session.args.number("stripes").unwrap_or(1) as usize;
     if stripes < 2 {
         return (1, 0);
@@ -468,38 +473,36 @@ fn new_pool(
     name: Option<&str>,
     request: &LvCreateArgs,
 ) -> CommandResult<VolumeGroup> {
-    let (stripes, stripe_size) = stripes(session);
+    let (stripes, stripe_size) = stripe_options(session);
     let layout = PoolLayout {
         stripes,
         stripe_size,
         has_spare: session.args.yes_no_value("poolmetadataspare") != Some(false),
     };
-    let size = amount(session, group, request)?;
+    let size = requested_size(session, group, request)?;
     let pvs: Vec<&str> = request.pvs.iter().map(String::as_str).collect();
-    let choice = session.choice(group, &pvs)?;
-    let given = &session.args;
-    let discards = given
+    let choice = session.pv_selection(group, &pvs)?;
+    let args = &session.args;
+    let discards = args
         .value("discards")
         .map_or_else(|| session.conf.text("allocation/thin_pool_discards"), str::to_owned);
     let discards = Discards::ALL.into_iter().find(|known| known.name() == discards);
     let discards = discards
-        .ok_or_else(|| session.usage("Invalid discards mode. Use passdown, nopassdown or ignore."))?;
-    let set = session.conf.number("allocation/thin_pool_chunk_size").ok().filter(|kib| *kib > 0);
-    let default_chunk = set.map_or(clvm_volume::thin::CHUNK_SIZE, |kib| {
+        .ok_or_else(|| session.usage_error("Invalid discards mode. Use passdown, nopassdown or ignore."))?;
+    let configured_kib = session.conf.number("allocation/thin_pool_chunk_size").ok().filter(|kib| *kib > 0);
+    let default_chunk = configured_kib.map_or(clvm_volume::thin::CHUNK_SIZE, |kib| {
         u32::try_from(kib.saturating_mul(2)).unwrap_or(u32::MAX)
     });
     let request = CreatePool {
         name,
         size,
-        metadata_size: given.sectors("poolmetadatasize", 'm').map(SizeSpec::Sectors),
-        chunk_size: chunk(session, default_chunk),
+        metadata_size: args.sectors("poolmetadatasize", 'm').map(SizeSpec::Sectors),
+        chunk_size: chunk_size_or(session, default_chunk),
         discards,
-        zero_new_blocks: given
-            .yes_no_value("zero")
-            .unwrap_or(session.conf.is_on("allocation/thin_pool_zero")),
+        zero_new_blocks: args.yes_no_value("zero").unwrap_or(session.conf.is_on("allocation/thin_pool_zero")),
         choice,
     };
-    let fails_when_full = given.yes_no_value("errorwhenfull") == Some(true);
+    let fails_when_full = args.yes_no_value("errorwhenfull") == Some(true);
     let mut next =
         with_policy(session, group, |group, context| create_pool_with(group, &request, layout, context))?;
     for pool in next.lvs.iter_mut().filter(|lv| is_pool(lv) && group.lv(&lv.name).is_none()) {
@@ -522,7 +525,7 @@ fn created_lv_name(old: &VolumeGroup, next: &VolumeGroup, request: &LvCreateArgs
 }
 
 /// Whether the new volume gets the activation skip flag.
-fn is_skipped(session: &CommandSession<'_, '_>, request: &LvCreateArgs) -> bool {
+fn has_activation_skip(session: &CommandSession<'_, '_>, request: &LvCreateArgs) -> bool {
     let is_thin_snapshot = request.kind == VolumeKind::ThinSnapshot;
     let default = is_thin_snapshot && session.conf.is_on("activation/auto_set_activation_skip");
     session.args.yes_no_value("setactivationskip").unwrap_or(default)
@@ -535,27 +538,27 @@ fn with_options(
     name: &str,
     is_skipped: bool,
 ) -> CommandResult<VolumeGroup> {
-    let given = session.args.clone();
+    let args = session.args.clone();
     let missing = VgChangeError::NoLv(name.to_owned(), next.name.clone());
     let lv = next.lv_mut(name).ok_or(missing)?;
     lv.flags.set(&Flags::ACTIVATION_SKIP, is_skipped);
-    lv.flags.set(&Flags::NOAUTOACTIVATE, given.yes_no_value("setautoactivation") == Some(false));
-    lv.flags.set(&Flags::WRITE, given.value("permission") != Some("r"));
-    lv.read_ahead = parse_read_ahead(given.value("readahead"))?;
-    super::recovery_rate::set(&given, lv, name)?;
-    for tag in given.values("addtag") {
+    lv.flags.set(&Flags::NOAUTOACTIVATE, args.yes_no_value("setautoactivation") == Some(false));
+    lv.flags.set(&Flags::WRITE, args.value("permission") != Some("r"));
+    lv.read_ahead = parse_read_ahead(args.value("readahead"))?;
+    super::recovery_rate::set(&args, lv, name)?;
+    for tag in args.values("addtag") {
         let tag = tag.trim_start_matches('@').to_owned();
         if !lv.tags.contains(&tag) {
             lv.tags.push(tag);
         }
     }
-    if given.yes_no_value("persistent") == Some(true) {
-        let minor = given
+    if args.yes_no_value("persistent") == Some(true) {
+        let minor = args
             .number("minor")
-            .ok_or_else(|| session.usage("Please specify minor number with --minor when using -My."))?;
+            .ok_or_else(|| session.usage_error("Please specify minor number with --minor when using -My."))?;
         lv.flags.set(&Flags::FIXED_MINOR, true);
         (lv.major, lv.minor) = (Some(0), i32::try_from(minor).ok());
-        if let Some(major) = given.number("major") {
+        if let Some(major) = args.number("major") {
             let reason = "kernel assigns major numbers dynamically. Using major number 0 instead.";
             session.warn(&format!("WARNING: Ignoring supplied major number {major} - {reason}"));
         }

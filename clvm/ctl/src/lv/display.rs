@@ -4,7 +4,7 @@ use clvm_metadata::vg::{Allocation, Flags, SegmentArea, SegmentKind};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 
 use crate::inventory::{VgView, type_name};
-use crate::operands::{ResolvedOperands, lvs};
+use crate::operands::{ResolvedOperands, resolve_lvs};
 use crate::report::fields::find;
 use crate::report::row::ReportRow;
 use crate::report::{self, ReportKind};
@@ -19,18 +19,22 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
         );
     }
     let inventory = session.scan_inventory()?;
-    let views: Vec<VgView<'_>> = session.views(&inventory);
-    let has_hidden = session.args.has("all");
-    let ResolvedOperands { found, done } = lvs(session, &views, has_hidden);
+    let views: Vec<VgView<'_>> = session.visible_vgs(&inventory);
+    let include_hidden = session.args.has("all");
+    let ResolvedOperands { found, result } = resolve_lvs(session, &views, include_hidden);
     for (view, lvs) in found {
         session.warn_missing_pvs(view.group);
         let row = ReportRow::of(&inventory, Some(view));
         let rows = lvs.into_iter().map(|lv| ReportRow { lv: Some(lv), ..row }).collect();
         for row in report::select_rows(session, ReportKind::Lvs, rows)? {
-            if session.args.has("colon") { print_colon_format(session, &row) } else { full(session, &row) }
+            if session.args.has("colon") {
+                print_colon_format(session, &row)
+            } else {
+                print_full_format(session, &row)
+            }
         }
     }
-    done
+    result
 }
 
 fn print_colon_format(session: &mut CommandSession<'_, '_>, row: &ReportRow<'_>) {
@@ -48,7 +52,7 @@ fn print_colon_format(session: &mut CommandSession<'_, '_>, row: &ReportRow<'_>)
 }
 
 /// Prints the full description of an LV. `vgdisplay -v` uses it too.
-pub fn full(session: &mut CommandSession<'_, '_>, row: &ReportRow<'_>) {
+pub fn print_full_format(session: &mut CommandSession<'_, '_>, row: &ReportRow<'_>) {
     let (Some(view), Some(lv)) = (row.view, row.lv()) else { return };
     let style = session.style();
     let field =
@@ -108,19 +112,19 @@ pub fn full(session: &mut CommandSession<'_, '_>, row: &ReportRow<'_>) {
     ]);
     session.print_message(&lines.join("\n"));
     if session.args.has("maps") {
-        maps(session, view.group, lv);
+        print_segment_maps(session, view.group, lv);
     }
 }
 
-fn maps(session: &mut CommandSession<'_, '_>, group: &VolumeGroup, lv: &LogicalVolume) {
+fn print_segment_maps(session: &mut CommandSession<'_, '_>, group: &VolumeGroup, lv: &LogicalVolume) {
     let mut lines = vec!["--- Segments ---".to_owned()];
     for segment in &lv.segments {
         let end = segment.start_extent + segment.extent_count - 1;
         lines.push(format!("Logical extents {} to {end}:", segment.start_extent));
         lines.push(format!("  Type\t\t{}", type_name(segment)));
-        let area_lines = |part: &SegmentArea, indent: &str| {
+        let area_lines = |area: &SegmentArea, indent: &str| {
             let count = segment.area_extents();
-            match part {
+            match area {
                 SegmentArea::Pv { pv, extent } => vec![
                     format!(
                         "{indent}Physical volume\t{}",
@@ -136,15 +140,15 @@ fn maps(session: &mut CommandSession<'_, '_>, group: &VolumeGroup, lv: &LogicalV
         };
         match segment.areas() {
             [one] => lines.extend(area_lines(one, "  ")),
-            parts => {
+            areas => {
                 if let SegmentKind::Striped(striped) = &segment.kind {
-                    lines.push(format!("  Stripes\t\t{}", parts.len()));
+                    lines.push(format!("  Stripes\t\t{}", areas.len()));
                     lines
                         .push(format!("  Stripe size\t\t{}", session.units.long(striped.stripe_size.into())));
                 }
-                for (number, part) in parts.iter().enumerate() {
+                for (number, area) in areas.iter().enumerate() {
                     lines.push(format!("  Stripe {number}:"));
-                    lines.extend(area_lines(part, "    "));
+                    lines.extend(area_lines(area, "    "));
                 }
             }
         }

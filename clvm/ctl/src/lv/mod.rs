@@ -10,13 +10,13 @@ pub mod remove;
 pub mod resize;
 mod resize_fs;
 mod resync;
-mod thin_messages;
+mod thin_notices;
 mod wipe;
 
 use clvm_metadata::vg::{Allocation, Flags};
 
 use crate::inventory::{Inventory, VgView};
-use crate::operands::{ResolvedOperands, lvs, split, strip_dev_prefix};
+use crate::operands::{ResolvedOperands, resolve_lvs, split, strip_dev_prefix};
 use crate::report::{self, ReportKind};
 use crate::session::{CommandError, CommandResult, CommandSession, SelectedObjects};
 
@@ -24,14 +24,14 @@ use crate::session::{CommandError, CommandResult, CommandSession, SelectedObject
 type LvNamesByVg = Vec<(String, Vec<String>)>;
 
 /// Resolves the operands and `--select` to LV names, grouped by VG. The second value is an error if an operand was not found.
-pub fn names(
+pub fn selected_lv_names(
     session: &mut CommandSession<'_, '_>,
     inventory: &Inventory,
-    has_hidden: bool,
+    include_hidden: bool,
 ) -> CommandResult<(LvNamesByVg, CommandResult)> {
-    let views: Vec<VgView<'_>> = session.views(inventory);
-    let ResolvedOperands { found, done } = lvs(session, &views, has_hidden);
-    let mut all = Vec::new();
+    let views: Vec<VgView<'_>> = session.visible_vgs(inventory);
+    let ResolvedOperands { found, result } = resolve_lvs(session, &views, include_hidden);
+    let mut by_vg = Vec::new();
     for (view, lvs) in found {
         let row = report::row::ReportRow::of(inventory, Some(view));
         let rows = lvs.into_iter().map(|lv| report::row::ReportRow { lv: Some(lv), ..row }).collect();
@@ -39,28 +39,28 @@ pub fn names(
         let lvs: Vec<String> =
             rows.into_iter().filter_map(|row| row.lv()).map(|lv| lv.name.clone()).collect();
         if !lvs.is_empty() {
-            all.push((view.group.name.clone(), lvs));
+            by_vg.push((view.group.name.clone(), lvs));
         }
     }
-    Ok((all, done))
+    Ok((by_vg, result))
 }
 
 /// Calls `change` for each VG with its selected LVs. A failure in one VG does not stop the others.
-pub fn each(
+pub fn for_each_vg(
     session: &mut CommandSession<'_, '_>,
-    has_hidden: bool,
+    include_hidden: bool,
     mut change: impl FnMut(&mut CommandSession<'_, '_>, &str, &[String]) -> CommandResult,
 ) -> CommandResult {
     let inventory = session.scan_inventory()?;
-    let (names, mut done) = names(session, &inventory, has_hidden)?;
+    let (names, mut result) = selected_lv_names(session, &inventory, include_hidden)?;
     drop(inventory);
     for (group, lvs) in names {
         session.selected = Some(SelectedObjects::Lvs(group.clone(), lvs.clone()));
         if let Err(error) = change(session, &group, &lvs) {
-            done = Err(session.print_failure(error));
+            result = Err(session.print_failure(error));
         }
     }
-    done
+    result
 }
 
 /// Parses an operand that must name one LV.
@@ -70,7 +70,7 @@ pub fn each(
 pub fn parse_lv_operand(session: &CommandSession<'_, '_>, operand: &str) -> CommandResult<(String, String)> {
     match split(operand)? {
         (group, Some(lv)) if !lv.is_empty() => Ok((group, lv)),
-        _ => Err(session.usage("Please specify a logical volume path.")),
+        _ => Err(session.usage_error("Please specify a logical volume path.")),
     }
 }
 
@@ -83,22 +83,22 @@ pub fn rename(session: &mut CommandSession<'_, '_>) -> CommandResult {
             let (group, old) = parse_lv_operand(session, old)?;
             (group, old, strip_dev_prefix(new))
         }
-        _ => return Err(session.syntax()),
+        _ => return Err(session.syntax_error()),
     };
-    let is_elsewhere = |name: &&String| name.split_once('/').is_some_and(|(other, _)| other != group);
-    if let Some(name) = [&old, &new].into_iter().find(is_elsewhere) {
-        return Err(session.usage(format!("Logical volume {name} is not in volume group \"{group}\".")));
+    let is_in_other_vg = |name: &&String| name.split_once('/').is_some_and(|(other, _)| other != group);
+    if let Some(name) = [&old, &new].into_iter().find(is_in_other_vg) {
+        return Err(session.usage_error(format!("Logical volume {name} is not in volume group \"{group}\".")));
     }
-    let last = |name: String| name.rsplit('/').next().unwrap_or_default().to_owned();
-    let (old, new) = (last(old), last(new));
+    let lv_name_of = |name: String| name.rsplit('/').next().unwrap_or_default().to_owned();
+    let (old, new) = (lv_name_of(old), lv_name_of(new));
     if old == new {
-        return Err(session.usage("Old and new logical volume names must differ"));
+        return Err(session.usage_error("Old and new logical volume names must differ"));
     }
     if let Err(refusal) = clvm_volume::check_lv_name(&new) {
-        return Err(session.usage(refusal.to_string()));
+        return Err(session.usage_error(refusal.to_string()));
     }
     let (_locks, inventory) = session.lock_and_scan(&[&group])?;
-    let group = session.group(&inventory, &group)?;
+    let group = session.find_vg(&inventory, &group)?;
     if group.lv(&old).is_none() {
         let message =
             format!("Existing logical volume \"{old}\" not found in volume group \"{}\"", group.name);
@@ -113,14 +113,14 @@ pub fn rename(session: &mut CommandSession<'_, '_>) -> CommandResult {
 /// `lvscan`
 pub fn scan(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let inventory = session.scan_inventory()?;
-    for view in session.views(&inventory) {
+    for view in session.visible_vgs(&inventory) {
         let group = view.group;
         session.warn_missing_pvs(group);
         if group.flags.has(&Flags::EXPORTED) {
             continue;
         }
-        for at in view.sort_in_lvm2_order((0..group.lvs.len()).collect()) {
-            let (lv, is_visible) = (&group.lvs[at], view.visible[at]);
+        for index in view.sort_in_lvm2_order((0..group.lvs.len()).collect()) {
+            let (lv, is_visible) = (&group.lvs[index], view.visible[index]);
             let is_link = lv.segments.first().is_some_and(|segment| segment.descriptor().is_link);
             if !is_visible && (is_link || !session.args.has("all")) {
                 continue;

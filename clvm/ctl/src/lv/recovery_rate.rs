@@ -10,9 +10,9 @@ use crate::session::{CommandError, CommandResult};
 ///
 /// # Errors
 /// The LV is not a raid, or the minimum exceeds the maximum.
-pub fn set(given: &ParsedArgs, lv: &mut LogicalVolume, path: &str) -> CommandResult {
+pub fn set(args: &ParsedArgs, lv: &mut LogicalVolume, path: &str) -> CommandResult {
     let rate = |name: &str| {
-        let sectors = given.sectors(name, 'k');
+        let sectors = args.sectors(name, 'k');
         sectors.map(|sectors| u32::try_from(sectors / 2).unwrap_or(u32::MAX))
     };
     let (min_rate, max_rate) = (rate("minrecoveryrate"), rate("maxrecoveryrate"));

@@ -7,7 +7,7 @@ use clvm_volume::remove::{dependents, remove};
 use crate::activate::deactivate;
 use crate::inventory::Inventory;
 use crate::session::{CommandError, CommandResult, CommandSession};
-use crate::vg_commit::check_dm_extents_kept;
+use crate::vg_commit::check_not_active_in_dm;
 
 /// A planned removal of LVs.
 pub struct RemovalPlan {
@@ -21,24 +21,24 @@ pub struct RemovalPlan {
 
 /// `lvremove`
 pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
-    super::each(session, false, |session, name, lvs| {
+    super::for_each_vg(session, false, |session, name, lvs| {
         let (_locks, inventory) = session.lock_and_scan(&[name])?;
-        let group = session.group(&inventory, name)?;
-        let mut done = Ok(());
+        let group = session.find_vg(&inventory, name)?;
+        let mut result = Ok(());
         let mut confirmed = Vec::new();
         for lv in lvs {
             match confirm(session, &inventory, group, lv) {
                 Ok(()) => confirmed.push(lv.clone()),
-                Err(error) => done = Err(session.print_failure(error)),
+                Err(error) => result = Err(session.print_failure(error)),
             }
         }
         if confirmed.is_empty() {
-            return done;
+            return result;
         }
         let plan = plan_lv_removals(session, &inventory, group, &confirmed)?;
         // A volume that could not be removed was reported, and must also fail the command.
         if !confirmed.iter().all(|lv| plan.lvs_to_remove.contains(lv)) {
-            done = Err(CommandError::already_reported(5));
+            result = Err(CommandError::already_reported(5));
         }
         session.check_change(&inventory, Some(group), Some(&plan.next))?;
         deactivate(session, &inventory, group, &plan.active)?;
@@ -46,7 +46,7 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
         plan.lvs_to_remove
             .iter()
             .for_each(|lv| session.print_message(&format!("Logical volume \"{lv}\" successfully removed.")));
-        done
+        result
     })
 }
 
@@ -57,15 +57,15 @@ fn confirm(
     group: &VolumeGroup,
     name: &str,
 ) -> CommandResult {
-    let lv = crate::operands::lv(group, name)?;
+    let lv = crate::operands::find_lv(group, name)?;
     let is_forced = session.args.has("force");
     let path = format!("{}/{name}", group.name);
     let dependents = dependents(group, name);
     let is_pool = matches!(lv.segments.first().map(|segment| &segment.kind), Some(SegmentKind::ThinPool(_)));
     // A pool's volumes are removed with it, so check their users instead of the pool's.
-    let used = dependents.iter().filter_map(|name| group.lv(name)).chain((!is_pool).then_some(lv));
+    let to_check = dependents.iter().filter_map(|name| group.lv(name)).chain((!is_pool).then_some(lv));
     if let Some(active) =
-        used.filter_map(|lv| inventory.states.active(lv)).find(|active| !active.users.is_empty())
+        to_check.filter_map(|lv| inventory.states.active(lv)).find(|active| !active.users.is_empty())
     {
         return Err(CommandError::failed(format!(
             "Logical volume {}/{} in use: {}.",
@@ -119,18 +119,18 @@ pub fn plan_lv_removals(
             continue;
         }
         let all: Vec<String> = dependents(&plan.next, name).into_iter().chain([name.clone()]).collect();
-        let known = all.iter().filter_map(|name| group.lv(name));
-        known.clone().try_for_each(|lv| check_dm_extents_kept(inventory, group, lv))?;
+        let existing = all.iter().filter_map(|name| group.lv(name));
+        existing.clone().try_for_each(|lv| check_not_active_in_dm(inventory, group, lv))?;
         match remove(&plan.next, name) {
             Ok(next) => {
                 plan.active.extend(
-                    known.filter(|lv| inventory.states.active(lv).is_some()).map(|lv| lv.name.clone()),
+                    existing.filter(|lv| inventory.states.active(lv).is_some()).map(|lv| lv.name.clone()),
                 );
                 plan.next = next;
                 plan.lvs_to_remove.extend(all);
             }
-            Err(clvm_volume::VgChangeError::Locked(what, name)) => {
-                session.warn(&format!("Can't {what} locked logical volume {}/{name}.", group.name));
+            Err(clvm_volume::VgChangeError::Locked(action, name)) => {
+                session.warn(&format!("Can't {action} locked logical volume {}/{name}.", group.name));
             }
             Err(refusal) => drop(session.print_failure(refusal.into())),
         }

@@ -38,17 +38,17 @@ pub fn resize(session: &mut CommandSession<'_, '_>) -> CommandResult {
 
 fn run(session: &mut CommandSession<'_, '_>, direction: ResizeDirection) -> CommandResult {
     let operands = session.args.operands.clone();
-    let given = &session.args;
-    let is_sized = given.has_any(&["size", "extents", "poolmetadatasize", "usepolicies"]);
-    let Some(operand) = operands.first().filter(|_| is_sized || operands.len() > 1) else {
-        return Err(session.syntax());
+    let args = &session.args;
+    let has_size = args.has_any(&["size", "extents", "poolmetadatasize", "usepolicies"]);
+    let Some(operand) = operands.first().filter(|_| has_size || operands.len() > 1) else {
+        return Err(session.syntax_error());
     };
-    if given.has("size") && given.has("extents") {
-        return Err(session.usage("Please specify either size or extents (not both)."));
+    if args.has("size") && args.has("extents") {
+        return Err(session.usage_error("Please specify either size or extents (not both)."));
     }
     let (group, name) = super::parse_lv_operand(session, operand)?;
     let (_locks, inventory) = session.lock_and_scan(&[&group])?;
-    let group = session.group(&inventory, &group)?;
+    let group = session.find_vg(&inventory, &group)?;
     let missing =
         || CommandError::failed(format!("Logical volume {name} not found in volume group {}.", group.name));
     let lv = group.lv(&name).ok_or_else(missing)?;
@@ -62,7 +62,7 @@ fn run(session: &mut CommandSession<'_, '_>, direction: ResizeDirection) -> Comm
     // The volumes to resize: the named one, its pool metadata, or both.
     let mut targets = Vec::new();
     if session.args.has_any(&["size", "extents"]) || !session.args.has("poolmetadatasize") {
-        let Some(request) = requested_resize(session, &inventory, group, lv, sized(group, lv))? else {
+        let Some(request) = requested_resize(session, &inventory, group, lv, data_extents(group, lv))? else {
             return Ok(());
         };
         targets.push((name, request));
@@ -76,11 +76,11 @@ fn run(session: &mut CommandSession<'_, '_>, direction: ResizeDirection) -> Comm
     }
     let mut next = group.clone();
     for (name, request) in &targets {
-        next = plan(session, &inventory, &next, (name, request), direction, &pvs)?;
+        next = plan_resize(session, &inventory, &next, (name, request), direction, &pvs)?;
     }
-    let extents = |group: &VolumeGroup, name: &str| group.lv(name).map_or(0, |lv| sized(group, lv));
+    let extents = |group: &VolumeGroup, name: &str| group.lv(name).map_or(0, |lv| data_extents(group, lv));
     let sectors = u64::from(extents(&next, &lv.name)) * u64::from(group.extent_size);
-    let is_reduction = extents(&next, &lv.name) < sized(group, lv);
+    let is_reduction = extents(&next, &lv.name) < data_extents(group, lv);
     if is_reduction {
         session.check_change(&inventory, Some(group), Some(&next))?;
         check_reduction(session, &inventory, group, lv, sectors, policy)?;
@@ -98,7 +98,7 @@ fn run(session: &mut CommandSession<'_, '_>, direction: ResizeDirection) -> Comm
     }
     let name = targets.first().map_or(&lv.name, |(name, _)| name);
     if !is_reduction {
-        super::thin_messages::warn_overprovisioned(session, &next, name);
+        super::thin_notices::warn_overprovisioned(session, &next, name);
     }
     session.print_message(&format!("Logical volume {}/{name} successfully resized.", group.name));
     file_system.filter(|_| !is_reduction).map_or(Ok(()), |file_system| file_system.grow(sectors))
@@ -113,7 +113,7 @@ enum FsPolicy {
     Resize,
     /// The user has waived the check.
     Ignore,
-    /// The size of this volume is not the size of a file system.
+    /// The volume is of a type, such as a snapshot or a pool, whose size is unrelated to that of a file system.
     NotApplicable,
 }
 
@@ -136,31 +136,31 @@ impl FsPolicy {
     }
 }
 
-/// The volume whose segments grow: for a pool, its data volume.
-fn extended<'g>(group: &'g VolumeGroup, lv: &'g LogicalVolume) -> &'g LogicalVolume {
+/// Returns the LV whose segments a resize changes: the data LV of a pool, or otherwise `lv` itself.
+fn data_lv<'g>(group: &'g VolumeGroup, lv: &'g LogicalVolume) -> &'g LogicalVolume {
     match lv.segments.first().map(|segment| &segment.kind) {
         Some(SegmentKind::ThinPool(pool)) => group.lv(&pool.data).unwrap_or(lv),
         _ => lv,
     }
 }
 
-/// `--type` and `--mirrors` must describe the volume as it is, because new extents get the existing layout.
+/// Checks that `--type` and `--mirrors` match the volume, because new extents get the existing layout.
 fn check_layout(session: &CommandSession<'_, '_>, group: &VolumeGroup, lv: &LogicalVolume) -> CommandResult {
-    let (path, extended) = (format!("{}/{}", group.name, lv.name), extended(group, lv));
-    let has_type = |lv: &LogicalVolume, wanted: &str| {
+    let (path, data) = (format!("{}/{}", group.name, lv.name), data_lv(group, lv));
+    let has_type = |lv: &LogicalVolume, requested: &str| {
         lv.segments.last().is_some_and(|segment| {
-            [segment.type_name(), crate::inventory::type_name(segment)].contains(&wanted)
+            [segment.type_name(), crate::inventory::type_name(segment)].contains(&requested)
         })
     };
-    if let Some(wanted) =
-        session.args.value("type").filter(|wanted| !has_type(lv, wanted) && !has_type(extended, wanted))
+    if let Some(requested) =
+        session.args.value("type").filter(|requested| !has_type(lv, requested) && !has_type(data, requested))
     {
         return Err(CommandError::failed(format!(
-            "Cannot extend {path} with segment type {wanted}: the volume has a different type."
+            "Cannot extend {path} with segment type {requested}: the volume has a different type."
         )));
     }
-    let mirrors = clvm_volume::convert::images(group, &extended.name).len().saturating_sub(1);
-    if session.args.value("mirrors").is_some_and(|wanted| wanted != mirrors.to_string()) {
+    let mirrors = clvm_volume::convert::images(group, &data.name).len().saturating_sub(1);
+    if session.args.value("mirrors").is_some_and(|requested| requested != mirrors.to_string()) {
         return Err(CommandError::failed(format!(
             "Cannot vary number of mirrors in LV {path} while resizing it. Use lvconvert -m."
         )));
@@ -169,7 +169,7 @@ fn check_layout(session: &CommandSession<'_, '_>, group: &VolumeGroup, lv: &Logi
 }
 
 /// Plans the new size of one volume.
-fn plan(
+fn plan_resize(
     session: &mut CommandSession<'_, '_>,
     inventory: &Inventory,
     group: &VolumeGroup,
@@ -177,35 +177,37 @@ fn plan(
     direction: ResizeDirection,
     pvs: &[&str],
 ) -> CommandResult<VolumeGroup> {
-    let lv = crate::operands::lv(group, name)?;
-    let (extents, choice) = (sized(group, lv), session.choice(group, pvs)?);
+    let lv = crate::operands::find_lv(group, name)?;
+    let (extents, choice) = (data_extents(group, lv), session.pv_selection(group, pvs)?);
     let is_reduction = match (direction, request.sign) {
-        (ResizeDirection::Up, ValueSign::Less) | (ResizeDirection::Down, ValueSign::More) => {
-            return Err(session.usage(format!("{} argument has the wrong sign.", session.command.name)));
+        (ResizeDirection::Up, ValueSign::Minus) | (ResizeDirection::Down, ValueSign::Plus) => {
+            return Err(session.usage_error(format!("{} argument has the wrong sign.", session.command.name)));
         }
-        (ResizeDirection::Up, _) | (_, ValueSign::More) => false,
-        (ResizeDirection::Down, _) | (_, ValueSign::Less) => true,
-        (ResizeDirection::Any, ValueSign::To) => request.extents(session, (group, lv), &choice)? < extents,
+        (ResizeDirection::Up, _) | (_, ValueSign::Plus) => false,
+        (ResizeDirection::Down, _) | (_, ValueSign::Minus) => true,
+        (ResizeDirection::Any, ValueSign::Absolute) => {
+            request.extents(session, (group, lv), &choice)? < extents
+        }
     };
     if is_reduction {
         if !pvs.is_empty() {
             session.warn("WARNING: Ignoring PVs on command line when reducing.");
         }
         let requested = request.extents(session, (group, lv), &choice)?;
-        return less(inventory, group, lv, (request.sign, requested), extents);
+        return plan_reduction(inventory, group, lv, (request.sign, requested), extents);
     }
     // If both sizes are given, --stripes applies only to the pool's data.
-    let is_second = session.args.has("poolmetadatasize")
+    let keeps_own_layout = session.args.has("poolmetadatasize")
         && session.args.has_any(&["size", "extents"])
         && name.ends_with("_tmeta");
-    let stripes = stripes(session, extended(group, lv)).filter(|_| !is_second);
+    let stripes = stripe_options(session, data_lv(group, lv)).filter(|_| !keeps_own_layout);
     let request = ExtendLv {
         name,
         size: request.amount,
-        is_added: request.sign == ValueSign::More,
+        is_added: request.sign == ValueSign::Plus,
         stripes,
         choice,
-        allocation: session.policy(),
+        allocation: session.allocation_policy(),
     };
     session.plan(|context| match grow(group, &request, context) {
         Err(VgChangeError::LargestStore(_)) => Ok(group.clone()),
@@ -213,8 +215,9 @@ fn plan(
     })
 }
 
-/// `--stripes` and `--stripesize`. Without either, the last segment is continued.
-fn stripes(session: &CommandSession<'_, '_>, lv: &LogicalVolume) -> Option<(usize, u32)> {
+/// Returns the stripe count and size from `--stripes` and `--stripesize`. Without either option, returns `None`, and the new
+/// extents get the layout of the last segment.
+fn stripe_options(session: &CommandSession<'_, '_>, lv: &LogicalVolume) -> Option<(usize, u32)> {
     let size = session.args.sectors("stripesize", 'k').map(|sectors| u32::try_from(sectors).unwrap_or(0));
     let existing = size.and(lv.segments.last()).map(|segment| segment.areas().len());
     let count = session.args.number("stripes").map(|count| count as usize).or(existing)?;
@@ -247,8 +250,8 @@ fn check_reduction(
 }
 
 /// Returns the size of an LV in extents. For a pool, this is the size of its data.
-fn sized(group: &VolumeGroup, lv: &LogicalVolume) -> u32 {
-    extended(group, lv).extents()
+fn data_extents(group: &VolumeGroup, lv: &LogicalVolume) -> u32 {
+    data_lv(group, lv).extents()
 }
 
 /// Returns the pool's metadata LV, which `--poolmetadatasize` resizes.
@@ -263,7 +266,7 @@ fn pool_metadata<'g>(group: &'g VolumeGroup, lv: &LogicalVolume) -> CommandResul
 
 /// Rounds `amount / per_extent` so that the volume does not end up smaller than requested.
 fn round_to_extents(sign: ValueSign, amount: u64, per_extent: u64) -> u32 {
-    let count = if sign == ValueSign::Less { amount / per_extent } else { amount.div_ceil(per_extent) };
+    let count = if sign == ValueSign::Minus { amount / per_extent } else { amount.div_ceil(per_extent) };
     u32::try_from(count).unwrap_or(u32::MAX)
 }
 
@@ -283,8 +286,8 @@ impl RequestedSize {
         match self.amount {
             SizeSpec::Extents(extents) => Ok(extents),
             SizeSpec::Sectors(sectors) => Ok(round_to_extents(self.sign, sectors, group.extent_size.into())),
-            share => {
-                let all = session.plan(|context| share.new_extents(group, choice, context))?;
+            percentage => {
+                let all = session.plan(|context| percentage.new_extents(group, choice, context))?;
                 Ok(match lv.segments.first().map(|segment| &segment.kind) {
                     // A percentage covers all images together.
                     Some(SegmentKind::Raid(raid)) => (all / raid.legs.len().max(1) as u32).max(1),
@@ -303,12 +306,12 @@ fn requested_resize(
     lv: &LogicalVolume,
     extents: u32,
 ) -> CommandResult<Option<RequestedSize>> {
-    let given = &session.args;
-    if let Some(size) = given.value("size") {
+    let args = &session.args;
+    if let Some(size) = args.value("size") {
         let (sign, sectors) = options::size(size, 'm').map_err(|e| CommandError::failed(e.to_string()))?;
         return Ok(Some(RequestedSize { sign, amount: SizeSpec::Sectors(sectors) }));
     }
-    if let Some(text) = given.value("extents") {
+    if let Some(text) = args.value("extents") {
         let requested = options::extents(text).map_err(|_| CommandError::already_reported(3))?;
         let of_extents = |extents: u32| {
             SizeSpec::Extents(round_to_extents(
@@ -329,24 +332,24 @@ fn requested_resize(
         };
         return Ok(Some(RequestedSize { sign: requested.sign, amount }));
     }
-    if !given.has("usepolicies") {
+    if !args.has("usepolicies") {
         // With only PVs given, use all of their free space.
-        return Ok(Some(RequestedSize { sign: ValueSign::More, amount: SizeSpec::PercentPvs(100) }));
+        return Ok(Some(RequestedSize { sign: ValueSign::Plus, amount: SizeSpec::PercentPvs(100) }));
     }
     let is_pool = matches!(lv.segments.first().map(|segment| &segment.kind), Some(SegmentKind::ThinPool(_)));
     let kind = if is_pool { "thin_pool" } else { "snapshot" };
     let percent = |name: &str| -> CommandResult<u32> {
-        let set = session.conf.number(&format!("activation/{kind}_autoextend_{name}"))?;
-        Ok(u32::try_from(set).unwrap_or(0))
+        let value = session.conf.number(&format!("activation/{kind}_autoextend_{name}"))?;
+        Ok(u32::try_from(value).unwrap_or(0))
     };
     let policy = AutoextendPolicy { threshold: percent("threshold")?, percent: percent("percent")? };
-    let full = inventory.states.active(lv).and_then(|active| active.data).unwrap_or(0);
+    let used_percent = inventory.states.active(lv).and_then(|active| active.data).unwrap_or(0);
     Ok(policy
-        .size(extents, full)
-        .map(|size| RequestedSize { sign: ValueSign::To, amount: SizeSpec::Extents(size) }))
+        .size(extents, used_percent)
+        .map(|size| RequestedSize { sign: ValueSign::Absolute, amount: SizeSpec::Extents(size) }))
 }
 
-fn less(
+fn plan_reduction(
     inventory: &Inventory,
     group: &VolumeGroup,
     lv: &LogicalVolume,
@@ -355,13 +358,13 @@ fn less(
 ) -> CommandResult<VolumeGroup> {
     let path = format!("{}/{}", group.name, lv.name);
     let new = match sign {
-        ValueSign::To => requested,
+        ValueSign::Absolute => requested,
         _ if requested >= extents => {
             return Err(CommandError::failed(format!("Unable to reduce {path} below 1 extent.")));
         }
         _ => extents - requested,
     };
-    crate::vg_commit::check_dm_extents_kept(inventory, group, lv)?;
+    crate::vg_commit::check_not_active_in_dm(inventory, group, lv)?;
     let active = inventory.states.active(lv);
     let used = active.and_then(|active| active.used_bytes).map(|bytes| bytes.div_ceil(SECTOR_BYTES));
     Ok(shrink(group, &lv.name, new, used)?)

@@ -26,15 +26,17 @@ enum FileSystemKind {
 /// The file system on an active volume. If the block device was attached for the resize, dropping this detaches it.
 pub struct ResizableFs {
     kind: FileSystemKind,
-    /// The volume's device name in the daemon. `device` is the path of its kernel block device.
+    /// The volume's device name in the daemon.
     name: String,
+    /// The path of the volume's kernel block device.
     device: PathBuf,
-    /// The mount point.
-    mounted: Option<PathBuf>,
+    /// The mount point, if the file system is mounted.
+    mount_point: Option<PathBuf>,
     /// Skip the file system check before resizing.
     skips_fsck: bool,
+    /// Set if the volume was attached only for this resize: the root directory of the daemon that must detach it.
     temp_attachment_root: Option<base::Root>,
-    /// Kept until the file system's tools have finished.
+    /// Keeps the volume activated exclusively until the file system's tools have finished.
     exclusive: Option<ExclusiveActivation>,
 }
 
@@ -52,8 +54,14 @@ impl ExclusiveActivation {
         group: &VolumeGroup,
         lv: &LogicalVolume,
     ) -> CommandResult<Self> {
-        let request = |share| {
-            crate::activate::request(session, inventory, group, std::slice::from_ref(&lv.name), share)
+        let request = |cluster_activation| {
+            crate::activate::build_request(
+                session,
+                inventory,
+                group,
+                std::slice::from_ref(&lv.name),
+                cluster_activation,
+            )
         };
         inventory.states.daemon.request::<api::Activate>(&request(ClusterActivation::Exclusive)).map_err(
             |e| {
@@ -94,12 +102,12 @@ impl Drop for ResizableFs {
     }
 }
 
-fn failed(what: &str, reason: impl Display) -> CommandError {
-    CommandError::failed(format!("{what}: {reason}"))
+fn failed(subject: &str, reason: impl Display) -> CommandError {
+    CommandError::failed(format!("{subject}: {reason}"))
 }
 
 /// Runs a program whose output goes directly to the user. `success_codes` lists the exit codes that mean success.
-fn run(program: &str, arguments: &[&str], success_codes: &[i32]) -> CommandResult {
+fn run_program(program: &str, arguments: &[&str], success_codes: &[i32]) -> CommandResult {
     let status = Command::new(program).args(arguments).stdin(Stdio::null()).status();
     match status {
         Ok(status) if status.code().is_some_and(|code| success_codes.contains(&code)) => Ok(()),
@@ -109,7 +117,7 @@ fn run(program: &str, arguments: &[&str], success_codes: &[i32]) -> CommandResul
 }
 
 /// Detects the file system type with blkid(8).
-fn kind(device: &Path, path: &str) -> CommandResult<FileSystemKind> {
+fn detect_file_system(device: &Path, path: &str) -> CommandResult<FileSystemKind> {
     let found = Command::new("blkid").args(["-p", "-o", "value", "-s", "TYPE"]).arg(device).output();
     let found = found.map_err(|e| failed("blkid", e))?;
     match String::from_utf8_lossy(&found.stdout).trim() {
@@ -123,11 +131,19 @@ fn kind(device: &Path, path: &str) -> CommandResult<FileSystemKind> {
 }
 
 /// Finds a device's mount point in text in proc_pid_mounts(5) format.
-fn mounted(mounts: &str, device: &Path) -> Option<PathBuf> {
-    let line =
-        mounts.lines().find(|line| line.split(' ').next().is_some_and(|of| Path::new(of) == device))?;
-    let at = line.split(' ').nth(1)?;
-    Some(at.replace("\\040", " ").replace("\\011", "\t").replace("\\012", "\n").replace("\\134", "\\").into())
+fn find_mount_point(mounts: &str, device: &Path) -> Option<PathBuf> {
+    let line = mounts
+        .lines()
+        .find(|line| line.split(' ').next().is_some_and(|source| Path::new(source) == device))?;
+    let escaped = line.split(' ').nth(1)?;
+    Some(
+        escaped
+            .replace("\\040", " ")
+            .replace("\\011", "\t")
+            .replace("\\012", "\n")
+            .replace("\\134", "\\")
+            .into(),
+    )
 }
 
 impl ResizableFs {
@@ -148,8 +164,8 @@ impl ResizableFs {
             )));
         }
         let (t, name) = (&session.t, format!("/dev/{path}"));
-        let all = tool::request::<ListAttachments>(&t.root, &(), tool::SHORT_REQUEST_TIMEOUT)?;
-        let existing = all.into_iter().find(|attached| attached.name == name);
+        let attachments = tool::request::<ListAttachments>(&t.root, &(), tool::SHORT_REQUEST_TIMEOUT)?;
+        let existing = attachments.into_iter().find(|attached| attached.name == name);
         let is_temporary = existing.is_none();
         let attached = match existing {
             Some(attached) => attached,
@@ -161,10 +177,10 @@ impl ResizableFs {
         };
         let mounts =
             std::fs::read_to_string("/proc/self/mounts").map_err(|e| failed("/proc/self/mounts", e))?;
-        let mut found = ResizableFs {
+        let mut file_system = ResizableFs {
             kind: FileSystemKind::Ext,
             name,
-            mounted: mounted(&mounts, &attached.path),
+            mount_point: find_mount_point(&mounts, &attached.path),
             device: attached.path,
             skips_fsck: session.args.has("nofsck"),
             temp_attachment_root: is_temporary.then(|| t.root.clone()),
@@ -172,31 +188,31 @@ impl ResizableFs {
         };
         // e2fsck and an offline resize need exclusive use of the volume. An existing attachment counts as one user.
         let users = inventory.states.active(lv).map_or(&[][..], |active| &active.users[..]);
-        if found.mounted.is_none() && users.len() > usize::from(!is_temporary) {
+        if file_system.mount_point.is_none() && users.len() > usize::from(!is_temporary) {
             return Err(CommandError::failed(format!(
                 "Cannot resize the file system of {path}, which is in use: {}. Resize it where it is mounted.",
                 users.join(", ")
             )));
         }
-        found.kind = kind(&found.device, &path)?;
-        match (session.args.value("fsmode"), &found.mounted) {
-            (Some("offline"), Some(at)) => {
+        file_system.kind = detect_file_system(&file_system.device, &path)?;
+        match (session.args.value("fsmode"), &file_system.mount_point) {
+            (Some("offline"), Some(mount_point)) => {
                 return Err(CommandError::failed(format!(
                     "{path} is mounted at {}. Unmount it to resize it with --fsmode offline.",
-                    at.display()
+                    mount_point.display()
                 )));
             }
-            (Some(mode @ ("nochange" | "offline")), None) if found.kind == FileSystemKind::Xfs => {
+            (Some(mode @ ("nochange" | "offline")), None) if file_system.kind == FileSystemKind::Xfs => {
                 return Err(CommandError::failed(format!(
                     "XFS on {path} must be mounted to resize it, which --fsmode {mode} does not allow."
                 )));
             }
             _ => {}
         }
-        if found.mounted.is_none() && clvm_engine::is_clustered(group) {
-            found.exclusive = Some(ExclusiveActivation::acquire(session, inventory, group, lv)?);
+        if file_system.mount_point.is_none() && clvm_engine::is_clustered(group) {
+            file_system.exclusive = Some(ExclusiveActivation::acquire(session, inventory, group, lv)?);
         }
-        Ok(found)
+        Ok(file_system)
     }
 
     fn device(&self) -> &str {
@@ -204,12 +220,12 @@ impl ResizableFs {
     }
 
     /// Runs e2fsck, which an unmounted ext file system needs before a resize.
-    fn check(&self) -> CommandResult {
-        if self.skips_fsck || self.mounted.is_some() {
+    fn run_fsck(&self) -> CommandResult {
+        if self.skips_fsck || self.mount_point.is_some() {
             return Ok(());
         }
         // Exit code 1 means that errors were corrected.
-        run("e2fsck", &["-f", "-p", self.device()], &[0, 1])
+        run_program("e2fsck", &["-f", "-p", self.device()], &[0, 1])
     }
 
     /// Checks that the file system can shrink. Call this before changing anything.
@@ -217,14 +233,14 @@ impl ResizableFs {
     /// # Errors
     /// The file system is XFS, or is mounted.
     pub fn check_shrinkable(&self) -> CommandResult {
-        match (self.kind, &self.mounted) {
+        match (self.kind, &self.mount_point) {
             (FileSystemKind::Xfs, _) => {
                 Err(CommandError::failed(format!("Cannot reduce {}: XFS cannot be shrunk.", self.name)))
             }
-            (FileSystemKind::Ext, Some(at)) => {
-                let at = at.display();
+            (FileSystemKind::Ext, Some(mount_point)) => {
+                let mount_point = mount_point.display();
                 Err(CommandError::failed(format!(
-                    "Cannot reduce {} while it is mounted at {at}. Unmount it to shrink the ext file system.",
+                    "Cannot reduce {} while it is mounted at {mount_point}. Unmount it to shrink the ext file system.",
                     self.name
                 )))
             }
@@ -238,8 +254,8 @@ impl ResizableFs {
     /// Its contents do not fit.
     pub fn shrink(&self, sectors: u64) -> CommandResult {
         self.check_shrinkable()?;
-        self.check()?;
-        run("resize2fs", &[self.device(), &format!("{}K", sectors / 2)], &[0])
+        self.run_fsck()?;
+        run_program("resize2fs", &[self.device(), &format!("{}K", sectors / 2)], &[0])
     }
 
     /// Grows the file system to fill the volume, whose new size is `sectors`.
@@ -247,13 +263,15 @@ impl ResizableFs {
     /// # Errors
     /// The volume has grown, but its file system has not.
     pub fn grow(&self, sectors: u64) -> CommandResult {
-        self.wait_for(sectors)?;
-        match (self.kind, &self.mounted) {
+        self.wait_for_device_size(sectors)?;
+        match (self.kind, &self.mount_point) {
             (FileSystemKind::Ext, _) => {
-                self.check()?;
-                run("resize2fs", &[self.device()], &[0])
+                self.run_fsck()?;
+                run_program("resize2fs", &[self.device()], &[0])
             }
-            (FileSystemKind::Xfs, Some(at)) => run("xfs_growfs", &[at.to_str().unwrap_or_default()], &[0]),
+            (FileSystemKind::Xfs, Some(mount_point)) => {
+                run_program("xfs_growfs", &[mount_point.to_str().unwrap_or_default()], &[0])
+            }
             (FileSystemKind::Xfs, None) => self.grow_unmounted(),
         }
     }
@@ -262,27 +280,27 @@ impl ResizableFs {
     fn grow_unmounted(&self) -> CommandResult {
         let directory = std::env::temp_dir().join(format!("plinth-resize.{}", std::process::id()));
         std::fs::create_dir(&directory).map_err(|e| failed(&directory.display().to_string(), e))?;
-        let at = directory.to_str().unwrap_or_default();
-        let done = run("mount", &["-t", "xfs", self.device(), at], &[0]).and_then(|()| {
-            let grown = run("xfs_growfs", &[at], &[0]);
-            run("umount", &[at], &[0]).and(grown)
+        let mount_point = directory.to_str().unwrap_or_default();
+        let result = run_program("mount", &["-t", "xfs", self.device(), mount_point], &[0]).and_then(|()| {
+            let grown = run_program("xfs_growfs", &[mount_point], &[0]);
+            run_program("umount", &[mount_point], &[0]).and(grown)
         });
         // This fails, leaving the directory, if the file system is still mounted.
         let _ = std::fs::remove_dir(&directory);
-        done
+        result
     }
 
     /// Waits for the block device to reach the volume's new size, which takes a moment.
-    fn wait_for(&self, sectors: u64) -> CommandResult {
+    fn wait_for_device_size(&self, sectors: u64) -> CommandResult {
         let size =
             Path::new("/sys/class/block").join(self.device.file_name().unwrap_or_default()).join("size");
-        let until = Instant::now() + NEW_SIZE_TIMEOUT;
+        let deadline = Instant::now() + NEW_SIZE_TIMEOUT;
         loop {
             let text = std::fs::read_to_string(&size).map_err(|e| failed(&size.display().to_string(), e))?;
             if text.trim().parse::<u64>().is_ok_and(|now| now >= sectors) {
                 return Ok(());
             }
-            if Instant::now() >= until {
+            if Instant::now() >= deadline {
                 return Err(failed(self.device(), "timed out waiting for the kernel to see the new size"));
             }
             std::thread::sleep(SIZE_POLL_INTERVAL);
@@ -297,7 +315,7 @@ mod tests {
     #[test]
     fn mount_point_is_found_by_device() {
         let mounts = "/dev/loop1 /a ext4 rw 0 0\n/dev/loop10 /mnt/my\\040disk xfs rw 0 0\n";
-        let of = |device: &str| mounted(mounts, Path::new(device));
+        let of = |device: &str| find_mount_point(mounts, Path::new(device));
         assert_eq!(of("/dev/loop10"), Some("/mnt/my disk".into()));
         assert_eq!([of("/dev/loop1"), of("/dev/loop")], [Some("/a".into()), None]);
     }

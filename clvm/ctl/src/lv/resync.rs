@@ -20,7 +20,7 @@ pub fn run(
     name: &str,
 ) -> CommandResult {
     let path = format!("{}/{name}", group.name);
-    let lv = crate::operands::lv(group, name)?;
+    let lv = crate::operands::find_lv(group, name)?;
     let raid = match lv.segments.first().map(|segment| &segment.kind) {
         Some(SegmentKind::Raid(raid)) if raid.level == "raid1" => raid,
         _ => {
@@ -51,12 +51,12 @@ pub fn run(
     }
     let names = [name.to_owned()];
     deactivate(session, inventory, group, &names)?;
-    // An image whose log is zeroed is treated as new.
+    // Zero the logs of all images but the first. Such an image counts as new, and is fully resynced.
     let logs: Vec<String> = raid.legs.iter().skip(1).filter_map(|leg| leg.metadata.clone()).collect();
     let logs = if session.is_test() { &[] } else { &logs[..] };
-    let done = session.commit(inventory, Some(group), Some(&next)).and_then(|()| {
+    let result = session.commit(inventory, Some(group), Some(&next)).and_then(|()| {
         zero_stripe_starts(&inventory.scan, group, logs).map_err(|e| CommandError::failed(e.to_string()))
     });
     let reactivated = activate_as(session, inventory, group, &names, ClusterActivation::Exclusive);
-    done.and(reactivated)
+    result.and(reactivated)
 }

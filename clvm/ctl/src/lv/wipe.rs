@@ -12,8 +12,8 @@ use crate::session::{CommandError, CommandResult, CommandSession};
 /// The number of bytes to zero.
 const ZEROED_BYTES: usize = 4096;
 
-/// The device of an active volume, if a node daemon runs.
-pub fn device(inventory: &Inventory, group: &VolumeGroup, name: &str) -> Option<DaemonDevice> {
+/// Returns the device of an active volume, or `None` if no node daemon is running.
+pub fn active_device(inventory: &Inventory, group: &VolumeGroup, name: &str) -> Option<DaemonDevice> {
     let DaemonState::Running(root) = &inventory.states.daemon else { return None };
     let size_bytes = u64::from(group.lv(name)?.extents()) * u64::from(group.extent_size) * 512;
     let name = format!("/dev/{}/{name}", group.name);
@@ -28,7 +28,7 @@ pub struct WipeOptions {
     /// `--wipesignatures`
     pub signatures: bool,
     /// `--zero`
-    pub start: bool,
+    pub zero_start: bool,
 }
 
 /// Wipes a volume that has just been activated.
@@ -42,7 +42,8 @@ pub fn wipe(
     name: &str,
     options: WipeOptions,
 ) -> CommandResult {
-    let Some(device) = device(inventory, group, name).filter(|_| options != WipeOptions::default()) else {
+    let Some(device) = active_device(inventory, group, name).filter(|_| options != WipeOptions::default())
+    else {
         return Ok(());
     };
     let (path, size) = (device.name(), device.size_bytes());
@@ -64,7 +65,7 @@ pub fn wipe(
         }
         signatures::wipe(&device, &found).map_err(failed)?;
     }
-    if !options.start {
+    if !options.zero_start {
         return device.flush().map_err(failed);
     }
     let zeroes = vec![0; ZEROED_BYTES.min(usize::try_from(size).unwrap_or(ZEROED_BYTES))];

@@ -1,4 +1,4 @@
-//! Which kind of volume an `lvcreate` command line asks for.
+//! Determines the kind of volume that an `lvcreate` command line requests.
 
 use super::parse::ParsedArgs;
 
@@ -8,7 +8,7 @@ pub enum VolumeKind {
     /// Linear or striped.
     Linear,
     Raid1,
-    /// A snapshot with its own store.
+    /// A snapshot with its own COW store.
     Snapshot,
     /// A snapshot of a thin volume, in the same pool.
     ThinSnapshot,
@@ -24,14 +24,14 @@ pub enum VolumeKind {
 
 impl VolumeKind {
     /// `None` if `--type` names a type that is not supported.
-    pub fn of(given: &ParsedArgs) -> Option<VolumeKind> {
-        let has_size = given.has_any(&["size", "extents"]);
-        let segment_type = match given.value("type") {
+    pub fn of(args: &ParsedArgs) -> Option<VolumeKind> {
+        let has_size = args.has_any(&["size", "extents"]);
+        let segment_type = match args.value("type") {
             Some(name) => name,
-            None if given.has("snapshot") => "snapshot",
-            None if given.has("virtualsize") => "thin",
-            None if given.has_any(&["thin", "thinpool"]) => "thin-pool",
-            None if given.value("mirrors").is_some_and(|count| count != "0") => "raid1",
+            None if args.has("snapshot") => "snapshot",
+            None if args.has("virtualsize") => "thin",
+            None if args.has_any(&["thin", "thinpool"]) => "thin-pool",
+            None if args.value("mirrors").is_some_and(|count| count != "0") => "raid1",
             None => "linear",
         };
         Some(match segment_type {
@@ -40,7 +40,7 @@ impl VolumeKind {
             "snapshot" if has_size => VolumeKind::Snapshot,
             "snapshot" => VolumeKind::ThinSnapshot,
             "thin-pool" => VolumeKind::Pool,
-            "thin" if !given.has("virtualsize") => VolumeKind::ThinSnapshot,
+            "thin" if !args.has("virtualsize") => VolumeKind::ThinSnapshot,
             "thin" if has_size => VolumeKind::PoolAndThin,
             "thin" => VolumeKind::Thin,
             "zero" | "error" => VolumeKind::Virtual,

@@ -11,9 +11,9 @@ pub fn help(command: &LvmCommand) -> String {
         text.push_str(&format!("  {} {}\n", command.name, operands.replace('/', "|")));
     }
     let common: Vec<&str> = COMMON_OPTIONS.split_whitespace().collect();
-    let (common, own): (Vec<&Opt>, Vec<&Opt>) =
+    let (common, specific): (Vec<&Opt>, Vec<&Opt>) =
         command.all_options().partition(|opt| common.contains(&opt.key));
-    for (title, options) in [("", own), ("\n  Common options for lvm:\n", common)] {
+    for (title, options) in [("", specific), ("\n  Common options for lvm:\n", common)] {
         text.push_str(title);
         let (mut ignored, mut rejected) = (Vec::new(), Vec::new());
         for opt in options {
@@ -21,12 +21,12 @@ pub fn help(command: &LvmCommand) -> String {
                 OptionSupport::Read(_) if !modes::of(command.name).any(|mode| mode.lists(opt.key)) => {
                     rejected.push(opt);
                 }
-                // The table describes `--type` as the LV commands use it.
+                // The option table describes `--type` for the LV commands, but it has another meaning in lvmconfig.
                 OptionSupport::Read(_) if command.name == "lvmconfig" && opt.key == "type" => {
                     text.push_str(&format!("\t{:<44} Same as --typeconfig\n", option_usage(opt)));
                 }
-                OptionSupport::Read(about) | OptionSupport::Advisory(about) => {
-                    text.push_str(&format!("\t{:<44} {about}\n", option_usage(opt)));
+                OptionSupport::Read(description) | OptionSupport::Advisory(description) => {
+                    text.push_str(&format!("\t{:<44} {description}\n", option_usage(opt)));
                 }
                 OptionSupport::Ignored(_) => ignored.push(opt),
                 OptionSupport::Only(values, _) => {

@@ -25,8 +25,8 @@ const LV_METADATA_OPTIONS: [&str; 18] = [
 ];
 
 /// Whether the options of `lvchange` change the VG's metadata.
-pub fn changes_lv_metadata(given: &ParsedArgs) -> bool {
-    given.has_any(&LV_METADATA_OPTIONS)
+pub fn changes_lv_metadata(args: &ParsedArgs) -> bool {
+    args.has_any(&LV_METADATA_OPTIONS)
 }
 
 /// The options of `vgchange` that change the metadata.
@@ -52,6 +52,6 @@ pub const VG_METADATA_OPTIONS: [&str; 18] = [
 ];
 
 /// Whether the options of `vgchange` change the VG's metadata.
-pub fn changes_vg_metadata(given: &ParsedArgs) -> bool {
-    given.has_any(&VG_METADATA_OPTIONS)
+pub fn changes_vg_metadata(args: &ParsedArgs) -> bool {
+    args.has_any(&VG_METADATA_OPTIONS)
 }

@@ -21,7 +21,7 @@ pub struct ParsedArgs {
 
 #[cfg(test)]
 thread_local! {
-    /// The options that commands on this thread have read. Testing only for the presence of an option that takes a value does not count.
+    /// The options that commands on this thread have read. An option that takes a value counts only if its value was read.
     pub static READS: std::cell::RefCell<std::collections::BTreeSet<String>> = std::cell::RefCell::default();
 }
 
@@ -105,38 +105,38 @@ struct GetoptSpec {
 
 impl GetoptSpec {
     fn of(command: &LvmCommand) -> GetoptSpec {
-        let mut built = GetoptSpec { short: String::new(), long: Vec::new(), options: Vec::new() };
+        let mut spec = GetoptSpec { short: String::new(), long: Vec::new(), options: Vec::new() };
         for opt in command.all_options() {
             let number = OPTIONS.iter().position(|other| other.key == opt.key).unwrap_or(0) as u32;
             let code = char::from_u32(FIRST_LONG_OPTION_CODE + number).unwrap_or(' ');
-            built.long.push(match opt.argument_type {
+            spec.long.push(match opt.argument_type {
                 ArgumentType::NoArgument => LongOption::flag(opt.name(), code),
                 _ => LongOption::value(opt.name(), code),
             });
-            built.options.push((code, opt));
+            spec.options.push((code, opt));
             if let Some(letter) = opt.short_name {
-                built.short.push(letter);
-                built.short.push_str(if opt.argument_type == ArgumentType::NoArgument { "" } else { ":" });
-                built.options.push((letter, opt));
+                spec.short.push(letter);
+                spec.short.push_str(if opt.argument_type == ArgumentType::NoArgument { "" } else { ":" });
+                spec.options.push((letter, opt));
             }
         }
-        built.long.sort_by_key(|long| long.name);
-        built
+        spec.long.sort_by_key(|long| long.name);
+        spec
     }
 }
 
-/// Returns a command's grammar. It is built once and never freed, because the parser needs static references.
-fn built(command: &LvmCommand) -> &'static GetoptSpec {
+/// Returns a command's getopt specification. It is built once and never freed, because the parser needs static references.
+fn cached_spec(command: &LvmCommand) -> &'static GetoptSpec {
     static GRAMMARS: Mutex<BTreeMap<&str, &GetoptSpec>> = Mutex::new(BTreeMap::new());
     base::lock(&GRAMMARS).entry(command.name).or_insert_with(|| Box::leak(Box::new(GetoptSpec::of(command))))
 }
 
 /// Parses `args`, which start with the command's name. Prints the error and returns `None` if they are invalid.
 pub fn read(command: &LvmCommand, args: &[String], t: &mut Terminal<'_>) -> Option<ParsedArgs> {
-    let built = built(command);
-    let grammar = OptionSpec { short: &built.short, long: &built.long, exact_only: &[] };
+    let spec = cached_spec(command);
+    let grammar = OptionSpec { short: &spec.short, long: &spec.long, exact_only: &[] };
     let parsed = getopt::parse(&without_hyphens(args), &grammar);
-    let mut given = ParsedArgs { operands: parsed.operands, ..ParsedArgs::default() };
+    let mut parsed_args = ParsedArgs { operands: parsed.operands, ..ParsedArgs::default() };
     for item in parsed.items {
         match item {
             ParsedOption::Invalid(message) => {
@@ -144,25 +144,25 @@ pub fn read(command: &LvmCommand, args: &[String], t: &mut Terminal<'_>) -> Opti
                 return None;
             }
             ParsedOption::Option(code, value) => {
-                let Some((_, opt)) = built.options.iter().find(|(other, _)| *other == code) else { continue };
+                let Some((_, opt)) = spec.options.iter().find(|(other, _)| *other == code) else { continue };
                 let value = value.unwrap_or_default();
                 if let Err(reason) = check(opt.argument_type, &value) {
                     let reason: String = reason.iter().map(|line| format!("  {line}\n")).collect();
-                    let what = format!("  Invalid argument for --{}: {value}\n", opt.name());
-                    t.print_stderr(&format!("{reason}{what}  Error during parsing of command line.\n"));
+                    let message = format!("  Invalid argument for --{}: {value}\n", opt.name());
+                    t.print_stderr(&format!("{reason}{message}  Error during parsing of command line.\n"));
                     return None;
                 }
-                given.options.push((opt.key, value));
+                parsed_args.options.push((opt.key, value));
             }
         }
     }
-    Some(given)
+    Some(parsed_args)
 }
 
 /// Removes hyphens within long options: as in lvm2, `--use-policies` means `--usepolicies`.
 fn without_hyphens(args: &[String]) -> Vec<String> {
     let mut is_past_options = false;
-    let one = |arg: &String| {
+    let normalize = |arg: &String| {
         is_past_options |= arg == "--";
         let Some(long) = arg.strip_prefix("--").filter(|_| !is_past_options) else { return arg.clone() };
         let (name, value) = long.split_at(long.find('=').unwrap_or(long.len()));
@@ -171,7 +171,7 @@ fn without_hyphens(args: &[String]) -> Vec<String> {
         }
         format!("--{}{value}", name.replace('-', ""))
     };
-    args.iter().map(one).collect()
+    args.iter().map(normalize).collect()
 }
 
 #[cfg(test)]
@@ -184,22 +184,25 @@ mod tests {
 
     fn parse_capturing_stderr(line: &str) -> (Option<ParsedArgs>, String) {
         let args: Vec<String> = line.split(' ').map(str::to_owned).collect();
-        let mut given = None;
+        let mut parsed_args = None;
         let (_, _, err) = Terminal::capture(&Root::default(), "", |t| {
-            given = read(find(&args[0]).unwrap(), &args, t);
+            parsed_args = read(find(&args[0]).unwrap(), &args, t);
             0
         });
-        (given, err)
+        (parsed_args, err)
     }
 
     #[test]
     fn options_are_parsed_per_command() {
-        let (given, _) =
+        let (parsed_args, _) =
             parse_capturing_stderr("lvcreate -an -L4M -l 5 --add-tag a --addtag b -ndata vgx -- -x");
-        let given = given.unwrap();
-        assert_eq!((given.value("activate"), given.sectors("size", 'm')), (Some("n"), Some(8192)));
-        assert_eq!((given.values("addtag"), given.value("name")), (vec!["a", "b"], Some("data")));
-        assert_eq!(given.operands, ["vgx", "-x"]);
+        let parsed_args = parsed_args.unwrap();
+        assert_eq!(
+            (parsed_args.value("activate"), parsed_args.sectors("size", 'm')),
+            (Some("n"), Some(8192))
+        );
+        assert_eq!((parsed_args.values("addtag"), parsed_args.value("name")), (vec!["a", "b"], Some("data")));
+        assert_eq!(parsed_args.operands, ["vgx", "-x"]);
         assert!(parse_capturing_stderr("pvs -a").0.unwrap().has("all"));
     }
 
@@ -215,8 +218,8 @@ mod tests {
             ("lvcreate -L x vgx", "  Size requires number argument.\n  Invalid argument for --size: x\n"),
             ("vgcreate --addtag a%b vgx", "  Invalid argument for --addtag: a%b\n"),
         ] {
-            let (given, err) = parse_capturing_stderr(line);
-            assert!(given.is_none());
+            let (parsed_args, err) = parse_capturing_stderr(line);
+            assert!(parsed_args.is_none());
             assert_eq!(err, format!("{message}{end}"));
         }
     }

@@ -3,12 +3,13 @@
 use super::argument_type::ArgumentType::{self, *};
 use OptionSupport::*;
 
-/// How an option is handled. There is no default: every option needs a decision.
+/// How an option is handled. There is no default, so that no option is ignored by accident.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OptionSupport {
-    /// Implemented, with its help text. It is accepted only in the [modes](super::modes) that list it, and a test checks that they read it.
+    /// Implemented, with its help text. It is accepted only in the [modes](super::modes) that list it, and a test checks that
+    /// those modes read it.
     Read(&'static str),
-    /// Implemented, with its help text. It only affects prompts, output or waiting, so modes without any of these accept it too.
+    /// Implemented, with its help text. It affects only prompts, output or waiting, so every mode accepts it.
     Advisory(&'static str),
     /// Accepted and ignored, with the reason why that is safe.
     Ignored(&'static str),
@@ -25,7 +26,7 @@ const NO_INTEGRITY: &str = "integrity volumes need lvm2";
 /// An entry in the option table.
 #[derive(Clone, Copy, Debug)]
 pub struct Opt {
-    /// The long name. A trailing `-` marks the variant that other commands accept without an argument.
+    /// The long name. If two options share a name, a trailing `-` marks the second one, which takes no argument.
     pub key: &'static str,
     /// The short name.
     pub short_name: Option<char>,
@@ -43,12 +44,12 @@ impl Opt {
 }
 
 macro_rules! options {
-    ($($key:literal $letter:literal $takes:expr, $support:expr;)*) => {
+    ($($key:literal $letter:literal $argument_type:expr, $support:expr;)*) => {
         /// All options, sorted by name.
         pub const OPTIONS: &[Opt] = &[$(Opt {
             key: $key,
             short_name: if $letter == ' ' { None } else { Some($letter) },
-            argument_type: $takes,
+            argument_type: $argument_type,
             support: $support,
         }),*];
     };

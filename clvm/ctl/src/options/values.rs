@@ -10,11 +10,11 @@ const SIZE_SECTORS_MAX: f64 = (1_u64 << 55) as f64;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ValueSign {
     /// An absolute value.
-    To,
+    Absolute,
     /// `+`
-    More,
+    Plus,
     /// `-`
-    Less,
+    Minus,
 }
 
 /// The argument of `-l`.
@@ -29,9 +29,9 @@ pub struct ExtentsArg {
 }
 
 /// Validates an option's argument. The error holds the lines that explain why it is invalid.
-pub fn check(takes: ArgumentType, text: &str) -> Result<(), Vec<String>> {
+pub fn check(argument_type: ArgumentType, text: &str) -> Result<(), Vec<String>> {
     let require = |is_valid: bool| if is_valid { Ok(()) } else { Err(Vec::new()) };
-    match takes {
+    match argument_type {
         // Units are validated later.
         ArgumentType::NoArgument | ArgumentType::Text | ArgumentType::Units => Ok(()),
         ArgumentType::OneOf(choices) if choices.contains(&text) => Ok(()),
@@ -41,7 +41,7 @@ pub fn check(takes: ArgumentType, text: &str) -> Result<(), Vec<String>> {
         ArgumentType::Number => require(text.parse::<u32>().is_ok()),
         ArgumentType::SignedNumber => require(number(text).is_some()),
         ArgumentType::Size(unit) => match size(text, unit) {
-            Ok((ValueSign::Less, _)) => Err(vec!["Size may not be negative.".to_owned()]),
+            Ok((ValueSign::Minus, _)) => Err(vec!["Size may not be negative.".to_owned()]),
             Ok(_) => Ok(()),
             Err(reason) => Err(vec![reason.to_string()]),
         },
@@ -63,17 +63,17 @@ pub fn check(takes: ArgumentType, text: &str) -> Result<(), Vec<String>> {
     }
 }
 
-fn signed(text: &str) -> (ValueSign, &str) {
+fn split_sign(text: &str) -> (ValueSign, &str) {
     match text.strip_prefix(['+', '-']) {
-        Some(rest) if text.starts_with('+') => (ValueSign::More, rest),
-        Some(rest) => (ValueSign::Less, rest),
-        None => (ValueSign::To, text),
+        Some(rest) if text.starts_with('+') => (ValueSign::Plus, rest),
+        Some(rest) => (ValueSign::Minus, rest),
+        None => (ValueSign::Absolute, text),
     }
 }
 
 /// Parses a number with an optional sign.
 pub fn number(text: &str) -> Option<(ValueSign, u32)> {
-    let (sign, digits) = signed(text);
+    let (sign, digits) = split_sign(text);
     Some((sign, digits.parse().ok()?))
 }
 
@@ -95,7 +95,7 @@ pub enum SizeError {
 /// # Errors
 /// The size is invalid.
 pub fn size(text: &str, default_unit: char) -> Result<(ValueSign, u64), SizeError> {
-    let (sign, rest) = signed(text);
+    let (sign, rest) = split_sign(text);
     let end = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
     let Ok(number) = rest[..end].parse::<f64>() else {
         return Err(SizeError::NoNumber);
@@ -134,20 +134,20 @@ pub fn size(text: &str, default_unit: char) -> Result<(ValueSign, u64), SizeErro
 /// # Errors
 /// The argument is invalid. The error holds lvm2's message, if it has one.
 pub fn extents(text: &str) -> Result<ExtentsArg, Option<String>> {
-    let (sign, rest) = signed(text);
-    let (digits, of) = match rest.split_once('%') {
-        Some((digits, of)) => (digits, Some(of)),
+    let (sign, rest) = split_sign(text);
+    let (digits, base_name) = match rest.split_once('%') {
+        Some((digits, base_name)) => (digits, Some(base_name)),
         None => (rest, None),
     };
     let number = digits.parse().map_err(|_| None)?;
-    let percent_of = match of {
+    let percent_of = match base_name {
         None => None,
-        Some(of) => {
+        Some(base_name) => {
             let known = [("V", "VG"), ("L", "LV"), ("P", "PVS"), ("F", "FREE"), ("O", "ORIGIN")];
-            let wanted = of.to_ascii_uppercase();
+            let prefix = base_name.to_ascii_uppercase();
             let found = known.into_iter().map(|(_, name)| name);
-            let mut found = found.filter(|name| !wanted.is_empty() && name.starts_with(&wanted));
-            Some(found.next().ok_or_else(|| Some(format!("Specified %{of} is unknown.")))?)
+            let mut found = found.filter(|name| !prefix.is_empty() && name.starts_with(&prefix));
+            Some(found.next().ok_or_else(|| Some(format!("Specified %{base_name} is unknown.")))?)
         }
     };
     Ok(ExtentsArg { sign, number, percent_of })
@@ -172,10 +172,10 @@ mod tests {
             ("250k", 500),
             ("0", 0),
         ] {
-            assert_eq!(size(text, 'm'), Ok((ValueSign::To, sectors)), "{text}");
+            assert_eq!(size(text, 'm'), Ok((ValueSign::Absolute, sectors)), "{text}");
         }
-        assert_eq!(size("-4", 'k'), Ok((ValueSign::Less, 8)));
-        assert_eq!(size("+4", 'k'), Ok((ValueSign::More, 8)));
+        assert_eq!(size("-4", 'k'), Ok((ValueSign::Minus, 8)));
+        assert_eq!(size("+4", 'k'), Ok((ValueSign::Plus, 8)));
         for (text, reason) in [
             ("x", "Size requires"),
             ("4x", "Can't parse"),
@@ -189,9 +189,9 @@ mod tests {
     #[test]
     fn extent_counts_and_percentages_parse() {
         let read = |text| extents(text).map(|e| (e.sign, e.number, e.percent_of));
-        assert_eq!(read("12"), Ok((ValueSign::To, 12, None)));
-        assert_eq!(read("+100%FREE"), Ok((ValueSign::More, 100, Some("FREE"))));
-        assert_eq!(read("50%vg"), Ok((ValueSign::To, 50, Some("VG"))));
+        assert_eq!(read("12"), Ok((ValueSign::Absolute, 12, None)));
+        assert_eq!(read("+100%FREE"), Ok((ValueSign::Plus, 100, Some("FREE"))));
+        assert_eq!(read("50%vg"), Ok((ValueSign::Absolute, 50, Some("VG"))));
         assert_eq!(read("5%X"), Err(Some("Specified %X is unknown.".to_owned())));
         assert_eq!(read("x"), Err(None));
     }

@@ -9,39 +9,42 @@ use crate::session::{CommandError, CommandResult, CommandSession};
 
 /// `pvchange`
 pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
-    let given = &session.args;
-    let has_names = !given.operands.is_empty() || given.has_any(&["all", "select"]);
-    if !has_names || !given.has_any(&["allocatable", "uuid-", "addtag", "deltag", "metadataignore"]) {
-        return Err(session.syntax());
+    let args = &session.args;
+    let has_names = !args.operands.is_empty() || args.has_any(&["all", "select"]);
+    if !has_names || !args.has_any(&["allocatable", "uuid-", "addtag", "deltag", "metadataignore"]) {
+        return Err(session.syntax_error());
     }
     let (mut changed, mut unchanged) = (0, 0);
     let inventory = session.scan_inventory()?;
-    let views: Vec<VgView<'_>> = session.views(&inventory);
-    let crate::operands::ResolvedOperands { found, mut done } =
-        crate::operands::pvs(session, &inventory, &views, false);
+    let views: Vec<VgView<'_>> = session.visible_vgs(&inventory);
+    let crate::operands::ResolvedOperands { found, mut result } =
+        crate::operands::resolve_pvs(session, &inventory, &views, false);
     let found = crate::report::select_rows(session, crate::report::ReportKind::Pvs, found)?;
-    let named = |row: &crate::report::row::ReportRow<'_>| match row.pv() {
+    let identify = |row: &crate::report::row::ReportRow<'_>| match row.pv() {
         Some(pv) => (pv.device.clone(), row.group().map(|group| (group.name.clone(), pv.uuid))),
-        None => (row.device.map(|at| inventory.scan.devices[at].name().to_owned()).unwrap_or_default(), None),
+        None => (
+            row.device.map(|index| inventory.scan.devices[index].name().to_owned()).unwrap_or_default(),
+            None,
+        ),
     };
-    let pvs: Vec<_> = found.iter().map(named).collect();
+    let pvs: Vec<_> = found.iter().map(identify).collect();
     drop(found);
     drop(views);
     drop(inventory);
     for pv in pvs {
-        let changed_one = match pv {
+        let outcome = match pv {
             (pv, Some((group, uuid))) => {
                 session.selected = Some(SelectedObjects::Pv(group.clone(), uuid));
                 change_pv_in_vg(session, &pv, &group)
             }
             (pv, None) => change_orphan_pv(session, &pv),
         };
-        match changed_one {
+        match outcome {
             Ok(true) => changed += 1,
             Ok(false) => unchanged += 1,
             Err(error) => {
                 unchanged += 1;
-                done = Err(session.print_failure(error));
+                result = Err(session.print_failure(error));
             }
         }
     }
@@ -51,7 +54,7 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
         plural(changed),
         plural(unchanged)
     ));
-    done
+    result
 }
 
 /// Changes an orphan PV. Only `--metadataignore` applies to it.
@@ -66,8 +69,8 @@ fn change_orphan_pv(session: &mut CommandSession<'_, '_>, pv: &str) -> CommandRe
     };
     let _lock = session.lock_global()?;
     let inventory = session.scan_inventory()?;
-    check_ignored(session, &inventory, pv, is_ignored)?;
-    ignore(session, &inventory, pv, is_ignored)?;
+    check_metadata_ignore(session, &inventory, pv, is_ignored)?;
+    set_metadata_ignore(session, &inventory, pv, is_ignored)?;
     session.print_message(&format!("Physical volume \"{pv}\" changed"));
     Ok(true)
 }
@@ -75,13 +78,12 @@ fn change_orphan_pv(session: &mut CommandSession<'_, '_>, pv: &str) -> CommandRe
 /// Changes a PV in a VG. Returns whether anything changed.
 fn change_pv_in_vg(session: &mut CommandSession<'_, '_>, pv: &str, group: &str) -> CommandResult<bool> {
     let (_locks, inventory) = session.lock_and_scan(&[group])?;
-    let group = session.group(&inventory, group)?;
-    let given = session.args.clone();
-    let tags = |name: &str| {
-        given.values(name).into_iter().map(|tag| tag.trim_start_matches('@')).collect::<Vec<_>>()
-    };
+    let group = session.find_vg(&inventory, group)?;
+    let args = session.args.clone();
+    let tags =
+        |name: &str| args.values(name).into_iter().map(|tag| tag.trim_start_matches('@')).collect::<Vec<_>>();
     let mut next = tag_pv(group, pv, &tags("addtag"), &tags("deltag"))?;
-    if let Some(is_allocatable) = given.yes_no_value("allocatable") {
+    if let Some(is_allocatable) = args.yes_no_value("allocatable") {
         let was_allocatable =
             group.pvs.iter().any(|known| known.device == pv && known.flags.has(&Flags::ALLOCATABLE));
         if was_allocatable == is_allocatable {
@@ -92,32 +94,33 @@ fn change_pv_in_vg(session: &mut CommandSession<'_, '_>, pv: &str, group: &str) 
         }
         next = allow(&next, pv, is_allocatable)?;
     }
-    if given.has("uuid-") {
+    if args.has("uuid-") {
         return Err(CommandError::failed(
             "Changing the UUID of a PV is not supported. Use pvcreate --uuid to create a PV with a given UUID.",
         ));
     }
-    let is_ignored = given.yes_no_value("metadataignore");
+    let is_ignored = args.yes_no_value("metadataignore");
     if let Some(is_ignored) = is_ignored {
-        check_ignored(session, &inventory, pv, is_ignored)?;
+        check_metadata_ignore(session, &inventory, pv, is_ignored)?;
     }
     session.commit(&inventory, Some(group), Some(&next))?;
     if let Some(is_ignored) = is_ignored {
-        ignore(session, &inventory, pv, is_ignored)?;
+        set_metadata_ignore(session, &inventory, pv, is_ignored)?;
     }
     session.print_message(&format!("Physical volume \"{pv}\" changed"));
     Ok(true)
 }
 
 /// Checks that `--metadataignore` would change something, and would not disable the VG's last metadata areas.
-fn check_ignored(
+fn check_metadata_ignore(
     session: &mut CommandSession<'_, '_>,
     inventory: &Inventory,
     pv: &str,
     is_ignored: bool,
 ) -> CommandResult {
-    let found = inventory.scan.device(pv).and_then(|at| Some((at, inventory.scan.pvs[at].as_ref()?)));
-    let Some((at, found)) = found else { return Ok(()) };
+    let found =
+        inventory.scan.device(pv).and_then(|index| Some((index, inventory.scan.pvs[index].as_ref()?)));
+    let Some((index, found)) = found else { return Ok(()) };
     let group = inventory.scan.owner(found.label.uuid);
     let others =
         group.into_iter().flat_map(|group| clvm_metadata::assemble::targets(group, &inventory.scan.pvs));
@@ -127,7 +130,7 @@ fn check_ignored(
     } else if is_used != is_ignored {
         let state = if is_ignored { "ignored" } else { "in-use" };
         format!("Metadata areas on physical volume \"{pv}\" already marked as {state}.")
-    } else if is_ignored && group.is_some() && !others.into_iter().any(|target| target.device != at) {
+    } else if is_ignored && group.is_some() && !others.into_iter().any(|target| target.device != index) {
         format!(
             "Cannot disable all metadata areas in volume group {}.",
             group.map_or("", |group| &group.name)
@@ -140,14 +143,15 @@ fn check_ignored(
 }
 
 /// Sets or clears the ignore flag of a PV's metadata areas.
-fn ignore(
+fn set_metadata_ignore(
     session: &CommandSession<'_, '_>,
     inventory: &Inventory,
     pv: &str,
     is_ignored: bool,
 ) -> CommandResult {
-    let Some(at) = inventory.scan.device(pv).filter(|_| !session.is_test()) else { return Ok(()) };
+    let Some(index) = inventory.scan.device(pv).filter(|_| !session.is_test()) else { return Ok(()) };
     let fresh =
         clvm_store::scan_selected(inventory.scan.devices.clone(), clvm_store::scanner::DEVICE_SCAN_TIMEOUT);
-    clvm_store::commit::ignore(&fresh, at, is_ignored).map_err(|e| CommandError::failed(format!("{pv}: {e}")))
+    clvm_store::commit::ignore(&fresh, index, is_ignored)
+        .map_err(|e| CommandError::failed(format!("{pv}: {e}")))
 }

@@ -8,22 +8,22 @@ use crate::session::{CommandError, CommandResult, CommandSession};
 
 /// `pvck`
 pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
-    let mut done = Ok(());
+    let mut result = Ok(());
     for name in session.args.operands.clone() {
         if let Err(error) = check_pv(session, &name) {
-            done = Err(session.print_failure(error));
+            result = Err(session.print_failure(error));
         }
     }
-    done
+    result
 }
 
 fn check_pv(session: &mut CommandSession<'_, '_>, name: &str) -> CommandResult {
     let inventory = session.scan_inventory()?;
-    let at = inventory
+    let index = inventory
         .scan
         .device(name)
         .ok_or_else(|| CommandError::failed(format!("Cannot access device {name}.")))?;
-    let device: &dyn Device = &*inventory.scan.devices[at];
+    let device: &dyn Device = &*inventory.scan.devices[index];
     let found =
         clvm_store::scanner::scan(device).map_err(|e| CommandError::failed(format!("{name}: {e}")))?;
     let found = found.map_err(|e| CommandError::failed(format!("{name}: {e}.")))?;
@@ -33,67 +33,68 @@ fn check_pv(session: &mut CommandSession<'_, '_>, name: &str) -> CommandResult {
         ));
     }
     match session.args.value("dump") {
-        None => summary(session, name, &found),
-        Some("headers") => headers(session, device, &found),
-        Some("metadata") => metadata(session, &found),
-        Some("metadata_all" | "metadata_search") => history(session, device, &found),
-        Some(_) => {
-            Err(session
-                .usage("Invalid --dump value. Use headers, metadata, metadata_all or metadata_search."))
-        }
+        None => print_summary(session, name, &found),
+        Some("headers") => dump_headers(session, device, &found),
+        Some("metadata") => dump_metadata(session, &found),
+        Some("metadata_all" | "metadata_search") => dump_metadata_history(session, device, &found),
+        Some(_) => Err(session
+            .usage_error("Invalid --dump value. Use headers, metadata, metadata_all or metadata_search.")),
     }
 }
 
 /// Prints the label and the metadata areas, and reports any corruption.
-fn summary(session: &mut CommandSession<'_, '_>, name: &str, found: &FoundPv) -> CommandResult {
+fn print_summary(session: &mut CommandSession<'_, '_>, name: &str, found: &FoundPv) -> CommandResult {
     session.print_message(&format!("Found label on {name}, sector {}, type=LVM2 001", found.label.sector));
-    let mut done = Ok(());
+    let mut result = Ok(());
     for FoundArea { area, header, committed, .. } in &found.areas {
         session
             .print_message(&format!("Found text metadata area: offset={}, size={}", area.offset, area.bytes));
         let corruption = header.as_ref().err().or(committed.as_ref().and_then(|copy| copy.as_ref().err()));
         if let Some(corruption) = corruption {
-            done = Err(session.print_failure(CommandError::failed(format!(
+            result = Err(session.print_failure(CommandError::failed(format!(
                 "{name}: bad metadata area at offset {}: {corruption}.",
                 area.offset
             ))));
         }
     }
-    done
+    result
 }
 
-fn number(bytes: &[u8], at: usize, count: usize) -> u64 {
+/// Reads a little-endian integer of `count` bytes.
+fn read_le(bytes: &[u8], position: usize, count: usize) -> u64 {
     bytes
-        .get(at..at + count)
+        .get(position..position + count)
         .map_or(0, |field| field.iter().rev().fold(0, |sum, byte| sum << 8 | u64::from(*byte)))
 }
 
-fn areas(
+/// Appends the lines for a list of areas that starts at byte `position`, numbered from `first`. Returns the position and the
+/// number that follow the list.
+fn describe_areas(
     lines: &mut Vec<String>,
-    owner: &str,
-    at: usize,
+    header_name: &str,
+    position: usize,
     first: usize,
     areas: &[Area],
-    what: &str,
+    label: &str,
 ) -> (usize, usize) {
-    let (mut at, mut number) = (at, first);
+    let (mut position, mut number) = (position, first);
     let end = Area { offset: 0, bytes: 0 };
     for area in areas.iter().chain([&end]) {
-        let what = if area.offset == 0 {
+        let label = if area.offset == 0 {
             "location list end".to_owned()
         } else {
-            format!("location of {what} area")
+            format!("location of {label} area")
         };
-        lines.push(format!("{owner}.disk_locn[{number}] at {at} # {what}"));
-        lines.push(format!("{owner}.disk_locn[{number}].offset {}", area.offset));
-        lines.push(format!("{owner}.disk_locn[{number}].size {}", area.bytes));
-        (at, number) = (at + 16, number + 1);
+        lines.push(format!("{header_name}.disk_locn[{number}] at {position} # {label}"));
+        lines.push(format!("{header_name}.disk_locn[{number}].offset {}", area.offset));
+        lines.push(format!("{header_name}.disk_locn[{number}].size {}", area.bytes));
+        (position, number) = (position + 16, number + 1);
     }
-    (at, number)
+    (position, number)
 }
 
 /// Implements `--dump headers`.
-fn headers(session: &mut CommandSession<'_, '_>, device: &dyn Device, found: &FoundPv) -> CommandResult {
+fn dump_headers(session: &mut CommandSession<'_, '_>, device: &dyn Device, found: &FoundPv) -> CommandResult {
     let failed = |e: std::io::Error| CommandError::failed(format!("{}: {e}", device.name()));
     let Label { sector, uuid, device_bytes, data, metadata, extension } = &found.label;
     let start = (*sector).min(LABEL_SECTORS_MAX) * 512;
@@ -105,43 +106,50 @@ fn headers(session: &mut CommandSession<'_, '_>, device: &dyn Device, found: &Fo
         format!("label_header at {start}"),
         "label_header.id LABELONE".to_owned(),
         format!("label_header.sector {sector}"),
-        format!("label_header.crc 0x{:08x}", number(&bytes, 16, 4)),
-        format!("label_header.offset {}", number(&bytes, 20, 4)),
+        format!("label_header.crc 0x{:08x}", read_le(&bytes, 16, 4)),
+        format!("label_header.offset {}", read_le(&bytes, 20, 4)),
         "label_header.type LVM2 001".to_owned(),
         format!("pv_header at {header}"),
         format!("pv_header.pv_uuid {uuid}"),
         format!("pv_header.device_size {device_bytes}"),
     ];
-    let (at, next) = areas(&mut lines, "pv_header", header + 40, 0, data, "data");
-    let (at, _) = areas(&mut lines, "pv_header", at, next, metadata, "metadata");
+    let (position, next) = describe_areas(&mut lines, "pv_header", header + 40, 0, data, "data");
+    let (position, _) = describe_areas(&mut lines, "pv_header", position, next, metadata, "metadata");
     if let Some(extension) = extension {
-        lines.push(format!("pv_header_extension at {at}"));
+        lines.push(format!("pv_header_extension at {position}"));
         lines.push(format!("pv_header_extension.version {}", extension.version));
         lines.push(format!("pv_header_extension.flags {}", extension.flags));
-        areas(&mut lines, "pv_header_extension", at + 8, 0, &extension.bootloader, "bootloader");
+        describe_areas(
+            &mut lines,
+            "pv_header_extension",
+            position + 8,
+            0,
+            &extension.bootloader,
+            "bootloader",
+        );
     }
-    let mut done = Ok(());
+    let mut result = Ok(());
     for (count, found) in found.areas.iter().enumerate() {
-        let (owner, offset) = (format!("mda_header_{}", count + 1), found.area.offset);
+        let (header_name, offset) = (format!("mda_header_{}", count + 1), found.area.offset);
         device.read(offset, &mut bytes).map_err(failed)?;
         let magic: String = bytes[4..20].iter().map(|byte| format!("{byte:02x}")).collect();
-        lines.push(format!("{owner} at {offset} # metadata area"));
-        lines.push(format!("{owner}.checksum 0x{:x}", number(&bytes, 0, 4)));
-        lines.push(format!("{owner}.magic 0x{magic}"));
-        lines.push(format!("{owner}.version {}", number(&bytes, 20, 4)));
-        lines.push(format!("{owner}.start {}", number(&bytes, 24, 8)));
-        lines.push(format!("{owner}.size {}", number(&bytes, 32, 8)));
-        for (slot, what) in ["commit", "precommit"].into_iter().enumerate() {
-            let (at, owner) = (40 + 24 * slot, format!("{owner}.raw_locn[{slot}]"));
-            lines.push(format!("{owner} at {} # {what}", offset + at as u64));
-            lines.push(format!("{owner}.offset {}", number(&bytes, at, 8)));
-            lines.push(format!("{owner}.size {}", number(&bytes, at + 8, 8)));
-            lines.push(format!("{owner}.checksum 0x{:x}", number(&bytes, at + 16, 4)));
-            lines.push(format!("{owner}.flags 0x{:x}", number(&bytes, at + 20, 4)));
+        lines.push(format!("{header_name} at {offset} # metadata area"));
+        lines.push(format!("{header_name}.checksum 0x{:x}", read_le(&bytes, 0, 4)));
+        lines.push(format!("{header_name}.magic 0x{magic}"));
+        lines.push(format!("{header_name}.version {}", read_le(&bytes, 20, 4)));
+        lines.push(format!("{header_name}.start {}", read_le(&bytes, 24, 8)));
+        lines.push(format!("{header_name}.size {}", read_le(&bytes, 32, 8)));
+        for (slot, slot_name) in ["commit", "precommit"].into_iter().enumerate() {
+            let (position, header_name) = (40 + 24 * slot, format!("{header_name}.raw_locn[{slot}]"));
+            lines.push(format!("{header_name} at {} # {slot_name}", offset + position as u64));
+            lines.push(format!("{header_name}.offset {}", read_le(&bytes, position, 8)));
+            lines.push(format!("{header_name}.size {}", read_le(&bytes, position + 8, 8)));
+            lines.push(format!("{header_name}.checksum 0x{:x}", read_le(&bytes, position + 16, 4)));
+            lines.push(format!("{header_name}.flags 0x{:x}", read_le(&bytes, position + 20, 4)));
         }
         match (&found.header, &found.committed) {
             (Err(corruption), _) | (_, Some(Err(corruption))) => {
-                done = Err(session.print_failure(CommandError::failed(format!(
+                result = Err(session.print_failure(CommandError::failed(format!(
                     "CHECK: bad metadata area at offset {offset}: {corruption}"
                 ))));
             }
@@ -152,7 +160,7 @@ fn headers(session: &mut CommandSession<'_, '_>, device: &dyn Device, found: &Fo
         }
     }
     session.print_message(&lines.join("\n"));
-    done
+    result
 }
 
 /// Formats the location of a metadata text and the VG that it describes.
@@ -161,12 +169,12 @@ fn describe_text_copy(found: &FoundArea, copy: &clvm_metadata::scan::TextCopy) -
         Ok((group, _)) => (group.name, group.seqno),
         Err(e) => (format!("none: {e}"), 0),
     };
-    let (at, sum) = (found.area.offset + copy.location.offset, copy.location.checksum);
-    format!("metadata text at {at} crc 0x{sum:x} # vgname {name} seqno {seqno}")
+    let (position, sum) = (found.area.offset + copy.location.offset, copy.location.checksum);
+    format!("metadata text at {position} crc 0x{sum:x} # vgname {name} seqno {seqno}")
 }
 
 /// Implements `--dump metadata`.
-fn metadata(session: &mut CommandSession<'_, '_>, found: &FoundPv) -> CommandResult {
+fn dump_metadata(session: &mut CommandSession<'_, '_>, found: &FoundPv) -> CommandResult {
     let Some(found) = found.areas.iter().find(|area| area.protected_text().is_some()) else { return Ok(()) };
     if let Some(copy) = found.protected_text() {
         session.print_message(&describe_text_copy(found, copy));
@@ -185,7 +193,11 @@ fn metadata(session: &mut CommandSession<'_, '_>, found: &FoundPv) -> CommandRes
 }
 
 /// Lists all metadata texts in the ring buffer, including superseded ones that could be restored.
-fn history(session: &mut CommandSession<'_, '_>, device: &dyn Device, found: &FoundPv) -> CommandResult {
+fn dump_metadata_history(
+    session: &mut CommandSession<'_, '_>,
+    device: &dyn Device,
+    found: &FoundPv,
+) -> CommandResult {
     for found in &found.areas {
         let Area { offset, bytes: size } = found.area;
         if session.args.value("dump") == Some("metadata_search") {
@@ -195,8 +207,8 @@ fn history(session: &mut CommandSession<'_, '_>, device: &dyn Device, found: &Fo
         device
             .read(offset, &mut ring)
             .map_err(|e| CommandError::failed(format!("{}: {e}", device.name())))?;
-        for at in (512..ring.len()).step_by(512) {
-            let rest = &ring[at..];
+        for position in (512..ring.len()).step_by(512) {
+            let rest = &ring[position..];
             let is_name = rest.first().is_some_and(u8::is_ascii_alphanumeric);
             let is_start = is_name && rest.iter().take(130).position(|byte| *byte == b'{').is_some();
             let Some(end) = rest.iter().position(|byte| *byte == 0).filter(|_| is_start) else { continue };
@@ -205,7 +217,7 @@ fn history(session: &mut CommandSession<'_, '_>, device: &dyn Device, found: &Fo
             let sum = clvm_metadata::checksum(&rest[..=end]);
             session.print_message(&format!(
                 "metadata at {} length {} crc {sum:08x} vg {} seqno {} id {}",
-                offset + at as u64,
+                offset + position as u64,
                 end + 1,
                 group.name,
                 group.seqno,

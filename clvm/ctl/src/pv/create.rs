@@ -14,12 +14,12 @@ use crate::units::Units;
 
 /// The options for creating PVs.
 pub struct PvCreateOptions {
-    plan: PvLayout,
+    layout: PvLayout,
     /// `--setphysicalvolumesize`, in bytes.
     bytes: Option<u64>,
     /// The UUID to use instead of a random one.
     uuid: Option<Uuid>,
-    /// The bytes that the PV's extents occupy according to `--restorefile`.
+    /// The byte range that the PV's extents occupy according to `--restorefile`.
     restored_extents: Option<Range<u64>>,
 }
 
@@ -29,53 +29,56 @@ impl PvCreateOptions {
     /// # Errors
     /// The options are inconsistent.
     pub fn of(session: &CommandSession<'_, '_>) -> CommandResult<PvCreateOptions> {
-        let given = &session.args;
-        let bytes = |name: &str, default: char| given.sectors(name, default).map(|sectors| sectors * 512);
+        let args = &session.args;
+        let bytes = |name: &str, default: char| args.sectors(name, default).map(|sectors| sectors * 512);
         let default = PvLayout::default();
-        let copies = given.value("pvmetadatacopies").or(given.value("metadatacopies"));
+        let copies = args.value("pvmetadatacopies").or(args.value("metadatacopies"));
         let copies = copies.map_or_else(|| session.conf.text("metadata/pvmetadatacopies"), str::to_owned);
-        let mut plan = PvLayout {
+        let mut layout = PvLayout {
             metadata_bytes: bytes("metadatasize", 'm').unwrap_or(default.metadata_bytes),
             copies: copies
                 .parse()
-                .map_err(|_| session.usage(format!("Invalid number of metadata copies: {copies}")))?,
+                .map_err(|_| session.usage_error(format!("Invalid number of metadata copies: {copies}")))?,
             alignment: bytes("dataalignment", 'k').filter(|bytes| *bytes > 0).unwrap_or(default.alignment),
             alignment_offset: bytes("dataalignmentoffset", 'k').unwrap_or(0),
             bootloader_bytes: bytes("bootloaderareasize", 'm').unwrap_or(0),
         };
-        plan.metadata_bytes = plan.metadata_bytes.max(clvm_metadata::label::METADATA_BYTES_MIN);
-        let uuid = match given.value("uuid") {
+        layout.metadata_bytes = layout.metadata_bytes.max(clvm_metadata::label::METADATA_BYTES_MIN);
+        let uuid = match args.value("uuid") {
             None => None,
-            Some(_) if !given.has_any(&["restorefile", "norestorefile"]) => {
-                return Err(session.usage("--restorefile is required with --uuid"));
+            Some(_) if !args.has_any(&["restorefile", "norestorefile"]) => {
+                return Err(session.usage_error("--restorefile is required with --uuid"));
             }
-            Some(text) => Some(text.parse().map_err(|e| session.usage(format!("Invalid UUID {text}: {e}")))?),
+            Some(text) => {
+                Some(text.parse().map_err(|e| session.usage_error(format!("Invalid UUID {text}: {e}")))?)
+            }
         };
         let mut restored_extents = None;
-        if let Some((file, uuid)) = given.value("restorefile").zip(uuid) {
+        if let Some((file, uuid)) = args.value("restorefile").zip(uuid) {
             let (group, _) = backup::read(file.as_ref())
                 .map_err(|e| CommandError::failed(format!("Unable to read volume group from {file}: {e}")))?;
-            let known = group.pvs.iter().find(|pv| pv.uuid == uuid);
-            let known = known.ok_or_else(|| {
+            let backed_up = group.pvs.iter().find(|pv| pv.uuid == uuid);
+            let backed_up = backed_up.ok_or_else(|| {
                 CommandError::failed(format!("Can't find uuid {uuid} in backup file {file}"))
             })?;
             // Keep the extents at their original offset.
-            let metadata_bytes = known.pe_start.checked_mul(512).and_then(|bytes| bytes.checked_sub(4096));
+            let metadata_bytes =
+                backed_up.pe_start.checked_mul(512).and_then(|bytes| bytes.checked_sub(4096));
             let metadata_bytes = metadata_bytes.ok_or_else(|| {
                 CommandError::failed(format!(
                     "Invalid pe_start {} in {file}: expected at least 8 sectors",
-                    known.pe_start
+                    backed_up.pe_start
                 ))
             })?;
-            let metadata_bytes = metadata_bytes.saturating_sub(plan.bootloader_bytes);
-            // Without a metadata area, only the offset keeps the extents in place.
-            let alignment_offset = if plan.copies == 0 { metadata_bytes } else { 0 };
-            plan = PvLayout { alignment: 512, alignment_offset, metadata_bytes, ..plan };
-            let start = known.pe_start * 512;
-            let length = (u64::from(known.pe_count) * u64::from(group.extent_size)).saturating_mul(512);
+            let metadata_bytes = metadata_bytes.saturating_sub(layout.bootloader_bytes);
+            // Without a metadata area, the alignment offset must position the first extent.
+            let alignment_offset = if layout.copies == 0 { metadata_bytes } else { 0 };
+            layout = PvLayout { alignment: 512, alignment_offset, metadata_bytes, ..layout };
+            let start = backed_up.pe_start * 512;
+            let length = (u64::from(backed_up.pe_count) * u64::from(group.extent_size)).saturating_mul(512);
             restored_extents = Some(start..start.saturating_add(length));
         }
-        Ok(PvCreateOptions { plan, bytes: bytes("setphysicalvolumesize", 'm'), uuid, restored_extents })
+        Ok(PvCreateOptions { layout, bytes: bytes("setphysicalvolumesize", 'm'), uuid, restored_extents })
     }
 }
 
@@ -84,47 +87,49 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let options = PvCreateOptions::of(session)?;
     let _lock = session.lock_global()?;
     let inventory = session.scan_inventory()?;
-    let (mut done, mut names) = (Ok(()), Vec::new());
+    let (mut result, mut names) = (Ok(()), Vec::new());
     for name in session.args.operands.clone() {
-        match check(session, &inventory, &name, &options) {
+        match check_device(session, &inventory, &name, &options) {
             Ok(()) if names.contains(&name) => {}
             Ok(()) => names.push(name),
-            Err(error) => done = Err(session.print_failure(error)),
+            Err(error) => result = Err(session.print_failure(error)),
         }
     }
     // As in lvm2, create either all PVs or none.
-    done?;
+    result?;
     let planned = plan(session, &inventory, &names, &options)?;
     write(session, &inventory, &planned)
 }
 
-fn check(
+fn check_device(
     session: &mut CommandSession<'_, '_>,
     inventory: &Inventory,
     name: &str,
     options: &PvCreateOptions,
 ) -> CommandResult {
-    let looked = &inventory.scan;
-    let at = looked.device(name).ok_or_else(|| CommandError::failed(inventory.no_device(name)))?;
+    let scan = &inventory.scan;
+    let device_index =
+        scan.device(name).ok_or_else(|| CommandError::failed(inventory.missing_device_message(name)))?;
     let refused = |message: Option<String>| {
-        let last = format!("{name}: physical volume not initialized.");
-        Err(CommandError { code: 5, lines: message.into_iter().chain([last]).collect() })
+        let summary = format!("{name}: physical volume not initialized.");
+        Err(CommandError { code: 5, lines: message.into_iter().chain([summary]).collect() })
     };
-    if let Some(other) = options.uuid.and_then(|uuid| looked.device_index(uuid)).filter(|other| *other != at)
+    if let Some(other) =
+        options.uuid.and_then(|uuid| scan.device_index(uuid)).filter(|other| *other != device_index)
     {
         let uuid = options.uuid.unwrap_or(Uuid::NONE);
         return Err(CommandError::failed(format!(
             "UUID {uuid} already in use on \"{}\".",
-            looked.devices[other].name()
+            scan.devices[other].name()
         )));
     }
-    if let Some(owner) = owner_name(inventory, at) {
+    if let Some(owner) = owner_name(inventory, device_index) {
         if session.args.count("force") < 2 {
             return refused(Some(format!(
                 "Can't initialize physical volume \"{name}\" of volume group \"{owner}\" without -ff"
             )));
         }
-        check_inactive(inventory, at)?;
+        check_inactive(inventory, device_index)?;
         let prompt =
             format!("Really INITIALIZE physical volume \"{name}\" of volume group \"{owner}\" [y/n]? ");
         if !session.confirm(&prompt) {
@@ -134,10 +139,11 @@ fn check(
             "WARNING: Forcing physical volume creation on {name} of volume group \"{owner}\""
         ));
     }
-    let real = looked.devices[at].size_bytes();
-    if let Some(bytes) = options.bytes.filter(|bytes| *bytes != real) {
+    let device_bytes = scan.devices[device_index].size_bytes();
+    if let Some(bytes) = options.bytes.filter(|bytes| *bytes != device_bytes) {
         let long = |bytes: u64| Units::default_units().long(bytes / 512);
-        let sizes = format!("device size {} does not match requested size {}", long(real), long(bytes));
+        let sizes =
+            format!("device size {} does not match requested size {}", long(device_bytes), long(bytes));
         if !session.confirm(&format!("WARNING: {name}: {sizes}. Proceed? [y/n]: ")) {
             return refused(None);
         }
@@ -151,17 +157,20 @@ pub const UNKNOWN_GROUP: &str = "[unknown]";
 
 /// Returns the name of the VG that owns the PV on a device. A label may be marked as in use even if no metadata of its VG is
 /// visible.
-pub fn owner_name(inventory: &Inventory, at: usize) -> Option<String> {
-    let label = inventory.scan.label(at)?;
+pub fn owner_name(inventory: &Inventory, device_index: usize) -> Option<String> {
+    let label = inventory.scan.label(device_index)?;
     let owner = inventory.scan.owner(label.uuid).map(|group| group.name.clone());
     owner.or_else(|| (label.is_used() == Some(true)).then(|| UNKNOWN_GROUP.to_owned()))
 }
 
-/// Refuses a PV that holds active volumes, even with `-ff`. An ignored duplicate holds none.
-fn check_inactive(inventory: &Inventory, at: usize) -> CommandResult {
-    let Some(pv) = inventory.scan.pvs[at].as_ref().map(|found| found.label.uuid) else { return Ok(()) };
+/// Refuses a PV that holds active volumes, even with `-ff`. A duplicate that the scan ignored is accepted, because no volume uses
+/// it.
+fn check_inactive(inventory: &Inventory, device_index: usize) -> CommandResult {
+    let Some(pv) = inventory.scan.pvs[device_index].as_ref().map(|found| found.label.uuid) else {
+        return Ok(());
+    };
     let Some(group) = inventory.scan.owner(pv) else { return Ok(()) };
-    let name = inventory.scan.devices[at].name();
+    let name = inventory.scan.devices[device_index].name();
     if let DaemonState::Unresponsive(reason) = &inventory.states.daemon {
         return Err(CommandError::failed(format!("Cannot use {name}: its volumes may be in use: {reason}")));
     }
@@ -181,18 +190,18 @@ fn check_inactive(inventory: &Inventory, at: usize) -> CommandResult {
 }
 
 /// Refuses a device whose label has changed since the scan: a host that does not take the global lock may have written it.
-fn check_unchanged(inventory: &Inventory, at: usize) -> CommandResult {
-    let (device, scanned) = (&inventory.scan.devices[at], inventory.scan.label(at));
+fn check_unchanged(inventory: &Inventory, device_index: usize) -> CommandResult {
+    let (device, scanned) = (&inventory.scan.devices[device_index], inventory.scan.label(device_index));
     let name = device.name();
-    let now = scanner::scan(&**device).map_err(|e| CommandError::failed(format!("{name}: {e}")))?.ok();
+    let current = scanner::scan(&**device).map_err(|e| CommandError::failed(format!("{name}: {e}")))?.ok();
     // The scan ignores the label on a RAID array member.
     let is_member = |label: &Label| {
         let checks = signatures::ArrayChecks { md_start: true, md_end: true, firmware: true };
         scanned.is_none()
             && signatures::array_member(&**device, label, checks).is_ok_and(|name| name.is_some())
     };
-    let now = now.as_ref().map(|found| &found.label);
-    if now == scanned || now.is_some_and(is_member) {
+    let current = current.as_ref().map(|found| &found.label);
+    if current == scanned || current.is_some_and(is_member) {
         return Ok(());
     }
     Err(CommandError::failed(format!(
@@ -201,7 +210,7 @@ fn check_unchanged(inventory: &Inventory, at: usize) -> CommandResult {
 }
 
 /// Checks that the device is not in use, for example by a mounted file system.
-fn check_free(name: &str) -> CommandResult {
+fn check_not_in_use(name: &str) -> CommandResult {
     match clvm_store::is_used(name.as_ref()) {
         Ok(true) => {
             let message = format!("Can't open {name} exclusively.  Mounted filesystem?");
@@ -218,7 +227,7 @@ fn check_free(name: &str) -> CommandResult {
 /// A PV that is about to be created.
 pub struct PlannedPv {
     /// The index of its device.
-    pub at: usize,
+    pub device_index: usize,
     /// Its label.
     pub label: Label,
     wipe: Vec<Signature>,
@@ -234,12 +243,14 @@ pub fn plan(
     names: &[String],
     options: &PvCreateOptions,
 ) -> CommandResult<Vec<PlannedPv>> {
-    names.iter().try_for_each(|name| check_free(name))?;
+    names.iter().try_for_each(|name| check_not_in_use(name))?;
     let mut planned = Vec::new();
     for name in names {
-        let at =
-            inventory.scan.device(name).ok_or_else(|| CommandError::failed(inventory.no_device(name)))?;
-        let device = &*inventory.scan.devices[at];
+        let device_index = inventory
+            .scan
+            .device(name)
+            .ok_or_else(|| CommandError::failed(inventory.missing_device_message(name)))?;
+        let device = &*inventory.scan.devices[device_index];
         let found = signatures::find(device).map_err(|e| CommandError::failed(format!("{name}: {e}")))?;
         // An existing PV label needs no wiping, because the new label overwrites it.
         let found: Vec<Signature> =
@@ -271,7 +282,7 @@ pub fn plan(
                 "Cannot use {name}: device is too small (pv_min_size)"
             )));
         }
-        let label = Label::plan(uuid, bytes, &options.plan)
+        let label = Label::plan(uuid, bytes, &options.layout)
             .map_err(|e| CommandError::failed(format!("{name}: {e}.")))?;
         let data = label.data_area();
         if let Some(Range { start, end }) = options.restored_extents
@@ -284,7 +295,7 @@ pub fn plan(
                 data.end()
             )));
         }
-        planned.push(PlannedPv { at, label, wipe: found });
+        planned.push(PlannedPv { device_index, label, wipe: found });
     }
     Ok(planned)
 }
@@ -298,9 +309,9 @@ pub fn write(
     inventory: &Inventory,
     planned: &[PlannedPv],
 ) -> CommandResult {
-    planned.iter().try_for_each(|pv| check_unchanged(inventory, pv.at))?;
-    for PlannedPv { at, label, wipe } in planned {
-        let device = &*inventory.scan.devices[*at];
+    planned.iter().try_for_each(|pv| check_unchanged(inventory, pv.device_index))?;
+    for PlannedPv { device_index, label, wipe } in planned {
+        let device = &*inventory.scan.devices[*device_index];
         let name = device.name();
         if !session.is_test() {
             wipe.iter().for_each(|signature| {
@@ -320,21 +331,22 @@ pub fn write(
 pub fn remove(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let _lock = session.lock_global()?;
     let inventory = session.scan_inventory()?;
-    let mut done = Ok(());
+    let mut result = Ok(());
     for name in session.args.operands.clone() {
         if let Err(error) = remove_pv(session, &inventory, &name) {
-            done = Err(session.print_failure(error));
+            result = Err(session.print_failure(error));
         }
     }
-    done
+    result
 }
 
 fn remove_pv(session: &mut CommandSession<'_, '_>, inventory: &Inventory, name: &str) -> CommandResult {
-    let looked = &inventory.scan;
-    let at = looked.device(name).ok_or_else(|| CommandError::failed(inventory.no_device(name)))?;
-    looked.label(at).ok_or_else(|| CommandError::failed(format!("No PV found on device {name}.")))?;
-    if let Some(owner) = owner_name(inventory, at) {
-        let last = format!("{name}: physical volume label not removed.");
+    let scan = &inventory.scan;
+    let device_index =
+        scan.device(name).ok_or_else(|| CommandError::failed(inventory.missing_device_message(name)))?;
+    scan.label(device_index).ok_or_else(|| CommandError::failed(format!("No PV found on device {name}.")))?;
+    if let Some(owner) = owner_name(inventory, device_index) {
+        let summary = format!("{name}: physical volume label not removed.");
         if session.args.count("force") < 2 {
             let lines = [
                 if owner == UNKNOWN_GROUP {
@@ -344,22 +356,22 @@ fn remove_pv(session: &mut CommandSession<'_, '_>, inventory: &Inventory, name: 
                 },
                 "(If you are certain you need pvremove, then confirm by using --force twice.)".to_owned(),
             ];
-            return Err(CommandError { code: 5, lines: lines.into_iter().chain([last]).collect() });
+            return Err(CommandError { code: 5, lines: lines.into_iter().chain([summary]).collect() });
         }
-        check_inactive(inventory, at)?;
+        check_inactive(inventory, device_index)?;
         session.warn(&format!("WARNING: PV {name} is used by VG {owner}."));
         let prompt =
             format!("Really WIPE LABELS from physical volume \"{name}\" of volume group \"{owner}\" [y/n]? ");
         if !session.confirm(&prompt) {
-            return Err(CommandError::failed(last));
+            return Err(CommandError::failed(summary));
         }
         session
             .warn(&format!("WARNING: Wiping physical volume label from {name} of volume group \"{owner}\""));
     }
-    check_free(name)?;
-    check_unchanged(inventory, at)?;
+    check_not_in_use(name)?;
+    check_unchanged(inventory, device_index)?;
     if !session.is_test() {
-        pv::remove(&*looked.devices[at]).map_err(|e| CommandError::failed(format!("{name}: {e}")))?;
+        pv::remove(&*scan.devices[device_index]).map_err(|e| CommandError::failed(format!("{name}: {e}")))?;
     }
     session.print_message(&format!("Labels on physical volume \"{name}\" successfully wiped."));
     Ok(())

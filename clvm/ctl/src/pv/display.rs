@@ -3,7 +3,7 @@
 use clvm_metadata::vg::Flags;
 
 use crate::inventory::VgView;
-use crate::operands::{ResolvedOperands, pvs};
+use crate::operands::{ResolvedOperands, resolve_pvs};
 use crate::report::expand::segments;
 use crate::report::row::ReportRow;
 use crate::report::{self, ReportKind};
@@ -15,22 +15,27 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
         return report::run(session, ReportKind::Pvs);
     }
     let inventory = session.scan_inventory()?;
-    let views: Vec<VgView<'_>> = session.views(&inventory);
+    let views: Vec<VgView<'_>> = session.visible_vgs(&inventory);
     views.iter().for_each(|view| session.warn_missing_pvs(view.group));
-    let ResolvedOperands { found, done } = pvs(session, &inventory, &views, false);
+    let ResolvedOperands { found, result } = resolve_pvs(session, &inventory, &views, false);
     for row in report::select_rows(session, ReportKind::Pvs, found)? {
         match (row.view, row.pv) {
-            (Some(view), Some(at)) => display_pv_in_vg(session, &row, view, at),
+            (Some(view), Some(index)) => display_pv_in_vg(session, &row, view, index),
             _ => display_orphan_pv(session, &row),
         }
     }
-    done
+    result
 }
 
-fn display_pv_in_vg(session: &mut CommandSession<'_, '_>, row: &ReportRow<'_>, view: &VgView<'_>, at: usize) {
-    let pv = &view.group.pvs[at];
+fn display_pv_in_vg(
+    session: &mut CommandSession<'_, '_>,
+    row: &ReportRow<'_>,
+    view: &VgView<'_>,
+    index: usize,
+) {
+    let pv = &view.group.pvs[index];
     let (name, group) = (&pv.device, &view.group.name);
-    let (count, free) = (pv.pe_count, view.space.free_count(at));
+    let (count, free) = (pv.pe_count, view.space.free_count(index));
     let size = view.group.extent_size;
     if session.args.has("short") {
         let line =
@@ -47,7 +52,7 @@ fn display_pv_in_vg(session: &mut CommandSession<'_, '_>, row: &ReportRow<'_>, v
         ));
     }
     let remainder = pv.dev_size.saturating_sub(view.sectors(count.into()));
-    // The space before the first extent is not in itself reported as unusable.
+    // Report no unusable space if the only remainder is the space before the first extent.
     let unusable = if remainder > pv.pe_start { remainder } else { 0 };
     let long = |sectors: u64| session.units.long(sectors);
     let device = if remainder > 0 {
@@ -99,8 +104,8 @@ fn display_pv_in_vg(session: &mut CommandSession<'_, '_>, row: &ReportRow<'_>, v
 
 /// Prints an orphan PV.
 fn display_orphan_pv(session: &mut CommandSession<'_, '_>, row: &ReportRow<'_>) {
-    let Some((at, found)) = row.device.zip(row.scanned_pv()) else { return };
-    let (name, sectors) = (row.inventory.scan.devices[at].name(), found.label.device_bytes / 512);
+    let Some((index, found)) = row.device.zip(row.scanned_pv()) else { return };
+    let (name, sectors) = (row.inventory.scan.devices[index].name(), found.label.device_bytes / 512);
     let size = session.units.long(sectors);
     if session.args.has("short") {
         return session.print_message(&format!("Device \"{name}\" has a capacity of {size}"));

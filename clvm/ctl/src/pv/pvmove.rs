@@ -22,16 +22,16 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
         return resume_or_abort(session, &operands);
     }
     let inventory = session.scan_inventory()?;
-    let (device, _) = source(&operands[0], |name| inventory.scan.device(name).is_some());
+    let (device, _) = split_source(&operands[0], |name| inventory.scan.device(name).is_some());
     let at = inventory.scan.device(device);
-    let at = at.ok_or_else(|| session.usage(format!("Cannot use {device}: device not found")))?;
+    let at = at.ok_or_else(|| session.usage_error(format!("Cannot use {device}: device not found")))?;
     let owner = inventory.scan.pvs[at].as_ref().and_then(|found| inventory.scan.owner(found.label.uuid));
     let owner = owner
         .map(|group| group.name.clone())
         .ok_or_else(|| CommandError::failed("No extents available for allocation."))?;
     drop(inventory);
     let (_locks, inventory) = session.lock_and_scan(&[&owner])?;
-    let group = session.group(&inventory, &owner)?;
+    let group = session.find_vg(&inventory, &owner)?;
     if matches!(inventory.states.daemon, DaemonState::NotQueried) {
         return Err(CommandError::failed(
             "Cannot move extents without knowing which volumes are active. Omit --driverloaded n.",
@@ -41,7 +41,7 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
         // Without a daemon, no volume is being written, so the command can copy the extents itself.
         return move_offline(session, &inventory, group, &operands);
     }
-    let next = planned(session, group, &operands)?;
+    let next = plan_move(session, group, &operands)?;
     let name = next
         .lvs
         .iter()
@@ -53,7 +53,8 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     }
     let users = visible_lvs_above(&next, &name);
     if users.is_empty() {
-        // Only hidden volumes without users, such as the pool metadata spare. The daemon would never start this move.
+        // The move affects only hidden volumes that no visible volume uses, such as the pool metadata spare. The daemon would
+        // never start it.
         return move_offline(session, &inventory, group, &operands);
     }
     // The daemon moves only active volumes, so activate the others temporarily.
@@ -73,49 +74,49 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     }
     wait_for_move(session, &owner, &name, device)?;
     let inventory = session.scan_inventory()?;
-    let group = session.group(&inventory, &owner)?;
+    let group = session.find_vg(&inventory, &owner)?;
     deactivate(session, &inventory, group, &inactive)
 }
 
-/// Whether the planned move locks `lv`, which it does with every volume whose extents it moves.
+/// Whether the planned move locks `lv`. A move locks every volume whose extents it moves.
 fn is_newly_locked(before: &VolumeGroup, lv: &LogicalVolume) -> bool {
     lv.flags.has(&Flags::LOCKED) && before.lv(&lv.name).is_some_and(|old| !old.flags.has(&Flags::LOCKED))
 }
 
 /// Returns the visible volumes that are stacked on an LV.
 fn visible_lvs_above(group: &VolumeGroup, name: &str) -> Vec<String> {
-    let mut all = vec![name];
+    let mut stack = vec![name];
     let mut seen = 0;
-    while let Some(&below) = all.get(seen) {
+    while let Some(&below) = stack.get(seen) {
         seen += 1;
         for lv in &group.lvs {
-            let mut is_on = false;
-            lv.segments
-                .iter()
-                .for_each(|segment| segment.for_each_underlying_lv(|part| is_on |= part == below));
-            if is_on && !all.contains(&lv.name.as_str()) {
-                all.push(&lv.name);
+            let mut is_above = false;
+            lv.segments.iter().for_each(|segment| {
+                segment.for_each_underlying_lv(|underlying| is_above |= underlying == below);
+            });
+            if is_above && !stack.contains(&lv.name.as_str()) {
+                stack.push(&lv.name);
             }
         }
     }
     let visible = group.lvs.iter().zip(group.visible()).filter(|(_, is_visible)| *is_visible);
-    visible.map(|(lv, _)| lv.name.clone()).filter(|lv| all.contains(&lv.as_str())).collect()
+    visible.map(|(lv, _)| lv.name.clone()).filter(|lv| stack.contains(&lv.as_str())).collect()
 }
 
 /// Splits `PV[:RANGE]...` into the PV and its ranges. The names of remote disks and of target paths contain colons too.
-fn source(operand: &str, is_known: impl Fn(&str) -> bool) -> (&str, &str) {
+fn split_source(operand: &str, is_known: impl Fn(&str) -> bool) -> (&str, &str) {
     let splits = operand.match_indices(':').map(|(at, _)| (&operand[..at], &operand[at + 1..]));
     let splits: Vec<(&str, &str)> = splits.chain([(operand, "")]).collect();
     splits.iter().rfind(|(name, _)| is_known(name)).copied().unwrap_or(splits[0])
 }
 
 /// Plans the move: which extents are moved, and where they may be allocated.
-fn planned(
+fn plan_move(
     session: &mut CommandSession<'_, '_>,
     group: &VolumeGroup,
     operands: &[String],
 ) -> CommandResult<VolumeGroup> {
-    let (device, ranges) = source(&operands[0], |name| group.pvs.iter().any(|pv| pv.device == name));
+    let (device, ranges) = split_source(&operands[0], |name| group.pvs.iter().any(|pv| pv.device == name));
     let from = group.pvs.iter().position(|pv| pv.device == device);
     let from =
         from.ok_or_else(|| CommandError::failed(format!("Failed to find physical volume \"{device}\".")))?;
@@ -128,15 +129,15 @@ fn planned(
     let pvs: Vec<&str> = operands[1..].iter().map(String::as_str).collect();
     let lv = match session.args.value("name").map(crate::operands::split).transpose()? {
         Some((other, Some(_))) if other != group.name => {
-            return Err(session.usage("Named LV and old PV must be in the same VG"));
+            return Err(session.usage_error("Named LV and old PV must be in the same VG"));
         }
         name => name.map(|(first, second)| second.unwrap_or(first)),
     };
     let request = PvMoveRequest {
         from: (from, ranges),
         lv: lv.as_deref(),
-        choice: session.choice(group, &pvs)?,
-        allocation: session.policy(),
+        choice: session.pv_selection(group, &pvs)?,
+        allocation: session.allocation_policy(),
     };
     session.plan(|context| start_move(group, &request, context))
 }
@@ -148,15 +149,15 @@ fn move_offline(
     group: &VolumeGroup,
     operands: &[String],
 ) -> CommandResult {
-    group.lvs.iter().try_for_each(|lv| crate::vg_commit::check_dm_extents_kept(inventory, group, lv))?;
-    let next = planned(session, group, operands)?;
-    let (device, _) = source(&operands[0], |name| group.pvs.iter().any(|pv| pv.device == name));
+    group.lvs.iter().try_for_each(|lv| crate::vg_commit::check_not_active_in_dm(inventory, group, lv))?;
+    let next = plan_move(session, group, operands)?;
+    let (device, _) = split_source(&operands[0], |name| group.pvs.iter().any(|pv| pv.device == name));
     if session.is_test() {
         return Ok(());
     }
-    // Commit the move first, which reserves the destination extents until it ends.
+    // Commit the move first, so that the destination extents stay reserved during the copy.
     session.commit(inventory, Some(group), Some(&next))?;
-    let fresh = session.read(inventory.scan.devices.clone());
+    let fresh = session.scan_devices(inventory.scan.devices.clone());
     let inventory = Inventory {
         scan: fresh,
         skipped: Vec::new(),
@@ -166,9 +167,9 @@ fn move_offline(
             Vec::new(),
         ),
     };
-    let moving = session.group(&inventory, &group.name)?;
+    let moving = session.find_vg(&inventory, &group.name)?;
     let name = active_moves(moving).pop().map(|found| found.name).unwrap_or_default();
-    let copied = copy(session, &inventory, moving, &name, device);
+    let copied = copy_extents(session, &inventory, moving, &name, device);
     let end = if copied.is_ok() { finish(moving, &name)? } else { abort(moving, &name)? };
     session.commit(&inventory, Some(moving), Some(&end))?;
     copied
@@ -177,7 +178,7 @@ fn move_offline(
 /// The number of bytes copied at a time.
 const COPY_CHUNK_BYTES: u64 = 1 << 20;
 
-fn copy(
+fn copy_extents(
     session: &mut CommandSession<'_, '_>,
     inventory: &Inventory,
     group: &VolumeGroup,
@@ -186,9 +187,9 @@ fn copy(
 ) -> CommandResult {
     use clvm_metadata::vg::SegmentArea;
     let extent_bytes = u64::from(group.extent_size) * 512;
-    let lv = crate::operands::lv(group, name)?;
-    let all = u64::from(lv.extents());
-    let locate = |part: &SegmentArea| match part {
+    let lv = crate::operands::find_lv(group, name)?;
+    let total_extents = u64::from(lv.extents());
+    let locate = |area: &SegmentArea| match area {
         SegmentArea::Pv { pv, extent } => {
             let pv = group.pvs.get(*pv)?;
             let at = inventory.scan.device_index(pv.uuid)?;
@@ -196,10 +197,10 @@ fn copy(
         }
         SegmentArea::Lv { .. } => None,
     };
-    let mut done = 0;
+    let mut copied_extents = 0;
     for segment in &lv.segments {
-        let parts: Vec<Option<(usize, u64)>> = segment.areas().iter().map(locate).collect();
-        let [Some((from, read_at)), Some((to, write_at))] = parts[..] else {
+        let locations: Vec<Option<(usize, u64)>> = segment.areas().iter().map(locate).collect();
+        let [Some((from, read_at)), Some((to, write_at))] = locations[..] else {
             return Err(CommandError::failed(format!(
                 "Cannot move {name}: a PV that holds its extents is missing."
             )));
@@ -217,15 +218,15 @@ fn copy(
             at += piece.len() as u64;
         }
         to.flush().map_err(|e| CommandError::failed(format!("{}: {e}", to.name())))?;
-        done += u64::from(segment.extent_count);
-        session.print_message(&format_progress(device, base::basis_points(done, all)));
+        copied_extents += u64::from(segment.extent_count);
+        session.print_message(&format_progress(device, base::basis_points(copied_extents, total_extents)));
     }
     Ok(())
 }
 
-/// Formats the progress of a move. `share` is in hundredths of a percent.
-fn format_progress(device: &str, share: u32) -> String {
-    format!("{device}: Moved: {}.{:02}%", share / 100, share % 100)
+/// Formats the progress of a move, which is given in hundredths of a percent.
+fn format_progress(device: &str, hundredths: u32) -> String {
+    format!("{device}: Moved: {}.{:02}%", hundredths / 100, hundredths % 100)
 }
 
 /// Reports the daemon's progress until the move has finished.
@@ -236,25 +237,25 @@ fn wait_for_move(
     device: &str,
 ) -> CommandResult {
     let seconds = session.args.number("interval").unwrap_or(15).max(1);
-    let (mut last, mut waited) = (None, u64::MAX);
+    let (mut last_percent, mut waited_seconds) = (None, u64::MAX);
     loop {
         let inventory = session.scan_inventory()?;
-        let group = session.group(&inventory, group)?;
+        let group = session.find_vg(&inventory, group)?;
         let Some(found) = active_moves(group).into_iter().find(|found| found.name == name) else {
             session.print_message(&format_progress(device, base::percent::HUNDRED_PERCENT));
             return Ok(());
         };
-        let of_daemon =
+        let daemon_progress =
             group.lv(name).and_then(|lv| inventory.states.active(lv)).and_then(|active| active.sync);
         let percent =
-            of_daemon.unwrap_or(base::basis_points(found.moved_extents.into(), found.extents.into()));
-        if waited >= u64::from(seconds) && last != Some(percent) {
+            daemon_progress.unwrap_or(base::basis_points(found.moved_extents.into(), found.extents.into()));
+        if waited_seconds >= u64::from(seconds) && last_percent != Some(percent) {
             session.print_message(&format_progress(device, percent));
-            (last, waited) = (Some(percent), 0);
+            (last_percent, waited_seconds) = (Some(percent), 0);
         }
         drop(inventory);
         std::thread::sleep(std::time::Duration::from_secs(1));
-        waited = waited.saturating_add(1);
+        waited_seconds = waited_seconds.saturating_add(1);
     }
 }
 
@@ -264,10 +265,9 @@ fn resume_or_abort(session: &mut CommandSession<'_, '_>, operands: &[String]) ->
     if let Some(unknown) = operands.iter().find(|name| inventory.scan.device(name).is_none()) {
         return Err(CommandError::failed(format!("Cannot use {unknown}: device not found")));
     }
-    let all =
-        inventory.scan.assembled.groups.iter().flat_map(|found| {
-            active_moves(&found.group).into_iter().map(|one| (found.group.name.clone(), one))
-        });
+    let moves = inventory.scan.assembled.groups.iter().flat_map(|found| {
+        active_moves(&found.group).into_iter().map(|active_move| (found.group.name.clone(), active_move))
+    });
     let device = |uuid| {
         inventory
             .scan
@@ -275,8 +275,8 @@ fn resume_or_abort(session: &mut CommandSession<'_, '_>, operands: &[String]) ->
             .map(|at| inventory.scan.devices[at].name().to_owned())
             .unwrap_or_default()
     };
-    let all: Vec<(String, String, String)> =
-        all.map(|(group, one)| (group, one.name, device(one.from))).collect();
+    let moves: Vec<(String, String, String)> =
+        moves.map(|(group, active_move)| (group, active_move.name, device(active_move.from))).collect();
     let is_daemon_running = inventory.states.daemon.is_running();
     let groups = inventory.scan.assembled.groups.iter().map(|found| &found.group);
     let with_leftovers = groups.filter(|group| operands.is_empty() && leftover_pvmove_lv(group).is_some());
@@ -284,19 +284,19 @@ fn resume_or_abort(session: &mut CommandSession<'_, '_>, operands: &[String]) ->
     drop(inventory);
     for name in with_leftovers {
         let (_locks, inventory) = session.lock_and_scan(&[&name])?;
-        let group = session.group(&inventory, &name)?;
+        let group = session.find_vg(&inventory, &name)?;
         if leftover_pvmove_lv(group).is_some() {
             session.commit(&inventory, Some(group), Some(&remove_leftover_lv(group)?))?;
         }
     }
     for (group, name, device) in
-        all.into_iter().filter(|(_, _, device)| operands.is_empty() || operands.contains(device))
+        moves.into_iter().filter(|(_, _, device)| operands.is_empty() || operands.contains(device))
     {
         if session.args.has("abort") || !is_daemon_running {
             // Without a daemon the move makes no progress. The next daemon restarts the copy.
             if session.args.has("abort") {
                 let (_locks, inventory) = session.lock_and_scan(&[&group])?;
-                let group = session.group(&inventory, &group)?;
+                let group = session.find_vg(&inventory, &group)?;
                 let next = abort(group, &name)?;
                 session.commit(&inventory, Some(group), Some(&next))?;
                 session.print_message(&format!(

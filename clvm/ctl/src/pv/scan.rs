@@ -9,7 +9,7 @@ use crate::session::{CommandResult, CommandSession};
 /// `pvscan`
 pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     if session.args.has("cache-") {
-        return online(session);
+        return scan_cache(session);
     }
     let (is_exported, only_orphans) = (session.args.has("exported"), session.args.has("novolumegroup"));
     if is_exported {
@@ -19,15 +19,15 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     }
     let inventory = session.scan_inventory()?;
     let mut lines: Vec<(String, String, String, u64, u64)> = Vec::new();
-    for view in session.views(&inventory) {
+    for view in session.visible_vgs(&inventory) {
         let group = view.group;
         session.warn_missing_pvs(group);
         if only_orphans || (is_exported && !group.flags.has(&Flags::EXPORTED)) {
             continue;
         }
-        for (at, pv) in group.pvs.iter().enumerate() {
+        for (index, pv) in group.pvs.iter().enumerate() {
             let (size, free) =
-                (view.sectors(pv.pe_count.into()), view.sectors(view.space.free_count(at).into()));
+                (view.sectors(pv.pe_count.into()), view.sectors(view.space.free_count(index).into()));
             lines.push((pv.device.clone(), pv.uuid.to_string(), group.name.clone(), size, free));
         }
     }
@@ -46,11 +46,11 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     }
     // The minimum width is the length of #orphans_lvm2, lvm2's pseudo-VG for orphan PVs.
     let names = inventory.scan.assembled.groups.iter().map(|found| found.group.name.len());
-    print(session, &lines, (in_use, used), names.max().unwrap_or(0).max(13) + 2);
+    print_pv_list(session, &lines, (in_use, used), names.max().unwrap_or(0).max(13) + 2);
     Ok(())
 }
 
-fn print(
+fn print_pv_list(
     session: &mut CommandSession<'_, '_>,
     lines: &[(String, String, String, u64, u64)],
     (in_use, used): (usize, u64),
@@ -92,43 +92,49 @@ fn print(
 }
 
 /// Implements `pvscan --cache`. There is no cache to update. With `-aay`, complete VGs are activated.
-fn online(session: &mut CommandSession<'_, '_>) -> CommandResult {
-    let wanted = ActivateArg::of(session);
-    if wanted.is_some() && activate::ignores_events(session) {
+fn scan_cache(session: &mut CommandSession<'_, '_>) -> CommandResult {
+    let activate_arg = ActivateArg::of(session);
+    if activate_arg.is_some() && activate::is_event_activation_disabled(session) {
         return Ok(());
     }
     let operands = session.args.operands.clone();
     let inventory = session.scan_inventory()?;
     for (device, found) in inventory.scan.devices.iter().zip(&inventory.scan.pvs) {
         let Some(found) = found else { continue };
-        if wanted.is_none() && (operands.is_empty() || operands.iter().any(|name| name == device.name())) {
+        if activate_arg.is_none()
+            && (operands.is_empty() || operands.iter().any(|name| name == device.name()))
+        {
             let pid = std::process::id();
             let state = if inventory.scan.owner(found.label.uuid).is_some() { "online" } else { "not used" };
             session.print_message(&format!("pvscan[{pid}] PV {} {state}.", device.name()));
         }
     }
-    let Some(wanted) = wanted else { return Ok(()) };
-    let mut done = Ok(());
-    for view in session.views(&inventory) {
+    let Some(activate_arg) = activate_arg else { return Ok(()) };
+    let mut result = Ok(());
+    for view in session.visible_vgs(&inventory) {
         let group = view.group;
         let is_selected = operands.is_empty() || group.pvs.iter().any(|pv| operands.contains(&pv.device));
         let is_complete =
             !group.pvs.iter().any(|pv| pv.flags.has(&Flags::MISSING)) && !group.flags.has(&Flags::EXPORTED);
         if is_selected && is_complete {
             session.target_vg_uuid = Some(group.uuid);
-            if let Err(error) = activate_group(session, &group.name, wanted) {
-                done = Err(session.print_failure(error));
+            if let Err(error) = activate_group(session, &group.name, activate_arg) {
+                result = Err(session.print_failure(error));
             }
         }
     }
-    done
+    result
 }
 
 /// Activates a VG after rereading it under its lock, because another host may own it by now.
-fn activate_group(session: &mut CommandSession<'_, '_>, name: &str, wanted: ActivateArg) -> CommandResult {
+fn activate_group(
+    session: &mut CommandSession<'_, '_>,
+    name: &str,
+    activate_arg: ActivateArg,
+) -> CommandResult {
     let (_locks, inventory) = session.lock_and_scan(&[name])?;
-    let group = session.group(&inventory, name)?;
+    let group = session.find_vg(&inventory, name)?;
     let visible = group.lvs.iter().zip(group.visible()).filter(|(_, is_visible)| *is_visible);
     let all: Vec<String> = visible.map(|(lv, _)| lv.name.clone()).collect();
-    activate::change(session, &inventory, group, &all, wanted)
+    activate::apply_activate_arg(session, &inventory, group, &all, activate_arg)
 }

@@ -2,63 +2,63 @@
 
 use clvm_metadata::assemble::AreaFault;
 
-use super::expand::{expand, of_group};
+use super::expand::{expand, vg_rows};
 use super::fields::ObjectType;
 use super::kind::ReportKind;
 use super::row::ReportRow;
 use crate::inventory::{Inventory, VgView};
-use crate::operands::{ResolvedOperands, groups, lvs, pvs};
+use crate::operands::{ResolvedOperands, resolve_lvs, resolve_pvs, resolve_vgs};
 use crate::session::{CommandResult, CommandSession};
 
 /// The rows of a report, and whether all operands were found.
 pub struct ReportRows<'v> {
     /// The rows, in the order in which they were found.
-    pub lines: Vec<ReportRow<'v>>,
+    pub rows: Vec<ReportRow<'v>>,
     /// An error if an operand was not found. The error has already been printed.
-    pub done: CommandResult,
+    pub result: CommandResult,
 }
 
-/// Resolves a report's operands, and returns one row for each object of type `about`.
-pub fn rows<'v>(
+/// Resolves a report's operands, and returns one row for each object of type `object_type`.
+pub fn build<'v>(
     session: &mut CommandSession<'_, '_>,
     inventory: &'v Inventory,
     views: &'v [VgView<'v>],
     kind: ReportKind,
-    about: ObjectType,
+    object_type: ObjectType,
 ) -> ReportRows<'v> {
     let has_all = session.args.has("all");
-    let mut lines = Vec::new();
+    let mut rows = Vec::new();
     views.iter().for_each(|view| warn_of_corruption(session, inventory, view));
-    let done = match kind {
+    let result = match kind {
         ReportKind::Vgs => {
-            let ResolvedOperands { found, done } = groups(session, views);
+            let ResolvedOperands { found, result } = resolve_vgs(session, views);
             for view in found {
                 session.warn_missing_pvs(view.group);
-                lines.extend(expand(ReportRow::of(inventory, Some(view)), kind, about));
+                rows.extend(expand(ReportRow::of(inventory, Some(view)), kind, object_type));
             }
-            done
+            result
         }
         ReportKind::Lvs | ReportKind::Segs => {
-            let ResolvedOperands { found, done } = lvs(session, views, has_all);
+            let ResolvedOperands { found, result } = resolve_lvs(session, views, has_all);
             for (view, lvs) in found {
                 session.warn_missing_pvs(view.group);
-                lines.extend(of_group(inventory, view, about, lvs));
+                rows.extend(vg_rows(inventory, view, object_type, lvs));
             }
-            done
+            result
         }
         ReportKind::Pvs | ReportKind::Pvsegs => {
-            let ResolvedOperands { found, done } = pvs(session, inventory, views, has_all);
+            let ResolvedOperands { found, result } = resolve_pvs(session, inventory, views, has_all);
             for row in found {
                 row.group().into_iter().for_each(|group| session.warn_missing_pvs(group));
-                lines.extend(expand(row, kind, about));
+                rows.extend(expand(row, kind, object_type));
             }
-            done
+            result
         }
     };
-    ReportRows { lines, done }
+    ReportRows { rows, result }
 }
 
-/// Warns about disks with a corrupt copy of a VG's metadata, while another copy is still intact.
+/// Warns about each disk that has a corrupt copy of the VG's metadata, so that it is repaired while an intact copy remains.
 fn warn_of_corruption(session: &mut CommandSession<'_, '_>, inventory: &Inventory, view: &VgView<'_>) {
     let name = &view.group.name;
     for finding in inventory.scan.group(view.group.uuid).iter().flat_map(|found| &found.findings) {

@@ -29,7 +29,7 @@ pub struct ReportSpec {
     pub shows_all: bool,
 }
 
-/// Reads the options of a report. Returns `None` if they asked for help, which has been printed.
+/// Reads the options of a report. If they request help, prints it and returns `None`.
 ///
 /// # Errors
 /// A field name is unknown.
@@ -39,7 +39,7 @@ pub fn parse_report_spec(
 ) -> CommandResult<Option<ReportSpec>> {
     let mut names: Vec<String> = Vec::new();
     let verbose = if session.args.has("verbose") { "_verbose" } else { "" };
-    let setting = |what: &str| session.conf.text(&format!("report/{}_{what}", kind.name()));
+    let setting = |subject: &str| session.conf.text(&format!("report/{}_{subject}", kind.name()));
     let defaults = setting(&format!("cols{verbose}"));
     let (order, options) = (setting("sort"), session.args.values("options"));
     let split =
@@ -50,8 +50,8 @@ pub fn parse_report_spec(
     let mut removed = Vec::new();
     for option in options {
         match (option.strip_prefix('+'), option.strip_prefix('-')) {
-            (Some(more), _) => names.extend(split(more)),
-            (_, Some(less)) => removed.extend(split(less)),
+            (Some(added), _) => names.extend(split(added)),
+            (_, Some(dropped)) => removed.extend(split(dropped)),
             _ if option.starts_with('#') => {}
             _ => names.extend(split(option)),
         }
@@ -61,7 +61,7 @@ pub fn parse_report_spec(
         return Ok(None);
     }
     let fields = |names: &[String]| -> CommandResult<Vec<&'static ReportField>> {
-        let found = names.iter().map(|name| columns(name, kind));
+        let found = names.iter().map(|name| fields_named(name, kind));
         Ok(found.collect::<CommandResult<Vec<_>>>()?.concat())
     };
     let removed = fields(&removed)?;
@@ -80,48 +80,49 @@ pub fn parse_report_spec(
     };
     let sort = session.args.values("sort");
     let order = if sort.is_empty() { order } else { sort.join(",") };
-    let by = |name: &String| -> CommandResult<(&'static ReportField, bool)> {
+    let sort_key = |name: &String| -> CommandResult<(&'static ReportField, bool)> {
         let is_descending = name.starts_with('-');
         let plain = name.trim_start_matches(['+', '-']);
         let found = find(plain, kind.field_prefix());
-        found.map(|field| (field, is_descending)).ok_or_else(|| unknown("sort key", plain))
+        found.map(|field| (field, is_descending)).ok_or_else(|| unknown_name_error("sort key", plain))
     };
-    let order = split(&order).iter().map(by).collect::<CommandResult<Vec<_>>>()?;
+    let order = split(&order).iter().map(sort_key).collect::<CommandResult<Vec<_>>>()?;
     let shows_all = fields.iter().any(|field| field.name == SELECTED_FIELD.name);
     Ok(Some(ReportSpec { fields, order, select, shows_all }))
 }
 
-fn unknown(what: &str, name: &str) -> CommandError {
-    let known = format!("Unrecognised {what}: {name}");
-    CommandError { code: 5, lines: vec![known, "Use -o help to see all fields.".to_owned()] }
+fn unknown_name_error(subject: &str, name: &str) -> CommandError {
+    let message = format!("Unrecognised {subject}: {name}");
+    CommandError { code: 5, lines: vec![message, "Use -o help to see all fields.".to_owned()] }
 }
 
 /// Returns the fields that a name selects.
-fn columns(name: &str, kind: ReportKind) -> CommandResult<Vec<&'static ReportField>> {
+fn fields_named(name: &str, kind: ReportKind) -> CommandResult<Vec<&'static ReportField>> {
     if name == SELECTED_FIELD.name {
         return Ok(vec![&SELECTED_FIELD]);
     }
     let object_types =
         [ObjectType::Lv, ObjectType::Pv, ObjectType::Vg, ObjectType::Segment, ObjectType::PvSegment];
     let wanted = if name == "all" { kind.object_type().all() } else { name };
-    if let Some(about) = object_types.into_iter().find(|about| about.all() == wanted) {
-        return Ok(all().filter(|field| field.object_type == about).collect());
+    if let Some(object_type) = object_types.into_iter().find(|object_type| object_type.all() == wanted) {
+        return Ok(all().filter(|field| field.object_type == object_type).collect());
     }
     match find(name, kind.field_prefix()) {
         Some(field) => Ok(vec![field]),
-        None => Err(unknown("field", name)),
+        None => Err(unknown_name_error("field", name)),
     }
 }
 
 /// Lists all fields with their descriptions.
 pub fn help() -> String {
     let mut text = String::new();
-    for about in [ObjectType::Lv, ObjectType::Pv, ObjectType::Vg, ObjectType::Segment, ObjectType::PvSegment]
+    for object_type in
+        [ObjectType::Lv, ObjectType::Pv, ObjectType::Vg, ObjectType::Segment, ObjectType::PvSegment]
     {
-        let title = about.title();
+        let title = object_type.title();
         text.push_str(&format!("  {title}\n  {}\n", "-".repeat(title.len())));
-        text.push_str(&format!("    {:<27} - {}\n", about.all(), "All fields in this section"));
-        for field in all().filter(|field| field.object_type == about) {
+        text.push_str(&format!("    {:<27} - {}\n", object_type.all(), "All fields in this section"));
+        for field in all().filter(|field| field.object_type == object_type) {
             let description = if field.help.is_empty() { "Not supported by Plinth" } else { field.help };
             text.push_str(&format!("    {:<27} - {description}\n", field.name));
         }

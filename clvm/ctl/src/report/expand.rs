@@ -5,31 +5,31 @@ use super::kind::ReportKind;
 use super::row::ReportRow;
 use crate::inventory::{Inventory, VgView};
 
-/// Expands one VG, LV or PV (according to `kind`) into one row for each object of type `about`.
-pub fn expand(row: ReportRow<'_>, kind: ReportKind, about: ObjectType) -> Vec<ReportRow<'_>> {
+/// Expands one VG, LV or PV (according to `kind`) into one row for each object of type `object_type`.
+pub fn expand(row: ReportRow<'_>, kind: ReportKind, object_type: ObjectType) -> Vec<ReportRow<'_>> {
     match (kind, row.view) {
         (ReportKind::Vgs, Some(view)) => {
-            let lvs = (0..view.group.lvs.len()).filter(|at| view.visible[*at]).collect();
-            of_group(row.inventory, view, about, view.sort_in_lvm2_order(lvs))
+            let lvs = (0..view.group.lvs.len()).filter(|index| view.visible[*index]).collect();
+            vg_rows(row.inventory, view, object_type, view.sort_in_lvm2_order(lvs))
         }
         (ReportKind::Lvs | ReportKind::Segs, Some(view)) => {
-            of_group(row.inventory, view, about, row.lv.into_iter().collect())
+            vg_rows(row.inventory, view, object_type, row.lv.into_iter().collect())
         }
-        _ if about == ObjectType::PvSegment => segments(row),
+        _ if object_type == ObjectType::PvSegment => segments(row),
         _ => vec![row],
     }
 }
 
 /// Returns the rows of a VG.
-pub fn of_group<'v>(
+pub fn vg_rows<'v>(
     inventory: &'v Inventory,
     view: &'v VgView<'v>,
-    about: ObjectType,
+    object_type: ObjectType,
     lvs: Vec<usize>,
 ) -> Vec<ReportRow<'v>> {
     let row = ReportRow::of(inventory, Some(view));
     let of_lv = lvs.into_iter().map(|lv| ReportRow { lv: Some(lv), ..row });
-    match about {
+    match object_type {
         ObjectType::Vg => vec![row],
         ObjectType::Lv => of_lv.collect(),
         ObjectType::Segment => {
@@ -40,13 +40,13 @@ pub fn of_group<'v>(
             of_lv.flat_map(segments).collect()
         }
         ObjectType::Pv | ObjectType::PvSegment => {
-            let of_pv = |(at, pv): (usize, &clvm_metadata::vg::PhysicalVolume)| ReportRow {
-                pv: Some(at),
+            let of_pv = |(index, pv): (usize, &clvm_metadata::vg::PhysicalVolume)| ReportRow {
+                pv: Some(index),
                 device: inventory.scan.device_index(pv.uuid),
                 ..row
             };
             let pvs = view.group.pvs.iter().enumerate().map(of_pv);
-            if about == ObjectType::Pv { pvs.collect() } else { pvs.flat_map(segments).collect() }
+            if object_type == ObjectType::Pv { pvs.collect() } else { pvs.flat_map(segments).collect() }
         }
     }
 }

@@ -69,7 +69,7 @@ pub fn row_object_type(
     let (name, mut object_types) =
         (kind.key(), fields.map(|field| field.object_type).collect::<Vec<ObjectType>>());
     object_types.push(kind.object_type());
-    let has = |about: ObjectType| object_types.contains(&about);
+    let has = |object_type: ObjectType| object_types.contains(&object_type);
     let (is_pv, is_lv) =
         (has(ObjectType::Pv) || has(ObjectType::PvSegment), has(ObjectType::Lv) || has(ObjectType::Segment));
     match kind {

@@ -46,32 +46,32 @@ pub fn pvs(session: &mut CommandSession<'_, '_>) -> CommandResult {
 pub fn run(session: &mut CommandSession<'_, '_>, kind: ReportKind) -> CommandResult {
     let Some(spec) = parse_report_spec(session, kind)? else { return Ok(()) };
     let inventory = session.scan_inventory()?;
-    let views: Vec<VgView<'_>> = session.views(&inventory);
+    let views: Vec<VgView<'_>> = session.visible_vgs(&inventory);
     let selected = spec.select.iter().flat_map(SelectExpr::fields);
-    let about = row_object_type(kind, spec.fields.iter().copied().chain(selected))?;
-    let rows = build_rows::rows(session, &inventory, &views, kind, about);
-    spec.select.iter().try_for_each(|select| select.check(&rows.lines))?;
-    let text = table(session, &spec, kind, rows.lines);
+    let object_type = row_object_type(kind, spec.fields.iter().copied().chain(selected))?;
+    let report = build_rows::build(session, &inventory, &views, kind, object_type);
+    spec.select.iter().try_for_each(|select| select.check(&report.rows))?;
+    let text = format_table(session, &spec, kind, report.rows);
     session.t.print(&text);
-    rows.done
+    report.result
 }
 
 /// Filters, sorts and formats the rows according to the options.
-fn table(
+fn format_table(
     session: &CommandSession<'_, '_>,
     spec: &ReportSpec,
     kind: ReportKind,
-    lines: Vec<ReportRow<'_>>,
+    rows: Vec<ReportRow<'_>>,
 ) -> String {
-    let given = &session.args;
-    let is_on = |name: &str, setting: &str| given.has(name) || session.conf.is_on(setting);
-    let mut lines = lines;
+    let args = &session.args;
+    let is_on = |name: &str, setting: &str| args.has(name) || session.conf.is_on(setting);
+    let mut rows = rows;
     let is_selected = |row: &ReportRow<'_>| spec.select.as_ref().is_none_or(|select| select.matches(row));
-    lines.retain(|row| spec.shows_all || is_selected(row));
+    rows.retain(|row| spec.shows_all || is_selected(row));
     let keys = |row: &ReportRow<'_>| {
         spec.order.iter().map(|(field, _)| (field.value)(row)).collect::<Vec<FieldValue>>()
     };
-    let mut sorted: Vec<(Vec<FieldValue>, Vec<FieldValue>)> = lines
+    let mut sorted: Vec<(Vec<FieldValue>, Vec<FieldValue>)> = rows
         .iter()
         .map(|row| {
             let value = |field: &&'static ReportField| match field.name {
@@ -81,7 +81,7 @@ fn table(
             (keys(row), spec.fields.iter().map(value).collect())
         })
         .collect();
-    let is_buffered = !given.has("unbuffered") && session.conf.is_on("report/buffered");
+    let is_buffered = !args.has("unbuffered") && session.conf.is_on("report/buffered");
     let order = if is_buffered { &spec.order[..] } else { &[] };
     sorted.sort_by(|(one, _), (other, _)| {
         let orders = one.iter().zip(other).zip(order);
@@ -92,44 +92,49 @@ fn table(
         );
         orders.find(|order| order.is_ne()).unwrap_or(std::cmp::Ordering::Equal)
     });
-    let mut lines: Vec<Vec<FieldValue>> = sorted.into_iter().map(|(_, line)| line).collect();
+    let mut rows: Vec<Vec<FieldValue>> = sorted.into_iter().map(|(_, row_values)| row_values).collect();
     let (style, mut fields) = (session.style(), spec.fields.clone());
     if session.conf.is_on("report/compact_output") {
-        compact(&mut fields, &mut lines, &style);
+        remove_empty_columns(&mut fields, &mut rows, &style);
     }
-    let set = session.conf.text("report/separator");
-    let separator = given.value("separator").or(Some(set.as_str()).filter(|set| *set != " "));
+    let configured = session.conf.text("report/separator");
+    let separator =
+        args.value("separator").or(Some(configured.as_str()).filter(|configured| *configured != " "));
     let format =
-        given.value("reportformat").map_or_else(|| session.conf.text("report/output_format"), str::to_owned);
-    let form = match format.as_str() {
+        args.value("reportformat").map_or_else(|| session.conf.text("report/output_format"), str::to_owned);
+    let report_format = match format.as_str() {
         "json" | "json_std" => ReportFormat::Json { is_std: format == "json_std", kind: kind.key() },
         _ => ReportFormat::Basic,
     };
     let printer = ReportPrinter {
         fields: &fields,
         style: &style,
-        form,
-        has_headings: !given.has("noheadings") && session.conf.is_on("report/headings"),
+        format: report_format,
+        has_headings: !args.has("noheadings") && session.conf.is_on("report/headings"),
         separator,
-        is_aligned: given.has("aligned"),
+        is_aligned: args.has("aligned"),
         has_prefixes: is_on("nameprefixes", "report/prefixes"),
-        is_quoted: !given.has("unquoted") && session.conf.is_on("report/quoted"),
+        is_quoted: !args.has("unquoted") && session.conf.is_on("report/quoted"),
         is_transposed: is_on("rows", "report/columns_as_rows"),
         is_buffered,
         prefix: &session.prefix,
     };
-    printer.print(&lines)
+    printer.print(&rows)
 }
 
 /// Implements `report/compact_output`, which omits empty columns.
-fn compact(fields: &mut Vec<&'static ReportField>, lines: &mut [Vec<FieldValue>], style: &ValueStyle) {
-    let is_empty = |at: usize| lines.iter().all(|line| line[at].show(style).is_empty());
+fn remove_empty_columns(
+    fields: &mut Vec<&'static ReportField>,
+    rows: &mut [Vec<FieldValue>],
+    style: &ValueStyle,
+) {
+    let is_empty = |column: usize| rows.iter().all(|row_values| row_values[column].show(style).is_empty());
     let empty: Vec<bool> = (0..fields.len()).map(is_empty).collect();
-    let mut at = 0..;
-    fields.retain(|_| !at.next().is_some_and(|at| empty[at]));
-    for line in lines {
-        let mut at = 0..;
-        line.retain(|_| !at.next().is_some_and(|at| empty[at]));
+    let mut column = 0..;
+    fields.retain(|_| !column.next().is_some_and(|column| empty[column]));
+    for row_values in rows {
+        let mut column = 0..;
+        row_values.retain(|_| !column.next().is_some_and(|column| empty[column]));
     }
 }
 

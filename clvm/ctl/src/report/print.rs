@@ -26,7 +26,7 @@ pub struct ReportPrinter<'p> {
     /// The formatting options for values.
     pub style: &'p ValueStyle,
     /// The output format.
-    pub form: ReportFormat,
+    pub format: ReportFormat,
     /// `--noheadings` was not given.
     pub has_headings: bool,
     /// `--separator`. Without it, columns are aligned.
@@ -39,7 +39,8 @@ pub struct ReportPrinter<'p> {
     pub is_quoted: bool,
     /// `--rows`
     pub is_transposed: bool,
-    /// `--unbuffered` was not given. With that option, the first row determines the column widths.
+    /// `--unbuffered` was not given. In unbuffered output, each row has its own column widths, and the headings use those of the
+    /// first row.
     pub is_buffered: bool,
     /// The prefix of each line.
     pub prefix: &'p str,
@@ -48,8 +49,8 @@ pub struct ReportPrinter<'p> {
 impl ReportPrinter<'_> {
     /// Formats the whole report.
     pub fn print(&self, lines: &[Vec<FieldValue>]) -> String {
-        if let ReportFormat::Json { is_std: is_plain, kind } = self.form {
-            return self.json(lines, is_plain, kind);
+        if let ReportFormat::Json { is_std, kind } = self.format {
+            return self.json(lines, is_std, kind);
         }
         if lines.is_empty() {
             return String::new();
@@ -63,40 +64,42 @@ impl ReportPrinter<'_> {
         }
         if self.is_transposed {
             let transposed = (0..self.fields.len())
-                .map(|at| cells.iter().map(|line| line[at].clone()).collect::<Vec<_>>());
-            return transposed.map(|line| self.joined(&line)).collect();
+                .map(|column| cells.iter().map(|line| line[column].clone()).collect::<Vec<_>>());
+            return transposed.map(|line| self.join_cells(&line)).collect();
         }
         if self.has_prefixes || (self.separator.is_some() && !self.is_aligned) {
-            return cells.iter().map(|line| self.joined(line)).collect();
+            return cells.iter().map(|line| self.join_cells(line)).collect();
         }
         let values = cells.split_off(usize::from(self.has_headings));
-        let whole = self.widths(&values);
-        let first = if self.is_buffered { whole.clone() } else { self.widths(&values[..1]) };
+        let table_widths = self.widths(&values);
+        let heading_widths = if self.is_buffered { table_widths.clone() } else { self.widths(&values[..1]) };
         let headings = cells.iter().map(|line| {
-            let cut = line.iter().zip(&first).map(|(cell, width)| format!("{cell:<width$.width$}"));
-            self.joined(&cut.collect::<Vec<_>>())
+            let truncated =
+                line.iter().zip(&heading_widths).map(|(cell, width)| format!("{cell:<width$.width$}"));
+            self.join_cells(&truncated.collect::<Vec<_>>())
         });
         let lines = values.iter().map(|line| {
-            let own = if self.is_buffered { None } else { Some(self.widths(std::slice::from_ref(line))) };
-            let columns = line.iter().zip(own.as_ref().unwrap_or(&whole)).zip(self.fields);
+            let row_widths =
+                if self.is_buffered { None } else { Some(self.widths(std::slice::from_ref(line))) };
+            let columns = line.iter().zip(row_widths.as_ref().unwrap_or(&table_widths)).zip(self.fields);
             let columns = columns.map(|((cell, width), field)| {
                 if field.is_right_aligned { format!("{cell:>width$}") } else { format!("{cell:<width$}") }
             });
-            self.joined(&columns.collect::<Vec<_>>())
+            self.join_cells(&columns.collect::<Vec<_>>())
         });
         headings.chain(lines).collect()
     }
 
     /// Returns the column widths that these rows need.
     fn widths(&self, lines: &[Vec<String>]) -> Vec<usize> {
-        let one = |(at, field): (usize, &&ReportField)| {
-            let widest = lines.iter().map(|line| line[at].chars().count()).max().unwrap_or(0);
+        let column_width = |(column, field): (usize, &&ReportField)| {
+            let widest = lines.iter().map(|line| line[column].chars().count()).max().unwrap_or(0);
             widest.max(if field.width > 0 { field.width } else { field.heading.len() })
         };
-        self.fields.iter().enumerate().map(one).collect()
+        self.fields.iter().enumerate().map(column_width).collect()
     }
 
-    fn joined(&self, cells: &[String]) -> String {
+    fn join_cells(&self, cells: &[String]) -> String {
         format!("{}{}\n", self.prefix, cells.join(self.separator.unwrap_or(" ")))
     }
 
@@ -109,10 +112,10 @@ impl ReportPrinter<'_> {
         format!("LVM2_{}={quote}{}{quote}", field.name.to_ascii_uppercase(), shown.trim_end())
     }
 
-    fn json(&self, lines: &[Vec<FieldValue>], is_plain: bool, kind: &str) -> String {
+    fn json(&self, lines: &[Vec<FieldValue>], is_std: bool, kind: &str) -> String {
         let line = |line: &Vec<FieldValue>| {
             let pair = |(value, field): (&FieldValue, &&'static ReportField)| {
-                let value = if is_plain {
+                let value = if is_std {
                     self.json_std_value(value, field)
                 } else {
                     Json::from(value.show(self.style))
@@ -137,7 +140,7 @@ impl ReportPrinter<'_> {
             FieldValue::Blank if field.is_right_aligned => Json::Null,
             FieldValue::Number(number) => Json::from(*number),
             FieldValue::List(items, _) => Json::from(items.clone()),
-            FieldValue::Size(_) | FieldValue::Percent(_) | FieldValue::Is(_, _) => {
+            FieldValue::Size(_) | FieldValue::Percent(_) | FieldValue::YesNo(_, _) => {
                 let shown = value.show(self.style);
                 match serde_json::from_str::<Json>(&shown) {
                     Ok(number) if number.is_number() => number,

@@ -26,9 +26,9 @@ pub struct ReportRow<'v> {
 }
 
 impl<'v> ReportRow<'v> {
-    /// Creates a row that refers to at most a VG.
-    pub fn of(world: &'v Inventory, view: Option<&'v VgView<'v>>) -> ReportRow<'v> {
-        ReportRow { inventory: world, view, lv: None, segment: None, pv: None, device: None, extents: None }
+    /// Creates a row for a VG, or a row without one. The row refers to no LV, PV or device.
+    pub fn of(inventory: &'v Inventory, view: Option<&'v VgView<'v>>) -> ReportRow<'v> {
+        ReportRow { inventory, view, lv: None, segment: None, pv: None, device: None, extents: None }
     }
 
     /// Returns the row's VG.

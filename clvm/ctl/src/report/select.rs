@@ -1,9 +1,9 @@
 //! `--select`: conditions on fields.
 //!
 //! ```text
-//!   any    = all { ( "||" | "#" ) all }
-//!   all    = one { ( "&&" | "," ) one }
-//!   one    = "!" one | "(" any ")" | field operator value
+//!   or     = and { ( "||" | "#" ) and }
+//!   and    = term { ( "&&" | "," ) term }
+//!   term   = "!" term | "(" or ")" | field operator value
 //!   value  = word | 'text' | "text" | "[" words "]" | "{" words "}"
 //! ```
 //!
@@ -26,10 +26,10 @@ const DEPTH_MAX: usize = 64;
 const OPERATORS: [(&str, Operator); 12] = [
     ("=~", Operator::MatchesRegex(true)),
     ("!~", Operator::MatchesRegex(false)),
-    ("!=", Operator::Is(false)),
+    ("!=", Operator::Equals(false)),
     (">=", Operator::GreaterOrEqual),
     ("<=", Operator::LessOrEqual),
-    ("=", Operator::Is(true)),
+    ("=", Operator::Equals(true)),
     (">", Operator::Greater),
     ("<", Operator::Less),
     ("since", Operator::GreaterOrEqual),
@@ -40,7 +40,9 @@ const OPERATORS: [(&str, Operator); 12] = [
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Operator {
-    Is(bool),
+    /// `=` if true, and `!=` if false.
+    Equals(bool),
+    /// `=~` if true, and `!~` if false.
     MatchesRegex(bool),
     Greater,
     Less,
@@ -82,20 +84,20 @@ struct SelectParser<'t> {
 type SelectResult<T> = Result<T, Vec<String>>;
 
 impl SelectExpr {
-    /// Parses a selection. `usual` is the prefix that may be omitted from field names.
+    /// Parses a selection. `default_prefix` is the prefix that may be omitted from field names.
     ///
     /// # Errors
     /// The selection is invalid. The messages are lvm2's.
-    pub fn parse(text: &str, usual: &str, local: LocalTime) -> SelectResult<SelectExpr> {
-        let mut reader = SelectParser { text, rest: text, field_prefix: usual, local, depth: 0 };
+    pub fn parse(text: &str, default_prefix: &str, local: LocalTime) -> SelectResult<SelectExpr> {
+        let mut parser = SelectParser { text, rest: text, field_prefix: default_prefix, local, depth: 0 };
         if text.trim().is_empty() {
             return Ok(SelectExpr::All(Vec::new()));
         }
-        let select = reader.any()?;
-        if reader.rest.trim_start().is_empty() {
+        let select = parser.parse_or()?;
+        if parser.rest.trim_start().is_empty() {
             return Ok(select);
         }
-        let rest = reader.rest.trim_start();
+        let rest = parser.rest.trim_start();
         Err(vec!["Expecting logical operator".to_owned(), syntax_error_at(rest), HELP.to_owned()])
     }
 
@@ -120,9 +122,9 @@ impl SelectExpr {
                 parts.iter().try_for_each(|part| part.check(rows))
             }
             SelectExpr::Not(part) => part.check(rows),
-            SelectExpr::Field(field, operator, wanted) => {
+            SelectExpr::Field(field, operator, operand) => {
                 let Some(problem) =
-                    rows.iter().find_map(|row| mismatch(field, &(field.value)(row), *operator, wanted))
+                    rows.iter().find_map(|row| type_mismatch(field, &(field.value)(row), *operator, operand))
                 else {
                     return Ok(());
                 };
@@ -140,14 +142,14 @@ impl SelectExpr {
             SelectExpr::All(parts) => parts.iter().all(|part| part.matches(row)),
             SelectExpr::Any(parts) => parts.iter().any(|part| part.matches(row)),
             SelectExpr::Not(part) => !part.matches(row),
-            SelectExpr::Field(field, operator, wanted) => match ((field.value)(row), wanted) {
+            SelectExpr::Field(field, operator, operand) => match ((field.value)(row), operand) {
                 // An unknown number neither equals another number nor differs from it.
                 (FieldValue::Blank, SelectOperand::Text(text, _))
                     if field.is_right_aligned && text.starts_with(|c: char| c.is_ascii_digit()) =>
                 {
                     false
                 }
-                (value, _) => compare(&value, *operator, wanted),
+                (value, _) => compare(&value, *operator, operand),
             },
         }
     }
@@ -162,26 +164,26 @@ fn syntax_error_at(rest: &str) -> String {
 impl<'t> SelectParser<'t> {
     fn accept_token(&mut self, tokens: &[&str]) -> bool {
         let rest = self.rest.trim_start();
-        let sign = tokens.iter().find(|sign| rest.starts_with(**sign));
-        if let Some(sign) = sign {
-            self.rest = &rest[sign.len()..];
+        let token = tokens.iter().find(|token| rest.starts_with(**token));
+        if let Some(token) = token {
+            self.rest = &rest[token.len()..];
         }
-        sign.is_some()
+        token.is_some()
     }
 
-    fn syntax_error<T>(&self, what: impl Into<String>) -> SelectResult<T> {
-        Err(vec![what.into(), syntax_error_at(self.text), HELP.to_owned()])
+    fn syntax_error<T>(&self, message: impl Into<String>) -> SelectResult<T> {
+        Err(vec![message.into(), syntax_error_at(self.text), HELP.to_owned()])
     }
 
-    fn any(&mut self) -> SelectResult<SelectExpr> {
-        let mut parts = vec![self.all()?];
+    fn parse_or(&mut self) -> SelectResult<SelectExpr> {
+        let mut parts = vec![self.parse_and()?];
         while self.accept_token(&["||", "#"]) {
-            parts.push(self.all()?);
+            parts.push(self.parse_and()?);
         }
         Ok(if parts.len() == 1 { parts.remove(0) } else { SelectExpr::Any(parts) })
     }
 
-    fn all(&mut self) -> SelectResult<SelectExpr> {
+    fn parse_and(&mut self) -> SelectResult<SelectExpr> {
         let mut parts = vec![self.parse_term()?];
         while self.accept_token(&["&&", ","]) {
             parts.push(self.parse_term()?);
@@ -197,19 +199,19 @@ impl<'t> SelectParser<'t> {
         let select = if self.accept_token(&["!"]) {
             SelectExpr::Not(Box::new(self.parse_term()?))
         } else if self.accept_token(&["("]) {
-            let inside = self.any()?;
+            let inside = self.parse_or()?;
             if !self.accept_token(&[")"]) {
                 return self.syntax_error("Syntax error: right parenthesis not found");
             }
             inside
         } else {
-            self.condition()?
+            self.parse_condition()?
         };
         self.depth -= 1;
         Ok(select)
     }
 
-    fn condition(&mut self) -> SelectResult<SelectExpr> {
+    fn parse_condition(&mut self) -> SelectResult<SelectExpr> {
         let rest = self.rest.trim_start();
         let is_name_char = |c: char| c.is_ascii_alphanumeric() || c == '_';
         let end = rest.find(|c| !is_name_char(c)).unwrap_or(rest.len());
@@ -224,12 +226,13 @@ impl<'t> SelectParser<'t> {
             ));
         }
         let rest = rest.trim_start();
-        let Some((sign, operator)) = OPERATORS.into_iter().find(|(sign, _)| rest.starts_with(sign)) else {
+        let Some((symbol, operator)) = OPERATORS.into_iter().find(|(symbol, _)| rest.starts_with(symbol))
+        else {
             return self.syntax_error(format!("Unrecognised comparison operator: {rest}"));
         };
-        self.rest = rest[sign.len()..].trim_start();
-        let wanted = if let Operator::MatchesRegex(_) = operator {
-            let text = self.pattern(field)?;
+        self.rest = rest[symbol.len()..].trim_start();
+        let operand = if let Operator::MatchesRegex(_) = operator {
+            let text = self.parse_pattern(field)?;
             if text.is_empty() {
                 return self.syntax_error(format!(
                     "Regular expression expected for selection field {}.",
@@ -245,10 +248,10 @@ impl<'t> SelectParser<'t> {
             '{' => Some("}"),
             _ => None,
         }) {
-            self.list(field, end)?
+            self.parse_list(field, end)?
         } else {
             let word = self.parse_value_token(field)?;
-            match canonical(field, &word) {
+            match canonical_value(field, &word) {
                 Some(word) => SelectOperand::Text(word.to_owned(), self.local),
                 None => {
                     return self
@@ -256,10 +259,10 @@ impl<'t> SelectParser<'t> {
                 }
             }
         };
-        Ok(SelectExpr::Field(field, operator, wanted))
+        Ok(SelectExpr::Field(field, operator, operand))
     }
 
-    fn list(&mut self, field: &ReportField, end: &str) -> SelectResult<SelectOperand> {
+    fn parse_list(&mut self, field: &ReportField, end: &str) -> SelectResult<SelectOperand> {
         self.rest = &self.rest[1..];
         let (mut items, mut requires_all) = (Vec::new(), true);
         while !self.accept_token(&[end]) {
@@ -285,7 +288,7 @@ impl<'t> SelectParser<'t> {
     }
 
     /// Reads a regular expression. An unquoted one includes any single `|` and any parenthesized parts.
-    fn pattern(&mut self, field: &ReportField) -> SelectResult<String> {
+    fn parse_pattern(&mut self, field: &ReportField) -> SelectResult<String> {
         let rest = self.rest.trim_start();
         if rest.starts_with(['"', '\'']) {
             return self.parse_value_token(field);
@@ -351,8 +354,9 @@ const ENUMERATIONS: &[(&[&str], &[&[&str]])] = &[
     (&["lv_active"], &[&["active", "1", "yes"], &["", "0", "no"], &["unknown", "-1", "undefined", "undef"]]),
 ];
 
-/// Returns `word` as the field shows it, or `None` if the field never has that value. `!=` would then match every row.
-fn canonical<'w>(field: &ReportField, word: &'w str) -> Option<&'w str> {
+/// Converts a synonym to the value that the field shows. Returns `None` if the field never has that value. Such a value must be
+/// rejected, because `!=` would match every row.
+fn canonical_value<'w>(field: &ReportField, word: &'w str) -> Option<&'w str> {
     match ENUMERATIONS.iter().find(|(fields, _)| fields.contains(&field.name)) {
         Some((_, values)) => {
             values.iter().find(|synonyms| synonyms.contains(&word)).map(|synonyms| synonyms[0])
@@ -364,14 +368,14 @@ fn canonical<'w>(field: &ReportField, word: &'w str) -> Option<&'w str> {
 /// The words that denote an unknown value.
 const UNDEFINED_WORDS: [&str; 4] = ["unknown", "undefined", "undef", "-1"];
 
-/// Why `value` cannot be compared in this way.
-fn mismatch(
+/// Returns the reason why `value` cannot be compared with `operand` by `operator`, or `None` if it can.
+fn type_mismatch(
     field: &ReportField,
     value: &FieldValue,
     operator: Operator,
-    wanted: &SelectOperand,
+    operand: &SelectOperand,
 ) -> Option<&'static str> {
-    let is_equality = matches!(operator, Operator::Is(_));
+    let is_equality = matches!(operator, Operator::Equals(_));
     let is_reserved = |text: &str| {
         is_equality
             && match text {
@@ -383,7 +387,7 @@ fn mismatch(
                 }
             }
     };
-    match (value, wanted) {
+    match (value, operand) {
         (FieldValue::Blank, _) => None,
         (FieldValue::Size(_) | FieldValue::Percent(_) | FieldValue::Time(_), SelectOperand::Regex(_)) => {
             Some("Regular expressions are not supported")
@@ -394,7 +398,7 @@ fn mismatch(
                 .then_some("Failed to parse numeric or time value")
         }
         _ if !is_equality => Some("Only =, !=, =~ and !~ can be used"),
-        (FieldValue::Is(_, word), SelectOperand::Text(text, _)) => {
+        (FieldValue::YesNo(_, word), SelectOperand::Text(text, _)) => {
             let is_known = [*word, "yes", "1", "no", "0", ""].contains(&text.as_str())
                 || UNDEFINED_WORDS.contains(&text.as_str());
             (!is_known).then_some("Failed to parse yes/no value")
@@ -403,7 +407,7 @@ fn mismatch(
         | (FieldValue::Text(_) | FieldValue::LvName(..), SelectOperand::Text(..)) => None,
         // Reports show hidden volumes as `[name]`. lvm2 accepts that spelling, and it matches nothing.
         (FieldValue::Text(_) | FieldValue::LvName(..), SelectOperand::List(items, _, false))
-            if items.len() == 1 && operator == Operator::Is(true) =>
+            if items.len() == 1 && operator == Operator::Equals(true) =>
         {
             None
         }
@@ -411,8 +415,8 @@ fn mismatch(
     }
 }
 
-fn compare(value: &FieldValue, operator: Operator, wanted: &SelectOperand) -> bool {
-    let (text, local) = match wanted {
+fn compare(value: &FieldValue, operator: Operator, operand: &SelectOperand) -> bool {
+    let (text, local) = match operand {
         SelectOperand::Regex(regex) => {
             let is_regex_match = match value {
                 FieldValue::List(items, _) => items.iter().any(|item| regex.is_match(item)),
@@ -421,39 +425,39 @@ fn compare(value: &FieldValue, operator: Operator, wanted: &SelectOperand) -> bo
             return is_regex_match == (operator == Operator::MatchesRegex(true));
         }
         SelectOperand::List(items, requires_all, may_have_others) => {
-            let FieldValue::List(has, _) = value else { return operator == Operator::Is(false) };
-            let found = items.iter().filter(|item| has.contains(item)).count();
+            let FieldValue::List(present, _) = value else { return operator == Operator::Equals(false) };
+            let found = items.iter().filter(|item| present.contains(item)).count();
             let is_match = if *requires_all {
-                found == items.len() && (*may_have_others || has.len() == items.len())
+                found == items.len() && (*may_have_others || present.len() == items.len())
             } else {
                 found > 0
             };
-            return is_match == (operator == Operator::Is(true));
+            return is_match == (operator == Operator::Equals(true));
         }
         SelectOperand::Text(text, local) => (text, *local),
     };
     if let Some(number) = value.as_number() {
-        let Some(wanted) = range_of(value, text, local) else { return operator == Operator::Is(false) };
+        let Some(range) = range_of(value, text, local) else { return operator == Operator::Equals(false) };
         return match operator {
-            Operator::Is(is_match) => wanted.contains(&number) == is_match,
+            Operator::Equals(is_match) => range.contains(&number) == is_match,
             // -1 stands for an undefined number, which is neither less nor greater than another.
             _ if number < 0.0 => false,
-            Operator::Greater => number > *wanted.end(),
-            Operator::Less => number < *wanted.start(),
-            Operator::GreaterOrEqual => number >= *wanted.start(),
-            Operator::LessOrEqual => number <= *wanted.end(),
+            Operator::Greater => number > *range.end(),
+            Operator::Less => number < *range.start(),
+            Operator::GreaterOrEqual => number >= *range.start(),
+            Operator::LessOrEqual => number <= *range.end(),
             Operator::MatchesRegex(_) => false,
         };
     }
     let is_equal = match value {
-        FieldValue::Is(Some(true), word) => [*word, "yes", "1"].contains(&text.as_str()),
-        FieldValue::Is(Some(false), _) => ["no", "0", ""].contains(&text.as_str()),
-        FieldValue::Is(None, _) => UNDEFINED_WORDS.contains(&text.as_str()),
+        FieldValue::YesNo(Some(true), word) => [*word, "yes", "1"].contains(&text.as_str()),
+        FieldValue::YesNo(Some(false), _) => ["no", "0", ""].contains(&text.as_str()),
+        FieldValue::YesNo(None, _) => UNDEFINED_WORDS.contains(&text.as_str()),
         FieldValue::List(items, _) if !text.is_empty() => items.contains(text),
         _ => value.key() == *text,
     };
     match operator {
-        Operator::Is(is_match) => is_equal == is_match,
+        Operator::Equals(is_match) => is_equal == is_match,
         _ => false,
     }
 }
@@ -464,7 +468,7 @@ fn range_of(value: &FieldValue, text: &str, local: LocalTime) -> Option<RangeInc
     let size = || {
         options::size(text, 'm')
             .ok()
-            .filter(|(sign, _)| *sign != options::ValueSign::Less)
+            .filter(|(sign, _)| *sign != options::ValueSign::Minus)
             .map(|(_, sectors)| sectors as f64 * 512.0)
     };
     let number = || text.trim_end_matches('%').parse().ok().filter(|number: &f64| number.is_finite());
@@ -478,7 +482,8 @@ fn range_of(value: &FieldValue, text: &str, local: LocalTime) -> Option<RangeInc
     exact.map(|number| number..=number)
 }
 
-/// The first and last second of `2026-12-21 14:39:27 +0100` or of its leading parts. Also accepts seconds since 1970.
+/// Parses a time such as `2026-12-21 14:39:27 +0100`, a prefix of one such as `2026-12`, or seconds since 1970. Returns the first
+/// and last second of that period.
 fn period(text: &str, local: LocalTime) -> Option<(i64, i64)> {
     if let Ok(seconds) = text.trim_start_matches('@').parse::<i64>()
         && seconds > 9999
@@ -504,7 +509,7 @@ fn period(text: &str, local: LocalTime) -> Option<(i64, i64)> {
     Some((epoch_seconds(&parts) - offset, epoch_seconds(&next) - offset - 1))
 }
 
-/// Converts year, month, day, hour, minute and second in UTC. The last part may exceed its range by one.
+/// Converts a UTC year, month, day, hour, minute and second to seconds since 1970. The last part may exceed its range by one.
 fn epoch_seconds(parts: &[i64]) -> i64 {
     let part = |at: usize, default| parts.get(at).copied().unwrap_or(default);
     let (year, month, day) = (part(0, 1970), part(1, 1), part(2, 1));
@@ -521,7 +526,7 @@ mod tests {
 
     fn value_matches(value: &FieldValue, condition: &str) -> bool {
         match SelectExpr::parse(&format!("lv_name{condition}"), "lv_", LocalTime::default()).unwrap() {
-            SelectExpr::Field(_, operator, wanted) => compare(value, operator, &wanted),
+            SelectExpr::Field(_, operator, operand) => compare(value, operator, &operand),
             _ => panic!("{condition}"),
         }
     }
@@ -538,10 +543,10 @@ mod tests {
                 .all(|c| value_matches(&tags, c))
         );
         assert!(["=c", "=[a]", "={a,c}"].iter().all(|c| !value_matches(&tags, c)));
-        let skip = FieldValue::Is(Some(true), "skip activation");
+        let skip = FieldValue::YesNo(Some(true), "skip activation");
         assert!(["=1", "=yes", "='skip activation'", "!=0"].iter().all(|c| value_matches(&skip, c)));
         assert!(
-            value_matches(&FieldValue::Is(None, ""), "=unknown")
+            value_matches(&FieldValue::YesNo(None, ""), "=unknown")
                 && value_matches(&FieldValue::Blank, "=\"\"")
         );
         let time = FieldValue::Time(1_797_863_967);

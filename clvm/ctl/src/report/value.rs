@@ -26,7 +26,7 @@ pub enum FieldValue {
     /// Seconds since the Unix epoch.
     Time(u64),
     /// A yes/no value, displayed as the word if true and as blank if false. `None` means unknown.
-    Is(Option<bool>, &'static str),
+    YesNo(Option<bool>, &'static str),
     /// A list of words, and their separator.
     List(Vec<String>, char),
 }
@@ -45,7 +45,7 @@ pub struct ValueStyle {
 }
 
 /// Formats a time according to `report/time_format`. Only the strftime conversions that are useful there are supported.
-fn time(seconds: u64, style: &ValueStyle) -> String {
+fn format_time(seconds: u64, style: &ValueStyle) -> String {
     // Examples: 2026-12-21 14:39:25 +0000, and Mon Dec 21 14:39:25 2026
     let (short, long) = (style.local.short(seconds), style.local.long(seconds));
     let (mut text, mut letters) = (String::new(), style.time_format.chars());
@@ -111,8 +111,8 @@ impl FieldValue {
             FieldValue::NamedNumber(word, _) => (*word).to_owned(),
             FieldValue::Size(sectors) => style.units.short(*sectors),
             FieldValue::Percent(hundredths) => format!("{}.{:02}", hundredths / 100, hundredths % 100),
-            FieldValue::Time(seconds) => time(*seconds, style),
-            FieldValue::Is(is_set, word) => match (is_set, style.is_binary) {
+            FieldValue::Time(seconds) => format_time(*seconds, style),
+            FieldValue::YesNo(is_set, word) => match (is_set, style.is_binary) {
                 (Some(true), false) => (*word).to_owned(),
                 (Some(false), false) => String::new(),
                 (Some(is_set), true) => u8::from(*is_set).to_string(),
@@ -138,8 +138,8 @@ impl FieldValue {
     pub fn key(&self) -> String {
         match self {
             FieldValue::Text(text) | FieldValue::LvName(_, text) => text.clone(),
-            FieldValue::Is(Some(true), word) | FieldValue::NamedNumber(word, _) => (*word).to_owned(),
-            FieldValue::Is(None, _) => "unknown".to_owned(),
+            FieldValue::YesNo(Some(true), word) | FieldValue::NamedNumber(word, _) => (*word).to_owned(),
+            FieldValue::YesNo(None, _) => "unknown".to_owned(),
             FieldValue::Number(number) => number.to_string(),
             FieldValue::List(items, separator) => items.join(&separator.to_string()),
             _ => String::new(),

@@ -81,7 +81,7 @@ lvmdevices = lvmdevices
 ";
 
 /// Options that are read only in a state that the samples do not set up: a real file system, a PV that has returned, a degraded
-/// RAID, or an actual move. Each pair is a prefix of the mode's name and the option.
+/// RAID, or an actual move. Each entry holds a prefix of the mode's name, and the option.
 const NEEDS_STATE: [(&str, &str); 9] = [
     ("lvextend", "fsmode"),
     ("lvextend", "nofsck"),
@@ -94,7 +94,7 @@ const NEEDS_STATE: [(&str, &str); 9] = [
     ("pvmove", "autobackup"),
 ];
 
-/// `line` with the option added.
+/// Returns `line` with the option `key` and a suitable argument appended.
 fn with_option(line: &str, key: &str, file: &str) -> String {
     let opt = OPTIONS.iter().find(|opt| opt.key == key).unwrap();
     let value = match (key, opt.argument_type) {
@@ -126,13 +126,13 @@ fn with_option(line: &str, key: &str, file: &str) -> String {
 /// Returns the mode that a command line selects, and its parsed options.
 fn parse(host: &TestHost, line: &str) -> (&'static CommandMode, crate::options::ParsedArgs) {
     let args: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
-    let mut given = None;
+    let mut parsed = None;
     let (_, _, err) = Terminal::capture(host.test_dir.root(), "", |t| {
-        given = read(find(&args[0]).unwrap(), &args, t);
+        parsed = read(find(&args[0]).unwrap(), &args, t);
         0
     });
-    let given = given.unwrap_or_else(|| panic!("{line}: {err}"));
-    (modes::select(&args[0], &given).unwrap(), given)
+    let parsed = parsed.unwrap_or_else(|| panic!("{line}: {err}"));
+    (modes::select(&args[0], &parsed).unwrap(), parsed)
 }
 
 fn host_with_every_kind_of_volume() -> (TestHost, ControlServer) {
@@ -169,7 +169,7 @@ fn every_accepted_option_is_read() {
     for mode in all {
         let sample = SAMPLES.lines().find_map(|line| line.strip_prefix(mode.name)?.strip_prefix(" = "));
         let sample = sample.unwrap_or_else(|| panic!("{} has no sample", mode.name));
-        let (selected, given) = parse(&host, sample);
+        let (selected, parsed) = parse(&host, sample);
         assert_eq!(selected.name, mode.name, "{sample}");
         for key in mode.read.iter().flat_map(|list| list.split_whitespace()) {
             let line = match key {
@@ -179,7 +179,7 @@ fn every_accepted_option_is_read() {
                 {
                     continue;
                 }
-                _ if given.has(key) => sample.to_owned(),
+                _ if parsed.has(key) => sample.to_owned(),
                 "virtualsize" => sample.replace(" -l", " -V"),
                 // Use test mode, because later samples need the flag unchanged.
                 "setactivationskip" => with_option(&format!("{sample} -t"), key, &file),

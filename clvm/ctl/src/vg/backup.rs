@@ -14,7 +14,7 @@ use crate::session::{CommandError, CommandResult, CommandSession};
 /// `vgcfgbackup`
 pub fn backup(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let inventory = session.scan_inventory()?;
-    let (names, mut done) = super::names(session, &inventory)?;
+    let (names, mut result) = super::selected_vgs(session, &inventory)?;
     let file = session.args.value("file").map(str::to_owned);
     if names.len() > 1 && file.as_ref().is_some_and(|file| !file.contains("%s")) {
         return Err(CommandError::failed(
@@ -23,7 +23,7 @@ pub fn backup(session: &mut CommandSession<'_, '_>) -> CommandResult {
     }
     for (name, uuid) in names {
         session.target_vg_uuid = Some(uuid);
-        let group = session.group(&inventory, &name)?;
+        let group = session.find_vg(&inventory, &name)?;
         let creation = session.creation_info();
         let line = session.command_line.clone();
         let creator = BackupCreator { creation_info: &creation, local: session.local, command: &line };
@@ -43,23 +43,23 @@ pub fn backup(session: &mut CommandSession<'_, '_>) -> CommandResult {
         match written {
             Ok(()) => session.print_message(&format!("Volume group \"{name}\" successfully backed up.")),
             Err(e) => {
-                done = Err(session.print_failure(CommandError::failed(format!(
+                result = Err(session.print_failure(CommandError::failed(format!(
                     "Backup of volume group {name} failed: {e}"
                 ))));
             }
         }
     }
-    done
+    result
 }
 
 /// `vgcfgrestore`
 pub fn restore(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let name = strip_dev_prefix(&session.args.operands[0].clone());
     if session.args.has("list") {
-        return list(session, &name);
+        return list_archives(session, &name);
     }
-    let given = session.args.value("file").map(PathBuf::from);
-    let path = given.unwrap_or_else(|| session.conf.path("backup/backup_dir").join(&name));
+    let file_option = session.args.value("file").map(PathBuf::from);
+    let path = file_option.unwrap_or_else(|| session.conf.path("backup/backup_dir").join(&name));
     let failed = |e: std::io::Error| CommandError {
         code: 5,
         lines: vec![
@@ -105,9 +105,9 @@ pub fn restore(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let mut lines = Vec::new();
     for pv in &mut next.pvs {
         match inventory.scan.device_index(pv.uuid) {
-            Some(at) => {
+            Some(index) => {
                 pv.flags.set(&Flags::MISSING, false);
-                inventory.scan.devices[at].name().clone_into(&mut pv.device);
+                inventory.scan.devices[index].name().clone_into(&mut pv.device);
             }
             None => lines.push(format!("Couldn't find device with uuid {}.", pv.uuid)),
         }
@@ -140,9 +140,9 @@ fn find_recreated_vg<'w>(
         .map(|found| &found.group)
         .filter(|group| group.name == next.name)
         .collect();
-    let is_shared = |pv: &PhysicalVolume| next.pvs.iter().any(|own| own.uuid == pv.uuid);
-    let shares = named.iter().copied().find(|group| group.pvs.iter().any(is_shared));
-    if let (None, Some(other)) = (shares, named.first()) {
+    let is_in_both = |pv: &PhysicalVolume| next.pvs.iter().any(|restored| restored.uuid == pv.uuid);
+    let overlapping = named.iter().copied().find(|group| group.pvs.iter().any(is_in_both));
+    if let (None, Some(other)) = (overlapping, named.first()) {
         let message = format!(
             "Another volume group named {} exists on other PVs, with UUID {}.",
             other.name, other.uuid
@@ -150,18 +150,19 @@ fn find_recreated_vg<'w>(
         let advice = format!("Rename it first: vgrename {} NAME", other.uuid);
         return Err(CommandError { code: 5, lines: vec![message, advice, "Restore failed.".to_owned()] });
     }
-    Ok(shares)
+    Ok(overlapping)
 }
 
-fn list(session: &mut CommandSession<'_, '_>, name: &str) -> CommandResult {
-    let all = backup::list(&session.conf, Some(name)).map_err(|e| CommandError::failed(e.to_string()))?;
-    if all.is_empty() {
+fn list_archives(session: &mut CommandSession<'_, '_>, name: &str) -> CommandResult {
+    let archives =
+        backup::list(&session.conf, Some(name)).map_err(|e| CommandError::failed(e.to_string()))?;
+    if archives.is_empty() {
         return Err(CommandError::failed(format!(
             "No archives found in {}.",
             session.conf.path("backup/archive_dir").display()
         )));
     }
-    for found in all {
+    for found in archives {
         let time = session.local.long(found.time);
         session.print_message(" ");
         session.print_message(&format!("File:\t\t{}", found.path.display()));

@@ -18,24 +18,24 @@ const ACTION_OPTIONS: [&str; 6] = ["activate", "refresh", "poll", "monitor", "lo
 /// `vgchange`
 pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     if !changes_vg_metadata(&session.args) && !session.args.has_any(&ACTION_OPTIONS) {
-        return Err(session.syntax());
+        return Err(session.syntax_error());
     }
-    if session.args.has("autoactivation") && activate::ignores_events(session) {
+    if session.args.has("autoactivation") && activate::is_event_activation_disabled(session) {
         return Ok(());
     }
-    super::each(session, change_vg)
+    super::for_each_vg(session, change_vg)
 }
 
 fn change_vg(session: &mut CommandSession<'_, '_>, name: &str) -> CommandResult {
     if session.args.has_any(&["lockstart", "lockstop"]) {
-        return lockspace(session, name);
+        return start_or_stop_lockspace(session, name);
     }
     if !changes_vg_metadata(&session.args) {
         return activate_all(session, name);
     }
     let (_locks, inventory) = session.lock_and_scan(&[name])?;
-    let group = session.group(&inventory, name)?;
-    let next = changed(session, &inventory, group)?;
+    let group = session.find_vg(&inventory, name)?;
+    let next = plan_changes(session, &inventory, group)?;
     let becomes_foreign = next.system_id != group.system_id
         && next.system_id.is_some()
         && next.system_id != session.system_id();
@@ -47,19 +47,19 @@ fn change_vg(session: &mut CommandSession<'_, '_>, name: &str) -> CommandResult 
     Ok(())
 }
 
-fn check_inactive(inventory: &Inventory, group: &VolumeGroup, before: &str) -> CommandResult {
+fn check_inactive(inventory: &Inventory, group: &VolumeGroup, operation: &str) -> CommandResult {
     let Some(lv) = group.lvs.iter().find(|lv| inventory.states.is_active(group, lv)) else { return Ok(()) };
     let name = &group.name;
     Err(CommandError::failed(format!(
-        "Logical volumes in VG {name} must be deactivated before {before}: {} is active.",
+        "Logical volumes in VG {name} must be deactivated before {operation}: {} is active.",
         lv.name
     )))
 }
 
-/// Joins or leaves the lockspace of a shared VG. A request to wait for a start in progress is also handled here.
-fn lockspace(session: &mut CommandSession<'_, '_>, name: &str) -> CommandResult {
+/// Implements `--lockstart` and `--lockstop`: joins or leaves the lockspace of a shared VG.
+fn start_or_stop_lockspace(session: &mut CommandSession<'_, '_>, name: &str) -> CommandResult {
     let inventory = session.scan_inventory()?;
-    let group = session.group(&inventory, name)?;
+    let group = session.find_vg(&inventory, name)?;
     if group.lock_type.as_deref() != Some("dlm") {
         return Ok(());
     }
@@ -75,14 +75,14 @@ fn lockspace(session: &mut CommandSession<'_, '_>, name: &str) -> CommandResult 
         false => tool::request::<ha_locks::api::LeaveLockspace>,
     };
     send(&session.t.root, &query, tool::LONG_REQUEST_TIMEOUT)?;
-    let what = if session.args.has("lockstart") { "started" } else { "stopped" };
-    session.print_message(&format!("VG {name} lockspace {what}"));
+    let label = if session.args.has("lockstart") { "started" } else { "stopped" };
+    session.print_message(&format!("VG {name} lockspace {label}"));
     Ok(())
 }
 
 fn activate_all(session: &mut CommandSession<'_, '_>, name: &str) -> CommandResult {
     let (_locks, inventory) = session.lock_and_scan(&[name])?;
-    let group = session.group(&inventory, name)?;
+    let group = session.find_vg(&inventory, name)?;
     if group.flags.has(&Flags::EXPORTED) {
         return Err(CommandError::failed(format!("Volume group {name} is exported")));
     }
@@ -92,22 +92,22 @@ fn activate_all(session: &mut CommandSession<'_, '_>, name: &str) -> CommandResu
     if session.args.has("refresh") {
         activate::refresh(session, &inventory, group, &all)?;
     }
-    let wanted = ActivateArg::of(session);
-    let done = match wanted {
-        Some(wanted) => activate::change(session, &inventory, group, &all, wanted),
+    let activate_arg = ActivateArg::of(session);
+    let result = match activate_arg {
+        Some(activate_arg) => activate::apply_activate_arg(session, &inventory, group, &all, activate_arg),
         None => return Ok(()),
     };
     // Count the volumes that the daemon now reports as active. Without a daemon there are none.
-    let now = session.scan_inventory()?;
+    let rescanned = session.scan_inventory()?;
     let active =
-        group.lvs.iter().filter(|lv| all.contains(&lv.name) && now.states.active(lv).is_some()).count();
+        group.lvs.iter().filter(|lv| all.contains(&lv.name) && rescanned.states.active(lv).is_some()).count();
     session.print_message(&format!("{active} logical volume(s) in volume group \"{name}\" now active"));
-    done
+    result
 }
 
 /// Checks that the VG's state allows the requested changes.
-fn check_allowed(given: &ParsedArgs, group: &VolumeGroup) -> CommandResult {
-    if given.has("majoritypvs") {
+fn check_allowed(args: &ParsedArgs, group: &VolumeGroup) -> CommandResult {
+    if args.has("majoritypvs") {
         let present = group.pvs.iter().filter(|pv| !pv.flags.has(&Flags::MISSING)).count();
         if 2 * present <= group.pvs.len() {
             return Err(CommandError::failed(format!(
@@ -117,12 +117,12 @@ fn check_allowed(given: &ParsedArgs, group: &VolumeGroup) -> CommandResult {
             )));
         }
     }
-    let needs_all = |option: &&&str| match **option {
+    let needs_all_pvs = |option: &&&str| match **option {
         "addtag" | "deltag" | "majoritypvs" => false,
-        "systemid" => !given.has("majoritypvs"),
+        "systemid" => !args.has("majoritypvs"),
         _ => true,
     };
-    if VG_METADATA_OPTIONS.iter().filter(needs_all).any(|option| given.has(option)) {
+    if VG_METADATA_OPTIONS.iter().filter(needs_all_pvs).any(|option| args.has(option)) {
         check_no_missing_pvs(group)?;
     }
     let limits = [
@@ -130,31 +130,30 @@ fn check_allowed(given: &ParsedArgs, group: &VolumeGroup) -> CommandResult {
         ("maxphysicalvolumes", "MaxPhysicalVolumes"),
         ("physicalextentsize", "PE size"),
     ];
-    if let Some((_, what)) =
-        limits.iter().find(|(option, _)| given.has(option)).filter(|_| !group.flags.has(&Flags::RESIZEABLE))
+    if let Some((_, label)) =
+        limits.iter().find(|(option, _)| args.has(option)).filter(|_| !group.flags.has(&Flags::RESIZEABLE))
     {
         return Err(CommandError::failed(format!(
-            "Volume group \"{}\" must be resizeable to change {what}",
+            "Volume group \"{}\" must be resizeable to change {label}",
             group.name
         )));
     }
     Ok(())
 }
 
-fn changed(
+fn plan_changes(
     session: &mut CommandSession<'_, '_>,
     inventory: &Inventory,
     group: &VolumeGroup,
 ) -> CommandResult<VolumeGroup> {
-    let given = session.args.clone();
+    let args = session.args.clone();
     let mut next = group.clone();
-    check_allowed(&given, group)?;
-    let tags = |name: &str| {
-        given.values(name).into_iter().map(|tag| tag.trim_start_matches('@')).collect::<Vec<_>>()
-    };
+    check_allowed(&args, group)?;
+    let tags =
+        |name: &str| args.values(name).into_iter().map(|tag| tag.trim_start_matches('@')).collect::<Vec<_>>();
     // Call this even without tags, because it checks that the VG may be changed.
     next = tag_group(&next, &tags("addtag"), &tags("deltag"))?;
-    if let Some(limit) = given.number("logicalvolume") {
+    if let Some(limit) = args.number("logicalvolume") {
         let count = group.visible().into_iter().filter(|is_visible| *is_visible).count();
         if limit > 0 && (limit as usize) < count {
             let message =
@@ -163,7 +162,7 @@ fn changed(
         }
         next.max_lv = limit;
     }
-    if let Some(limit) = given.number("maxphysicalvolumes") {
+    if let Some(limit) = args.number("maxphysicalvolumes") {
         let count = group.pvs.len();
         if limit > 0 && (limit as usize) < count {
             let message = format!(
@@ -174,7 +173,7 @@ fn changed(
         }
         next.max_pv = limit;
     }
-    if given.has("uuid-") {
+    if args.has("uuid-") {
         if group.lvs.iter().any(|lv| inventory.states.is_active(group, lv)) {
             return Err(CommandError::failed(format!(
                 "Volume group \"{}\" has active logical volumes",
@@ -185,10 +184,10 @@ fn changed(
             "Changing the UUID of a volume group is not supported. Use vgrename to change its name.",
         ));
     }
-    if let Some(sectors) = given.sectors("physicalextentsize", 'm') {
+    if let Some(sectors) = args.sectors("physicalextentsize", 'm') {
         next = resize_extents(&next, u32::try_from(sectors).unwrap_or(0))?;
     }
-    if let Some(is_resizeable) = given.yes_no_value("resizeable") {
+    if let Some(is_resizeable) = args.yes_no_value("resizeable") {
         if group.flags.has(&Flags::RESIZEABLE) == is_resizeable {
             let negation = if is_resizeable { "" } else { "not " };
             return Err(CommandError::failed(format!(
@@ -198,29 +197,29 @@ fn changed(
         }
         next.flags.set(&Flags::RESIZEABLE, is_resizeable);
     }
-    if let Some(policy) = given.value("alloc").and_then(|name| name.parse().ok()) {
+    if let Some(policy) = args.value("alloc").and_then(|name| name.parse().ok()) {
         next = set_allocation(&next, policy)?;
     }
-    if let Some(is_automatic) = given.yes_no_value("setautoactivation") {
+    if let Some(is_automatic) = args.yes_no_value("setautoactivation") {
         next.flags.set(&Flags::NOAUTOACTIVATE, !is_automatic);
     }
-    if let Some(copies) = given.value("vgmetadatacopies") {
+    if let Some(copies) = args.value("vgmetadatacopies") {
         next.metadata_copies = copies.parse().unwrap_or(0);
     }
-    if let Some(profile) = given.value("metadataprofile") {
+    if let Some(profile) = args.value("metadataprofile") {
         next.profile = Some(profile.to_owned());
-    } else if given.has("detachprofile") {
+    } else if args.has("detachprofile") {
         next.profile = None;
     }
-    if let Some(id) = given.value("systemid") {
+    if let Some(id) = args.value("systemid") {
         next = change_system_id(session, group, &next, id)?;
     }
-    if let Some(is_clustered) = given.yes_no_value("clustered") {
+    if let Some(is_clustered) = args.yes_no_value("clustered") {
         next = set_clustered(&next, is_clustered)?;
     }
-    if let Some(kind) = given.value("locktype") {
-        let args = if kind == "none" { None } else { Some(super::create::lock_args(session, kind)?) };
-        next = set_lock(&next, args.as_deref().map(|args| (kind, args)))?;
+    if let Some(kind) = args.value("locktype") {
+        let lock_args = if kind == "none" { None } else { Some(super::create::lock_args(session, kind)?) };
+        next = set_lock(&next, lock_args.as_deref().map(|lock_args| (kind, lock_args)))?;
     }
     if group.is_shared() && !next.is_shared() {
         next = set_system_id(&next, session.system_id().as_deref())?;
@@ -272,8 +271,8 @@ fn resize_extents(group: &VolumeGroup, size: u32) -> CommandResult<VolumeGroup> 
     for segment in next.lvs.iter_mut().flat_map(|lv| &mut lv.segments) {
         segment.start_extent = scaled(segment.start_extent);
         segment.extent_count = scaled(segment.extent_count);
-        for part in segment.areas_mut() {
-            match part {
+        for area in segment.areas_mut() {
+            match area {
                 clvm_metadata::vg::SegmentArea::Pv { extent, .. }
                 | clvm_metadata::vg::SegmentArea::Lv { extent, .. } => {
                     *extent = scaled(*extent);

@@ -15,17 +15,17 @@ use crate::session::{CommandError, CommandResult, CommandSession};
 pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let name = strip_dev_prefix(&session.args.operands[0].clone());
     super::check_name(session, &name)?;
-    let given = &session.args;
-    let (extent_size, policy) = (given.sectors("physicalextentsize", 'm'), session.policy());
+    let args = &session.args;
+    let (extent_size, policy) = (args.sectors("physicalextentsize", 'm'), session.allocation_policy());
     if extent_size == Some(0) {
-        return Err(session.usage("Physical extent size may not be zero"));
+        return Err(session.usage_error("Physical extent size may not be zero"));
     }
-    let (max_lv, max_pv) = (given.number("maxlogicalvolumes"), given.number("maxphysicalvolumes"));
-    let tags = given.values("addtag").into_iter().map(|tag| tag.trim_start_matches('@').to_owned()).collect();
+    let (max_lv, max_pv) = (args.number("maxlogicalvolumes"), args.number("maxphysicalvolumes"));
+    let tags = args.values("addtag").into_iter().map(|tag| tag.trim_start_matches('@').to_owned()).collect();
     let (is_clustered, lock_type) =
-        (given.yes_no_value("clustered") == Some(true), given.value("locktype").map(str::to_owned));
-    let (system_id, is_shared) = (given.value("systemid").map(str::to_owned), given.has("shared"));
-    let is_automatic = given.yes_no_value("setautoactivation") != Some(false);
+        (args.yes_no_value("clustered") == Some(true), args.value("locktype").map(str::to_owned));
+    let (system_id, is_shared) = (args.value("systemid").map(str::to_owned), args.has("shared"));
+    let is_automatic = args.yes_no_value("setautoactivation") != Some(false);
     let default_extent_size = session
         .conf
         .number("allocation/physical_extent_size")
@@ -106,32 +106,32 @@ fn plan_pvs(
     names.retain(|name| seen.insert(name.clone()));
     let missing: Vec<&String> = names.iter().filter(|name| inventory.scan.device(name).is_none()).collect();
     if !missing.is_empty() {
-        missing.iter().for_each(|name| session.warn(&inventory.no_device(name)));
+        missing.iter().for_each(|name| session.warn(&inventory.missing_device_message(name)));
         return Err(CommandError::failed("Command requires all devices to be found."));
     }
     let devices: Vec<usize> = names.iter().filter_map(|name| inventory.scan.device(name)).collect();
     let mut unlabeled = Vec::new();
-    for (name, at) in names.iter().zip(&devices) {
-        check_orphan(inventory, name, *at)?;
-        if inventory.scan.pvs[*at].is_none() {
+    for (name, index) in names.iter().zip(&devices) {
+        check_orphan(inventory, name, *index)?;
+        if inventory.scan.pvs[*index].is_none() {
             unlabeled.push(name.clone());
         }
     }
     let options = PvCreateOptions::of(session)?;
     let planned = pvcreate::plan(session, inventory, &unlabeled, &options)?;
-    let new = |(name, at): (&String, &usize)| {
-        let planned = planned.iter().find(|pv| pv.at == *at).map(|pv| &pv.label);
-        Some(NewPv::of(planned.or(inventory.scan.label(*at))?, name))
+    let new_pv = |(name, index): (&String, &usize)| {
+        let planned = planned.iter().find(|pv| pv.device_index == *index).map(|pv| &pv.label);
+        Some(NewPv::of(planned.or(inventory.scan.label(*index))?, name))
     };
-    let pvs = names.iter().zip(&devices).filter_map(new).collect();
+    let pvs = names.iter().zip(&devices).filter_map(new_pv).collect();
     Ok((planned, pvs))
 }
 
 /// Refuses a device that belongs to a VG, or whose PV also appears on another disk.
-fn check_orphan(inventory: &Inventory, name: &str, at: usize) -> CommandResult {
-    let uuid = inventory.scan.label(at).map(|label| label.uuid);
+fn check_orphan(inventory: &Inventory, name: &str, index: usize) -> CommandResult {
+    let uuid = inventory.scan.label(index).map(|label| label.uuid);
     let duplicate = inventory.scan.duplicates.iter().find(|duplicate| Some(duplicate.label.uuid) == uuid);
-    let mut lines = match (owner_name(inventory, at), duplicate) {
+    let mut lines = match (owner_name(inventory, index), duplicate) {
         (None, None) => return Ok(()),
         (_, Some(duplicate)) => {
             vec![format!("Cannot use device {name} with duplicates."), duplicate.advice()]
@@ -168,7 +168,7 @@ pub fn extend(session: &mut CommandSession<'_, '_>) -> CommandResult {
         return restore_missing(session, &inventory, &name);
     }
     let (planned, pvs) = plan_pvs(session, &inventory)?;
-    let group = session.group(&inventory, &name)?.clone();
+    let group = session.find_vg(&inventory, &name)?.clone();
     let next: VolumeGroup = extend_group(&group, &pvs)?;
     session.check_change(&inventory, Some(&group), Some(&next))?;
     let inventory = write_pvs(session, inventory, &planned)?;
@@ -179,7 +179,7 @@ pub fn extend(session: &mut CommandSession<'_, '_>) -> CommandResult {
 
 /// Implements `--restoremissing`, for missing PVs that have returned with their data intact.
 fn restore_missing(session: &mut CommandSession<'_, '_>, inventory: &Inventory, name: &str) -> CommandResult {
-    let group = session.group(inventory, name)?;
+    let group = session.find_vg(inventory, name)?;
     let mut next = group.clone();
     let mut count = 0;
     for pv in &session.args.operands[1..] {

@@ -3,7 +3,7 @@
 use clvm_metadata::vg::Flags;
 
 use crate::inventory::VgView;
-use crate::operands::{ResolvedOperands, groups};
+use crate::operands::{ResolvedOperands, resolve_vgs};
 use crate::report::fields::find;
 use crate::report::row::ReportRow;
 use crate::report::{self, ReportKind};
@@ -15,8 +15,8 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
         return report::run(session, ReportKind::Vgs);
     }
     let inventory = session.scan_inventory()?;
-    let views: Vec<VgView<'_>> = session.views(&inventory);
-    let ResolvedOperands { found, done } = groups(session, &views);
+    let views: Vec<VgView<'_>> = session.visible_vgs(&inventory);
+    let ResolvedOperands { found, result } = resolve_vgs(session, &views);
     let rows = found.into_iter().map(|view| ReportRow::of(&inventory, Some(view))).collect();
     for row in report::select_rows(session, ReportKind::Vgs, rows)? {
         let Some(view) = row.view else { continue };
@@ -29,20 +29,20 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
             print_colon_format(session, view);
         } else if session.args.has("short") {
             let long = |extents: u64| session.units.long(view.sectors(extents));
-            let (all, free) = (view.extents(), view.free());
+            let (total, free) = (view.extents(), view.free());
             let line = format!(
                 "\"{}\" {} [{:<9} used / {} free]",
                 view.group.name,
-                long(all),
-                long(all - free),
+                long(total),
+                long(total - free),
                 long(free)
             );
             session.print_message(&line);
         } else {
-            full(session, &row);
+            print_full_format(session, &row);
         }
     }
-    done
+    result
 }
 
 fn print_colon_format(session: &mut CommandSession<'_, '_>, view: &VgView<'_>) {
@@ -50,32 +50,32 @@ fn print_colon_format(session: &mut CommandSession<'_, '_>, view: &VgView<'_>) {
     let access = if group.flags.has(&Flags::WRITE) { "r/w" } else { "r" };
     let (lvs, pvs) = (view.visible.iter().filter(|v| **v).count(), group.pvs.len());
     let present = group.pvs.iter().filter(|pv| !pv.flags.has(&Flags::MISSING)).count();
-    let (all, free) = (view.extents(), view.free());
+    let (total, free) = (view.extents(), view.free());
     session.print_message(&format!(
-        "{}:{access}:772:-1:{}:{lvs}:0:-1:{}:{pvs}:{present}:{}:{}:{all}:{}:{free}:{}",
+        "{}:{access}:772:-1:{}:{lvs}:0:-1:{}:{pvs}:{present}:{}:{}:{total}:{}:{free}:{}",
         group.name,
         group.max_lv,
         group.max_pv,
-        view.sectors(all) / 2,
+        view.sectors(total) / 2,
         group.extent_size / 2,
-        all - free,
+        total - free,
         group.uuid
     ));
 }
 
-fn full(session: &mut CommandSession<'_, '_>, row: &ReportRow<'_>) {
+fn print_full_format(session: &mut CommandSession<'_, '_>, row: &ReportRow<'_>) {
     let Some(view) = row.view else { return };
     let group = view.group;
     let field = |name: &str| {
         find(name, "vg_").map(|field| (field.value)(row).show(&session.style())).unwrap_or_default()
     };
     let long = |extents: u64| session.units.long(view.sectors(extents));
-    let word = |flag: &Flags, yes: &str, no: &str| {
+    let flag_text = |flag: &Flags, yes: &str, no: &str| {
         if group.flags.has(flag) { yes.to_owned() } else { no.to_owned() }
     };
     let open = group.lvs.iter().filter(|lv| row.inventory.states.is_open(group, lv)).count();
     let missing = group.pvs.iter().filter(|pv| pv.flags.has(&Flags::MISSING)).count();
-    let (all, free) = (view.extents(), view.free());
+    let (total, free) = (view.extents(), view.free());
     let exported = if group.flags.has(&Flags::EXPORTED) { "exported/" } else { "" };
     let mut lines = vec![
         "--- Volume group ---".to_owned(),
@@ -84,8 +84,11 @@ fn full(session: &mut CommandSession<'_, '_>, row: &ReportRow<'_>) {
         "Format                lvm2".to_owned(),
         format!("Metadata Areas        {}", field("vg_mda_count")),
         format!("Metadata Sequence No  {}", group.seqno),
-        format!("VG Access             {}", word(&Flags::WRITE, "read/write", "read")),
-        format!("VG Status             {exported}{}", word(&Flags::RESIZEABLE, "resizable", "NOT resizable")),
+        format!("VG Access             {}", flag_text(&Flags::WRITE, "read/write", "read")),
+        format!(
+            "VG Status             {exported}{}",
+            flag_text(&Flags::RESIZEABLE, "resizable", "NOT resizable")
+        ),
     ];
     if group.flags.has(&Flags::CLUSTERED) {
         lines.extend(["Clustered             yes".to_owned(), "Shared                no".to_owned()]);
@@ -97,10 +100,10 @@ fn full(session: &mut CommandSession<'_, '_>, row: &ReportRow<'_>) {
         format!("Max PV                {}", group.max_pv),
         format!("Cur PV                {}", group.pvs.len()),
         format!("Act PV                {}", group.pvs.len() - missing),
-        format!("VG Size               {}", long(all)),
+        format!("VG Size               {}", long(total)),
         format!("PE Size               {}", session.units.long(group.extent_size.into())),
-        format!("Total PE              {all}"),
-        format!("Alloc PE / Size       {} / {}", all - free, long(all - free)),
+        format!("Total PE              {total}"),
+        format!("Alloc PE / Size       {} / {}", total - free, long(total - free)),
         format!("Free  PE / Size       {free} / {}", long(free)),
         format!("VG UUID               {}", group.uuid),
         " ".to_owned(),
@@ -110,16 +113,16 @@ fn full(session: &mut CommandSession<'_, '_>, row: &ReportRow<'_>) {
         return;
     }
     for lv in view.sort_in_lvm2_order((0..group.lvs.len()).filter(|lv| view.visible[*lv]).collect()) {
-        crate::lv::display::full(session, &ReportRow { lv: Some(lv), ..*row });
+        crate::lv::display::print_full_format(session, &ReportRow { lv: Some(lv), ..*row });
     }
     let mut lines = vec!["--- Physical volumes ---".to_owned()];
-    for (at, pv) in group.pvs.iter().enumerate() {
+    for (index, pv) in group.pvs.iter().enumerate() {
         let state = if pv.flags.has(&Flags::ALLOCATABLE) { "allocatable" } else { "NOT allocatable" };
         lines.extend([
             format!("PV Name               {:<15}", pv.device),
             format!("PV UUID               {}", pv.uuid),
             format!("PV Status             {state}"),
-            format!("Total PE / Free PE    {} / {}", pv.pe_count, view.space.free_count(at)),
+            format!("Total PE / Free PE    {} / {}", pv.pe_count, view.space.free_count(index)),
             " ".to_owned(),
         ]);
     }

@@ -13,24 +13,24 @@ use clvm_volume::rename::rename_group;
 
 use crate::inaccessible_vgs;
 use crate::inventory::{Inventory, VgView};
-use crate::operands::{ResolvedOperands, groups, strip_dev_prefix, vg_not_found};
+use crate::operands::{ResolvedOperands, resolve_vgs, strip_dev_prefix, vg_not_found};
 use crate::session::{CommandError, CommandResult, CommandSession, SelectedObjects};
 
 /// Resolves the operands and `--select` to VG names and UUIDs, in order. The second value is an error if an operand was not
 /// found.
-pub fn names(
+pub fn selected_vgs(
     session: &mut CommandSession<'_, '_>,
     inventory: &Inventory,
 ) -> CommandResult<(Vec<(String, Uuid)>, CommandResult)> {
-    let views: Vec<VgView<'_>> = session.views(inventory);
-    let ResolvedOperands { found, mut done } = groups(session, &views);
+    let views: Vec<VgView<'_>> = session.visible_vgs(inventory);
+    let ResolvedOperands { found, mut result } = resolve_vgs(session, &views);
     if session.args.operands.is_empty()
         && !session.args.has("select")
-        && inaccessible_vgs::is_leaving(session)
+        && inaccessible_vgs::is_deactivation_only(session)
     {
         for name in inventory.states.groups() {
             if !views.iter().any(|view| view.group.name == name) {
-                done = inaccessible_vgs::leave(session, &name, None).unwrap_or(Ok(())).and(done);
+                result = inaccessible_vgs::deactivate(session, &name, None).unwrap_or(Ok(())).and(result);
             }
         }
     }
@@ -47,30 +47,30 @@ pub fn names(
             "Multiple VGs found with the same name: {name}. Use --select vg_uuid=<uuid> in place of the VG name."
         )));
     }
-    Ok((groups, done))
+    Ok((groups, result))
 }
 
 /// Calls `change` for each selected VG. A failure in one VG does not stop the others.
-pub fn each(
+pub fn for_each_vg(
     session: &mut CommandSession<'_, '_>,
     mut change: impl FnMut(&mut CommandSession<'_, '_>, &str) -> CommandResult,
 ) -> CommandResult {
     let inventory = session.scan_inventory()?;
-    let (names, mut done) = names(session, &inventory)?;
+    let (names, mut result) = selected_vgs(session, &inventory)?;
     drop(inventory);
     for (name, uuid) in names {
         session.target_vg_uuid = Some(uuid);
         session.selected = Some(SelectedObjects::Group(name.clone()));
         if let Err(error) = change(session, &name) {
-            done = Err(session.print_failure(error));
+            result = Err(session.print_failure(error));
         }
     }
-    done
+    result
 }
 
 /// `vgrename`
 pub fn rename(session: &mut CommandSession<'_, '_>) -> CommandResult {
-    let [old, new] = &session.args.operands[..] else { return Err(session.syntax()) };
+    let [old, new] = &session.args.operands[..] else { return Err(session.syntax_error()) };
     let (old, new) = (strip_dev_prefix(old), strip_dev_prefix(new));
     check_name(session, &new).map_err(|error| CommandError { code: 5, lines: error.lines[..2].to_vec() })?;
     let old = match old.parse::<Uuid>() {
@@ -86,16 +86,16 @@ pub fn rename(session: &mut CommandSession<'_, '_>) -> CommandResult {
     };
     let _global = session.lock_global()?;
     let (_locks, inventory) = session.lock_and_scan(&[&old, &new])?;
-    let group = session.group(&inventory, &old)?;
+    let group = session.find_vg(&inventory, &old)?;
     if inventory.scan.groups_named(&new).next().is_some() {
         return Err(CommandError::failed(format!("New VG name \"{new}\" already exists")));
     }
     // Other nodes and device-mapper would keep using the old name.
-    let is_bound = |lv: &&LogicalVolume| {
+    let blocks_rename = |lv: &&LogicalVolume| {
         inventory.states.is_active_in_dm(group, lv)
             || clvm_engine::is_clustered(group) && inventory.states.active(lv).is_some()
     };
-    if let Some(lv) = group.lvs.iter().find(is_bound) {
+    if let Some(lv) = group.lvs.iter().find(blocks_rename) {
         let message = format!(
             "Volume group \"{}\" still has active LVs, such as {}: deactivate them first.",
             group.name, lv.name
@@ -116,7 +116,7 @@ pub fn check_name(session: &CommandSession<'_, '_>, name: &str) -> CommandResult
     if clvm_metadata::vg::check_name(name).is_ok() {
         return Ok(());
     }
-    let mut error = session.usage(format!("New volume group name \"{name}\" is invalid."));
+    let mut error = session.usage_error(format!("New volume group name \"{name}\" is invalid."));
     error.lines.insert(0, "Name contains invalid character, valid set includes: [a-zA-Z0-9.-_+].".to_owned());
     Err(error)
 }
@@ -124,7 +124,7 @@ pub fn check_name(session: &CommandSession<'_, '_>, name: &str) -> CommandResult
 /// `vgscan`
 pub fn scan(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let inventory = session.scan_inventory()?;
-    for view in session.views(&inventory) {
+    for view in session.visible_vgs(&inventory) {
         session.warn_missing_pvs(view.group);
         let exported = if view.group.flags.has(&Flags::EXPORTED) { "exported " } else { "" };
         let name = &view.group.name;
@@ -135,9 +135,9 @@ pub fn scan(session: &mut CommandSession<'_, '_>) -> CommandResult {
 
 /// `vgck`
 pub fn check(session: &mut CommandSession<'_, '_>) -> CommandResult {
-    each(session, |session, name| {
+    for_each_vg(session, |session, name| {
         let (_locks, inventory) = session.lock_and_scan(&[name])?;
-        let group = session.group(&inventory, name)?;
+        let group = session.find_vg(&inventory, name)?;
         let Some(found) = inventory.scan.group(group.uuid) else { return Err(vg_not_found(session, name)) };
         if session.args.has("updatemetadata") && !session.is_test() {
             session.check_change(&inventory, Some(group), Some(group))?;
@@ -184,11 +184,11 @@ fn mark_exported(group: &VolumeGroup, is_exported: bool) -> VolumeGroup {
 /// `vgexport`
 pub fn export(session: &mut CommandSession<'_, '_>) -> CommandResult {
     if session.args.operands.is_empty() && !session.args.has_any(&["all", "select"]) {
-        return Err(session.syntax());
+        return Err(session.syntax_error());
     }
-    each(session, |session, name| {
+    for_each_vg(session, |session, name| {
         let (_locks, inventory) = session.lock_and_scan(&[name])?;
-        let group = session.group(&inventory, name)?;
+        let group = session.find_vg(&inventory, name)?;
         if group.flags.has(&Flags::EXPORTED) {
             return Err(CommandError::failed(format!("Volume group {name} is exported")));
         }
@@ -205,12 +205,12 @@ pub fn export(session: &mut CommandSession<'_, '_>) -> CommandResult {
 /// `vgimport`
 pub fn import(session: &mut CommandSession<'_, '_>) -> CommandResult {
     if session.args.operands.is_empty() && !session.args.has_any(&["all", "select"]) {
-        return Err(session.syntax());
+        return Err(session.syntax_error());
     }
     let imports_all = session.args.has("all");
-    each(session, |session, name| {
+    for_each_vg(session, |session, name| {
         let (_locks, inventory) = session.lock_and_scan(&[name])?;
-        let group = session.group(&inventory, name)?;
+        let group = session.find_vg(&inventory, name)?;
         if !group.flags.has(&Flags::EXPORTED) {
             return if imports_all {
                 Ok(())

@@ -13,41 +13,41 @@ use crate::activate::deactivate;
 use crate::inventory::Inventory;
 use crate::operands::strip_dev_prefix;
 use crate::session::{CommandError, CommandResult, CommandSession};
-use crate::vg_commit::check_dm_extents_kept;
+use crate::vg_commit::check_not_active_in_dm;
 
 /// `vgreduce`
 pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let name = strip_dev_prefix(&session.args.operands[0].clone());
     let pvs = session.args.operands[1..].to_vec();
-    let is_missing = session.args.has("removemissing");
-    if pvs.is_empty() && !is_missing && !session.args.has("all") {
-        return Err(session.syntax());
+    let removes_missing = session.args.has("removemissing");
+    if pvs.is_empty() && !removes_missing && !session.args.has("all") {
+        return Err(session.syntax_error());
     }
     let (_locks, inventory) = session.lock_and_scan(&[&name])?;
-    let group = session.group(&inventory, &name)?;
-    if is_missing {
-        return without_missing(session, &inventory, group);
+    let group = session.find_vg(&inventory, &name)?;
+    if removes_missing {
+        return remove_missing_pvs(session, &inventory, group);
     }
     let pvs = if pvs.is_empty() {
         // Remove all empty PVs, but keep at least one PV in the VG.
         let space = ExtentMap::of(group);
         let (free, used): (Vec<usize>, Vec<usize>) =
-            (0..group.pvs.len()).partition(|at| space.used_count(*at) == 0);
-        used.iter().for_each(|at| {
-            session.warn(&format!("Physical volume \"{}\" still in use", group.pvs[*at].device));
+            (0..group.pvs.len()).partition(|index| space.used_count(*index) == 0);
+        used.iter().for_each(|index| {
+            session.warn(&format!("Physical volume \"{}\" still in use", group.pvs[*index].device));
         });
         if free.is_empty() {
             return Err(CommandError::already_reported(5));
         }
         let min_pvs = usize::from(used.is_empty());
-        free.into_iter().skip(min_pvs).map(|at| group.pvs[at].device.clone()).collect()
+        free.into_iter().skip(min_pvs).map(|index| group.pvs[index].device.clone()).collect()
     } else {
         pvs
     };
-    let (mut next, mut removed, mut done) = (group.clone(), Vec::new(), Ok(()));
+    let (mut next, mut removed, mut result) = (group.clone(), Vec::new(), Ok(()));
     for pv in pvs {
         if !group.pvs.iter().any(|known| known.device == pv) {
-            done = Err(session
+            result = Err(session
                 .print_failure(CommandError::failed(format!("Failed to find physical volume \"{pv}\"."))));
             continue;
         }
@@ -56,7 +56,7 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
                 next = reduced;
                 removed.push(pv);
             }
-            Err(refusal) => done = Err(session.print_failure(refusal.into())),
+            Err(refusal) => result = Err(session.print_failure(refusal.into())),
         }
     }
     if !removed.is_empty() {
@@ -68,11 +68,11 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
             .iter()
             .for_each(|pv| session.print_message(&format!("Removed \"{pv}\" from volume group \"{name}\"")));
     }
-    done
+    result
 }
 
 /// Implements `--removemissing`.
-fn without_missing(
+fn remove_missing_pvs(
     session: &mut CommandSession<'_, '_>,
     inventory: &Inventory,
     group: &VolumeGroup,
@@ -89,7 +89,7 @@ fn without_missing(
         }
     }
     let next = remove_missing(group, is_forced)?;
-    let removed: Vec<&LogicalVolume> = visible(group).filter(|lv| next.lv(&lv.name).is_none()).collect();
+    let removed: Vec<&LogicalVolume> = visible_lvs(group).filter(|lv| next.lv(&lv.name).is_none()).collect();
     if session.args.has("mirrorsonly") && !removed.is_empty() {
         let lines = removed.iter().map(|lv| format!("Non-mirror-image LV {} found: can't remove.", lv.name));
         return Err(CommandError { code: 5, lines: lines.collect() });
@@ -104,7 +104,7 @@ fn without_missing(
     Ok(())
 }
 
-fn visible(group: &VolumeGroup) -> impl Iterator<Item = &LogicalVolume> {
+fn visible_lvs(group: &VolumeGroup) -> impl Iterator<Item = &LogicalVolume> {
     group.lvs.iter().zip(group.visible()).filter(|(_, is_visible)| *is_visible).map(|(lv, _)| lv)
 }
 
@@ -115,7 +115,7 @@ fn deactivate_for_removal(
     group: &VolumeGroup,
     lvs: &[&LogicalVolume],
 ) -> CommandResult {
-    lvs.iter().try_for_each(|lv| check_dm_extents_kept(inventory, group, lv))?;
+    lvs.iter().try_for_each(|lv| check_not_active_in_dm(inventory, group, lv))?;
     let active: Vec<String> =
         lvs.iter().filter(|lv| inventory.states.active(lv).is_some()).map(|lv| lv.name.clone()).collect();
     deactivate(session, inventory, group, &active)
@@ -127,25 +127,25 @@ fn ensure_metadata_area(
     inventory: Inventory,
     next: &VolumeGroup,
 ) -> CommandResult<Inventory> {
-    let looked = &inventory.scan;
-    if session.is_test() || !targets(next, &looked.pvs).is_empty() {
+    let scan = &inventory.scan;
+    if session.is_test() || !targets(next, &scan.pvs).is_empty() {
         return Ok(inventory);
     }
-    let has_area = |at: &usize| looked.pvs[*at].as_ref().is_some_and(|found| !found.areas.is_empty());
-    let Some(at) = next.pvs.iter().filter_map(|pv| looked.device_index(pv.uuid)).find(has_area) else {
+    let has_area = |index: &usize| scan.pvs[*index].as_ref().is_some_and(|found| !found.areas.is_empty());
+    let Some(index) = next.pvs.iter().filter_map(|pv| scan.device_index(pv.uuid)).find(has_area) else {
         return Ok(inventory);
     };
-    let name = looked.devices[at].name();
-    clvm_store::commit::ignore(looked, at, false)
+    let name = scan.devices[index].name();
+    clvm_store::commit::ignore(scan, index, false)
         .map_err(|e| CommandError::failed(format!("{name}: {e}")))?;
     Ok(session.rescan(inventory))
 }
 
 /// `vgremove`
 pub fn remove(session: &mut CommandSession<'_, '_>) -> CommandResult {
-    super::each(session, |session, name| {
+    super::for_each_vg(session, |session, name| {
         let (_locks, inventory) = session.lock_and_scan(&[name])?;
-        let group = session.group(&inventory, name)?;
+        let group = session.find_vg(&inventory, name)?;
         if group.flags.has(&Flags::EXPORTED) {
             return Err(CommandError::failed(format!("Volume group {name} is exported")));
         }
@@ -165,7 +165,7 @@ pub fn remove(session: &mut CommandSession<'_, '_>) -> CommandResult {
                 moving.name
             )));
         }
-        let visible: Vec<&LogicalVolume> = visible(group).collect();
+        let visible: Vec<&LogicalVolume> = visible_lvs(group).collect();
         if !visible.is_empty() && !is_forced {
             let prompt = format!(
                 "Do you really want to remove volume group \"{name}\" containing {} logical volumes? [y/n]: ",

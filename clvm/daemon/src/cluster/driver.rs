@@ -1,4 +1,4 @@
-//! The threads that exchange tasks with the other nodes, and run those that they request.
+//! The threads that send this node's tasks to the other nodes, and run the tasks that other nodes send.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -21,11 +21,11 @@ use super::link::{DriverInput, NodeErrors, PEER_REPLY_TIMEOUT, RequestError, Vol
 use super::peers::ClusterPeers;
 use crate::maintenance::Maintenance;
 
-/// The retry delay after a failure to join the group.
+/// The retry delay after a failure to join the process group.
 const JOIN_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// The timeout for passing a message to the cluster thread.
+/// The timeout for sending a message to the process group.
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
-/// The capacity of the thread's input queue. Senders block while it is full.
+/// The capacity of the cluster thread's input queue. Senders block while it is full.
 const INPUTS_MAX: usize = 1024;
 /// The capacity of a worker's queue: the number of tasks that all nodes together may have outstanding.
 const JOBS_MAX: usize = NODES_MAX * PENDING_REQUESTS_MAX;
@@ -42,12 +42,12 @@ impl SharedVolumes {
         lock(&self.link.suspended).map(|since| since.elapsed())
     }
 
-    /// Reports that the node has joined its cluster. The volumes join the group as soon as the node is admitted.
+    /// Reports that the node has joined its cluster. The cluster thread joins the process group as soon as the node is admitted.
     pub fn notify_joined(&self) {
         self.link.wake();
     }
 
-    /// The link to the cluster. It can be used after the borrow of `self` has ended.
+    /// Returns a shared handle to the cluster link, which the caller can use without borrowing `self`.
     pub fn link(&self) -> Arc<VolumeClusterLink> {
         Arc::clone(&self.link)
     }
@@ -64,7 +64,7 @@ impl Drop for SharedVolumes {
     }
 }
 
-/// Starts the threads that connect the node's volumes to its cluster as soon as it is in one.
+/// Starts the threads that connect the node's volumes to its cluster. They wait until the node has joined a cluster.
 pub fn start(
     host: Arc<dyn ClusterHost>,
     volumes: &Arc<VolumeEngine>,
@@ -77,17 +77,17 @@ pub fn start(
         group: RwLock::default(),
         is_connected: AtomicBool::default(),
         epoch: AtomicU64::default(),
-        claims: Mutex::default(),
+        activation_locks: Mutex::default(),
         handover_guard: Mutex::default(),
         suspended: Mutex::new(Some(Instant::now())),
         nodes: Mutex::default(),
     });
-    let worker = |name: &str| -> std::io::Result<SyncSender<WorkerJob>> {
-        let (jobs, work) = sync_channel::<WorkerJob>(JOBS_MAX);
+    let spawn_worker = |name: &str| -> std::io::Result<SyncSender<WorkerJob>> {
+        let (job_sender, job_receiver) = sync_channel::<WorkerJob>(JOBS_MAX);
         let (volumes, link) = (Arc::clone(volumes), Arc::clone(&link));
         let maintenance = Arc::downgrade(maintenance);
         let body = move || {
-            while let Ok(WorkerJob { epoch, position, task }) = work.recv() {
+            while let Ok(WorkerJob { epoch, position, task }) = job_receiver.recv() {
                 let Some((requester, task)) = task else {
                     volumes.mark_suspends_processed(position);
                     continue;
@@ -95,25 +95,25 @@ pub fn start(
                 if epoch != link.epoch.load(Ordering::Acquire) {
                     continue;
                 }
-                let done = run_task(&volumes, position, task);
+                let result = run_task(&volumes, position, task);
                 if let Some(maintenance) = maintenance.upgrade() {
                     maintenance.update(&volumes);
                 }
                 match requester {
-                    Some(requester) => link.send(DriverInput::Done(requester, done)),
-                    None => done.unwrap_or_else(|e| tracing::error!("{e}")),
+                    Some(requester) => link.send(DriverInput::Done(requester, result)),
+                    None => result.unwrap_or_else(|e| tracing::error!("{e}")),
                 }
             }
         };
         task::detach(name, body)?;
-        Ok(jobs)
+        Ok(job_sender)
     };
     let (boot_wakeups, wakeups) = sync_channel(1);
     let (engine, maintenance) = (Arc::clone(volumes), Arc::downgrade(maintenance));
     let body = move || {
-        let mut start = BootActivation::default();
+        let mut boot_activation = BootActivation::default();
         while wakeups.recv().is_ok() {
-            if engine.run_boot_activation(&mut start)
+            if engine.run_boot_activation(&mut boot_activation)
                 && let Some(maintenance) = maintenance.upgrade()
             {
                 maintenance.update(&engine);
@@ -129,8 +129,8 @@ pub fn start(
         position: 0,
         outstanding: BTreeMap::new(),
         pending_reloads: BTreeSet::new(),
-        suspend_jobs: worker("volumes-hold")?,
-        change_jobs: worker("volumes-change")?,
+        suspend_jobs: spawn_worker("volumes-hold")?,
+        change_jobs: spawn_worker("volumes-change")?,
     };
     let thread = task::spawn("volumes-cluster", move || driver.run(&inputs))?;
     Ok(SharedVolumes { link, thread: Some(thread) })
@@ -138,9 +138,9 @@ pub fn start(
 
 /// A job for one of the two worker threads.
 struct WorkerJob {
-    /// The group membership (`VolumeClusterLink::epoch`) during which the job was requested.
+    /// The value of `VolumeClusterLink::epoch` when the job was queued. The job is discarded if that value has changed.
     epoch: u64,
-    /// The job's position in the group's total order.
+    /// The job's position in the process group's total order.
     position: u64,
     /// `None` is a marker, which means that all suspend tasks before `position` have been processed.
     task: Option<(Option<BroadcastId>, VolumeTask)>,
@@ -165,17 +165,17 @@ fn run_task(volumes: &VolumeEngine, position: u64, task: VolumeTask) -> Result<(
 struct SharedVolumesDriver {
     link: Arc<VolumeClusterLink>,
     volumes: Arc<VolumeEngine>,
-    /// Set while this node is in the group.
+    /// Set while this node is in the process group.
     membership: Option<(Broadcaster, Arc<Group>, NodeId)>,
-    /// The position of the last task in the group's total order.
+    /// The position of the last task in the process group's total order.
     position: u64,
     /// This node's outstanding requests, with their deadlines.
     outstanding: BTreeMap<u64, (SyncSender<Result<NodeErrors, RequestError>>, Instant)>,
-    /// Groups whose volumes stay suspended on other nodes until this node can send a reload.
+    /// The VGs whose volumes stay suspended on other nodes until this node can send a reload.
     pending_reloads: BTreeSet<String>,
     suspend_jobs: SyncSender<WorkerJob>,
     change_jobs: SyncSender<WorkerJob>,
-    /// Wakes the thread that looks for groups which have not been activated since the host booted.
+    /// Wakes the thread that activates the VGs that have not been activated since the host booted.
     boot_wakeups: SyncSender<()>,
 }
 
@@ -197,7 +197,7 @@ impl SharedVolumesDriver {
                 Ok(DriverInput::Joined) | Err(RecvTimeoutError::Timeout) => Vec::new(),
                 Ok(DriverInput::Stop) | Err(RecvTimeoutError::Disconnected) => break,
             };
-            self.perform(actions);
+            self.perform_actions(actions);
             self.fail_expired_requests();
             if self.link.has_lease() {
                 // One pending wakeup is enough.
@@ -214,7 +214,7 @@ impl SharedVolumesDriver {
         self.link.set_group(None);
     }
 
-    /// Joins the group if this node is in its cluster.
+    /// Joins the process group if this node is in its cluster.
     fn join(&mut self) {
         let Some((member, group)) = self.link.host.join_group(PROCESS_GROUP) else { return };
         let group = Arc::new(group);
@@ -227,8 +227,8 @@ impl SharedVolumesDriver {
         if let Err(e) = task::detach("volumes-group", body) {
             return tracing::error!(error = %e, "cannot start the process group reader; shared volumes are unavailable");
         }
-        let start = member.incarnation.0;
-        self.membership = Some((Broadcaster::new(member.node, start), Arc::clone(&group), member.node));
+        let incarnation = member.incarnation.0;
+        self.membership = Some((Broadcaster::new(member.node, incarnation), Arc::clone(&group), member.node));
         self.link.set_group(Some(group));
     }
 
@@ -255,11 +255,11 @@ impl SharedVolumesDriver {
                 self.link.set_group(Some(Arc::clone(group)));
                 self.volumes.set_peer_nodes(Some(Arc::new(ClusterPeers(Arc::clone(&self.link)))));
                 self.link.is_connected.store(true, Ordering::Release);
-                return actions.into_iter().chain(self.send_pending_updates()).collect();
+                return actions.into_iter().chain(self.send_pending_reloads()).collect();
             }
             GroupEvent::Ended { .. } => {
-                // Release everything that this node holds before dropping the group.
-                self.perform(actions);
+                // Release everything that this node holds before leaving the process group.
+                self.perform_actions(actions);
                 self.link.set_group(None);
                 self.membership = None;
                 return Vec::new();
@@ -270,7 +270,7 @@ impl SharedVolumesDriver {
     }
 
     /// Sends the pending reloads, so that other nodes resume the volumes that were left suspended.
-    fn send_pending_updates(&mut self) -> Vec<BroadcastAction> {
+    fn send_pending_reloads(&mut self) -> Vec<BroadcastAction> {
         let Some((broadcaster, ..)) = &mut self.membership else { return Vec::new() };
         let mut actions = Vec::new();
         self.pending_reloads.retain(|group| {
@@ -305,7 +305,7 @@ impl SharedVolumesDriver {
         }
     }
 
-    fn perform(&mut self, actions: Vec<BroadcastAction>) {
+    fn perform_actions(&mut self, actions: Vec<BroadcastAction>) {
         let mut actions = VecDeque::from(actions);
         while let Some(action) = actions.pop_front() {
             let Some((broadcaster, group, me)) = &self.membership else { return };
@@ -337,12 +337,12 @@ impl SharedVolumesDriver {
         let (epoch, position) = (self.link.epoch.load(Ordering::Acquire), self.position);
         let is_reload = matches!(task, VolumeTask::Reload { .. });
         let worker = if task.bypasses_change_lock() { &self.suspend_jobs } else { &self.change_jobs };
-        let refused = worker.try_send(WorkerJob { epoch, position, task: Some((requester, task)) }).err();
+        let send_error = worker.try_send(WorkerJob { epoch, position, task: Some((requester, task)) }).err();
         if is_reload {
-            // If the queue is full, the next marker covers this one.
+            // If the queue is full, the marker can be dropped, because any later marker implies it.
             let _ = self.suspend_jobs.try_send(WorkerJob { epoch, position, task: None });
         }
-        let reason = match refused? {
+        let reason = match send_error? {
             TrySendError::Full(_) => {
                 format!("the task queue is full: {JOBS_MAX} tasks from other nodes are already waiting")
             }
@@ -361,10 +361,10 @@ impl SharedVolumesDriver {
         // The other nodes resume their volumes on their own once this node is fenced.
         self.pending_reloads.clear();
         self.volumes.fence_clustered_volumes(reason);
-        for claim in std::mem::take(&mut *lock(&self.link.claims)).into_values() {
+        for held in std::mem::take(&mut *lock(&self.link.activation_locks)).into_values() {
             // If the lockspace is lost, its locks are already gone.
             if let Ok(manager) = self.link.manager() {
-                let (lockspace, lock) = claim.lock;
+                let (lockspace, lock) = held.lock;
                 if let Err(e) = manager.unlock(&HeldLockRef { lockspace, lock, value: None }) {
                     tracing::debug!(error = %e, "cannot release a volume lock after eviction");
                 }
@@ -378,8 +378,12 @@ impl SharedVolumesDriver {
     fn fail_expired_requests(&mut self) {
         let Some((broadcaster, ..)) = &self.membership else { return };
         let now = Instant::now();
-        let expired: Vec<u64> =
-            self.outstanding.iter().filter(|(_, (_, end))| *end <= now).map(|(number, _)| *number).collect();
+        let expired: Vec<u64> = self
+            .outstanding
+            .iter()
+            .filter(|(_, (_, deadline))| *deadline <= now)
+            .map(|(number, _)| *number)
+            .collect();
         for number in expired {
             let missing = broadcaster.missing(number);
             if let Some((reply_sender, _)) = self.outstanding.remove(&number) {

@@ -20,10 +20,10 @@ use super::host::{ClusterHost, ClusterMembership};
 pub const PEER_REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 /// A node that is suspended for longer than this has lost quorum. Every membership change suspends it briefly.
 pub const SUSPENSION_TIMEOUT: Duration = Duration::from_secs(5);
-/// The poll interval during such waits.
+/// The poll interval while waiting for other nodes or for the end of a suspension.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Why a task did not run on the other nodes, or has an unknown result.
+/// Why a task did not run on the other nodes, or why its result is unknown.
 #[derive(Debug, thiserror::Error)]
 pub enum RequestError {
     #[error(transparent)]
@@ -42,8 +42,10 @@ pub enum RequestError {
     TimedOut { missing: Vec<NodeId> },
 }
 
+/// The nodes on which a task failed, with their error messages.
 pub type NodeErrors = Vec<(NodeId, String)>;
 
+/// An input to the cluster thread.
 pub enum DriverInput {
     Event(GroupEvent),
     Request(VolumeTask, SyncSender<Result<NodeErrors, RequestError>>),
@@ -64,18 +66,19 @@ pub struct VolumeLock {
 pub struct VolumeClusterLink {
     pub host: Arc<dyn ClusterHost>,
     pub inbox: SyncSender<DriverInput>,
-    /// `None` while no other node can be reached through the group.
+    /// `None` while no other node can be reached through the process group.
     pub group: RwLock<Option<Arc<Group>>>,
     /// Whether the volume engine has been connected to the other nodes.
     pub is_connected: AtomicBool,
-    /// Counts this node's memberships in the group. Tasks from an earlier one are discarded.
+    /// Incremented each time this node is removed from the process group. Tasks that were queued before then are discarded.
     pub epoch: AtomicU64,
-    pub claims: Mutex<BTreeMap<(Uuid, Uuid), VolumeLock>>,
-    /// Held while there may be claims. It ensures that this node has no I/O in flight when another node takes over their locks.
+    /// The activation locks that this node holds, by VG and LV UUID.
+    pub activation_locks: Mutex<BTreeMap<(Uuid, Uuid), VolumeLock>>,
+    /// Held while this node may hold locks. It ensures that this node has no I/O in flight when another node takes the locks over.
     pub handover_guard: Mutex<Option<HandoverGuard>>,
-    /// When this node was suspended, if it is not currently allowed to act.
+    /// The time at which this node was suspended, or `None` while it is active.
     pub suspended: Mutex<Option<Instant>>,
-    /// This node's ID, and those of all group members.
+    /// This node's ID, and the IDs of all members of the process group.
     pub nodes: Mutex<(u32, Vec<u32>)>,
 }
 
@@ -85,7 +88,7 @@ impl VolumeClusterLink {
         let _ = self.inbox.send(input);
     }
 
-    /// Wakes the thread, so that it joins the group unless it is already a member.
+    /// Wakes the cluster thread, so that it joins the process group unless it is already a member.
     pub fn wake(&self) {
         // If the queue is full, the thread is awake and will check anyway.
         let _ = self.inbox.try_send(DriverInput::Joined);
@@ -116,14 +119,16 @@ impl VolumeClusterLink {
         true
     }
 
-    /// Runs a task on all nodes, and returns those that failed. It polls instead of blocking, because the thread reads no input
-    /// while it is releasing all volumes, and may then be waiting for the very change that called this.
+    /// Runs a task on all nodes, and returns the nodes on which it failed.
+    ///
+    /// This polls instead of blocking, to avoid a deadlock. The cluster thread reads no input while it releases all volumes, and
+    /// the release may be waiting for the change that called this function.
     pub fn request(&self, task: VolumeTask) -> Result<NodeErrors, RequestError> {
         self.wait_for_valid_lease();
         let (reply_sender, replies) = sync_channel(1);
         let mut input = DriverInput::Request(task, reply_sender);
-        while let Err(refused) = self.inbox.try_send(input) {
-            let TrySendError::Full(unsent) = refused else { return Err(RequestError::Stopped) };
+        while let Err(send_error) = self.inbox.try_send(input) {
+            let TrySendError::Full(unsent) = send_error else { return Err(RequestError::Stopped) };
             if self.is_disconnected() {
                 return Err(RequestError::Disconnected);
             }
@@ -137,12 +142,13 @@ impl VolumeClusterLink {
                 Err(RecvTimeoutError::Timeout) if self.is_disconnected() => {
                     return Err(RequestError::Disconnected);
                 }
-                // The thread enforces the timeout, whatever the other nodes do.
+                // The cluster thread enforces the timeout, even if the other nodes never reply.
                 Err(RecvTimeoutError::Timeout) => {}
             }
         }
     }
 
+    /// Runs a task on all nodes, and returns a message for each failure.
     pub fn broadcast_and_report(&self, task: VolumeTask) -> Vec<String> {
         match self.request(task) {
             Ok(errors) => {
@@ -152,7 +158,7 @@ impl VolumeClusterLink {
         }
     }
 
-    /// Implements [`clvm_engine::VolumeHost::meet`].
+    /// Implements [`clvm_engine::VolumeHost::wait_for_join`].
     pub fn wait_until_connected(&self, timeout: Duration) -> Result<bool, JoinError> {
         let started = Instant::now();
         while !self.is_connected.load(Ordering::Acquire) {

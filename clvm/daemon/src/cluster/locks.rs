@@ -1,4 +1,4 @@
-//! Takes, converts and releases the DLM locks of groups and volumes.
+//! Takes, converts and releases the DLM locks of VGs and LVs.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,12 +16,12 @@ impl VolumeClusterLink {
         self.host.lock_manager()
     }
 
-    /// Requests a lock, and retries until the result is conclusive. Every membership change suspends this node briefly, and a
-    /// failed node's locks become free once it is fenced.
+    /// Requests a lock, and retries after two kinds of temporary failure: the brief suspension that every membership change
+    /// causes, and a lock that a failed node holds until it is fenced.
     fn acquire_lock_with_retry<T>(
         &self,
         (lockspace, name): &LockName,
-        (own, timeout): (Option<u64>, Duration),
+        (own_lock, timeout): (Option<u64>, Duration),
         attempt: impl Fn(&LockManager, Duration) -> Result<T, LockManagerError>,
     ) -> Result<T, VolumeError> {
         let manager = self.manager()?;
@@ -31,11 +31,11 @@ impl VolumeClusterLink {
                 .explain_contention(lockspace, name)
                 .map(|contention| contention.holders)
                 .unwrap_or_default();
-            holders.retain(|party| (party.node, Some(party.lock)) != (me, own));
+            holders.retain(|party| (party.node, Some(party.lock)) != (me, own_lock));
             holders
         };
         let started = Instant::now();
-        let first = loop {
+        let first_result = loop {
             match attempt(&manager, timeout) {
                 Err(LockManagerError::Refused(LockRefusal::NoQuorum))
                     if started.elapsed() < SUSPENSION_TIMEOUT =>
@@ -45,7 +45,7 @@ impl VolumeClusterLink {
                 result => break result,
             }
         };
-        let result = match first {
+        let result = match first_result {
             Err(LockManagerError::Busy(_)) if other_holders().iter().any(|party| party.is_awaiting_fence) => {
                 attempt(&manager, PEER_REPLY_TIMEOUT)
             }
@@ -59,8 +59,8 @@ impl VolumeClusterLink {
         })
     }
 
-    /// Checks the lease, because a node that was paused may receive the grant of a lock that others now hold.
-    fn check(&self) -> Result<(), VolumeError> {
+    /// Checks the lease, because a node that was paused may be granted a lock that has since passed to another node.
+    fn check_lease(&self) -> Result<(), VolumeError> {
         let message = "this node's cluster partition has no quorum";
         if self.wait_for_valid_lease() { Ok(()) } else { Err(VolumeError::new(message)) }
     }
@@ -74,7 +74,7 @@ impl VolumeClusterLink {
             manager.lock(&TakeLockRequest { lockspace, name, mode, timeout_ms, pid })
         })?;
         let lock = (name.0.clone(), held.lock);
-        self.check().inspect_err(|_| self.unlock(lock.clone())).map(|()| lock)
+        self.check_lease().inspect_err(|_| self.unlock(lock.clone())).map(|()| lock)
     }
 
     /// Converts a lock to another mode. If other holders prevent that, the lock keeps its mode. Returns false if the lock was
@@ -91,7 +91,7 @@ impl VolumeClusterLink {
             // A down-conversion needs no lease, and cannot be undone once another node has the lock.
             return Ok(is_held);
         }
-        self.check().inspect_err(|_| {
+        self.check_lease().inspect_err(|_| {
             let reverted = self.manager().map(|manager| convert(&manager, old, Duration::ZERO));
             if !matches!(reverted, Ok(Ok(_))) {
                 tracing::warn!("cannot restore the mode of a volume lock; it blocks other nodes unnecessarily until it is released");

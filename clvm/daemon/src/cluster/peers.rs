@@ -16,7 +16,7 @@ use super::locks::LockName;
 
 /// The maximum number of volumes that a suspend task can name, limited by the message size.
 const SUSPEND_VOLUMES_MAX: usize = MESSAGE_BYTES_MAX / 64;
-/// How long the daemon itself waits for a group's lock.
+/// How long the daemon itself waits for a VG lock.
 const GROUP_LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A lock that is released on drop.
@@ -28,22 +28,24 @@ impl Drop for ClusterLockGuard {
     }
 }
 
-/// The lockspace and name of a group's lock, or of the lock of one of its LVs. They match those of clvmd or lvmlockd.
+/// Returns the lockspace and resource name of a VG lock, or of an LV lock if `volume` is given. The names are the same as with
+/// clvmd or lvmlockd.
 fn lock_names(group: &VolumeGroup, volume: Option<&LogicalVolume>) -> LockName {
-    let plain = |uuid: Uuid| uuid.to_string().replace('-', "");
+    let undashed = |uuid: Uuid| uuid.to_string().replace('-', "");
     let is_clvmd = group.flags.has(&Flags::CLUSTERED);
     match (is_clvmd, volume) {
         (true, None) => ("clvmd".into(), format!("V_{}", group.name)),
-        (true, Some(volume)) => ("clvmd".into(), plain(group.uuid) + &plain(volume.uuid)),
+        (true, Some(volume)) => ("clvmd".into(), undashed(group.uuid) + &undashed(volume.uuid)),
         (false, None) => (format!("lvm_{}", group.name), "VGLK".into()),
         (false, Some(volume)) => (format!("lvm_{}", group.name), volume.uuid.to_string()),
     }
 }
 
-/// Adds the locked object to an error. Only the message of a busy lock, "in use on ...", continues a sentence.
+/// Prefixes an error message with the object that could not be locked: "VG data is in use on ..." if the lock is busy, and "VG
+/// data cannot be locked: ..." otherwise.
 fn lock_error(object: &str, mut error: VolumeError) -> VolumeError {
-    let link = if error.is_busy { "is" } else { "cannot be locked:" };
-    error.message = format!("{object} {link} {}", error.message);
+    let predicate = if error.is_busy { "is" } else { "cannot be locked:" };
+    error.message = format!("{object} {predicate} {}", error.message);
     error
 }
 
@@ -97,16 +99,16 @@ impl PeerNodes for ClusterPeers {
     ) -> Result<Option<bool>, VolumeError> {
         let (key, name) = ((group.uuid, volume.uuid), lock_names(group, Some(volume)));
         let mode = |is_exclusive: bool| if is_exclusive { Mode::Ex } else { Mode::Cr };
-        let existing = lock(&self.0.claims).get(&key).cloned();
-        let before = existing.as_ref().map(|existing| existing.is_exclusive);
-        if before == Some(is_exclusive) {
-            return Ok(before);
+        let existing = lock(&self.0.activation_locks).get(&key).cloned();
+        let was_exclusive = existing.as_ref().map(|existing| existing.is_exclusive);
+        if was_exclusive == Some(is_exclusive) {
+            return Ok(was_exclusive);
         }
         let converted = existing.map_or(Ok(None), |existing| {
             let modes = (mode(existing.is_exclusive), mode(is_exclusive));
             let is_held = self.0.convert(&name, existing.lock.1, modes)?;
             if !is_held {
-                lock(&self.0.claims).remove(&key);
+                lock(&self.0.activation_locks).remove(&key);
             }
             Ok(is_held.then_some(existing.lock))
         });
@@ -116,13 +118,13 @@ impl PeerNodes for ClusterPeers {
         });
         let acquired =
             acquired.map_err(|e| lock_error(&format!("Logical volume {}/{}", group.name, volume.name), e))?;
-        lock(&self.0.claims).insert(key, VolumeLock { lock: acquired, is_exclusive });
-        Ok(before)
+        lock(&self.0.activation_locks).insert(key, VolumeLock { lock: acquired, is_exclusive });
+        Ok(was_exclusive)
     }
 
     fn release(&self, group: Uuid, volume: Uuid) {
-        if let Some(claim) = lock(&self.0.claims).remove(&(group, volume)) {
-            self.0.unlock(claim.lock);
+        if let Some(held) = lock(&self.0.activation_locks).remove(&(group, volume)) {
+            self.0.unlock(held.lock);
         }
     }
 

@@ -32,52 +32,52 @@ const ALWAYS_SYNCED: IgnoredOptions =
     ignore("nosync", "new raid regions are synchronized, which is only slower");
 const NO_FILE_SYSTEM: IgnoredOptions =
     ignore("fs fsmode nofsck resizefs", "pools and snapshot stores hold no file system");
-const NO_CHANGE: IgnoredOptions = only("permission", &["rw"], "a thin pool is always writable");
+const ALWAYS_WRITABLE: IgnoredOptions = only("permission", &["rw"], "a thin pool is always writable");
 
-fn is(given: &ParsedArgs, kind: VolumeKind) -> bool {
-    VolumeKind::of(given) == Some(kind)
+fn creates(args: &ParsedArgs, kind: VolumeKind) -> bool {
+    VolumeKind::of(args) == Some(kind)
 }
 
 #[rustfmt::skip]
 pub(super) const MODES: &[CommandMode] = &[
-    mode("lvchange --resync", &["autobackup select resync"]).when(|given| given.has("resync"))
+    mode("lvchange --resync", &["autobackup select resync"]).when(|args| args.has("resync"))
         .ignoring(&[ignore("activationmode ignoreactivationskip partial", "the raid must be complete and active")]),
-    mode("lvchange of properties with activation", &[PROPERTIES, ACTIVATION]).when(|given| changes_lv_metadata(given) && activates(given))
+    mode("lvchange of properties with activation", &[PROPERTIES, ACTIVATION]).when(|args| changes_lv_metadata(args) && activates(args))
         .ignoring(&[DYNAMIC_MAJOR]),
     mode("lvchange of properties", &[PROPERTIES, "activate refresh"]).when(changes_lv_metadata).ignoring(&[DYNAMIC_MAJOR, NOT_ACTIVATED]),
     mode("lvchange -ay", &[ACTIVATION]).when(activates).ignoring(&[NO_BACKUP, NO_WRITE]),
     mode("lvchange -an or --refresh", &["activate refresh select"]).ignoring(&[NO_BACKUP, NO_WRITE, NOT_ACTIVATED]),
 
-    mode("lvconvert --merge", &["select"]).when(|given| given.has_any(&["merge", "mergesnapshot", "mergethin"]))
+    mode("lvconvert --merge", &["select"]).when(|args| args.has_any(&["merge", "mergesnapshot", "mergethin"]))
         .selected_by("merge mergesnapshot mergethin"),
-    mode("lvconvert --repair", &["alloc repair usepolicies"]).when(|given| given.has("repair")),
+    mode("lvconvert --repair", &["alloc repair usepolicies"]).when(|args| args.has("repair")),
     mode("lvconvert between linear and raid1", &["alloc mirrors type"]).ignoring(&[NO_STRIPES]),
 
     mode("lvcreate of a linear or striped volume", &[NEW_LV, ALLOCATION_OPTIONS, "permission stripes stripesize type wipesignatures zero"])
-        .when(|given| is(given, Linear)).ignoring(&[NO_MIRROR]),
+        .when(|args| creates(args, Linear)).ignoring(&[NO_MIRROR]),
     mode("lvcreate of a raid1", &[NEW_LV, ALLOCATION_OPTIONS, "maxrecoveryrate minrecoveryrate mirrors nosync permission regionsize wipesignatures zero"])
-        .when(|given| is(given, Raid1)).selected_by("type").ignoring(&[NO_STRIPES, ONE_STRIPE]),
+        .when(|args| creates(args, Raid1)).selected_by("type").ignoring(&[NO_STRIPES, ONE_STRIPE]),
     mode("lvcreate of a snapshot", &[NEW_LV, ALLOCATION_OPTIONS, "chunksize permission"])
-        .when(|given| is(given, Snapshot)).selected_by("snapshot type").ignoring(&[NO_MIRROR, NO_STRIPES, ONE_STRIPE, STARTS_EMPTY]),
+        .when(|args| creates(args, Snapshot)).selected_by("snapshot type").ignoring(&[NO_MIRROR, NO_STRIPES, ONE_STRIPE, STARTS_EMPTY]),
     mode("lvcreate of a thin snapshot", &[NEW_LV, "permission thinpool"])
-        .when(|given| is(given, ThinSnapshot)).selected_by("snapshot thin type").ignoring(&[NO_EXTENTS, STARTS_EMPTY]),
+        .when(|args| creates(args, ThinSnapshot)).selected_by("snapshot thin type").ignoring(&[NO_EXTENTS, STARTS_EMPTY]),
     mode("lvcreate of a thin pool with a thin volume", &[NEW_LV, ALLOCATION_OPTIONS, NEW_POOL, "permission virtualsize"])
-        .when(|given| is(given, PoolAndThin)).selected_by("thin type").ignoring(&[NO_MIRROR, NO_SIGNATURES]),
+        .when(|args| creates(args, PoolAndThin)).selected_by("thin type").ignoring(&[NO_MIRROR, NO_SIGNATURES]),
     mode("lvcreate of a thin pool", &[NEW_LV, ALLOCATION_OPTIONS, NEW_POOL])
-        .when(|given| is(given, Pool)).selected_by("thin type").ignoring(&[NO_MIRROR, NO_SIGNATURES, NO_CHANGE]),
+        .when(|args| creates(args, Pool)).selected_by("thin type").ignoring(&[NO_MIRROR, NO_SIGNATURES, ALWAYS_WRITABLE]),
     mode("lvcreate of a thin volume", &[NEW_LV, "permission thinpool virtualsize"])
-        .when(|given| is(given, Thin)).selected_by("thin type").ignoring(&[NO_EXTENTS, NO_MIRROR, NO_STRIPES, ONE_STRIPE, STARTS_EMPTY]),
+        .when(|args| creates(args, Thin)).selected_by("thin type").ignoring(&[NO_EXTENTS, NO_MIRROR, NO_STRIPES, ONE_STRIPE, STARTS_EMPTY]),
     mode("lvcreate of a zero or error volume", &[NEW_LV, ALLOCATION_OPTIONS, "permission type virtualsize"])
-        .when(|given| is(given, Virtual)).ignoring(&[STARTS_EMPTY]),
+        .when(|args| creates(args, Virtual)).ignoring(&[STARTS_EMPTY]),
     mode("lvcreate of an unsupported type", &["type"]).ignoring(&[
         ignore(NEW_LV, UNSUPPORTED_TYPE_REASON), ignore(ALLOCATION_OPTIONS, UNSUPPORTED_TYPE_REASON), ignore(NEW_POOL, UNSUPPORTED_TYPE_REASON),
         ignore("maxrecoveryrate minrecoveryrate mirrors nosync permission regionsize snapshot thin virtualsize wipesignatures", UNSUPPORTED_TYPE_REASON),
     ]),
 
-    mode("lvextend --usepolicies", &["alloc autobackup usepolicies"]).when(|given| given.has("usepolicies")).ignoring(&[NO_FILE_SYSTEM]),
+    mode("lvextend --usepolicies", &["alloc autobackup usepolicies"]).when(|args| args.has("usepolicies")).ignoring(&[NO_FILE_SYSTEM]),
     mode("lvextend", &[RESIZE_OPTIONS, EXTEND_OPTIONS, "poolmetadatasize"]).ignoring(&[ALWAYS_SYNCED]),
     mode("lvreduce", &[RESIZE_OPTIONS]).operands(1),
-    mode("lvresize --usepolicies", &["alloc autobackup usepolicies"]).when(|given| given.has("usepolicies")).ignoring(&[NO_FILE_SYSTEM]),
+    mode("lvresize --usepolicies", &["alloc autobackup usepolicies"]).when(|args| args.has("usepolicies")).ignoring(&[NO_FILE_SYSTEM]),
     mode("lvresize", &[RESIZE_OPTIONS, EXTEND_OPTIONS, "poolmetadatasize"]).ignoring(&[ALWAYS_SYNCED]),
     mode("lvremove", &["autobackup select"]),
     mode("lvrename", &["autobackup"]),

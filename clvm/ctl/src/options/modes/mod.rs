@@ -1,12 +1,13 @@
 //! The modes of each command, and the options that each mode accepts.
 //!
-//! A command such as `lvcreate` does different things depending on its options, and most options apply to only some of them. An option with
-//! [`OptionSupport::Read`](super::OptionSupport::Read) is accepted only if the selected mode lists it. The test `every_accepted_option_is_read` runs each
-//! mode with each option that it claims to read, and fails if the command never looked at the option.
+//! A command such as `lvcreate` does different things depending on its options, and most options apply to only some of these
+//! modes. An option with [`OptionSupport::Read`](super::OptionSupport::Read) is accepted only if the selected mode lists it. The
+//! test `every_accepted_option_is_read` runs each mode with each option that the mode lists, and fails if the command never reads
+//! the option.
 
 mod lv;
 mod mode;
-mod others;
+mod pv_vg_reports;
 
 pub use mode::CommandMode;
 
@@ -14,10 +15,13 @@ use super::parse::ParsedArgs;
 
 /// The modes of a command, in the order in which they are tried.
 pub fn of(command: &str) -> impl Iterator<Item = &'static CommandMode> {
-    lv::MODES.iter().chain(others::MODES).filter(move |mode| mode.name.split(' ').next() == Some(command))
+    lv::MODES
+        .iter()
+        .chain(pv_vg_reports::MODES)
+        .filter(move |mode| mode.name.split(' ').next() == Some(command))
 }
 
 /// The mode of a command line.
-pub fn select(command: &str, given: &ParsedArgs) -> Option<&'static CommandMode> {
-    of(command).find(|mode| (mode.matches)(given))
+pub fn select(command: &str, args: &ParsedArgs) -> Option<&'static CommandMode> {
+    of(command).find(|mode| (mode.matches)(args))
 }

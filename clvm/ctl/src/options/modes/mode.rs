@@ -8,11 +8,11 @@ pub const SESSION_OPTIONS: &str = "config devices devicesfile driverloaded help 
 /// Options that a mode accepts without reading them.
 #[derive(Clone, Copy, Debug)]
 pub struct IgnoredOptions {
-    /// Their keys, separated by spaces.
+    /// The keys of the options, separated by spaces.
     pub options: &'static str,
-    /// The accepted arguments. Empty: any.
+    /// The accepted arguments. If the list is empty, any argument is accepted.
     pub values: &'static [&'static str],
-    /// Why the result is still what the user asked for.
+    /// Why it is safe to ignore the options.
     pub reason: &'static str,
 }
 
@@ -35,16 +35,16 @@ pub struct CommandMode {
     pub name: &'static str,
     /// Whether a command line has this form. The first matching mode is selected.
     pub(super) matches: fn(&ParsedArgs) -> bool,
-    /// Options whose whole meaning is to select this mode.
+    /// Options whose only effect is to select this mode.
     selectors: &'static str,
     /// Options that the command reads in this mode, as space-separated lists.
     pub read: &'static [&'static str],
     ignores: &'static [IgnoredOptions],
-    /// The maximum number of operands. The command would ignore any more.
+    /// The maximum number of operands. Extra operands are rejected, because the command would ignore them.
     pub max_operands: usize,
 }
 
-/// A mode that matches every command line.
+/// Creates a mode that matches every command line, unless [`CommandMode::when`] restricts it.
 pub(super) const fn mode(name: &'static str, read: &'static [&'static str]) -> CommandMode {
     CommandMode { name, matches: |_| true, selectors: "", read, ignores: &[], max_operands: usize::MAX }
 }
@@ -80,7 +80,7 @@ impl CommandMode {
         self.ignores.iter().find(|ignored| contains(ignored.options, key))
     }
 
-    /// Whether the mode accepts the option with at least one argument.
+    /// Whether the mode accepts the option for at least one value of its argument.
     pub fn lists(&self, key: &str) -> bool {
         self.reads(key) || contains(self.selectors, key) || self.ignored(key).is_some()
     }
@@ -101,6 +101,6 @@ pub(super) const NOT_ACTIVATED: IgnoredOptions =
 pub(super) const ACTIVATION: &str = "activate activationmode ignoreactivationskip partial refresh select";
 
 /// Whether `-a` activates volumes.
-pub(super) fn activates(given: &ParsedArgs) -> bool {
-    given.value("activate").is_some_and(|value| !value.ends_with(['n', '0']))
+pub(super) fn activates(args: &ParsedArgs) -> bool {
+    args.value("activate").is_some_and(|value| !value.ends_with(['n', '0']))
 }

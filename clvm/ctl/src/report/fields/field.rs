@@ -62,13 +62,13 @@ pub struct ReportField {
 }
 
 macro_rules! fields {
-    ($about:expr; $($name:literal $heading:literal $width:literal $right:literal $help:literal $value:expr;)*) => {
+    ($object_type:expr; $($name:literal $heading:literal $width:literal $right:literal $help:literal $value:expr;)*) => {
         pub const FIELDS: &[crate::report::fields::field::ReportField] = &[$(crate::report::fields::field::ReportField {
             name: $name,
             heading: $heading,
             width: $width,
             is_right_aligned: $right == '>',
-            object_type: $about,
+            object_type: $object_type,
             help: $help,
             value: $value,
         }),*];

@@ -11,30 +11,30 @@ use super::relations::{
 use crate::daemon::DaemonState;
 use crate::report::row::ReportRow;
 use crate::report::value::FieldValue::{
-    self, Blank, Is, List, LvName, NamedNumber, Number, Percent, Size, Text, Time,
+    self, Blank, List, LvName, NamedNumber, Number, Percent, Size, Text, Time, YesNo,
 };
 
 fn flag(row: &ReportRow<'_>, flag: &Flags, word: &'static str) -> FieldValue {
-    Is(Some(row.lv().is_some_and(|lv| lv.flags.has(flag))), word)
+    YesNo(Some(row.lv().is_some_and(|lv| lv.flags.has(flag))), word)
 }
 
 /// Returns the name of a related LV, in brackets if that LV is hidden.
-fn lv_display_name(row: &ReportRow<'_>, other: Option<&LogicalVolume>) -> FieldValue {
+fn lv_display_name(row: &ReportRow<'_>, related: Option<&LogicalVolume>) -> FieldValue {
     let shown =
         |lv: &LogicalVolume| row.view.map(|view| LvName(view.display_name(&lv.name), lv.name.clone()));
-    other.and_then(shown).unwrap_or(Blank)
+    related.and_then(shown).unwrap_or(Blank)
 }
 
 /// Returns the name of a related LV, without brackets.
-fn lv_bare_name(other: Option<&LogicalVolume>) -> FieldValue {
-    FieldValue::text(other.map(|lv| &lv.name))
+fn lv_bare_name(related: Option<&LogicalVolume>) -> FieldValue {
+    FieldValue::text(related.map(|lv| &lv.name))
 }
 
-fn uuid(other: Option<&LogicalVolume>) -> FieldValue {
-    FieldValue::text(other.map(|lv| lv.uuid))
+fn uuid(related: Option<&LogicalVolume>) -> FieldValue {
+    FieldValue::text(related.map(|lv| lv.uuid))
 }
 
-fn other<'v>(
+fn related_lv<'v>(
     row: &ReportRow<'v>,
     find: impl Fn(&'v clvm_metadata::VolumeGroup, &'v LogicalVolume) -> Option<&'v LogicalVolume>,
 ) -> Option<&'v LogicalVolume> {
@@ -76,7 +76,7 @@ fn active_only_flag(
     word: &'static str,
     predicate: impl Fn(&ActiveVolume) -> bool,
 ) -> FieldValue {
-    Is(active(row).map(predicate), word)
+    YesNo(active(row).map(predicate), word)
 }
 
 fn percent(row: &ReportRow<'_>, percent: impl Fn(&ActiveVolume) -> Option<u32>) -> FieldValue {
@@ -97,9 +97,9 @@ fn pvmove_source<'v>(row: &ReportRow<'v>) -> Option<&'v clvm_metadata::vg::Physi
     }
 }
 
-fn rate(row: &ReportRow<'_>, of: fn(&clvm_metadata::vg::Raid) -> Option<u32>) -> FieldValue {
+fn recovery_rate(row: &ReportRow<'_>, rate_of: fn(&clvm_metadata::vg::Raid) -> Option<u32>) -> FieldValue {
     let raid = row.lv().and_then(|lv| lv.segments.first()).and_then(|segment| match &segment.kind {
-        SegmentKind::Raid(raid) => of(raid),
+        SegmentKind::Raid(raid) => rate_of(raid),
         _ => None,
     });
     FieldValue::text(raid)
@@ -163,24 +163,24 @@ super::field::fields! { Lv;
     "lv_path" "Path" 0 '<' "Device path; blank if the LV is part of another LV"
         |r| if is_visible(r) && r.lv().and_then(pool).is_none() { path(r, "/dev/", false) } else { Blank };
     "lv_dm_path" "DMPath" 0 '<' "Device-mapper path" |r| path(r, "/dev/mapper/", true);
-    "lv_parent" "Parent" 0 '<' "LV that this LV is part of" |r| lv_bare_name(other(r, |group, lv| parent_and_role(group, lv).map(|(parent, _)| parent)));
+    "lv_parent" "Parent" 0 '<' "LV that this LV is part of" |r| lv_bare_name(related_lv(r, |group, lv| parent_and_role(group, lv).map(|(parent, _)| parent)));
     "lv_layout" "Layout" 10 '<' "Layout of the LV" |r| r.lv().map_or(Text("unknown".into()), |lv| List(layout(lv), ','));
     "lv_role" "Role" 10 '<' "Role of the LV in relation to other LVs" |r| {
         let is_visible = is_visible(r);
         string_list_field(r, move |group, lv| roles(group, lv, is_visible))
     };
     "lv_initial_image_sync" "InitImgSync" 10 '>' "Whether the images are synced when the LV is created"
-        |r| Is(Some(is_raid_or_mirror(r) && r.lv().is_some_and(|lv| !lv.flags.has(&Flags::NOTSYNCED))), "initial image sync");
+        |r| YesNo(Some(is_raid_or_mirror(r) && r.lv().is_some_and(|lv| !lv.flags.has(&Flags::NOTSYNCED))), "initial image sync");
     "lv_image_synced" "ImgSynced" 10 '>' "Whether the image is in sync" |r| {
-        let image = other(r, |group, lv| parent_and_role(group, lv).filter(|(_, part)| part[1] == "image").map(|(parent, _)| parent));
+        let image = related_lv(r, |group, lv| parent_and_role(group, lv).filter(|(_, part)| part[1] == "image").map(|(parent, _)| parent));
         let is_synced = |parent| r.inventory.states.active(parent).is_some_and(|active| active.sync == Some(10_000));
-        Is(Some(image.is_some_and(is_synced)), "image synced")
+        YesNo(Some(image.is_some_and(is_synced)), "image synced")
     };
     "lv_merging" "Merging" 10 '>' "Whether a snapshot is being merged into its origin"
-        |r| Is(Some(r.group().zip(r.lv()).is_some_and(|(group, lv)| clvm_volume::snapshot::all(group)
+        |r| YesNo(Some(r.group().zip(r.lv()).is_some_and(|(group, lv)| clvm_volume::snapshot::all(group)
             .any(|s| s.is_merging && (s.store == lv.name || s.origin == lv.name)))), "merging");
     "lv_converting" "Converting" 10 '>' "Whether an image is being synced"
-        |r| Is(Some(is_raid_or_mirror(r) && active(r).is_some_and(|active| active.sync.is_some_and(|sync| sync < 10_000))), "converting");
+        |r| YesNo(Some(is_raid_or_mirror(r) && active(r).is_some_and(|active| active.sync.is_some_and(|sync| sync < 10_000))), "converting");
     "lv_allocation_policy" "AllocPol" 10 '<' "Allocation policy"
         |r| FieldValue::text(Some(r.lv().map_or("unknown", |lv| lv.allocation.unwrap_or(Allocation::Inherit).name())));
     "lv_allocation_locked" "AllocLock" 10 '>' "Whether the LV is locked because its extents are being moved"
@@ -189,7 +189,7 @@ super::field::fields! { Lv;
     "lv_skip_activation" "SkipAct" 15 '>' "Whether the LV is activated only with -K"
         |r| flag(r, &Flags::ACTIVATION_SKIP, "skip activation");
     "lv_autoactivation" "AutoAct" 0 '>' "Whether the LV is activated at boot"
-        |r| Is(Some(!r.lv().is_some_and(|lv| lv.flags.has(&Flags::NOAUTOACTIVATE))), "enabled");
+        |r| YesNo(Some(!r.lv().is_some_and(|lv| lv.flags.has(&Flags::NOAUTOACTIVATE))), "enabled");
     "lv_when_full" "WhenFull" 15 '<' "How a full thin pool handles writes" |r| FieldValue::text(r.lv().filter(|lv| pool(lv).is_some())
         .map(|lv| if lv.flags.has(&Flags::ERROR_WHEN_FULL) { "error" } else { "queue" }));
     "lv_active" "Active" 0 '<' "Activation state" |r| Text(match is_active(r) {
@@ -197,20 +197,20 @@ super::field::fields! { Lv;
         Some(true) => "active",
         Some(false) => "",
     }.to_owned());
-    "lv_active_locally" "ActLocal" 10 '>' "Whether the LV is active on this host" |r| Is(is_active(r), "active locally");
-    "lv_active_remotely" "ActRemote" 10 '>' "Whether the LV is active on another host" |r| Is(is_active_remotely(r), "active remotely");
-    "lv_active_exclusively" "ActExcl" 10 '>' "Whether the LV is active exclusively" |r| Is(is_exclusive(r), "active exclusively");
+    "lv_active_locally" "ActLocal" 10 '>' "Whether the LV is active on this host" |r| YesNo(is_active(r), "active locally");
+    "lv_active_remotely" "ActRemote" 10 '>' "Whether the LV is active on another host" |r| YesNo(is_active_remotely(r), "active remotely");
+    "lv_active_exclusively" "ActExcl" 10 '>' "Whether the LV is active exclusively" |r| YesNo(is_exclusive(r), "active exclusively");
     "lv_major" "Maj" 0 '>' "Persistent major device number" |r| Number(r.lv().and_then(|lv| lv.major).unwrap_or(-1).into());
     "lv_minor" "Min" 0 '>' "Persistent minor device number" |r| Number(r.lv().and_then(|lv| lv.minor).unwrap_or(-1).into());
     "lv_read_ahead" "Rahead" 0 '>' "Read-ahead setting" read_ahead;
     "lv_size" "LSize" 0 '>' "Size of the LV" |r| if r.lv.is_none() { Size(0) } else { size(r, r.lv()) };
-    "lv_metadata_size" "MSize" 0 '>' "Size of a thin pool's metadata" |r| size(r, other(r, |group, lv| group.lv(&pool(lv)?.metadata)));
+    "lv_metadata_size" "MSize" 0 '>' "Size of a thin pool's metadata" |r| size(r, related_lv(r, |group, lv| group.lv(&pool(lv)?.metadata)));
     "seg_count" "#Seg" 0 '>' "Number of segments" |r| Number(r.lv().map_or(0, |lv| lv.segments.len() as i64));
-    "origin" "Origin" 0 '<' "Origin of a snapshot" |r| lv_display_name(r, other(r, origin));
-    "origin_uuid" "Origin UUID" 38 '<' "UUID of the origin" |r| uuid(other(r, origin));
+    "origin" "Origin" 0 '<' "Origin of a snapshot" |r| lv_display_name(r, related_lv(r, origin));
+    "origin_uuid" "Origin UUID" 38 '<' "UUID of the origin" |r| uuid(related_lv(r, origin));
     "origin_size" "OSize" 0 '>' "Size of the origin" |r| {
         let is_thick = |group: &clvm_metadata::VolumeGroup, lv: &LogicalVolume| clvm_volume::snapshot::has_snapshots(group, &lv.name);
-        size(r, other(r, |group, lv| origin(group, lv).filter(|_| relations::thin(lv).is_none()).or(is_thick(group, lv).then_some(lv))))
+        size(r, related_lv(r, |group, lv| origin(group, lv).filter(|_| relations::thin(lv).is_none()).or(is_thick(group, lv).then_some(lv))))
     };
     "lv_ancestors" "Ancestors" 0 '<' "Origin of the LV, its origin, and so on" |r| string_list_field(r, ancestors);
     "lv_full_ancestors" "FAncestors" 0 '<' "Same as lv_ancestors" |r| string_list_field(r, ancestors);
@@ -220,8 +220,8 @@ super::field::fields! { Lv;
     "raid_sync_action" "SyncAction" 0 '<' "" |_| Blank;
     "raid_write_behind" "WBehind" 0 '<' "" |_| Blank;
     "raid_min_recovery_rate" "MinSync" 0 '<' "Minimum resync rate during application I/O, in KiB/s"
-        |r| rate(r, |raid| raid.min_recovery_rate);
-    "raid_max_recovery_rate" "MaxSync" 0 '<' "Maximum resync rate, in KiB/s" |r| rate(r, |raid| raid.max_recovery_rate);
+        |r| recovery_rate(r, |raid| raid.min_recovery_rate);
+    "raid_max_recovery_rate" "MaxSync" 0 '<' "Maximum resync rate, in KiB/s" |r| recovery_rate(r, |raid| raid.max_recovery_rate);
     "raidintegritymode" "IntegMode" 0 '<' "" |_| Blank;
     "raidintegrityblocksize" "IntegBlkSize" 0 '>' "" |_| Number(-1);
     "integritymismatches" "IntegMismatches" 0 '<' "" |_| Blank;
@@ -231,12 +231,12 @@ super::field::fields! { Lv;
     "convert_lv_uuid" "Convert UUID" 38 '<' "" |_| Blank;
     "mirror_log" "Log" 0 '<' "LV that holds a mirror's log" |r| lv_display_name(r, mirror_log(r));
     "mirror_log_uuid" "Log UUID" 38 '<' "UUID of the mirror log LV" |r| uuid(mirror_log(r));
-    "data_lv" "Data" 0 '<' "LV that holds a thin pool's data" |r| lv_display_name(r, other(r, |group, lv| group.lv(&pool(lv)?.data)));
-    "data_lv_uuid" "Data UUID" 38 '<' "UUID of the data LV" |r| uuid(other(r, |group, lv| group.lv(&pool(lv)?.data)));
-    "metadata_lv" "Meta" 0 '<' "LV that holds a thin pool's metadata" |r| lv_display_name(r, other(r, |group, lv| group.lv(&pool(lv)?.metadata)));
-    "metadata_lv_uuid" "Meta UUID" 38 '<' "UUID of the metadata LV" |r| uuid(other(r, |group, lv| group.lv(&pool(lv)?.metadata)));
-    "pool_lv" "Pool" 0 '<' "Pool of a thin volume" |r| lv_display_name(r, other(r, pool_of));
-    "pool_lv_uuid" "Pool UUID" 38 '<' "UUID of the pool" |r| uuid(other(r, pool_of));
+    "data_lv" "Data" 0 '<' "LV that holds a thin pool's data" |r| lv_display_name(r, related_lv(r, |group, lv| group.lv(&pool(lv)?.data)));
+    "data_lv_uuid" "Data UUID" 38 '<' "UUID of the data LV" |r| uuid(related_lv(r, |group, lv| group.lv(&pool(lv)?.data)));
+    "metadata_lv" "Meta" 0 '<' "LV that holds a thin pool's metadata" |r| lv_display_name(r, related_lv(r, |group, lv| group.lv(&pool(lv)?.metadata)));
+    "metadata_lv_uuid" "Meta UUID" 38 '<' "UUID of the metadata LV" |r| uuid(related_lv(r, |group, lv| group.lv(&pool(lv)?.metadata)));
+    "pool_lv" "Pool" 0 '<' "Pool of a thin volume" |r| lv_display_name(r, related_lv(r, pool_of));
+    "pool_lv_uuid" "Pool UUID" 38 '<' "UUID of the pool" |r| uuid(related_lv(r, pool_of));
     "lv_tags" "LV Tags" 0 '<' "Tags of the LV" |r| FieldValue::sorted(r.lv().map_or_else(Vec::new, |lv| lv.tags.clone()));
     "lv_profile" "LProfile" 0 '<' "Configuration profile of the LV" |r| FieldValue::text(r.lv().and_then(|lv| lv.profile.as_ref()));
     "lv_lockargs" "LLockArgs" 0 '<' "Arguments for the lock manager" |r| FieldValue::text(r.lv().and_then(|lv| lv.lock_args.as_ref()));
@@ -261,7 +261,7 @@ super::field::fields! { Lv;
         |r| active_only_flag(r, "inactive table present", |_| false);
     "lv_device_open" "DevOpen" 10 '>' "Whether the device is open" |r| {
         let open = r.group().zip(r.lv()).filter(|_| active(r).is_some()).map(|(group, lv)| r.inventory.states.is_open(group, lv));
-        Is(open, "open")
+        YesNo(open, "open")
     };
     "data_percent" "Data%" 6 '>' "Percentage used of a snapshot or thin pool, or allocated of a thin volume"
         |r| percent(r, |active| active.data);
@@ -284,8 +284,8 @@ super::field::fields! { Lv;
     "kernel_metadata_format" "KMFmt" 0 '<' "" |_| Blank;
     "lv_health_status" "Health" 15 '<' "Health status" health;
     "kernel_discards" "KDiscards" 0 '<' "" |_| Blank;
-    "lv_check_needed" "CheckNeeded" 15 '>' "" |_| Is(None, "");
-    "lv_merge_failed" "MergeFailed" 15 '>' "" |_| Is(None, "");
+    "lv_check_needed" "CheckNeeded" 15 '>' "" |_| YesNo(None, "");
+    "lv_merge_failed" "MergeFailed" 15 '>' "" |_| YesNo(None, "");
     "lv_snapshot_invalid" "SnapInvalid" 15 '>' "Whether a snapshot is invalid because it ran out of space"
         |r| active_only_flag(r, "snapshot invalid", |active| active.problem() == Some(ProblemKind::InvalidSnapshot));
     "vdo_operating_mode" "VDOOperatingMode" 0 '<' "" |_| Blank;

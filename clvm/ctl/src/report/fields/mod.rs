@@ -11,17 +11,17 @@ pub use field::{ObjectType, ReportField};
 
 /// Returns all fields.
 pub fn all() -> impl Iterator<Item = &'static ReportField> {
-    [lv::FIELDS, pv::FIELDS, vg::FIELDS, segment::FIELDS, segment::OF_PVS].into_iter().flatten()
+    [lv::FIELDS, pv::FIELDS, vg::FIELDS, segment::FIELDS, segment::PV_SEGMENT_FIELDS].into_iter().flatten()
 }
 
-/// Looks up a field by name. Underscores are optional, and so is the report's default prefix `usual`.
-pub fn find(name: &str, usual: &str) -> Option<&'static ReportField> {
-    let plain = |name: &str| name.replace('_', "").to_ascii_lowercase();
-    let wanted = plain(name);
-    let with_prefix = plain(&format!("{usual}{name}"));
+/// Looks up a field by name. Underscores are optional, and so is the report's `default_prefix`.
+pub fn find(name: &str, default_prefix: &str) -> Option<&'static ReportField> {
+    let normalize = |name: &str| name.replace('_', "").to_ascii_lowercase();
+    let wanted = normalize(name);
+    let with_prefix = normalize(&format!("{default_prefix}{name}"));
     all()
-        .find(|field| plain(field.name) == wanted)
-        .or_else(|| all().find(|field| plain(field.name) == with_prefix))
+        .find(|field| normalize(field.name) == wanted)
+        .or_else(|| all().find(|field| normalize(field.name) == with_prefix))
 }
 
 #[cfg(test)]
@@ -37,6 +37,6 @@ mod tests {
         assert!(find("zork", "vg_").is_none());
         let mut names: Vec<&str> = all().map(|field| field.name).collect();
         names.sort_unstable();
-        assert!(names.windows(2).all(|two| two[0] != two[1]));
+        assert!(names.windows(2).all(|pair| pair[0] != pair[1]));
     }
 }

@@ -11,7 +11,7 @@ use clvm_volume::attributes;
 use super::field::ObjectType::Pv;
 use super::vg::{free, is_used};
 use crate::report::row::ReportRow;
-use crate::report::value::FieldValue::{self, Blank, Is, Number, Size, Text};
+use crate::report::value::FieldValue::{self, Blank, Number, Size, Text, YesNo};
 
 fn label<'v>(row: &ReportRow<'v>) -> Option<&'v Label> {
     row.scanned_pv().map(|found| &found.label)
@@ -22,7 +22,7 @@ fn areas<'v>(row: &ReportRow<'v>) -> &'v [FoundArea] {
 }
 
 fn flag(row: &ReportRow<'_>, flag: &Flags, word: &'static str) -> FieldValue {
-    Is(Some(row.pv().is_some_and(|pv| pv.flags.has(flag))), word)
+    YesNo(Some(row.pv().is_some_and(|pv| pv.flags.has(flag))), word)
 }
 
 fn extents(row: &ReportRow<'_>, extents: impl Fn(&crate::inventory::VgView<'_>, usize) -> u32) -> u64 {
@@ -31,7 +31,7 @@ fn extents(row: &ReportRow<'_>, extents: impl Fn(&crate::inventory::VgView<'_>, 
 
 /// Returns the size of the device in sectors.
 fn device_sectors(row: &ReportRow<'_>) -> u64 {
-    let device = row.device.and_then(|at| row.inventory.scan.devices.get(at));
+    let device = row.device.and_then(|index| row.inventory.scan.devices.get(index));
     device.map_or(0, |device| device.size_bytes() / 512)
 }
 
@@ -47,11 +47,11 @@ fn sectors(
     }
 }
 
-fn number(row: &ReportRow<'_>, number: impl Fn(u64) -> u32) -> FieldValue {
-    let path = row.device.and_then(|at| row.inventory.scan.devices.get(at)).map(|device| device.name());
-    let device = path.and_then(|path| fs::metadata(path).ok()).map(|known| known.rdev());
+fn device_number(row: &ReportRow<'_>, major_or_minor: impl Fn(u64) -> u32) -> FieldValue {
+    let path = row.device.and_then(|index| row.inventory.scan.devices.get(index)).map(|device| device.name());
+    let device = path.and_then(|path| fs::metadata(path).ok()).map(|metadata| metadata.rdev());
     // A missing device or a regular file has no device number.
-    FieldValue::text(Some(device.map_or(0, number)))
+    FieldValue::text(Some(device.map_or(0, major_or_minor)))
 }
 
 super::field::fields! { Pv;
@@ -60,10 +60,10 @@ super::field::fields! { Pv;
     "dev_size" "DevSize" 0 '>' "Size of the underlying device" |r| Size(device_sectors(r));
     "pv_name" "PV" 10 '<' "Device name" |r| match (r.pv(), r.device) {
         (Some(pv), _) => Text(pv.device.clone()),
-        (None, at) => FieldValue::text(at.and_then(|at| r.inventory.scan.devices.get(at)).map(|device| device.name())),
+        (None, index) => FieldValue::text(index.and_then(|index| r.inventory.scan.devices.get(index)).map(|device| device.name())),
     };
-    "pv_major" "Maj" 0 '<' "Major device number" |r| number(r, rustix::fs::major);
-    "pv_minor" "Min" 0 '<' "Minor device number" |r| number(r, rustix::fs::minor);
+    "pv_major" "Maj" 0 '<' "Major device number" |r| device_number(r, rustix::fs::major);
+    "pv_minor" "Min" 0 '<' "Minor device number" |r| device_number(r, rustix::fs::minor);
     "pv_mda_free" "PMdaFree" 9 '>' "Free space in the fullest metadata area" |r| Size(areas(r).iter().map(free).min().unwrap_or(0));
     "pv_mda_size" "PMdaSize" 9 '>' "Size of the smallest metadata area"
         |r| Size(areas(r).iter().map(|area| area.area.bytes / 512).min().unwrap_or(0));
@@ -95,8 +95,8 @@ super::field::fields! { Pv;
     "pv_ba_start" "BA Start" 0 '>' "Offset of the bootloader area" |r| bootloader(r, |area| area.offset);
     "pv_ba_size" "BA Size" 0 '>' "Size of the bootloader area" |r| bootloader(r, |area| area.bytes);
     "pv_in_use" "PInUse" 0 '>' "Whether the PV belongs to a VG"
-        |r| Is(Some(r.pv.is_some() || label(r).and_then(Label::is_used) == Some(true)), "used");
-    "pv_duplicate" "Duplicate" 0 '>' "Whether another device with the same UUID is used instead" |_| Is(Some(false), "duplicate");
+        |r| YesNo(Some(r.pv.is_some() || label(r).and_then(Label::is_used) == Some(true)), "used");
+    "pv_duplicate" "Duplicate" 0 '>' "Whether another device with the same UUID is used instead" |_| YesNo(Some(false), "duplicate");
     "pv_device_id" "DeviceID" 0 '<' "Device ID"
         |r| FieldValue::text(r.pv().and_then(|pv| pv.device_id.as_ref()).map(|(_, name)| name));
     "pv_device_id_type" "DeviceIDType" 0 '<' "Type of the device ID"

@@ -38,21 +38,21 @@ pub fn origin<'g>(group: &'g VolumeGroup, lv: &'g LogicalVolume) -> Option<&'g L
 pub fn snapshots<'g>(group: &'g VolumeGroup, lv: &LogicalVolume) -> Vec<&'g LogicalVolume> {
     let stores = snapshot::all(group).filter(|snapshot| snapshot.origin == lv.name);
     let mut found: Vec<&LogicalVolume> = stores.filter_map(|snapshot| group.lv(&snapshot.store)).collect();
-    let is_of =
+    let is_thin_snapshot =
         |other: &&LogicalVolume| thin(other).is_some_and(|thin| thin.origin.as_ref() == Some(&lv.name));
-    found.extend(group.lvs.iter().filter(is_of));
+    found.extend(group.lvs.iter().filter(is_thin_snapshot));
     found
 }
 
 /// Returns the names of an LV's origin, that origin's origin, and so on.
 pub fn ancestors(group: &VolumeGroup, lv: &LogicalVolume) -> Vec<String> {
-    let (mut names, mut at) = (Vec::new(), lv.name.clone());
-    while let Some(next) = group.lv(&at).and_then(|lv| origin(group, lv)) {
+    let (mut names, mut current) = (Vec::new(), lv.name.clone());
+    while let Some(next) = group.lv(&current).and_then(|lv| origin(group, lv)) {
         if names.contains(&next.name) {
             break;
         }
-        at.clone_from(&next.name);
-        names.push(at.clone());
+        current.clone_from(&next.name);
+        names.push(current.clone());
     }
     names
 }
@@ -60,41 +60,42 @@ pub fn ancestors(group: &VolumeGroup, lv: &LogicalVolume) -> Vec<String> {
 /// Returns the names of an LV's snapshots, their snapshots, and so on.
 pub fn descendants(group: &VolumeGroup, lv: &LogicalVolume) -> Vec<String> {
     let mut names: Vec<String> = snapshots(group, lv).into_iter().map(|lv| lv.name.clone()).collect();
-    let mut at = 0;
-    while let Some(next) = names.get(at).and_then(|name| group.lv(name)) {
-        for more in snapshots(group, next) {
-            if !names.contains(&more.name) {
-                names.push(more.name.clone());
+    let mut index = 0;
+    while let Some(next) = names.get(index).and_then(|name| group.lv(name)) {
+        for child in snapshots(group, next) {
+            if !names.contains(&child.name) {
+                names.push(child.name.clone());
             }
         }
-        at += 1;
+        index += 1;
     }
     names
 }
 
-/// Returns the parent of a sub-LV and its role there: `image` or `metadata` in a raid, `data` or `metadata` in a pool.
+/// Returns the parent of a sub-LV, and two labels: the parent's type and the sub-LV's role. The role is `image` or `metadata` in
+/// a raid, and `data` or `metadata` in a pool.
 pub fn parent_and_role<'g>(
     group: &'g VolumeGroup,
     lv: &LogicalVolume,
 ) -> Option<(&'g LogicalVolume, [&'static str; 2])> {
     group.lvs.iter().find_map(|parent| {
-        let mut part = None;
+        let mut labels = None;
         for segment in &parent.segments {
             segment.for_each_reference(|name, role| {
-                if part.is_none() && name == lv.name {
-                    part = role.sub_lv_labels();
+                if labels.is_none() && name == lv.name {
+                    labels = role.sub_lv_labels();
                 }
             });
         }
-        part.map(|part| (parent, part))
+        labels.map(|labels| (parent, labels))
     })
 }
 
 /// `lv_role`
 pub fn roles(group: &VolumeGroup, lv: &LogicalVolume, is_visible: bool) -> Vec<String> {
     let mut roles = vec![if is_visible && pool(lv).is_none() { "public" } else { "private" }];
-    if let Some((_, part)) = parent_and_role(group, lv) {
-        roles.extend(part);
+    if let Some((_, labels)) = parent_and_role(group, lv) {
+        roles.extend(labels);
     }
     if lv.flags.has(&Flags::PVMOVE) {
         roles.push("pvmove");
@@ -131,11 +132,11 @@ pub fn layout(lv: &LogicalVolume) -> Vec<String> {
 pub fn modules(group: &VolumeGroup, lv: &LogicalVolume) -> Vec<String> {
     let mut names: Vec<&str> = Vec::new();
     for segment in &lv.segments {
-        let lies_on_move = segment.areas().iter().any(|part| {
-            matches!(part, SegmentArea::Lv { name, .. } if group.lv(name).is_some_and(|lv| lv.flags.has(&Flags::PVMOVE)))
+        let is_being_moved = segment.areas().iter().any(|area| {
+            matches!(area, SegmentArea::Lv { name, .. } if group.lv(name).is_some_and(|lv| lv.flags.has(&Flags::PVMOVE)))
         });
         match segment.descriptor().modules {
-            [] if lies_on_move => names.push("mirror"),
+            [] if is_being_moved => names.push("mirror"),
             modules => names.extend(modules),
         }
     }

@@ -2,11 +2,11 @@
 
 use clvm_metadata::vg::{Segment, SegmentArea, SegmentKind};
 
-use super::field::ObjectType::Segment as About;
+use super::field::ObjectType::Segment as SegmentObject;
 use super::relations;
 use crate::inventory::type_name;
 use crate::report::row::ReportRow;
-use crate::report::value::FieldValue::{self, Blank, Is, List, Number, Size, Text};
+use crate::report::value::FieldValue::{self, Blank, List, Number, Size, Text, YesNo};
 
 /// Returns the areas that a segment maps to: for each, the name, whether it is an LV, the first extent and the extent count.
 fn segment_areas(row: &ReportRow<'_>, is_metadata: bool) -> Vec<(String, bool, u32, u32)> {
@@ -26,14 +26,14 @@ fn segment_areas(row: &ReportRow<'_>, is_metadata: bool) -> Vec<(String, bool, u
             .collect(),
         SegmentKind::ThinPool(pool) => vec![(pool.data.clone(), true, 0, segment.extent_count)],
         _ => {
-            let one = |part: &SegmentArea| match part {
+            let describe = |area: &SegmentArea| match area {
                 SegmentArea::Pv { pv, extent } => {
                     let name = group.pvs.get(*pv).map_or("[unknown]", |pv| &pv.device);
                     (name.to_owned(), false, *extent, segment.area_extents())
                 }
                 SegmentArea::Lv { name, extent } => (name.clone(), true, *extent, segment.area_extents()),
             };
-            segment.areas().iter().map(one).collect()
+            segment.areas().iter().map(describe).collect()
         }
     }
 }
@@ -54,13 +54,13 @@ fn ranges(row: &ReportRow<'_>, is_metadata: bool, separator: char) -> FieldValue
     List(segment_areas(row, is_metadata).into_iter().map(shown).collect(), separator)
 }
 
-/// Returns the pool that the LV is, or the pool that contains it.
+/// Returns the pool segment of a thin pool, or of the pool that contains a thin volume.
 fn pool<'v>(row: &ReportRow<'v>) -> Option<&'v clvm_metadata::vg::ThinPool> {
     let (group, lv) = row.group().zip(row.lv())?;
     relations::pool(lv).or_else(|| relations::pool(relations::pool_of(group, lv)?))
 }
 
-fn legs(segment: &Segment) -> usize {
+fn stripe_count(segment: &Segment) -> usize {
     match &segment.kind {
         SegmentKind::Raid(raid) => raid.legs.len(),
         SegmentKind::ThinPool(_) => 1,
@@ -92,10 +92,10 @@ fn count(row: &ReportRow<'_>) -> u32 {
     free.or(row.segment().map(|segment| segment.extent_count)).unwrap_or(0)
 }
 
-super::field::fields! { About;
+super::field::fields! { SegmentObject;
     "segtype" "Type" 0 '<' "Segment type" |r| Text(r.segment().map_or("free", type_name).to_owned());
-    "stripes" "#Str" 0 '>' "Number of stripes or images" |r| Number(r.segment().map_or(0, legs) as i64);
-    "data_stripes" "#DStr" 0 '>' "Number of stripes or images that hold data" |r| Number(r.segment().map_or(0, legs) as i64);
+    "stripes" "#Str" 0 '>' "Number of stripes or images" |r| Number(r.segment().map_or(0, stripe_count) as i64);
+    "data_stripes" "#DStr" 0 '>' "Number of stripes or images that hold data" |r| Number(r.segment().map_or(0, stripe_count) as i64);
     "reshape_len" "RSize" 0 '<' "" |_| Blank;
     "reshape_len_le" "RSize" 0 '<' "" |_| Blank;
     "data_copies" "#Cpy" 0 '>' "Number of data copies" |r| Number(match r.segment().map(|segment| &segment.kind) {
@@ -128,7 +128,7 @@ super::field::fields! { About;
     "discards" "Discards" 0 '<' "How a thin pool handles discards" |r| FieldValue::text(pool(r).map(|pool| pool.discards.name()));
     "cache_metadata_format" "CMFmt" 0 '<' "" |_| Blank;
     "cache_mode" "CacheMode" 0 '<' "" |_| Blank;
-    "zero" "Zero" 0 '>' "Whether a thin pool zeroes new chunks" |r| Is(pool(r).map(|pool| pool.zero_new_blocks), "zero");
+    "zero" "Zero" 0 '>' "Whether a thin pool zeroes new chunks" |r| YesNo(pool(r).map(|pool| pool.zero_new_blocks), "zero");
     "transaction_id" "TransId" 0 '>' "Current transaction ID of a pool, or the one that created a thin volume" |r| FieldValue::number(match r.segment().map(|segment| &segment.kind) {
         Some(SegmentKind::ThinPool(pool)) => Some(pool.transaction_id.cast_signed()),
         Some(SegmentKind::Thin(thin)) => Some(thin.transaction_id.cast_signed()),
@@ -172,7 +172,7 @@ super::field::fields! { About;
     "vdo_header_size" "VDOHeaderSize" 0 '<' "" |_| Blank;
 }
 
-mod of_pvs {
+mod pv_segments {
     use crate::report::fields::field::ObjectType::PvSegment;
     use crate::report::value::FieldValue::Number;
 
@@ -181,4 +181,4 @@ mod of_pvs {
         "pvseg_size" "SSize" 0 '>' "Number of extents" |r| Number(r.extents.map_or(0, |(_, count)| count).into());
     }
 }
-pub use of_pvs::FIELDS as OF_PVS;
+pub use pv_segments::FIELDS as PV_SEGMENT_FIELDS;

@@ -7,7 +7,7 @@ use clvm_volume::attributes;
 
 use super::field::ObjectType::Vg;
 use crate::report::row::ReportRow;
-use crate::report::value::FieldValue::{self, Is, Number, Size, Text};
+use crate::report::value::FieldValue::{self, Number, Size, Text, YesNo};
 
 /// Returns the free space for metadata in a metadata area, in sectors.
 pub fn free(area: &FoundArea) -> u64 {
@@ -17,9 +17,9 @@ pub fn free(area: &FoundArea) -> u64 {
 
 /// Returns the metadata areas of a VG's PVs.
 fn areas<'v>(row: &ReportRow<'v>) -> Vec<&'v FoundArea> {
-    let looked = &row.inventory.scan;
+    let scan = &row.inventory.scan;
     let pvs = row.group().into_iter().flat_map(|group| &group.pvs);
-    let found = pvs.filter_map(|pv| looked.pvs.get(looked.device_index(pv.uuid)?)?.as_ref());
+    let found = pvs.filter_map(|pv| scan.pvs.get(scan.device_index(pv.uuid)?)?.as_ref());
     found.flat_map(|found| &found.areas).collect()
 }
 
@@ -29,7 +29,7 @@ pub fn is_used(area: &&&FoundArea) -> bool {
 }
 
 fn flag(row: &ReportRow<'_>, flag: &Flags, word: &'static str) -> FieldValue {
-    Is(Some(row.group().is_some_and(|group| group.flags.has(flag))), word)
+    YesNo(Some(row.group().is_some_and(|group| group.flags.has(flag))), word)
 }
 
 /// Returns a numeric VG field, which is 0 for an orphan PV.
@@ -49,14 +49,14 @@ super::field::fields! { Vg;
     "vg_extendable" "Extendable" 0 '>' "Whether PVs may be added and removed" |r| flag(r, &Flags::RESIZEABLE, "extendable");
     "vg_exported" "Exported" 10 '>' "Whether the VG is exported, and must be imported before use" |r| flag(r, &Flags::EXPORTED, "exported");
     "vg_autoactivation" "AutoAct" 0 '>' "Whether the VG's LVs are activated at boot"
-        |r| Is(Some(!r.group().is_some_and(|g| g.flags.has(&Flags::NOAUTOACTIVATE))), "enabled");
+        |r| YesNo(Some(!r.group().is_some_and(|g| g.flags.has(&Flags::NOAUTOACTIVATE))), "enabled");
     "vg_partial" "Partial" 10 '>' "Whether any PVs are missing"
-        |r| Is(Some(r.group().is_some_and(|g| g.pvs.iter().any(|pv| pv.flags.has(&Flags::MISSING)))), "partial");
+        |r| YesNo(Some(r.group().is_some_and(|g| g.pvs.iter().any(|pv| pv.flags.has(&Flags::MISSING)))), "partial");
     "vg_allocation_policy" "AllocPol" 10 '<' "Allocation policy"
         |r| FieldValue::text(r.group().map(|g| g.allocation.unwrap_or(Allocation::Normal)));
     "vg_clustered" "Clustered" 10 '>' "Whether the VG uses clvmd locking" |r| flag(r, &Flags::CLUSTERED, "clustered");
     "vg_shared" "Shared" 7 '>' "Whether the VG uses lvmlockd locking"
-        |r| Is(Some(r.group().and_then(|g| g.lock_type.as_deref()).is_some_and(|kind| kind != "none")), "shared");
+        |r| YesNo(Some(r.group().and_then(|g| g.lock_type.as_deref()).is_some_and(|kind| kind != "none")), "shared");
     "vg_size" "VSize" 0 '>' "Total size of the extents" |r| Size(r.view.map_or(0, |v| v.sectors(v.extents())));
     "vg_free" "VFree" 0 '>' "Size of the free extents" |r| Size(r.view.map_or(0, |v| v.sectors(v.free())));
     "vg_sysid" "SYS ID" 0 '<' "System ID of the only host that may use the VG"

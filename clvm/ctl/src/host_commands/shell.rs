@@ -14,7 +14,7 @@ pub fn lvm(args: &[String], t: &mut Terminal<'_>) -> i32 {
     if args.len() > 1 {
         return run_command(&args[1..], t);
     }
-    let mut last = 0;
+    let mut last_code = 0;
     loop {
         t.print("lvm> ");
         let _ = t.out.flush();
@@ -23,13 +23,13 @@ pub fn lvm(args: &[String], t: &mut Terminal<'_>) -> i32 {
             std::io::BufRead::read_line(&mut std::io::Read::take(&mut *t.input, LINE_BYTES_MAX), &mut line);
         if !matches!(read, Ok(1..)) {
             t.print("\n");
-            return last;
+            return last_code;
         }
         let words = split_args(&line);
         match words.first().map(String::as_str) {
             None => {}
-            Some("quit" | "exit") => return last,
-            Some(_) => last = run_command(&words, t),
+            Some("quit" | "exit") => return last_code,
+            Some(_) => last_code = run_command(&words, t),
         }
     }
 }
@@ -37,15 +37,15 @@ pub fn lvm(args: &[String], t: &mut Terminal<'_>) -> i32 {
 /// Splits a line into words like a shell. Quotes preserve whitespace.
 fn split_args(line: &str) -> Vec<String> {
     let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
-    for letter in line.trim_end_matches('\n').chars() {
-        match (quote, letter) {
-            (Some(open), letter) if letter == open => quote = None,
+    for character in line.trim_end_matches('\n').chars() {
+        match (quote, character) {
+            (Some(open), character) if character == open => quote = None,
             (None, '"' | '\'') => {
-                quote = Some(letter);
+                quote = Some(character);
                 word.get_or_insert_default();
             }
-            (None, letter) if letter.is_whitespace() => words.extend(word.take()),
-            _ => word.get_or_insert_default().push(letter),
+            (None, character) if character.is_whitespace() => words.extend(word.take()),
+            _ => word.get_or_insert_default().push(character),
         }
     }
     words.extend(word);
@@ -61,7 +61,7 @@ fn run_command(words: &[String], t: &mut Terminal<'_>) -> i32 {
         }
         "formats" => t.print("  lvm2\n"),
         "tags" => {
-            return dispatch::from_host_settings(words, t, |session| {
+            return dispatch::print_host_setting(words, t, |session| {
                 clvm_store::volume_lists::host_tags(&session.conf).join(",")
             });
         }
@@ -75,7 +75,7 @@ fn run_command(words: &[String], t: &mut Terminal<'_>) -> i32 {
         }
         "help" => return dispatch::run(&[words[1].clone(), "--help".to_owned()], t),
         "systemid" => {
-            return dispatch::from_host_settings(words, t, |session| {
+            return dispatch::print_host_setting(words, t, |session| {
                 format!("system ID: {}", session.system_id().unwrap_or_default())
             });
         }

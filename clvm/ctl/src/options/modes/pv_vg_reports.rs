@@ -26,8 +26,8 @@ const ALL_COPIES: IgnoredOptions =
     only("vgmetadatacopies", &["0", "all", "unmanaged"], "all metadata areas are used");
 const NO_CACHE: IgnoredOptions = ignore("cache-", "every command reads the devices");
 
-fn has_columns(given: &ParsedArgs) -> bool {
-    given.has("columns")
+fn has_columns(args: &ParsedArgs) -> bool {
+    args.has("columns")
 }
 
 #[rustfmt::skip]
@@ -43,33 +43,33 @@ pub(super) const MODES: &[CommandMode] = &[
     mode("vgdisplay", &[DISPLAY, "activevolumegroups short"]).ignoring(&[LISTING, NO_TABLE]),
     mode("lvscan", &["all"]).ignoring(&[LISTING]),
     mode("vgscan", &[]).ignoring(&[LISTING, NO_CACHE]),
-    mode("pvscan --cache -aay", &["activate cache-"]).when(|given| given.has("cache-") && given.has("activate")),
-    mode("pvscan --cache", &["cache-"]).when(|given| given.has("cache-")).ignoring(&[ignore("major minor", "all devices are scanned")]),
+    mode("pvscan --cache -aay", &["activate cache-"]).when(|args| args.has("cache-") && args.has("activate")),
+    mode("pvscan --cache", &["cache-"]).when(|args| args.has("cache-")).ignoring(&[ignore("major minor", "all devices are scanned")]),
     mode("pvscan without --cache", &["exported novolumegroup short uuid-"]),
 
     mode("pvchange", &["addtag allocatable autobackup deltag metadataignore select uuid-"]).selected_by("all"),
-    mode("pvck --dump metadata", &["dump file"]).when(|given| given.value("dump") == Some("metadata")),
+    mode("pvck --dump metadata", &["dump file"]).when(|args| args.value("dump") == Some("metadata")),
     mode("pvck", &["dump repair"]),
-    mode("pvcreate --uuid", &[NEW_PV, "bootloaderareasize restorefile setphysicalvolumesize uuid"]).when(|given| given.has("uuid"))
+    mode("pvcreate --uuid", &[NEW_PV, "bootloaderareasize restorefile setphysicalvolumesize uuid"]).when(|args| args.has("uuid"))
         .selected_by("norestorefile").ignoring(&[ZEROED, AREAS_IN_USE]).operands(1),
     mode("pvcreate without --uuid", &[NEW_PV, "bootloaderareasize setphysicalvolumesize"])
         .ignoring(&[ZEROED, AREAS_IN_USE, ignore("norestorefile", "no restore file is read")]),
-    mode("pvmove --abort, or without a PV", &["autobackup"]).when(|given| given.has("abort") || given.operands.is_empty())
+    mode("pvmove --abort, or without a PV", &["autobackup"]).when(|args| args.has("abort") || args.operands.is_empty())
         .selected_by("abort"),
     mode("pvmove", &["alloc autobackup name"]),
     mode("pvremove", &[]),
     mode("pvresize", &["setphysicalvolumesize"]),
 
     mode("vgcfgbackup", &["file foreign select"]).ignoring(&[LISTING]),
-    mode("vgcfgrestore --list", &["list"]).when(|given| given.has("list")).operands(1),
+    mode("vgcfgrestore --list", &["list"]).when(|args| args.has("list")).operands(1),
     mode("vgcfgrestore", &["file"]).operands(1),
-    mode("vgchange --lockstart", &["select"]).when(|given| given.has("lockstart")).selected_by("lockstart"),
-    mode("vgchange --lockstop", &["select"]).when(|given| given.has("lockstop")).selected_by("lockstop"),
+    mode("vgchange --lockstart", &["select"]).when(|args| args.has("lockstart")).selected_by("lockstart"),
+    mode("vgchange --lockstop", &["select"]).when(|args| args.has("lockstop")).selected_by("lockstop"),
     mode("vgchange of properties", &[
         "addtag alloc autobackup clustered deltag detachprofile locktype logicalvolume majoritypvs maxphysicalvolumes physicalextentsize \
          resizeable select setautoactivation systemid uuid- vgmetadatacopies",
     ]).when(changes_vg_metadata).ignoring(&[NOT_ACTIVATED]),
-    mode("vgchange --autoactivation", &[ACTIVATION]).when(|given| activates(given) && given.has("autoactivation")).ignoring(&[NO_BACKUP, NO_WRITE]),
+    mode("vgchange --autoactivation", &[ACTIVATION]).when(|args| activates(args) && args.has("autoactivation")).ignoring(&[NO_BACKUP, NO_WRITE]),
     mode("vgchange -ay", &[ACTIVATION]).when(activates).ignoring(&[NO_BACKUP, NO_WRITE]),
     mode("vgchange -an or --refresh", &["activate refresh select"]).ignoring(&[NO_BACKUP, NO_WRITE, NOT_ACTIVATED]),
     mode("vgck", &["select updatemetadata"]),
@@ -77,17 +77,17 @@ pub(super) const MODES: &[CommandMode] = &[
         NEW_PV, "addtag alloc autobackup clustered locktype maxlogicalvolumes maxphysicalvolumes physicalextentsize setautoactivation shared systemid",
     ]).ignoring(&[ZEROED, ALL_COPIES]),
     mode("vgexport", &["select"]).selected_by("all"),
-    mode("vgextend --restoremissing", &["autobackup restoremissing"]).when(|given| given.has("restoremissing")),
+    mode("vgextend --restoremissing", &["autobackup restoremissing"]).when(|args| args.has("restoremissing")),
     mode("vgextend with new PVs", &[NEW_PV, "autobackup"]).ignoring(&[ZEROED, AREAS_IN_USE]),
     mode("vgimport", &["all select"]),
-    mode("vgreduce --removemissing", &["autobackup mirrorsonly removemissing"]).when(|given| given.has("removemissing")).operands(1),
-    mode("vgreduce --all", &["all autobackup"]).when(|given| given.has("all")).operands(1),
+    mode("vgreduce --removemissing", &["autobackup mirrorsonly removemissing"]).when(|args| args.has("removemissing")).operands(1),
+    mode("vgreduce --all", &["all autobackup"]).when(|args| args.has("all")).operands(1),
     mode("vgreduce with named PVs", &["autobackup"]),
     mode("vgremove", &["select"]),
     mode("vgrename", &["autobackup"]),
 
     mode("lvmconf", &["file"]).selected_by("disable-cluster disable-halvm enable-cluster enable-halvm").operands(0),
-    mode("lvmconfig --validate", &["validate"]).when(|given| given.has("validate")),
+    mode("lvmconfig --validate", &["validate"]).when(|args| args.has("validate")),
     mode("lvmconfig", &["file list type typeconfig withspaces"]),
     mode("lvmdevices", &[]),
 ];

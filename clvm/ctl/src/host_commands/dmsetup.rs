@@ -30,19 +30,19 @@ struct InfoQuery<'a> {
 
 fn parse_info_query(args: &[String]) -> Option<InfoQuery<'_>> {
     let (mut remaining, mut select) = (args.iter().map(String::as_str), None);
-    let [mut is_info, mut has_columns, mut is_bare] = [false; 3];
+    let [mut is_info, mut has_columns, mut has_no_headings] = [false; 3];
     while let Some(arg) = remaining.next() {
         match arg {
             "info" => is_info = true,
             "-c" | "-C" | "--columns" => has_columns = true,
-            "--noheadings" => is_bare = true,
+            "--noheadings" => has_no_headings = true,
             "--noflush" => {}
             "-S" | "--select" => select = remaining.next(),
             _ => return None,
         }
     }
     let (mut group, mut volume) = (None, None);
-    for condition in select.filter(|_| is_info && has_columns && is_bare)?.split("&&") {
+    for condition in select.filter(|_| is_info && has_columns && has_no_headings)?.split("&&") {
         let (field, name) = condition.split_once('=')?;
         let name = Some(name.trim().trim_matches(['"', '\''])).filter(|name| !name.starts_with('~'))?;
         match field.trim() {
@@ -54,18 +54,18 @@ fn parse_info_query(args: &[String]) -> Option<InfoQuery<'_>> {
     Some(InfoQuery { group: group?, volume })
 }
 
-/// Parses `deps -o blkdevname NAME` into VG and LV names. Only names can be listed, because the daemon's disks have no device
-/// numbers.
+/// Parses `deps -o blkdevname NAME` into VG and LV names. Device numbers (`-o devno`) are not supported, because the daemon's
+/// disks have none.
 fn parse_deps_query(args: &[String]) -> Option<(String, String)> {
-    let (mut remaining, mut operands, mut by) = (args.iter().map(String::as_str), Vec::new(), None);
+    let (mut remaining, mut operands, mut list_by) = (args.iter().map(String::as_str), Vec::new(), None);
     while let Some(arg) = remaining.next() {
         match arg {
-            "-o" | "--options" => by = remaining.next(),
-            _ if arg.starts_with('-') => by = Some(arg.strip_prefix("-o")?),
+            "-o" | "--options" => list_by = remaining.next(),
+            _ if arg.starts_with('-') => list_by = Some(arg.strip_prefix("-o")?),
             _ => operands.push(arg),
         }
     }
-    let (["deps", name], Some("blkdevname" | "devname")) = (&operands[..], by) else { return None };
+    let (["deps", name], Some("blkdevname" | "devname")) = (&operands[..], list_by) else { return None };
     let path = if name.starts_with('/') { (*name).to_owned() } else { format!("/dev/mapper/{name}") };
     let (group, volume) = crate::operands::split(&path).ok()?;
     Some((group, volume?))
@@ -76,11 +76,13 @@ fn dependencies(volume: &(String, String), t: &Terminal<'_>) -> Result<Option<St
     if matches!(DaemonState::find(&t.root)?.0, DaemonState::Absent) {
         return Ok(None);
     }
-    let below: Option<Vec<String>> =
+    let underlying: Option<Vec<String>> =
         control::ControlClient::connect_read_only(&t.root)?
             .request::<api::ListUnderlyingDevices>(volume, tool::SHORT_REQUEST_TIMEOUT)?;
-    let one = |name: &String| format!(" ({})", name.rsplit('/').next().unwrap_or(name));
-    Ok(below.map(|all| format!("{} dependencies\t:{}\n", all.len(), all.iter().map(one).collect::<String>())))
+    let format_entry = |name: &String| format!(" ({})", name.rsplit('/').next().unwrap_or(name));
+    Ok(underlying.map(|all| {
+        format!("{} dependencies\t:{}\n", all.len(), all.iter().map(format_entry).collect::<String>())
+    }))
 }
 
 /// Formats the columns: name, device numbers (none), state, open count, targets and events (not counted), UUID.
@@ -90,8 +92,9 @@ fn format_info_row(volume: &ActiveVolume) -> String {
     format!("{name}:-1:-1:L---:{}:::LVM-{uuid}\n", volume.users.len())
 }
 
-/// A volume whose users are waiting for the next node daemon still counts as active on this node.
-fn waiting(attachment: &Attachment) -> Option<ActiveVolume> {
+/// Returns the volume of an attachment whose node daemon has exited. It still counts as active on this node, because its users
+/// resume when the daemon restarts.
+fn orphaned_volume(attachment: &Attachment) -> Option<ActiveVolume> {
     let (group, name) = attachment.name.strip_prefix("/dev/")?.split_once('/')?;
     Some(ActiveVolume { group: group.to_owned(), name: name.to_owned(), ..ActiveVolume::default() })
 }
@@ -116,7 +119,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
                 return report_unknown_state(&reason, t);
             }
             Ok((DaemonState::Running(_), active, _)) => active,
-            Ok(_) => attach::orphaned_attachments(&t.root).iter().filter_map(waiting).collect(),
+            Ok(_) => attach::orphaned_attachments(&t.root).iter().filter_map(orphaned_volume).collect(),
         };
         let is_selected =
             |found: &&ActiveVolume| found.group == group && volume.is_none_or(|name| found.name == name);
@@ -129,7 +132,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let path = DMSETUP_PATHS
         .into_iter()
         .map(|path| t.root.join(path.trim_start_matches('/')))
-        .find(|p| is_program(p));
+        .find(|p| is_elf_binary(p));
     match (path, query) {
         (Some(path), _) => {
             let error = Command::new(&path).args(&args[1..]).exec();
@@ -160,7 +163,7 @@ fn unknown_state_code(requested: Option<&str>) -> i32 {
 }
 
 /// Whether the file is an ELF binary. A script at this path would be a wrapper that calls this command again.
-fn is_program(path: &Path) -> bool {
+fn is_elf_binary(path: &Path) -> bool {
     let mut magic = [0; 4];
     std::fs::File::open(path).and_then(|mut file| std::io::Read::read_exact(&mut file, &mut magic)).is_ok()
         && magic == *b"\x7fELF"

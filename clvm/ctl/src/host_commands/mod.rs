@@ -1,14 +1,14 @@
-//! Commands that do not operate on volumes: settings, versions, and `lvm` itself.
+//! Commands that apply to the host as a whole: `lvmconf`, `lvmconfig`, `lvmdevices`, `dmsetup` and the `lvm` shell.
 
-pub mod config;
 pub mod dmsetup;
 pub mod lvmconf;
+pub mod lvmconfig;
 pub mod shell;
 
 use crate::session::{CommandResult, CommandSession};
 
 /// `lvmdevices`
-pub fn devices(session: &mut CommandSession<'_, '_>) -> CommandResult {
+pub fn lvmdevices(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let options = ["adddev", "deldev", "addpvid", "delpvid", "update", "check"];
     if session.args.has_any(&options) {
         let message = "Cannot check or edit the devices file with this command. Use devices/filter and global_filter in lvm.conf to select \

@@ -1,4 +1,5 @@
-//! The body of `clvmd` and `lvmlockd`: a process that locks nothing, and runs while the volumes are part of a cluster.
+//! Stub implementations of `clvmd` and `lvmlockd`. The node daemon does the locking, so the stub only keeps running while the
+//! volume engine is connected to a cluster.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -9,16 +10,16 @@ use clvm_engine::{JoinError, api};
 use control::CallError;
 use service::{PidFile, ShutdownReason, ShutdownReceiver, StartOptions};
 
-/// The poll interval.
+/// How often the stub queries the node daemon.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout for one poll. The daemon delays its reply if the node is about to be admitted.
 const POLL_TIMEOUT: Duration = Duration::from_secs(25);
 
-/// Runs the placeholder process, and returns its exit code. It waits at most `quorum_timeout` for quorum.
+/// Runs the stub process, and returns its exit code. It waits at most `quorum_timeout` for quorum.
 pub fn run_placeholder(options: StartOptions<'_>, pid_file: &Path, quorum_timeout: Duration) -> i32 {
     let result = service::run(options, |service| {
         let (root, shutdown) = (tool::root(), ShutdownReceiver::default());
-        wait(&root, quorum_timeout)?;
+        wait_for_cluster_join(&root, quorum_timeout)?;
         let _pid_file = PidFile::acquire(pid_file)?;
         shutdown.serve_signals(|| {})?;
         let shutdown_sender = shutdown.sender();
@@ -37,8 +38,8 @@ fn is_clustered(root: &Root) -> Result<bool, CallError> {
     tool::request::<api::AwaitCluster>(root, &(), POLL_TIMEOUT)
 }
 
-/// Waits until the volumes are part of the cluster.
-fn wait(root: &Root, quorum_timeout: Duration) -> Result<()> {
+/// Waits until the volume engine has joined the cluster.
+fn wait_for_cluster_join(root: &Root, quorum_timeout: Duration) -> Result<()> {
     let started = Instant::now();
     loop {
         match is_clustered(root) {
@@ -52,7 +53,7 @@ fn wait(root: &Root, quorum_timeout: Duration) -> Result<()> {
     }
 }
 
-/// Blocks until the volumes are no longer part of the cluster, and returns the reason. Losing quorum alone does not count.
+/// Blocks until the volume engine has left the cluster, and returns the reason. Losing quorum alone does not count.
 fn wait_for_cluster_exit(root: &Root) -> String {
     loop {
         std::thread::sleep(POLL_INTERVAL);

@@ -18,26 +18,26 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
         "current" | "diff" | "full" | "default" if !names.is_empty() => {
             return print_named_settings(session, &names, &kind);
         }
-        "current" | "diff" => current(session, kind == "diff"),
-        "full" | "default" => complete(session, kind == "full"),
+        "current" | "diff" => format_current(session, kind == "diff"),
+        "full" | "default" => format_all(session, kind == "full"),
         "list" => {
-            let one = |(section, keys): (&str, &'static [(&str, &str)])| {
+            let list_section = |(section, keys): (&str, &'static [(&str, &str)])| {
                 keys.iter().map(|(key, _)| format!("{section}/{key}\n")).collect::<String>()
             };
-            all().map(one).collect()
+            all().map(list_section).collect()
         }
         "missing" | "new" => {
             return Err(CommandError::failed(format!(
                 "--type {kind} is not supported. Use current, diff, full, default or list."
             )));
         }
-        other => return Err(session.usage(format!("Unrecognised type of configuration: {other}"))),
+        other => return Err(session.usage_error(format!("Unrecognised type of configuration: {other}"))),
     };
-    output(session, &text)
+    write_output(session, &text)
 }
 
 /// Prints the listing, or writes it to `--file`.
-fn output(session: &mut CommandSession<'_, '_>, text: &str) -> CommandResult {
+fn write_output(session: &mut CommandSession<'_, '_>, text: &str) -> CommandResult {
     match session.args.value("file") {
         Some(file) => std::fs::write(file, text)
             .map_err(|e| CommandError::failed(format!("Failed to write {file}: {e}"))),
@@ -71,7 +71,7 @@ fn validate(session: &mut CommandSession<'_, '_>) -> CommandResult {
     Err(CommandError::failed("LVM configuration invalid."))
 }
 
-fn value(value: &Value<'_>) -> String {
+fn format_value(value: &Value<'_>) -> String {
     match value {
         Value::Int(number) => number.to_string(),
         Value::Float(number) => number.to_string(),
@@ -83,10 +83,10 @@ fn value(value: &Value<'_>) -> String {
 fn format_setting(name: &str, item: &Item<'_>, has_spaces: bool) -> String {
     let equals = if has_spaces { " = " } else { "=" };
     let values = match item {
-        Item::Value(one) => value(one),
-        Item::List { values, .. } if values.len() == 1 && !has_spaces => value(&values[0]),
+        Item::Value(value) => format_value(value),
+        Item::List { values, .. } if values.len() == 1 && !has_spaces => format_value(&values[0]),
         Item::List { values, .. } => {
-            let all: Vec<String> = values.iter().map(value).collect();
+            let all: Vec<String> = values.iter().map(format_value).collect();
             if has_spaces { format!("[ {} ]", all.join(", ")) } else { format!("[{}]", all.join(",")) }
         }
         Item::Section(_) => String::new(),
@@ -97,36 +97,37 @@ fn format_setting(name: &str, item: &Item<'_>, has_spaces: bool) -> String {
 /// Prints the named settings or sections.
 fn print_named_settings(session: &mut CommandSession<'_, '_>, names: &[String], kind: &str) -> CommandResult {
     let has_spaces = session.args.has("withspaces");
-    let (mut text, mut done) = (String::new(), Ok(()));
+    let (mut text, mut result) = (String::new(), Ok(()));
     for name in names {
-        let set = session.conf.set().iter().find(|(other, _)| other == name).map(|(_, item)| item.clone());
+        let configured =
+            session.conf.set().iter().find(|(other, _)| other == name).map(|(_, item)| item.clone());
         let found = match kind {
             "default" => default(name),
-            "full" => set.or_else(|| default(name)),
-            _ => set,
+            "full" => configured.or_else(|| default(name)),
+            _ => configured,
         };
         let key = name.rsplit('/').next().unwrap_or(name);
         if let Some(item) = found {
             let shown = format_setting(key, &item, has_spaces);
             text.push_str(&format!("{shown}\n"));
         } else if session.conf.sections().contains(name) {
-            text.push_str(&section(session, name, kind == "diff"));
+            text.push_str(&format_section(session, name, kind == "diff"));
         } else {
-            done =
+            result =
                 Err(session
                     .print_failure(CommandError::failed(format!("Configuration node {name} not found"))));
         }
     }
-    output(session, &text).and(done)
+    write_output(session, &text).and(result)
 }
 
-fn section(session: &CommandSession<'_, '_>, name: &str, is_diff: bool) -> String {
+fn format_section(session: &CommandSession<'_, '_>, name: &str, is_diff: bool) -> String {
     let has_spaces = session.args.has("withspaces");
     let prefix = format!("{name}/");
     let mut text = format!("{name} {{\n");
-    for (set, item) in session.conf.set() {
-        let Some(key) = set.strip_prefix(&prefix).filter(|key| !key.contains('/')) else { continue };
-        if !is_diff || default(set).as_ref() != Some(item) {
+    for (setting, item) in session.conf.set() {
+        let Some(key) = setting.strip_prefix(&prefix).filter(|key| !key.contains('/')) else { continue };
+        if !is_diff || default(setting).as_ref() != Some(item) {
             text.push_str(&format!("\t{}\n", format_setting(key, item, has_spaces)));
         }
     }
@@ -134,17 +135,17 @@ fn section(session: &CommandSession<'_, '_>, name: &str, is_diff: bool) -> Strin
 }
 
 /// Formats the settings from the configuration files.
-fn current(session: &CommandSession<'_, '_>, is_diff: bool) -> String {
+fn format_current(session: &CommandSession<'_, '_>, is_diff: bool) -> String {
     // Use lvm2's order: the first section, and then the others in reverse.
     let names = session.conf.sections().iter();
     let names = names.clone().take(1).chain(names.skip(1).rev());
-    let sections = names.map(|name| section(session, name, is_diff));
+    let sections = names.map(|name| format_section(session, name, is_diff));
     // In a diff, omit sections that contain only default values.
     sections.filter(|text| !is_diff || text.lines().count() > 2).collect()
 }
 
 /// Formats every setting that has a value.
-fn complete(session: &CommandSession<'_, '_>, is_full: bool) -> String {
+fn format_all(session: &CommandSession<'_, '_>, is_full: bool) -> String {
     let has_spaces = session.args.has("withspaces");
     let mut text = String::new();
     for (section, keys) in all() {
@@ -153,8 +154,8 @@ fn complete(session: &CommandSession<'_, '_>, is_full: bool) -> String {
             let name = format!("{section}/{key}");
             let item = if is_full { session.conf.get(&name) } else { default(&name) };
             if let Some(item) = item {
-                let mark = if is_full { "" } else { "# " };
-                text.push_str(&format!("\t{mark}{}\n", format_setting(key, &item, has_spaces)));
+                let comment_prefix = if is_full { "" } else { "# " };
+                text.push_str(&format!("\t{comment_prefix}{}\n", format_setting(key, &item, has_spaces)));
             }
         }
         text.push_str("}\n");

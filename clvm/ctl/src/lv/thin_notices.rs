@@ -12,7 +12,7 @@ const CHUNKS_MAX: u64 = 255 * ((1 << 14) - 64) * 4096 / 64;
 
 /// Prints the maximum size of a pool with this chunk size.
 pub fn print_max_pool_size(session: &mut CommandSession<'_, '_>, group: &VolumeGroup, pool: &str) {
-    if let Some(SegmentKind::ThinPool(pool)) = kind(group, pool) {
+    if let Some(SegmentKind::ThinPool(pool)) = first_segment_kind(group, pool) {
         let units = Units::default_units();
         let chunk = u64::from(pool.chunk_size);
         let (chunk, max_size) = (units.long(chunk), units.long(chunk * CHUNKS_MAX));
@@ -24,7 +24,7 @@ pub fn print_max_pool_size(session: &mut CommandSession<'_, '_>, group: &VolumeG
 
 /// Warns about over-provisioning if `lv` is a thin volume or a pool.
 pub fn warn_overprovisioned(session: &mut CommandSession<'_, '_>, group: &VolumeGroup, lv: &str) {
-    let pool_name = match kind(group, lv) {
+    let pool_name = match first_segment_kind(group, lv) {
         Some(SegmentKind::Thin(thin)) => thin.pool.as_str(),
         Some(SegmentKind::ThinPool(_)) => lv,
         _ => return,
@@ -55,9 +55,9 @@ pub fn warn_overprovisioned(session: &mut CommandSession<'_, '_>, group: &Volume
     let has_no_threshold = percent("activation/thin_pool_autoextend_threshold", 100) > 99;
     let has_no_increment = percent("activation/thin_pool_autoextend_percent", 20) == 0;
     let view = VgView::of(group);
-    let (all, free) = (view.sectors(view.extents()), view.sectors(view.free()));
-    let (also, size) = if all < virtual_size {
-        (" and the size of whole volume group", all)
+    let (total, free) = (view.sectors(view.extents()), view.sectors(view.free()));
+    let (other_limit, size) = if total < virtual_size {
+        (" and the size of whole volume group", total)
     } else if free < virtual_size {
         (if free == 0 { "" } else { " and the amount of free space in volume group" }, free)
     } else if has_no_threshold || has_no_increment {
@@ -67,15 +67,16 @@ pub fn warn_overprovisioned(session: &mut CommandSession<'_, '_>, group: &Volume
     };
     let units = Units::default_units();
     let size = if size == 0 { "no free space in volume group".to_owned() } else { units.long(size) };
-    let is_pool =
-        |lv: &&clvm_metadata::LogicalVolume| matches!(kind(group, &lv.name), Some(SegmentKind::ThinPool(_)));
+    let is_pool = |lv: &&clvm_metadata::LogicalVolume| {
+        matches!(first_segment_kind(group, &lv.name), Some(SegmentKind::ThinPool(_)))
+    };
     let pools = if group.lvs.iter().filter(is_pool).count() > 1 {
         "pools".to_owned()
     } else {
         format!("pool {}/{pool_name}", group.name)
     };
     session.warn(&format!(
-        "WARNING: Sum of all thin volume sizes ({}) exceeds the size of thin {pools}{also} ({size}).",
+        "WARNING: Sum of all thin volume sizes ({}) exceeds the size of thin {pools}{other_limit} ({size}).",
         units.long(virtual_size)
     ));
     if has_no_threshold || has_no_increment {
@@ -96,6 +97,6 @@ pub fn warn_overprovisioned(session: &mut CommandSession<'_, '_>, group: &Volume
     }
 }
 
-fn kind<'g>(group: &'g VolumeGroup, lv: &str) -> Option<&'g SegmentKind> {
+fn first_segment_kind<'g>(group: &'g VolumeGroup, lv: &str) -> Option<&'g SegmentKind> {
     group.lv(lv)?.segments.first().map(|segment| &segment.kind)
 }
