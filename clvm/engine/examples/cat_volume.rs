@@ -1,5 +1,5 @@
-//! Writes a volume's contents to standard output: `cat_volume GROUP VOLUME PV...`, where the PVs are files or devices. Like the
-//! node daemon, it resyncs raid images that may differ, so run it on copies.
+//! Writes a volume's contents to standard output: `cat_volume GROUP VOLUME PV...`, where the PVs are files or devices. Run it on
+//! copies of the PVs, because it resyncs raid images that may differ, as the node daemon does.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::collections::BTreeMap;
@@ -45,8 +45,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let [group, volume, pvs @ ..] = &arguments[..] else { return Err("GROUP VOLUME PV...".into()) };
     let opened = pvs.iter().map(|path| clvm_store::open(Path::new(path))).collect::<Result<_, _>>()?;
-    let looked = scan_selected(opened, DEVICE_SCAN_TIMEOUT);
-    let devices = looked.devices.iter().zip(&looked.pvs);
+    let scan = scan_selected(opened, DEVICE_SCAN_TIMEOUT);
+    let devices = scan.devices.iter().zip(&scan.pvs);
     let devices: BTreeMap<String, String> = devices
         .filter_map(|(device, pv)| Some((pv.as_ref()?.label.uuid.to_string(), device.name().to_owned())))
         .collect();
@@ -66,11 +66,11 @@ fn main() -> Result<(), Box<dyn Error>> {
     eprintln!("{:?}", active_volume.map(|active| (active.sync, active.data, active.problem)));
     let device = registry.get(&format!("/dev/{group}/{volume}")).ok_or("the volume has no device")?;
     let user = BlockingDevice::open(device)?;
-    let (mut at, size) = (0, user.geometry().size_bytes);
-    while at < size {
-        let piece = (size - at).min(1 << 20);
-        std::io::stdout().write_all(&user.read(at, piece as usize)?)?;
-        at += piece;
+    let (mut offset, size) = (0, user.geometry().size_bytes);
+    while offset < size {
+        let len = (size - offset).min(1 << 20);
+        std::io::stdout().write_all(&user.read(offset, len as usize)?)?;
+        offset += len;
     }
     drop(user);
     volumes.stop();

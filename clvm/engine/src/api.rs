@@ -18,8 +18,8 @@ control::operations! {
     WriteDevice = "volumes.write": DeviceRange => Done;
     /// Writes a changed VG to its devices and applies it to its active volumes. Returns the warnings.
     Commit = "volumes.commit": CommitRequest => StringList;
-    /// Like [`Commit`], and zeroes the start of new metadata volumes once the change is certain. It is a separate operation so that an
-    /// older daemon rejects it instead of ignoring the volumes.
+    /// Like [`Commit`], but also zeroes the start of new metadata volumes once the change has passed its checks. It is a separate
+    /// operation so that an older daemon rejects it instead of ignoring the volumes.
     CommitZeroing = "volumes.commit-zeroing": ZeroingCommit => StringList;
     /// Returns the names of the devices that active volumes use, by PV UUID.
     ListOpenPvs = "volumes.open-pvs": () => BTreeMap<String, String>;
@@ -29,8 +29,8 @@ control::operations! {
     Deactivate = "volumes.deactivate": DeactivateRequest => StringList;
     /// Lists the active volumes and their underlying LVs.
     ListVolumes = "volumes.list": () => Vec<ActiveVolume>;
-    /// Returns for how many milliseconds this node has been suspended in its cluster, or null if it is not suspended or not in a
-    /// cluster.
+    /// Returns how long this node has been suspended in its cluster, in milliseconds. Returns null if the node is not suspended
+    /// or not in a cluster.
     SuspendedMillis = "volumes.suspended": () => Option<u64>;
     /// Returns whether the volume engine has joined a cluster, or false if the node is not in one. Waits if the node is about to
     /// join, and fails if the cluster has no quorum.
@@ -43,7 +43,7 @@ control::operations! {
 /// The volume engine refused the request.
 pub const REFUSED: FailureKind = FailureKind::new("volumes");
 
-/// A reply that is a list of strings. Any other reply counts as an empty list, because an older daemon may send `{}`.
+/// A reply that is a list of strings. A reply of any other form is read as an empty list, because an older daemon may send `{}`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(transparent)]
 pub struct StringList(pub Vec<String>);
@@ -78,8 +78,8 @@ pub struct CandidateDevice {
     /// Why scans currently skip the device, for example because it is a secondary replica or a failed disk.
     #[serde(rename = "passed_over")]
     pub skip_reason: Option<String>,
-    /// Another device is stacked on this one, so its contents must not be treated as a PV. It may also be a file or a kernel
-    /// device.
+    /// Another device is stacked on this one, so its contents must not be treated as a PV. Such a device may be a file or a
+    /// kernel device that is not in the registry.
     #[serde(default)]
     #[serde(rename = "is_below")]
     pub is_underlying: bool,
@@ -92,7 +92,7 @@ pub struct DeviceRange {
     pub device: String,
     /// The offset in bytes.
     pub offset: u64,
-    /// The length.
+    /// The length in bytes.
     pub bytes: u64,
     /// The data, hex-encoded.
     #[serde(default)]
@@ -139,7 +139,7 @@ pub struct ActivateRequest {
     #[serde(default)]
     #[serde(rename = "share")]
     pub cluster_activation: ClusterActivation,
-    /// The volumes to activate read-only. `None`: those of `activation/read_only_volume_list` in the daemon's lvm.conf.
+    /// The volumes to activate read-only. If `None`, `activation/read_only_volume_list` in the daemon's lvm.conf selects them.
     #[serde(default)]
     pub read_only: Option<Vec<String>>,
 }
@@ -190,7 +190,7 @@ pub struct ActiveVolume {
     pub name: String,
     /// The volume's UUID.
     pub uuid: String,
-    /// Other nodes may have it active too. Older daemons do not report this.
+    /// The volume may also be active on other nodes. Older daemons do not report this.
     #[serde(default)]
     pub is_shared: bool,
     /// A description of each user that has the volume open.
@@ -204,13 +204,13 @@ pub struct ActiveVolume {
     /// The positions of the images that hold all data. Older daemons do not report this.
     #[serde(default)]
     pub current_images: Option<Vec<usize>>,
-    /// How full a snapshot store or a pool is, or how much of a thin volume is allocated.
+    /// How full a snapshot store or a pool is, or how much of a thin volume is allocated, in hundredths of a percent.
     pub data: Option<u32>,
     /// The number of bytes used in a snapshot store.
     #[serde(default)]
     #[serde(rename = "held_bytes")]
     pub used_bytes: Option<u64>,
-    /// How full a pool's metadata is.
+    /// How full a pool's metadata is, in hundredths of a percent.
     pub metadata: Option<u32>,
     /// A health problem, such as `snapshot is invalid` or `image 1 is missing`.
     #[serde(rename = "trouble")]
@@ -219,7 +219,7 @@ pub struct ActiveVolume {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "trouble_kind")]
     pub health_problem_kind: Option<ProblemKind>,
-    /// What will happen when a pool fills up.
+    /// A description of the autoextend policy that applies to a pool.
     #[serde(default)]
     #[serde(rename = "outlook")]
     pub autoextend_summary: Option<String>,
@@ -230,7 +230,7 @@ impl ActiveVolume {
     pub fn upper_volumes(&self) -> Vec<&str> {
         match &self.upper_volumes {
             Some(names) => names.iter().map(String::as_str).collect(),
-            // The previous release names them only in `users`. Its wording is fixed.
+            // The previous release names these LVs only in `users`, with exactly this prefix.
             None => self.users.iter().filter_map(|user| user.strip_prefix("logical volume ")).collect(),
         }
     }
@@ -259,7 +259,7 @@ pub enum ProblemKind {
     Other,
 }
 
-/// Classifies the message of a daemon of the previous release, which sends no [`ProblemKind`]. The constants are that
+/// Classifies a problem message from a previous-release daemon, which sends no [`ProblemKind`]. The constants are that
 /// release's text and must not follow changes to the current messages.
 fn problem_from_previous_release(message: &str) -> ProblemKind {
     const RESERVATION_CONFLICT: &str = "it is in use here";

@@ -16,8 +16,9 @@ use crate::group::ActiveGroup;
 use crate::thin_pools::find_pool_in_vg;
 use crate::volumes::VolumeEngine;
 
-/// Usage is logged from this level on, and again at each further step. Both are in hundredths of a percent.
+/// The usage at which the first warning is logged, in hundredths of a percent.
 const USAGE_LOG_THRESHOLD: u32 = 8000;
+/// The increase in usage after which the warning is repeated, in hundredths of a percent.
 const USAGE_LOG_STEP: u32 = 500;
 /// The interval for rereading lvm.conf and for retrying a failed extension.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -33,8 +34,8 @@ impl AutoextendPolicies {
     fn of(conf: &LvmConf) -> AutoextendPolicies {
         let read = |kind: &str| {
             let number = |name: &str| {
-                let set = conf.number(&format!("activation/{kind}_autoextend_{name}")).ok()?;
-                u32::try_from(set).ok()
+                let value = conf.number(&format!("activation/{kind}_autoextend_{name}")).ok()?;
+                u32::try_from(value).ok()
             };
             let default = AutoextendPolicy::default();
             AutoextendPolicy {
@@ -53,9 +54,9 @@ impl AutoextendPolicies {
 /// The autoextend state between polls.
 #[derive(Debug, Default)]
 pub(crate) struct AutoextendState {
-    read: Option<Instant>,
+    last_conf_read: Option<Instant>,
     /// `allocation/cling_tag_list`
-    sites: Vec<String>,
+    cling_tags: Vec<String>,
     /// The last recorded usage step of each LV.
     last_usage_step: BTreeMap<Uuid, u32>,
     /// The LVs that could not be extended, with the time of the last attempt.
@@ -65,29 +66,32 @@ pub(crate) struct AutoextendState {
 /// An LV that can fill up.
 struct ExtendableLv<'g> {
     lv: &'g LogicalVolume,
-    /// The name under which the LV is extended. `extents` is its current size.
+    /// The name of the LV to extend. For a pool's data volume, this is the pool's name.
     name: &'g str,
+    /// The current size.
     extents: u32,
-    full: u32,
+    /// How full the LV is, in hundredths of a percent.
+    fill: u32,
     policy: AutoextendPolicy,
 }
 
 fn usage_basis_points((used, all): (u64, u64)) -> u32 {
-    used.saturating_mul(10_000).checked_div(all).map_or(0, |share| share.min(10_000) as u32)
+    used.saturating_mul(10_000).checked_div(all).map_or(0, |basis_points| basis_points.min(10_000) as u32)
 }
 
 fn extendable_lvs(group: &ActiveGroup, policies: AutoextendPolicies) -> Vec<ExtendableLv<'_>> {
-    let vg = &group.text;
+    let vg = &group.vg;
     let mut all = Vec::new();
     for pool in &group.objects.pools {
-        let Some((lv, of)) = find_pool_in_vg(vg, pool.lv) else { continue };
+        let Some((lv, thin_pool)) = find_pool_in_vg(vg, pool.lv) else { continue };
         let usage = pool.pool.status();
-        for (part, name, usage) in
-            [(&of.data, &lv.name, usage.data), (&of.metadata, &of.metadata, usage.metadata)]
-        {
+        for (part, name, usage) in [
+            (&thin_pool.data, &lv.name, usage.data),
+            (&thin_pool.metadata, &thin_pool.metadata, usage.metadata),
+        ] {
             let Some(lv) = vg.lv(part) else { continue };
-            let (extents, full) = (lv.extents(), usage_basis_points(usage));
-            all.push(ExtendableLv { lv, name, extents, full, policy: policies.pools });
+            let (extents, fill) = (lv.extents(), usage_basis_points(usage));
+            all.push(ExtendableLv { lv, name, extents, fill, policy: policies.pools });
         }
     }
     for (uuid, store) in &group.objects.stores {
@@ -99,7 +103,7 @@ fn extendable_lvs(group: &ActiveGroup, policies: AutoextendPolicies) -> Vec<Exte
                 lv,
                 name: &lv.name,
                 extents,
-                full: usage.fill(),
+                fill: usage.fill(),
                 policy: policies.stores,
             });
         }
@@ -110,8 +114,7 @@ fn extendable_lvs(group: &ActiveGroup, policies: AutoextendPolicies) -> Vec<Exte
 impl AutoextendState {
     /// Forgets LVs that no longer belong to an active VG.
     pub fn prune_inactive(&mut self, groups: &[ActiveGroup]) {
-        let exists =
-            |uuid: &Uuid| groups.iter().any(|group| group.text.lvs.iter().any(|lv| lv.uuid == *uuid));
+        let exists = |uuid: &Uuid| groups.iter().any(|group| group.vg.lvs.iter().any(|lv| lv.uuid == *uuid));
         self.last_usage_step.retain(|uuid, _| exists(uuid));
         self.failed_extensions.retain(|uuid, _| exists(uuid));
     }
@@ -119,13 +122,13 @@ impl AutoextendState {
 
 impl VolumeEngine {
     /// Extends LVs that are nearly full, at most one per call.
-    pub(crate) fn grow(&self, group: &ActiveGroup, state: &mut AutoextendState) {
-        if state.read.is_none_or(|read| read.elapsed() >= RETRY_INTERVAL) {
-            state.read = Some(Instant::now());
+    pub(crate) fn autoextend(&self, group: &ActiveGroup, state: &mut AutoextendState) {
+        if state.last_conf_read.is_none_or(|last| last.elapsed() >= RETRY_INTERVAL) {
+            state.last_conf_read = Some(Instant::now());
             match LvmConf::read(&self.root, None, &[]) {
                 Ok(conf) => {
                     *lock(&self.policies) = AutoextendPolicies::of(&conf);
-                    state.sites = conf.list("allocation/cling_tag_list");
+                    state.cling_tags = conf.list("allocation/cling_tag_list");
                 }
                 Err(e) => {
                     tracing::error!(error = %e, "cannot read lvm.conf; keeping the previous autoextend settings");
@@ -133,15 +136,15 @@ impl VolumeEngine {
             }
         }
         let policies = *lock(&self.policies);
-        for ExtendableLv { lv, name, extents, full, policy } in extendable_lvs(group, policies) {
-            let usage = format!("{}/{} is {}.{:02}% full", group.text.name, lv.name, full / 100, full % 100);
+        for ExtendableLv { lv, name, extents, fill, policy } in extendable_lvs(group, policies) {
+            let usage = format!("{}/{} is {}.{:02}% full", group.vg.name, lv.name, fill / 100, fill % 100);
             let (step, logged_step) =
-                (full / USAGE_LOG_STEP * USAGE_LOG_STEP, state.last_usage_step.entry(lv.uuid).or_default());
+                (fill / USAGE_LOG_STEP * USAGE_LOG_STEP, state.last_usage_step.entry(lv.uuid).or_default());
             if step >= USAGE_LOG_THRESHOLD && step > *logged_step {
                 tracing::warn!("{usage}");
             }
             *logged_step = step;
-            let Some(size) = policy.size(extents, full) else {
+            let Some(size) = policy.size(extents, fill) else {
                 state.failed_extensions.remove(&lv.uuid);
                 continue;
             };
@@ -149,14 +152,9 @@ impl VolumeEngine {
                 continue;
             }
             let mut random = reactor::SystemEntropy;
-            let choice = PvSelection::all(&group.text).with_sites(&state.sites);
-            let next = autoextend::grow(
-                &group.text,
-                name,
-                size,
-                choice,
-                &mut ChangeContext::new(&mut random, 0, ""),
-            );
+            let choice = PvSelection::all(&group.vg).with_sites(&state.cling_tags);
+            let next =
+                autoextend::grow(&group.vg, name, size, choice, &mut ChangeContext::new(&mut random, 0, ""));
             if matches!(next, Err(VgChangeError::LargestStore(_))) {
                 continue;
             }

@@ -25,7 +25,8 @@ const STATE_FILE: &str = "/run/plinth/volumes-started.json";
 /// The retry interval after a failure.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The UUIDs of the clustered VGs whose activation on this node has been decided.
+/// The UUIDs of the clustered VGs that boot activation skips, because it or a command has already decided which of their volumes
+/// are active on this node.
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct BootActivatedGroups {
     groups: BTreeSet<String>,
@@ -51,43 +52,44 @@ pub struct BootActivation {
     /// The node's devices at the last poll.
     devices: Option<Vec<String>>,
     /// The time and reason of the last failure, if work remains.
-    failed: Option<(Instant, String)>,
+    last_failure: Option<(Instant, String)>,
 }
 
 impl VolumeEngine {
     /// Records that a VG's activation has been decided, so that boot activation skips it.
     pub(crate) fn mark_activation_decided(&self, vg: &VolumeGroup) {
-        let mut started = lock(&self.started);
+        let mut decided = lock(&self.boot_activated);
         if vg.flags.has(&Flags::CLUSTERED)
-            && started.groups.insert(vg.uuid.to_string())
-            && let Err(e) = state::write(&self.root.join(STATE_FILE), &*started, 0o600)
+            && decided.groups.insert(vg.uuid.to_string())
+            && let Err(e) = state::write(&self.root.join(STATE_FILE), &*decided, 0o600)
         {
             tracing::error!(vg = %vg.name, error = %e, "cannot save the boot activation state; a restarted daemon will activate all volumes of this volume group");
         }
     }
 
-    fn is_started(&self, group: Uuid) -> bool {
+    fn is_activation_decided(&self, group: Uuid) -> bool {
         let uuid = group.to_string();
-        lock(&self.started).groups.contains(&uuid)
+        lock(&self.boot_activated).groups.contains(&uuid)
             || lock(&self.awaiting_reactivation).iter().any(|persisted| persisted.uuid == uuid)
     }
 
     /// Runs boot activation. Call this periodically while the node is a quorate member. Returns whether the disks were scanned.
-    pub fn run_boot_activation(&self, start: &mut BootActivation) -> bool {
+    pub fn run_boot_activation(&self, state: &mut BootActivation) -> bool {
         let usable = self.devices().into_iter().filter(|device| device.skip_reason.is_none());
         let devices = Some(usable.map(|device| device.name).collect());
-        let is_retry_due = start.failed.as_ref().is_some_and(|(when, _)| when.elapsed() >= RETRY_INTERVAL);
-        if devices == start.devices && !is_retry_due {
+        let is_retry_due =
+            state.last_failure.as_ref().is_some_and(|(when, _)| when.elapsed() >= RETRY_INTERVAL);
+        if devices == state.devices && !is_retry_due {
             return false;
         }
-        start.devices = devices;
+        state.devices = devices;
         let failed = self.boot_activate_all().err().map(|e| e.message);
         if let Some(error) =
-            failed.as_ref().filter(|error| start.failed.as_ref().is_none_or(|(_, old)| old != *error))
+            failed.as_ref().filter(|error| state.last_failure.as_ref().is_none_or(|(_, old)| old != *error))
         {
             tracing::warn!(%error, "cannot activate clustered volumes yet");
         }
-        start.failed = failed.map(|error| (Instant::now(), error));
+        state.last_failure = failed.map(|error| (Instant::now(), error));
         true
     }
 
@@ -97,32 +99,32 @@ impl VolumeEngine {
             return Ok(());
         }
         let scan = self.scan_all_devices()?;
-        let mut done = scan
+        let mut result = scan
             .warnings
             .iter()
-            .find(|remark| matches!(remark, ScanWarning::TimedOut(..) | ScanWarning::NotScanned(_)))
+            .find(|warning| matches!(warning, ScanWarning::TimedOut(..) | ScanWarning::NotScanned(_)))
             .map_or(Ok(()), |skipped| Err(VolumeError::new(skipped.to_string())));
         for vg in scan.assembled.groups.iter().map(|found| &found.group) {
-            if vg.flags.has(&Flags::CLUSTERED) && !self.is_started(vg.uuid) {
-                done = local_activation_request(&scan, vg)
+            if vg.flags.has(&Flags::CLUSTERED) && !self.is_activation_decided(vg.uuid) {
+                result = local_activation_request(&scan, vg)
                     .and_then(|request| self.boot_activate_vg(&conf, vg, &request))
-                    .and(done);
+                    .and(result);
             }
         }
-        done
+        result
     }
 
     fn boot_activate_vg(
         &self,
         conf: &LvmConf,
-        seen: &VolumeGroup,
+        scanned_vg: &VolumeGroup,
         request: &ActivateRequest,
     ) -> Result<(), VolumeError> {
-        let _locked = self.peers_if_clustered(seen)?.map(|peers| peers.lock(seen)).transpose()?;
+        let _locked = self.peers_if_clustered(scanned_vg)?.map(|peers| peers.lock(scanned_vg)).transpose()?;
         let scan = self.devices.scan(request.devices.values());
-        let Some(vg) = scan.group(seen.uuid).map(|found| &found.group) else { return Ok(()) };
+        let Some(vg) = scan.group(scanned_vg.uuid).map(|found| &found.group) else { return Ok(()) };
         // A command may have changed the VG while this thread waited for the lock.
-        if self.is_started(vg.uuid) || vg.flags.has(&Flags::EXPORTED) {
+        if self.is_activation_decided(vg.uuid) || vg.flags.has(&Flags::EXPORTED) {
             return Ok(());
         }
         let lists = [volume_lists::VOLUME_LIST, volume_lists::AUTO_ACTIVATION_LIST]
@@ -143,8 +145,8 @@ impl VolumeEngine {
             self.mark_activation_decided(vg);
             return Ok(());
         }
-        // Skip volumes that are exclusively active on another node. Retry those that lack a disk later, as after a daemon
-        // restart.
+        // Skip volumes that are exclusively active on another node. If a volume's disk is missing, retry the volume later, as
+        // after a daemon restart.
         let mut pending = PersistedGroup::new(vg, request.devices.clone());
         for lv in volumes.iter().filter_map(|name| vg.lv(name)) {
             match activate(std::slice::from_ref(&lv.name)) {

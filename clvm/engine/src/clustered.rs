@@ -90,15 +90,16 @@ pub(crate) struct RemoteSuspension {
 /// The previous state of activation locks: whether each was exclusive, or `None` if it was not held.
 pub(crate) type PreviousLockModes = Vec<(Uuid, Option<bool>)>;
 
-/// The cluster-wide state that a change acquired and must release.
+/// The cluster locks that a change has acquired and must release.
 #[derive(Default)]
 pub(crate) struct ClusterChange {
     /// The other nodes, or `None` if the VG is not clustered.
     pub peers: Option<Arc<dyn PeerNodes>>,
-    /// The locks of LVs that can no longer be shared. `cut` has those of LVs that are removed or reduced, and `before` is the VG
-    /// before the change.
+    /// The previous lock modes of the LVs that can no longer be shared.
     exclusive_locks: PreviousLockModes,
+    /// The previous lock modes of the LVs that are removed or reduced.
     destructive_locks: PreviousLockModes,
+    /// The VG before the change.
     before: Option<VolumeGroup>,
 }
 
@@ -107,7 +108,7 @@ pub fn is_clustered(group: &VolumeGroup) -> bool {
     group.is_shared()
 }
 
-/// Refuses a clustered VG with a PV that only one node may access. `names` holds the device names of its PVs.
+/// Rejects a clustered VG if one of its PVs may be accessed by only one node. `names` holds the device names of its PVs.
 pub(crate) fn check_devices(group: &VolumeGroup, names: &BTreeMap<Uuid, String>) -> Result<(), VolumeError> {
     let mut names = group.pvs.iter().filter(|_| is_clustered(group)).filter_map(|pv| names.get(&pv.uuid));
     names.try_for_each(|name| remote::check_shared(name)).map_err(|reason| {
@@ -129,21 +130,21 @@ pub fn can_be_shared(group: &VolumeGroup, name: &str) -> bool {
         && mapping::volume(group, name).is_ok_and(|volume| volume.role == LvSnapshotRole::None)
 }
 
-/// Returns the origins into which a snapshot starts to merge with this change.
+/// Returns the origins of the snapshots whose merge this change starts.
 pub(crate) fn new_merge_origins(before: &VolumeGroup, next: &VolumeGroup) -> Vec<Uuid> {
     let is_merge_origin = |group: &VolumeGroup, lv: &LogicalVolume| {
         clvm_volume::snapshot::all(group).any(|snapshot| snapshot.is_merging && snapshot.origin == lv.name)
     };
-    let was = |lv: &LogicalVolume| {
+    let was_merging = |lv: &LogicalVolume| {
         before.lvs.iter().find(|old| old.uuid == lv.uuid).is_some_and(|old| is_merge_origin(before, old))
     };
     let merging: Vec<_> = clvm_volume::snapshot::all(next).filter(|snapshot| snapshot.is_merging).collect();
-    let goes = |lv: &LogicalVolume| merging.iter().any(|snapshot| snapshot.origin == lv.name);
-    next.lvs.iter().filter(|lv| goes(lv) && !was(lv)).map(|lv| lv.uuid).collect()
+    let is_merging = |lv: &LogicalVolume| merging.iter().any(|snapshot| snapshot.origin == lv.name);
+    next.lvs.iter().filter(|lv| is_merging(lv) && !was_merging(lv)).map(|lv| lv.uuid).collect()
 }
 
-/// Whether a change alters the VG's locks (their type or the VG's name) or its exported state. Its volumes' users would then hold
-/// the wrong locks, or must not exist.
+/// Whether a change alters the VG's locks (their type or the VG's name) or its exported state. No other node may have a volume
+/// active during such a change, because it would hold the wrong locks or use an exported VG.
 pub fn alters_locks_or_export(before: &VolumeGroup, next: &VolumeGroup) -> bool {
     let has = |flags: &Flags| before.flags.has(flags) != next.flags.has(flags);
     has(&Flags::CLUSTERED)
@@ -157,10 +158,11 @@ fn destructively_changed_lvs(before: &VolumeGroup, next: Option<&VolumeGroup>) -
     let next = next.filter(|next| !alters_locks_or_export(before, next));
     let extents = |lv: &LogicalVolume| lv.segments.iter().map(|s| u64::from(s.extent_count)).sum::<u64>();
     let after = next.map(VolumeGroup::by_uuid).unwrap_or_default();
-    let stays = |lv: &LogicalVolume| after.get(&lv.uuid).is_some_and(|after| extents(after) >= extents(lv));
-    let back = next.map(|next| new_merge_origins(before, next)).unwrap_or_default();
+    let is_intact =
+        |lv: &LogicalVolume| after.get(&lv.uuid).is_some_and(|after| extents(after) >= extents(lv));
+    let merge_origins = next.map(|next| new_merge_origins(before, next)).unwrap_or_default();
     let all = before.lvs.iter().zip(before.visible());
-    all.filter(|(lv, is_visible)| *is_visible && (!stays(lv) || back.contains(&lv.uuid)))
+    all.filter(|(lv, is_visible)| *is_visible && (!is_intact(lv) || merge_origins.contains(&lv.uuid)))
         .map(|(lv, _)| lv.uuid)
         .collect()
 }
@@ -170,20 +172,20 @@ pub fn remapped_lvs(old: &VolumeGroup, next: &VolumeGroup) -> Vec<Uuid> {
     let by_uuid = next.by_uuid();
     let is_same = |lv: &LogicalVolume| {
         by_uuid.get(&lv.uuid).is_some_and(|other| {
-            let grew = other.segments.len() >= lv.segments.len();
-            grew && other.segments.iter().zip(&lv.segments).all(|(new, old)| new == old)
+            let has_all_segments = other.segments.len() >= lv.segments.len();
+            has_all_segments && other.segments.iter().zip(&lv.segments).all(|(new, old)| new == old)
         })
     };
     let mut moved: Vec<&str> = old.lvs.iter().filter(|lv| !is_same(lv)).map(|lv| lv.name.as_str()).collect();
-    let mut seen = 0;
-    while let Some(&name) = moved.get(seen) {
-        seen += 1;
+    let mut visited = 0;
+    while let Some(&name) = moved.get(visited) {
+        visited += 1;
         for lv in &old.lvs {
-            let mut is_on = false;
-            lv.segments
-                .iter()
-                .for_each(|segment| segment.for_each_underlying_lv(|below| is_on |= below == name));
-            if is_on && !moved.contains(&lv.name.as_str()) {
+            let mut is_stacked_on_it = false;
+            lv.segments.iter().for_each(|segment| {
+                segment.for_each_underlying_lv(|below| is_stacked_on_it |= below == name)
+            });
+            if is_stacked_on_it && !moved.contains(&lv.name.as_str()) {
                 moved.push(&lv.name);
             }
         }
@@ -221,12 +223,12 @@ impl VolumeEngine {
 
     /// Waits until the other nodes can be reached, and returns them. Returns `None` if this node is not in a cluster.
     fn wait_for_peers(&self, timeout: Duration) -> Result<Option<Arc<dyn PeerNodes>>, JoinError> {
-        let known = || lock(&self.peer_nodes).clone();
-        if let Some(peers) = known() {
+        let current_peers = || lock(&self.peer_nodes).clone();
+        if let Some(peers) = current_peers() {
             return Ok(Some(peers));
         }
-        let is_in = self.host.wait_for_join(timeout)?;
-        is_in.then(|| known().ok_or(JoinError::Evicted)).transpose()
+        let has_joined = self.host.wait_for_join(timeout)?;
+        has_joined.then(|| current_peers().ok_or(JoinError::Evicted)).transpose()
     }
 
     /// Handles [`crate::api::AwaitCluster`].
@@ -251,7 +253,7 @@ impl VolumeEngine {
                 drop(self.wait_for_peers(CLUSTER_JOIN_TIMEOUT));
                 request()
             }
-            done => done,
+            result => result,
         }
     }
 
@@ -290,53 +292,59 @@ impl VolumeEngine {
     /// # Errors
     /// In-flight requests do not drain.
     pub fn suspend_for_peer(&self, group: Uuid, volumes: &[Uuid], position: u64) -> Result<(), VolumeError> {
-        let Some(known) = lock(&self.groups).iter().find(|known| known.text.uuid == group).cloned() else {
+        let Some(active_group) =
+            lock(&self.groups).iter().find(|active_group| active_group.vg.uuid == group).cloned()
+        else {
             return Ok(());
         };
-        self.copies.invalidate_before_suspend(&known, volumes);
+        self.backups.invalidate_before_suspend(&active_group, volumes);
         let mut suspended = SuspendedVolumes::default();
-        for node in known.objects.nodes.iter().rev() {
-            if volumes.is_empty() || volumes.contains(&node.spec.uuid) {
-                suspended.add(&node.outer)?;
-                suspended.add(&node.base)?;
+        for active_lv in active_group.objects.lvs.iter().rev() {
+            if volumes.is_empty() || volumes.contains(&active_lv.spec.uuid) {
+                suspended.add(&active_lv.outer)?;
+                suspended.add(&active_lv.base)?;
             }
         }
-        let mut held = lock(&self.remote_suspension);
+        let mut suspension = lock(&self.remote_suspension);
         // The change may have finished in the meantime.
-        if held.finished_positions.get(&group).is_none_or(|finished_positions| *finished_positions < position)
-        {
-            held.volumes.insert(group, (position, suspended, self.remote_suspend_probe.track_request()));
+        if suspension.finished_positions.get(&group).is_none_or(|finished| *finished < position) {
+            suspension
+                .volumes
+                .insert(group, (position, suspended, self.remote_suspend_probe.track_request()));
         }
         Ok(())
     }
 
     /// Records that all calls of [`VolumeEngine::suspend_for_peer`] for earlier positions have returned.
     pub fn mark_suspends_processed(&self, position: u64) {
-        let mut held = lock(&self.remote_suspension);
-        held.processed_position = held.processed_position.max(position);
-        held.finished_positions.retain(|_, finished_positions| *finished_positions > position);
+        let mut suspension = lock(&self.remote_suspension);
+        suspension.processed_position = suspension.processed_position.max(position);
+        suspension.finished_positions.retain(|_, finished| *finished > position);
     }
 
     /// Reloads a VG's volumes from the on-disk metadata, and resumes their I/O.
     ///
     /// # Errors
-    /// The disks cannot be read, in which case the volumes stay suspended. Or I/O has resumed, but a volume now uses a PV that is
-    /// missing on this node.
+    /// If the disks cannot be read, the volumes stay suspended. If a volume now uses a PV that is missing on this node, I/O has
+    /// resumed despite the error.
     pub fn reload(&self, group: Uuid, position: u64) -> Result<(), VolumeError> {
         {
-            let mut held = lock(&self.remote_suspension);
-            if position > held.processed_position {
-                held.finished_positions.insert(group, position);
+            let mut suspension = lock(&self.remote_suspension);
+            if position > suspension.processed_position {
+                suspension.finished_positions.insert(group, position);
             }
         }
         let _guard = self.changes.lock();
-        let known = lock(&self.groups).iter().find(|known| known.text.uuid == group).cloned();
-        let warning = known.map(|known| self.reload_from_disk(known)).transpose()?.flatten();
-        let mut held = lock(&self.remote_suspension);
+        let active_group =
+            lock(&self.groups).iter().find(|active_group| active_group.vg.uuid == group).cloned();
+        let warning =
+            active_group.map(|active_group| self.reload_from_disk(active_group)).transpose()?.flatten();
+        let mut suspension = lock(&self.remote_suspension);
         // Do not resume volumes that the next change has already suspended.
-        let is_its = held.volumes.get(&group).is_some_and(|(began, ..)| *began < position);
-        let volumes = if is_its { held.volumes.remove(&group) } else { None };
-        drop(held);
+        let is_this_change =
+            suspension.volumes.get(&group).is_some_and(|(suspend_position, ..)| *suspend_position < position);
+        let volumes = if is_this_change { suspension.volumes.remove(&group) } else { None };
+        drop(suspension);
         drop(volumes);
         warning.map_or(Ok(()), |message| Err(VolumeError::new(message)))
     }
@@ -354,8 +362,8 @@ impl VolumeEngine {
         let attached = AttachedDevices::new(self.host.attached());
         let is_scanned = |candidate: &PvCandidate| match attached.presents(candidate.identity) {
             Some(AttachedAs::Whole(_)) => false,
-            Some(AttachedAs::Partition(of)) => {
-                registered.iter().any(|one| one.name == of && one.skip_reason.is_none())
+            Some(AttachedAs::Partition(parent)) => {
+                registered.iter().any(|device| device.name == parent && device.skip_reason.is_none())
             }
             None => true,
         };
@@ -381,7 +389,8 @@ impl VolumeEngine {
         Ok(ScanRules { in_use: self.open_pvs(), ..rules.map_err(|e| VolumeError::new(e.to_string()))? })
     }
 
-    /// Returns the rules for devices that a VG's metadata names. Such a name may refer to a copy or to an array member by now.
+    /// Returns the scan rules for the devices that a VG's metadata names. Rules are needed because such a name may now refer to a
+    /// copy of the PV or to an array member.
     pub(crate) fn known_device_rules(&self) -> ScanRules {
         // Active volumes must keep working while lvm.conf has an error.
         let rules = self
@@ -392,21 +401,21 @@ impl VolumeEngine {
 
     /// Scans the PVs of an active VG, including those that no active volume uses. Other devices are scanned only while a PV is
     /// still missing: the VG may have gained PVs, and other hosts use different device names.
-    pub(crate) fn scan_active_vg(&self, known: &ActiveGroup) -> ScanResult {
+    pub(crate) fn scan_active_vg(&self, active_group: &ActiveGroup) -> ScanResult {
         let is_complete = |scan: &ScanResult| {
-            let mut pvs = scan.group(known.text.uuid).into_iter().flat_map(|found| &found.group.pvs);
+            let mut pvs = scan.group(active_group.vg.uuid).into_iter().flat_map(|found| &found.group.pvs);
             pvs.all(|pv| scan.device_index(pv.uuid).is_some())
         };
-        let mut names: Vec<String> = PersistedGroup::of(known).devices.into_values().collect();
+        let mut names: Vec<String> = PersistedGroup::of(active_group).devices.into_values().collect();
         let mut scan = self.devices.scan_with_rules(names.iter(), &self.known_device_rules());
         if !is_complete(&scan)
             && let Ok((candidates, rules)) = (self.candidates().and_then(|all| Ok((all, self.scan_rules()?))))
                 .inspect_err(
-                    |e| tracing::warn!(vg = %known.text.name, error = %e, "cannot scan for missing PVs"),
+                    |e| tracing::warn!(vg = %active_group.vg.name, error = %e, "cannot scan for missing PVs"),
                 )
         {
-            for more in candidates {
-                names.extend(more);
+            for more_names in candidates {
+                names.extend(more_names);
                 scan = self.devices.scan_with_rules(names.iter(), &rules);
                 if is_complete(&scan) {
                     break;
@@ -416,62 +425,71 @@ impl VolumeEngine {
         scan
     }
 
-    /// Reloads a VG if it was changed without this daemon, or if a PV has appeared or disappeared. Returns whether `seen` is out
-    /// of date.
-    pub(crate) fn reload_if_changed(&self, seen: &ActiveGroup) -> bool {
+    /// Reloads a VG if it was changed without this daemon, or if a PV has appeared or disappeared. Returns whether `polled_group`
+    /// is out of date.
+    pub(crate) fn reload_if_changed(&self, polled_group: &ActiveGroup) -> bool {
         let _guard = self.changes.lock();
-        let known = lock(&self.groups).iter().find(|known| known.text.uuid == seen.text.uuid).cloned();
-        let Some(known) = known.filter(|known| known.text.seqno == seen.text.seqno) else { return true };
-        let scan = self.scan_active_vg(&known);
-        // Do not load a changed system ID: a takeover by another host is detected by comparison with the old one.
-        let is_other = |found: &VolumeGroup| {
-            let is_missing = |pv: &Pv| pv.flags.has(&Flags::MISSING);
-            found.system_id == known.text.system_id
-                && (found.seqno > known.text.seqno
-                    || found.seqno == known.text.seqno
-                        && !found.pvs.iter().map(is_missing).eq(known.text.pvs.iter().map(is_missing)))
+        let active_group = lock(&self.groups)
+            .iter()
+            .find(|active_group| active_group.vg.uuid == polled_group.vg.uuid)
+            .cloned();
+        let Some(active_group) =
+            active_group.filter(|active_group| active_group.vg.seqno == polled_group.vg.seqno)
+        else {
+            return true;
         };
-        if !scan.group(known.text.uuid).is_some_and(|found| is_other(&found.group)) {
+        let scan = self.scan_active_vg(&active_group);
+        // Do not load metadata with a different system ID, because the ownership check needs the old ID to detect a takeover.
+        let is_changed = |found: &VolumeGroup| {
+            let is_missing = |pv: &Pv| pv.flags.has(&Flags::MISSING);
+            found.system_id == active_group.vg.system_id
+                && (found.seqno > active_group.vg.seqno
+                    || found.seqno == active_group.vg.seqno
+                        && !found.pvs.iter().map(is_missing).eq(active_group.vg.pvs.iter().map(is_missing)))
+        };
+        if !scan.group(active_group.vg.uuid).is_some_and(|found| is_changed(&found.group)) {
             return false;
         }
-        let taken = self.reload_from_disk(known);
-        taken
+        let result = self.reload_from_disk(active_group);
+        result
             .inspect_err(|e| {
-                tracing::error!(vg = %seen.text.name, error = %e, "cannot apply changed metadata to the active volumes");
+                tracing::error!(vg = %polled_group.vg.name, error = %e, "cannot apply changed metadata to the active volumes");
             })
             .is_ok()
     }
 
     /// Switches a VG to its on-disk metadata. Returns a warning if a volume now uses a PV that is missing on this node.
-    fn reload_from_disk(&self, known: ActiveGroup) -> Result<Option<String>, VolumeError> {
-        let scan = self.scan_active_vg(&known);
-        let Some(vg) = scan.group(known.text.uuid).map(|found| found.group.clone()) else {
-            if !known.pvs.is_empty() && known.pvs.keys().all(|pv| scan.device_index(*pv).is_some()) {
+    fn reload_from_disk(&self, active_group: ActiveGroup) -> Result<Option<String>, VolumeError> {
+        let scan = self.scan_active_vg(&active_group);
+        let Some(vg) = scan.group(active_group.vg.uuid).map(|found| found.group.clone()) else {
+            if !active_group.pvs.is_empty()
+                && active_group.pvs.keys().all(|pv| scan.device_index(*pv).is_some())
+            {
                 // The VG was removed.
                 let desired = DesiredGroup {
-                    text: known.text.clone(),
-                    pvs: known.pvs.clone(),
+                    vg: active_group.vg.clone(),
+                    pvs: active_group.pvs.clone(),
                     requested_lvs: BTreeMap::new(),
                 };
-                return self.apply_desired(Some(known), desired, || Ok(None));
+                return self.apply_desired(Some(active_group), desired, || Ok(None));
             }
-            return Err(VolumeError::new(format!("VG {}: cannot read its devices", known.text.name)));
+            return Err(VolumeError::new(format!("VG {}: cannot read its devices", active_group.vg.name)));
         };
-        let mut wanted = known.requested_lvs.clone();
+        let mut requested_lvs = active_group.requested_lvs.clone();
         let visible = vg.visible();
-        wanted
+        requested_lvs
             .retain(|uuid, _| vg.lvs.iter().zip(&visible).any(|(lv, visible)| lv.uuid == *uuid && *visible));
-        let pvs = self.open((&vg, Some(&known)), &scan, &wanted)?;
-        let warning = vg.lvs.iter().filter(|lv| wanted.contains_key(&lv.uuid)).find_map(|lv| {
+        let pvs = self.open_required_pvs((&vg, Some(&active_group)), &scan, &requested_lvs)?;
+        let warning = vg.lvs.iter().filter(|lv| requested_lvs.contains_key(&lv.uuid)).find_map(|lv| {
             let is_new =
-                |pv: &Uuid| !pvs.contains_key(pv) && !mapping::pvs(&known.text, &lv.name).contains(pv);
+                |pv: &Uuid| !pvs.contains_key(pv) && !mapping::pvs(&active_group.vg, &lv.name).contains(pv);
             let pv = mapping::pvs(&vg, &lv.name).into_iter().find(is_new)?;
             Some(format!(
                 "{}/{} now uses PV {pv}, which is missing on this node: I/O to that part fails until the PV appears",
                 vg.name, lv.name
             ))
         });
-        self.apply_desired(Some(known), DesiredGroup { text: vg, pvs, requested_lvs: wanted }, || Ok(warning))
+        self.apply_desired(Some(active_group), DesiredGroup { vg, pvs, requested_lvs }, || Ok(warning))
     }
 
     /// Handles [`crate::api::Activate`]. Volumes of a clustered VG are activated on all nodes, unless the request is for this
@@ -481,7 +499,7 @@ impl VolumeEngine {
     /// An LV cannot be activated on this node or on another.
     pub fn activate_cluster_wide(&self, request: &ActivateRequest) -> Result<(), VolumeError> {
         self.retry_after_join(|| self.activate(request))?;
-        let Some(vg) = self.text(&request.group) else { return Ok(()) };
+        let Some(vg) = self.active_vg_metadata(&request.group) else { return Ok(()) };
         let Some(peers) = self.peers_if_clustered(&vg)? else { return Ok(()) };
         let (shared, unshareable): (Vec<String>, Vec<String>) =
             request.volumes.iter().cloned().partition(|name| can_be_shared(&vg, name));
@@ -510,7 +528,7 @@ impl VolumeEngine {
     /// # Errors
     /// One of the volumes is in use, or the other nodes cannot be reached.
     pub fn deactivate_cluster_wide(&self, request: &DeactivateRequest) -> Result<Vec<String>, VolumeError> {
-        let is_shared = self.text(&request.group).is_none_or(|vg| is_clustered(&vg));
+        let is_shared = self.active_vg_metadata(&request.group).is_none_or(|vg| is_clustered(&vg));
         let deactivated = self.deactivate(request)?;
         if !is_shared || request.is_local {
             return Ok(deactivated);
@@ -529,13 +547,16 @@ impl VolumeEngine {
     }
 
     /// Returns the metadata of a VG that is active on this node.
-    fn text(&self, group: &str) -> Option<VolumeGroup> {
-        lock(&self.groups).iter().find(|known| known.text.name == group).map(|known| known.text.clone())
+    fn active_vg_metadata(&self, group: &str) -> Option<VolumeGroup> {
+        lock(&self.groups)
+            .iter()
+            .find(|active_group| active_group.vg.name == group)
+            .map(|active_group| active_group.vg.clone())
     }
 
-    /// Handles another node's request to activate volumes of a clustered VG on all nodes. A node that does not see the VG ignores
-    /// the request: only two nodes have a replicated device, and other members may have their own VGs with the same name. Volumes
-    /// that lvm.conf excludes are skipped too.
+    /// Handles another node's request to activate volumes of a clustered VG on all nodes. A node that does not see the clustered
+    /// VG ignores the request. This is normal, because a replicated device exists on only two nodes, and other members may have a
+    /// local VG of the same name. Volumes that lvm.conf excludes are skipped too.
     ///
     /// # Errors
     /// An LV cannot be activated on this node.
@@ -559,7 +580,7 @@ impl VolumeEngine {
     /// # Errors
     /// One of the volumes is in use.
     pub fn deactivate_for_peer(&self, group: &str, volumes: &[String]) -> Result<(), VolumeError> {
-        if self.text(group).is_some_and(|vg| !is_clustered(&vg)) {
+        if self.active_vg_metadata(group).is_some_and(|vg| !is_clustered(&vg)) {
             return Ok(());
         }
         let (group, volumes) = (group.to_owned(), volumes.to_vec());
@@ -579,7 +600,7 @@ impl VolumeEngine {
         for lv in vg.lvs.iter().filter(|lv| lvs.contains(&lv.uuid)) {
             let needs_exclusive = is_exclusive || !can_be_shared(vg, &lv.name);
             match peers.claim(vg, lv, needs_exclusive) {
-                Ok(was) => before.push((lv.uuid, was)),
+                Ok(was_exclusive) => before.push((lv.uuid, was_exclusive)),
                 Err(e) => {
                     self.restore_lock_modes(vg, &before);
                     return Err(e);
@@ -592,11 +613,11 @@ impl VolumeEngine {
     /// Restores activation locks to their previous state.
     pub(crate) fn restore_lock_modes(&self, vg: &VolumeGroup, before: &PreviousLockModes) {
         let Some(peers) = lock(&self.peer_nodes).clone().filter(|_| is_clustered(vg)) else { return };
-        for (uuid, was) in before {
+        for (uuid, was_exclusive) in before {
             let lv = vg.lvs.iter().find(|lv| lv.uuid == *uuid);
-            match (was, lv) {
-                (Some(was), Some(lv)) => {
-                    if let Err(e) = peers.claim(vg, lv, *was) {
+            match (was_exclusive, lv) {
+                (Some(was_exclusive), Some(lv)) => {
+                    if let Err(e) = peers.claim(vg, lv, *was_exclusive) {
                         tracing::warn!(vg = %vg.name, error = %e, "cannot restore the previous mode of an activation lock");
                     }
                 }
@@ -632,22 +653,23 @@ impl VolumeEngine {
         is_committed: bool,
     ) -> Vec<String> {
         let Some(peers) = &change.peers else { return Vec::new() };
-        let used: Vec<Uuid> = lock(&self.groups)
+        let active_lvs: Vec<Uuid> = lock(&self.groups)
             .iter()
-            .filter(|known| known.text.uuid == group)
-            .flat_map(|known| known.requested_lvs.keys().copied())
+            .filter(|active_group| active_group.vg.uuid == group)
+            .flat_map(|active_group| active_group.requested_lvs.keys().copied())
             .collect();
-        let stays = |(lv, _): &(Uuid, Option<bool>)| !is_committed || used.contains(lv);
-        let (stay, go): (PreviousLockModes, PreviousLockModes) =
-            change.destructive_locks.iter().partition(|lv_lock| stays(lv_lock));
+        let is_retained = |(lv, _): &(Uuid, Option<bool>)| !is_committed || active_lvs.contains(lv);
+        let (retained, released): (PreviousLockModes, PreviousLockModes) =
+            change.destructive_locks.iter().partition(|lv_lock| is_retained(lv_lock));
         if let Some(before) = &change.before {
             if !is_committed {
                 self.restore_lock_modes(before, &change.exclusive_locks);
             }
-            self.restore_lock_modes(before, &stay);
+            self.restore_lock_modes(before, &retained);
         }
-        let go = go.iter().chain(change.exclusive_locks.iter().filter(|lv_lock| !stays(lv_lock)));
-        go.for_each(|(lv, _)| peers.release(group, *lv));
+        let released =
+            released.iter().chain(change.exclusive_locks.iter().filter(|lv_lock| !is_retained(lv_lock)));
+        released.for_each(|(lv, _)| peers.release(group, *lv));
         peers.reload(group)
     }
 
@@ -665,9 +687,9 @@ impl VolumeEngine {
         let (drained_tx, drained_rx) = channel::<()>();
         let fence = || {
             let groups: Vec<ActiveGroup> =
-                lock(&self.groups).iter().filter(|group| is_clustered(&group.text)).cloned().collect();
-            for node in groups.iter().flat_map(|group| &group.objects.nodes) {
-                for volume in [&node.outer, &node.base] {
+                lock(&self.groups).iter().filter(|group| is_clustered(&group.vg)).cloned().collect();
+            for active_lv in groups.iter().flat_map(|group| &group.objects.lvs) {
+                for volume in [&active_lv.outer, &active_lv.base] {
                     let sender = drained_tx.clone();
                     volume.fence(move || drop(sender));
                 }
@@ -681,7 +703,7 @@ impl VolumeEngine {
         let groups = fence();
         drop(drained_tx);
         for group in groups {
-            tracing::error!(vg = %group.text.name, %reason, "fenced the volumes of a clustered volume group");
+            tracing::error!(vg = %group.vg.name, %reason, "fenced the volumes of a clustered volume group");
             let persisted = PersistedGroup { reason: reason.to_owned(), ..PersistedGroup::of(&group) };
             self.remove_fenced_vg(&group);
             lock(&self.awaiting_reactivation).push(persisted);
@@ -698,12 +720,12 @@ impl VolumeEngine {
 
     /// Returns the names of the VGs whose volumes are suspended for a change on another node.
     pub fn suspended_vgs(&self) -> Vec<String> {
-        let held: Vec<Uuid> = lock(&self.remote_suspension).volumes.keys().copied().collect();
+        let suspended: Vec<Uuid> = lock(&self.remote_suspension).volumes.keys().copied().collect();
         let groups = lock(&self.groups);
         groups
             .iter()
-            .filter(|group| held.contains(&group.text.uuid))
-            .map(|group| group.text.name.clone())
+            .filter(|group| suspended.contains(&group.vg.uuid))
+            .map(|group| group.vg.name.clone())
             .collect()
     }
 }

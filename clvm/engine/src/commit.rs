@@ -19,25 +19,25 @@ use crate::volumes::VolumeEngine;
 
 impl VolumeEngine {
     /// Returns the device names of a VG's PVs: from the request, or else those already in use.
-    pub(crate) fn names(
+    pub(crate) fn pv_device_names(
         &self,
         uuid: Option<Uuid>,
         given: &BTreeMap<String, String>,
     ) -> Result<BTreeMap<Uuid, String>, VolumeError> {
         let mut names: BTreeMap<Uuid, String> = BTreeMap::new();
-        for group in lock(&self.groups).iter().filter(|group| Some(group.text.uuid) == uuid) {
+        for group in lock(&self.groups).iter().filter(|group| Some(group.vg.uuid) == uuid) {
             names.extend(group.pvs.iter().map(|(uuid, pv)| (*uuid, pv.name.clone())));
         }
         names.extend(parse_device_map(given)?);
         Ok(names)
     }
 
-    /// Refuses if `scan` found a PV of active volumes on a different disk from the one that they use. That disk may be a copy.
+    /// Fails if `scan` found an open PV on a different disk from the one that the active volumes use. The other disk may be a copy.
     pub(crate) fn check_same_disks(&self, group: &ActiveGroup, scan: &ScanResult) -> Result<(), VolumeError> {
         for (uuid, pv) in &group.pvs {
             let Some(found) = scan.device_index(*uuid).map(|at| &*scan.devices[at]) else { continue };
             if !self.devices.is_same_disk(pv, found) {
-                let name = &group.text.name;
+                let name = &group.vg.name;
                 return Err(VolumeError::new(format!(
                     "VG {name}: active volumes use PV {uuid} on the disk that was opened as {}, but {} is another disk with that UUID. \
                      If it is a copy, disconnect it. If it is the same disk after a reconnect, run `vgchange --refresh {name}`.",
@@ -50,43 +50,45 @@ impl VolumeEngine {
     }
 
     /// Opens the PVs that these LVs need, if they are present. PVs that are already open stay on their disks.
-    pub(crate) fn open(
+    pub(crate) fn open_required_pvs(
         &self,
         (vg, old): (&VolumeGroup, Option<&ActiveGroup>),
         scan: &ScanResult,
-        wanted: &BTreeMap<Uuid, ActivationMode>,
+        requested_lvs: &BTreeMap<Uuid, ActivationMode>,
     ) -> Result<BTreeMap<Uuid, OpenPv>, VolumeError> {
         old.map_or(Ok(()), |old| self.check_same_disks(old, scan))?;
-        self.reopen((vg, old), scan, wanted)
+        self.reopen_required_pvs((vg, old), scan, requested_lvs)
     }
 
-    /// Like `open`, but switches a PV to the disk on which `scan` found it.
-    pub(crate) fn reopen(
+    /// Like `open_required_pvs`, but switches a PV to the disk on which `scan` found it.
+    pub(crate) fn reopen_required_pvs(
         &self,
         (vg, old): (&VolumeGroup, Option<&ActiveGroup>),
         scan: &ScanResult,
-        wanted: &BTreeMap<Uuid, ActivationMode>,
+        requested_lvs: &BTreeMap<Uuid, ActivationMode>,
     ) -> Result<BTreeMap<Uuid, OpenPv>, VolumeError> {
         let mut needed: Vec<Uuid> = Vec::new();
-        for lv in vg.lvs.iter().filter(|lv| wanted.contains_key(&lv.uuid)) {
-            needed.extend(needs(vg, &lv.name));
+        for lv in vg.lvs.iter().filter(|lv| requested_lvs.contains_key(&lv.uuid)) {
+            needed.extend(required_pvs(vg, &lv.name));
         }
         needed.sort_unstable();
         needed.dedup();
         let mut pvs = BTreeMap::new();
         for uuid in needed {
-            let known = old.and_then(|old| old.pvs.get(&uuid));
+            let open_pv = old.and_then(|old| old.pvs.get(&uuid));
             let found = scan.device_index(uuid).map(|at| &*scan.devices[at]);
             let is_duplicate =
                 scan.duplicates.iter().any(|other| other.label.uuid == uuid && !other.is_in_use);
-            let pv = match (known, found) {
-                (Some(known), Some(found)) if !self.devices.is_same_disk(known, found) => {
+            let pv = match (open_pv, found) {
+                (Some(open_pv), Some(found)) if !self.devices.is_same_disk(open_pv, found) => {
                     self.devices.open(found.name())?
                 }
                 // Keep an open PV even if it was too slow to respond to the scan.
-                (Some(known), _) => match self.devices.registry().get(&known.name) {
-                    Some(now) if !clvm_map::is_same(&now, &known.device) => self.devices.open(&known.name)?,
-                    _ => known.clone(),
+                (Some(open_pv), _) => match self.devices.registry().get(&open_pv.name) {
+                    Some(now) if !clvm_map::is_same(&now, &open_pv.device) => {
+                        self.devices.open(&open_pv.name)?
+                    }
+                    _ => open_pv.clone(),
                 },
                 (None, Some(_)) if is_duplicate => return Err(VolumeError::duplicates(vg, scan)),
                 (None, Some(found)) => self.devices.open(found.name())?,
@@ -120,7 +122,7 @@ impl VolumeEngine {
         let next =
             next.map_err(|e| VolumeError::new(format!("invalid metadata text: {e}")))?.map(|(next, _)| next);
         if let Some(next) = &next {
-            check_devices(next, &self.names(Some(uuid), &request.devices)?)?;
+            check_devices(next, &self.pv_device_names(Some(uuid), &request.devices)?)?;
         }
         self.retry_after_join(|| self.commit_cluster_wide(uuid, (request, zero), next.as_ref()))
     }
@@ -138,7 +140,7 @@ impl VolumeEngine {
             self.commit_under_lock(uuid, (request, zero), next, &mut cluster_change)
         };
         // Notify the other nodes even after a failure, because they may have suspended volumes. Do so without the `changes` lock:
-        // they may be changing another VG, for which this node needs that lock.
+        // another node may be changing a different VG, and this node needs the lock to reload that VG.
         let errors = self.finish_cluster_change(uuid, &cluster_change, committed.is_ok());
         committed.map(|warnings| warnings.into_iter().chain(errors).collect())
     }
@@ -156,7 +158,7 @@ impl VolumeEngine {
         if let Some(next) = next {
             return lock_on_peers(next);
         }
-        let names = self.names(Some(uuid), &request.devices)?;
+        let names = self.pv_device_names(Some(uuid), &request.devices)?;
         let group = self.devices.scan(names.values()).group(uuid).map(|found| found.group.clone());
         // An unknown VG is refused later.
         group.as_ref().map_or(Ok(None), lock_on_peers)
@@ -169,10 +171,10 @@ impl VolumeEngine {
         next: Option<&VolumeGroup>,
         cluster_change: &mut ClusterChange,
     ) -> Result<Vec<String>, VolumeError> {
-        let names = self.names(Some(uuid), &request.devices)?;
+        let names = self.pv_device_names(Some(uuid), &request.devices)?;
         let mut scan = self.devices.scan(names.values());
-        let written = self.reserve_metadata_write(&scan, uuid)?;
-        if written.is_some() {
+        let write_reservation = self.reserve_metadata_write(&scan, uuid)?;
+        if write_reservation.is_some() {
             // Rescan, because another node may have written before the reservation was granted.
             scan = self.devices.scan(names.values());
         }
@@ -183,13 +185,13 @@ impl VolumeEngine {
         }
         // The creator of a VG decides which of its volumes are active, so exclude it from activation at startup.
         next.iter().filter(|_| before.is_none()).for_each(|next| self.mark_activation_decided(next));
-        let _changed = self.reserve_changed(&scan, before, next)?;
+        let _reservations = self.reserve_changed(&scan, before, next)?;
         let peers = cluster_change.peers.clone();
         if let (Some(before), true) = (before, peers.is_some()) {
             self.lock_lvs_exclusively(before, next, cluster_change)?;
         }
-        let known = lock(&self.groups).iter().find(|group| group.text.uuid == uuid).cloned();
-        known.iter().try_for_each(|known| self.check_same_disks(known, &scan))?;
+        let active_group = lock(&self.groups).iter().find(|group| group.vg.uuid == uuid).cloned();
+        active_group.iter().try_for_each(|active_group| self.check_same_disks(active_group, &scan))?;
         let refused = |e: CommitError| {
             let name = before.or(next).map_or(&*request.group, |group| &group.name);
             VolumeError::new(format!("VG {name}: {e}"))
@@ -211,38 +213,35 @@ impl VolumeEngine {
             }
             written => written.map_err(refused),
         };
-        let Some(group) = known else { return write() };
-        if group.text.seqno != request.from
+        let Some(group) = active_group else { return write() };
+        if group.vg.seqno != request.from
             && scan.group(uuid).is_none_or(|now| now.group.seqno != request.from)
         {
             let message = format!(
                 "the volume group is at seqno {}, but the change is based on seqno {}",
-                group.text.seqno, request.from
+                group.vg.seqno, request.from
             );
             return Err(VolumeError::new(format!("{message}; reread the metadata")));
         }
         let Some(vg) = next.cloned() else {
-            let nothing = DesiredGroup {
-                text: group.text.clone(),
-                pvs: group.pvs.clone(),
-                requested_lvs: BTreeMap::new(),
-            };
-            return self.apply_desired(Some(group), nothing, write);
+            let desired =
+                DesiredGroup { vg: group.vg.clone(), pvs: group.pvs.clone(), requested_lvs: BTreeMap::new() };
+            return self.apply_desired(Some(group), desired, write);
         };
         // A merge changes the contents of these volumes, so they must not be mounted.
-        self.check_unused(&group, &new_merge_origins(&group.text, &vg))?;
-        let mut wanted = group.requested_lvs.clone();
+        self.check_unused(&group, &new_merge_origins(&group.vg, &vg))?;
+        let mut requested_lvs = group.requested_lvs.clone();
         // A merging snapshot is hidden, and no longer has its own device.
         let visible = vg.visible();
-        wanted
+        requested_lvs
             .retain(|uuid, _| vg.lvs.iter().zip(&visible).any(|(lv, visible)| lv.uuid == *uuid && *visible));
-        let pvs = self.open((&vg, Some(&group)), &scan, &wanted)?;
-        self.apply_desired(Some(group), DesiredGroup { text: vg, pvs, requested_lvs: wanted }, write)
+        let pvs = self.open_required_pvs((&vg, Some(&group)), &scan, &requested_lvs)?;
+        self.apply_desired(Some(group), DesiredGroup { vg, pvs, requested_lvs }, write)
     }
 }
 
 /// Returns the PVs that an LV needs, including those of its origin and snapshots.
-fn needs(vg: &VolumeGroup, name: &str) -> Vec<Uuid> {
+fn required_pvs(vg: &VolumeGroup, name: &str) -> Vec<Uuid> {
     let mut pvs = mapping::pvs(vg, name);
     let origin =
         clvm_volume::snapshot::snapshot_of_cow_store(vg, name).map(|snapshot| snapshot.origin.as_str());

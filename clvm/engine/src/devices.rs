@@ -68,9 +68,9 @@ impl clvm_store::Device for RegistryDevice {
         if (skip, len) == (0, bytes.len()) {
             return blocking.write(offset, bytes, true).map_err(io_error);
         }
-        let mut whole = blocking.read(start, len).map_err(io_error)?;
-        whole[skip..skip + bytes.len()].copy_from_slice(bytes);
-        blocking.write(start, &whole, true).map_err(io_error)
+        let mut blocks = blocking.read(start, len).map_err(io_error)?;
+        blocks[skip..skip + bytes.len()].copy_from_slice(bytes);
+        blocking.write(start, &blocks, true).map_err(io_error)
     }
 
     fn flush(&self) -> io::Result<()> {
@@ -82,7 +82,7 @@ impl clvm_store::Device for RegistryDevice {
 #[derive(Debug)]
 struct RecordingDevice {
     device: RegistryDevice,
-    all: Mutex<Vec<(u64, Vec<u8>)>>,
+    reads: Mutex<Vec<(u64, Vec<u8>)>>,
 }
 
 impl clvm_store::Device for RecordingDevice {
@@ -96,7 +96,7 @@ impl clvm_store::Device for RecordingDevice {
 
     fn read(&self, offset: u64, bytes: &mut [u8]) -> io::Result<()> {
         self.device.read(offset, bytes)?;
-        self.all.lock().unwrap_or_else(PoisonError::into_inner).push((offset, bytes.to_vec()));
+        self.reads.lock().unwrap_or_else(PoisonError::into_inner).push((offset, bytes.to_vec()));
         Ok(())
     }
 
@@ -145,11 +145,11 @@ pub(crate) struct PvDevices {
     registry: Arc<Registry>,
     host: Arc<dyn VolumeHost>,
     started: Instant,
-    /// Set while volumes are restored at startup. All of them then share one deadline for busy files, counted from the daemon's
+    /// Set while volumes are reactivated at startup. All waits for busy files then share one deadline, counted from the daemon's
     /// start.
     pub is_starting: AtomicBool,
-    /// The files and kernel devices that have been opened. A user's thread holds its last table until its next loop iteration.
-    /// That table can keep a disk open and locked after the volume has left it.
+    /// The files and kernel devices that are still open, so that they can be reused. A disk can stay open and locked after it has
+    /// been removed from a volume, because an I/O thread holds the old table until its next loop iteration.
     opened: Mutex<BTreeMap<DiskIdentity, Weak<dyn BlockDevice>>>,
 }
 
@@ -181,15 +181,15 @@ impl PvDevices {
         self.scan_with_rules(names, &ScanRules::default())
     }
 
-    /// Scans devices that no command has selected, applying `rules`.
+    /// Like [`PvDevices::scan`], but applies `rules`. Use it for devices that the daemon selects, rather than a command.
     pub fn scan_with_rules<'n>(
         &self,
         names: impl Iterator<Item = &'n String>,
         rules: &ScanRules,
     ) -> ScanResult {
         let mut devices: Vec<Arc<dyn clvm_store::Device>> = Vec::new();
-        let (below, mut seen) = (self.underlying_devices(), HashSet::new());
-        for name in names.filter(|name| !below.has(name)) {
+        let (underlying, mut seen) = (self.underlying_devices(), HashSet::new());
+        for name in names.filter(|name| !underlying.has(name)) {
             match self.registry.get(name) {
                 Some(device) if !seen.insert(address(&device)) => {}
                 Some(device) => devices.push(Arc::new(RegistryDevice { name: name.clone(), device })),
@@ -204,10 +204,11 @@ impl PvDevices {
         scan_with_rules(devices, DEVICE_SCAN_TIMEOUT, rules)
     }
 
-    /// Whether `found` is the disk that `pv` has open. A name in the registry stays with its disk when the device is replaced.
+    /// Whether `found` is the disk that `pv` has open. In the registry, the same name means the same disk, even if the device
+    /// object has been replaced.
     pub fn is_same_disk(&self, pv: &OpenPv, found: &dyn clvm_store::Device) -> bool {
         if let Some(open) = pv.identity {
-            // A file may have entered the registry under its path since it was opened.
+            // Since the file was opened, it may have been added to the registry with its path as the name.
             let now = found.identity().or_else(|| DiskIdentity::of(found.name()));
             return now.is_some_and(|now| now.is_path_to(open));
         }
@@ -243,7 +244,7 @@ impl PvDevices {
             FileDevice::open_at_startup(Path::new(name), &options, since)
         };
         let device = match open(512) {
-            Err(FileError::BlockSize { device_block_bytes: own, .. }) => open(own),
+            Err(FileError::BlockSize { device_block_bytes, .. }) => open(device_block_bytes),
             opened => opened,
         };
         let device = device.map_err(|e| match e {
@@ -268,27 +269,33 @@ impl PvDevices {
     pub fn list(&self, volumes: impl Iterator<Item = Arc<dyn BlockDevice>>) -> Vec<CandidateDevice> {
         let mut seen: HashSet<usize> = volumes.map(|volume| address(&volume)).collect();
         let stacked = self.host.stacked();
-        let on =
-            |name: &str| stacked.iter().find(|one| one.backing_devices.iter().any(|below| below == name));
-        let taken = |on: &ReplicatedDevice| Some(format!("it is a backing device of {}", on.name));
-        let paths = stacked.iter().flat_map(|on| on.backing_devices.iter().map(move |below| (below, on)));
+        let stacked_on = |name: &str| {
+            stacked.iter().find(|replicated_device| {
+                replicated_device.backing_devices.iter().any(|backing| backing == name)
+            })
+        };
+        let backing_reason =
+            |upper: &ReplicatedDevice| Some(format!("it is a backing device of {}", upper.name));
+        let paths = stacked
+            .iter()
+            .flat_map(|upper| upper.backing_devices.iter().map(move |backing| (backing, upper)));
         let paths = paths.filter(|(name, _)| self.registry.get(name).is_none());
-        let path = |(name, on): (&String, _)| {
-            let (name, skip_reason) = (name.clone(), taken(on));
+        let path = |(name, upper): (&String, _)| {
+            let (name, skip_reason) = (name.clone(), backing_reason(upper));
             CandidateDevice { name, size_bytes: 0, block_bytes: 512, skip_reason, is_underlying: true }
         };
-        let mut all: Vec<CandidateDevice> = paths.map(path).collect();
+        let mut candidates: Vec<CandidateDevice> = paths.map(path).collect();
         for name in self.registry.names() {
             let Some(device) = self.registry.get(&name) else { continue };
             if !seen.insert(address(&device)) {
                 continue;
             }
             let (geometry, features) = (device.geometry(), device.features());
-            let itself = stacked.iter().find(|one| one.name == name);
+            let replicated = stacked.iter().find(|replicated_device| replicated_device.name == name);
             let skip_reason = match (features.read_only, device.write_loss()) {
-                _ if on(&name).is_some() => on(&name).and_then(taken),
-                _ if itself.is_some_and(|one| one.skip_reason.is_some()) => {
-                    itself.and_then(|one| one.skip_reason.clone())
+                _ if stacked_on(&name).is_some() => stacked_on(&name).and_then(backing_reason),
+                _ if replicated.is_some_and(|replicated_device| replicated_device.skip_reason.is_some()) => {
+                    replicated.and_then(|replicated_device| replicated_device.skip_reason.clone())
                 }
                 _ if geometry.size_bytes == 0 => Some("it currently has no medium".to_owned()),
                 (true, _) => Some(
@@ -298,13 +305,13 @@ impl PvDevices {
                 (false, None) => None,
             };
             let (size_bytes, block_bytes) = (geometry.size_bytes, geometry.logical_block_bytes);
-            let is_below = on(&name).is_some();
-            all.push(CandidateDevice { name, size_bytes, block_bytes, skip_reason, is_underlying: is_below });
+            let is_underlying = stacked_on(&name).is_some();
+            candidates.push(CandidateDevice { name, size_bytes, block_bytes, skip_reason, is_underlying });
         }
-        all
+        candidates
     }
 
-    /// Reads a piece of a registry device.
+    /// Reads a byte range of a registry device.
     pub fn read(&self, range: &DeviceRange) -> Result<DeviceRange, VolumeError> {
         let device = self.device_for_range(range, range.bytes)?;
         let mut bytes = vec![0; range.bytes as usize];
@@ -313,15 +320,15 @@ impl PvDevices {
         Ok(with_data(range, &bytes))
     }
 
-    /// Reads a piece for a client that may see only PV metadata. A device that is not a PV reads as zeroes.
+    /// Reads a byte range for a client that may see only PV metadata. A device that is not a PV reads as zeroes.
     pub fn read_metadata(&self, range: &DeviceRange) -> Result<DeviceRange, VolumeError> {
         let device =
-            RecordingDevice { device: self.device_for_range(range, range.bytes)?, all: Mutex::default() };
+            RecordingDevice { device: self.device_for_range(range, range.bytes)?, reads: Mutex::default() };
         let found = clvm_store::scanner::scan(&device);
         let found = found.map_err(|e| VolumeError::new(format!("{}: {e}", range.device)))?;
-        let all = device.all.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let reads = device.reads.into_inner().unwrap_or_else(PoisonError::into_inner);
         // A client's scan requests the same ranges as the scan above, or parts of them.
-        let seen = all.iter().find_map(|(start, bytes)| {
+        let seen = reads.iter().find_map(|(start, bytes)| {
             let from = usize::try_from(range.offset.checked_sub(*start)?).ok()?;
             bytes.get(from..from.checked_add(range.bytes as usize)?)
         });
@@ -335,7 +342,7 @@ impl PvDevices {
         }
     }
 
-    /// Writes a piece, durably.
+    /// Writes a byte range of a registry device to stable storage.
     pub fn write(&self, range: &DeviceRange) -> Result<(), VolumeError> {
         let mut bytes = vec![0; range.data.len() / 2];
         let bytes = hex_encoding::decode(&range.data, &mut bytes).map(|()| bytes);

@@ -28,7 +28,7 @@ impl VolumeError {
         VolumeError { is_busy: true, needs_cluster: false, message: message.into() }
     }
 
-    pub(crate) fn kind(group: &VolumeGroup, lv: &LogicalVolume, kind: &str) -> VolumeError {
+    pub(crate) fn unsupported_type(group: &VolumeGroup, lv: &LogicalVolume, kind: &str) -> VolumeError {
         VolumeError::new(format!(
             "Logical volume {}/{} has unsupported type {kind}. This node supports linear, striped, raid1, thin and snapshot volumes.",
             group.name, lv.name

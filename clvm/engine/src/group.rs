@@ -12,7 +12,7 @@ use clvm_thin::ReadOnlyCause;
 
 use crate::api::{ActiveVolume, ProblemKind};
 use crate::devices::OpenPv;
-use crate::runtime_objects::{ImageSet, SnapshotLayer};
+use crate::mirrors_and_snapshots::{ImageSet, SnapshotLayer};
 use crate::spec::{AreaLocation, LvSpec, SegmentSpec, SnapshotRole};
 use crate::thin_pools::{ActivePool, find_pool_in_vg};
 
@@ -43,7 +43,7 @@ pub(crate) struct ActiveLv {
 
 impl ActiveLv {
     pub fn has_no_snapshot_role(&self) -> bool {
-        self.spec.view == SnapshotRole::None
+        self.spec.snapshot_role == SnapshotRole::None
     }
 }
 
@@ -51,7 +51,7 @@ impl ActiveLv {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct GroupObjects {
     /// In dependency order: each LV follows those that it is stacked on.
-    pub nodes: Vec<ActiveLv>,
+    pub lvs: Vec<ActiveLv>,
     pub images: Vec<Arc<ImageSet>>,
     /// The snapshot stores, with the UUIDs of their LVs.
     pub stores: Vec<(Uuid, Arc<CowStore>)>,
@@ -70,8 +70,8 @@ pub(crate) struct ThinDevice {
 }
 
 impl GroupObjects {
-    pub fn node(&self, lv: Uuid) -> Option<&ActiveLv> {
-        self.nodes.iter().find(|node| node.spec.uuid == lv)
+    pub fn active_lv(&self, lv: Uuid) -> Option<&ActiveLv> {
+        self.lvs.iter().find(|active_lv| active_lv.spec.uuid == lv)
     }
 }
 
@@ -79,7 +79,7 @@ impl GroupObjects {
 #[derive(Clone, Debug)]
 pub(crate) struct ActiveGroup {
     /// The current metadata.
-    pub text: VolumeGroup,
+    pub vg: VolumeGroup,
     /// The open PVs, by UUID.
     pub pvs: BTreeMap<Uuid, OpenPv>,
     /// The LVs that were explicitly activated.
@@ -90,7 +90,7 @@ pub(crate) struct ActiveGroup {
 impl ActiveGroup {
     pub fn new(vg: VolumeGroup) -> ActiveGroup {
         ActiveGroup {
-            text: vg,
+            vg,
             pvs: BTreeMap::new(),
             requested_lvs: BTreeMap::new(),
             objects: GroupObjects::default(),
@@ -99,8 +99,8 @@ impl ActiveGroup {
 
     /// The name of an LV's device.
     pub fn device_name(&self, lv: Uuid) -> Option<String> {
-        let lv = self.text.lvs.iter().find(|other| other.uuid == lv)?;
-        Some(format!("/dev/{}/{}", self.text.name, lv.name))
+        let lv = self.vg.lvs.iter().find(|other| other.uuid == lv)?;
+        Some(format!("/dev/{}/{}", self.vg.name, lv.name))
     }
 }
 
@@ -122,25 +122,25 @@ struct ObjectIndex<'g> {
     images: HashMap<Uuid, Vec<&'g Arc<ImageSet>>>,
     stores: HashMap<Uuid, &'g Arc<CowStore>>,
     pools: HashMap<Uuid, &'g Arc<ActivePool>>,
-    /// The mapped chunks of each thin volume, by its pool and its number.
+    /// The mapped chunks of each thin volume, by its pool and its device ID.
     mapped: HashMap<(Uuid, u32), u64>,
 }
 
 impl<'g> ObjectIndex<'g> {
-    fn of(parts: &'g GroupObjects) -> ObjectIndex<'g> {
+    fn of(objects: &'g GroupObjects) -> ObjectIndex<'g> {
         let mut index = ObjectIndex::default();
-        for ActiveLv { spec, .. } in &parts.nodes {
+        for ActiveLv { spec, .. } in &objects.lvs {
             let mut lower: Vec<Uuid> =
                 spec.segments.iter().flat_map(|(_, segment)| underlying_lvs(segment)).collect();
             lower.sort_unstable();
             lower.dedup();
             lower.into_iter().for_each(|lv| index.above.entry(lv).or_default().push(&spec.name));
         }
-        parts.images.iter().for_each(|images| index.images.entry(images.lv).or_default().push(images));
-        index.stores.extend(parts.stores.iter().map(|(lv, store)| (*lv, store)));
-        for pool in &parts.pools {
+        objects.images.iter().for_each(|images| index.images.entry(images.lv).or_default().push(images));
+        index.stores.extend(objects.stores.iter().map(|(lv, store)| (*lv, store)));
+        for pool in &objects.pools {
             index.pools.insert(pool.lv, pool);
-            // A pool whose metadata cannot be read reports that itself.
+            // Ignore errors: if a pool's metadata cannot be read, the pool's own status reports it.
             let volumes = pool.volumes().into_iter().flatten();
             index.mapped.extend(volumes.map(|(number, details)| ((pool.lv, number), details.mapped)));
         }
@@ -149,7 +149,7 @@ impl<'g> ObjectIndex<'g> {
 
     /// The positions of the images of a raid that are neither missing, failed nor rebuilding.
     fn current_images(&self, lv: Uuid) -> Option<Vec<usize>> {
-        let states = self.images.get(&lv)?.first()?.copies.progress().images;
+        let states = self.images.get(&lv)?.first()?.mirror.progress().images;
         Some((0..states.len()).filter(|at| states[*at] == ImageState::InSync).collect())
     }
 }
@@ -157,58 +157,59 @@ impl<'g> ObjectIndex<'g> {
 impl ActiveGroup {
     /// Lists the active volumes and their underlying LVs. `users` returns the users of a device.
     pub fn list(&self, users: impl Fn(&str) -> Vec<String>) -> Vec<ActiveVolume> {
-        let (index, group_uuid) = (ObjectIndex::of(&self.objects), self.text.uuid.to_string());
-        let active = |node: &ActiveLv| {
-            let LvSpec { uuid, name, .. } = &node.spec;
+        let (index, group_uuid) = (ObjectIndex::of(&self.objects), self.vg.uuid.to_string());
+        let active = |active_lv: &ActiveLv| {
+            let LvSpec { uuid, name, .. } = &active_lv.spec;
             // A pool has no device of its own.
-            let is_pool = matches!(node.spec.segments.first(), Some((_, SegmentSpec::Pool(_))));
+            let is_pool = matches!(active_lv.spec.segments.first(), Some((_, SegmentSpec::Pool(_))));
             let has_device = self.requested_lvs.contains_key(uuid) && !is_pool;
             let upper = index.above.get(uuid).filter(|_| !has_device).into_iter().flatten();
             let upper_volumes = Some(upper.map(ToString::to_string).collect());
             let users = match has_device {
-                true => users(&format!("/dev/{}/{name}", self.text.name)),
+                true => users(&format!("/dev/{}/{name}", self.vg.name)),
                 false => {
                     let above = index.above.get(uuid).into_iter().flatten();
                     above.map(|name| format!("logical volume {name}")).collect()
                 }
             };
-            let LvStatus { sync, data, used_bytes: held_bytes, metadata, problem } =
-                self.lv_status(&index, node);
-            let (problem_kind, problem) = problem.unzip();
+            let LvStatus { sync, data, used_bytes, metadata, problem } = self.lv_status(&index, active_lv);
+            let (health_problem_kind, problem) = problem.unzip();
             ActiveVolume {
-                group: self.text.name.clone(),
+                group: self.vg.name.clone(),
                 group_uuid: group_uuid.clone(),
                 name: name.clone(),
                 uuid: uuid.to_string(),
-                is_shared: crate::is_clustered(&self.text)
+                is_shared: crate::is_clustered(&self.vg)
                     && self.requested_lvs.get(uuid).is_some_and(|mode| !mode.exclusive),
                 users,
                 upper_volumes,
                 sync,
                 current_images: index.current_images(*uuid),
                 data,
-                used_bytes: held_bytes,
+                used_bytes,
                 metadata,
                 problem,
-                health_problem_kind: problem_kind,
+                health_problem_kind,
                 autoextend_summary: None,
             }
         };
-        self.objects.nodes.iter().map(active).collect()
+        self.objects.lvs.iter().map(active).collect()
     }
 
-    fn lv_status(&self, index: &ObjectIndex<'_>, node: &ActiveLv) -> LvStatus {
+    fn lv_status(&self, index: &ObjectIndex<'_>, active_lv: &ActiveLv) -> LvStatus {
         let mut status = LvStatus::default();
-        let images = index.images.get(&node.spec.uuid).map_or(&[][..], Vec::as_slice);
+        let images = index.images.get(&active_lv.spec.uuid).map_or(&[][..], Vec::as_slice);
         if !images.is_empty() {
             // Segments that are not mirrored count as in sync.
             let mirrored_bytes: u64 = images.iter().map(|images| images.byte_range.1).sum();
-            let whole = u128::from(node.spec.bytes().saturating_sub(mirrored_bytes)) * 10_000;
-            let shares = images.iter().map(|images| {
-                u128::from(images.byte_range.1) * u128::from(images.copies.progress().sync_progress())
+            let unmirrored_weight =
+                u128::from(active_lv.spec.bytes().saturating_sub(mirrored_bytes)) * 10_000;
+            let weights = images.iter().map(|images| {
+                u128::from(images.byte_range.1) * u128::from(images.mirror.progress().sync_progress())
             });
-            let share = (whole + shares.sum::<u128>()) / u128::from(node.spec.bytes().max(1));
-            status.sync = Some(share as u32);
+            let progress =
+                (unmirrored_weight + weights.sum::<u128>()) / u128::from(active_lv.spec.bytes().max(1));
+            status.sync = Some(progress as u32);
             status.problem = images.iter().find_map(|images| image_set_problem(images));
         }
         let is_missing = |(_, segment): &(u64, SegmentSpec)| match segment {
@@ -216,12 +217,12 @@ impl ActiveGroup {
             SegmentSpec::Striped(_, areas) => areas.contains(&AreaLocation::Missing),
             _ => false,
         };
-        if status.problem.is_none() && node.spec.segments.iter().any(is_missing) {
+        if status.problem.is_none() && active_lv.spec.segments.iter().any(is_missing) {
             status.problem = Some((ProblemKind::Missing, "partial: a PV is missing".to_owned()));
         }
-        self.fill_thin_usage(index, node, &mut status);
-        if let SnapshotRole::Snapshot(_, of) = &node.spec.view
-            && let Some(store) = index.stores.get(&of.lv)
+        self.fill_thin_usage(index, active_lv, &mut status);
+        if let SnapshotRole::Snapshot(_, store_spec) = &active_lv.spec.snapshot_role
+            && let Some(store) = index.stores.get(&store_spec.lv)
         {
             let usage = store.usage();
             status.data = Some(usage.fill());
@@ -237,31 +238,33 @@ impl ActiveGroup {
 
 impl ActiveGroup {
     /// Fills in how full a pool is, or how much of a thin volume is allocated.
-    fn fill_thin_usage(&self, index: &ObjectIndex<'_>, node: &ActiveLv, status: &mut LvStatus) {
-        let share = |(used, all): (u64, u64)| (all > 0).then(|| base::basis_points(used, all));
-        match node.spec.segments.first() {
+    fn fill_thin_usage(&self, index: &ObjectIndex<'_>, active_lv: &ActiveLv, status: &mut LvStatus) {
+        let to_basis_points = |(used, all): (u64, u64)| (all > 0).then(|| base::basis_points(used, all));
+        match active_lv.spec.segments.first() {
             Some((_, SegmentSpec::Pool(_))) => {
-                let Some(pool) = index.pools.get(&node.spec.uuid) else {
+                let Some(pool) = index.pools.get(&active_lv.spec.uuid) else {
                     return;
                 };
                 let usage = pool.pool.status();
-                (status.data, status.metadata) = (share(usage.data), share(usage.metadata));
+                (status.data, status.metadata) =
+                    (to_basis_points(usage.data), to_basis_points(usage.metadata));
                 let full = usage.is_full.then(|| {
                     (ProblemKind::PoolFull, format!("the pool is full: {}", pool.describe_when_full()))
                 });
                 status.problem =
                     usage.read_only.map(|cause| (read_only_kind(&cause), cause.to_string())).or(full);
             }
-            Some((bytes, SegmentSpec::Thin(of, number))) => {
-                let Some(pool) = index.pools.get(of) else { return };
+            Some((bytes, SegmentSpec::Thin(pool_uuid, number))) => {
+                let Some(pool) = index.pools.get(pool_uuid) else { return };
                 if pool.pool.status().is_full {
-                    let name = find_pool_in_vg(&self.text, *of).map_or("", |(lv, _)| &lv.name);
+                    let name = find_pool_in_vg(&self.vg, *pool_uuid).map_or("", |(lv, _)| &lv.name);
                     let message = format!("its pool {name} is full: {}", pool.describe_when_full());
                     status.problem = Some((ProblemKind::PoolFull, message));
                 }
-                let chunk = u64::from(pool.of.options.chunk_sectors) * 512;
-                let mapped = index.mapped.get(&(*of, *number));
-                status.data = mapped.and_then(|mapped| share((mapped.saturating_mul(chunk), *bytes)));
+                let chunk = u64::from(pool.spec.options.chunk_sectors) * 512;
+                let mapped = index.mapped.get(&(*pool_uuid, *number));
+                status.data =
+                    mapped.and_then(|mapped| to_basis_points((mapped.saturating_mul(chunk), *bytes)));
             }
             _ => {}
         }
@@ -275,11 +278,11 @@ fn read_only_kind(cause: &ReadOnlyCause) -> ProblemKind {
 
 /// Returns the LVs that a segment is stacked on.
 fn underlying_lvs(segment: &SegmentSpec) -> Vec<Uuid> {
-    let of = |area: &AreaLocation| if let AreaLocation::Lv(uuid, _) = area { Some(*uuid) } else { None };
+    let lv_of = |area: &AreaLocation| if let AreaLocation::Lv(uuid, _) = area { Some(*uuid) } else { None };
     match segment {
-        SegmentSpec::Linear(area) => of(area).into_iter().collect(),
-        SegmentSpec::Striped(_, areas) => areas.iter().filter_map(of).collect(),
-        SegmentSpec::Moving(_, areas) => areas.iter().filter_map(of).collect(),
+        SegmentSpec::Linear(area) => lv_of(area).into_iter().collect(),
+        SegmentSpec::Striped(_, areas) => areas.iter().filter_map(lv_of).collect(),
+        SegmentSpec::Moving(_, areas) => areas.iter().filter_map(lv_of).collect(),
         SegmentSpec::Raid(raid) => {
             raid.legs.iter().flatten().flat_map(|leg| [leg.data, leg.metadata]).collect()
         }
@@ -291,11 +294,11 @@ fn underlying_lvs(segment: &SegmentSpec) -> Vec<Uuid> {
 
 /// Describes the health problem of an image set, if it has one.
 fn image_set_problem(images: &ImageSet) -> Option<(ProblemKind, String)> {
-    let progress = images.copies.progress();
+    let progress = images.mirror.progress();
     if progress.has_log_error {
         return Some((ProblemKind::Other, "cannot write the raid log, so writes fail".to_owned()));
     }
-    let bad = progress.images.iter().enumerate().find_map(|(number, state)| match state {
+    let image_problem = progress.images.iter().enumerate().find_map(|(number, state)| match state {
         ImageState::Missing => Some((ProblemKind::Missing, format!("image {number} is missing"))),
         ImageState::Failed if images.is_moving() => {
             Some((ProblemKind::Other, "the pvmove destination failed".to_owned()))
@@ -305,5 +308,5 @@ fn image_set_problem(images: &ImageSet) -> Option<(ProblemKind, String)> {
     });
     let unreadable = (progress.unreadable > 0)
         .then(|| format!("{} regions cannot be read from any up-to-date image", progress.unreadable));
-    bad.or(unreadable.map(|message| (ProblemKind::Other, message)))
+    image_problem.or(unreadable.map(|message| (ProblemKind::Other, message)))
 }

@@ -13,9 +13,9 @@ pub fn encode(bytes: &[u8]) -> String {
         .zip(digits.chunks_mut(2 * ZERO_RUN_BYTES))
         .filter(|(run, _)| *run != ZEROES)
     {
-        for (byte, two) in run.iter().zip(out.chunks_mut(2)) {
-            two[0] = b"0123456789abcdef"[usize::from(byte >> 4)];
-            two[1] = b"0123456789abcdef"[usize::from(byte & 15)];
+        for (byte, digit_pair) in run.iter().zip(out.chunks_mut(2)) {
+            digit_pair[0] = b"0123456789abcdef"[usize::from(byte >> 4)];
+            digit_pair[1] = b"0123456789abcdef"[usize::from(byte & 15)];
         }
     }
     // This cannot fail, because the digits are ASCII.
@@ -32,8 +32,9 @@ pub fn decode(digits: &str, bytes: &mut [u8]) -> Option<()> {
             out.copy_from_slice(&ZEROES);
             continue;
         }
-        for (two, byte) in run.chunks(2).zip(out) {
-            *byte = (char::from(two[0]).to_digit(16)? * 16 + char::from(two[1]).to_digit(16)?) as u8;
+        for (digit_pair, byte) in run.chunks(2).zip(out) {
+            *byte = (char::from(digit_pair[0]).to_digit(16)? * 16 + char::from(digit_pair[1]).to_digit(16)?)
+                as u8;
         }
     }
     Some(())
@@ -46,9 +47,9 @@ mod tests {
     #[test]
     fn hex_round_trips_and_invalid_digits_are_rejected() {
         let bytes = [&[0; 700][..], &[0x0f, 0xa0], &[0; 300]].concat();
-        let (digits, mut back) = (encode(&bytes), vec![1; bytes.len()]);
+        let (digits, mut decoded) = (encode(&bytes), vec![1; bytes.len()]);
         assert_eq!(digits, "00".repeat(700) + "0fa0" + &"00".repeat(300));
-        assert_eq!((decode(&digits, &mut back), &back), (Some(()), &bytes));
+        assert_eq!((decode(&digits, &mut decoded), &decoded), (Some(()), &bytes));
         for wrong in ["0", "000", "0g", "+1", "é"] {
             assert_eq!(decode(wrong, &mut [0]), None, "{wrong}");
         }

@@ -6,7 +6,7 @@
 //!                          │              ▼
 //!                          │            GroupBuilder: tables, images, stores ─▶ suspend, write the metadata, swap, resume
 //!                          ▼
-//!                       ResyncThread: one resync thread    MaintenanceWorker: completes moves, handles PVs that appear late
+//!                       ResyncThread: resyncs and merges   MaintenanceWorker: completes moves, handles PVs that appear late
 //! ```
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -21,12 +21,12 @@ mod error;
 mod group;
 pub mod hex_encoding;
 mod maintenance;
+mod mirrors_and_snapshots;
 mod ownership_loss;
 mod persisted;
 mod probes;
 mod reservations;
 mod resync_thread;
-mod runtime_objects;
 mod spec;
 mod table_builder;
 mod table_swap;

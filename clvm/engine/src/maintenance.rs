@@ -32,13 +32,13 @@ use crate::volumes::VolumeEngine;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A raid region's dirty mark is cleared after this long without writes.
 const DIRTY_CLEAR_DELAY: Duration = Duration::from_secs(5);
-/// The thin pool commit interval, the same as in the kernel. Uncommitted mappings are lost if the process dies, and users that
-/// outlive it would miss that data.
+/// The thin pool commit interval, the same as in the kernel. If the process dies, uncommitted mappings are lost, and users that
+/// outlive the process lose the data in those chunks.
 const POOL_COMMIT_INTERVAL: Duration = Duration::from_secs(1);
 /// The retry interval for failed work.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// The interval between checks of VG ownership. It is longer than a takeover takes, and too infrequent to keep a disk awake,
-/// which is in use anyway.
+/// The interval between checks of VG ownership. It is longer than a takeover takes. The checks are infrequent, and read only
+/// disks that are in use anyway.
 const OWNER_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// How long the worker waits for a command to release the lock of a VG that it needs to change.
 const VG_LOCK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -58,11 +58,11 @@ impl Drop for MaintenanceWorker {
 /// The worker's state between iterations.
 #[derive(Default)]
 struct MaintenanceState {
-    tidied: Option<Instant>,
-    committed: Option<Instant>,
+    last_dirty_clear: Option<Instant>,
+    last_pool_commit: Option<Instant>,
     last_retry: Option<Instant>,
     last_owner_check: Option<Instant>,
-    growth: AutoextendState,
+    autoextend: AutoextendState,
     pvs: PvWatch,
     last_renewal: Option<Instant>,
     is_renewing_reservations: Arc<AtomicBool>,
@@ -79,14 +79,14 @@ impl VolumeEngine {
         let volumes = Arc::clone(self);
         let body = move |stop: &task::StopSignal| {
             let mut state = MaintenanceState::default();
-            let probe = probes::background();
+            let probe = probes::maintenance_probe();
             while !stop.wait(POLL_INTERVAL) {
                 probe.set_oldest(Some(Instant::now()));
                 state.pvs.update(&lock(&volumes.groups), Instant::now());
                 volumes.run_maintenance(&mut state);
                 if state.last_renewal.is_none_or(|renewed| renewed.elapsed() >= RETRY_INTERVAL) {
                     state.last_renewal = Some(Instant::now());
-                    volumes.renew(&state.is_renewing_reservations);
+                    volumes.renew_reservations(&state.is_renewing_reservations);
                 }
             }
         };
@@ -94,13 +94,14 @@ impl VolumeEngine {
     }
 
     fn run_maintenance(&self, state: &mut MaintenanceState) {
-        let is_due = |last: Option<Instant>, pause: Duration| last.is_none_or(|last| last.elapsed() >= pause);
-        if is_due(state.tidied, DIRTY_CLEAR_DELAY) {
-            state.tidied = Some(Instant::now());
+        let is_due =
+            |last: Option<Instant>, interval: Duration| last.is_none_or(|last| last.elapsed() >= interval);
+        if is_due(state.last_dirty_clear, DIRTY_CLEAR_DELAY) {
+            state.last_dirty_clear = Some(Instant::now());
             self.resync_thread.clear_dirty_marks();
         }
-        if is_due(state.committed, POOL_COMMIT_INTERVAL) {
-            state.committed = Some(Instant::now());
+        if is_due(state.last_pool_commit, POOL_COMMIT_INTERVAL) {
+            state.last_pool_commit = Some(Instant::now());
             let groups = lock(&self.groups).clone();
             for pool in groups.iter().flat_map(|group| &group.objects.pools) {
                 if let Err(e) = pool.commit_through_gates() {
@@ -117,21 +118,21 @@ impl VolumeEngine {
         if has_new_devices || is_retry_due {
             state.last_retry = Some(Instant::now());
             self.reactivate_persisted();
-            self.complete();
+            self.add_returned_pvs();
             let groups = lock(&self.groups).clone();
             groups.iter().for_each(persist_invalid_snapshots);
-            state.growth.prune_inactive(&groups);
+            state.autoextend.prune_inactive(&groups);
         }
         let groups = lock(&self.groups).clone();
         for group in &groups {
             start_resync_workers(group, &self.resync_thread);
-            self.merge(group);
+            self.continue_merges(group);
             group.objects.pools.iter().for_each(|pool| pool.pool.tick(reactor::clock::now()));
             match next_metadata_change(group)
                 .filter(|_| has_new_devices || is_retry_due || group.commits_immediately())
             {
-                Some((description, next)) => self.change(group, &description, next),
-                None => self.grow(group, &mut state.growth),
+                Some((description, next)) => self.commit_change(group, &description, next),
+                None => self.autoextend(group, &mut state.autoextend),
             }
         }
     }
@@ -171,8 +172,8 @@ impl VolumeEngine {
     }
 
     fn reactivate_persisted(&self) {
-        let awaited = lock(&self.awaiting_reactivation).clone();
-        for mut persisted in awaited {
+        let pending = lock(&self.awaiting_reactivation).clone();
+        for mut persisted in pending {
             let mut reactivated = Vec::new();
             // A PV that was missing has no saved device name, so scan for it.
             let log_scan_error = |e: &VolumeError| tracing::debug!(vg = %persisted.name, error = %e, "cannot scan for missing PVs");
@@ -199,47 +200,44 @@ impl VolumeEngine {
                     }
                 }
             }
-            let mut awaited = lock(&self.awaiting_reactivation);
-            for known in awaited.iter_mut().filter(|known| known.uuid == persisted.uuid) {
-                known.reason.clone_from(&persisted.reason);
-                known.volumes.retain(|volume| !reactivated.contains(&volume.uuid));
+            let mut pending = lock(&self.awaiting_reactivation);
+            for entry in pending.iter_mut().filter(|entry| entry.uuid == persisted.uuid) {
+                entry.reason.clone_from(&persisted.reason);
+                entry.volumes.retain(|volume| !reactivated.contains(&volume.uuid));
             }
-            awaited.retain(|known| !known.volumes.is_empty());
+            pending.retain(|entry| !entry.volumes.is_empty());
         }
         self.save();
     }
 
-    /// Scans for missing PVs. Their last known device names are included unless the VG is shared, because its metadata may then
-    /// hold another host's names.
+    /// Scans for missing PVs. The scan includes their last known device names, unless the VG is shared: a shared VG's metadata
+    /// may hold another host's device names.
     fn scan_for_missing_pvs(&self, group: &ActiveGroup) -> ScanResult {
-        if group.text.is_shared() {
+        if group.vg.is_shared() {
             return self.scan_active_vg(group);
         }
-        let mut names: Vec<String> = group.text.pvs.iter().map(|pv| pv.device.clone()).collect();
+        let mut names: Vec<String> = group.vg.pvs.iter().map(|pv| pv.device.clone()).collect();
         names.extend(group.pvs.values().map(|pv| pv.name.clone()));
         names.extend(self.devices.registry().names());
-        names.retain(|name| !name.starts_with(&format!("/dev/{}/", group.text.name)));
+        names.retain(|name| !name.starts_with(&format!("/dev/{}/", group.vg.name)));
         self.devices.scan_with_rules(names.iter(), &self.known_device_rules())
     }
 
     /// Adds PVs that have reappeared to the volumes that were missing them.
-    fn complete(&self) {
+    fn add_returned_pvs(&self) {
         let _guard = self.changes.lock();
         let groups = lock(&self.groups).clone();
         for group in groups.into_iter().filter(ActiveGroup::is_degraded_by_missing_pv) {
             let scan = self.scan_for_missing_pvs(&group);
             let is_new = |uuid: &Uuid| !group.pvs.contains_key(uuid) && scan.device_index(*uuid).is_some();
-            if !group.text.pvs.iter().any(|pv| is_new(&pv.uuid)) {
+            if !group.vg.pvs.iter().any(|pv| is_new(&pv.uuid)) {
                 continue;
             }
             // A returning PV may have older metadata.
-            let vg =
-                scan.group(group.text.uuid).map_or_else(|| group.text.clone(), |found| found.group.clone());
-            let (name, wanted) = (vg.name.clone(), group.requested_lvs.clone());
-            let result = self.open((&vg, Some(&group)), &scan, &wanted).and_then(|pvs| {
-                self.apply_desired(Some(group), DesiredGroup { text: vg, pvs, requested_lvs: wanted }, || {
-                    Ok(())
-                })
+            let vg = scan.group(group.vg.uuid).map_or_else(|| group.vg.clone(), |found| found.group.clone());
+            let (name, requested_lvs) = (vg.name.clone(), group.requested_lvs.clone());
+            let result = self.open_required_pvs((&vg, Some(&group)), &scan, &requested_lvs).and_then(|pvs| {
+                self.apply_desired(Some(group), DesiredGroup { vg, pvs, requested_lvs }, || Ok(()))
             });
             match result {
                 Ok(()) => tracing::info!(vg = %name, "a missing PV has returned and is in use again"),
@@ -251,24 +249,24 @@ impl VolumeEngine {
     }
 
     /// Continues merging snapshots into their origins.
-    fn merge(&self, group: &ActiveGroup) {
-        for merge in group.objects.snapshot_layers.iter().filter_map(|seen| seen.merge.as_ref()) {
+    fn continue_merges(&self, group: &ActiveGroup) {
+        for merge in group.objects.snapshot_layers.iter().filter_map(|layer| layer.merge.as_ref()) {
             let result = merge.start_or_poll(&self.resync_thread);
             let error = match &result {
                 Ok(Some(Err(e))) => e.to_string(),
                 Err(e) => e.message.clone(),
                 Ok(_) => continue,
             };
-            tracing::error!(vg = %group.text.name, %error, "cannot merge a snapshot into its origin; retrying");
+            tracing::error!(vg = %group.vg.name, %error, "cannot merge a snapshot into its origin; retrying");
         }
     }
 
     /// Commits the metadata change that follows from completed work.
-    fn change(&self, group: &ActiveGroup, description: &str, next: ChangeResult) {
+    fn commit_change(&self, group: &ActiveGroup, description: &str, next: ChangeResult) {
         if self.reload_if_changed(group) {
             return;
         }
-        let name = &group.text.name;
+        let name = &group.vg.name;
         let changed =
             next.map_err(VolumeError::from).and_then(|next| self.write_updated_vg(group, description, &next));
         match changed {
@@ -288,11 +286,11 @@ impl VolumeEngine {
         let to_error = |e: &dyn std::fmt::Display| VolumeError::new(e.to_string());
         // Take the VG lock as commands do, so that no other change comes between reading and writing the VG.
         let conf = LvmConf::read(&self.root, None, &[]).map_err(|e| to_error(&e))?;
-        let path = group_lock::path(&conf, &group.text.name);
+        let path = group_lock::path(&conf, &group.vg.name);
         let _locked = group_lock::acquire(&path, group_lock::VgLockMode::Write, VG_LOCK_TIMEOUT)
             .map_err(|e| to_error(&e))?;
-        let peers = self.peers_if_clustered(&group.text)?;
-        let _cluster_guard = peers.map(|peers| peers.lock(&group.text)).transpose()?;
+        let peers = self.peers_if_clustered(&group.vg)?;
+        let _cluster_guard = peers.map(|peers| peers.lock(&group.vg)).transpose()?;
         // Include PVs that no active volume uses: they get the new metadata too, and may hold the new extents.
         let scan = self.scan_active_vg(group);
         if scan.duplicates_of(next).any(|duplicate| !duplicate.is_in_use) {
@@ -307,24 +305,24 @@ impl VolumeEngine {
             ]);
         }
         let text = text_for(next, &daemon_creation_info(description), &targets(next, &scan.pvs));
-        let request =
-            CommitRequest { group: group.text.uuid.to_string(), from: group.text.seqno, text, devices };
+        let request = CommitRequest { group: group.vg.uuid.to_string(), from: group.vg.seqno, text, devices };
         self.commit(&request)?.iter().for_each(|warning| tracing::warn!("{warning}"));
         Ok(())
     }
 }
 
-/// Marks invalid snapshots on disk if their stores failed to do so. Otherwise they would later be treated as valid.
+/// Retries writing the header of each invalid snapshot whose invalidation has not reached the disk. Without that write, the
+/// snapshot would later be treated as valid.
 fn persist_invalid_snapshots(group: &ActiveGroup) {
     for (lv, store) in &group.objects.stores {
         let StoreValidity::Invalid { is_persisted: false, .. } = store.usage().health else { continue };
-        let Some(node) = group.objects.node(*lv) else { continue };
-        let SnapshotRole::Snapshot(_, of) = &node.spec.view else { continue };
-        let header = CowHeader { is_valid: false, chunk_sectors: of.chunk_sectors }.encode();
-        let device = Arc::clone(&node.base) as Arc<dyn BlockDevice>;
-        let noted = BlockingDevice::open(device).map(|device| device.write(0, &header, true));
-        if !matches!(noted, Ok(Ok(()))) {
-            tracing::error!(snapshot = %node.spec.name, "cannot mark the invalid snapshot as invalid on disk; remove it");
+        let Some(active_lv) = group.objects.active_lv(*lv) else { continue };
+        let SnapshotRole::Snapshot(_, store_spec) = &active_lv.spec.snapshot_role else { continue };
+        let header = CowHeader { is_valid: false, chunk_sectors: store_spec.chunk_sectors }.encode();
+        let device = Arc::clone(&active_lv.base) as Arc<dyn BlockDevice>;
+        let result = BlockingDevice::open(device).map(|device| device.write(0, &header, true));
+        if !matches!(result, Ok(Ok(()))) {
+            tracing::error!(snapshot = %active_lv.spec.name, "cannot mark the invalid snapshot as invalid on disk; remove it");
         }
     }
 }
@@ -346,15 +344,15 @@ fn daemon_creation_info(description: &str) -> CreationInfo {
 impl ActiveGroup {
     /// Whether due changes are committed immediately, rather than at the retry interval.
     fn commits_immediately(&self) -> bool {
-        let is_merging = self.objects.snapshot_layers.iter().any(|seen| seen.merge.is_some());
-        // Commands wait for a pool's new snapshots before they remove the origin.
+        let is_merging = self.objects.snapshot_layers.iter().any(|layer| layer.merge.is_some());
+        // Pool messages are urgent, because a command waits for a new thin snapshot to be created before it removes the origin.
         is_merging
             || self.objects.images.iter().any(|images| images.is_moving())
             || pool_messages_change(self).is_some()
     }
 
     fn is_degraded_by_missing_pv(&self) -> bool {
-        self.text.pvs.iter().any(|pv| !self.pvs.contains_key(&pv.uuid))
+        self.vg.pvs.iter().any(|pv| !self.pvs.contains_key(&pv.uuid))
             && self
                 .list(|_| Vec::new())
                 .iter()
@@ -365,14 +363,14 @@ impl ActiveGroup {
 /// Returns the next metadata change that follows from completed work: a description, and the changed VG.
 fn next_metadata_change(group: &ActiveGroup) -> Option<(String, ChangeResult)> {
     move_progress_change(group)
-        .or_else(|| merged(group))
+        .or_else(|| merge_done_change(group))
         .or_else(|| rebuild_done_change(group))
         .or_else(|| pool_messages_change(group))
 }
 
 /// Returns the change for extents that a move has finished copying.
 fn move_progress_change(group: &ActiveGroup) -> Option<(String, ChangeResult)> {
-    let vg = &group.text;
+    let vg = &group.vg;
     for moving in pvmove::active_moves(vg) {
         let lv = vg.lv(&moving.name)?;
         let is_done = |segment: usize| -> Option<bool> {
@@ -380,11 +378,11 @@ fn move_progress_change(group: &ActiveGroup) -> Option<(String, ChangeResult)> {
             let images = &group.objects.images;
             let images =
                 images.iter().find(|images| images.lv == lv.uuid && images.byte_range.0 == bytes_of(start));
-            Some(images?.copies.progress().is_done())
+            Some(images?.mirror.progress().is_done())
         };
         // Segments without images have already been moved.
         let segments: Vec<Option<bool>> = (0..lv.segments.len()).map(is_done).collect();
-        if group.objects.node(lv.uuid).is_none() {
+        if group.objects.active_lv(lv.uuid).is_none() {
             continue;
         }
         if segments.iter().all(|segment| *segment != Some(false)) {
@@ -400,42 +398,42 @@ fn move_progress_change(group: &ActiveGroup) -> Option<(String, ChangeResult)> {
 }
 
 /// Returns the change for a snapshot whose merge has finished.
-fn merged(group: &ActiveGroup) -> Option<(String, ChangeResult)> {
+fn merge_done_change(group: &ActiveGroup) -> Option<(String, ChangeResult)> {
     let merge = group
         .objects
         .snapshot_layers
         .iter()
-        .filter_map(|seen| seen.merge.as_ref())
+        .filter_map(|layer| layer.merge.as_ref())
         .find(|merge| merge.has_succeeded())?;
-    let lv = group.text.lvs.iter().find(|lv| lv.uuid == merge.lv)?;
-    Some((format!("snapshot {} was merged", lv.name), convert::snapshot_merged(&group.text, &lv.name)))
+    let lv = group.vg.lvs.iter().find(|lv| lv.uuid == merge.lv)?;
+    Some((format!("snapshot {} was merged", lv.name), convert::snapshot_merged(&group.vg, &lv.name)))
 }
 
-/// Returns the change for a pool that has processed the messages in its metadata.
+/// Returns the change that removes a pool's processed messages from the VG metadata.
 fn pool_messages_change(group: &ActiveGroup) -> Option<(String, ChangeResult)> {
-    let processed = group.objects.pools.iter().filter(|pool| pool.has_processed_messages(&group.text));
+    let processed = group.objects.pools.iter().filter(|pool| pool.has_processed_messages(&group.vg));
     let (lv, _) = processed
-        .filter_map(|pool| find_pool_in_vg(&group.text, pool.lv))
+        .filter_map(|pool| find_pool_in_vg(&group.vg, pool.lv))
         .find(|(_, pool)| !pool.messages.is_empty())?;
     Some((
         format!("pool {} has processed its messages", lv.name),
-        thin::clear_pool_messages(&group.text, &lv.name),
+        thin::clear_pool_messages(&group.vg, &lv.name),
     ))
 }
 
 /// Returns the change for a raid image whose rebuild has finished.
 fn rebuild_done_change(group: &ActiveGroup) -> Option<(String, ChangeResult)> {
-    for images in group.objects.images.iter().filter(|images| images.copies.progress().is_done()) {
-        let node = group.objects.node(images.lv)?;
-        let legs = node.spec.segments.iter().filter_map(|(_, segment)| match segment {
+    for images in group.objects.images.iter().filter(|images| images.mirror.progress().is_done()) {
+        let active_lv = group.objects.active_lv(images.lv)?;
+        let legs = active_lv.spec.segments.iter().filter_map(|(_, segment)| match segment {
             SegmentSpec::Raid(raid) => Some(raid.legs.iter().flatten()),
             _ => None,
         });
         let new = legs.flatten().find(|leg: &&LegSpec| leg.is_new);
-        let lv = new.and_then(|leg| group.text.lvs.iter().find(|lv| lv.uuid == leg.data));
+        let lv = new.and_then(|leg| group.vg.lvs.iter().find(|lv| lv.uuid == leg.data));
         if let Some(lv) = lv.filter(|lv| lv.flags.has(&Flags::REBUILD)) {
             let description = format!("{} is in sync", lv.name);
-            return Some((description, convert::mark_image_rebuilt(&group.text, &lv.name)));
+            return Some((description, convert::mark_image_rebuilt(&group.vg, &lv.name)));
         }
     }
     None

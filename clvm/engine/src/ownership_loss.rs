@@ -31,19 +31,22 @@ fn owner_of(group: &VolumeGroup) -> &str {
 
 impl VolumeEngine {
     /// Returns why this host must not use a VG. Returns `None` if it may, or if the disks cannot be read now.
-    fn ownership_loss_in_scan(&self, scan: &ScanResult, known: &GroupOwnership<'_>) -> Option<String> {
-        let Some(found) = scan.group(known.uuid) else {
-            let is_read = scan.devices.len() == known.devices.len() && scan.warnings.is_empty();
+    fn ownership_loss_in_scan(&self, scan: &ScanResult, ownership: &GroupOwnership<'_>) -> Option<String> {
+        let Some(found) = scan.group(ownership.uuid) else {
+            let is_scan_complete = scan.devices.len() == ownership.devices.len() && scan.warnings.is_empty();
             let message = "it is no longer on its disks: another host has removed it or reused the disks";
-            return (is_read && !known.devices.is_empty()).then(|| message.to_owned());
+            return (is_scan_complete && !ownership.devices.is_empty()).then(|| message.to_owned());
         };
-        let now = owner_of(&found.group);
-        let is_own = || {
+        let current_owner = owner_of(&found.group);
+        let is_local_id = || {
             LvmConf::read(&self.root, None, &[])
-                .is_ok_and(|conf| system_id::is_local_system_id(&conf, &self.root, now))
+                .is_ok_and(|conf| system_id::is_local_system_id(&conf, &self.root, current_owner))
         };
-        let is_ours = found.group.is_shared() || now.is_empty() || now == known.owner || is_own();
-        (!is_ours).then(|| format!("another host has taken it over: its system ID is {now}"))
+        let is_ours = found.group.is_shared()
+            || current_owner.is_empty()
+            || current_owner == ownership.owner
+            || is_local_id();
+        (!is_ours).then(|| format!("another host has taken it over: its system ID is {current_owner}"))
     }
 
     /// Returns why this host must stop using an active VG, if it must.
@@ -52,7 +55,7 @@ impl VolumeEngine {
         let scan = self.devices.scan(devices.iter().copied());
         self.ownership_loss_in_scan(
             &scan,
-            &GroupOwnership { uuid: group.text.uuid, owner: owner_of(&group.text), devices },
+            &GroupOwnership { uuid: group.vg.uuid, owner: owner_of(&group.vg), devices },
         )
     }
 
@@ -60,7 +63,7 @@ impl VolumeEngine {
     fn fence_vg(&self, group: &ActiveGroup) {
         let reservations = self.required_reservations(group);
         let (drained_tx, drained_rx) = channel::<()>();
-        for volume in group.objects.nodes.iter().flat_map(|node| [&node.outer, &node.base]) {
+        for volume in group.objects.lvs.iter().flat_map(|active_lv| [&active_lv.outer, &active_lv.base]) {
             let sender = drained_tx.clone();
             volume.fence(move || drop(sender));
         }
@@ -69,7 +72,7 @@ impl VolumeEngine {
         if drained_rx.recv_timeout(DRAIN_ERROR_DELAY) == Err(RecvTimeoutError::Disconnected) {
             self.release_unneeded(&reservations);
         } else {
-            let name = &group.text.name;
+            let name = &group.vg.name;
             tracing::error!(vg = %name, "a disk under the fenced volumes is not responding; other hosts must not use them yet");
         }
     }
@@ -77,21 +80,21 @@ impl VolumeEngine {
     /// Stops using VGs that another host has taken over. Their volumes are reactivated if this host gets the VG back.
     pub(crate) fn watch_vg_ownership(&self) {
         let groups = lock(&self.groups).clone();
-        let is_owned = |group: &&ActiveGroup| !group.text.is_shared() && !owner_of(&group.text).is_empty();
+        let is_owned = |group: &&ActiveGroup| !group.vg.is_shared() && !owner_of(&group.vg).is_empty();
         for group in
             groups.iter().filter(is_owned).filter(|group| self.ownership_loss_reason(group).is_some())
         {
             let _guard = self.changes.lock();
             // Check again under the lock, because this node itself may have been changing the VG.
-            let now = lock(&self.groups).iter().find(|now| now.text.uuid == group.text.uuid).cloned();
-            let Some((group, reason)) =
-                now.and_then(|now| self.ownership_loss_reason(&now).map(|reason| (now, reason)))
+            let current = lock(&self.groups).iter().find(|current| current.vg.uuid == group.vg.uuid).cloned();
+            let Some((group, reason)) = current
+                .and_then(|current| self.ownership_loss_reason(&current).map(|reason| (current, reason)))
             else {
                 continue;
             };
-            tracing::error!(vg = %group.text.name, %reason, "this host no longer owns the volume group; failing all I/O to its volumes");
+            tracing::error!(vg = %group.vg.name, %reason, "this host no longer owns the volume group; failing all I/O to its volumes");
             let persisted = PersistedGroup {
-                reason: format!("VG {}: {reason}", group.text.name),
+                reason: format!("VG {}: {reason}", group.vg.name),
                 ..PersistedGroup::of(&group)
             };
             self.fence_vg(&group);
@@ -109,7 +112,7 @@ impl VolumeEngine {
         let Some(reason) = self.ownership_loss_reason(group) else { return Ok(false) };
         let all: Vec<Uuid> = group.requested_lvs.keys().copied().collect();
         self.check_unused(group, &all)?;
-        tracing::info!(vg = %group.text.name, %reason, "deactivating the volumes of a volume group that this host no longer owns");
+        tracing::info!(vg = %group.vg.name, %reason, "deactivating the volumes of a volume group that this host no longer owns");
         self.fence_vg(group);
         self.save();
         Ok(true)
@@ -136,14 +139,14 @@ impl VolumeEngine {
         }
         let found = scan.group(uuid).map(|found| &found.group);
         let reactivate = |volume: &PersistedVolume| {
-            let request = persisted.activate(volume);
-            // If the VG's disks are not there yet, the activation reports that.
+            let request = persisted.activation_request(volume);
+            // If the VG's disks are still missing, the activation will report the error.
             let Some(group) = found else { return Ok(request) };
             let lv = group.lvs.iter().find(|lv| lv.uuid.to_string() == volume.uuid);
-            let gone = || {
+            let not_found = || {
                 VolumeError::new(format!("Failed to find logical volume \"{}/{}\"", group.name, volume.name))
             };
-            let lv = lv.ok_or_else(gone)?;
+            let lv = lv.ok_or_else(not_found)?;
             let volumes = vec![lv.name.clone()];
             let read_only = volume.mode.read_only.then(|| volumes.clone());
             Ok(ActivateRequest { group: group.name.clone(), volumes, read_only, ..request })

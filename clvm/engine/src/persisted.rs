@@ -66,7 +66,7 @@ impl PersistedGroup {
     }
 
     pub fn of(group: &ActiveGroup) -> PersistedGroup {
-        let by_uuid = group.text.by_uuid();
+        let by_uuid = group.vg.by_uuid();
         let volume = |(uuid, mode): (&clvm_metadata::Uuid, &ActivationMode)| {
             let lv = *by_uuid.get(uuid)?;
             // Skip backup snapshot stores, because no backup outlives the daemon.
@@ -78,18 +78,18 @@ impl PersistedGroup {
         };
         // Include PVs that no active volume uses, because the VG cannot be changed without them.
         let all_pvs =
-            group.text.pvs.iter().filter(|pv| !pv.flags.has(&Flags::MISSING) && !pv.device.is_empty());
+            group.vg.pvs.iter().filter(|pv| !pv.flags.has(&Flags::MISSING) && !pv.device.is_empty());
         let mut devices: BTreeMap<String, String> =
             all_pvs.map(|pv| (pv.uuid.to_string(), pv.device.clone())).collect();
         devices.extend(group.pvs.iter().map(|(uuid, pv)| (uuid.to_string(), pv.name.clone())));
         PersistedGroup {
             volumes: group.requested_lvs.iter().filter_map(volume).collect(),
-            ..PersistedGroup::new(&group.text, devices)
+            ..PersistedGroup::new(&group.vg, devices)
         }
     }
 
     /// Returns the request that reactivates one of the volumes.
-    pub fn activate(&self, volume: &PersistedVolume) -> ActivateRequest {
+    pub fn activation_request(&self, volume: &PersistedVolume) -> ActivateRequest {
         ActivateRequest {
             group: self.name.clone(),
             volumes: vec![volume.name.clone()],
@@ -109,15 +109,17 @@ impl PersistedGroup {
 pub(crate) fn save(
     root: &Root,
     mut groups: Vec<PersistedGroup>,
-    awaited: &[PersistedGroup],
+    awaiting_reactivation: &[PersistedGroup],
 ) -> Result<(), StateError> {
-    for pending in awaited {
+    for pending in awaiting_reactivation {
         match groups.iter_mut().find(|group| group.uuid == pending.uuid) {
             Some(group) => {
-                let is_new =
-                    |volume: &&PersistedVolume| !group.volumes.iter().any(|known| known.uuid == volume.uuid);
-                let more: Vec<PersistedVolume> = pending.volumes.iter().filter(is_new).cloned().collect();
-                group.volumes.extend(more);
+                let is_new = |volume: &&PersistedVolume| {
+                    !group.volumes.iter().any(|existing| existing.uuid == volume.uuid)
+                };
+                let additional: Vec<PersistedVolume> =
+                    pending.volumes.iter().filter(is_new).cloned().collect();
+                group.volumes.extend(additional);
                 let devices = pending.devices.iter().map(|(uuid, name)| (uuid.clone(), name.clone()));
                 devices.for_each(|(uuid, name)| _ = group.devices.entry(uuid).or_insert(name));
             }

@@ -24,11 +24,11 @@ fn change_probe(name: &str, remedy: &str) -> Probe {
 }
 
 /// Creates the probe of the thread that commits pools, extends volumes and finishes moves.
-pub(crate) fn background() -> Probe {
+pub(crate) fn maintenance_probe() -> Probe {
     change_probe("the background thread of the logical volumes", "run `pvs` to find a hung disk")
 }
 
-/// Creates the probe of volumes whose I/O is suspended during a change on another node.
+/// Creates the probe that reports volumes which stay suspended for too long during a change on another node.
 pub(crate) fn suspension_probe() -> Probe {
     change_probe(
         "a node that suspended logical volumes here for a change",
@@ -60,7 +60,7 @@ impl ChangeLock {
     }
 }
 
-/// Reads the label of each open PV periodically. Each read has its own thread, and a PV has at most one in flight.
+/// Reads the label of each open PV periodically. Each read has its own thread, and each PV has at most one read in flight.
 #[derive(Default)]
 pub(crate) struct PvWatch {
     /// The watched PVs, by UUID and by the address of the open device.
@@ -69,7 +69,7 @@ pub(crate) struct PvWatch {
 
 struct WatchedPv {
     probe: Probe,
-    checked: Instant,
+    last_check: Instant,
     is_checking: Arc<AtomicBool>,
 }
 
@@ -81,10 +81,10 @@ impl PvWatch {
             for (uuid, pv) in &group.pvs {
                 let key = (*uuid, address(&pv.device));
                 let mut watched =
-                    before.remove(&key).unwrap_or_else(|| WatchedPv::new(&group.text.name, pv, now));
-                if now.saturating_duration_since(watched.checked) >= PV_CHECK_INTERVAL {
-                    watched.checked = now;
-                    watched.start_check(&group.text.name, *uuid, pv);
+                    before.remove(&key).unwrap_or_else(|| WatchedPv::new(&group.vg.name, pv, now));
+                if now.saturating_duration_since(watched.last_check) >= PV_CHECK_INTERVAL {
+                    watched.last_check = now;
+                    watched.start_check(&group.vg.name, *uuid, pv);
                 }
                 self.watched.insert(key, watched);
             }
@@ -103,7 +103,7 @@ impl WatchedPv {
                 "check the disk and the path to it; `lvs -o +devices {group}` shows the volumes on it"
             ),
         });
-        WatchedPv { probe, checked: now, is_checking: Arc::default() }
+        WatchedPv { probe, last_check: now, is_checking: Arc::default() }
     }
 
     fn start_check(&self, group: &str, uuid: Uuid, pv: &OpenPv) {

@@ -3,8 +3,8 @@
 //!
 //! Only one node at a time may write such a VG's metadata.
 //!
-//! The protection uses cluster-wide reservations. Every node derives a reservation's name from the volume and from its
-//! disk, because copies of a disk have the same UUIDs.
+//! The protection uses cluster-wide reservations. Every node derives a reservation's name from the volume's UUID and its disk's
+//! cluster-wide name. The UUID alone is not enough, because copies of a disk have the same UUIDs.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -76,7 +76,7 @@ impl VolumeEngine {
     /// Returns the reservations that an active VG needs.
     pub(crate) fn required_reservations(&self, group: &ActiveGroup) -> ReservationMap {
         let lvs: Vec<Uuid> = group.requested_lvs.keys().copied().collect();
-        self.reservations_for(&group.text, &lvs, &|pv| Some(group.pvs.get(&pv)?.name.clone()))
+        self.reservations_for(&group.vg, &lvs, &|pv| Some(group.pvs.get(&pv)?.name.clone()))
     }
 
     /// Takes the reservations of volumes that are being activated. Those of deactivated volumes are released when the result is
@@ -92,7 +92,7 @@ impl VolumeEngine {
         let old = self.required_reservations(group);
         let lvs: Vec<Uuid> = desired.requested_lvs.keys().copied().collect();
         let mut new =
-            self.reservations_for(&desired.text, &lvs, &|pv| Some(desired.pvs.get(&pv)?.name.clone()));
+            self.reservations_for(&desired.vg, &lvs, &|pv| Some(desired.pvs.get(&pv)?.name.clone()));
         new.retain(|name, _| !old.contains_key(name));
         Ok([self.reserve(new)?, ReservationGuard(self, old)])
     }
@@ -134,8 +134,8 @@ impl VolumeEngine {
             return Ok(None);
         };
         let name = format!("V_{uuid}");
-        let taken = self.host.reserve(&name, METADATA_WRITE_TIMEOUT);
-        taken.map_err(|error| VolumeError::busy(format!("VG {} is {error}", group.name)))?;
+        let result = self.host.reserve(&name, METADATA_WRITE_TIMEOUT);
+        result.map_err(|error| VolumeError::busy(format!("VG {} is {error}", group.name)))?;
         Ok(Some(ReservationGuard(self, ReservationMap::from([(name, group.name.clone())]))))
     }
 
@@ -146,13 +146,13 @@ impl VolumeEngine {
     pub(crate) fn reserve(&self, reservations: ReservationMap) -> Result<ReservationGuard<'_>, VolumeError> {
         let reserved = ReservationGuard(self, reservations);
         for (name, volume) in &reserved.1 {
-            let taken = self.host.reserve(name, Duration::ZERO);
-            taken.map_err(|error| VolumeError::busy(format!("Logical volume {volume} is {error}")))?;
+            let result = self.host.reserve(name, Duration::ZERO);
+            result.map_err(|error| VolumeError::busy(format!("Logical volume {volume} is {error}")))?;
         }
         Ok(reserved)
     }
 
-    /// Releases those of the reservations that no active volume needs.
+    /// Releases each of `reservations` that no active volume needs.
     pub(crate) fn release_unneeded(&self, reservations: &ReservationMap) {
         if reservations.is_empty() {
             return;
@@ -169,7 +169,7 @@ impl VolumeEngine {
 
     /// Takes the reservations of all active volumes, for a node that has joined or rejoined its cluster. This may wait for other
     /// nodes.
-    pub(crate) fn renew(self: &Arc<Self>, is_renewing_reservations: &Arc<AtomicBool>) {
+    pub(crate) fn renew_reservations(self: &Arc<Self>, is_renewing_reservations: &Arc<AtomicBool>) {
         let groups = lock(&self.groups).clone();
         let reservations: ReservationMap =
             groups.iter().flat_map(|group| self.required_reservations(group)).collect();
@@ -179,13 +179,13 @@ impl VolumeEngine {
         let (volumes, is_renewing) = (Arc::clone(self), Arc::clone(is_renewing_reservations));
         let started = task::detach("volumes-renew", move || {
             for (name, volume) in &reservations {
-                let taken = volumes.host.reserve(name, Duration::ZERO);
-                let mut contested = lock(&volumes.reservation_conflicts);
-                match taken {
-                    Ok(()) => drop(contested.remove(name)),
+                let result = volumes.host.reserve(name, Duration::ZERO);
+                let mut conflicts = lock(&volumes.reservation_conflicts);
+                match result {
+                    Ok(()) => drop(conflicts.remove(name)),
                     Err(error) => {
                         let message = format!("it is in use here, but its cluster lock is {error}");
-                        if contested.insert(name.clone(), (volume.clone(), message)).is_none() {
+                        if conflicts.insert(name.clone(), (volume.clone(), message)).is_none() {
                             tracing::error!(%volume, %error, "cannot take the cluster lock of an active volume; two nodes may write to it");
                         }
                     }

@@ -21,7 +21,7 @@ use crate::error::VolumeError;
 const WORKER_TIMEOUT: Duration = Duration::from_secs(20);
 /// The number of passes that clear dirty marks before an image set is closed.
 const DIRTY_CLEAR_PASSES: usize = 4;
-/// The poll interval.
+/// How often a waiting caller checks whether a worker has become idle.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 thread_local! {
@@ -30,7 +30,7 @@ thread_local! {
 }
 
 /// Returns a unique worker ID.
-fn number() -> u64 {
+fn next_worker_id() -> u64 {
     static NEXT_WORKER_ID: AtomicU64 = AtomicU64::new(0);
     NEXT_WORKER_ID.fetch_add(1, Ordering::Relaxed)
 }
@@ -43,13 +43,13 @@ pub(crate) struct ResyncThread {
 
 /// A handle to the resync worker of an image set. Dropping it stops the worker.
 pub(crate) struct ResyncHandle {
-    number: u64,
+    worker_id: u64,
     reactor: ReactorThread,
 }
 
 impl fmt::Debug for ResyncHandle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "ResyncHandle({})", self.number)
+        write!(f, "ResyncHandle({})", self.worker_id)
     }
 }
 
@@ -66,32 +66,35 @@ impl ResyncThread {
 
     /// Starts a worker that keeps these images in sync.
     pub fn start_worker(&self, mirror: &MirrorDevice) -> Result<Arc<ResyncHandle>, VolumeError> {
-        let failed = |e: &dyn fmt::Display| VolumeError::new(format!("cannot start the resync worker: {e}"));
-        let thread = self.reactor().map_err(|e| failed(&e))?;
-        let (number, mirror) = (number(), mirror.clone());
-        let begun = thread.call(WORKER_TIMEOUT, move |context| {
+        let to_error =
+            |e: &dyn fmt::Display| VolumeError::new(format!("cannot start the resync worker: {e}"));
+        let thread = self.reactor().map_err(|e| to_error(&e))?;
+        let (worker_id, mirror) = (next_worker_id(), mirror.clone());
+        let started = thread.call(WORKER_TIMEOUT, move |context| {
             let worker = mirror.start_worker(&context.ring().channel_context(), clock::now)?;
-            RESYNC_WORKERS.with_borrow_mut(|workers| workers.insert(number, worker));
+            RESYNC_WORKERS.with_borrow_mut(|workers| workers.insert(worker_id, worker));
             Ok::<(), IoError>(())
         });
-        begun.map_err(|e| failed(&e))?.map_err(|e| failed(&e))?;
-        Ok(Arc::new(ResyncHandle { number, reactor: thread }))
+        started.map_err(|e| to_error(&e))?.map_err(|e| to_error(&e))?;
+        Ok(Arc::new(ResyncHandle { worker_id, reactor: thread }))
     }
 
     /// Starts merging a snapshot into its origin.
-    pub fn merge(&self, merging: &Arc<MergingOrigin>) -> Result<MergeHandle, VolumeError> {
-        let failed = |e: &dyn fmt::Display| VolumeError::new(format!("cannot start the snapshot merge: {e}"));
-        let thread = self.reactor().map_err(|e| failed(&e))?;
-        let (number, merging, outcome) = (number(), Arc::clone(merging), Arc::<MergeResult>::default());
+    pub fn start_merge(&self, merging: &Arc<MergingOrigin>) -> Result<MergeHandle, VolumeError> {
+        let to_error =
+            |e: &dyn fmt::Display| VolumeError::new(format!("cannot start the snapshot merge: {e}"));
+        let thread = self.reactor().map_err(|e| to_error(&e))?;
+        let (worker_id, merging, outcome) =
+            (next_worker_id(), Arc::clone(merging), Arc::<MergeResultSlot>::default());
         let report = Arc::clone(&outcome);
-        let begun = thread.call(WORKER_TIMEOUT, move |context| {
+        let started = thread.call(WORKER_TIMEOUT, move |context| {
             let report = move |result| *report.lock().unwrap_or_else(PoisonError::into_inner) = Some(result);
             let merger = merging.start(&context.ring().channel_context(), report)?;
-            MERGERS.with_borrow_mut(|mergers| mergers.insert(number, merger));
+            MERGERS.with_borrow_mut(|mergers| mergers.insert(worker_id, merger));
             Ok::<(), IoError>(())
         });
-        begun.map_err(|e| failed(&e))?.map_err(|e| failed(&e))?;
-        Ok(MergeHandle { number, reactor: thread, result: outcome })
+        started.map_err(|e| to_error(&e))?.map_err(|e| to_error(&e))?;
+        Ok(MergeHandle { worker_id, reactor: thread, result: outcome })
     }
 
     /// Asks all workers to clear the dirty marks that are no longer needed.
@@ -135,16 +138,16 @@ impl Handler for ResyncTimerHandler {
     }
 }
 
-fn of(number: u64) -> Option<Rc<ResyncWorker>> {
-    RESYNC_WORKERS.with_borrow(|workers| workers.get(&number).cloned())
+fn find_worker(worker_id: u64) -> Option<Rc<ResyncWorker>> {
+    RESYNC_WORKERS.with_borrow(|workers| workers.get(&worker_id).cloned())
 }
 
 impl ResyncHandle {
     /// Pauses the worker, and waits until it has no I/O in flight to any image.
     pub fn halt(&self) -> Result<(), VolumeError> {
-        let number = self.number;
-        self.until(WORKER_TIMEOUT, move || {
-            of(number).is_none_or(|worker| {
+        let worker_id = self.worker_id;
+        self.wait_until(WORKER_TIMEOUT, move || {
+            find_worker(worker_id).is_none_or(|worker| {
                 worker.halt();
                 worker.is_idle()
             })
@@ -153,9 +156,9 @@ impl ResyncHandle {
 
     /// Resumes the worker after [`ResyncHandle::halt`].
     pub fn resume(&self) {
-        let number = self.number;
+        let worker_id = self.worker_id;
         self.reactor.run_cleanup(move |_| {
-            if let Some(worker) = of(number) {
+            if let Some(worker) = find_worker(worker_id) {
                 worker.resume();
             }
         });
@@ -165,12 +168,13 @@ impl ResyncHandle {
     pub fn mark_clean(&self, mirror: &MirrorDevice) {
         // A recently written region needs two passes.
         for _ in 0..DIRTY_CLEAR_PASSES {
-            let number = self.number;
-            let tidied = self.halt().and_then(|()| {
-                let tidy = move |_: &_| of(number).iter().for_each(|worker| worker.clear_dirty_marks());
-                self.reactor.call(WORKER_TIMEOUT, tidy).map_err(|e| VolumeError::new(e.to_string()))
+            let worker_id = self.worker_id;
+            let cleared = self.halt().and_then(|()| {
+                let clear_marks =
+                    move |_: &_| find_worker(worker_id).iter().for_each(|worker| worker.clear_dirty_marks());
+                self.reactor.call(WORKER_TIMEOUT, clear_marks).map_err(|e| VolumeError::new(e.to_string()))
             });
-            if let Err(e) = tidied.and_then(|()| self.halt()) {
+            if let Err(e) = cleared.and_then(|()| self.halt()) {
                 return tracing::warn!(error = %e, "cannot clear the dirty regions of a raid");
             }
             if mirror.progress().dirty_regions == 0 {
@@ -183,19 +187,19 @@ impl ResyncHandle {
         );
     }
 
-    fn until(
+    fn wait_until(
         &self,
         timeout: Duration,
         is_done: impl Fn() -> bool + Clone + Send + 'static,
     ) -> Result<(), VolumeError> {
-        let end = Instant::now() + timeout;
+        let deadline = Instant::now() + timeout;
         loop {
             let is_done = is_done.clone();
             let reply = self.reactor.call(timeout, move |_| is_done());
             if reply.map_err(|e| VolumeError::new(format!("cannot reach the resync thread: {e}")))? {
                 return Ok(());
             }
-            if Instant::now() >= end {
+            if Instant::now() >= deadline {
                 return Err(VolumeError::new("timed out waiting for resync I/O: a disk is not responding"));
             }
             std::thread::sleep(POLL_INTERVAL);
@@ -203,15 +207,15 @@ impl ResyncHandle {
     }
 }
 
-/// The result of a merge, once it has finished.
-type MergeResult = Mutex<Option<Result<(), IoError>>>;
+/// Receives the result of a merge when it finishes.
+type MergeResultSlot = Mutex<Option<Result<(), IoError>>>;
 
 /// A handle to a running or finished merge. Dropping it stops the merge.
 #[derive(Debug)]
 pub(crate) struct MergeHandle {
-    number: u64,
+    worker_id: u64,
     reactor: ReactorThread,
-    result: Arc<MergeResult>,
+    result: Arc<MergeResultSlot>,
 }
 
 impl MergeHandle {
@@ -222,15 +226,16 @@ impl MergeHandle {
 
 impl Drop for MergeHandle {
     fn drop(&mut self) {
-        let number = self.number;
-        self.reactor.run_cleanup(move |_| drop(MERGERS.with_borrow_mut(|mergers| mergers.remove(&number))));
+        let worker_id = self.worker_id;
+        self.reactor
+            .run_cleanup(move |_| drop(MERGERS.with_borrow_mut(|mergers| mergers.remove(&worker_id))));
     }
 }
 
 impl Drop for ResyncHandle {
     fn drop(&mut self) {
-        let number = self.number;
+        let worker_id = self.worker_id;
         self.reactor
-            .run_cleanup(move |_| drop(RESYNC_WORKERS.with_borrow_mut(|workers| workers.remove(&number))));
+            .run_cleanup(move |_| drop(RESYNC_WORKERS.with_borrow_mut(|workers| workers.remove(&worker_id))));
     }
 }

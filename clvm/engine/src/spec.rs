@@ -1,4 +1,4 @@
-//! Specifies how LVs are composed. It refers to them by UUID, because an active LV can be renamed.
+//! Specifications of how LVs are composed. They refer to LVs by UUID, because an active LV can be renamed.
 
 use clvm_metadata::vg::{Flags, Raid, Snapshot};
 use clvm_metadata::{LogicalVolume, SECTOR_BYTES, Uuid, VolumeGroup};
@@ -21,8 +21,9 @@ pub(crate) enum AreaLocation {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum SegmentSpec {
     Linear(AreaLocation),
+    /// The stripe size in bytes, and the start of each stripe.
     Striped(u64, Vec<AreaLocation>),
-    /// Extents that are moving from the first location to the second.
+    /// Extents that pvmove is copying: the region size in bytes, and the source and destination.
     Moving(u64, [AreaLocation; 2]),
     Raid(RaidSpec),
     /// A thin pool. It cannot be read itself, but thin volumes are stacked on it.
@@ -63,7 +64,7 @@ pub(crate) enum SnapshotRole {
     None,
     /// An origin, with the stores of its snapshots and the store of a merging snapshot.
     Origin(Vec<CowStoreSpec>, Option<CowStoreSpec>),
-    /// A snapshot of that LV. The segments hold its store.
+    /// A snapshot, with the UUID of its origin. The LV's own segments hold the store.
     Snapshot(Uuid, CowStoreSpec),
 }
 
@@ -74,7 +75,7 @@ pub(crate) struct LvSpec {
     pub name: String,
     /// The segments, each with its length in bytes.
     pub segments: Vec<(u64, SegmentSpec)>,
-    pub view: SnapshotRole,
+    pub snapshot_role: SnapshotRole,
     pub read_only: bool,
 }
 
@@ -90,14 +91,14 @@ pub(crate) fn bytes_of(sectors: u64) -> u64 {
     sectors.saturating_mul(SECTOR_BYTES)
 }
 
-/// Tells whether a PV is present.
+/// Returns whether a PV is present.
 pub(crate) type IsPvPresentFn<'a> = dyn Fn(Uuid) -> bool + 'a;
 
 /// Returns the specifications of the `wanted` LVs and all their dependencies, in dependency order, lowest first.
 ///
 /// # Errors
 /// One of the LVs cannot be activated here.
-pub(crate) fn specs(
+pub(crate) fn build_specs(
     group: &VolumeGroup,
     wanted: &[Uuid],
     is_present: &IsPvPresentFn<'_>,
@@ -106,12 +107,12 @@ pub(crate) fn specs(
     for uuid in wanted {
         let lv = group.lvs.iter().find(|lv| lv.uuid == *uuid);
         let lv = lv.ok_or_else(|| VgChangeError::NoLv(uuid.to_string(), group.name.clone()))?;
-        add(group, lv, is_present, &mut all)?;
+        add_spec(group, lv, is_present, &mut all)?;
     }
     Ok(all)
 }
 
-fn add(
+fn add_spec(
     group: &VolumeGroup,
     lv: &LogicalVolume,
     is_present: &IsPvPresentFn<'_>,
@@ -121,27 +122,27 @@ fn add(
         return Ok(());
     }
     let volume = mapping::volume(group, &lv.name)?;
-    let named = |name: &str| {
+    let find_lv = |name: &str| {
         group
             .lv(name)
             .ok_or_else(|| VolumeError::from(VgChangeError::NoLv(name.to_owned(), group.name.clone())))
     };
-    let mut parts = Vec::with_capacity(volume.table.len());
-    let mut below: Vec<&LogicalVolume> = Vec::new();
+    let mut segments = Vec::with_capacity(volume.table.len());
+    let mut underlying: Vec<&LogicalVolume> = Vec::new();
     for part in &volume.table {
-        let mut area = |on: &AreaStart| match on {
+        let mut area = |start: &AreaStart| match start {
             AreaStart::Pv { uuid, sector } if is_present(*uuid) => {
                 Ok(AreaLocation::Pv(*uuid, bytes_of(*sector)))
             }
             AreaStart::Pv { .. } => Ok(AreaLocation::Missing),
             AreaStart::Lv { name, sector } => {
-                let lv = named(name)?;
-                below.push(lv);
+                let lv = find_lv(name)?;
+                underlying.push(lv);
                 Ok::<AreaLocation, VolumeError>(AreaLocation::Lv(lv.uuid, bytes_of(*sector)))
             }
         };
         let segment = match &part.target {
-            MappingTarget::Linear(on) => SegmentSpec::Linear(area(on)?),
+            MappingTarget::Linear(start) => SegmentSpec::Linear(area(start)?),
             MappingTarget::Striped(sectors, stripes) => {
                 let stripes = stripes.iter().map(&mut area).collect::<Result<_, _>>()?;
                 SegmentSpec::Striped(bytes_of(u64::from(*sectors)), stripes)
@@ -149,58 +150,58 @@ fn add(
             MappingTarget::Mirror { region_size, log: None, images } if images.len() == 2 => {
                 SegmentSpec::Moving(bytes_of(u64::from(*region_size)), [area(&images[0])?, area(&images[1])?])
             }
-            MappingTarget::Mirror { .. } => return Err(VolumeError::kind(group, lv, "mirror")),
+            MappingTarget::Mirror { .. } => return Err(VolumeError::unsupported_type(group, lv, "mirror")),
             MappingTarget::Raid(raid) => {
                 let raid = build_raid_spec(group, lv, raid, is_present)?;
                 let legs = raid.legs.iter().flatten().flat_map(|leg| [leg.data, leg.metadata]);
-                below.extend(legs.filter_map(|uuid| group.lvs.iter().find(|lv| lv.uuid == uuid)));
+                underlying.extend(legs.filter_map(|uuid| group.lvs.iter().find(|lv| lv.uuid == uuid)));
                 SegmentSpec::Raid(raid)
             }
             MappingTarget::ThinPool(pool) => {
-                let (metadata, data) = (named(&pool.metadata)?, named(&pool.data)?);
-                below.extend([metadata, data]);
-                let refuses = lv.flags.has(&Flags::ERROR_WHEN_FULL);
-                SegmentSpec::Pool(PoolSpec::new(pool, [metadata.uuid, data.uuid], refuses))
+                let (metadata, data) = (find_lv(&pool.metadata)?, find_lv(&pool.data)?);
+                underlying.extend([metadata, data]);
+                let errors_when_full = lv.flags.has(&Flags::ERROR_WHEN_FULL);
+                SegmentSpec::Pool(PoolSpec::new(pool, [metadata.uuid, data.uuid], errors_when_full))
             }
             MappingTarget::Thin(thin) if thin.external_origin.is_some() => {
-                return Err(VolumeError::kind(group, lv, "thin with an external origin"));
+                return Err(VolumeError::unsupported_type(group, lv, "thin with an external origin"));
             }
             MappingTarget::Thin(thin) => {
-                let pool = named(&thin.pool)?;
-                below.push(pool);
+                let pool = find_lv(&thin.pool)?;
+                underlying.push(pool);
                 SegmentSpec::Thin(pool.uuid, thin.device_id)
             }
             MappingTarget::Error => SegmentSpec::Error,
             MappingTarget::Zero => SegmentSpec::Zero,
         };
-        parts.push((bytes_of(part.sectors), segment));
+        segments.push((bytes_of(part.sectors), segment));
     }
-    below.iter().try_for_each(|lv| add(group, lv, is_present, all))?;
+    underlying.iter().try_for_each(|lv| add_spec(group, lv, is_present, all))?;
     let read_only = !lv.flags.has(&Flags::WRITE) || !group.flags.has(&Flags::WRITE);
-    let (view, related) = view(group, &volume.role)?;
-    all.push(LvSpec { uuid: lv.uuid, name: lv.name.clone(), segments: parts, view, read_only });
+    let (snapshot_role, related) = snapshot_role_of(group, &volume.role)?;
+    all.push(LvSpec { uuid: lv.uuid, name: lv.name.clone(), segments, snapshot_role, read_only });
     // An origin and its snapshots need each other.
-    related.iter().try_for_each(|lv| add(group, lv, is_present, all))
+    related.iter().try_for_each(|lv| add_spec(group, lv, is_present, all))
 }
 
 /// Returns how an LV is presented to users, and the other LVs that this requires.
-fn view<'g>(
+fn snapshot_role_of<'g>(
     group: &'g VolumeGroup,
     role: &mapping::LvSnapshotRole,
 ) -> Result<(SnapshotRole, Vec<&'g LogicalVolume>), VolumeError> {
-    let named = |name: &str| {
+    let find_lv = |name: &str| {
         group
             .lv(name)
             .ok_or_else(|| VolumeError::from(VgChangeError::NoLv(name.to_owned(), group.name.clone())))
     };
     let store = |snapshot: &Snapshot| {
-        let lv = named(&snapshot.store)?;
+        let lv = find_lv(&snapshot.store)?;
         Ok::<_, VolumeError>((CowStoreSpec { lv: lv.uuid, chunk_sectors: snapshot.chunk_size }, lv))
     };
     Ok(match role {
         mapping::LvSnapshotRole::None => (SnapshotRole::None, Vec::new()),
         mapping::LvSnapshotRole::Store(snapshot) => {
-            let origin = named(&snapshot.origin)?;
+            let origin = find_lv(&snapshot.origin)?;
             (SnapshotRole::Snapshot(origin.uuid, store(snapshot)?.0), vec![origin])
         }
         mapping::LvSnapshotRole::Origin(snapshots) => {
@@ -226,15 +227,16 @@ fn build_raid_spec(
     is_present: &IsPvPresentFn<'_>,
 ) -> Result<RaidSpec, VolumeError> {
     if raid.level != "raid1" {
-        return Err(VolumeError::kind(group, lv, &raid.level));
+        return Err(VolumeError::unsupported_type(group, lv, &raid.level));
     }
     let leg = |leg: &clvm_metadata::vg::RaidLeg| {
         let metadata = leg.metadata.as_ref().and_then(|name| group.lv(name));
-        let metadata =
-            metadata.ok_or_else(|| VolumeError::kind(group, lv, "raid1 without metadata volumes"))?;
+        let metadata = metadata
+            .ok_or_else(|| VolumeError::unsupported_type(group, lv, "raid1 without metadata volumes"))?;
         let data = group.lv(&leg.image);
         let data = data.ok_or_else(|| VgChangeError::NoLv(leg.image.clone(), group.name.clone()))?;
-        let is_available = [data, metadata].iter().all(|lv| missing(group, &lv.name, is_present).is_none());
+        let is_available =
+            [data, metadata].iter().all(|lv| find_missing_pv(group, &lv.name, is_present).is_none());
         let is_new = data.flags.has(&Flags::REBUILD);
         Ok(is_available.then_some(LegSpec { data: data.uuid, metadata: metadata.uuid, is_new }))
     };
@@ -247,33 +249,36 @@ fn build_raid_spec(
 }
 
 /// Returns a missing PV that an LV needs, if there is one.
-fn missing(group: &VolumeGroup, name: &str, is_present: &IsPvPresentFn<'_>) -> Option<Uuid> {
+fn find_missing_pv(group: &VolumeGroup, name: &str, is_present: &IsPvPresentFn<'_>) -> Option<Uuid> {
     mapping::pvs(group, name).into_iter().find(|uuid| !is_present(*uuid))
 }
 
-/// Checks that an LV may be activated with the PVs that are present. With `partial`, reads of missing parts fail instead. With
-/// `degraded`, a raid may lack images.
+/// Checks that an LV may be activated with the PVs that are present. With `partial`, the check always passes, and reads of
+/// missing parts fail later. With `degraded`, a raid may lack images.
 ///
 /// # Errors
 /// Too many PVs are missing.
-pub(crate) fn check(
+pub(crate) fn check_pvs_present(
     group: &VolumeGroup,
     name: &str,
     is_present: &IsPvPresentFn<'_>,
     (partial, degraded): (bool, bool),
 ) -> Result<(), VolumeError> {
-    if partial || missing(group, name, is_present).is_none() {
+    if partial || find_missing_pv(group, name, is_present).is_none() {
         return Ok(());
     }
     let refused = || VolumeError::partial(group, name);
     let snapshots = clvm_volume::snapshot::all(group).filter(|snapshot| snapshot.origin == name);
     for store in snapshots.map(|snapshot| &snapshot.store) {
-        check(group, store, is_present, (false, degraded))?;
+        check_pvs_present(group, store, is_present, (false, degraded))?;
     }
     for segment in group.lv(name).iter().flat_map(|lv| &lv.segments) {
         if let clvm_metadata::vg::SegmentKind::Raid(raid) = &segment.kind {
             let has_leg = |leg: &clvm_metadata::vg::RaidLeg| {
-                leg.metadata.iter().chain([&leg.image]).all(|name| missing(group, name, is_present).is_none())
+                leg.metadata
+                    .iter()
+                    .chain([&leg.image])
+                    .all(|name| find_missing_pv(group, name, is_present).is_none())
             };
             let legs = raid.legs.iter().filter(|leg| has_leg(leg)).count();
             if legs == 0 || (legs < raid.legs.len() && !degraded) {
@@ -287,9 +292,11 @@ pub(crate) fn check(
         if is_missing {
             return Err(refused());
         }
-        let mut below = Vec::new();
-        segment.for_each_underlying_lv(|name| below.push(name));
-        below.iter().try_for_each(|name| check(group, name, is_present, (false, degraded)))?;
+        let mut underlying = Vec::new();
+        segment.for_each_underlying_lv(|name| underlying.push(name));
+        underlying
+            .iter()
+            .try_for_each(|name| check_pvs_present(group, name, is_present, (false, degraded)))?;
     }
     Ok(())
 }

@@ -13,7 +13,7 @@ use clvm_thin::ThinVolume;
 use crate::devices::OpenPv;
 use crate::error::VolumeError;
 use crate::group::{ActiveLv, GroupObjects, ThinDevice};
-use crate::runtime_objects::{ActiveMerge, ImageSet, SnapshotLayer, open_store, read_log};
+use crate::mirrors_and_snapshots::{ActiveMerge, ImageSet, SnapshotLayer, open_store, read_log};
 use crate::spec::{AreaLocation, CowStoreSpec, LegSpec, LvSpec, RaidSpec, SegmentSpec, SnapshotRole};
 use crate::thin_pools::{ActivePool, PoolSpec};
 
@@ -57,39 +57,40 @@ impl<'a> GroupBuilder<'a> {
         old: &'a GroupObjects,
         pvs: &'a BTreeMap<Uuid, OpenPv>,
     ) -> Result<GroupBuilder<'a>, VolumeError> {
-        let (parts, pending, tables) = (GroupObjects::default(), Vec::new(), HashMap::new());
-        let mut next = GroupBuilder { old, pvs, objects: parts, pending, tables };
+        let (objects, pending, tables) = (GroupObjects::default(), Vec::new(), HashMap::new());
+        let mut next = GroupBuilder { old, pvs, objects, pending, tables };
         for spec in specs {
-            let named =
+            let with_lv_name =
                 |e: VolumeError| VolumeError { message: format!("{}: {}", spec.name, e.message), ..e };
-            next.base(&spec).map_err(named)?;
+            next.build_base(&spec).map_err(with_lv_name)?;
         }
-        for at in 0..next.objects.nodes.len() {
-            if !next.objects.nodes[at].has_no_snapshot_role() {
-                next.view(at)?;
+        for index in 0..next.objects.lvs.len() {
+            if !next.objects.lvs[index].has_no_snapshot_role() {
+                next.build_snapshot_layer(index)?;
             }
         }
         Ok(next)
     }
 
-    fn table(&self, parts: &[TableSegment], read_only: bool) -> Result<MappingTable, VolumeError> {
+    fn table(&self, segments: &[TableSegment], read_only: bool) -> Result<MappingTable, VolumeError> {
         let sizes = |device: &Arc<dyn BlockDevice>| {
-            let is_it = |(volume, _): &&(Arc<MappedVolume>, MappingTable)| {
+            let is_match = |(volume, _): &&(Arc<MappedVolume>, MappingTable)| {
                 std::ptr::addr_eq(Arc::as_ptr(volume), Arc::as_ptr(device))
             };
-            let pending = self.pending.iter().find(is_it).map(|(_, table)| table.size_bytes());
+            let pending = self.pending.iter().find(is_match).map(|(_, table)| table.size_bytes());
             pending.unwrap_or_else(|| device.geometry().size_bytes)
         };
-        MappingTable::with_sizes(parts, read_only, &sizes).map_err(|e| VolumeError::new(e.to_string()))
+        MappingTable::with_sizes(segments, read_only, &sizes).map_err(|e| VolumeError::new(e.to_string()))
     }
 
-    /// Returns a volume with this table: `known` with a pending table change if it exists, or else a new volume.
-    fn volume(
+    /// Returns a volume with this table. If there is an `existing` volume, its table change is queued in `pending`. Otherwise a
+    /// new volume is created.
+    fn prepare_volume(
         &mut self,
-        known: Option<&Arc<MappedVolume>>,
+        existing: Option<&Arc<MappedVolume>>,
         table: MappingTable,
     ) -> Result<Arc<MappedVolume>, VolumeError> {
-        let Some(volume) = known else { return Ok(MappedVolume::new(table)) };
+        let Some(volume) = existing else { return Ok(MappedVolume::new(table)) };
         if !volume.table().is_same(&table) {
             volume.check(&table).map_err(|e| VolumeError::new(e.to_string()))?;
             self.pending.push((Arc::clone(volume), table));
@@ -98,34 +99,37 @@ impl<'a> GroupBuilder<'a> {
     }
 
     /// Builds the base volume, which maps an LV's segments.
-    fn base(&mut self, spec: &LvSpec) -> Result<(), VolumeError> {
-        let mut parts = Vec::with_capacity(spec.segments.len());
+    fn build_base(&mut self, spec: &LvSpec) -> Result<(), VolumeError> {
+        let mut segments = Vec::with_capacity(spec.segments.len());
         let mut start = 0;
         for (bytes, segment) in &spec.segments {
-            parts.push(TableSegment { bytes: *bytes, kind: self.kind(spec.uuid, (start, *bytes), segment)? });
+            segments.push(TableSegment {
+                bytes: *bytes,
+                kind: self.build_target(spec.uuid, (start, *bytes), segment)?,
+            });
             start = bytes.saturating_add(start);
         }
-        let old = self.old.node(spec.uuid);
-        let is_plain = spec.view == SnapshotRole::None;
-        let table = self.table(&parts, spec.read_only && is_plain)?;
+        let old = self.old.active_lv(spec.uuid);
+        let is_plain = spec.snapshot_role == SnapshotRole::None;
+        let table = self.table(&segments, spec.read_only && is_plain)?;
         self.tables.insert(spec.uuid, table.clone());
-        let known = match old {
-            Some(node) if is_plain => Some(&node.outer),
-            Some(node) if !node.has_no_snapshot_role() => Some(&node.base),
+        let existing = match old {
+            Some(active_lv) if is_plain => Some(&active_lv.outer),
+            Some(active_lv) if !active_lv.has_no_snapshot_role() => Some(&active_lv.base),
             _ => None,
         };
-        let base = self.volume(known, table)?;
-        // For snapshots and origins, `view` sets the outer volume later.
+        let base = self.prepare_volume(existing, table)?;
+        // For snapshots and origins, `build_snapshot_layer` sets the outer volume later.
         let outer = if is_plain {
             Arc::clone(&base)
         } else {
             old.map_or_else(|| Arc::clone(&base), |old| Arc::clone(&old.outer))
         };
-        self.objects.nodes.push(ActiveLv { spec: spec.clone(), base, outer });
+        self.objects.lvs.push(ActiveLv { spec: spec.clone(), base, outer });
         Ok(())
     }
 
-    fn at(&self, area: AreaLocation) -> Result<Option<DeviceOffset>, VolumeError> {
+    fn resolve_area(&self, area: AreaLocation) -> Result<Option<DeviceOffset>, VolumeError> {
         let unknown = |uuid: Uuid| VolumeError::new(format!("unknown PV or LV {uuid}"));
         Ok(match area {
             AreaLocation::Missing => None,
@@ -134,49 +138,54 @@ impl<'a> GroupBuilder<'a> {
                 Some(DeviceOffset { device: Arc::clone(&pv.device), offset })
             }
             AreaLocation::Lv(uuid, offset) => {
-                let node = self.objects.node(uuid).ok_or_else(|| unknown(uuid))?;
-                Some(DeviceOffset { device: device(&node.base), offset })
+                let active_lv = self.objects.active_lv(uuid).ok_or_else(|| unknown(uuid))?;
+                Some(DeviceOffset { device: device(&active_lv.base), offset })
             }
         })
     }
 
-    fn kind(
+    fn build_target(
         &mut self,
         lv: Uuid,
         range: (u64, u64),
         segment: &SegmentSpec,
     ) -> Result<SegmentTarget, VolumeError> {
-        let linear = |at: Option<DeviceOffset>| at.map_or(SegmentTarget::Error, SegmentTarget::Linear);
+        let linear =
+            |location: Option<DeviceOffset>| location.map_or(SegmentTarget::Error, SegmentTarget::Linear);
         Ok(match segment {
             SegmentSpec::Error => SegmentTarget::Error,
             SegmentSpec::Zero => SegmentTarget::Zero,
-            SegmentSpec::Linear(area) => linear(self.at(*area)?),
+            SegmentSpec::Linear(area) => linear(self.resolve_area(*area)?),
             SegmentSpec::Striped(chunk_bytes, areas) => {
                 let stripes = areas
                     .iter()
-                    .map(|area| self.at(*area))
+                    .map(|area| self.resolve_area(*area))
                     .collect::<Result<Option<Vec<DeviceOffset>>, _>>()?;
                 match stripes {
                     Some(stripes) => SegmentTarget::Striped { chunk_bytes: *chunk_bytes, stripes },
                     None => SegmentTarget::Error,
                 }
             }
-            SegmentSpec::Moving(_, [from, to]) => match (self.at(*from)?, self.at(*to)?) {
-                (Some(from), Some(to)) => self.images(lv, range, segment, Some([from, to]))?,
-                // If the destination is missing, the data is still at the source.
-                (from, _) => linear(from),
-            },
-            SegmentSpec::Raid(_) => self.images(lv, range, segment, None)?,
-            SegmentSpec::Pool(of) => {
-                self.pool(lv, of)?;
+            SegmentSpec::Moving(_, [from, to]) => {
+                match (self.resolve_area(*from)?, self.resolve_area(*to)?) {
+                    (Some(from), Some(to)) => self.build_image_set(lv, range, segment, Some([from, to]))?,
+                    // If the destination is missing, the data is still at the source.
+                    (from, _) => linear(from),
+                }
+            }
+            SegmentSpec::Raid(_) => self.build_image_set(lv, range, segment, None)?,
+            SegmentSpec::Pool(spec) => {
+                self.build_pool(lv, spec)?;
                 SegmentTarget::Error
             }
-            SegmentSpec::Thin(pool, number) => SegmentTarget::Linear(self.thin(*pool, *number, range.1)?),
+            SegmentSpec::Thin(pool, number) => {
+                SegmentTarget::Linear(self.build_thin(*pool, *number, range.1)?)
+            }
         })
     }
 
     /// Builds a mirrored image set, or reuses the existing one if it is unchanged.
-    fn images(
+    fn build_image_set(
         &mut self,
         lv: Uuid,
         range: (u64, u64),
@@ -184,20 +193,22 @@ impl<'a> GroupBuilder<'a> {
         ends: Option<[DeviceOffset; 2]>,
     ) -> Result<SegmentTarget, VolumeError> {
         let identity = mirror_identity(segment).unwrap_or_else(|| segment.clone());
-        let pvs: Vec<Arc<dyn BlockDevice>> = ends.iter().flatten().map(|at| Arc::clone(&at.device)).collect();
-        let known = self.old.images.iter().find(|images| images.is(lv, range, &identity, &pvs));
-        let images = match (known, ends, segment) {
+        let pvs: Vec<Arc<dyn BlockDevice>> =
+            ends.iter().flatten().map(|location| Arc::clone(&location.device)).collect();
+        let existing =
+            self.old.images.iter().find(|images| images.matches_config(lv, range, &identity, &pvs));
+        let images = match (existing, ends, segment) {
             (Some(images), ..) => Arc::clone(images),
             (None, Some(ends), _) => ImageSet::for_move(lv, range, &identity, ends)?,
-            (None, None, SegmentSpec::Raid(raid)) => self.raid(lv, range, (&identity, raid))?,
+            (None, None, SegmentSpec::Raid(raid)) => self.build_raid(lv, range, (&identity, raid))?,
             _ => return Err(VolumeError::new("the segment is not mirrored")),
         };
-        let at = DeviceOffset { device: Arc::clone(&images.device), offset: 0 };
+        let location = DeviceOffset { device: Arc::clone(&images.device), offset: 0 };
         self.objects.images.push(images);
-        Ok(SegmentTarget::Linear(at))
+        Ok(SegmentTarget::Linear(location))
     }
 
-    fn raid(
+    fn build_raid(
         &self,
         lv: Uuid,
         range: (u64, u64),
@@ -205,7 +216,7 @@ impl<'a> GroupBuilder<'a> {
     ) -> Result<Arc<ImageSet>, VolumeError> {
         let image = |(number, leg): (usize, &Option<LegSpec>)| -> Option<(MirrorImage, Vec<u8>)> {
             let leg = leg.as_ref()?;
-            let (data, metadata) = (self.objects.node(leg.data)?, self.objects.node(leg.metadata)?);
+            let (data, metadata) = (self.objects.active_lv(leg.data)?, self.objects.active_lv(leg.metadata)?);
             match read_log(self.tables.get(&leg.metadata)?) {
                 Ok(log) => {
                     let (data, metadata) = (device(&data.base), device(&metadata.base));
@@ -223,32 +234,34 @@ impl<'a> GroupBuilder<'a> {
     }
 
     /// Opens the pool of an LV, or reuses the open one if it is unchanged.
-    fn pool(&mut self, lv: Uuid, of: &PoolSpec) -> Result<(), VolumeError> {
-        let known = self.old.pools.iter().find(|pool| pool.lv == lv && pool.of == *of);
-        let pool = match known {
+    fn build_pool(&mut self, lv: Uuid, spec: &PoolSpec) -> Result<(), VolumeError> {
+        let existing = self.old.pools.iter().find(|pool| pool.lv == lv && pool.spec == *spec);
+        let pool = match existing {
             Some(pool) => Arc::clone(pool),
             None => {
                 let missing = || VolumeError::new("the pool's data or metadata volume is missing");
                 let volume = |uuid: Uuid| {
-                    let base = Arc::clone(&self.objects.node(uuid).ok_or_else(missing)?.base);
-                    let now = MappedVolume::new(self.tables.get(&uuid).ok_or_else(missing)?.clone());
-                    Ok::<_, VolumeError>((base, now))
+                    let base = Arc::clone(&self.objects.active_lv(uuid).ok_or_else(missing)?.base);
+                    let pending_volume =
+                        MappedVolume::new(self.tables.get(&uuid).ok_or_else(missing)?.clone());
+                    Ok::<_, VolumeError>((base, pending_volume))
                 };
-                let ((metadata, now), (data, data_now)) = (volume(of.metadata)?, volume(of.data)?);
-                ActivePool::open(lv, of.clone(), [metadata, data], [now, data_now])?
+                let ((metadata, pending_volume), (data, pending_data)) =
+                    (volume(spec.metadata)?, volume(spec.data)?);
+                ActivePool::open(lv, spec.clone(), [metadata, data], [pending_volume, pending_data])?
             }
         };
         self.objects.pools.push(pool);
         Ok(())
     }
 
-    fn thin(&mut self, of: Uuid, number: u32, bytes: u64) -> Result<DeviceOffset, VolumeError> {
-        let pool = self.objects.pools.iter().find(|pool| pool.lv == of);
+    fn build_thin(&mut self, pool_uuid: Uuid, number: u32, bytes: u64) -> Result<DeviceOffset, VolumeError> {
+        let pool = self.objects.pools.iter().find(|pool| pool.lv == pool_uuid);
         let pool = pool.ok_or_else(|| VolumeError::new("its pool is missing"))?;
-        let is_it = |thin: &&ThinDevice| {
+        let is_match = |thin: &&ThinDevice| {
             Arc::ptr_eq(&thin.pool, pool) && (thin.number, thin.bytes) == (number, bytes)
         };
-        let thin = self.old.thins.iter().find(is_it).cloned().unwrap_or_else(|| ThinDevice {
+        let thin = self.old.thins.iter().find(is_match).cloned().unwrap_or_else(|| ThinDevice {
             pool: Arc::clone(pool),
             number,
             bytes,
@@ -264,77 +277,84 @@ impl<'a> GroupBuilder<'a> {
     }
 
     /// Opens or reuses the snapshot store for an origin of `origin_bytes` bytes.
-    fn store(&mut self, of: CowStoreSpec, origin_bytes: u64) -> Result<Arc<CowStore>, VolumeError> {
-        if let Some((_, store)) = self.objects.stores.iter().find(|(lv, _)| *lv == of.lv) {
+    fn build_store(&mut self, spec: CowStoreSpec, origin_bytes: u64) -> Result<Arc<CowStore>, VolumeError> {
+        if let Some((_, store)) = self.objects.stores.iter().find(|(lv, _)| *lv == spec.lv) {
             return Ok(Arc::clone(store));
         }
         let missing = || VolumeError::new("the snapshot store is missing");
-        let node = self.objects.node(of.lv).ok_or_else(missing)?;
-        let table = self.tables.get(&of.lv).ok_or_else(missing)?;
-        let store = match self.old.stores.iter().find(|(lv, _)| *lv == of.lv) {
+        let active_lv = self.objects.active_lv(spec.lv).ok_or_else(missing)?;
+        let table = self.tables.get(&spec.lv).ok_or_else(missing)?;
+        let store = match self.old.stores.iter().find(|(lv, _)| *lv == spec.lv) {
             Some((_, store)) => {
                 // The store may have filled further since the command checked it.
-                let held = store.usage().used_bytes;
-                if held > table.size_bytes() && table.size_bytes() < node.base.table().size_bytes() {
+                let used_bytes = store.usage().used_bytes;
+                if used_bytes > table.size_bytes() && table.size_bytes() < active_lv.base.table().size_bytes()
+                {
                     let message = format!(
-                        "cannot reduce snapshot {}: it holds {held} bytes, but the new size is {} bytes",
-                        node.spec.name,
+                        "cannot reduce snapshot {}: it holds {used_bytes} bytes, but the new size is {} bytes",
+                        active_lv.spec.name,
                         table.size_bytes()
                     );
                     return Err(VolumeError::new(message));
                 }
                 Arc::clone(store)
             }
-            None => open_store(device(&node.base), table, (origin_bytes, of))?,
+            None => open_store(device(&active_lv.base), table, (origin_bytes, spec))?,
         };
-        self.objects.stores.push((of.lv, Arc::clone(&store)));
+        self.objects.stores.push((spec.lv, Arc::clone(&store)));
         Ok(store)
     }
 
     /// Builds the user-visible device of an origin or a snapshot.
-    fn view(&mut self, at: usize) -> Result<(), VolumeError> {
-        let node = self.objects.nodes[at].clone();
-        let (lv, view) = (node.spec.uuid, node.spec.view.clone());
-        let named =
-            |e: VolumeError| VolumeError { message: format!("{}: {}", node.spec.name, e.message), ..e };
-        let (on, stores) = match &view {
+    fn build_snapshot_layer(&mut self, index: usize) -> Result<(), VolumeError> {
+        let active_lv = self.objects.lvs[index].clone();
+        let (lv, snapshot_role) = (active_lv.spec.uuid, active_lv.spec.snapshot_role.clone());
+        let with_lv_name =
+            |e: VolumeError| VolumeError { message: format!("{}: {}", active_lv.spec.name, e.message), ..e };
+        let (origin_device, stores) = match &snapshot_role {
             SnapshotRole::None => return Ok(()),
             SnapshotRole::Origin(remaining, merging_store) => {
-                let bytes = node.spec.bytes();
-                let stores = remaining.iter().chain(merging_store).map(|of| self.store(*of, bytes));
-                (device(&node.base), stores.collect::<Result<Vec<_>, _>>().map_err(named)?)
+                let bytes = active_lv.spec.bytes();
+                let stores = remaining.iter().chain(merging_store).map(|spec| self.build_store(*spec, bytes));
+                (device(&active_lv.base), stores.collect::<Result<Vec<_>, _>>().map_err(with_lv_name)?)
             }
-            SnapshotRole::Snapshot(origin, of) => {
+            SnapshotRole::Snapshot(origin, spec) => {
                 let origin = self
                     .objects
-                    .node(*origin)
-                    .ok_or_else(|| named(VolumeError::new("its origin is missing")))?;
-                let (bytes, on) = (origin.spec.bytes(), device(&origin.base));
-                (on, vec![self.store(*of, bytes).map_err(named)?])
+                    .active_lv(*origin)
+                    .ok_or_else(|| with_lv_name(VolumeError::new("its origin is missing")))?;
+                let (bytes, origin_device) = (origin.spec.bytes(), device(&origin.base));
+                (origin_device, vec![self.build_store(*spec, bytes).map_err(with_lv_name)?])
             }
         };
-        let known = self.old.snapshot_layers.iter().find(|seen| seen.is(lv, &view, &on, &stores)).cloned();
-        let seen = match known {
-            Some(seen) => seen,
+        let existing = self
+            .old
+            .snapshot_layers
+            .iter()
+            .find(|layer| layer.matches_config(lv, &snapshot_role, &origin_device, &stores))
+            .cloned();
+        let layer = match existing {
+            Some(layer) => layer,
             None => {
-                let (device, merge) = build_visible_device(&view, &on, &stores).map_err(named)?;
-                SnapshotLayer { lv, view, on, stores, device, merge }
+                let (device, merge) =
+                    build_visible_device(&snapshot_role, &origin_device, &stores).map_err(with_lv_name)?;
+                SnapshotLayer { lv, snapshot_role, origin: origin_device, stores, device, merge }
             }
         };
-        let bytes = match seen.view {
+        let bytes = match layer.snapshot_role {
             // An origin grows with its segments, whose table may still be pending.
-            SnapshotRole::Origin(..) => node.spec.bytes(),
-            _ => seen.device.geometry().size_bytes,
+            SnapshotRole::Origin(..) => active_lv.spec.bytes(),
+            _ => layer.device.geometry().size_bytes,
         };
-        let part = TableSegment {
+        let segment = TableSegment {
             bytes,
-            kind: SegmentTarget::Linear(DeviceOffset { device: Arc::clone(&seen.device), offset: 0 }),
+            kind: SegmentTarget::Linear(DeviceOffset { device: Arc::clone(&layer.device), offset: 0 }),
         };
-        let table = MappingTable::with_sizes(&[part], node.spec.read_only, &|_| bytes);
-        let table = table.map_err(|e| named(VolumeError::new(e.to_string())))?;
-        let old = self.old.node(lv).map(|node| &node.outer);
-        self.objects.nodes[at].outer = self.volume(old, table)?;
-        self.objects.snapshot_layers.push(seen);
+        let table = MappingTable::with_sizes(&[segment], active_lv.spec.read_only, &|_| bytes);
+        let table = table.map_err(|e| with_lv_name(VolumeError::new(e.to_string())))?;
+        let old = self.old.active_lv(lv).map(|active_lv| &active_lv.outer);
+        self.objects.lvs[index].outer = self.prepare_volume(old, table)?;
+        self.objects.snapshot_layers.push(layer);
         Ok(())
     }
 }
@@ -343,21 +363,21 @@ impl<'a> GroupBuilder<'a> {
 type VisibleDevice = (Arc<dyn BlockDevice>, Option<Arc<ActiveMerge>>);
 
 fn build_visible_device(
-    view: &SnapshotRole,
-    on: &Arc<dyn BlockDevice>,
+    snapshot_role: &SnapshotRole,
+    origin_device: &Arc<dyn BlockDevice>,
     stores: &[Arc<CowStore>],
 ) -> Result<VisibleDevice, VolumeError> {
-    Ok(match (view, stores) {
+    Ok(match (snapshot_role, stores) {
         (SnapshotRole::Snapshot(..), [store]) => {
-            (Arc::new(SnapshotDevice::new(Arc::clone(on), Arc::clone(store))), None)
+            (Arc::new(SnapshotDevice::new(Arc::clone(origin_device), Arc::clone(store))), None)
         }
-        (SnapshotRole::Origin(_, Some(of)), [remaining @ .., merging_store]) => {
-            let origin = Arc::new(OriginDevice::new(Arc::clone(on), remaining.to_vec()));
+        (SnapshotRole::Origin(_, Some(spec)), [remaining @ .., merging_store]) => {
+            let origin = Arc::new(OriginDevice::new(Arc::clone(origin_device), remaining.to_vec()));
             let merging = MergingOrigin::new(origin, Arc::clone(merging_store));
             let merging = merging.map_err(|e| VolumeError::new(format!("cannot merge the snapshot: {e}")))?;
-            let merge = ActiveMerge::new(of.lv, Arc::new(merging));
+            let merge = ActiveMerge::new(spec.lv, Arc::new(merging));
             (Arc::clone(&merge.merging) as Arc<dyn BlockDevice>, Some(merge))
         }
-        _ => (Arc::new(OriginDevice::new(Arc::clone(on), stores.to_vec())), None),
+        _ => (Arc::new(OriginDevice::new(Arc::clone(origin_device), stores.to_vec())), None),
     })
 }

@@ -14,11 +14,11 @@ use reactor::BlockingDevice;
 use crate::devices::OpenPv;
 use crate::error::VolumeError;
 use crate::group::{ActivationMode, ActiveGroup, GroupObjects};
+use crate::mirrors_and_snapshots::ImageSet;
 use crate::resync_thread::{ResyncHandle, ResyncThread};
-use crate::runtime_objects::ImageSet;
-use crate::spec::{AreaLocation, LvSpec, SegmentSpec, specs};
+use crate::spec::{AreaLocation, LvSpec, SegmentSpec, build_specs};
 use crate::table_builder::{GroupBuilder, mirror_identity};
-use crate::thin_pools::{ActivePool, origins};
+use crate::thin_pools::{ActivePool, pending_snapshot_origins};
 
 /// How long to wait for in-flight requests to drain.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
@@ -26,7 +26,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
 /// The desired state of a VG.
 #[derive(Clone, Debug)]
 pub(crate) struct DesiredGroup {
-    pub text: VolumeGroup,
+    pub vg: VolumeGroup,
     /// The PVs that are present.
     pub pvs: BTreeMap<Uuid, OpenPv>,
     pub requested_lvs: BTreeMap<Uuid, ActivationMode>,
@@ -38,7 +38,7 @@ pub(crate) struct SuspendedVolumes(Vec<Arc<MappedVolume>>);
 
 impl SuspendedVolumes {
     pub fn add(&mut self, volume: &Arc<MappedVolume>) -> Result<(), VolumeError> {
-        if self.0.iter().any(|known| Arc::ptr_eq(known, volume)) {
+        if self.0.iter().any(|other| Arc::ptr_eq(other, volume)) {
             return Ok(());
         }
         let (sender, receiver) = sync_channel(1);
@@ -49,10 +49,13 @@ impl SuspendedVolumes {
         flush(volume)
     }
 
-    /// Resumes every volume except the thin volumes of `parts`.
-    fn resume_all_but_thin(&mut self, parts: &GroupObjects) {
+    /// Resumes every volume except the thin volumes of `objects`.
+    fn resume_all_but_thin(&mut self, objects: &GroupObjects) {
         let is_thin = |volume: &Arc<MappedVolume>| {
-            parts.nodes.iter().any(|node| Arc::ptr_eq(&node.base, volume) && pool_of(&node.spec).is_some())
+            objects
+                .lvs
+                .iter()
+                .any(|active_lv| Arc::ptr_eq(&active_lv.base, volume) && pool_of(&active_lv.spec).is_some())
         };
         let (thin, non_thin) = std::mem::take(&mut self.0).into_iter().partition(is_thin);
         self.0 = thin;
@@ -72,14 +75,14 @@ fn drain_timeout_error() -> VolumeError {
     VolumeError::busy("timed out draining I/O to a volume: an underlying disk is not responding")
 }
 
-/// Flushes a volume while its underlying devices still accept I/O, because the change may move it off them. A device whose flush
-/// fails stays marked as unflushed.
+/// Flushes a volume while its underlying devices still accept I/O, because the change may move the volume to other devices. A
+/// device whose flush fails stays marked as unflushed.
 fn flush(volume: &MappedVolume) -> Result<(), VolumeError> {
     // Bypass the volume's I/O gate.
-    let below = MappedVolume::new((*volume.table()).clone());
+    let ungated = MappedVolume::new((*volume.table()).clone());
     let (sender, receiver) = sync_channel(1);
     let body = move || {
-        let flushed = BlockingDevice::open(below).map(|below| below.flush());
+        let flushed = BlockingDevice::open(ungated).map(|ungated| ungated.flush());
         // The receiver may have timed out.
         let _ = sender.send(flushed);
     };
@@ -115,8 +118,8 @@ impl Drop for PausedResyncs {
     }
 }
 
-fn is_on(segment: &SegmentSpec, changed: &[Uuid]) -> bool {
-    let has = |area: &AreaLocation| matches!(area, AreaLocation::Pv(uuid, _) if changed.contains(uuid));
+fn uses_any_pv(segment: &SegmentSpec, changed_pvs: &[Uuid]) -> bool {
+    let has = |area: &AreaLocation| matches!(area, AreaLocation::Pv(uuid, _) if changed_pvs.contains(uuid));
     match segment {
         SegmentSpec::Linear(area) => has(area),
         SegmentSpec::Striped(_, areas) => areas.iter().any(has),
@@ -142,41 +145,50 @@ fn is_retained(images: &ImageSet, specs: &[LvSpec]) -> bool {
 
 /// Suspends the affected volumes from the top down, and pauses the resyncs below them.
 fn suspend(
-    parts: &GroupObjects,
+    objects: &GroupObjects,
     specs: &[LvSpec],
-    (changed, frozen): (&[Uuid], &[Uuid]),
+    (changed_pvs, snapshot_origins): (&[Uuid], &[Uuid]),
 ) -> Result<(SuspendedVolumes, PausedResyncs), VolumeError> {
     // A pool is closed if it is deactivated or its options change. A chunk that it allocated after its last commit would be lost, so
     // its volumes must stop first.
     let is_closed = |pool: &&Arc<ActivePool>| {
         let next = specs.iter().find(|spec| spec.uuid == pool.lv).and_then(|spec| spec.segments.first());
-        !matches!(next, Some((_, SegmentSpec::Pool(of))) if *of == pool.of)
+        !matches!(next, Some((_, SegmentSpec::Pool(next_spec))) if *next_spec == pool.spec)
     };
-    let closed: Vec<Uuid> = parts.pools.iter().filter(is_closed).map(|pool| pool.lv).collect();
+    let closed: Vec<Uuid> = objects.pools.iter().filter(is_closed).map(|pool| pool.lv).collect();
     let is_affected = |old: &LvSpec| {
         let next = specs.iter().find(|spec| spec.uuid == old.uuid);
         next != Some(old)
             || pool_of(old).is_some_and(|pool| closed.contains(&pool))
-            || frozen.contains(&old.uuid)
-            || old.segments.iter().any(|(_, segment)| is_on(segment, changed))
+            || snapshot_origins.contains(&old.uuid)
+            || old.segments.iter().any(|(_, segment)| uses_any_pv(segment, changed_pvs))
     };
-    let affected = || parts.nodes.iter().rev().filter(|node| is_affected(&node.spec));
+    let affected = || objects.lvs.iter().rev().filter(|active_lv| is_affected(&active_lv.spec));
     let (mut suspended, mut paused) = (SuspendedVolumes::default(), PausedResyncs::default());
-    affected().filter(|node| !node.has_no_snapshot_role()).try_for_each(|node| suspended.add(&node.outer))?;
-    for node in affected() {
-        suspended.add(&node.base)?;
+    affected()
+        .filter(|active_lv| !active_lv.has_no_snapshot_role())
+        .try_for_each(|active_lv| suspended.add(&active_lv.outer))?;
+    for active_lv in affected() {
+        suspended.add(&active_lv.base)?;
         let is_replaced = |images: &&Arc<ImageSet>| {
-            images.lv == node.spec.uuid && (!is_retained(images, specs) || is_on(&images.spec, changed))
+            images.lv == active_lv.spec.uuid
+                && (!is_retained(images, specs) || uses_any_pv(&images.spec, changed_pvs))
         };
-        // A pool that stays open needs no commit, and must not wait for one that is queued at a volume held for another node.
-        let pool = parts.pools.iter().find(|pool| pool.lv == node.spec.uuid && closed.contains(&pool.lv));
+        // Commit only a pool that is being closed. Committing another pool is unnecessary, and could wait for an earlier commit
+        // that is blocked on a volume suspended for another node.
+        let pool =
+            objects.pools.iter().find(|pool| pool.lv == active_lv.spec.uuid && closed.contains(&pool.lv));
         if let Some(Err(e)) = pool.map(|pool| pool.commit()) {
-            tracing::error!(pool = %node.spec.name, error = %e, "cannot commit the thin pool; its latest changes are not on stable storage");
+            tracing::error!(
+                pool = %active_lv.spec.name,
+                error = %e,
+                "cannot commit the thin pool; its latest changes are not on stable storage"
+            );
         }
-        for images in parts.images.iter().filter(is_replaced) {
+        for images in objects.images.iter().filter(is_replaced) {
             let Some(resync) = images.resync_handle() else { continue };
             paused.0.push(Arc::clone(&resync));
-            if images.is_moving() { resync.halt()? } else { resync.mark_clean(&images.copies) }
+            if images.is_moving() { resync.halt()? } else { resync.mark_clean(&images.mirror) }
         }
     }
     Ok((suspended, paused))
@@ -208,7 +220,7 @@ fn check_extents_in_bounds(desired: &DesiredGroup, spec: &LvSpec) -> Result<(), 
                 return Err(VolumeError::new(format!(
                     "Logical volume {}/{} ends at byte {end} of {name}, which has only {size} bytes. The device must be at least as \
                      large as its PV.",
-                    desired.text.name, spec.name
+                    desired.vg.name, spec.name
                 )));
             }
         }
@@ -218,57 +230,58 @@ fn check_extents_in_bounds(desired: &DesiredGroup, spec: &LvSpec) -> Result<(), 
 
 /// Switches a VG to the desired state. `write` writes the metadata while the volumes are suspended. If it or any earlier step
 /// fails, nothing changes.
-pub(crate) fn exchange<T>(
+pub(crate) fn swap_tables<T>(
     group: &mut ActiveGroup,
     desired: DesiredGroup,
     resync_thread: &ResyncThread,
     write: impl FnOnce() -> Result<T, VolumeError>,
 ) -> Result<T, VolumeError> {
     let wanted: Vec<Uuid> = desired.requested_lvs.keys().copied().collect();
-    let mut specs = specs(&desired.text, &wanted, &|uuid| desired.pvs.contains_key(&uuid))?;
+    let mut specs = build_specs(&desired.vg, &wanted, &|uuid| desired.pvs.contains_key(&uuid))?;
     for spec in &mut specs {
         spec.read_only |= desired.requested_lvs.get(&spec.uuid).is_some_and(|mode| mode.read_only);
     }
     specs.iter().try_for_each(|spec| check_extents_in_bounds(&desired, spec))?;
-    let is_other = |(uuid, old): (&Uuid, &OpenPv)| {
+    let uuid_if_replaced = |(uuid, old): (&Uuid, &OpenPv)| {
         let next = desired.pvs.get(uuid);
         next.is_none_or(|next| !clvm_map::is_same(&next.device, &old.device)).then_some(*uuid)
     };
-    let changed: Vec<Uuid> = group.pvs.iter().filter_map(is_other).collect();
-    let (mut suspended, mut paused) = suspend(&group.objects, &specs, (&changed, &origins(&desired.text)))?;
-    let is_left = |uuid: Uuid| !specs.iter().any(|spec| spec.uuid == uuid);
-    let gone: Vec<Arc<MappedVolume>> = (group.objects.nodes.iter())
-        .filter(|node| is_left(node.spec.uuid))
-        .flat_map(|node| [Arc::clone(&node.outer), Arc::clone(&node.base)])
+    let changed_pvs: Vec<Uuid> = group.pvs.iter().filter_map(uuid_if_replaced).collect();
+    let (mut suspended, mut paused) =
+        suspend(&group.objects, &specs, (&changed_pvs, &pending_snapshot_origins(&desired.vg)))?;
+    let is_removed = |uuid: Uuid| !specs.iter().any(|spec| spec.uuid == uuid);
+    let removed_volumes: Vec<Arc<MappedVolume>> = (group.objects.lvs.iter())
+        .filter(|active_lv| is_removed(active_lv.spec.uuid))
+        .flat_map(|active_lv| [Arc::clone(&active_lv.outer), Arc::clone(&active_lv.base)])
         .collect();
-    let GroupBuilder { objects: parts, pending, .. } =
+    let GroupBuilder { objects, pending, .. } =
         GroupBuilder::create_objects(specs, &group.objects, &desired.pvs)?;
     pending.iter().rev().try_for_each(|(volume, _)| suspended.add(volume))?;
-    if pending.iter().any(|(volume, table)| !volume.leaving(table).is_empty()) {
+    if pending.iter().any(|(volume, table)| !volume.unflushed_removed_devices(table).is_empty()) {
         let message =
             "cannot flush a device that the change removes from a volume; see the node daemon's log";
         return Err(VolumeError::new(message));
     }
-    let nothing = MappingTable::new(&[], false).map_err(|e| VolumeError::new(e.to_string()))?;
-    if gone.iter().any(|volume| !volume.leaving(&nothing).is_empty()) {
+    let empty_table = MappingTable::new(&[], false).map_err(|e| VolumeError::new(e.to_string()))?;
+    if removed_volumes.iter().any(|volume| !volume.unflushed_removed_devices(&empty_table).is_empty()) {
         // Do not wait for a failed disk. Writers that needed durability had to request flushes themselves.
-        tracing::error!(vg = %group.text.name, "deactivating a volume with unflushed data, which may be lost");
+        tracing::error!(vg = %group.vg.name, "deactivating a volume with unflushed data, which may be lost");
     }
     let result = write()?;
     pending.into_iter().for_each(|(volume, table)| volume.exchange(table));
     // Anything that still has a removed volume open now sees an empty device.
-    gone.iter().for_each(|volume| volume.exchange(nothing.clone()));
+    removed_volumes.iter().for_each(|volume| volume.exchange(empty_table.clone()));
     paused.0.clear();
-    (group.text, group.pvs, group.requested_lvs, group.objects) =
-        (desired.text, desired.pvs, desired.requested_lvs, parts);
-    // Changing a pool waits for a commit in progress, which may be queued at a suspended volume below the pool. Thin volumes stay
-    // suspended, because a snapshot of one needs it idle.
+    (group.vg, group.pvs, group.requested_lvs, group.objects) =
+        (desired.vg, desired.pvs, desired.requested_lvs, objects);
+    // Resume first, because a change to a pool waits for any commit in progress, and that commit may be blocked on a suspended
+    // volume below the pool. Thin volumes stay suspended, because they must be idle while they are snapshotted.
     suspended.resume_all_but_thin(&group.objects);
     start_resync_workers(group, resync_thread);
     for pool in &group.objects.pools {
-        // A failure is retried, and is reported to anything that needs the result.
-        if let Err(e) = pool.process_messages(&group.text) {
-            tracing::error!(vg = %group.text.name, error = %e, "cannot update the thin pool");
+        // Only log a failure. It is retried later, and an activation that depends on the messages reports it.
+        if let Err(e) = pool.process_messages(&group.vg) {
+            tracing::error!(vg = %group.vg.name, error = %e, "cannot update the thin pool");
         }
     }
     drop(suspended);
@@ -283,11 +296,11 @@ fn rates(vg: &VolumeGroup, lv: Uuid) -> ResyncRates {
         _ => None,
     });
     let bytes = |kib: u32| u64::from(kib) << 10;
-    let of = |rate: fn(&Raid) -> Option<u32>| raid.and_then(rate).filter(|kib| *kib > 0).map(bytes);
+    let rate_bytes = |rate: fn(&Raid) -> Option<u32>| raid.and_then(rate).filter(|kib| *kib > 0).map(bytes);
     let default = ResyncRates::default();
     ResyncRates {
-        min: of(|raid| raid.min_recovery_rate).unwrap_or(default.min),
-        max: of(|raid| raid.max_recovery_rate),
+        min: rate_bytes(|raid| raid.min_recovery_rate).unwrap_or(default.min),
+        max: rate_bytes(|raid| raid.max_recovery_rate),
     }
 }
 
@@ -295,15 +308,15 @@ fn rates(vg: &VolumeGroup, lv: Uuid) -> ResyncRates {
 pub(crate) fn start_resync_workers(group: &ActiveGroup, resync_thread: &ResyncThread) {
     let mut moves: Vec<Uuid> = Vec::new();
     for images in &group.objects.images {
-        images.copies.set_rates(rates(&group.text, images.lv));
+        images.mirror.set_rates(rates(&group.vg, images.lv));
         if images.is_moving() {
-            if moves.contains(&images.lv) || images.copies.progress().is_done() {
+            if moves.contains(&images.lv) || images.mirror.progress().is_done() {
                 continue;
             }
             moves.push(images.lv);
         }
         if let Err(e) = images.start_resync(resync_thread) {
-            tracing::error!(vg = %group.text.name, error = %e, "cannot resync mirrored images");
+            tracing::error!(vg = %group.vg.name, error = %e, "cannot resync mirrored images");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Active thin pools, and the processing of their messages in the VG metadata.
+//! Active thin pools, and the processing of the pool messages that the VG metadata holds.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -27,13 +27,13 @@ pub(crate) struct PoolSpec {
 }
 
 impl PoolSpec {
-    pub fn new(pool: &ThinPool, [metadata, data]: [Uuid; 2], refuses_when_full: bool) -> PoolSpec {
+    pub fn new(pool: &ThinPool, [metadata, data]: [Uuid; 2], errors_when_full: bool) -> PoolSpec {
         let options = PoolOptions {
             chunk_sectors: pool.chunk_size,
             zero_new_blocks: pool.zero_new_blocks,
             discard: pool.discards != Discards::Ignore,
             discard_passdown: pool.discards == Discards::Passdown,
-            out_of_space_timeout: if refuses_when_full { Duration::ZERO } else { NO_SPACE_TIMEOUT },
+            out_of_space_timeout: if errors_when_full { Duration::ZERO } else { NO_SPACE_TIMEOUT },
         };
         PoolSpec { metadata, data, options }
     }
@@ -43,7 +43,7 @@ impl PoolSpec {
 #[derive(Debug)]
 pub(crate) struct ActivePool {
     pub lv: Uuid,
-    pub of: PoolSpec,
+    pub spec: PoolSpec,
     pub pool: Arc<Pool>,
     /// The metadata volume and the data volume.
     volumes: [Arc<MappedVolume>; 2],
@@ -88,18 +88,18 @@ fn ungated_copy(volume: &MappedVolume) -> Arc<MappedVolume> {
 }
 
 impl ActivePool {
-    /// Opens a pool on `volumes`. `now` holds the same volumes with their pending tables.
+    /// Opens a pool on `volumes`. `pending_volumes` holds the same volumes with their pending tables.
     pub fn open(
         lv: Uuid,
-        of: PoolSpec,
+        spec: PoolSpec,
         volumes: [Arc<MappedVolume>; 2],
-        now: [Arc<MappedVolume>; 2],
+        pending_volumes: [Arc<MappedVolume>; 2],
     ) -> Result<Arc<ActivePool>, VolumeError> {
-        let handles = PoolHandles::open(now)?;
+        let handles = PoolHandles::open(pending_volumes)?;
         let [metadata, data] = volumes.clone().map(|volume| volume as Arc<dyn BlockDevice>);
-        let pool = Pool::open(metadata, data, of.options, &mut |request| handles.perform_io(request));
+        let pool = Pool::open(metadata, data, spec.options, &mut |request| handles.perform_io(request));
         let pool = pool.map_err(|e| VolumeError::new(format!("cannot open the thin pool: {e}")))?;
-        Ok(Arc::new(ActivePool { lv, of, pool, volumes, unmap_generation: Arc::default() }))
+        Ok(Arc::new(ActivePool { lv, spec, pool, volumes, unmap_generation: Arc::default() }))
     }
 
     fn with_pool_io<T>(
@@ -108,19 +108,19 @@ impl ActivePool {
     ) -> Result<T, VolumeError> {
         let [metadata, data] = &self.volumes;
         let handles = PoolHandles::open([ungated_copy(metadata), ungated_copy(data)])?;
-        let done = work(&self.pool, &mut |request| handles.perform_io(request));
-        done.map_err(failed)
+        let result = work(&self.pool, &mut |request| handles.perform_io(request));
+        result.map_err(failed)
     }
 
     /// Wraps a thin volume so that its completed writes survive this process, for users that outlive it.
     pub fn durable_thin_device(&self, thin: Arc<dyn BlockDevice>) -> Arc<dyn BlockDevice> {
-        let chunk_bytes = u64::from(self.of.options.chunk_sectors) * 512;
+        let chunk_bytes = u64::from(self.spec.options.chunk_sectors) * 512;
         Arc::new(DurableThin::new(thin, chunk_bytes, Arc::clone(&self.unmap_generation)))
     }
 
     /// Describes what happens to writes to unallocated chunks when the pool is full.
     pub fn describe_when_full(&self) -> String {
-        match self.of.options.out_of_space_timeout.as_secs() {
+        match self.spec.options.out_of_space_timeout.as_secs() {
             0 => "writes to unallocated space fail".to_owned(),
             seconds => format!("writes to unallocated space wait for {seconds} s and then fail"),
         }
@@ -132,7 +132,8 @@ impl ActivePool {
         self.with_pool_io(Pool::commit)
     }
 
-    /// Commits the metadata as a user's flush does: a table change waits for each write, and later writes use the new table.
+    /// Commits the metadata through the I/O gates of the pool's volumes, as a user's flush does. A table change therefore waits
+    /// for writes in flight, and later writes use the new table.
     pub fn commit_through_gates(&self) -> Result<(), VolumeError> {
         let handles = PoolHandles::open(self.volumes.clone())?;
         self.pool.commit(&mut |request| handles.perform_io(request)).map_err(failed)
@@ -150,8 +151,8 @@ impl ActivePool {
         self.with_pool_io(Pool::grow)?;
         let found = self.pool.status().transaction_id;
         let wanted = pool.transaction_id;
-        let is_next = !pool.messages.is_empty() && found + 1 == wanted;
-        if found != wanted && !is_next {
+        let is_next_transaction = !pool.messages.is_empty() && found + 1 == wanted;
+        if found != wanted && !is_next_transaction {
             return Err(VolumeError::new(format!(
                 "Thin pool {}/{} transaction_id is {found}, while expected {wanted}: something else has changed the pool, or its \
                  metadata is from a different point in time.",
@@ -162,31 +163,31 @@ impl ActivePool {
             return Ok(());
         }
         self.unmap_generation.fetch_add(1, Ordering::SeqCst);
-        let result = self.with_pool_io(|in_use, io| {
+        let result = self.with_pool_io(|open_pool, io| {
             for message in &pool.messages {
-                let known = in_use.volumes(io)?;
-                let has = |device: u32| known.iter().any(|(volume, _)| *volume == device);
+                let existing = open_pool.volumes(io)?;
+                let has = |device: u32| existing.iter().any(|(volume, _)| *volume == device);
                 match message {
                     ThinMessage::Delete(device) if has(*device) => {
-                        in_use.execute_message(PoolMessage::Delete(*device), io)?;
+                        open_pool.execute_message(PoolMessage::Delete(*device), io)?;
                     }
                     ThinMessage::Delete(_) => {}
                     ThinMessage::Create(name) => {
-                        let Some(thin) = thin(vg, name).filter(|thin| !has(thin.device_id)) else {
+                        let Some(thin) = find_thin(vg, name).filter(|thin| !has(thin.device_id)) else {
                             continue;
                         };
                         let volume = thin.device_id;
-                        let origin = thin.origin.as_ref().and_then(|origin| self::thin(vg, origin));
+                        let origin = thin.origin.as_ref().and_then(|origin| find_thin(vg, origin));
                         let message = match origin {
                             Some(origin) => PoolMessage::CreateSnap { volume, origin: origin.device_id },
                             None => PoolMessage::CreateThin(volume),
                         };
-                        in_use.execute_message(message, io)?;
+                        open_pool.execute_message(message, io)?;
                     }
                 }
             }
-            if is_next {
-                in_use.execute_message(PoolMessage::SetTransactionId { expected: found, new: wanted }, io)
+            if is_next_transaction {
+                open_pool.execute_message(PoolMessage::SetTransactionId { expected: found, new: wanted }, io)
             } else {
                 Ok(())
             }
@@ -203,7 +204,7 @@ impl ActivePool {
     }
 }
 
-fn thin<'t>(vg: &'t VolumeGroup, name: &str) -> Option<&'t Thin> {
+fn find_thin<'t>(vg: &'t VolumeGroup, name: &str) -> Option<&'t Thin> {
     match &vg.lv(name)?.segments.first()?.kind {
         SegmentKind::Thin(thin) => Some(thin),
         _ => None,
@@ -220,10 +221,10 @@ pub(crate) fn find_pool_in_vg(vg: &VolumeGroup, lv: Uuid) -> Option<(&LogicalVol
 }
 
 /// Returns the thin volumes that pending messages will snapshot. They must be suspended while that happens.
-pub(crate) fn origins(vg: &VolumeGroup) -> Vec<Uuid> {
+pub(crate) fn pending_snapshot_origins(vg: &VolumeGroup) -> Vec<Uuid> {
     let pools = vg.lvs.iter().filter_map(|lv| find_pool_in_vg(vg, lv.uuid));
     let created = pools.flat_map(|(_, pool)| &pool.messages).filter_map(|message| match message {
-        ThinMessage::Create(name) => thin(vg, name)?.origin.as_ref(),
+        ThinMessage::Create(name) => find_thin(vg, name)?.origin.as_ref(),
         ThinMessage::Delete(_) => None,
     });
     created.filter_map(|name| Some(vg.lv(name)?.uuid)).collect()

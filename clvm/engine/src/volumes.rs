@@ -25,25 +25,25 @@ use crate::group::{ActivationMode, ActiveGroup, ActiveLv};
 use crate::persisted::{self, PersistedGroup};
 use crate::probes::{self, ChangeLock};
 use crate::resync_thread::ResyncThread;
-use crate::spec::{SegmentSpec, check, specs};
-use crate::table_swap::{DesiredGroup, exchange};
+use crate::spec::{SegmentSpec, build_specs, check_pvs_present};
+use crate::table_swap::{DesiredGroup, swap_tables};
 
 /// How long to wait for a volume's users to close it.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
-/// The poll interval.
+/// How often to check whether a volume has been closed.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The engine's interface to the rest of the node daemon: queries and notifications.
 pub trait VolumeHost: Send + Sync {
-    /// Returns the stacked devices whose backing disks carry no sign of that use which a scan could detect.
+    /// Returns the replicated devices. A scan cannot tell from a disk's contents that it backs one of them.
     fn stacked(&self) -> Vec<ReplicatedDevice>;
-    /// Returns the disks that are configured to back such devices, even if those devices do not exist yet. May read files.
+    /// Returns the disks that are configured to back replicated devices, even if those devices do not exist yet. May read files.
     ///
     /// # Errors
     /// The disks cannot be determined. The message says why.
     fn configured_backing_disks(&self) -> Result<Vec<String>, HostError>;
-    /// Waits until the engine has joined the other nodes ([`VolumeEngine::set_peer_nodes`]), if that can be expected within `timeout`.
-    /// Returns false if this node is not in a cluster.
+    /// Waits until the engine has joined the other nodes ([`VolumeEngine::set_peer_nodes`]), provided that it can be expected to
+    /// join within `timeout`. Returns false if this node is not in a cluster.
     ///
     /// # Errors
     /// The node is in a cluster, but the engine has not joined.
@@ -105,13 +105,13 @@ pub struct VolumeEngine {
     pub(crate) peer_nodes: Mutex<Option<Arc<dyn PeerNodes>>>,
     pub(crate) remote_suspension: Mutex<RemoteSuspension>,
     pub(crate) remote_suspend_probe: health::Probe,
-    /// The reservations that another node holds for volumes that are active here: the volume, and a message that names the
-    /// holder.
+    /// The reservations that another node holds although their volumes are active here. Each reservation name maps to the volume
+    /// and a message that names the holder.
     pub(crate) reservation_conflicts: Mutex<BTreeMap<String, (String, String)>>,
     /// The autoextend policies from the last read of lvm.conf.
     pub(crate) policies: Mutex<AutoextendPolicies>,
-    pub(crate) started: Mutex<BootActivatedGroups>,
-    pub(crate) copies: BackupTable,
+    pub(crate) boot_activated: Mutex<BootActivatedGroups>,
+    pub(crate) backups: BackupTable,
     /// Serializes writes of the state file of active volumes.
     saves: Mutex<()>,
 }
@@ -126,7 +126,7 @@ impl VolumeEngine {
     /// Creates the engine for a node's devices. No volume is active until [`VolumeEngine::restore`] is called.
     pub fn new(root: Root, registry: Arc<Registry>, host: Arc<dyn VolumeHost>) -> VolumeEngine {
         VolumeEngine {
-            started: Mutex::new(BootActivatedGroups::load(&root)),
+            boot_activated: Mutex::new(BootActivatedGroups::load(&root)),
             root,
             devices: PvDevices::new(registry, Arc::clone(&host)),
             resync_thread: ResyncThread::default(),
@@ -139,7 +139,7 @@ impl VolumeEngine {
             remote_suspend_probe: probes::suspension_probe(),
             reservation_conflicts: Mutex::default(),
             policies: Mutex::default(),
-            copies: BackupTable::default(),
+            backups: BackupTable::default(),
             saves: Mutex::default(),
         }
     }
@@ -147,8 +147,9 @@ impl VolumeEngine {
     /// Handles [`api::ListDevices`].
     pub fn devices(&self) -> Vec<api::CandidateDevice> {
         let groups = lock(&self.groups).clone();
-        let ours = groups.iter().flat_map(|group| &group.objects.nodes).map(|node| Arc::clone(&node.outer));
-        self.devices.list(ours.map(|volume| volume as Arc<dyn BlockDevice>))
+        let own_volumes =
+            groups.iter().flat_map(|group| &group.objects.lvs).map(|active_lv| Arc::clone(&active_lv.outer));
+        self.devices.list(own_volumes.map(|volume| volume as Arc<dyn BlockDevice>))
     }
 
     /// Handles [`api::ListOpenPvs`].
@@ -196,14 +197,16 @@ impl VolumeEngine {
     /// An LV cannot be activated. In that case no additional LV is activated.
     pub fn activate(&self, request: &ActivateRequest) -> Result<(), VolumeError> {
         let _guard = self.changes.lock();
-        let known = lock(&self.groups).iter().find(|group| group.text.name == request.group).cloned();
-        let names = self.names(known.as_ref().map(|group| group.text.uuid), &request.devices)?;
+        let active_group = lock(&self.groups).iter().find(|group| group.vg.name == request.group).cloned();
+        let names =
+            self.pv_device_names(active_group.as_ref().map(|group| group.vg.uuid), &request.devices)?;
         let scan = self.devices.scan(names.values());
-        let vg = self.current_vg_metadata(&scan, &request.group, known.as_ref())?;
+        let vg = self.current_vg_metadata(&scan, &request.group, active_group.as_ref())?;
         crate::clustered::check_devices(&vg, &names)?;
-        if let Some(known) = known.as_ref().filter(|_| request.cluster_activation == ClusterActivation::Same)
+        if let Some(active_group) =
+            active_group.as_ref().filter(|_| request.cluster_activation == ClusterActivation::Same)
         {
-            self.check_refresh(known, &vg, &scan)?;
+            self.check_refresh(active_group, &vg, &scan)?;
         }
         let exclusive = request.cluster_activation == ClusterActivation::Exclusive;
         let mode = ActivationMode {
@@ -212,56 +215,60 @@ impl VolumeEngine {
             exclusive,
             read_only: false,
         };
-        let (read_only, visible) = (self.read_only(request, &vg)?, vg.visible());
+        let (read_only, visible) = (self.read_only_volumes(request, &vg)?, vg.visible());
         let mut new = Vec::new();
         let is_present = |uuid: Uuid| scan.device_index(uuid).is_some();
-        let mut wanted = known.as_ref().map(|group| group.requested_lvs.clone()).unwrap_or_default();
+        let mut requested_lvs =
+            active_group.as_ref().map(|group| group.requested_lvs.clone()).unwrap_or_default();
         for name in &request.volumes {
-            let at = vg.lvs.iter().position(|lv| lv.name == *name);
-            let at = at.ok_or_else(|| clvm_volume::VgChangeError::NoLv(name.clone(), vg.name.clone()))?;
-            if visible.get(at) != Some(&true) {
+            let index = vg.lvs.iter().position(|lv| lv.name == *name);
+            let index =
+                index.ok_or_else(|| clvm_volume::VgChangeError::NoLv(name.clone(), vg.name.clone()))?;
+            if visible.get(index) != Some(&true) {
                 let message =
                     format!("{}/{name} is part of another volume; activate that volume instead", vg.name);
                 return Err(VolumeError::new(message));
             }
-            let (uuid, is_listed) = (vg.lvs[at].uuid, read_only.contains(name));
+            let (uuid, is_listed) = (vg.lvs[index].uuid, read_only.contains(name));
             if request.cluster_activation == ClusterActivation::Same {
-                wanted.entry(uuid).and_modify(|mode| mode.read_only = is_listed);
+                requested_lvs.entry(uuid).and_modify(|mode| mode.read_only = is_listed);
                 continue;
             }
             // Only a refresh changes the access mode of an active volume. An origin that is reactivated along with a new snapshot
             // stays exclusive, even after the snapshot is removed.
-            let mode = match wanted.get(&uuid) {
+            let mode = match requested_lvs.get(&uuid) {
                 Some(before) => {
                     let exclusive = exclusive || before.exclusive && !crate::can_be_shared(&vg, name);
                     ActivationMode { read_only: before.read_only, exclusive, ..mode }
                 }
                 None => ActivationMode { read_only: is_listed, ..mode },
             };
-            check(&vg, name, &is_present, (mode.partial, mode.degraded))?;
-            if wanted.insert(vg.lvs[at].uuid, mode).is_none_or(|before| before.exclusive != mode.exclusive) {
-                new.push(vg.lvs[at].uuid);
+            check_pvs_present(&vg, name, &is_present, (mode.partial, mode.degraded))?;
+            if requested_lvs
+                .insert(vg.lvs[index].uuid, mode)
+                .is_none_or(|before| before.exclusive != mode.exclusive)
+            {
+                new.push(vg.lvs[index].uuid);
             }
         }
         check_not_mapped(&vg, &new, &is_present)?;
-        // Weaken a lock only after the activation has succeeded, because another node could prevent restoring it.
+        // Downgrade an exclusive lock only after the activation has succeeded, because another node could prevent upgrading it
+        // again.
         let was_active =
-            |uuid: &Uuid| known.as_ref().is_some_and(|group| group.requested_lvs.contains_key(uuid));
+            |uuid: &Uuid| active_group.as_ref().is_some_and(|group| group.requested_lvs.contains_key(uuid));
         let (weakened, new): (Vec<Uuid>, Vec<Uuid>) =
             new.iter().partition(|uuid| !exclusive && was_active(uuid));
         let previous_locks = self.claim(&vg, &new, exclusive)?;
-        let pool_of = |name: &String| Some(mapping::volume(&vg, name).ok()?.table);
-        let tables: Vec<_> = request.volumes.iter().filter_map(pool_of).flatten().collect();
+        let table_of = |name: &String| Some(mapping::volume(&vg, name).ok()?.table);
+        let tables: Vec<_> = request.volumes.iter().filter_map(table_of).flatten().collect();
         let pvs = match request.cluster_activation {
-            ClusterActivation::Same => self.reopen((&vg, known.as_ref()), &scan, &wanted),
-            _ => self.open((&vg, known.as_ref()), &scan, &wanted),
+            ClusterActivation::Same => {
+                self.reopen_required_pvs((&vg, active_group.as_ref()), &scan, &requested_lvs)
+            }
+            _ => self.open_required_pvs((&vg, active_group.as_ref()), &scan, &requested_lvs),
         };
         let result = pvs.and_then(|pvs| {
-            self.apply_desired(
-                known,
-                DesiredGroup { text: vg.clone(), pvs, requested_lvs: wanted },
-                || Ok(()),
-            )
+            self.apply_desired(active_group, DesiredGroup { vg: vg.clone(), pvs, requested_lvs }, || Ok(()))
         });
         if result.is_err() {
             self.restore_lock_modes(&vg, &previous_locks);
@@ -272,22 +279,23 @@ impl VolumeEngine {
         self.ensure_thins_created(&request.group, &tables)
     }
 
-    /// A refresh may move a PV to another device only if the open one no longer has it, and the metadata is not older.
+    /// Checks a refresh that would switch a PV to another device. That is allowed only if the open device no longer holds the PV,
+    /// and the metadata that was found is not older than the active metadata.
     fn check_refresh(
         &self,
-        known: &ActiveGroup,
+        active_group: &ActiveGroup,
         vg: &VolumeGroup,
         scan: &ScanResult,
     ) -> Result<(), VolumeError> {
-        let Err(refused) = self.check_same_disks(known, scan) else { return Ok(()) };
-        let open = self.devices.scan(known.pvs.values().map(|pv| &pv.name));
-        let is_on = |scan: &ScanResult, uuid: Uuid, pv: &OpenPv| {
-            scan.device_index(uuid).map(|at| self.devices.is_same_disk(pv, &*scan.devices[at]))
+        let Err(refused) = self.check_same_disks(active_group, scan) else { return Ok(()) };
+        let open = self.devices.scan(active_group.pvs.values().map(|pv| &pv.name));
+        let is_on_same_disk = |scan: &ScanResult, uuid: Uuid, pv: &OpenPv| {
+            scan.device_index(uuid).map(|index| self.devices.is_same_disk(pv, &*scan.devices[index]))
         };
         let leaves_working_disk = |(uuid, pv): (&Uuid, &OpenPv)| {
-            is_on(scan, *uuid, pv) == Some(false) && is_on(&open, *uuid, pv) == Some(true)
+            is_on_same_disk(scan, *uuid, pv) == Some(false) && is_on_same_disk(&open, *uuid, pv) == Some(true)
         };
-        if vg.seqno >= known.text.seqno && !known.pvs.iter().any(leaves_working_disk) {
+        if vg.seqno >= active_group.vg.seqno && !active_group.pvs.iter().any(leaves_working_disk) {
             return Ok(());
         }
         tracing::warn!("{refused}");
@@ -298,7 +306,11 @@ impl VolumeEngine {
     }
 
     /// The names of the requested volumes that are to be read-only on this node.
-    fn read_only(&self, request: &ActivateRequest, vg: &VolumeGroup) -> Result<Vec<String>, VolumeError> {
+    fn read_only_volumes(
+        &self,
+        request: &ActivateRequest,
+        vg: &VolumeGroup,
+    ) -> Result<Vec<String>, VolumeError> {
         let mut names = match &request.read_only {
             Some(names) => names.clone(),
             None => {
@@ -315,19 +327,21 @@ impl VolumeEngine {
         Ok(names)
     }
 
-    /// Ensures that the pools of these thin volumes have created them.
+    /// Ensures that each thin volume in `tables` has been created in its pool.
     fn ensure_thins_created(
         &self,
         group: &str,
         tables: &[mapping::MappedSegment],
     ) -> Result<(), VolumeError> {
         let groups = lock(&self.groups).clone();
-        let Some(group) = groups.iter().find(|known| known.text.name == group) else { return Ok(()) };
+        let Some(group) = groups.iter().find(|active_group| active_group.vg.name == group) else {
+            return Ok(());
+        };
         for table in tables {
             let mapping::MappingTarget::Thin(thin) = &table.target else { continue };
-            let pool = group.text.lv(&thin.pool).map(|lv| lv.uuid);
-            if let Some(pool) = group.objects.pools.iter().find(|known| Some(known.lv) == pool) {
-                pool.process_messages(&group.text)?;
+            let pool = group.vg.lv(&thin.pool).map(|lv| lv.uuid);
+            if let Some(pool) = group.objects.pools.iter().find(|active_pool| Some(active_pool.lv) == pool) {
+                pool.process_messages(&group.vg)?;
             }
         }
         Ok(())
@@ -338,23 +352,29 @@ impl VolumeEngine {
         &self,
         scan: &ScanResult,
         name: &str,
-        known: Option<&ActiveGroup>,
+        active_group: Option<&ActiveGroup>,
     ) -> Result<VolumeGroup, VolumeError> {
         let found: Vec<_> = scan.groups_named(name).collect();
-        let found = match (&found[..], known) {
-            ([one], _) => *one,
+        let found = match (&found[..], active_group) {
+            ([candidate], _) => *candidate,
             ([], _) => {
                 let message = format!("Volume group \"{name}\" not found on the specified devices");
                 return Err(VolumeError::new(message));
             }
-            (all, Some(known)) if all.iter().any(|one| one.group.uuid == known.text.uuid) => {
-                scan.group(known.text.uuid).unwrap_or(all[0])
+            (all, Some(active_group))
+                if all.iter().any(|candidate| candidate.group.uuid == active_group.vg.uuid) =>
+            {
+                scan.group(active_group.vg.uuid).unwrap_or(all[0])
             }
             _ => return Err(VolumeError::new(format!("Multiple VGs found with the same name: {name}"))),
         };
-        if let Some(known) = known.filter(|known| known.text.uuid != found.group.uuid) {
-            let message =
-                format!("another volume group named {name} (UUID {}) has active volumes", known.text.uuid);
+        if let Some(active_group) =
+            active_group.filter(|active_group| active_group.vg.uuid != found.group.uuid)
+        {
+            let message = format!(
+                "another volume group named {name} (UUID {}) has active volumes",
+                active_group.vg.uuid
+            );
             return Err(VolumeError::busy(message));
         }
         Ok(found.group.clone())
@@ -371,16 +391,16 @@ impl VolumeEngine {
         lock(&self.awaiting_reactivation).retain_mut(|persisted| {
             let is_selected = |name: &String| request.volumes.is_empty() || request.volumes.contains(name);
             persisted.volumes.retain(|volume| {
-                let stays = persisted.name != request.group || !is_selected(&volume.name);
-                if !stays {
+                let is_retained = persisted.name != request.group || !is_selected(&volume.name);
+                if !is_retained {
                     deactivated.push(format!("/dev/{}/{}", persisted.name, volume.name));
                 }
-                stays
+                is_retained
             });
             !persisted.volumes.is_empty()
         });
-        let known = lock(&self.groups).iter().find(|group| group.text.name == request.group).cloned();
-        let Some(group) = known else {
+        let active_group = lock(&self.groups).iter().find(|group| group.vg.name == request.group).cloned();
+        let Some(group) = active_group else {
             self.save();
             return Ok(deactivated);
         };
@@ -389,28 +409,26 @@ impl VolumeEngine {
             deactivated.extend(before.keys().filter_map(|uuid| group.device_name(*uuid)));
             return Ok(deactivated);
         }
-        let mut wanted = before.clone();
-        let name_of = |uuid: &Uuid| group.text.lvs.iter().find(|lv| lv.uuid == *uuid).map(|lv| &lv.name);
+        let mut requested_lvs = before.clone();
+        let name_of = |uuid: &Uuid| group.vg.lvs.iter().find(|lv| lv.uuid == *uuid).map(|lv| &lv.name);
         let is_selected = |uuid: &Uuid| {
             request.volumes.is_empty() || name_of(uuid).is_some_and(|name| request.volumes.contains(name))
         };
-        wanted.retain(|uuid, _| !is_selected(uuid));
-        let gone = before.keys().filter(|uuid| !wanted.contains_key(*uuid));
-        deactivated.extend(gone.filter_map(|uuid| group.device_name(*uuid)));
-        let (vg, pvs) = (group.text.clone(), group.pvs.clone());
-        self.apply_desired(Some(group), DesiredGroup { text: vg, pvs, requested_lvs: wanted }, || {
-            Ok(deactivated)
-        })
+        requested_lvs.retain(|uuid, _| !is_selected(uuid));
+        let removed = before.keys().filter(|uuid| !requested_lvs.contains_key(*uuid));
+        deactivated.extend(removed.filter_map(|uuid| group.device_name(*uuid)));
+        let (vg, pvs) = (group.vg.clone(), group.pvs.clone());
+        self.apply_desired(Some(group), DesiredGroup { vg, pvs, requested_lvs }, || Ok(deactivated))
     }
 
     /// Switches a VG to the desired state, and updates its devices in the registry. The caller must serialize changes.
     pub(crate) fn apply_desired<T>(
         &self,
-        known: Option<ActiveGroup>,
+        active_group: Option<ActiveGroup>,
         desired: DesiredGroup,
         write: impl FnOnce() -> Result<T, VolumeError>,
     ) -> Result<T, VolumeError> {
-        let mut group = known.unwrap_or_else(|| ActiveGroup::new(desired.text.clone()));
+        let mut group = active_group.unwrap_or_else(|| ActiveGroup::new(desired.vg.clone()));
         let before = devices_of(&group);
         let deactivated: Vec<Uuid> = group
             .requested_lvs
@@ -418,12 +436,12 @@ impl VolumeEngine {
             .copied()
             .filter(|uuid| !desired.requested_lvs.contains_key(uuid))
             .collect();
-        self.copies.invalidate_before_change(&group, &desired, &|name| self.users(name).is_empty());
+        self.backups.invalidate_before_change(&group, &desired, &|name| self.users(name).is_empty());
         self.check_unused(&group, &deactivated)?;
-        let (old, vg) = (group.pvs.clone(), group.text.clone());
+        let (old, vg) = (group.pvs.clone(), group.vg.clone());
         let _reservations = self.reserve_new(&group, &desired)?;
-        let uuid = group.text.uuid;
-        let result = exchange(&mut group, desired, &self.resync_thread, write)?;
+        let uuid = group.vg.uuid;
+        let result = swap_tables(&mut group, desired, &self.resync_thread, write)?;
         self.release(&vg, &deactivated);
         let after = devices_of(&group);
         if group.requested_lvs.is_empty() {
@@ -432,12 +450,12 @@ impl VolumeEngine {
         let open_pvs = group.pvs.clone();
         {
             let mut groups = lock(&self.groups);
-            groups.retain(|other| other.text.uuid != uuid);
+            groups.retain(|other| other.vg.uuid != uuid);
             if !group.requested_lvs.is_empty() {
                 groups.push(group);
             }
         }
-        self.register(&before, &after);
+        self.update_registry(&before, &after);
         self.devices.flush_and_release(
             old.into_iter().filter(|(uuid, _)| !open_pvs.contains_key(uuid)).map(|(_, pv)| pv),
         );
@@ -447,43 +465,43 @@ impl VolumeEngine {
 
     /// Removes a VG whose volumes have been fenced.
     pub(crate) fn remove_fenced_vg(&self, group: &ActiveGroup) {
-        lock(&self.groups).retain(|other| other.text.uuid != group.text.uuid);
+        lock(&self.groups).retain(|other| other.vg.uuid != group.vg.uuid);
         for images in &group.objects.images {
             if let Some(resync) = images.resync_handle() {
-                if images.is_moving() { drop(resync.halt()) } else { resync.mark_clean(&images.copies) }
+                if images.is_moving() { drop(resync.halt()) } else { resync.mark_clean(&images.mirror) }
             }
         }
-        self.register(&devices_of(group), &BTreeMap::new());
+        self.update_registry(&devices_of(group), &BTreeMap::new());
         self.devices.flush_and_release(group.pvs.values().cloned());
     }
 
-    fn register(
+    fn update_registry(
         &self,
         before: &BTreeMap<String, Arc<dyn BlockDevice>>,
         after: &BTreeMap<String, Arc<dyn BlockDevice>>,
     ) {
         let registry = self.devices.registry();
-        let is_in =
+        let contains =
             |all: &BTreeMap<String, Arc<dyn BlockDevice>>, name: &String, device: &Arc<dyn BlockDevice>| {
                 all.get(name).is_some_and(|other| clvm_map::is_same(other, device))
             };
-        let mut moved: Vec<(&String, &String)> = Vec::new();
-        for (name, device) in before.iter().filter(|(name, device)| !is_in(after, name, device)) {
+        let mut renames: Vec<(&String, &String)> = Vec::new();
+        for (name, device) in before.iter().filter(|(name, device)| !contains(after, name, device)) {
             registry.remove(name);
-            let is_it = |(new, other): &(&String, &Arc<dyn BlockDevice>)| {
-                !is_in(before, new, other) && clvm_map::is_same(other, device)
+            let is_renamed_device = |(new, other): &(&String, &Arc<dyn BlockDevice>)| {
+                !contains(before, new, other) && clvm_map::is_same(other, device)
             };
-            match after.iter().find(is_it) {
-                Some((new, _)) => moved.push((name, new)),
+            match after.iter().find(is_renamed_device) {
+                Some((new, _)) => renames.push((name, new)),
                 None => self.host.device_removed(name),
             }
         }
-        for (name, device) in after.iter().filter(|(name, device)| !is_in(before, name, device)) {
+        for (name, device) in after.iter().filter(|(name, device)| !contains(before, name, device)) {
             if registry.insert(name, Arc::clone(device)).is_err() {
                 tracing::error!(device = %name, "cannot register the volume: another device has the same name");
                 continue;
             }
-            if let Some((old, _)) = moved.iter().find(|(_, new)| *new == name) {
+            if let Some((old, _)) = renames.iter().find(|(_, new)| *new == name) {
                 self.host.renamed(old, name);
             }
             self.host.device_added(name);
@@ -492,19 +510,19 @@ impl VolumeEngine {
 
     /// Refuses to remove volumes that are in use. Waits briefly, so that short-lived readers can close them.
     pub(crate) fn check_unused(&self, group: &ActiveGroup, deactivated: &[Uuid]) -> Result<(), VolumeError> {
-        let end = Instant::now() + CLOSE_TIMEOUT;
+        let deadline = Instant::now() + CLOSE_TIMEOUT;
         loop {
             let used = deactivated.iter().find_map(|uuid| {
-                let (name, node) = (group.device_name(*uuid)?, group.objects.node(*uuid)?);
+                let (name, active_lv) = (group.device_name(*uuid)?, group.objects.active_lv(*uuid)?);
                 let user = self.users(&name).into_iter().next();
                 if user.is_none() {
                     self.host.device_removing(&name);
                 }
-                let open = node.outer.is_open().then(|| "an open handle".to_owned());
+                let open = active_lv.outer.is_open().then(|| "an open handle".to_owned());
                 Some((name, user.or(open)?))
             });
             let Some((name, user)) = used else { return Ok(()) };
-            if Instant::now() >= end {
+            if Instant::now() >= deadline {
                 return Err(VolumeError::busy(format!("Logical volume {name} is used by {user}.")));
             }
             std::thread::sleep(POLL_INTERVAL);
@@ -522,9 +540,9 @@ impl VolumeEngine {
         let mut found = Vec::new();
         for group in lock(&self.groups).iter() {
             let Some((pv, _)) = group.pvs.iter().find(|(_, pv)| pv.name == name) else { continue };
-            let names = group.objects.nodes.iter().map(|node| &node.spec.name);
-            let on_it = names.filter(|lv| mapping::pvs(&group.text, lv).contains(pv));
-            found.extend(on_it.map(|lv| format!("/dev/{}/{lv}", group.text.name)));
+            let names = group.objects.lvs.iter().map(|active_lv| &active_lv.spec.name);
+            let lvs_on_pv = names.filter(|lv| mapping::pvs(&group.vg, lv).contains(pv));
+            found.extend(lvs_on_pv.map(|lv| format!("/dev/{}/{lv}", group.vg.name)));
         }
         found
     }
@@ -533,7 +551,7 @@ impl VolumeEngine {
     pub fn list(&self) -> Vec<ActiveVolume> {
         let groups = lock(&self.groups).clone();
         let policy = lock(&self.policies).pools;
-        let grows = match policy.is_on() {
+        let autoextend_summary = match policy.is_on() {
             true => format!("autoextends by {}% when it is {}% full", policy.percent, policy.threshold),
             false => "autoextend is off".to_owned(),
         };
@@ -542,27 +560,27 @@ impl VolumeEngine {
         let users =
             |name: &str| users.iter().filter_map(|users| users.get(name)).flatten().cloned().collect();
         let mut all: Vec<ActiveVolume> = groups.iter().flat_map(|group| group.list(users)).collect();
-        let contested: HashMap<String, String> =
+        let conflicts: HashMap<String, String> =
             lock(&self.reservation_conflicts).values().cloned().collect();
-        for one in &mut all {
-            if let Some(message) = contested.get(&format!("{}/{}", one.group, one.name)) {
-                one.problem = Some(message.clone());
-                one.health_problem_kind = Some(api::ProblemKind::ReservationConflict);
+        for volume in &mut all {
+            if let Some(message) = conflicts.get(&format!("{}/{}", volume.group, volume.name)) {
+                volume.problem = Some(message.clone());
+                volume.health_problem_kind = Some(api::ProblemKind::ReservationConflict);
             }
         }
         // Only pools report metadata usage.
         all.iter_mut()
-            .filter(|one| one.metadata.is_some())
-            .for_each(|pool| pool.autoextend_summary = Some(grows.clone()));
+            .filter(|volume| volume.metadata.is_some())
+            .for_each(|pool| pool.autoextend_summary = Some(autoextend_summary.clone()));
         all
     }
 
     /// Handles [`api::ListUnderlyingDevices`].
     pub fn underlying_devices(&self, group: &str, volume: &str) -> Option<Vec<String>> {
         let groups = lock(&self.groups);
-        let group = groups.iter().find(|known| known.text.name == group)?;
-        group.objects.node(group.text.lv(volume)?.uuid)?;
-        let pvs = mapping::pvs(&group.text, volume);
+        let group = groups.iter().find(|active_group| active_group.vg.name == group)?;
+        group.objects.active_lv(group.vg.lv(volume)?.uuid)?;
+        let pvs = mapping::pvs(&group.vg, volume);
         let mut names: Vec<String> =
             pvs.iter().filter_map(|pv| Some(group.pvs.get(pv)?.name.clone())).collect();
         names.sort_unstable();
@@ -580,8 +598,8 @@ impl VolumeEngine {
 
     /// Returns the volumes that were active under the previous daemon and are not active yet: the device name and the reason.
     pub fn awaiting_reactivation(&self) -> Vec<(String, String)> {
-        let awaited = lock(&self.awaiting_reactivation);
-        let volumes = awaited
+        let pending = lock(&self.awaiting_reactivation);
+        let volumes = pending
             .iter()
             .flat_map(|persisted| persisted.volumes.iter().map(move |volume| (persisted, volume)));
         volumes
@@ -595,26 +613,26 @@ impl VolumeEngine {
         // Read the state under this lock, so that an older state never overwrites a newer one.
         let _guard = lock(&self.saves);
         let groups: Vec<PersistedGroup> = lock(&self.groups).iter().map(PersistedGroup::of).collect();
-        let awaited = lock(&self.awaiting_reactivation).clone();
-        if let Err(e) = persisted::save(&self.root, groups, &awaited) {
+        let pending = lock(&self.awaiting_reactivation).clone();
+        if let Err(e) = persisted::save(&self.root, groups, &pending) {
             tracing::error!(error = %e, "cannot save the list of active volumes; a restarted daemon will not reactivate them");
         }
     }
 
     /// Stops all work on the volumes. They stay in the state file of active volumes.
     pub fn stop(&self) {
-        self.copies.invalidate_snapshots("the node daemon is shutting down", false);
+        self.backups.invalidate_snapshots("the node daemon is shutting down", false);
         let _guard = self.changes.lock();
         let groups = std::mem::take(&mut *lock(&self.groups));
         for group in &groups {
             for images in &group.objects.images {
                 if let Some(resync) = images.resync_handle() {
-                    if images.is_moving() { drop(resync.halt()) } else { resync.mark_clean(&images.copies) }
+                    if images.is_moving() { drop(resync.halt()) } else { resync.mark_clean(&images.mirror) }
                 }
             }
             for pool in &group.objects.pools {
                 if let Err(e) = pool.commit() {
-                    tracing::error!(vg = %group.text.name, error = %e, "cannot commit the thin pool at shutdown");
+                    tracing::error!(vg = %group.vg.name, error = %e, "cannot commit the thin pool at shutdown");
                 }
             }
             devices_of(group).keys().for_each(|name| drop(self.devices.registry().remove(name)));
@@ -628,25 +646,25 @@ impl VolumeEngine {
 
 /// Returns a VG's user-visible devices, by name.
 fn devices_of(group: &ActiveGroup) -> BTreeMap<String, Arc<dyn BlockDevice>> {
-    let has_device = |node: &&ActiveLv| {
-        group.requested_lvs.contains_key(&node.spec.uuid)
-            && !matches!(node.spec.segments.first(), Some((_, SegmentSpec::Pool(_))))
+    let has_device = |active_lv: &&ActiveLv| {
+        group.requested_lvs.contains_key(&active_lv.spec.uuid)
+            && !matches!(active_lv.spec.segments.first(), Some((_, SegmentSpec::Pool(_))))
     };
-    let device = |node: &ActiveLv| {
+    let device = |active_lv: &ActiveLv| {
         (
-            format!("/dev/{}/{}", group.text.name, node.spec.name),
-            Arc::clone(&node.outer) as Arc<dyn BlockDevice>,
+            format!("/dev/{}/{}", group.vg.name, active_lv.spec.name),
+            Arc::clone(&active_lv.outer) as Arc<dyn BlockDevice>,
         )
     };
-    group.objects.nodes.iter().filter(has_device).map(device).collect()
+    group.objects.lvs.iter().filter(has_device).map(device).collect()
 }
 
-/// Returns the VGs as users of their PVs, by device name.
+/// Maps the device name of each open PV to descriptions of the VGs that use it.
 fn groups_by_pv(groups: &[ActiveGroup]) -> HashMap<String, Vec<String>> {
     let mut users: HashMap<String, Vec<String>> = HashMap::new();
     for group in groups {
         for pv in group.pvs.values() {
-            users.entry(pv.name.clone()).or_default().push(format!("volume group {}", group.text.name));
+            users.entry(pv.name.clone()).or_default().push(format!("volume group {}", group.vg.name));
         }
     }
     users
@@ -662,7 +680,7 @@ fn check_not_mapped(
     if !vg.lvs.iter().any(|lv| mapped.has(vg.uuid, lv.uuid)) {
         return Ok(());
     }
-    match specs(vg, lvs, is_present)?.iter().find(|spec| mapped.has(vg.uuid, spec.uuid)) {
+    match build_specs(vg, lvs, is_present)?.iter().find(|spec| mapped.has(vg.uuid, spec.uuid)) {
         Some(spec) => Err(VolumeError::busy(device_mapper::refusal(&vg.name, &spec.name))),
         None => Ok(()),
     }

@@ -1,4 +1,4 @@
-//! Test command lines that write to disks, at least one for each command.
+//! Test cases: command lines that write to disks, at least one for each command.
 
 use crate::{DiskImage, SimHost};
 
@@ -16,13 +16,13 @@ pub struct CommandCase {
 }
 
 impl CommandCase {
-    /// Returns the disks after this case's setup. `first` holds the disks after [`COMMON_SETUP`].
-    pub fn disks(&self, host: &SimHost, first: &[DiskImage]) -> Vec<DiskImage> {
-        let Some((last, others)) = self.before.split_last() else { return first.to_vec() };
-        let old = host.after(first.to_vec(), others);
+    /// Returns the disks after this case's setup. `initial_disks` holds the disks after [`COMMON_SETUP`].
+    pub fn disks(&self, host: &SimHost, initial_disks: &[DiskImage]) -> Vec<DiskImage> {
+        let Some((last, others)) = self.before.split_last() else { return initial_disks.to_vec() };
+        let old = host.after(initial_disks.to_vec(), others);
         let mut disks = host.after(old.clone(), &[*last]);
-        if let Some(away) = self.missing_disk {
-            disks[away] = old[away].clone();
+        if let Some(missing) = self.missing_disk {
+            disks[missing] = old[missing].clone();
         }
         disks
     }
@@ -32,7 +32,8 @@ impl CommandCase {
 const TWO_AREAS: &[&str] =
     &["pvcreate -y --metadatacopies 2 --setphysicalvolumesize 20m %4", "vgextend vg %4"];
 
-/// The setup of every case. Of five disks, three are in a VG (the third is empty), one is an orphan PV, and one is not a PV.
+/// The setup that all cases share. It puts disks 0 to 2 in a VG and leaves disk 2 without extents. Disk 3 is an orphan PV, and
+/// disk 4 is not a PV.
 pub const COMMON_SETUP: &[&str] = &[
     "pvcreate %0 %1 %2 %3",
     "vgcreate -s 64k vg %0 %1 %2",
@@ -64,12 +65,12 @@ pub const READ_ONLY_COMMANDS: &[&str] = &[
     "vgscan",
 ];
 
-const fn without_setup(line: &'static str) -> CommandCase {
-    after(&[], line)
+const fn without_setup(command_line: &'static str) -> CommandCase {
+    after(&[], command_line)
 }
 
-const fn after(before: &'static [&'static str], line: &'static str) -> CommandCase {
-    CommandCase { before, missing_disk: None, command_line: line, intermediate_states: 0 }
+const fn after(before: &'static [&'static str], command_line: &'static str) -> CommandCase {
+    CommandCase { before, missing_disk: None, command_line, intermediate_states: 0 }
 }
 
 /// All test cases.

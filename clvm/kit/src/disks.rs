@@ -103,12 +103,12 @@ impl Device for RecordingDisk {
         let image = &mut disk_set.images[self.index];
         let (first, last) = (offset / SECTOR, (offset + bytes.len() as u64).div_ceil(SECTOR));
         // Like the kernel, complete a partial sector with a read-modify-write.
-        let mut whole = vec![0; ((last - first) * SECTOR) as usize];
-        image.read(first * SECTOR, &mut whole);
+        let mut padded = vec![0; ((last - first) * SECTOR) as usize];
+        image.read(first * SECTOR, &mut padded);
         let start = (offset - first * SECTOR) as usize;
-        whole[start..start + bytes.len()].copy_from_slice(bytes);
+        padded[start..start + bytes.len()].copy_from_slice(bytes);
         let sectors: Vec<(u64, Sector)> =
-            (first..last).zip(whole.chunks(SECTOR as usize).map(Sector::from)).collect();
+            (first..last).zip(padded.chunks(SECTOR as usize).map(Sector::from)).collect();
         sectors.iter().for_each(|(number, bytes)| image.write_sector(*number, bytes));
         disk_set.events.push(DiskEvent::Write(self.index, sectors));
         Ok(())

@@ -95,9 +95,9 @@ impl SimHost {
     /// Runs command lines that must all succeed, and returns the resulting disks.
     pub fn after(&self, disks: Vec<DiskImage>, lines: &[&str]) -> Vec<DiskImage> {
         lines.iter().fold(disks, |disks, line| {
-            let ran = self.run(&disks, line);
-            assert_eq!(ran.code, 0, "{line}: {}", ran.output);
-            ran.disks
+            let outcome = self.run(&disks, line);
+            assert_eq!(outcome.code, 0, "{line}: {}", outcome.output);
+            outcome.disks
         })
     }
 
@@ -112,9 +112,9 @@ impl SimHost {
 }
 
 /// Returns the VGs that a scan found, sorted by name.
-pub fn groups(looked: &ScanResult) -> Vec<VolumeGroup> {
+pub fn groups(scan: &ScanResult) -> Vec<VolumeGroup> {
     let mut groups: Vec<VolumeGroup> =
-        looked.assembled.groups.iter().map(|found| found.group.clone()).collect();
+        scan.assembled.groups.iter().map(|found| found.group.clone()).collect();
     groups.sort_by(|one, other| (&one.name, one.uuid.as_bytes()).cmp(&(&other.name, other.uuid.as_bytes())));
     groups
 }

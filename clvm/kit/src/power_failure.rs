@@ -37,28 +37,28 @@ pub fn power_cuts(
             DiskEvent::Flush(disk) => {
                 unflushed
                     .iter()
-                    .filter(|one| one.0 == *disk)
+                    .filter(|sector| sector.0 == *disk)
                     .for_each(|(at, n, b)| durable[*at].write_sector(*n, b));
-                unflushed.retain(|one| one.0 != *disk);
+                unflushed.retain(|sector| sector.0 != *disk);
                 continue;
             }
         };
         let older = unflushed.len();
         unflushed.extend(sectors.iter().map(|(number, bytes)| (disk, *number, bytes)));
-        let mut cut = |left: SurvivingWrites, survives: &mut dyn FnMut(usize) -> bool| {
+        let mut check_subset = |surviving: SurvivingWrites, survives: &mut dyn FnMut(usize) -> bool| {
             let mut images = durable.clone();
             let survivors = unflushed.iter().enumerate().filter(|(at, _)| survives(*at));
             survivors.for_each(|(_, (disk, number, bytes))| images[*disk].write_sector(*number, bytes));
-            check(number, left, &images);
+            check(number, surviving, &images);
         };
-        cut(SurvivingWrites::None, &mut |_| false);
-        cut(SurvivingWrites::Everything, &mut |_| true);
+        check_subset(SurvivingWrites::None, &mut |_| false);
+        check_subset(SurvivingWrites::Everything, &mut |_| true);
         if older > 0 {
-            cut(SurvivingWrites::Last, &mut |at| at >= older);
+            check_subset(SurvivingWrites::Last, &mut |at| at >= older);
         }
         if unflushed.len() > 1 {
             (0..RANDOM_SUBSETS).for_each(|_| {
-                cut(SurvivingWrites::RandomSubset, &mut |_| random.next_u64().is_multiple_of(2));
+                check_subset(SurvivingWrites::RandomSubset, &mut |_| random.next_u64().is_multiple_of(2));
             });
         }
         number += 1;
@@ -83,12 +83,12 @@ mod tests {
             &[DiskImage::default(), DiskImage::default()],
             &events,
             &mut SeededRandom::new(1),
-            |at, left, images| {
+            |at, surviving, images| {
                 let bytes = |image: &DiskImage| {
                     image.written_sectors().map(|(_, bytes)| bytes[0]).collect::<Vec<_>>()
                 };
-                if left != SurvivingWrites::RandomSubset {
-                    seen.push((at, left, bytes(&images[0]), bytes(&images[1])));
+                if surviving != SurvivingWrites::RandomSubset {
+                    seen.push((at, surviving, bytes(&images[0]), bytes(&images[1])));
                 }
             },
         );

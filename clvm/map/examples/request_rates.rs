@@ -26,7 +26,7 @@ fn thread_cpu_ns() -> u64 {
     times.split(' ').next().and_then(|spent| spent.parse().ok()).expect("a number")
 }
 
-fn measure(what: &str, device: &dyn BlockDevice) {
+fn measure(label: &str, device: &dyn BlockDevice) {
     let context = ChannelContext::in_memory_only();
     let channel = device.open(&context).expect("a channel");
     let sink = Rc::new(Sink::default());
@@ -39,7 +39,7 @@ fn measure(what: &str, device: &dyn BlockDevice) {
         context.completions.run();
         bufs = sink.0.take().expect("the request has completed").bufs;
     }
-    println!("{what:28} {:5} ns", (thread_cpu_ns() - began) / ROUNDS);
+    println!("{label:28} {:5} ns", (thread_cpu_ns() - began) / ROUNDS);
 }
 
 fn main() {

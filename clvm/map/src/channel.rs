@@ -12,15 +12,15 @@ use block::{
 };
 
 use crate::flush_tracker::FlushTracker;
-use crate::range_mapping::{RangeTarget, changes};
+use crate::range_mapping::{RangeTarget, modifies_data};
 use crate::split_request::SplitRequest;
 use crate::table::MappingTable;
 use crate::write_guard::WriteGuard;
 
-/// The current table. Its number changes along with it, so channels only need to check the number.
+/// The current table and write guard. `generation` is incremented whenever either changes, so channels only need to check it.
 #[derive(Debug)]
 pub(crate) struct CurrentTable {
-    number: AtomicU64,
+    generation: AtomicU64,
     table: Mutex<Arc<MappingTable>>,
     guard: Mutex<Option<Arc<dyn WriteGuard>>>,
 }
@@ -28,7 +28,7 @@ pub(crate) struct CurrentTable {
 impl CurrentTable {
     pub fn new(table: MappingTable) -> CurrentTable {
         CurrentTable {
-            number: AtomicU64::new(0),
+            generation: AtomicU64::new(0),
             table: Mutex::new(Arc::new(table)),
             guard: Mutex::default(),
         }
@@ -40,16 +40,16 @@ impl CurrentTable {
 
     pub fn replace(&self, table: MappingTable) {
         *self.table.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(table);
-        self.number.fetch_add(1, Ordering::Release);
+        self.generation.fetch_add(1, Ordering::Release);
     }
 
     pub fn set_guard(&self, guard: Option<Arc<dyn WriteGuard>>) {
         *self.guard.lock().unwrap_or_else(PoisonError::into_inner) = guard;
-        self.number.fetch_add(1, Ordering::Release);
+        self.generation.fetch_add(1, Ordering::Release);
     }
 
-    fn number(&self) -> u64 {
-        self.number.load(Ordering::Acquire)
+    fn generation(&self) -> u64 {
+        self.generation.load(Ordering::Acquire)
     }
 }
 
@@ -60,10 +60,10 @@ pub(crate) struct TargetChannel {
 }
 
 impl TargetChannel {
-    /// Submits a request to the device at byte offset `below`. The original offset is restored on completion.
-    pub fn submit(self: &Rc<Self>, mut request: Request, below: u64) {
+    /// Submits a request to the device at byte offset `target_offset`. The original offset is restored on completion.
+    pub fn submit(self: &Rc<Self>, mut request: Request, target_offset: u64) {
         request.push_frame(Rc::clone(self) as Rc<dyn CompletionHandler>, request.offset);
-        request.offset = below;
+        request.offset = target_offset;
         self.channel.submit(request);
     }
 
@@ -86,7 +86,7 @@ impl CompletionHandler for TargetChannel {
             return request.complete(result);
         }
         // A failed write may have been applied in part.
-        if changes(request.op) && !(request.op == Op::Write { fua: true } && result.is_ok()) {
+        if modifies_data(request.op) && !(request.op == Op::Write { fua: true } && result.is_ok()) {
             self.flush_tracker.record_write();
         }
         if let (Op::Discard | Op::Map, Err(IoError { kind: IoErrorKind::Unsupported, .. })) =
@@ -99,19 +99,19 @@ impl CompletionHandler for TargetChannel {
             let Request { offset, len, .. } = request;
             request.extents = vec![Extent { offset, len, state: ExtentState::Mapped }];
         }
-        let below = std::mem::replace(&mut request.offset, token);
-        let above = |offset: u64| offset.wrapping_sub(below).wrapping_add(token);
+        let target_offset = std::mem::replace(&mut request.offset, token);
+        let to_volume_offset = |offset: u64| offset.wrapping_sub(target_offset).wrapping_add(token);
         if let Err(IoError { offset: Some(offset), .. }) = &mut result {
-            *offset = above(*offset);
+            *offset = to_volume_offset(*offset);
         }
-        request.extents.iter_mut().for_each(|extent| extent.offset = above(extent.offset));
+        request.extents.iter_mut().for_each(|extent| extent.offset = to_volume_offset(extent.offset));
         request.complete(result);
     }
 }
 
 /// A table, with this thread's channels to its devices.
 pub(crate) struct TableView {
-    number: u64,
+    generation: u64,
     pub table: Arc<MappingTable>,
     target_channels: Box<[OnceCell<Rc<TargetChannel>>]>,
     guard: Option<Arc<dyn WriteGuard>>,
@@ -119,27 +119,27 @@ pub(crate) struct TableView {
 
 impl TableView {
     fn new(current: &CurrentTable) -> TableView {
-        // Read the number first. A newer table under an older number only causes another reload.
-        let number = current.number();
+        // Read the generation first. Pairing a newer table with an older generation only causes another reload.
+        let generation = current.generation();
         let table = current.table();
-        let targets = table.targets.iter().map(|_| OnceCell::new()).collect();
+        let target_channels = table.targets.iter().map(|_| OnceCell::new()).collect();
         let guard = current.guard.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        TableView { number, table, target_channels: targets, guard }
+        TableView { generation, table, target_channels, guard }
     }
 
     /// Returns the channel to a device, and opens it on first use.
-    pub fn target_index(
+    pub fn target_channel(
         &self,
         target: usize,
         context: &ChannelContext,
     ) -> Result<&Rc<TargetChannel>, IoError> {
-        let (known, below) = (&self.target_channels[target], &self.table.targets[target]);
-        if let Some(target) = known.get() {
+        let (slot, target_device) = (&self.target_channels[target], &self.table.targets[target]);
+        if let Some(target) = slot.get() {
             return Ok(target);
         }
-        let channel = below.device.open(context)?;
-        Ok(known.get_or_init(|| {
-            Rc::new(TargetChannel { channel, flush_tracker: Arc::clone(&below.flush_tracker) })
+        let channel = target_device.device.open(context)?;
+        Ok(slot.get_or_init(|| {
+            Rc::new(TargetChannel { channel, flush_tracker: Arc::clone(&target_device.flush_tracker) })
         }))
     }
 }
@@ -157,12 +157,12 @@ impl TableChannel {
     pub fn open(current: &Arc<CurrentTable>, context: &ChannelContext) -> Result<Rc<TableChannel>, IoError> {
         let view = TableView::new(current);
         (0..view.target_channels.len())
-            .try_for_each(|target| view.target_index(target, context).map(drop))?;
+            .try_for_each(|target| view.target_channel(target, context).map(drop))?;
         let (current, view) = (Arc::clone(current), RefCell::new(Rc::new(view)));
         let channel =
             Rc::new(TableChannel { current, context: context.clone(), view, waiting: RefCell::default() });
-        let called = Rc::downgrade(&channel);
-        context.notifications.add(called);
+        let notifiable = Rc::downgrade(&channel);
+        context.notifications.add(notifiable);
         Ok(channel)
     }
 
@@ -190,10 +190,12 @@ impl TableChannel {
     /// Submits a request to the one target that covers all of it, or else splits it.
     fn dispatch(&self, view: &Rc<TableView>, mut request: Request) {
         let result = match view.table.contiguous_target(request.offset, request.len) {
-            Some((RangeTarget::Device(target), below)) => match view.target_index(target, &self.context) {
-                Ok(target) => return target.submit(request, below),
-                Err(e) => Err(e),
-            },
+            Some((RangeTarget::Device(target), target_offset)) => {
+                match view.target_channel(target, &self.context) {
+                    Ok(target) => return target.submit(request, target_offset),
+                    Err(e) => Err(e),
+                }
+            }
             Some((to, _)) => serve_zero_or_error(to, &mut request),
             None if request.len == 0 => Ok(()),
             None => return SplitRequest::split(view, &self.context, request),
@@ -206,7 +208,7 @@ impl TableChannel {
 /// longer uses.
 impl Notifiable for TableChannel {
     fn on_notify(self: Rc<Self>) {
-        if self.current.number() != self.view.borrow().number {
+        if self.current.generation() != self.view.borrow().generation {
             self.reload_table();
         }
         for (request, bytes) in self.waiting.take() {
@@ -225,7 +227,7 @@ impl Drop for TableChannel {
 
 impl Channel for TableChannel {
     fn submit(&self, request: Request) {
-        if self.current.number() != self.view.borrow().number {
+        if self.current.generation() != self.view.borrow().generation {
             self.reload_table();
         }
         let view = self.view.borrow();
@@ -234,7 +236,7 @@ impl Channel for TableChannel {
         }
         let features = Features { read_only: view.table.read_only, ..Features::default() };
         match check(&request, &view.table.geometry, features) {
-            Ok(()) if view.guard.is_some() && changes(request.op) => {
+            Ok(()) if view.guard.is_some() && modifies_data(request.op) => {
                 let bytes = request.offset..request.offset + request.len;
                 self.submit_through_guard(&view, request, bytes);
             }

@@ -30,25 +30,25 @@ struct PersistedChunks {
     chunks: u32,
     /// Incremented whenever chunks may lose their mappings.
     unmap_generation: Arc<AtomicU64>,
-    /// The chunks with persisted mappings, and the value of `unmap_generation` for which this is valid.
+    /// The chunks with persisted mappings, and the value of `unmap_generation` for which that bitmap is valid.
     persisted_bitmap: Mutex<(u64, RegionBitmap)>,
 }
 
 impl DurableThin {
-    /// Wraps `below`, which allocates chunks of `chunk_bytes`. Any code that invalidates its mappings, for example by sharing
+    /// Wraps `lower`, which allocates chunks of `chunk_bytes`. Any code that invalidates its mappings, for example by sharing
     /// them with a snapshot, must increment `unmap_generation` before and after doing so.
     pub fn new(
-        below: Arc<dyn BlockDevice>,
+        lower: Arc<dyn BlockDevice>,
         chunk_bytes: u64,
         unmap_generation: Arc<AtomicU64>,
     ) -> DurableThin {
-        let chunks = below.geometry().size_bytes.div_ceil(chunk_bytes.max(1));
+        let chunks = lower.geometry().size_bytes.div_ceil(chunk_bytes.max(1));
         // Every write beyond the tracked chunks is flushed.
         let chunks = u32::try_from(chunks).unwrap_or(u32::MAX).min(CHUNKS_MAX);
         let persisted =
             Mutex::new((unmap_generation.load(Ordering::SeqCst), RegionBitmap::new(chunks, false)));
         DurableThin {
-            lower: below,
+            lower,
             persisted: Arc::new(PersistedChunks {
                 chunk_bytes: chunk_bytes.max(1),
                 chunks,
@@ -81,7 +81,7 @@ impl PersistedChunks {
         self.chunks(request).all(|chunk| u32::try_from(chunk).is_ok_and(|chunk| persisted.1.get(chunk)))
     }
 
-    /// Marks a request's chunks as persisted, unless the counter has changed from `unmap_generation`.
+    /// Marks a request's chunks as persisted, unless chunks may have been unmapped since `unmap_generation` was read.
     fn mark_persisted(&self, request: &Request, unmap_generation: u64) {
         let mut persisted = self.persisted_bitmap();
         if persisted.0 == unmap_generation {
@@ -101,10 +101,10 @@ impl BlockDevice for DurableThin {
     }
 
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
-        let below = self.lower.open(context)?;
+        let lower = self.lower.open(context)?;
         Ok(Rc::new(DurableThinChannel(Rc::new_cyclic(|me| Inner {
             me: RcWeak::clone(me),
-            lower: below,
+            lower,
             persisted: Arc::clone(&self.persisted),
             completions: context.completions.clone(),
             waiting: RefCell::default(),
@@ -132,8 +132,9 @@ struct Inner {
     is_flushing: Cell<bool>,
 }
 
-/// Special completion tokens. Any other token is a value of `unmap_generation`.
+/// The completion token of a flush. A write's token is the value of `unmap_generation` at its submission.
 const FLUSH_TOKEN: u64 = u64::MAX;
+/// The completion token of a write-zeroes request.
 const ZEROES_TOKEN: u64 = u64::MAX - 1;
 
 impl Channel for DurableThinChannel {

@@ -9,7 +9,7 @@ use crate::mirror::{ImageState, MirrorDevice, MirrorImage, RaidParameters};
 const SIZE: u64 = 1 << 20;
 
 /// Returns the log of an image of a cleanly closed raid1.
-fn clean(number: u8) -> Vec<u8> {
+fn clean_log(number: u8) -> Vec<u8> {
     let mut logs = vec![0; 8192];
     logs[..4].copy_from_slice(b"DmRd");
     (logs[4], logs[8], logs[12], logs[16]) = (1, 2, number, 7);
@@ -26,7 +26,7 @@ fn clean(number: u8) -> Vec<u8> {
 /// # Panics
 /// The state is inconsistent.
 pub fn fuzz(input: &[u8]) {
-    let mut logs = [clean(0), clean(1)];
+    let mut logs = [clean_log(0), clean_log(1)];
     for change in input.chunks_exact(4) {
         // The fields are at the start of each of the two blocks.
         let at = usize::from(change[1] & 1) * 4096 + usize::from(change[2]) * 2 + usize::from(change[1] >> 7);
@@ -65,7 +65,7 @@ mod tests {
         let device = |bytes| Arc::new(MemoryDevice::new(bytes, 512)) as Arc<dyn BlockDevice>;
         let image = || Some(MirrorImage { data: device(SIZE), metadata: device(1 << 20), is_new: false });
         let parameters = RaidParameters { size_bytes: SIZE, region_bytes: 65536, is_synced: false };
-        let logs = [clean(0), clean(1)].map(Some);
+        let logs = [clean_log(0), clean_log(1)].map(Some);
         let progress = MirrorDevice::raid1(vec![image(), image()], &logs, parameters).unwrap().progress();
         assert!(progress.is_done() && progress.regions == 256, "{progress:?}");
     }

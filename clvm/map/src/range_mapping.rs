@@ -4,21 +4,23 @@ use block::Op;
 
 use crate::table::{IndexedSegment, IndexedTarget, MappingTable};
 
-/// The part of a request that is contiguous on one target. Within the request it may consist of several runs, which are the
-/// chunks of a stripe.
+/// A *piece*: the part of a request that is contiguous on one target. Within the request it may consist of several runs, which
+/// are the chunks of a stripe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct TargetRange {
     pub to: RangeTarget,
     /// The offset on the target.
     pub target_offset: u64,
     pub len: u64,
-    /// The offset of the first run in the request. `first` is its length.
+    /// The offset of the first run in the request.
     at: u64,
-    first: u64,
-    /// The offset of the second run in the request. `chunk` is the length of the later runs, and `stride` the distance between
-    /// their starts.
-    next: u64,
+    /// The length of the first run.
+    first_len: u64,
+    /// The offset of the second run in the request.
+    second_at: u64,
+    /// The maximum length of each later run.
     chunk: u64,
+    /// The distance between the starts of the later runs.
     stride: u64,
 }
 
@@ -40,13 +42,13 @@ pub(crate) struct ContiguousRun {
 }
 
 impl TargetRange {
-    fn contiguous(to: RangeTarget, below: u64, at: u64, len: u64) -> TargetRange {
-        TargetRange { to, target_offset: below, len, at, first: len, next: 0, chunk: 0, stride: 0 }
+    fn contiguous(to: RangeTarget, target_offset: u64, at: u64, len: u64) -> TargetRange {
+        TargetRange { to, target_offset, len, at, first_len: len, second_at: 0, chunk: 0, stride: 0 }
     }
 
     pub fn runs(self) -> impl Iterator<Item = ContiguousRun> {
-        let mut next = Some(ContiguousRun { at: self.at, piece_offset: 0, len: self.first });
-        let mut after = self.next;
+        let mut next = Some(ContiguousRun { at: self.at, piece_offset: 0, len: self.first_len });
+        let mut after = self.second_at;
         std::iter::from_fn(move || {
             let run = next?;
             let within = run.piece_offset + run.len;
@@ -61,26 +63,26 @@ impl TargetRange {
 impl MappingTable {
     /// Returns the segment that contains `offset`.
     pub(crate) fn segment_at(&self, offset: u64) -> Option<&IndexedSegment> {
-        let after = self.segments.partition_point(|part| part.start <= offset);
-        self.segments.get(after.checked_sub(1)?).filter(|part| offset - part.start < part.bytes)
+        let after = self.segments.partition_point(|segment| segment.start <= offset);
+        self.segments.get(after.checked_sub(1)?).filter(|segment| offset - segment.start < segment.bytes)
     }
 
     /// Returns the target and the offset on it, if the whole range is contiguous on one target.
     pub(crate) fn contiguous_target(&self, offset: u64, len: u64) -> Option<(RangeTarget, u64)> {
-        let part = self.segment_at(offset)?;
-        let within = offset - part.start;
-        if len > part.bytes - within {
+        let segment = self.segment_at(offset)?;
+        let within = offset - segment.start;
+        if len > segment.bytes - within {
             return None;
         }
-        match &part.target {
+        match &segment.target {
             IndexedTarget::Linear { target_index: device, offset } => {
                 Some((RangeTarget::Device(*device), offset + within))
             }
             IndexedTarget::Striped { chunk, stripes } => {
                 let (number, in_chunk) = (within / chunk, within % chunk);
                 let (device, first) = stripes[(number % stripes.len() as u64) as usize];
-                let below = first + number / stripes.len() as u64 * chunk + in_chunk;
-                (len <= chunk - in_chunk).then_some((RangeTarget::Device(device), below))
+                let target_offset = first + number / stripes.len() as u64 * chunk + in_chunk;
+                (len <= chunk - in_chunk).then_some((RangeTarget::Device(device), target_offset))
             }
             IndexedTarget::Error => Some((RangeTarget::Error, 0)),
             IndexedTarget::Zero => Some((RangeTarget::Zero, 0)),
@@ -91,11 +93,11 @@ impl MappingTable {
     pub(crate) fn pieces(&self, offset: u64, len: u64) -> Vec<TargetRange> {
         let mut pieces = Vec::new();
         let end = offset + len;
-        let first = self.segments.partition_point(|part| part.start + part.bytes <= offset);
-        for part in self.segments[first..].iter().take_while(|part| part.start < end) {
-            let (from, to) = (offset.max(part.start), end.min(part.start + part.bytes));
-            let (at, within) = (from - offset, from - part.start);
-            match &part.target {
+        let first = self.segments.partition_point(|segment| segment.start + segment.bytes <= offset);
+        for segment in self.segments[first..].iter().take_while(|segment| segment.start < end) {
+            let (from, to) = (offset.max(segment.start), end.min(segment.start + segment.bytes));
+            let (at, within) = (from - offset, from - segment.start);
+            match &segment.target {
                 IndexedTarget::Linear { target_index: device, offset } => {
                     pieces.push(TargetRange::contiguous(
                         RangeTarget::Device(*device),
@@ -105,7 +107,7 @@ impl MappingTable {
                     ));
                 }
                 IndexedTarget::Striped { chunk, stripes } => {
-                    let range = (within, to - part.start);
+                    let range = (within, to - segment.start);
                     let of_stripe =
                         |(n, stripe): (usize, &_)| stripe_piece(*chunk, stripes.len(), n, *stripe, range, at);
                     pieces.extend(stripes.iter().enumerate().filter_map(of_stripe));
@@ -140,21 +142,22 @@ fn stripe_piece(
     }
     let last = last - (last % stripes + stripes - number) % stripes;
     let (start, end) = (from.max(first * chunk), to.min((last + 1) * chunk));
-    let below = |byte: u64, of: u64| offset + of / stripes * chunk + (byte - of * chunk);
+    let target_offset =
+        |byte: u64, chunk_index: u64| offset + chunk_index / stripes * chunk + (byte - chunk_index * chunk);
     let run = end.min((first + 1) * chunk) - start;
     Some(TargetRange {
         to: RangeTarget::Device(device),
-        target_offset: below(start, first),
-        len: below(end, last) - below(start, first),
+        target_offset: target_offset(start, first),
+        len: target_offset(end, last) - target_offset(start, first),
         at: at + (start - from),
-        first: run,
-        next: at + ((first + stripes) * chunk).saturating_sub(from),
+        first_len: run,
+        second_at: at + ((first + stripes) * chunk).saturating_sub(from),
         chunk,
         stride: stripes * chunk,
     })
 }
 
 /// Whether an operation modifies the device's contents.
-pub(crate) fn changes(op: Op) -> bool {
+pub(crate) fn modifies_data(op: Op) -> bool {
     matches!(op, Op::Write { .. } | Op::Discard | Op::WriteZeroes { .. })
 }

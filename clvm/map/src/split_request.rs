@@ -20,25 +20,25 @@ pub(crate) struct SplitRequest {
 }
 
 impl SplitRequest {
-    fn new(whole: Request, pieces: Vec<TargetRange>, left: usize) -> Rc<SplitRequest> {
-        let (whole, left) = (RefCell::new(Some(whole)), Cell::new(left));
-        Rc::new(SplitRequest { parent: whole, pieces, remaining: left, result: Cell::new(Ok(())) })
+    fn new(parent: Request, pieces: Vec<TargetRange>, remaining: usize) -> Rc<SplitRequest> {
+        let (parent, remaining) = (RefCell::new(Some(parent)), Cell::new(remaining));
+        Rc::new(SplitRequest { parent, pieces, remaining, result: Cell::new(Ok(())) })
     }
 
     /// Splits a request and submits its pieces.
-    pub fn split(view: &TableView, context: &ChannelContext, whole: Request) {
-        let (op, offset) = (whole.op, whole.offset);
-        let len = if op == Op::Map { whole.len.min(MAP_BYTES_MAX) } else { whole.len };
+    pub fn split(view: &TableView, context: &ChannelContext, parent: Request) {
+        let (op, offset) = (parent.op, parent.offset);
+        let len = if op == Op::Map { parent.len.min(MAP_BYTES_MAX) } else { parent.len };
         let pieces = view.table.pieces(offset, len);
-        let join = SplitRequest::new(whole, pieces.clone(), pieces.len());
+        let split = SplitRequest::new(parent, pieces.clone(), pieces.len());
         for (number, piece) in pieces.into_iter().enumerate() {
             let mut request = Request::new(op, piece.target_offset, piece.len);
             match op {
                 Op::Read => request.bufs = Bufs::from_iter([context.pool.get(piece.len as usize)]),
                 Op::Write { .. } => {
                     let mut buf = context.pool.get(piece.len as usize);
-                    if let Some(whole) = &*join.parent.borrow() {
-                        for_each_slice(&whole.bufs, piece, |user_slice, piece_range| {
+                    if let Some(parent) = &*split.parent.borrow() {
+                        for_each_slice(&parent.bufs, piece, |user_slice, piece_range| {
                             buf[piece_range].copy_from_slice(user_slice);
                         });
                     }
@@ -46,9 +46,9 @@ impl SplitRequest {
                 }
                 _ => {}
             }
-            request.push_frame(Rc::clone(&join) as Rc<dyn CompletionHandler>, number as u64);
+            request.push_frame(Rc::clone(&split) as Rc<dyn CompletionHandler>, number as u64);
             let result = match piece.to {
-                RangeTarget::Device(target) => match view.target_index(target, context) {
+                RangeTarget::Device(target) => match view.target_channel(target, context) {
                     Ok(target) => {
                         target.submit(request, piece.target_offset);
                         continue;
@@ -62,26 +62,26 @@ impl SplitRequest {
     }
 
     /// Flushes each device that has unflushed writes.
-    pub fn flush(view: &TableView, context: &ChannelContext, whole: Request) {
+    pub fn flush(view: &TableView, context: &ChannelContext, parent: Request) {
         let due = |target: &usize| view.table.targets[*target].flush_tracker.needs_flush();
         let targets: Vec<usize> = (0..view.table.targets.len()).filter(due).collect();
         let completions = &context.completions;
         match targets[..] {
-            [] => completions.push(whole, Ok(())),
-            [target] => match view.target_index(target, context) {
+            [] => completions.push(parent, Ok(())),
+            [target] => match view.target_channel(target, context) {
                 Ok(target) => {
-                    if let Some(done) = target.flush(whole) {
+                    if let Some(done) = target.flush(parent) {
                         completions.push(done, Ok(()));
                     }
                 }
-                Err(e) => completions.push(whole, Err(e)),
+                Err(e) => completions.push(parent, Err(e)),
             },
             _ => {
-                let join = SplitRequest::new(whole, Vec::new(), targets.len());
+                let split = SplitRequest::new(parent, Vec::new(), targets.len());
                 for target in targets {
                     let mut request = Request::flush();
-                    request.push_frame(Rc::clone(&join) as Rc<dyn CompletionHandler>, 0);
-                    match view.target_index(target, context) {
+                    request.push_frame(Rc::clone(&split) as Rc<dyn CompletionHandler>, 0);
+                    match view.target_channel(target, context) {
                         Ok(target) => {
                             if let Some(done) = target.flush(request) {
                                 completions.push(done, Ok(()));
@@ -96,18 +96,18 @@ impl SplitRequest {
 
     /// Copies a piece's data or extents into the whole request.
     fn merge_piece(&self, piece: TargetRange, part: &mut Request) {
-        let mut whole = self.parent.borrow_mut();
-        let Some(whole) = &mut *whole else { return };
+        let mut parent = self.parent.borrow_mut();
+        let Some(parent) = &mut *parent else { return };
         match part.op {
             Op::Read => {
                 let Some(buf) = part.bufs.first() else { return };
-                for_each_buf_range_mut(&mut whole.bufs, piece, |user_slice, piece_range| {
+                for_each_buf_range_mut(&mut parent.bufs, piece, |user_slice, piece_range| {
                     user_slice.copy_from_slice(&buf[piece_range]);
                 });
             }
             Op::Map => {
-                let start = whole.offset;
-                whole
+                let start = parent.offset;
+                parent
                     .extents
                     .extend(translate_extents(piece, part).map(|e| Extent { offset: start + e.offset, ..e }));
             }
@@ -122,7 +122,7 @@ impl CompletionHandler for SplitRequest {
             (Ok(()), Some(piece)) => self.merge_piece(*piece, &mut part),
             (Ok(()), None) => {}
             (Err(e), piece) => {
-                let start = self.parent.borrow().as_ref().map(|whole| whole.offset);
+                let start = self.parent.borrow().as_ref().map(|parent| parent.offset);
                 let at = piece.zip(start).and_then(|(piece, start)| Some(start + piece.runs().next()?.at));
                 if self.result.get().is_ok() {
                     self.result.set(Err(IoError { offset: at, ..e }));
@@ -133,19 +133,19 @@ impl CompletionHandler for SplitRequest {
         if self.remaining.get() > 0 {
             return;
         }
-        let Some(mut whole) = self.parent.take() else { return };
-        if whole.op == Op::Map {
-            complete_map(&mut whole);
+        let Some(mut parent) = self.parent.take() else { return };
+        if parent.op == Op::Map {
+            complete_map(&mut parent);
         }
-        whole.complete(self.result.get());
+        parent.complete(self.result.get());
     }
 }
 
 impl Drop for SplitRequest {
     /// Abandons the request, because its thread is exiting and nothing is left to notify.
     fn drop(&mut self) {
-        if let Some(whole) = self.parent.take() {
-            whole.abandon();
+        if let Some(parent) = self.parent.take() {
+            parent.abandon();
         }
     }
 }
@@ -213,19 +213,19 @@ fn translate_extents(piece: TargetRange, part: &Request) -> impl Iterator<Item =
 }
 
 /// Sorts and merges the extents. Gaps are reported as mapped, because they may hold data.
-fn complete_map(whole: &mut Request) {
-    let mut found = std::mem::take(&mut whole.extents);
+fn complete_map(parent: &mut Request) {
+    let mut found = std::mem::take(&mut parent.extents);
     found.sort_unstable_by_key(|extent| extent.offset);
-    let mut at = whole.offset;
-    let mut add = |offset: u64, len: u64, state: ExtentState| match whole.extents.last_mut() {
+    let mut at = parent.offset;
+    let mut add = |offset: u64, len: u64, state: ExtentState| match parent.extents.last_mut() {
         _ if len == 0 => {}
         Some(last) if last.state == state => last.len += len,
-        _ => whole.extents.push(Extent { offset, len, state }),
+        _ => parent.extents.push(Extent { offset, len, state }),
     };
     for extent in found {
         add(at, extent.offset.saturating_sub(at), ExtentState::Mapped);
         add(extent.offset, extent.len, extent.state);
         at = extent.offset + extent.len;
     }
-    add(at, (whole.offset + whole.len).saturating_sub(at), ExtentState::Mapped);
+    add(at, (parent.offset + parent.len).saturating_sub(at), ExtentState::Mapped);
 }

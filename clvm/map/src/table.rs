@@ -116,12 +116,12 @@ pub fn is_same(one: &Arc<dyn BlockDevice>, other: &Arc<dyn BlockDevice>) -> bool
 }
 
 impl MappingTable {
-    /// Creates a table of `parts`, in order. `read_only` refuses writes even if the underlying devices are writable.
+    /// Creates a table of `segments`, in order. `read_only` refuses writes even if the underlying devices are writable.
     ///
     /// # Errors
     /// A segment does not fit its devices.
-    pub fn new(parts: &[TableSegment], read_only: bool) -> Result<MappingTable, TableError> {
-        MappingTable::with_sizes(parts, read_only, &|device| device.geometry().size_bytes)
+    pub fn new(segments: &[TableSegment], read_only: bool) -> Result<MappingTable, TableError> {
+        MappingTable::with_sizes(segments, read_only, &|device| device.geometry().size_bytes)
     }
 
     /// Creates a table for devices whose sizes are about to change.
@@ -129,29 +129,29 @@ impl MappingTable {
     /// # Errors
     /// As in [`MappingTable::new`].
     pub fn with_sizes(
-        parts: &[TableSegment],
+        segments: &[TableSegment],
         read_only: bool,
         sizes: &DeviceSizeFn<'_>,
     ) -> Result<MappingTable, TableError> {
-        if parts.len() > SEGMENTS_MAX {
+        if segments.len() > SEGMENTS_MAX {
             return Err(TableError::TooLarge);
         }
         let mut table =
             MappingTable { segments: Vec::new(), targets: Vec::new(), geometry: EMPTY_GEOMETRY, read_only };
         let mut start = 0u64;
-        for part in parts {
-            let target = table.index_target(start, part, sizes)?;
-            table.segments.push(IndexedSegment { start, bytes: part.bytes, target });
-            start = start.checked_add(part.bytes).ok_or(TableError::TooLarge)?;
+        for segment in segments {
+            let target = table.index_target(start, segment, sizes)?;
+            table.segments.push(IndexedSegment { start, bytes: segment.bytes, target });
+            start = start.checked_add(segment.bytes).ok_or(TableError::TooLarge)?;
         }
         table.geometry = table.geometry_of(start);
         let block = u64::from(table.geometry.logical_block_bytes);
         match table
             .segments
             .iter()
-            .find(|part| !part.bytes.is_multiple_of(block) || !part.is_block_aligned(block))
+            .find(|segment| !segment.bytes.is_multiple_of(block) || !segment.is_block_aligned(block))
         {
-            Some(part) => Err(TableError::Misaligned { start: part.start, bytes: part.bytes }),
+            Some(segment) => Err(TableError::Misaligned { start: segment.start, bytes: segment.bytes }),
             None => Ok(table),
         }
     }
@@ -159,36 +159,38 @@ impl MappingTable {
     fn index_target(
         &mut self,
         start: u64,
-        part: &TableSegment,
+        segment: &TableSegment,
         sizes: &DeviceSizeFn<'_>,
     ) -> Result<IndexedTarget, TableError> {
-        let uneven = TableError::Misaligned { start, bytes: part.bytes };
-        if part.bytes == 0 {
-            return Err(uneven);
+        let misaligned = TableError::Misaligned { start, bytes: segment.bytes };
+        if segment.bytes == 0 {
+            return Err(misaligned);
         }
-        Ok(match &part.kind {
+        Ok(match &segment.kind {
             SegmentTarget::Error => IndexedTarget::Error,
             SegmentTarget::Zero => IndexedTarget::Zero,
             SegmentTarget::Linear(at) => IndexedTarget::Linear {
-                target_index: self.target_index(at, part.bytes, sizes)?,
+                target_index: self.target_index(at, segment.bytes, sizes)?,
                 offset: at.offset,
             },
             SegmentTarget::Striped { chunk_bytes, stripes } => {
                 if stripes.len() > STRIPES_MAX {
                     return Err(TableError::TooLarge);
                 }
-                let round = chunk_bytes.checked_mul(stripes.len() as u64).ok_or(TableError::TooLarge)?;
-                if round == 0 || !part.bytes.is_multiple_of(round) {
-                    return Err(uneven);
+                let full_stripe_bytes =
+                    chunk_bytes.checked_mul(stripes.len() as u64).ok_or(TableError::TooLarge)?;
+                if full_stripe_bytes == 0 || !segment.bytes.is_multiple_of(full_stripe_bytes) {
+                    return Err(misaligned);
                 }
-                let each = part.bytes / stripes.len() as u64;
-                let placed = stripes.iter().map(|at| Ok((self.target_index(at, each, sizes)?, at.offset)));
+                let stripe_bytes = segment.bytes / stripes.len() as u64;
+                let placed =
+                    stripes.iter().map(|at| Ok((self.target_index(at, stripe_bytes, sizes)?, at.offset)));
                 IndexedTarget::Striped { chunk: *chunk_bytes, stripes: placed.collect::<Result<_, _>>()? }
             }
         })
     }
 
-    /// Returns the index of a device, and checks that it has `bytes` from the offset in `at`.
+    /// Returns the index of a device, and checks that `bytes` bytes fit on it, starting at the offset in `at`.
     fn target_index(
         &mut self,
         at: &DeviceOffset,
@@ -200,7 +202,7 @@ impl MappingTable {
         if needed > size {
             return Err(TableError::Short { needed, device_bytes: size });
         }
-        if let Some(index) = self.targets.iter().position(|below| is_same(&below.device, &at.device)) {
+        if let Some(index) = self.targets.iter().position(|target| is_same(&target.device, &at.device)) {
             return Ok(index);
         }
         self.targets.push(TargetDevice { device: Arc::clone(&at.device), flush_tracker: Arc::default() });
@@ -208,7 +210,7 @@ impl MappingTable {
     }
 
     fn geometry_of(&self, size_bytes: u64) -> Geometry {
-        let all = || self.targets.iter().map(|below| below.device.geometry());
+        let all = || self.targets.iter().map(|target| target.device.geometry());
         let logical = all().map(|g| g.logical_block_bytes).max().unwrap_or(BLOCK_BYTES);
         Geometry {
             size_bytes,
@@ -221,7 +223,7 @@ impl MappingTable {
 
     /// Returns the features that the underlying devices currently support.
     pub(crate) fn features(&self) -> Features {
-        let all: Vec<Features> = self.targets.iter().map(|below| below.device.features()).collect();
+        let all: Vec<Features> = self.targets.iter().map(|target| target.device.features()).collect();
         let any = |has: fn(&Features) -> bool| all.iter().any(has);
         Features {
             read_only: self.read_only || any(|f| f.read_only),
@@ -250,7 +252,7 @@ impl MappingTable {
 
     /// Returns the underlying devices.
     pub fn devices(&self) -> impl Iterator<Item = &Arc<dyn BlockDevice>> {
-        self.targets.iter().map(|below| &below.device)
+        self.targets.iter().map(|target| &target.device)
     }
 }
 

@@ -31,8 +31,8 @@ pub enum TableMismatch {
 
 /// A block device whose table can be swapped while it is in use.
 ///
-/// A swap has four steps: [`MappedVolume::suspend`], a flush of the devices that [`MappedVolume::leaving`] returns, [`MappedVolume::exchange`] and
-/// [`MappedVolume::resume`]. Stacked volumes are suspended from the top down.
+/// A swap has four steps: [`MappedVolume::suspend`], a flush of the devices that [`MappedVolume::unflushed_removed_devices`]
+/// returns, [`MappedVolume::exchange`] and [`MappedVolume::resume`]. Stacked volumes are suspended from the top down.
 pub struct MappedVolume {
     gate: Arc<Gate>,
     gated: GatedDevice,
@@ -50,13 +50,13 @@ impl fmt::Debug for MappedVolume {
 impl MappedVolume {
     /// Creates a volume with this table.
     pub fn new(table: MappingTable) -> Arc<MappedVolume> {
-        let parts = Arc::new(UngatedVolume {
+        let ungated = Arc::new(UngatedVolume {
             current: Arc::new(CurrentTable::new(table)),
             watchers: ResizeWatchers::default(),
         });
         let gate = Arc::new(Gate::new(FencedReads::Refused));
-        let gated = GatedDevice::new(Arc::clone(&parts) as Arc<dyn BlockDevice>, Arc::clone(&gate));
-        Arc::new(MappedVolume { gate, gated, ungated: parts, epoch: Mutex::default() })
+        let gated = GatedDevice::new(Arc::clone(&ungated) as Arc<dyn BlockDevice>, Arc::clone(&gate));
+        Arc::new(MappedVolume { gate, gated, ungated, epoch: Mutex::default() })
     }
 
     /// Queues all new requests. `on_drained` is called, on any thread, once the earlier requests have drained.
@@ -80,8 +80,8 @@ impl MappedVolume {
     fn transition(&self, to: impl FnOnce(u64) -> GateState) {
         let mut epoch = self.epoch.lock().unwrap_or_else(PoisonError::into_inner);
         *epoch += 1;
-        let moved = self.gate.set(to(*epoch));
-        debug_assert!(moved, "gate epochs must increase");
+        let is_accepted = self.gate.set(to(*epoch));
+        debug_assert!(is_accepted, "gate epochs must increase");
     }
 
     /// Checks that the current users could continue with `table`.
@@ -94,21 +94,23 @@ impl MappedVolume {
     }
 
     /// Returns the devices that `table` no longer uses and that still have unflushed writes from this volume.
-    pub fn leaving(&self, table: &MappingTable) -> Vec<Arc<dyn BlockDevice>> {
+    pub fn unflushed_removed_devices(&self, table: &MappingTable) -> Vec<Arc<dyn BlockDevice>> {
         let now = self.ungated.current.table();
-        let leaves = |below: &&crate::table::TargetDevice| {
-            below.flush_tracker.needs_flush()
-                && !table.targets.iter().any(|next| is_same(&next.device, &below.device))
+        let is_removed_unflushed = |target: &&crate::table::TargetDevice| {
+            target.flush_tracker.needs_flush()
+                && !table.targets.iter().any(|next| is_same(&next.device, &target.device))
         };
-        now.targets.iter().filter(leaves).map(|below| Arc::clone(&below.device)).collect()
+        now.targets.iter().filter(is_removed_unflushed).map(|target| Arc::clone(&target.device)).collect()
     }
 
     /// Swaps the table of a suspended volume. Watchers are notified of a size change.
     pub fn exchange(&self, mut table: MappingTable) {
         let now = self.ungated.current.table();
-        for below in &mut table.targets {
-            if let Some(known) = now.targets.iter().find(|known| is_same(&known.device, &below.device)) {
-                below.flush_tracker = Arc::clone(&known.flush_tracker);
+        for target in &mut table.targets {
+            if let Some(existing) =
+                now.targets.iter().find(|existing| is_same(&existing.device, &target.device))
+            {
+                target.flush_tracker = Arc::clone(&existing.flush_tracker);
             }
         }
         let (before, after) = (now.geometry, table.geometry);
@@ -118,14 +120,14 @@ impl MappedVolume {
         }
     }
 
-    /// Sets a guard that is consulted before each write, whichever table is in use. It is certain to see all writes only if the
-    /// volume is suspended during this call. A guard that is removed must wake its waiters.
+    /// Sets a guard that is consulted before each write, whichever table is in use. Suspend the volume during this call, or else
+    /// the guard may miss writes. A guard that is removed must wake its waiters.
     pub fn set_guard(&self, guard: Option<Arc<dyn WriteGuard>>) {
         self.ungated.current.set_guard(guard);
     }
 
-    /// Returns the volume without its gate. A guard uses it to read the data that a write is waiting for, because a suspension
-    /// waits for that write.
+    /// Returns the volume without its gate. A guard uses it to read the old data while a write waits. A read through the gate
+    /// could deadlock, because a suspension blocks the read and waits for the write.
     pub fn ungated(&self) -> Arc<dyn BlockDevice> {
         Arc::clone(&self.ungated) as Arc<dyn BlockDevice>
     }

@@ -38,22 +38,22 @@ fn thread_cpu_ns() -> u64 {
 }
 
 /// Prints the mean of several rounds, because the kernel accounts CPU time in ticks.
-fn measure<T>(what: &str, mut run: impl FnMut() -> T) {
+fn measure<T>(label: &str, mut run: impl FnMut() -> T) {
     let mut sum = 0;
     for _ in 0..ROUNDS {
         let began = thread_cpu_ns();
-        let made = run();
+        let result = run();
         sum += thread_cpu_ns() - began;
-        drop(made);
+        drop(result);
     }
-    println!("{what:<40} {:>6.1} ms", sum as f64 / f64::from(ROUNDS) / 1e6);
+    println!("{label:<40} {:>6.1} ms", sum as f64 / f64::from(ROUNDS) / 1e6);
 }
 
 fn main() {
-    let (group, made) = (group(), CreationInfo::default());
+    let (group, creation_info) = (group(), CreationInfo::default());
     let target =
         CommitTarget { device: 0, area: Area { offset: 4096, bytes: 16 << 20 }, protected_text: None };
-    let text = text_for(&group, &made, &[target]);
+    let text = text_for(&group, &creation_info, &[target]);
     println!("{LVS} LVs, {} bytes", text.len());
     measure("read: text to types, checked", || VolumeGroup::parse(&text).expect("a group"));
     measure("change: a copy without one LV", || {
@@ -63,10 +63,10 @@ fn main() {
         next
     });
     measure("backup: types to text with comments", || {
-        group.print(&made, TextFormat::Backup(LocalTime::default()))
+        group.print(&creation_info, TextFormat::Backup(LocalTime::default()))
     });
     measure("commit: types to text, checksum, writes", || {
-        let mut commit = MetadataCommit::new(&text_for(&group, &made, &[target]), vec![target])
+        let mut commit = MetadataCommit::new(&text_for(&group, &creation_info, &[target]), vec![target])
             .expect("enough free space");
         [commit.next_step(), commit.next_step(), commit.next_step()]
     });

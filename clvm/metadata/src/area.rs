@@ -6,8 +6,8 @@
 //! ```
 //!
 //! The header points to the committed text and, during a commit, to the precommitted text. It is one sector, so it is written
-//! atomically. A new text starts at the first sector after the committed one, so both exist until the header changes. This works
-//! for texts up to [`text_bytes_max`].
+//! atomically. A new text starts at the first sector after the committed one, so both exist until the header changes. Both texts
+//! fit if neither is larger than [`text_bytes_max`].
 
 use std::ops::Range;
 
@@ -95,14 +95,14 @@ impl AreaHeader {
         if array_at(bytes, 4) != *MAGIC {
             return Err(AreaError::Magic);
         }
-        for (what, found, expected) in [
+        for (field, actual, expected) in [
             ("checksum", u64::from(u32_at(bytes, 0)), u64::from(checksum(&bytes[4..]))),
             ("version", u32_at(bytes, 20).into(), VERSION.into()),
             ("start", u64_at(bytes, 24), area.offset),
             ("size", u64_at(bytes, 32), area.bytes),
         ] {
-            if found != expected {
-                return Err(AreaError::Header { field: what, actual: found, expected });
+            if actual != expected {
+                return Err(AreaError::Header { field, actual, expected });
             }
         }
         let is_ignored = u32_at(bytes, SLOTS_AT + 20) & FLAG_IGNORED != 0;
@@ -157,9 +157,9 @@ impl TextLocation {
 
     /// Verifies `bytes` against the length and checksum, and returns the text without its NUL.
     pub fn check<'b>(&self, bytes: &'b [u8]) -> Result<&'b [u8], AreaError> {
-        let found = checksum(bytes);
-        if found != self.checksum || bytes.len() as u64 != self.bytes {
-            return Err(AreaError::Text { location: *self, actual: found });
+        let actual = checksum(bytes);
+        if actual != self.checksum || bytes.len() as u64 != self.bytes {
+            return Err(AreaError::Text { location: *self, actual });
         }
         Ok(bytes.strip_suffix(&[0]).unwrap_or(bytes))
     }

@@ -1,9 +1,9 @@
 //! Assembles volume groups from the scans of several devices.
 //!
-//! Each metadata area holds a copy of its VG's text. The committed copy with the highest seqno is current, wherever it is. A
-//! commit that was interrupted between areas has therefore taken effect if any area has it. A precommitted text is used only if
-//! no area has an intact committed one. Discrepancies are reported as [`AreaFinding`]s. The next commit repairs them, and so does
-//! [`AssembledGroup::repair`] without a change. Removed PVs are handled by [`AssembledGroup::removed_pv_areas`].
+//! Each metadata area holds a copy of its VG's text. The committed copy with the highest seqno is current, whichever area holds
+//! it. A commit that was interrupted between areas has therefore taken effect if any area has it. A precommitted text is used
+//! only if no area has an intact committed one. Discrepancies are reported as [`AreaFinding`]s. The next commit repairs them, and
+//! [`AssembledGroup::repair`] does so without changing the VG. Removed PVs are handled by [`AssembledGroup::removed_pv_areas`].
 
 use std::collections::HashMap;
 use std::fmt;
@@ -20,7 +20,7 @@ use crate::{Uuid, VolumeGroup};
 pub struct AssembledGroup {
     /// The current metadata.
     pub group: VolumeGroup,
-    /// The creator information of that metadata.
+    /// Who wrote the current metadata, when and why.
     pub creation_info: CreationInfo,
     /// The metadata text as it was read.
     pub text: Arc<str>,
@@ -131,8 +131,10 @@ impl AssembledGroups {
                 Err(_) => {}
             }
         }
-        let chosen: Vec<_> =
-            by_group.iter().filter_map(|(_, of_group)| choose(devices, of_group, &parsed)).collect();
+        let chosen: Vec<_> = by_group
+            .iter()
+            .filter_map(|(_, of_group)| select_current_text(devices, of_group, &parsed))
+            .collect();
         let mut parsed: Vec<_> = parsed.into_iter().map(Result::ok).collect();
         let groups = chosen.into_iter().filter_map(|(newest, findings)| {
             let (group, creation_info) = parsed[newest.parsed].take()?;
@@ -149,7 +151,7 @@ impl AssembledGroups {
     }
 }
 
-/// Collects all intact texts, parsing each distinct text once, and the corrupt areas.
+/// Collects all intact texts and all corrupt areas. Each distinct text is parsed only once.
 fn collect_texts(devices: &[Option<FoundPv>]) -> (Vec<CandidateText>, Vec<ParsedGroup>, Vec<AreaFinding>) {
     let (mut candidates, mut parsed, mut corrupt) = (Vec::new(), Vec::new(), Vec::new());
     let mut parsed_index: HashMap<(u32, u64), usize> = HashMap::new();
@@ -187,7 +189,7 @@ fn collect_texts(devices: &[Option<FoundPv>]) -> (Vec<CandidateText>, Vec<Parsed
 }
 
 /// Selects a VG's current text, and reports the problems of the other copies.
-fn choose<'c>(
+fn select_current_text<'c>(
     devices: &[Option<FoundPv>],
     candidates: &[&'c CandidateText],
     parsed: &[ParsedGroup],
@@ -210,14 +212,14 @@ fn choose<'c>(
     for candidate in candidates.iter().filter(|candidate| candidate.parsed != newest.parsed) {
         let seqno = seqno(candidate);
         let uuid = devices[candidate.at.device].as_ref().map(|pv| pv.label.uuid);
-        let what = match candidate.is_committed {
+        let fault = match candidate.is_committed {
             false if seqno > group.seqno => AreaFault::Unfinished { seqno },
             false => continue,
             true if !group.pvs.iter().any(|pv| Some(pv.uuid) == uuid) => AreaFault::RemovedPv,
             true if seqno == group.seqno => AreaFault::Conflict { seqno },
             true => AreaFault::Stale { seqno, newest: group.seqno },
         };
-        findings.push(AreaFinding { at: candidate.at, fault: what });
+        findings.push(AreaFinding { at: candidate.at, fault });
     }
     Some((newest, findings))
 }

@@ -4,16 +4,18 @@
 //!   new texts, after the committed ones ─▶ flush ─▶ headers point to both ─▶ flush ─▶ headers point to the new text ─▶ flush
 //! ```
 //!
-//! A header is one sector. Until its last write, it points to the old text, which is never overwritten. Each area therefore holds
+//! A header is one sector. Until the last step, it points to the old text, which is never overwritten. Each area therefore holds
 //! a complete old or new text, whichever of the unflushed writes reached stable storage. The change takes effect as soon as one
 //! area has the new text ([`crate::assemble`]). The label is never written: nothing in it changes, and a PV without its label is
 //! lost.
 //!
 //! **A removal always fits.** lvm2 refuses a text that is larger than half of the area even if it has shrunk, so a full VG cannot
-//! be emptied. Here, a text first drops its remarks ([`text_for`]), which say who wrote it and why, and which other programs
-//! always write. A VG with one LV, PV or tag fewer is thus smaller than before, and fits wherever the old text did. Texts from
-//! lvm2 before 2.02.178 may be larger than half of the area. A smaller text is then accepted as long as both fit. A warning is
-//! due from [`FILL_WARNING_PERCENT`] on.
+//! be emptied. If space is short, [`text_for`] omits the creator information (who wrote the text and why), which other programs
+//! always write. After the removal of an LV, PV or tag, the new text is therefore smaller than the old one, and fits wherever the
+//! old one did.
+//!
+//! Texts from lvm2 before 2.02.178 may be larger than half of the area. A smaller text is then accepted as long as both fit.
+//! Callers warn the user once an area is [`FILL_WARNING_PERCENT`] percent full.
 
 use std::sync::Arc;
 
@@ -108,7 +110,7 @@ pub fn fill_percent(bytes: u64, targets: &[CommitTarget]) -> u64 {
     targets.iter().map(percent).max().unwrap_or(0)
 }
 
-/// Formats a VG's metadata for these areas. The remarks are omitted if it would not fit otherwise.
+/// Formats a VG's metadata for these areas. If the text would not fit, all creator information except the time is omitted.
 pub fn text_for(group: &VolumeGroup, creation_info: &CreationInfo, targets: &[CommitTarget]) -> String {
     let text = group.print(creation_info, TextFormat::Disk);
     // Add one for the trailing NUL.
@@ -220,10 +222,10 @@ impl MetadataCommit {
 
     fn headers(
         &self,
-        name: impl Fn(Option<TextLocation>, TextLocation) -> (Option<TextLocation>, Option<TextLocation>),
+        select_slots: impl Fn(Option<TextLocation>, TextLocation) -> (Option<TextLocation>, Option<TextLocation>),
     ) -> Vec<MetadataWrite> {
         let write = |&(target, location): &(CommitTarget, TextLocation)| {
-            let (committed, precommitted) = name(target.protected_text, location);
+            let (committed, precommitted) = select_slots(target.protected_text, location);
             header(&target, AreaHeader { committed, precommitted, is_ignored: false })
         };
         self.targets.iter().map(write).collect()
@@ -235,8 +237,8 @@ fn header(target: &CommitTarget, header: AreaHeader) -> MetadataWrite {
     MetadataWrite { device: target.device, offset: target.area.offset, bytes }
 }
 
-/// Returns the writes that empty metadata areas: those of a PV that is new or has left its VG, or those of all PVs of a removed
-/// VG.
+/// Returns the writes that wipe these metadata areas. Use it for a new PV, for a PV that has left its VG, and for all PVs of a
+/// removed VG.
 ///
 /// The VG exists until the last of its areas is empty.
 pub fn wipe(targets: &[CommitTarget]) -> Vec<MetadataWrite> {

@@ -27,16 +27,17 @@ pub fn fuzz(input: &[u8]) {
         let printed = tree.print();
         assert_eq!(Section::parse(&printed).map(|again| again.print()), Ok(printed), "a tree changed");
     }
-    if let Ok((group, made)) = VolumeGroup::parse(&text) {
-        let printed = group.print(&made, TextFormat::Disk);
-        let again = VolumeGroup::parse(&printed).map(|(group, made)| group.print(&made, TextFormat::Disk));
+    if let Ok((group, creation_info)) = VolumeGroup::parse(&text) {
+        let printed = group.print(&creation_info, TextFormat::Disk);
+        let again = VolumeGroup::parse(&printed)
+            .map(|(group, creation_info)| group.print(&creation_info, TextFormat::Disk));
         assert_eq!(again, Ok(printed), "a group changed");
     }
     scan(input);
     let mut disk = checksummed_pv(input);
     let found = vec![scan(&disk)];
-    let survey = AssembledGroups::of(&found);
-    let Some(first) = survey.groups.first() else { return };
+    let assembled = AssembledGroups::of(&found);
+    let Some(first) = assembled.groups.first() else { return };
     let mut next = first.group.clone();
     next.seqno = next.seqno.wrapping_add(1);
     // Normalize the order with a round trip, because hidden LVs are written last.

@@ -185,9 +185,9 @@ impl Label {
     /// Lays out the label of a new PV.
     ///
     /// # Errors
-    /// The device is too small, or the plan is invalid.
-    pub fn plan(uuid: Uuid, device_bytes: u64, plan: &PvLayout) -> Result<Label, PvLayoutError> {
-        let PvLayout { metadata_bytes, copies, alignment, alignment_offset, bootloader_bytes } = *plan;
+    /// The device is too small, or the layout is invalid.
+    pub fn plan(uuid: Uuid, device_bytes: u64, layout: &PvLayout) -> Result<Label, PvLayoutError> {
+        let PvLayout { metadata_bytes, copies, alignment, alignment_offset, bootloader_bytes } = *layout;
         if alignment == 0 || !alignment.is_multiple_of(SECTOR_BYTES) {
             return Err(PvLayoutError::Alignment(alignment));
         }
@@ -281,20 +281,15 @@ impl Label {
             ("checksum", u32_at(bytes, CHECKSUM_AT).into(), checksum(&bytes[CHECKSUM_AT + 4..]).into()),
             ("sector", u64_at(bytes, 8), number),
         ];
-        for (what, found, expected) in fields {
-            if found != expected {
-                return Err(LabelError::Mismatch { sector: number, field: what, actual: found, expected });
+        for (field, actual, expected) in fields {
+            if actual != expected {
+                return Err(LabelError::Mismatch { sector: number, field, actual, expected });
             }
         }
         let at = u32_at(bytes, 20) as usize;
         if !(HEADER_BYTES..SECTOR_BYTES as usize).contains(&at) {
-            let (found, expected) = (at as u64, HEADER_BYTES as u64);
-            return Err(LabelError::Mismatch {
-                sector: number,
-                field: "header offset",
-                actual: found,
-                expected,
-            });
+            let (actual, expected) = (at as u64, HEADER_BYTES as u64);
+            return Err(LabelError::Mismatch { sector: number, field: "header offset", actual, expected });
         }
         let uuid = Uuid::from_bytes(array_at(bytes, at))
             .map_err(|error| LabelError::Uuid { sector: number, error })?;
@@ -337,8 +332,8 @@ impl Label {
         bytes
     }
 
-    /// Whether the PV belongs to a VG, even if its metadata cannot be found. Returns `NotFound` if the label is too old to record
-    /// that.
+    /// Whether the PV belongs to a VG, even if its metadata cannot be found. Returns `None` if the label is too old to have this
+    /// flag.
     pub fn is_used(&self) -> Option<bool> {
         self.extension
             .as_ref()
@@ -373,7 +368,7 @@ struct AreaListReader<'b> {
 
 impl AreaListReader<'_> {
     /// Reads a zero-terminated list of areas.
-    fn next(&mut self, what: &'static str, max_areas: usize) -> Result<Vec<Area>, LabelError> {
+    fn next(&mut self, area_kind: &'static str, max_areas: usize) -> Result<Vec<Area>, LabelError> {
         let mut areas = Vec::new();
         loop {
             let area = Area { offset: u64_at(self.bytes, self.at), bytes: u64_at(self.bytes, self.at + 8) };
@@ -382,7 +377,7 @@ impl AreaListReader<'_> {
                 return Ok(areas);
             }
             if areas.len() == max_areas {
-                return Err(LabelError::Areas { sector: self.sector, area_kind: what, max: max_areas });
+                return Err(LabelError::Areas { sector: self.sector, area_kind, max: max_areas });
             }
             areas.push(area);
         }

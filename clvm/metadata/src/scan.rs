@@ -67,8 +67,8 @@ impl FoundArea {
     }
 }
 
-/// Converts a text to UTF-8. Only a command line or a device name can hold invalid bytes, and validation is much faster than
-/// lossy conversion.
+/// Converts a text to UTF-8. It tries plain validation first, which is much faster than lossy conversion. Invalid bytes are rare,
+/// because only a command line or a device name can contain them.
 fn to_utf8_lossy(text: &[u8]) -> Arc<str> {
     str::from_utf8(text).map_or_else(|_| String::from_utf8_lossy(text).into(), Arc::from)
 }
@@ -102,11 +102,11 @@ impl DeviceScan {
         let areas = self.result.as_ref().map_or(&[][..], |found| &found.areas);
         match &self.next_read {
             NextRead::Label => Some(0..LABEL_SECTORS_MAX * SECTOR_BYTES),
-            NextRead::Header(at) => {
-                areas.get(*at).map(|found| found.area.offset..found.area.offset + SECTOR_BYTES)
+            NextRead::Header(area_index) => {
+                areas.get(*area_index).map(|found| found.area.offset..found.area.offset + SECTOR_BYTES)
             }
-            NextRead::Text(at, _, location, read) => {
-                let [first, second] = location.byte_ranges(&areas.get(*at)?.area).ok()?;
+            NextRead::Text(area_index, _, location, read) => {
+                let [first, second] = location.byte_ranges(&areas.get(*area_index)?.area).ok()?;
                 Some(if read.is_empty() { first } else { second })
             }
             NextRead::Done => None,
@@ -128,23 +128,23 @@ impl DeviceScan {
                 });
                 self.next_read = NextRead::Header(0);
             }
-            (NextRead::Header(at), Ok(found)) => {
-                let Some(area) = found.areas.get_mut(at) else { return };
+            (NextRead::Header(area_index), Ok(found)) => {
+                let Some(area) = found.areas.get_mut(area_index) else { return };
                 let sector =
                     bytes.and_then(|bytes| <&Sector>::try_from(bytes).ok()).ok_or(AreaCorruption::Unreadable);
                 area.header = sector.and_then(|sector| Ok(AreaHeader::decode(sector, &area.area)?));
-                self.request_metadata_text(at, true);
+                self.request_metadata_text(area_index, true);
             }
-            (NextRead::Text(at, is_committed, location, mut before), Ok(found)) => {
-                let Some(area) = found.areas.get_mut(at) else { return };
+            (NextRead::Text(area_index, is_committed, location, mut partial_text), Ok(found)) => {
+                let Some(area) = found.areas.get_mut(area_index) else { return };
                 let mut text = bytes.unwrap_or_default();
-                if !before.is_empty() || (text.len() as u64) < location.bytes {
-                    before.extend_from_slice(text);
-                    text = &before;
+                if !partial_text.is_empty() || (text.len() as u64) < location.bytes {
+                    partial_text.extend_from_slice(text);
+                    text = &partial_text;
                 }
                 let is_complete = text.len() as u64 == location.bytes;
                 if bytes.is_some_and(|bytes| !bytes.is_empty()) && !is_complete {
-                    self.next_read = NextRead::Text(at, is_committed, location, before);
+                    self.next_read = NextRead::Text(area_index, is_committed, location, partial_text);
                     return;
                 }
                 let checked = if is_complete {
@@ -155,34 +155,34 @@ impl DeviceScan {
                 let copy = checked.map(|text| TextCopy { location, text: to_utf8_lossy(text) });
                 let slot = if is_committed { &mut area.committed } else { &mut area.precommitted };
                 *slot = Some(copy);
-                self.request_next_read(at, is_committed);
+                self.request_next_read(area_index, is_committed);
             }
             (_, Err(_)) | (NextRead::Done, _) => {}
         }
     }
 
     /// Requests a text of an area, or moves on if there is none or its location is invalid.
-    fn request_metadata_text(&mut self, at: usize, is_committed: bool) {
+    fn request_metadata_text(&mut self, area_index: usize, is_committed: bool) {
         let Ok(found) = &mut self.result else { return };
-        let Some(area) = found.areas.get_mut(at) else { return };
+        let Some(area) = found.areas.get_mut(area_index) else { return };
         let header = area.header.as_ref().ok().copied().unwrap_or_default();
         let location = if is_committed { header.committed } else { header.precommitted };
-        let Some(location) = location else { return self.request_next_read(at, is_committed) };
+        let Some(location) = location else { return self.request_next_read(area_index, is_committed) };
         match location.byte_ranges(&area.area) {
-            Ok(_) => self.next_read = NextRead::Text(at, is_committed, location, Vec::new()),
+            Ok(_) => self.next_read = NextRead::Text(area_index, is_committed, location, Vec::new()),
             Err(error) => {
                 let slot = if is_committed { &mut area.committed } else { &mut area.precommitted };
                 *slot = Some(Err(error.into()));
-                self.request_next_read(at, is_committed);
+                self.request_next_read(area_index, is_committed);
             }
         }
     }
 
-    fn request_next_read(&mut self, at: usize, was_committed: bool) {
+    fn request_next_read(&mut self, area_index: usize, was_committed: bool) {
         if was_committed {
-            self.request_metadata_text(at, false);
+            self.request_metadata_text(area_index, false);
         } else {
-            self.next_read = NextRead::Header(at + 1);
+            self.next_read = NextRead::Header(area_index + 1);
         }
     }
 

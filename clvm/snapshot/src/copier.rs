@@ -1,7 +1,7 @@
 //! One thread's copy-on-write operations into one store, and the order of their I/O.
 //!
 //! ```text
-//!   read the origin ─▶ write the store, and areas not yet reachable ─▶ flush ─▶ write the committing area (FUA) ─▶ settled
+//!   read the origin ─▶ write the store, and areas not yet reachable ─▶ flush ─▶ write the committing area (FUA) ─▶ done
 //!                └───────────── an error, or the store is full ─▶ write valid = 0 (FUA) ──────────────────────────────▲
 //! ```
 
@@ -74,7 +74,7 @@ enum CopyStep {
 /// A run of chunks that is contiguous both on the origin and in the store.
 struct CopyRun {
     origin_chunk: u64,
-    new: u64,
+    store_chunk: u64,
     chunks: u64,
 }
 
@@ -82,14 +82,14 @@ struct CopyJob {
     plan: Option<ExceptionPlan>,
     runs: Vec<CopyRun>,
     step: CopyStep,
-    open: usize,
+    in_flight: usize,
     /// The chunk that could not be read from the origin, and the error.
     read_error: Option<(u64, IoError)>,
     /// The error from the store, if it failed.
     store_error: Option<IoError>,
 }
 
-/// What follows the end of a step.
+/// The action to take when a step has finished.
 enum StepOutcome {
     Send(Vec<(u64, Request)>),
     Done,
@@ -111,8 +111,8 @@ impl Copier {
         resources: CopierResources,
         owner: Weak<dyn CopyListener>,
     ) -> Rc<Copier> {
-        let CopierResources { origin, device, pool, notifier: caller } = resources;
-        let work = RefCell::default();
+        let CopierResources { origin, device, pool, notifier } = resources;
+        let job = RefCell::default();
         Rc::new_cyclic(|me| Copier {
             me: Weak::clone(me),
             store,
@@ -120,9 +120,9 @@ impl Copier {
             origin,
             device,
             pool,
-            notifier: caller,
+            notifier,
             owner,
-            job: work,
+            job,
         })
     }
 
@@ -135,9 +135,9 @@ impl Copier {
             CopyAdmission::Wait => CopyStart::InProgress,
             CopyAdmission::AlreadyCopied => CopyStart::AlreadyCopied,
             CopyAdmission::Copy(plan) => {
-                let (work, sends) = self.copy(plan);
-                *self.job.borrow_mut() = Some(work);
-                self.send(sends);
+                let (job, requests) = self.create_job(plan);
+                *self.job.borrow_mut() = Some(job);
+                self.send(requests);
                 CopyStart::InProgress
             }
             CopyAdmission::Full if self.cause == CopyCause::Snapshot => {
@@ -147,63 +147,51 @@ impl Copier {
                 CopyStart::Failed
             }
             CopyAdmission::Full => {
-                let (plan, parts, unread, broken) = (None, Vec::new(), None, None);
-                let mut work = CopyJob {
-                    plan,
-                    runs: parts,
-                    step: CopyStep::Copy,
-                    open: 0,
-                    read_error: unread,
-                    store_error: broken,
-                };
-                let sends = self.invalidate(&mut work, IoErrorKind::NoSpace.into());
-                *self.job.borrow_mut() = Some(work);
-                self.send(sends);
+                let (plan, runs, read_error, store_error) = (None, Vec::new(), None, None);
+                let mut job =
+                    CopyJob { plan, runs, step: CopyStep::Copy, in_flight: 0, read_error, store_error };
+                let requests = self.invalidate(&mut job, IoErrorKind::NoSpace.into());
+                *self.job.borrow_mut() = Some(job);
+                self.send(requests);
                 CopyStart::InProgress
             }
         }
     }
 
-    fn copy(&self, mut plan: ExceptionPlan) -> (CopyJob, Vec<(u64, Request)>) {
+    fn create_job(&self, mut plan: ExceptionPlan) -> (CopyJob, Vec<(u64, Request)>) {
         let chunk = self.store.chunk_bytes;
-        let most = (REQUEST_BYTES_MAX / chunk).max(1);
-        let mut parts: Vec<CopyRun> = Vec::new();
-        for &(old, new) in &plan.pairs {
-            match parts.last_mut() {
+        let max_run_chunks = (REQUEST_BYTES_MAX / chunk).max(1);
+        let mut runs: Vec<CopyRun> = Vec::new();
+        for &(origin_chunk, store_chunk) in &plan.pairs {
+            match runs.last_mut() {
                 Some(last)
-                    if (last.origin_chunk + last.chunks, last.new + last.chunks) == (old, new)
-                        && last.chunks < most =>
+                    if (last.origin_chunk + last.chunks, last.store_chunk + last.chunks)
+                        == (origin_chunk, store_chunk)
+                        && last.chunks < max_run_chunks =>
                 {
                     last.chunks += 1;
                 }
-                _ => parts.push(CopyRun { origin_chunk: old, new, chunks: 1 }),
+                _ => runs.push(CopyRun { origin_chunk, store_chunk, chunks: 1 }),
             }
         }
-        let later = std::mem::take(&mut plan.unlinked_areas);
-        let areas = later.iter().map(|(at, bytes)| (NON_DATA_TOKEN, write(*at, bytes, false)));
-        let reads = parts.iter().enumerate().map(|(index, part)| {
-            let start = part.origin_chunk * chunk;
-            let len = (part.chunks * chunk).min(self.store.size_bytes - start);
+        let unlinked_areas = std::mem::take(&mut plan.unlinked_areas);
+        let areas = unlinked_areas.iter().map(|(at, bytes)| (NON_DATA_TOKEN, write(*at, bytes, false)));
+        let reads = runs.iter().enumerate().map(|(index, run)| {
+            let start = run.origin_chunk * chunk;
+            let len = (run.chunks * chunk).min(self.store.size_bytes - start);
             (index as u64, Request::read(start, Bufs::from_iter([self.pool.get(len as usize)])))
         });
-        let sends: Vec<_> = areas.chain(reads).collect();
-        plan.unlinked_areas = later;
-        let (open, unread, broken) = (sends.len(), None, None);
+        let requests: Vec<_> = areas.chain(reads).collect();
+        plan.unlinked_areas = unlinked_areas;
+        let (in_flight, read_error, store_error) = (requests.len(), None, None);
         (
-            CopyJob {
-                plan: Some(plan),
-                runs: parts,
-                step: CopyStep::Copy,
-                open,
-                read_error: unread,
-                store_error: broken,
-            },
-            sends,
+            CopyJob { plan: Some(plan), runs, step: CopyStep::Copy, in_flight, read_error, store_error },
+            requests,
         )
     }
 
-    fn send(&self, sends: Vec<(u64, Request)>) {
-        for (token, mut request) in sends {
+    fn send(&self, requests: Vec<(u64, Request)>) {
+        for (token, mut request) in requests {
             if let Some(me) = self.me.upgrade() {
                 request.push_frame(me, token);
             }
@@ -217,38 +205,41 @@ impl Copier {
         }
     }
 
-    fn invalidate(&self, work: &mut CopyJob, error: IoError) -> Vec<(u64, Request)> {
-        (work.step, work.open) = (CopyStep::Invalidate(error), 1);
+    fn invalidate(&self, job: &mut CopyJob, error: IoError) -> Vec<(u64, Request)> {
+        (job.step, job.in_flight) = (CopyStep::Invalidate(error), 1);
         vec![(NON_DATA_TOKEN, write(0, &self.store.invalid_header(), true))]
     }
 
-    fn next(&self, work: &mut CopyJob, result: Result<(), IoError>) -> StepOutcome {
-        if let CopyStep::Invalidate(error) = work.step {
+    fn next_step(&self, job: &mut CopyJob, result: Result<(), IoError>) -> StepOutcome {
+        if let CopyStep::Invalidate(error) = job.step {
             self.store.invalidate(error, result.is_ok());
             return StepOutcome::Done;
         }
-        match (work.store_error, work.read_error) {
-            (Some(error), _) => return StepOutcome::Send(self.invalidate(work, error)),
+        match (job.store_error, job.read_error) {
+            (Some(error), _) => return StepOutcome::Send(self.invalidate(job, error)),
             (None, Some((chunk, error))) if self.cause == CopyCause::Snapshot => {
                 self.store.end_copy(None);
                 return StepOutcome::Failed(chunk, error);
             }
-            (None, Some((_, error))) => return StepOutcome::Send(self.invalidate(work, error)),
+            (None, Some((_, error))) => return StepOutcome::Send(self.invalidate(job, error)),
             (None, None) => {}
         }
-        let Some(plan) = &work.plan else { return StepOutcome::Done };
-        work.open = 1;
-        match work.step {
+        let Some(plan) = &job.plan else { return StepOutcome::Done };
+        job.in_flight = 1;
+        match job.step {
             CopyStep::Copy => {
-                work.step = CopyStep::Flush;
+                job.step = CopyStep::Flush;
                 StepOutcome::Send(vec![(NON_DATA_TOKEN, Request::flush())])
             }
             CopyStep::Flush => {
-                work.step = CopyStep::Commit;
-                StepOutcome::Send(vec![(NON_DATA_TOKEN, write(plan.now.0, &plan.now.1, true))])
+                job.step = CopyStep::Commit;
+                StepOutcome::Send(vec![(
+                    NON_DATA_TOKEN,
+                    write(plan.commit_area.0, &plan.commit_area.1, true),
+                )])
             }
             CopyStep::Commit | CopyStep::Invalidate(_) => {
-                self.store.end_copy(work.plan.take());
+                self.store.end_copy(job.plan.take());
                 StepOutcome::Done
             }
         }
@@ -262,28 +253,28 @@ fn write(offset: u64, bytes: &[u8], fua: bool) -> Request {
 impl CompletionHandler for Copier {
     fn complete(&self, token: u64, request: Request) {
         let mut slot = self.job.borrow_mut();
-        let Some(work) = &mut *slot else { return };
-        let (result, part) = (request.result, work.runs.get(token as usize));
-        match (result, part) {
-            (Ok(()), Some(part)) if request.op == Op::Read => {
-                let content = Request::write(part.new * self.store.chunk_bytes, request.bufs, false);
+        let Some(job) = &mut *slot else { return };
+        let (result, run) = (request.result, job.runs.get(token as usize));
+        match (result, run) {
+            (Ok(()), Some(run)) if request.op == Op::Read => {
+                let content = Request::write(run.store_chunk * self.store.chunk_bytes, request.bufs, false);
                 drop(slot);
                 return self.send(vec![(token, content)]);
             }
-            (Err(error), Some(part)) if request.op == Op::Read => {
-                work.read_error = Some((part.origin_chunk, error));
+            (Err(error), Some(run)) if request.op == Op::Read => {
+                job.read_error = Some((run.origin_chunk, error));
             }
-            (Err(error), _) => work.store_error = Some(error),
+            (Err(error), _) => job.store_error = Some(error),
             (Ok(()), _) => {}
         }
-        work.open -= 1;
-        if work.open > 0 {
+        job.in_flight -= 1;
+        if job.in_flight > 0 {
             return;
         }
-        match self.next(work, result) {
-            StepOutcome::Send(sends) => {
+        match self.next_step(job, result) {
+            StepOutcome::Send(requests) => {
                 drop(slot);
-                return self.send(sends);
+                return self.send(requests);
             }
             StepOutcome::Done => *slot = None,
             StepOutcome::Failed(chunk, error) => {

@@ -24,7 +24,7 @@ pub(crate) struct CowGate {
     waiting: RefCell<VecDeque<WaitingWrite>>,
 }
 
-/// A waiting write. All stores already have its chunks before offset `next`.
+/// A write that waits for copies. Its chunks before byte offset `next` are already in all stores.
 struct WaitingWrite {
     request: Request,
     next: u64,
@@ -40,27 +40,27 @@ impl CowGate {
     pub fn new(
         stores: &[Arc<CowStore>],
         cause: CopyCause,
-        (origin, below): (&Rc<dyn Channel>, Rc<dyn Channel>),
+        (origin, lower): (&Rc<dyn Channel>, Rc<dyn Channel>),
         context: &ChannelContext,
     ) -> Result<Rc<CowGate>, IoError> {
         let devices: Result<Vec<_>, _> = stores.iter().map(|store| store.device.open(context)).collect();
         let devices = devices?;
         let gate = Rc::new_cyclic(|me: &Weak<CowGate>| {
             let copier = |(store, device): (&Arc<CowStore>, Rc<dyn Channel>)| {
-                let (pool, caller) = (context.pool.clone(), context.notifications.notifier());
-                let resources = CopierResources { origin: Rc::clone(origin), device, pool, notifier: caller };
+                let (pool, notifier) = (context.pool.clone(), context.notifications.notifier());
+                let resources = CopierResources { origin: Rc::clone(origin), device, pool, notifier };
                 let owner: Weak<CowGate> = Weak::clone(me);
                 Copier::new(Arc::clone(store), cause, resources, owner)
             };
             CowGate {
                 copiers: stores.iter().zip(devices).map(copier).collect(),
-                lower: below,
+                lower,
                 completions: context.completions.clone(),
                 waiting: RefCell::default(),
             }
         });
-        let called = Rc::downgrade(&gate);
-        context.notifications.add(called);
+        let notifiable = Rc::downgrade(&gate);
+        context.notifications.add(notifiable);
         Ok(gate)
     }
 

@@ -22,9 +22,9 @@ pub struct OriginDevice {
 }
 
 impl OriginDevice {
-    /// Creates an origin on `below`, with the stores of all its snapshots.
-    pub fn new(below: Arc<dyn BlockDevice>, stores: Vec<Arc<CowStore>>) -> OriginDevice {
-        OriginDevice { lower: below, stores }
+    /// Creates an origin on `lower`, with the stores of all its snapshots.
+    pub fn new(lower: Arc<dyn BlockDevice>, stores: Vec<Arc<CowStore>>) -> OriginDevice {
+        OriginDevice { lower, stores }
     }
 }
 
@@ -33,15 +33,16 @@ impl BlockDevice for OriginDevice {
         self.lower.geometry()
     }
 
-    /// An origin does not discard, as in device-mapper: one `fstrim` would copy all free space to the stores and invalidate them.
+    /// As in device-mapper, an origin does not support discards: one `fstrim` would copy all free space to the stores and
+    /// invalidate them.
     fn features(&self) -> Features {
         Features { discard: false, discard_zeroes: false, ..self.lower.features() }
     }
 
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
-        let below = self.lower.open(context)?;
-        let gate = CowGate::new(&self.stores, CopyCause::Origin, (&below, Rc::clone(&below)), context)?;
-        Ok(Rc::new(OriginChannel { lower: below, cow_gate: gate, completions: context.completions.clone() }))
+        let lower = self.lower.open(context)?;
+        let cow_gate = CowGate::new(&self.stores, CopyCause::Origin, (&lower, Rc::clone(&lower)), context)?;
+        Ok(Rc::new(OriginChannel { lower, cow_gate, completions: context.completions.clone() }))
     }
 
     fn refresh(&self) -> Result<Geometry, IoError> {
@@ -102,37 +103,37 @@ impl SnapshotDevice {
 
 impl BlockDevice for SnapshotDevice {
     fn geometry(&self) -> Geometry {
-        let (below, store) = (self.origin.geometry(), self.store.device.geometry());
+        let (origin, store) = (self.origin.geometry(), self.store.device.geometry());
         Geometry {
             size_bytes: self.store.size_bytes,
-            logical_block_bytes: below.logical_block_bytes.max(store.logical_block_bytes),
-            physical_block_bytes: below.physical_block_bytes.max(store.physical_block_bytes),
+            logical_block_bytes: origin.logical_block_bytes.max(store.logical_block_bytes),
+            physical_block_bytes: origin.physical_block_bytes.max(store.physical_block_bytes),
             optimal_io_bytes: self.store.chunk_bytes as u32,
             discard_granularity_bytes: 0,
         }
     }
 
     fn features(&self) -> Features {
-        let (below, store) = (self.origin.features(), self.store.device.features());
+        let (origin, store) = (self.origin.features(), self.store.device.features());
         Features {
             read_only: store.read_only,
             discard: false,
             discard_zeroes: false,
             volatile_cache: store.volatile_cache,
             maps: false,
-            rotational: below.rotational || store.rotational,
+            rotational: origin.rotational || store.rotational,
         }
     }
 
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
         let (origin, device) = (self.origin.open(context)?, self.store.device.open(context)?);
-        let pieces = RemapChannel::new(&self.store, (Rc::clone(&origin), Rc::clone(&device)), context, true);
+        let remap = RemapChannel::new(&self.store, (Rc::clone(&origin), Rc::clone(&device)), context, true);
         let stores = std::slice::from_ref(&self.store);
-        let below: Rc<RemapChannel> = Rc::clone(&pieces);
+        let lower: Rc<RemapChannel> = Rc::clone(&remap);
         Ok(Rc::new(SnapshotChannel {
-            cow_gate: CowGate::new(stores, CopyCause::Snapshot, (&origin, below), context)?,
+            cow_gate: CowGate::new(stores, CopyCause::Snapshot, (&origin, lower), context)?,
             device,
-            pieces,
+            remap,
             geometry: self.geometry(),
             features: self.features(),
             completions: context.completions.clone(),
@@ -146,7 +147,7 @@ impl BlockDevice for SnapshotDevice {
 struct SnapshotChannel {
     cow_gate: Rc<CowGate>,
     device: Rc<dyn Channel>,
-    pieces: Rc<RemapChannel>,
+    remap: Rc<RemapChannel>,
     geometry: Geometry,
     features: Features,
     completions: CompletionQueue,
@@ -158,7 +159,7 @@ impl Channel for SnapshotChannel {
             return self.completions.push(request, Err(error));
         }
         match request.op {
-            Op::Read => self.pieces.submit(request),
+            Op::Read => self.remap.submit(request),
             Op::Flush => self.device.submit(request),
             Op::Write { .. } | Op::WriteZeroes { .. } => self.cow_gate.submit(request),
             Op::Map | Op::Discard => self.completions.push(request, Err(IoErrorKind::Unsupported.into())),

@@ -32,7 +32,7 @@ pub(crate) struct ExceptionTable {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct ChunkRun {
-    new: u64,
+    store_chunk: u64,
     len: u64,
 }
 
@@ -44,7 +44,7 @@ pub(crate) struct ExceptionPlan {
     /// The areas that are written along with the data. No reader reaches them yet.
     pub unlinked_areas: Vec<(u64, Vec<u8>)>,
     /// The area whose write commits the plan.
-    pub now: (u64, Vec<u8>),
+    pub commit_area: (u64, Vec<u8>),
     next_free: u64,
 }
 
@@ -59,13 +59,13 @@ impl ExceptionTable {
     }
 
     /// Returns the store chunk that holds an area.
-    fn location(&self, area: u64) -> u64 {
+    fn area_chunk(&self, area: u64) -> u64 {
         1 + area * (self.exceptions_per_area() + 1)
     }
 
     /// Returns the byte offset of the next area to load.
     pub fn next_area(&self) -> u64 {
-        self.location(self.count / self.exceptions_per_area()) * self.chunk_bytes
+        self.area_chunk(self.count / self.exceptions_per_area()) * self.chunk_bytes
     }
 
     /// Loads the next area of a store of `chunks` chunks. Returns whether another area follows.
@@ -75,119 +75,124 @@ impl ExceptionTable {
         }
         self.area.copy_from_slice(bytes);
         for at in 0..self.exceptions_per_area() {
-            let (old, new) = read_exception(&self.area, at);
-            if new == 0 {
+            let (origin_chunk, store_chunk) = read_exception(&self.area, at);
+            if store_chunk == 0 {
                 // Clear the rest of the area: it may hold the remains of a torn write, which must not reappear.
                 self.area[(at * EXCEPTION_BYTES) as usize..].fill(0);
                 return Ok(false);
             }
             let refused =
-                |what| CowStoreError::Exception { index: self.count, origin_chunk: old, new, problem: what };
-            if new >= chunks || new < 2 {
+                |problem| CowStoreError::Exception { index: self.count, origin_chunk, store_chunk, problem };
+            if store_chunk >= chunks || store_chunk < 2 {
                 return Err(refused("outside the store"));
             }
-            if new % (self.exceptions_per_area() + 1) == 1 {
+            if store_chunk % (self.exceptions_per_area() + 1) == 1 {
                 return Err(refused("a metadata area"));
             }
-            if old > CHUNK_MAX || self.find(old).0.is_some() {
+            if origin_chunk > CHUNK_MAX || self.find(origin_chunk).0.is_some() {
                 return Err(refused("a duplicate mapping or beyond the maximum volume size"));
             }
-            self.insert(old, new);
+            self.insert(origin_chunk, store_chunk);
             self.count += 1;
-            self.next_free = self.next_free.max(self.after(new));
+            self.next_free = self.next_free.max(self.next_data_chunk(store_chunk));
         }
         self.area.fill(0);
         Ok(true)
     }
 
-    /// Returns the next data chunk after `new`, skipping areas.
-    fn after(&self, new: u64) -> u64 {
-        let next = new + 1;
+    /// Returns the next data chunk after `store_chunk`, skipping areas.
+    fn next_data_chunk(&self, store_chunk: u64) -> u64 {
+        let next = store_chunk + 1;
         if next % (self.exceptions_per_area() + 1) == 1 { next + 1 } else { next }
     }
 
-    /// Returns the store chunk for an origin chunk, if any, and the end of its run or of the gap that it is in.
-    pub fn find(&self, old: u64) -> (Option<u64>, u64) {
-        if let Some((start, run)) = self.runs.range(..=old).next_back()
-            && old < start + run.len
+    /// Returns the store chunk for an origin chunk, or `None` if it has no exception. The second value is the origin chunk at
+    /// which the surrounding run or gap ends.
+    pub fn find(&self, origin_chunk: u64) -> (Option<u64>, u64) {
+        if let Some((start, run)) = self.runs.range(..=origin_chunk).next_back()
+            && origin_chunk < start + run.len
         {
-            return (Some(run.new + (old - start)), start + run.len);
+            return (Some(run.store_chunk + (origin_chunk - start)), start + run.len);
         }
-        let next = self.runs.range(old..).next();
+        let next = self.runs.range(origin_chunk..).next();
         (None, next.map_or(u64::MAX, |(start, _)| *start))
     }
 
-    fn insert(&mut self, old: u64, new: u64) {
-        let (mut start, mut run) = (old, ChunkRun { new, len: 1 });
-        if let Some((&before, &left)) = self.runs.range(..old).next_back()
-            && before + left.len == old
-            && left.new + left.len == new
+    fn insert(&mut self, origin_chunk: u64, store_chunk: u64) {
+        let (mut start, mut run) = (origin_chunk, ChunkRun { store_chunk, len: 1 });
+        if let Some((&before, &left)) = self.runs.range(..origin_chunk).next_back()
+            && before + left.len == origin_chunk
+            && left.store_chunk + left.len == store_chunk
         {
-            (start, run) = (before, ChunkRun { new: left.new, len: left.len + 1 });
+            (start, run) = (before, ChunkRun { store_chunk: left.store_chunk, len: left.len + 1 });
         }
-        if let Some(&right) = self.runs.get(&(old + 1))
-            && right.new == new + 1
+        if let Some(&right) = self.runs.get(&(origin_chunk + 1))
+            && right.store_chunk == store_chunk + 1
         {
-            self.runs.remove(&(old + 1));
+            self.runs.remove(&(origin_chunk + 1));
             run.len += right.len;
         }
         self.runs.insert(start, run);
     }
 
-    fn remove(&mut self, old: u64) {
-        let Some((&start, &run)) = self.runs.range(..=old).next_back() else { return };
-        let at = old - start;
+    fn remove(&mut self, origin_chunk: u64) {
+        let Some((&start, &run)) = self.runs.range(..=origin_chunk).next_back() else { return };
+        let at = origin_chunk - start;
         if at >= run.len {
             return;
         }
         self.runs.remove(&start);
         if at > 0 {
-            self.runs.insert(start, ChunkRun { new: run.new, len: at });
+            self.runs.insert(start, ChunkRun { store_chunk: run.store_chunk, len: at });
         }
         if at + 1 < run.len {
-            self.runs.insert(old + 1, ChunkRun { new: run.new + at + 1, len: run.len - at - 1 });
+            self.runs.insert(
+                origin_chunk + 1,
+                ChunkRun { store_chunk: run.store_chunk + at + 1, len: run.len - at - 1 },
+            );
         }
     }
 
-    /// Allocates store chunks for as many of `olds` as fit in a store of `chunks` chunks. Returns `None` if the store is full.
-    pub fn plan(&self, olds: impl Iterator<Item = u64>, chunks: u64) -> Option<ExceptionPlan> {
+    /// Allocates store chunks for as many of `origin_chunks` as fit in a store of `chunks` chunks. Returns `None` if the store is
+    /// full.
+    pub fn plan(&self, origin_chunks: impl Iterator<Item = u64>, chunks: u64) -> Option<ExceptionPlan> {
         let first = self.count / self.exceptions_per_area();
         let (mut count, mut next_free) = (self.count, self.next_free);
         let (mut areas, mut pairs) = (vec![self.area.clone()], Vec::new());
-        for old in olds {
+        for origin_chunk in origin_chunks {
             // A reader expects another area after a full one.
-            let fills = (count + 1).is_multiple_of(self.exceptions_per_area());
-            let next_area = self.location(count / self.exceptions_per_area() + 1);
-            if next_free >= chunks || (fills && next_area >= chunks) {
+            let fills_area = (count + 1).is_multiple_of(self.exceptions_per_area());
+            let next_area = self.area_chunk(count / self.exceptions_per_area() + 1);
+            if next_free >= chunks || (fills_area && next_area >= chunks) {
                 break;
             }
             let at = (count % self.exceptions_per_area() * EXCEPTION_BYTES) as usize;
             if let Some(area) = areas.last_mut() {
-                area[at..at + 8].copy_from_slice(&old.to_le_bytes());
+                area[at..at + 8].copy_from_slice(&origin_chunk.to_le_bytes());
                 area[at + 8..at + 16].copy_from_slice(&next_free.to_le_bytes());
             }
-            if fills {
+            if fills_area {
                 areas.push(vec![0; self.chunk_bytes as usize]);
             }
-            pairs.push((old, next_free));
+            pairs.push((origin_chunk, next_free));
             count += 1;
-            next_free = self.after(next_free);
+            next_free = self.next_data_chunk(next_free);
         }
         if pairs.is_empty() {
             return None;
         }
-        let offset_of = |index: usize| self.location(first + index as u64) * self.chunk_bytes;
+        let offset_of = |index: usize| self.area_chunk(first + index as u64) * self.chunk_bytes;
         let mut areas = areas.into_iter().enumerate().map(|(index, bytes)| (offset_of(index), bytes));
-        let now = areas.next()?;
-        Some(ExceptionPlan { pairs, unlinked_areas: areas.collect(), now, next_free })
+        let commit_area = areas.next()?;
+        Some(ExceptionPlan { pairs, unlinked_areas: areas.collect(), commit_area, next_free })
     }
 
     /// Applies a plan that is now on stable storage.
-    pub fn adopt(&mut self, plan: ExceptionPlan) {
-        plan.pairs.iter().for_each(|&(old, new)| self.insert(old, new));
+    pub fn apply_plan(&mut self, plan: ExceptionPlan) {
+        plan.pairs.iter().for_each(|&(origin_chunk, store_chunk)| self.insert(origin_chunk, store_chunk));
         self.count += plan.pairs.len() as u64;
         self.next_free = plan.next_free;
-        self.area = plan.unlinked_areas.into_iter().next_back().unwrap_or(plan.now).1;
+        self.area = plan.unlinked_areas.into_iter().next_back().unwrap_or(plan.commit_area).1;
     }
 
     /// Returns the bytes in use, and how many of them are metadata.
@@ -198,17 +203,17 @@ impl ExceptionTable {
 
     /// Returns the byte offset of the area with the last exception, if that area is not the one in memory.
     pub fn last_area(&self) -> Option<u64> {
-        let is_before = self.count > 0 && self.count.is_multiple_of(self.exceptions_per_area());
-        let is_here = read_exception(&self.area, self.exceptions_per_area() - 1).1 != 0;
-        (is_before && !is_here)
-            .then(|| self.location(self.count / self.exceptions_per_area() - 1) * self.chunk_bytes)
+        let ends_at_area_boundary = self.count > 0 && self.count.is_multiple_of(self.exceptions_per_area());
+        let is_loaded = read_exception(&self.area, self.exceptions_per_area() - 1).1 != 0;
+        (ends_at_area_boundary && !is_loaded)
+            .then(|| self.area_chunk(self.count / self.exceptions_per_area() - 1) * self.chunk_bytes)
     }
 
     /// Loads the area that [`ExceptionTable::last_area`] asked for. Returns whether it matches the table.
     pub fn load_last_area(&mut self, bytes: &[u8]) -> bool {
         let is_known = |at| {
-            let (old, new) = read_exception(bytes, at);
-            self.find(old).0 == Some(new)
+            let (origin_chunk, store_chunk) = read_exception(bytes, at);
+            self.find(origin_chunk).0 == Some(store_chunk)
         };
         let matches = bytes.len() == self.area.len() && (0..self.exceptions_per_area()).all(is_known);
         if matches {
@@ -217,39 +222,39 @@ impl ExceptionTable {
         matches
     }
 
-    /// Returns the last contiguous run of at most `most` exceptions: its first origin chunk, first store chunk and length.
-    pub fn last_run(&self, most: u64) -> Option<(u64, u64, u64)> {
+    /// Returns the last contiguous run of at most `max_len` exceptions: its first origin chunk, first store chunk and length.
+    pub fn last_run(&self, max_len: u64) -> Option<(u64, u64, u64)> {
         let in_area = (self.count.checked_sub(1)?) % self.exceptions_per_area() + 1;
-        let (mut old, mut new) = read_exception(&self.area, in_area - 1);
+        let (mut origin_chunk, mut store_chunk) = read_exception(&self.area, in_area - 1);
         let mut len = 1;
-        while len < most.min(in_area) {
+        while len < max_len.min(in_area) {
             let before = read_exception(&self.area, in_area - 1 - len);
-            if (before.0.wrapping_add(1), before.1.wrapping_add(1)) != (old, new) {
+            if (before.0.wrapping_add(1), before.1.wrapping_add(1)) != (origin_chunk, store_chunk) {
                 break;
             }
-            (old, new, len) = (before.0, before.1, len + 1);
+            (origin_chunk, store_chunk, len) = (before.0, before.1, len + 1);
         }
-        Some((old, new, len))
+        Some((origin_chunk, store_chunk, len))
     }
 
     /// Returns the offset and contents of the area without the last `len` exceptions.
-    pub fn without(&self, len: u64) -> (u64, Vec<u8>) {
+    pub fn area_without_last(&self, len: u64) -> (u64, Vec<u8>) {
         let last = self.count.saturating_sub(1);
         let mut area = self.area.clone();
         let in_area = last % self.exceptions_per_area() + 1;
         area[(in_area.saturating_sub(len) * EXCEPTION_BYTES) as usize..].fill(0);
-        (self.location(last / self.exceptions_per_area()) * self.chunk_bytes, area)
+        (self.area_chunk(last / self.exceptions_per_area()) * self.chunk_bytes, area)
     }
 
-    /// Removes the last `len` exceptions, after they have been removed on stable storage.
+    /// Removes the last `len` exceptions from memory. Call this once their removal is on stable storage.
     pub fn remove_last(&mut self, len: u64) {
-        let Some((old, _, found)) = self.last_run(len) else { return };
-        let area = self.without(found).1;
-        (old..old + found).for_each(|old| self.remove(old));
+        let Some((origin_chunk, _, found)) = self.last_run(len) else { return };
+        let area = self.area_without_last(found).1;
+        (origin_chunk..origin_chunk + found).for_each(|origin_chunk| self.remove(origin_chunk));
         self.count -= found;
         self.area = area;
         // This assumes that the exceptions were allocated in order.
-        self.next_free = self.location(self.count / self.exceptions_per_area())
+        self.next_free = self.area_chunk(self.count / self.exceptions_per_area())
             + self.count % self.exceptions_per_area()
             + 1;
     }
@@ -271,27 +276,27 @@ mod tests {
     fn full_metadata_area_is_written_after_its_successor() {
         let mut table = ExceptionTable::new(4096);
         let plan = table.plan(1000..1300, 1000).unwrap();
-        assert_eq!((plan.now.0, plan.unlinked_areas.len(), plan.pairs.len()), (4096, 1, 300));
+        assert_eq!((plan.commit_area.0, plan.unlinked_areas.len(), plan.pairs.len()), (4096, 1, 300));
         assert_eq!(plan.unlinked_areas[0].0, 258 * 4096);
         assert_eq!((plan.pairs[255].1, plan.pairs[256].1), (257, 259), "a metadata area separates them");
-        let (now, later) = (plan.now.1.clone(), plan.unlinked_areas[0].1.clone());
-        table.adopt(plan);
+        let (commit_area, next_area_bytes) = (plan.commit_area.1.clone(), plan.unlinked_areas[0].1.clone());
+        table.apply_plan(plan);
         assert_eq!(table.runs.len(), 2);
         assert_eq!(
             (table.find(1256).0, table.find(999), table.find(1300).0),
             (Some(259), (None, 1000), None)
         );
         let mut again = ExceptionTable::new(4096);
-        assert_eq!(again.load(&now, 1000), Ok(true));
+        assert_eq!(again.load(&commit_area, 1000), Ok(true));
         assert_eq!(again.next_area(), 258 * 4096);
-        assert_eq!(again.load(&later, 1000), Ok(false));
+        assert_eq!(again.load(&next_area_bytes, 1000), Ok(false));
         assert_eq!((again.runs.clone(), again.next_free), (table.runs.clone(), table.next_free));
         // Remove all exceptions again.
         while let Some((_, _, len)) = table.last_run(100) {
             table.remove_last(len);
             if let Some(at) = table.last_area() {
                 assert_eq!(at, 4096);
-                assert!(!table.load_last_area(&later) && table.load_last_area(&now));
+                assert!(!table.load_last_area(&next_area_bytes) && table.load_last_area(&commit_area));
             }
         }
         assert!(table.count == 0 && table.runs.is_empty());

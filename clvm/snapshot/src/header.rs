@@ -35,14 +35,16 @@ pub enum CowStoreError {
     #[error("the store is too small: {0} bytes is less than four chunks")]
     Small(u64),
     /// An exception is invalid: no kernel would write it.
-    #[error("exception {index} maps origin chunk {origin_chunk} to store chunk {new}, which is {problem}")]
+    #[error(
+        "exception {index} maps origin chunk {origin_chunk} to store chunk {store_chunk}, which is {problem}"
+    )]
     Exception {
         /// The exception's index.
         index: u64,
         /// The chunk number on the origin.
         origin_chunk: u64,
         /// The chunk number in the store.
-        new: u64,
+        store_chunk: u64,
         /// What is wrong with it.
         problem: &'static str,
     },

@@ -15,7 +15,7 @@ struct RangeLockState {
     /// The range that is being merged.
     locked: Range<u64>,
     /// The user writes in flight.
-    changes: Slab<Range<u64>>,
+    writes_in_flight: Slab<Range<u64>>,
     waiting: Vec<ChannelNotifier>,
 }
 
@@ -24,45 +24,45 @@ fn ranges_overlap(one: &Range<u64>, other: &Range<u64>) -> bool {
 }
 
 impl MergeRangeLock {
-    fn now(&self) -> MutexGuard<'_, RangeLockState> {
+    fn lock_state(&self) -> MutexGuard<'_, RangeLockState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Registers a write. Returns `None` if it overlaps the range being merged, and calls `caller` once that range is released.
-    pub fn begin_write(&self, bytes: Range<u64>, caller: &ChannelNotifier) -> Option<usize> {
-        let mut state = self.now();
+    /// Registers a write. Returns `None` if it overlaps the range being merged, and signals `notifier` once that range is released.
+    pub fn begin_write(&self, bytes: Range<u64>, notifier: &ChannelNotifier) -> Option<usize> {
+        let mut state = self.lock_state();
         if ranges_overlap(&state.locked, &bytes) {
-            state.waiting.push(caller.clone());
+            state.waiting.push(notifier.clone());
             return None;
         }
-        Some(state.changes.insert(bytes))
+        Some(state.writes_in_flight.insert(bytes))
     }
 
     /// Unregisters a finished write.
-    pub fn end_write(&self, change: usize) {
-        let mut state = self.now();
-        let bytes = state.changes.try_remove(change);
-        let awaited = bytes.is_some_and(|bytes| ranges_overlap(&state.locked, &bytes));
-        let waiting = if awaited { std::mem::take(&mut state.waiting) } else { Vec::new() };
+    pub fn end_write(&self, write_key: usize) {
+        let mut state = self.lock_state();
+        let bytes = state.writes_in_flight.try_remove(write_key);
+        let blocks_merge = bytes.is_some_and(|bytes| ranges_overlap(&state.locked, &bytes));
+        let waiting = if blocks_merge { std::mem::take(&mut state.waiting) } else { Vec::new() };
         drop(state);
         waiting.iter().for_each(ChannelNotifier::notify);
     }
 
-    /// Locks this range against new writes. Returns whether no write to it is in flight. If one is, `caller` is called when that
-    /// may have changed.
-    pub fn lock_range(&self, bytes: &Range<u64>, caller: &ChannelNotifier) -> bool {
-        let mut state = self.now();
+    /// Locks this range against new writes. Returns true if no write to it is in flight. Otherwise, `notifier` is signaled when
+    /// such a write finishes.
+    pub fn lock_range(&self, bytes: &Range<u64>, notifier: &ChannelNotifier) -> bool {
+        let mut state = self.lock_state();
         state.locked = bytes.clone();
-        let is_free = !state.changes.iter().any(|(_, change)| ranges_overlap(change, bytes));
+        let is_free = !state.writes_in_flight.iter().any(|(_, write)| ranges_overlap(write, bytes));
         if !is_free {
-            state.waiting.push(caller.clone());
+            state.waiting.push(notifier.clone());
         }
         is_free
     }
 
     /// Releases the locked range, and wakes the waiting writes.
     pub fn unlock_range(&self) {
-        let mut state = self.now();
+        let mut state = self.lock_state();
         state.locked = 0..0;
         let waiting = std::mem::take(&mut state.waiting);
         drop(state);

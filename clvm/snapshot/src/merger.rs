@@ -1,5 +1,5 @@
-//! Merges a store's exceptions into the origin. Like the kernel, it starts with the last exception, so either can resume a merge
-//! that the other started.
+//! Merges a store's exceptions into the origin. Like the kernel, the merger starts with the last exception, so Plinth and the
+//! kernel can resume each other's merges.
 //!
 //! ```text
 //!   block writes to the chunks ─▶ copy to origin ─▶ flush ─▶ write the area without them (FUA) ─▶ drop them ─▶ resume writes
@@ -48,7 +48,7 @@ struct Inner {
 #[derive(Clone, Copy)]
 struct ExceptionRun {
     origin_chunk: u64,
-    new: u64,
+    store_chunk: u64,
     chunks: u64,
 }
 
@@ -84,9 +84,9 @@ impl Merger {
             is_stopped: Cell::new(false),
             on_done: RefCell::new(Some(callback)),
         });
-        let called = Rc::downgrade(&inner);
-        context.notifications.add(called);
-        inner.choose();
+        let notifiable = Rc::downgrade(&inner);
+        context.notifications.add(notifiable);
+        inner.start_next_run();
         Ok(Merger(inner))
     }
 }
@@ -114,15 +114,16 @@ impl Inner {
     }
 
     /// Selects the next run of exceptions, and starts merging it.
-    fn choose(&self) {
-        let size = self.store.chunk_bytes;
+    fn start_next_run(&self) {
+        let chunk_bytes = self.store.chunk_bytes;
         if let Some(at) = self.store.with_table(|table| table.last_area()) {
-            let area = Bufs::from_iter([self.pool.get(size as usize)]);
+            let area = Bufs::from_iter([self.pool.get(chunk_bytes as usize)]);
             return self.send(MergeStep::ReadArea, &self.device, Request::read(at, area));
         }
-        let most = (STEP_BYTES / size).max(1);
-        let run = self.store.with_table(|table| table.last_run(most));
-        let run = run.map(|(old, new, chunks)| ExceptionRun { origin_chunk: old, new, chunks });
+        let max_chunks = (STEP_BYTES / chunk_bytes).max(1);
+        let run = self.store.with_table(|table| table.last_run(max_chunks));
+        let run =
+            run.map(|(origin_chunk, store_chunk, chunks)| ExceptionRun { origin_chunk, store_chunk, chunks });
         self.run.set(run);
         match run {
             Some(run) => self.lock_and_read(run),
@@ -134,9 +135,9 @@ impl Inner {
     }
 
     fn bytes(&self, run: ExceptionRun) -> Range<u64> {
-        let (size, all) = (self.store.chunk_bytes, self.store.size_bytes);
-        (run.origin_chunk.saturating_mul(size)).min(all)
-            ..(run.origin_chunk + run.chunks).saturating_mul(size).min(all)
+        let (chunk_bytes, volume_bytes) = (self.store.chunk_bytes, self.store.size_bytes);
+        (run.origin_chunk.saturating_mul(chunk_bytes)).min(volume_bytes)
+            ..(run.origin_chunk + run.chunks).saturating_mul(chunk_bytes).min(volume_bytes)
     }
 
     fn lock_and_read(&self, run: ExceptionRun) {
@@ -151,11 +152,15 @@ impl Inner {
             return self.commit(run);
         }
         let content = Bufs::from_iter([self.pool.get(len as usize)]);
-        self.send(MergeStep::Read, &self.device, Request::read(run.new * self.store.chunk_bytes, content));
+        self.send(
+            MergeStep::Read,
+            &self.device,
+            Request::read(run.store_chunk * self.store.chunk_bytes, content),
+        );
     }
 
     fn commit(&self, run: ExceptionRun) {
-        let (at, area) = self.store.with_table(|table| table.without(run.chunks));
+        let (at, area) = self.store.with_table(|table| table.area_without_last(run.chunks));
         let area = Bufs::from_iter([Buf::copy_of(&area)]);
         self.send(MergeStep::Commit, &self.device, Request::write(at, area, true));
     }
@@ -174,7 +179,7 @@ impl CompletionHandler for Inner {
             if !self.store.with_table(|table| table.load_last_area(area)) {
                 return self.finish(Err(IoErrorKind::Medium.into()));
             }
-            return self.choose();
+            return self.start_next_run();
         };
         match self.step.get() {
             MergeStep::Read => {
@@ -187,7 +192,7 @@ impl CompletionHandler for Inner {
                 self.store.with_table(|table| table.remove_last(run.chunks));
                 self.range_lock.unlock_range();
                 if !self.is_stopped.get() {
-                    self.choose();
+                    self.start_next_run();
                 }
             }
             MergeStep::ReadArea | MergeStep::DrainWrites => self.finish(Err(IoErrorKind::Other.into())),

@@ -34,12 +34,13 @@ impl MergingOrigin {
     pub fn new(origin: Arc<dyn BlockDevice>, store: Arc<CowStore>) -> Result<MergingOrigin, IoError> {
         match store.health() {
             StoreValidity::Valid => Ok(MergingOrigin { origin, store, range_lock: Arc::default() }),
-            StoreValidity::Invalid { cause: error, .. } => Err(error.unwrap_or(IoErrorKind::Medium.into())),
+            StoreValidity::Invalid { cause, .. } => Err(cause.unwrap_or(IoErrorKind::Medium.into())),
         }
     }
 
-    /// Merges on the thread of `context`, until the merge is complete or the returned handle is dropped. A later call resumes a
-    /// stopped merge, and writes to the range that was being merged wait until then. Only one thread may merge at a time.
+    /// Runs the merge on the thread of `context`, until the merge is complete or the returned handle is dropped. A later call
+    /// resumes a stopped merge, and writes to the range that was being merged wait until then. Only one thread may merge at a
+    /// time.
     ///
     /// # Errors
     /// A device cannot be opened.
@@ -58,9 +59,9 @@ impl BlockDevice for MergingOrigin {
     }
 
     fn features(&self) -> Features {
-        let (below, store) = (self.origin.features(), self.store.device.features());
-        let volatile_cache = below.volatile_cache || store.volatile_cache;
-        Features { discard: false, discard_zeroes: false, maps: false, volatile_cache, ..below }
+        let (origin, store) = (self.origin.features(), self.store.device.features());
+        let volatile_cache = origin.volatile_cache || store.volatile_cache;
+        Features { discard: false, discard_zeroes: false, maps: false, volatile_cache, ..origin }
     }
 
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
@@ -68,16 +69,16 @@ impl BlockDevice for MergingOrigin {
         let channels = (Rc::clone(&origin), Rc::clone(&device));
         let inner = Rc::new_cyclic(|me| Inner {
             me: RcWeak::clone(me),
-            pieces: RemapChannel::new(&self.store, channels, context, false),
+            remap: RemapChannel::new(&self.store, channels, context, false),
             origin,
             device,
             range_lock: Arc::clone(&self.range_lock),
-            caller: context.notifications.notifier(),
+            notifier: context.notifications.notifier(),
             completions: context.completions.clone(),
             waiting: RefCell::default(),
         });
-        let called = Rc::downgrade(&inner);
-        context.notifications.add(called);
+        let notifiable = Rc::downgrade(&inner);
+        context.notifications.add(notifiable);
         Ok(Rc::new(MergingChannel(inner)))
     }
 
@@ -94,11 +95,11 @@ struct MergingChannel(Rc<Inner>);
 
 struct Inner {
     me: RcWeak<Inner>,
-    pieces: Rc<RemapChannel>,
+    remap: Rc<RemapChannel>,
     origin: Rc<dyn Channel>,
     device: Rc<dyn Channel>,
     range_lock: Arc<MergeRangeLock>,
-    caller: ChannelNotifier,
+    notifier: ChannelNotifier,
     completions: CompletionQueue,
     waiting: RefCell<VecDeque<Request>>,
 }
@@ -109,8 +110,8 @@ const STORE_FLUSH_TOKEN: u64 = u64::MAX;
 impl Channel for MergingChannel {
     fn submit(&self, mut request: Request) {
         match request.op {
-            Op::Read => self.0.pieces.submit(request),
-            Op::Write { .. } | Op::WriteZeroes { .. } => self.0.change(request),
+            Op::Read => self.0.remap.submit(request),
+            Op::Write { .. } | Op::WriteZeroes { .. } => self.0.submit_write(request),
             Op::Flush => {
                 request.push_frame(Rc::clone(&self.0) as Rc<dyn CompletionHandler>, STORE_FLUSH_TOKEN);
                 self.0.device.submit(request);
@@ -129,14 +130,14 @@ impl Drop for MergingChannel {
 }
 
 impl Inner {
-    fn change(&self, mut request: Request) {
+    fn submit_write(&self, mut request: Request) {
         let (Some(end), Some(me)) = (request.end(), self.me.upgrade()) else {
             return self.completions.push(request, Err(IoErrorKind::OutOfRange.into()));
         };
-        match self.range_lock.begin_write(request.offset..end, &self.caller) {
-            Some(change) => {
-                request.push_frame(me, change as u64);
-                self.pieces.submit(request);
+        match self.range_lock.begin_write(request.offset..end, &self.notifier) {
+            Some(write_key) => {
+                request.push_frame(me, write_key as u64);
+                self.remap.submit(request);
             }
             None => self.waiting.borrow_mut().push_back(request),
         }
@@ -157,6 +158,6 @@ impl CompletionHandler for Inner {
 
 impl Notifiable for Inner {
     fn on_notify(self: Rc<Self>) {
-        self.waiting.take().into_iter().for_each(|request| self.change(request));
+        self.waiting.take().into_iter().for_each(|request| self.submit_write(request));
     }
 }

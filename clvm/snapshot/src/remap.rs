@@ -11,9 +11,11 @@ use slab::Slab;
 
 use crate::store::{CowStore, MappedRange};
 
-/// A completion token holds the request's original offset. The bits below the smallest block size hold one of these tags.
+/// The tag of a request that was sent to the store.
 const FROM_STORE: u64 = 0;
+/// The tag of a request that was sent to the origin.
 const FROM_ORIGIN: u64 = 1;
+/// The bits of a completion token that hold the tag. The other bits hold the request's original offset, which is block-aligned.
 const TAG_MASK: u64 = 0x1ff;
 
 /// One thread's channel that maps requests to the store and the origin.
@@ -24,8 +26,8 @@ pub(crate) struct RemapChannel {
     device: Rc<dyn Channel>,
     pool: Pool,
     completions: CompletionQueue,
-    /// Set for a snapshot, as opposed to a merge: exceptions are only added, so data read from the origin may have been
-    /// overwritten during the read.
+    /// True for a snapshot, and false for a merge. A snapshot gains exceptions at any time, so a chunk may be overwritten while
+    /// it is being read from the origin.
     is_snapshot: bool,
     split: RefCell<Slab<SplitRequest>>,
 }
@@ -33,13 +35,13 @@ pub(crate) struct RemapChannel {
 /// A user's request with parts in flight.
 struct SplitRequest {
     request: Request,
-    open: usize,
+    in_flight: usize,
     result: Result<(), IoError>,
 }
 
 /// The completion handler of one part.
 struct PartCompletion {
-    pieces: Rc<RemapChannel>,
+    remap: Rc<RemapChannel>,
     key: usize,
     piece: MappedRange,
 }
@@ -76,42 +78,42 @@ impl RemapChannel {
 
     fn submit_split(&self, pieces: &[MappedRange], request: Request) {
         // Count one extra part, so that the request cannot complete while parts are still being submitted.
-        let key = self.split.borrow_mut().insert(SplitRequest { request, open: 1, result: Ok(()) });
+        let key = self.split.borrow_mut().insert(SplitRequest { request, in_flight: 1, result: Ok(()) });
         pieces.iter().for_each(|piece| self.submit_part(key, *piece));
         self.part_done(key, Ok(()));
     }
 
     fn submit_part(&self, key: usize, piece: MappedRange) {
-        let Some(pieces) = self.me.upgrade() else { return };
+        let Some(remap) = self.me.upgrade() else { return };
         let mut split = self.split.borrow_mut();
-        let Some(one) = split.get_mut(key) else { return };
-        one.open += 1;
-        let (op, skip) = (one.request.op, piece.at - one.request.offset);
+        let Some(parent) = split.get_mut(key) else { return };
+        parent.in_flight += 1;
+        let (op, skip) = (parent.request.op, piece.at - parent.request.offset);
         let offset = piece.store_offset.unwrap_or(piece.at);
         let mut part = Request::new(op, offset, piece.len);
         if matches!(op, Op::Read | Op::Write { .. }) {
             let mut buf = self.pool.get(piece.len as usize);
             if op != Op::Read {
-                copy(&mut one.request.bufs, skip, &mut buf, |user_buf, part_buf| {
+                for_each_slice_pair(&mut parent.request.bufs, skip, &mut buf, |user_buf, part_buf| {
                     part_buf.copy_from_slice(user_buf);
                 });
             }
             part.bufs = Bufs::from_iter([buf]);
         }
         drop(split);
-        part.push_frame(Rc::new(PartCompletion { pieces, key, piece }), 0);
+        part.push_frame(Rc::new(PartCompletion { remap, key, piece }), 0);
         if piece.store_offset.is_some() { self.device.submit(part) } else { self.origin.submit(part) }
     }
 
     fn part_done(&self, key: usize, result: Result<(), IoError>) {
         let mut split = self.split.borrow_mut();
-        let Some(one) = split.get_mut(key) else { return };
-        one.open -= 1;
-        one.result = one.result.and(result);
-        if one.open == 0 {
-            let one = split.remove(key);
+        let Some(parent) = split.get_mut(key) else { return };
+        parent.in_flight -= 1;
+        parent.result = parent.result.and(result);
+        if parent.in_flight == 0 {
+            let parent = split.remove(key);
             drop(split);
-            self.completions.push(one.request, one.result);
+            self.completions.push(parent.request, parent.result);
         }
     }
 
@@ -123,7 +125,12 @@ impl RemapChannel {
 }
 
 /// Calls `each` on corresponding slices of `bufs`, starting at byte `skip`, and of `other`.
-fn copy(bufs: &mut Bufs, skip: u64, mut other: &mut [u8], each: impl Fn(&mut [u8], &mut [u8])) {
+fn for_each_slice_pair(
+    bufs: &mut Bufs,
+    skip: u64,
+    mut other: &mut [u8],
+    each: impl Fn(&mut [u8], &mut [u8]),
+) {
     let mut skip = skip as usize;
     for buf in bufs {
         let from = skip.min(buf.len());
@@ -176,26 +183,26 @@ impl CompletionHandler for RemapChannel {
 
 impl CompletionHandler for PartCompletion {
     fn complete(&self, _: u64, mut request: Request) {
-        let PartCompletion { pieces, key, piece } = self;
+        let PartCompletion { remap, key, piece } = self;
         if request.op == Op::Read {
-            if piece.store_offset.is_none() && !pieces.still_maps_to_origin(piece.at, piece.len) {
-                match pieces.store.pieces(piece.at, piece.len) {
-                    Ok(again) => again.iter().for_each(|piece| pieces.submit_part(*key, *piece)),
-                    Err(error) => return pieces.part_done(*key, Err(error)),
+            if piece.store_offset.is_none() && !remap.still_maps_to_origin(piece.at, piece.len) {
+                match remap.store.pieces(piece.at, piece.len) {
+                    Ok(again) => again.iter().for_each(|piece| remap.submit_part(*key, *piece)),
+                    Err(error) => return remap.part_done(*key, Err(error)),
                 }
-                return pieces.part_done(*key, Ok(()));
+                return remap.part_done(*key, Ok(()));
             }
-            let mut split = pieces.split.borrow_mut();
-            if let (Some(one), Ok(()), Some(buf)) =
+            let mut split = remap.split.borrow_mut();
+            if let (Some(parent), Ok(()), Some(buf)) =
                 (split.get_mut(*key), request.result, request.bufs.first_mut())
             {
-                let skip = piece.at - one.request.offset;
-                copy(&mut one.request.bufs, skip, buf, |user_buf, part_buf| {
+                let skip = piece.at - parent.request.offset;
+                for_each_slice_pair(&mut parent.request.bufs, skip, buf, |user_buf, part_buf| {
                     user_buf.copy_from_slice(part_buf);
                 });
             }
         }
-        pieces.part_done(*key, to_volume_error(request.result, piece.at));
+        remap.part_done(*key, to_volume_error(request.result, piece.at));
     }
 }
 

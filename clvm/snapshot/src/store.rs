@@ -199,28 +199,29 @@ impl CowStore {
         Ok(pieces)
     }
 
-    /// Plans the copy of one batch of the `wanted` chunks. After a plan or a full store, the caller must call [`CowStore::end_copy`] or
-    /// [`CowStore::invalidate`]. If another thread is copying, `caller` is called when it has finished.
+    /// Plans the copy of one batch of the `wanted` chunks. If the result is `Copy` or `Full`, the caller must later call
+    /// [`CowStore::end_copy`] or [`CowStore::invalidate`]. If another thread is copying, `notifier` is signaled when that thread
+    /// has finished.
     pub(crate) fn begin_copy(
         &self,
         wanted: impl Iterator<Item = Range<u64>>,
-        caller: &ChannelNotifier,
+        notifier: &ChannelNotifier,
     ) -> CopyAdmission {
         let total = self.device.geometry().size_bytes / self.chunk_bytes;
-        let most = (BATCH_BYTES / self.chunk_bytes).max(1) as usize;
+        let max_chunks = (BATCH_BYTES / self.chunk_bytes).max(1) as usize;
         let mut state = self.write();
         if state.health != StoreValidity::Valid {
             return CopyAdmission::AlreadyCopied;
         }
         if state.is_copying {
-            self.waiting().push(caller.clone());
+            self.waiting().push(notifier.clone());
             return CopyAdmission::Wait;
         }
         let mut missing = BTreeSet::new();
-        let all = self.size_bytes.div_ceil(self.chunk_bytes);
+        let volume_chunks = self.size_bytes.div_ceil(self.chunk_bytes);
         for Range { start: mut at, end } in wanted {
-            let end = end.min(all);
-            while at < end && missing.len() < most {
+            let end = end.min(volume_chunks);
+            while at < end && missing.len() < max_chunks {
                 let (location, until) = state.table.find(at);
                 if location.is_none() {
                     missing.insert(at);
@@ -239,10 +240,10 @@ impl CowStore {
     }
 
     /// Ends a copy that has completed, or that was abandoned without changing the on-disk state.
-    pub(crate) fn end_copy(&self, done: Option<ExceptionPlan>) {
+    pub(crate) fn end_copy(&self, completed_plan: Option<ExceptionPlan>) {
         let mut state = self.write();
-        if let Some(plan) = done {
-            state.table.adopt(plan);
+        if let Some(plan) = completed_plan {
+            state.table.apply_plan(plan);
         }
         state.is_copying = false;
         drop(state);
@@ -250,10 +251,10 @@ impl CowStore {
     }
 
     /// Marks the store as invalid.
-    pub(crate) fn invalidate(&self, error: IoError, is_recorded: bool) {
+    pub(crate) fn invalidate(&self, error: IoError, is_persisted: bool) {
         let mut state = self.write();
         if state.health == StoreValidity::Valid {
-            state.health = StoreValidity::Invalid { cause: Some(error), is_persisted: is_recorded };
+            state.health = StoreValidity::Invalid { cause: Some(error), is_persisted };
         }
         state.is_copying = false;
         drop(state);

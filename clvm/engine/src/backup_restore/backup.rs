@@ -28,13 +28,13 @@ const AREA_BYTES_MIN: u64 = 256 << 20;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MountScope {
-    /// No node, because no file system is frozen.
+    /// The volume must not be mounted on any node, because no file system has been frozen.
     #[serde(rename = "nowhere")]
     NoNode,
-    /// Only this node, whose file system is frozen.
+    /// The volume may be mounted only on this node, where its file system has been frozen.
     #[serde(rename = "here")]
     ThisNode,
-    /// Any node, because the file system is frozen on all nodes or the user asked for no freeze.
+    /// The volume may be mounted on any node, because its file system is frozen on all nodes or the user disabled the freeze.
     #[serde(rename = "anywhere")]
     AnyNode,
 }
@@ -43,7 +43,7 @@ pub enum MountScope {
 pub struct BackupCoordinator<'a> {
     copy_lock: CopyLock<'a>,
     lvm: &'a RunLvmFn<'a>,
-    text: VolumeGroup,
+    vg: VolumeGroup,
     name: String,
     id: u64,
     was_active: bool,
@@ -63,15 +63,7 @@ impl<'a> BackupCoordinator<'a> {
         let vg = volumes.read_vg_by_name(group)?;
         let copy_lock = CopyLock::of(volumes, &vg, name)?;
         let (id, was_active) = (SystemEntropy.next_u64(), volumes.vg_of_active_lv(copy_lock.lv).is_some());
-        Ok(BackupCoordinator {
-            copy_lock,
-            lvm,
-            text: vg,
-            name: name.to_owned(),
-            id,
-            was_active,
-            reader: None,
-        })
+        Ok(BackupCoordinator { copy_lock, lvm, vg, name: name.to_owned(), id, was_active, reader: None })
     }
 
     /// Returns the volume's UUID.
@@ -91,35 +83,37 @@ impl<'a> BackupCoordinator<'a> {
     ) -> Result<SnapshotLayout, VolumeError> {
         let volumes = self.copy_lock.volumes;
         if !self.was_active {
-            self.copy_lock.activate(&self.text, &self.name, api::ClusterActivation::Local, self.lvm)?;
+            self.copy_lock.activate(&self.vg, &self.name, api::ClusterActivation::Local, self.lvm)?;
         }
         let device = volumes.devices.registry().get(&self.copy_lock.device_name()?);
         let size_bytes = device.map_or(0, |device| device.geometry().size_bytes);
         self.remove_snapshot_stores()?;
         let nodes = self.copy_lock.peers.as_ref().map_or_else(|| vec![0], |peers| peers.nodes().1);
-        // Allow for the records, which take a sixteenth of the store.
-        let each = (size_bytes / AREA_SIZE_DIVISOR).max(AREA_BYTES_MIN).min(size_bytes + size_bytes / 8);
-        let store = self.create_store(store_bytes, each.saturating_mul(nodes.len() as u64))?;
+        // An area may be larger than the volume, because its records take a sixteenth of the space.
+        let area_bytes =
+            (size_bytes / AREA_SIZE_DIVISOR).max(AREA_BYTES_MIN).min(size_bytes + size_bytes / 8);
+        let cow_store = self.create_store(store_bytes, area_bytes.saturating_mul(nodes.len() as u64))?;
         let step = |may_be_mounted| BackupStep::Prepare {
             id: self.id,
-            cow_store: store.clone(),
+            cow_store: cow_store.clone(),
             nodes: nodes.clone(),
             may_be_mounted,
         };
         volumes.step(self.copy_lock.lv, &step(mounted != MountScope::NoNode))?;
         self.copy_lock.run_on_peers(step(mounted == MountScope::AnyNode))?;
-        let NodeArea { volume, cow_store: store, layout, .. } = self.node_area()?;
-        let handles = SnapshotHandles::open(volume as Arc<dyn BlockDevice>, store.map(|(_, store)| store));
+        let NodeArea { volume, cow_store, layout, .. } = self.node_area()?;
+        let handles =
+            SnapshotHandles::open(volume as Arc<dyn BlockDevice>, cow_store.map(|(_, cow_store)| cow_store));
         let handles = handles.map_err(|e| VolumeError::new(format!("cannot open the volume: {e}")))?;
         self.reader = Some((SavedChunkIndex::new(layout), handles));
         Ok(layout)
     }
 
     fn node_area(&self) -> Result<NodeArea, VolumeError> {
-        let snapshot = self.copy_lock.volumes.copies.get(self.copy_lock.lv, self.id)?;
-        let share = snapshot.node_area();
+        let snapshot = self.copy_lock.volumes.backups.get(self.copy_lock.lv, self.id)?;
+        let node_area = snapshot.node_area();
         snapshot.check(0)?;
-        share.ok_or_else(|| VolumeError::new("the volume was deactivated"))
+        node_area.ok_or_else(|| VolumeError::new("the volume was deactivated"))
     }
 
     /// Creates the snapshot store and returns its name, or `None` if it would have no extents.
@@ -128,7 +122,7 @@ impl<'a> BackupCoordinator<'a> {
         requested_bytes: Option<u64>,
         default_bytes: u64,
     ) -> Result<Option<String>, VolumeError> {
-        let vg = self.copy_lock.volumes.read_vg_by_name(&self.text.name)?;
+        let vg = self.copy_lock.volumes.read_vg_by_name(&self.vg.name)?;
         let (space, extent_bytes) = (ExtentMap::of(&vg), u64::from(vg.extent_size) * 512);
         let usable = vg.pvs.iter().enumerate().filter(|(_, pv)| is_usable(pv));
         let free: u64 = usable.map(|(pv, _)| u64::from(space.free_count(pv))).sum();
@@ -139,10 +133,10 @@ impl<'a> BackupCoordinator<'a> {
         }
         let (name, tag) =
             (format!("backup_{:08x}", self.id as u32), format!("{STORE_TAG_PREFIX}{}", self.copy_lock.lv));
-        let (extents, quiet) =
+        let (extents, options) =
             (extents.to_string(), ["-an", "-Zn", "-Wn", "-An", "--setautoactivation", "n"]);
         let args =
-            [&["lvcreate", "-l", &extents, "-n", &name, "--addtag", &tag, &vg.name], &quiet[..]].concat();
+            [&["lvcreate", "-l", &extents, "-n", &name, "--addtag", &tag, &vg.name], &options[..]].concat();
         (self.lvm)(&args)
             .map_err(|e| VolumeError { message: format!("cannot create the snapshot store: {e}"), ..e })?;
         Ok(Some(name))
@@ -151,25 +145,25 @@ impl<'a> BackupCoordinator<'a> {
     /// Removes this volume's snapshot stores, and the stores that failed nodes left behind for other volumes of the VG.
     fn remove_snapshot_stores(&self) -> Result<(), VolumeError> {
         let volumes = self.copy_lock.volumes;
-        let vg = volumes.read_vg_by_name(&self.text.name)?;
-        for (store, of) in vg.lvs.iter().filter_map(|lv| Some((lv, backup_source_uuid(lv)?))) {
-            let other =
-                (of != self.copy_lock.lv).then(|| CopyLock::acquire(volumes, &vg, of, Duration::ZERO));
+        let vg = volumes.read_vg_by_name(&self.vg.name)?;
+        for (cow_store, source_uuid) in vg.lvs.iter().filter_map(|lv| Some((lv, backup_source_uuid(lv)?))) {
+            let other = (source_uuid != self.copy_lock.lv)
+                .then(|| CopyLock::acquire(volumes, &vg, source_uuid, Duration::ZERO));
             // The previous holder of the copy lock may have removed the store.
             if matches!(other, Some(Err(_)))
-                || other.is_some() && volumes.read_vg_by_name(&vg.name)?.lv(&store.name).is_none()
+                || other.is_some() && volumes.read_vg_by_name(&vg.name)?.lv(&cow_store.name).is_none()
             {
                 continue;
             }
             let request = DeactivateRequest {
                 group: vg.name.clone(),
-                volumes: vec![store.name.clone()],
+                volumes: vec![cow_store.name.clone()],
                 ..DeactivateRequest::default()
             };
             if self.copy_lock.peers.is_some() {
                 volumes.deactivate_cluster_wide(&request)?;
             }
-            (self.lvm)(&["lvremove", "-f", "-An", &format!("{}/{}", vg.name, store.name)])?;
+            (self.lvm)(&["lvremove", "-f", "-An", &format!("{}/{}", vg.name, cow_store.name)])?;
         }
         Ok(())
     }
@@ -180,9 +174,9 @@ impl<'a> BackupCoordinator<'a> {
     /// # Errors
     /// A node cannot start the snapshot.
     pub fn take_snapshot(&self) -> Result<(), VolumeError> {
-        let (copy_lock, group) = (&self.copy_lock, self.text.uuid);
+        let (copy_lock, group) = (&self.copy_lock, self.vg.uuid);
         let _cluster_guard =
-            copy_lock.peers.as_ref().map(|peers| peers.lock_for_change(&self.text)).transpose()?;
+            copy_lock.peers.as_ref().map(|peers| peers.lock_for_change(&self.vg)).transpose()?;
         let begin = || {
             let _guard = copy_lock.volumes.changes.lock();
             let mut suspended = SuspendedVolumes::default();
@@ -190,9 +184,9 @@ impl<'a> BackupCoordinator<'a> {
             copy_lock.peers.as_ref().map_or(Ok(()), |peers| peers.suspend(group, vec![copy_lock.lv]))?;
             copy_lock.run_on_all_nodes(BackupStep::Begin(self.id))
         };
-        let begun = begin();
+        let result = begin();
         let errors = copy_lock.peers.as_ref().map(|peers| peers.reload(group)).unwrap_or_default();
-        begun.and(errors.first().map_or(Ok(()), |error| Err(VolumeError::new(error))))
+        result.and(errors.first().map_or(Ok(()), |error| Err(VolumeError::new(error))))
     }
 
     /// Reads whole chunks of the snapshot. The data is valid only once the next [`BackupCoordinator::check`] has succeeded.
@@ -203,13 +197,14 @@ impl<'a> BackupCoordinator<'a> {
         self.check_local_snapshot(at)?;
         let (index, handles) =
             self.reader.as_mut().ok_or_else(|| VolumeError::new("the snapshot has not been taken yet"))?;
-        let read = index.read(at, len, &mut |request| handles.volume(request), &mut |request| {
+        let read = index.read(at, len, &mut |request| handles.volume_io(request), &mut |request| {
             handles.cow_store_io(request)
         });
         read.map_err(|e| VolumeError::new(e.to_string()))
     }
 
-    /// Checks that this node's part of the snapshot is still valid. Data before `done` will not be read again.
+    /// Checks that this node's part of the snapshot is still valid. `done` is the byte offset up to which the backup has read the
+    /// volume.
     ///
     /// # Errors
     /// This node's part is invalid.
@@ -223,11 +218,12 @@ impl<'a> BackupCoordinator<'a> {
     /// A node's part is invalid, or its state is unknown.
     pub fn check(&self, done: u64) -> Result<(), VolumeError> {
         let all_nodes = self.copy_lock.run_on_all_nodes(BackupStep::Check { id: self.id, done });
-        // Check locally afterwards: a node that failed instead of replying has invalidated this node's part.
+        // Check locally afterwards: if a node failed instead of replying, the membership change has invalidated this node's part.
         self.check_local_snapshot(done).and(all_nodes)
     }
 
-    /// Ends the backup and restores the previous state. Returns a warning for each step that failed.
+    /// Ends the backup, removes its snapshot store, and restores the volume's activation state. Returns a warning for each step
+    /// that failed.
     pub fn finish(mut self) -> Vec<String> {
         self.reader = None;
         let ended = self.copy_lock.run_on_all_nodes(BackupStep::End(self.id));

@@ -41,20 +41,22 @@ fn reservation_name(lv: Uuid) -> String {
 impl VolumeEngine {
     /// Reads a VG's metadata from its disks.
     pub(super) fn read_vg_by_name(&self, group: &str) -> Result<VolumeGroup, VolumeError> {
-        let known = lock(&self.groups).iter().find(|known| known.text.name == group).cloned();
-        let scan =
-            known.as_ref().map_or_else(|| self.scan_all_devices(), |known| Ok(self.scan_active_vg(known)))?;
+        let active_group =
+            lock(&self.groups).iter().find(|active_group| active_group.vg.name == group).cloned();
+        let scan = active_group
+            .as_ref()
+            .map_or_else(|| self.scan_all_devices(), |active_group| Ok(self.scan_active_vg(active_group)))?;
         if scan.groups_named(group).next().is_none() {
             return Err(VolumeError::new(format!(
                 "Volume group \"{group}\" not found; run `vgs` to list the volume groups"
             )));
         }
-        self.current_vg_metadata(&scan, group, known.as_ref())
+        self.current_vg_metadata(&scan, group, active_group.as_ref())
     }
 }
 
 impl<'a> CopyLock<'a> {
-    /// Takes the copy lock of an LV, by name.
+    /// Looks up an LV by name and takes its copy lock.
     pub fn of(volumes: &'a VolumeEngine, vg: &VolumeGroup, name: &str) -> Result<CopyLock<'a>, VolumeError> {
         let lv = vg.lv(name).ok_or_else(|| VgChangeError::NoLv(name.to_owned(), vg.name.clone()))?;
         if backup_source_uuid(lv).is_some() {
@@ -70,9 +72,9 @@ impl<'a> CopyLock<'a> {
         lv: Uuid,
         timeout: Duration,
     ) -> Result<CopyLock<'a>, VolumeError> {
-        let (peers, began) = (volumes.retry_after_join(|| volumes.peers_if_clustered(vg))?, Instant::now());
-        while !lock(&volumes.copies.local_copies).insert(lv) {
-            if began.elapsed() >= timeout {
+        let (peers, start) = (volumes.retry_after_join(|| volumes.peers_if_clustered(vg))?, Instant::now());
+        while !lock(&volumes.backups.local_copies).insert(lv) {
+            if start.elapsed() >= timeout {
                 return Err(VolumeError::busy(
                     "a backup or restore of this volume is already running on this node",
                 ));
@@ -81,8 +83,8 @@ impl<'a> CopyLock<'a> {
         }
         let copy_lock = CopyLock { volumes, lv, peers };
         if copy_lock.peers.is_some() {
-            let taken = volumes.host.reserve(&reservation_name(lv), timeout);
-            taken.map_err(|error| VolumeError::busy(format!("its backup and restore lock is {error}")))?;
+            let result = volumes.host.reserve(&reservation_name(lv), timeout);
+            result.map_err(|error| VolumeError::busy(format!("its backup and restore lock is {error}")))?;
         }
         Ok(copy_lock)
     }
@@ -145,6 +147,6 @@ impl Drop for CopyLock<'_> {
         if self.peers.is_some() {
             self.volumes.host.release_reservation(&reservation_name(self.lv));
         }
-        lock(&self.volumes.copies.local_copies).remove(&self.lv);
+        lock(&self.volumes.backups.local_copies).remove(&self.lv);
     }
 }

@@ -31,7 +31,7 @@ pub(crate) struct BackupTable {
     pub(super) local_copies: Mutex<BTreeSet<Uuid>>,
 }
 
-pub(super) fn by_uuid(vg: &VolumeGroup, lv: Uuid) -> Option<&LogicalVolume> {
+pub(super) fn find_lv_by_uuid(vg: &VolumeGroup, lv: Uuid) -> Option<&LogicalVolume> {
     vg.lvs.iter().find(|other| other.uuid == lv)
 }
 
@@ -41,8 +41,8 @@ impl BackupTable {
     }
 
     pub(super) fn get(&self, lv: Uuid, id: u64) -> Result<Arc<BackupSnapshot>, VolumeError> {
-        let known = lock(&self.snapshots).get(&lv).filter(|snapshot| snapshot.id == id).cloned();
-        known.ok_or_else(|| {
+        let snapshot = lock(&self.snapshots).get(&lv).filter(|snapshot| snapshot.id == id).cloned();
+        snapshot.ok_or_else(|| {
             VolumeError::new("the node joined the cluster after the backup started, so it has no snapshot")
         })
     }
@@ -64,18 +64,20 @@ impl BackupTable {
     pub fn invalidate_snapshots(&self, reason: &str, only_clustered: bool) {
         self.all()
             .values()
-            .filter(|one| one.is_clustered || !only_clustered)
-            .for_each(|one| one.invalidate_snapshot(reason));
+            .filter(|snapshot| snapshot.is_clustered || !only_clustered)
+            .for_each(|snapshot| snapshot.invalidate_snapshot(reason));
     }
 
     /// Invalidates the snapshots whose store is among the `volumes` about to be suspended (empty means the whole VG). Writes that
     /// wait for a suspended store would never complete.
     pub fn invalidate_before_suspend(&self, group: &ActiveGroup, volumes: &[Uuid]) {
         for snapshot in self.all().values() {
-            let Some((store, _)) = snapshot.node_area().and_then(|node_area| node_area.cow_store) else {
+            let Some((cow_store, _)) = snapshot.node_area().and_then(|node_area| node_area.cow_store) else {
                 continue;
             };
-            if group.requested_lvs.contains_key(&store) && (volumes.is_empty() || volumes.contains(&store)) {
+            if group.requested_lvs.contains_key(&cow_store)
+                && (volumes.is_empty() || volumes.contains(&cow_store))
+            {
                 snapshot.invalidate_snapshot("the snapshot store was moved or changed");
             }
         }
@@ -89,21 +91,24 @@ impl BackupTable {
         is_unused: &dyn Fn(&str) -> bool,
     ) {
         for (lv, snapshot) in self.all() {
-            let (was, is) = (group.requested_lvs.contains_key(&lv), desired.requested_lvs.contains_key(&lv));
-            let extents = |vg| by_uuid(vg, lv).map(LogicalVolume::extents);
-            let store =
-                snapshot.node_area().and_then(|node_area| node_area.cow_store).map(|(store, _)| store);
-            let is_disturbed = |store: Uuid| {
-                !desired.requested_lvs.contains_key(&store)
-                    || by_uuid(&group.text, store) != by_uuid(&desired.text, store)
+            let (was_active, will_be_active) =
+                (group.requested_lvs.contains_key(&lv), desired.requested_lvs.contains_key(&lv));
+            let extents = |vg| find_lv_by_uuid(vg, lv).map(LogicalVolume::extents);
+            let cow_store =
+                snapshot.node_area().and_then(|node_area| node_area.cow_store).map(|(uuid, _)| uuid);
+            let is_store_changed = |cow_store: Uuid| {
+                !desired.requested_lvs.contains_key(&cow_store)
+                    || find_lv_by_uuid(&group.vg, cow_store) != find_lv_by_uuid(&desired.vg, cow_store)
             };
-            snapshot.invalidate_snapshot(match (was, is) {
+            snapshot.invalidate_snapshot(match (was_active, will_be_active) {
                 (false, true) => "the volume was activated",
                 (true, false) if group.device_name(lv).is_some_and(|name| is_unused(&name)) => {
                     "the volume was deactivated"
                 }
-                (true, true) if extents(&desired.text) < extents(&group.text) => "the volume was reduced",
-                (true, true) if store.is_some_and(is_disturbed) => "the snapshot store was moved or changed",
+                (true, true) if extents(&desired.vg) < extents(&group.vg) => "the volume was reduced",
+                (true, true) if cow_store.is_some_and(is_store_changed) => {
+                    "the snapshot store was moved or changed"
+                }
                 _ => continue,
             });
         }
@@ -119,7 +124,7 @@ impl VolumeEngine {
     /// Invalidates the clustered snapshots after a node, possibly this one, has joined or left. That node may have overwritten
     /// data without saving it.
     pub fn members_changed(&self, reason: &str) {
-        self.copies.invalidate_snapshots(reason, true);
+        self.backups.invalidate_snapshots(reason, true);
     }
 
     /// Returns a status line for each backup for which this node maintains a snapshot.
@@ -133,7 +138,7 @@ impl VolumeEngine {
                 fill / 100
             ))
         };
-        self.copies.all().into_iter().filter_map(line).collect()
+        self.backups.all().into_iter().filter_map(line).collect()
     }
 
     /// Runs this node's part of a backup or restore step.
@@ -142,35 +147,36 @@ impl VolumeEngine {
     /// The backup or restore cannot continue.
     pub fn step(&self, lv: Uuid, step: &BackupStep) -> Result<(), VolumeError> {
         match step {
-            BackupStep::Prepare { id, cow_store: store, nodes, may_be_mounted } => {
-                self.prepare((lv, *id), store.as_deref(), nodes, *may_be_mounted)
+            BackupStep::Prepare { id, cow_store, nodes, may_be_mounted } => {
+                self.prepare((lv, *id), cow_store.as_deref(), nodes, *may_be_mounted)
             }
-            BackupStep::Begin(id) => self.copies.get(lv, *id)?.start(),
-            BackupStep::Check { id, done } => self.copies.get(lv, *id)?.check(*done),
+            BackupStep::Begin(id) => self.backups.get(lv, *id)?.start(),
+            BackupStep::Check { id, done } => self.backups.get(lv, *id)?.check(*done),
             BackupStep::End(id) => {
-                self.copies
+                self.backups
                     .get(lv, *id)
                     .iter()
                     .for_each(|snapshot| snapshot.invalidate_snapshot("the backup has ended"));
-                lock(&self.copies.snapshots).retain(|_, snapshot| snapshot.id != *id);
+                lock(&self.backups.snapshots).retain(|_, snapshot| snapshot.id != *id);
                 Ok(())
             }
             BackupStep::Unused => {
                 let Some(name) = self.vg_of_active_lv(lv).and_then(|group| group.device_name(lv)) else {
                     return Ok(());
                 };
-                let used = |user| Err(VolumeError::busy(format!("Logical volume {name} is used by {user}.")));
-                self.users(&name).first().map_or(Ok(()), used)
+                let in_use_error =
+                    |user| Err(VolumeError::busy(format!("Logical volume {name} is used by {user}.")));
+                self.users(&name).first().map_or(Ok(()), in_use_error)
             }
             BackupStep::TakeOffline => {
                 let Some(request) = self.reactivation_request(lv) else { return Ok(()) };
                 self.deactivate_locally(&request.group, &request.volumes[0])?;
-                lock(&self.copies.pending_reactivations).insert(lv, request);
+                lock(&self.backups.pending_reactivations).insert(lv, request);
                 Ok(())
             }
             BackupStep::ReturnToService => {
-                let lent = lock(&self.copies.pending_reactivations).remove(&lv);
-                lent.map_or(Ok(()), |request| self.activate(&request))
+                let reactivation = lock(&self.backups.pending_reactivations).remove(&lv);
+                reactivation.map_or(Ok(()), |request| self.activate(&request))
             }
         }
     }
@@ -182,7 +188,7 @@ impl VolumeEngine {
             .volumes
             .iter()
             .find(|volume| volume.uuid == lv.to_string())
-            .map(|volume| persisted.activate(volume))
+            .map(|volume| persisted.activation_request(volume))
     }
 
     pub(super) fn deactivate_locally(&self, group: &str, volume: &str) -> Result<(), VolumeError> {
@@ -194,15 +200,15 @@ impl VolumeEngine {
     fn prepare(
         &self,
         (lv, id): (Uuid, u64),
-        store: Option<&str>,
+        cow_store: Option<&str>,
         nodes: &[u32],
         may_be_mounted: bool,
     ) -> Result<(), VolumeError> {
         // Under this lock, an activation either completes first or sees the snapshot.
         let guard = self.changes.lock();
         let group = self.vg_of_active_lv(lv);
-        let snapshot = BackupSnapshot::new(id, group.as_ref().is_none_or(|group| is_clustered(&group.text)));
-        self.copies.add(lv, &snapshot)?;
+        let snapshot = BackupSnapshot::new(id, group.as_ref().is_none_or(|group| is_clustered(&group.vg)));
+        self.backups.add(lv, &snapshot)?;
         drop(guard);
         let Some(group) = group else { return Ok(()) };
         let name = group.device_name(lv).unwrap_or_default();
@@ -211,28 +217,36 @@ impl VolumeEngine {
                 "this command cannot freeze {mount} on {name}: run it on the node where it is mounted, or use --no-freeze"
             )));
         }
-        let me = self.peers_if_clustered(&group.text)?.map_or(0, |peers| peers.nodes().0);
-        let area = nodes.iter().position(|node| *node == me).filter(|_| nodes.len() <= base::NODES_MAX);
+        let local_node = self.peers_if_clustered(&group.vg)?.map_or(0, |peers| peers.nodes().0);
+        let area =
+            nodes.iter().position(|node| *node == local_node).filter(|_| nodes.len() <= base::NODES_MAX);
         let area = area.ok_or_else(|| VolumeError::new("the node has only just joined the cluster"))? as u32;
-        if let Some(store) = store {
+        if let Some(cow_store) = cow_store {
             self.activate(&ActivateRequest {
-                volumes: vec![store.to_owned()],
-                ..local_activation_request(&self.scan_active_vg(&group), &group.text)?
+                volumes: vec![cow_store.to_owned()],
+                ..local_activation_request(&self.scan_active_vg(&group), &group.vg)?
             })?;
         }
-        let gone = || VolumeError::new("the volume was deactivated");
-        let group = self.vg_of_active_lv(lv).ok_or_else(gone)?;
-        let device = |lv: Uuid| group.objects.node(lv).map(|node| (lv, Arc::clone(&node.outer)));
-        let store = store
-            .map(|store| group.text.lv(store).and_then(|store| device(store.uuid)).ok_or_else(gone))
+        let deactivated_error = || VolumeError::new("the volume was deactivated");
+        let group = self.vg_of_active_lv(lv).ok_or_else(deactivated_error)?;
+        let device =
+            |lv: Uuid| group.objects.active_lv(lv).map(|active_lv| (lv, Arc::clone(&active_lv.outer)));
+        let cow_store = cow_store
+            .map(|cow_store| {
+                group
+                    .vg
+                    .lv(cow_store)
+                    .and_then(|cow_store| device(cow_store.uuid))
+                    .ok_or_else(deactivated_error)
+            })
             .transpose()?;
-        let (_, volume) = device(lv).ok_or_else(gone)?;
+        let (_, volume) = device(lv).ok_or_else(deactivated_error)?;
         let layout = SnapshotLayout {
             snapshot: id,
             size_bytes: volume.geometry().size_bytes,
-            store_bytes: store.as_ref().map_or(0, |(_, store)| store.geometry().size_bytes),
+            store_bytes: cow_store.as_ref().map_or(0, |(_, cow_store)| cow_store.geometry().size_bytes),
             areas: nodes.len() as u32,
         };
-        snapshot.prepare(NodeArea { volume, cow_store: store, layout, area })
+        snapshot.prepare(NodeArea { volume, cow_store, layout, area })
     }
 }

@@ -14,12 +14,12 @@ use crate::volumes::VolumeEngine;
 /// A restore in progress. Once [`RestoreCoordinator::borrow`] has been called, [`RestoreCoordinator::finish`] must be called, even after a failure.
 pub struct RestoreCoordinator<'a> {
     copy_lock: CopyLock<'a>,
-    text: VolumeGroup,
+    vg: VolumeGroup,
     name: String,
     /// How the volume was active on this node before the restore.
-    before: Option<ActivateRequest>,
+    previous_activation: Option<ActivateRequest>,
     /// The volume's device. It is removed from the registry during the restore, so that nothing can open it.
-    hidden: Option<Arc<dyn BlockDevice>>,
+    hidden_device: Option<Arc<dyn BlockDevice>>,
 }
 
 impl<'a> RestoreCoordinator<'a> {
@@ -43,9 +43,9 @@ impl<'a> RestoreCoordinator<'a> {
         let vg = volumes.read_vg_by_name(group)?;
         let copy_lock = CopyLock::of(volumes, &vg, name)?;
         // A snapshot is as large as its origin.
-        let sized =
+        let size_source =
             clvm_volume::snapshot::snapshot_of_cow_store(&vg, name).map_or(name, |snapshot| &snapshot.origin);
-        let extents = vg.lv(sized).map_or(0, |lv| u64::from(lv.extents()));
+        let extents = vg.lv(size_source).map_or(0, |lv| u64::from(lv.extents()));
         let size = extents * u64::from(vg.extent_size) * 512;
         if size < bytes {
             return Err(VolumeError::new(format!(
@@ -54,8 +54,14 @@ impl<'a> RestoreCoordinator<'a> {
             )));
         }
         copy_lock.run_on_all_nodes(BackupStep::Unused).map_err(|e| VolumeError::busy(e.message))?;
-        let before = volumes.reactivation_request(copy_lock.lv);
-        Ok(RestoreCoordinator { copy_lock, text: vg, name: name.to_owned(), before, hidden: None })
+        let previous_activation = volumes.reactivation_request(copy_lock.lv);
+        Ok(RestoreCoordinator {
+            copy_lock,
+            vg,
+            name: name.to_owned(),
+            previous_activation,
+            hidden_device: None,
+        })
     }
 
     /// Takes the volume out of use on all nodes, and returns its device.
@@ -65,15 +71,16 @@ impl<'a> RestoreCoordinator<'a> {
     pub fn borrow(&mut self, lvm: &RunLvmFn<'_>) -> Result<Arc<dyn BlockDevice>, VolumeError> {
         let (volumes, lv) = (self.copy_lock.volumes, self.copy_lock.lv);
         self.copy_lock.run_on_peers(BackupStep::TakeOffline).map_err(|e| VolumeError::busy(e.message))?;
-        self.copy_lock.activate(&self.text, &self.name, ClusterActivation::Exclusive, lvm)?;
+        self.copy_lock.activate(&self.vg, &self.name, ClusterActivation::Exclusive, lvm)?;
         let _guard = volumes.changes.lock();
-        let (name, gone) = (self.copy_lock.device_name()?, || VolumeError::new("the volume was deactivated"));
-        let group = volumes.vg_of_active_lv(lv).ok_or_else(gone)?;
+        let (name, deactivated_error) =
+            (self.copy_lock.device_name()?, || VolumeError::new("the volume was deactivated"));
+        let group = volumes.vg_of_active_lv(lv).ok_or_else(deactivated_error)?;
         volumes.check_unused(&group, &[lv])?;
-        self.hidden = volumes.devices.registry().remove(&name);
+        self.hidden_device = volumes.devices.registry().remove(&name);
         // Check again for a user that opened the device just before its removal.
         volumes.check_unused(&group, &[lv])?;
-        self.hidden.clone().ok_or_else(gone)
+        self.hidden_device.clone().ok_or_else(deactivated_error)
     }
 
     /// Reactivates the volume on the nodes that had it active. Returns a warning for each step that failed.
@@ -81,14 +88,16 @@ impl<'a> RestoreCoordinator<'a> {
         let (volumes, lv) = (self.copy_lock.volumes, self.copy_lock.lv);
         let guard = volumes.changes.lock();
         let name = volumes.vg_of_active_lv(lv).and_then(|group| group.device_name(lv));
-        if let Some((name, device)) = name.zip(self.hidden) {
+        if let Some((name, device)) = name.zip(self.hidden_device) {
             // If the volume was renamed in the meantime, it is already in the registry.
             drop(volumes.devices.registry().insert(&name, device));
             volumes.host.device_added(&name);
         }
         drop(guard);
-        let local =
-            self.before.map_or_else(|| self.copy_lock.deactivate(), |before| volumes.activate(&before));
+        let local = self.previous_activation.map_or_else(
+            || self.copy_lock.deactivate(),
+            |previous_activation| volumes.activate(&previous_activation),
+        );
         let failed = [local, self.copy_lock.run_on_peers(BackupStep::ReturnToService)]
             .into_iter()
             .filter_map(Result::err);

@@ -30,15 +30,15 @@ pub(super) struct SnapshotHandles {
 impl SnapshotHandles {
     pub fn open(
         volume: Arc<dyn BlockDevice>,
-        store: Option<Arc<MappedVolume>>,
+        cow_store: Option<Arc<MappedVolume>>,
     ) -> std::io::Result<SnapshotHandles> {
         Ok(SnapshotHandles {
             volume: BlockingDevice::open(volume)?,
-            cow_store: store.map(|store| BlockingDevice::open(store)).transpose()?,
+            cow_store: cow_store.map(|cow_store| BlockingDevice::open(cow_store)).transpose()?,
         })
     }
 
-    pub fn volume(&self, request: StoreRequest<'_>) -> Result<Buf, IoError> {
+    pub fn volume_io(&self, request: StoreRequest<'_>) -> Result<Buf, IoError> {
         perform_io(&self.volume, request)
     }
 
@@ -49,13 +49,13 @@ impl SnapshotHandles {
 
 fn perform_io(device: &BlockingDevice, request: StoreRequest<'_>) -> Result<Buf, IoError> {
     match request {
-        StoreRequest::Read(at, len) => device.read(at, len),
+        StoreRequest::Read(offset, len) => device.read(offset, len),
         // Use FUA, so that a target that loses its cache cannot lose a record.
-        StoreRequest::Write(at, bytes) => device.write(at, bytes, true).map(|()| Buf::zeroed(0)),
+        StoreRequest::Write(offset, bytes) => device.write(offset, bytes, true).map(|()| Buf::zeroed(0)),
     }
 }
 
-/// The devices and store area of a node on which the volume is active.
+/// The devices that a node uses for a snapshot, and the node's area in the store. It exists only where the volume is active.
 #[derive(Clone, Debug)]
 pub(super) struct NodeArea {
     pub volume: Arc<MappedVolume>,
@@ -70,14 +70,15 @@ struct SnapshotState {
     node_area: Option<NodeArea>,
     invalid_reason: Option<String>,
     /// The chunks that the backup has not read yet.
-    needed: Range<u64>,
+    unread_chunks: Range<u64>,
     saved_chunks: HashSet<u64>,
     /// The chunks to save: at most [`BATCH_MAX`] for each waiting write.
     chunks_to_save: BTreeSet<u64>,
     waiters: Vec<ChannelNotifier>,
     busy_since: Option<Instant>,
+    /// How full this node's area is, in hundredths of a percent.
     fill: u32,
-    /// Stops when [`BackupSnapshot::invalidate_snapshot`] replaces this state.
+    /// The watchdog stops when [`BackupSnapshot::invalidate_snapshot`] replaces this state.
     _stall_watchdog: Option<Worker>,
 }
 
@@ -103,7 +104,7 @@ impl BackupSnapshot {
     /// Returns how much of the volume has been read and how full this node's area is, in hundredths of a percent.
     pub fn progress_and_usage(&self) -> (u32, u32) {
         let state = lock(&self.state);
-        (base::basis_points(state.needed.start, state.needed.end.max(1)), state.fill)
+        (base::basis_points(state.unread_chunks.start, state.unread_chunks.end.max(1)), state.fill)
     }
 
     /// Starts the copy thread and the stall watchdog.
@@ -112,13 +113,15 @@ impl BackupSnapshot {
         if let Some(reason) = &state.invalid_reason {
             return Err(VolumeError::new(reason));
         }
-        state.needed = 0..node_area.layout.size_bytes.div_ceil(CHUNK_BYTES);
+        state.unread_chunks = 0..node_area.layout.size_bytes.div_ceil(CHUNK_BYTES);
         state.node_area = Some(node_area.clone());
-        let me = Arc::clone(self);
-        let body = move || me.copy(&node_area).unwrap_or_else(|e| me.invalidate_snapshot(&e.message));
-        let me = Arc::clone(self);
+        let snapshot = Arc::clone(self);
+        let body = move || {
+            snapshot.run_copy_loop(&node_area).unwrap_or_else(|e| snapshot.invalidate_snapshot(&e.message))
+        };
+        let snapshot = Arc::clone(self);
         let check = move || {
-            me.invalidate_if_stalled();
+            snapshot.invalidate_if_stalled();
             ControlFlow::Continue(())
         };
         let watchdog = task::detach("volume-snapshot", body)
@@ -150,7 +153,7 @@ impl BackupSnapshot {
     /// Checks that the snapshot is still valid, and records that the backup has read `done` bytes.
     pub fn check(&self, done: u64) -> Result<(), VolumeError> {
         let mut state = lock(&self.state);
-        state.needed.start = state.needed.start.max(done / CHUNK_BYTES);
+        state.unread_chunks.start = state.unread_chunks.start.max(done / CHUNK_BYTES);
         state.invalid_reason.as_ref().map_or(Ok(()), |reason| Err(VolumeError::new(reason)))
     }
 
@@ -160,28 +163,28 @@ impl BackupSnapshot {
         if state.invalid_reason.is_some() {
             return;
         }
-        let before = std::mem::replace(
+        let old_state = std::mem::replace(
             &mut *state,
             SnapshotState { invalid_reason: Some(reason.to_owned()), ..SnapshotState::default() },
         );
-        if let Some(node_area) = &before.node_area {
+        if let Some(node_area) = &old_state.node_area {
             node_area.volume.set_guard(None);
         }
         drop(state);
         self.work_available.notify_all();
-        before.waiters.iter().for_each(ChannelNotifier::notify);
+        old_state.waiters.iter().for_each(ChannelNotifier::notify);
     }
 
-    fn copy(&self, node_area: &NodeArea) -> Result<(), VolumeError> {
-        let store = node_area.cow_store.as_ref().map(|(_, store)| Arc::clone(store));
-        let handles = SnapshotHandles::open(node_area.volume.ungated(), store)
+    fn run_copy_loop(&self, node_area: &NodeArea) -> Result<(), VolumeError> {
+        let cow_store = node_area.cow_store.as_ref().map(|(_, cow_store)| Arc::clone(cow_store));
+        let handles = SnapshotHandles::open(node_area.volume.ungated(), cow_store)
             .map_err(|e| VolumeError::new(format!("cannot open the volume: {e}")))?;
         let mut index = SavedChunkIndex::new(node_area.layout);
-        while let Some(chunks) = self.next() {
+        while let Some(chunks) = self.wait_for_chunks() {
             let result = index.save_chunks(
                 node_area.area,
                 &chunks,
-                &mut |request| handles.volume(request),
+                &mut |request| handles.volume_io(request),
                 &mut |request| handles.cow_store_io(request),
             );
             result.map_err(|e| VolumeError::new(e.to_string()))?;
@@ -189,15 +192,15 @@ impl BackupSnapshot {
             (state.busy_since, state.fill) = (None, index.fill(node_area.area));
             chunks.iter().for_each(|chunk| _ = state.chunks_to_save.remove(chunk));
             state.saved_chunks.extend(chunks);
-            let callers = std::mem::take(&mut state.waiters);
+            let waiters = std::mem::take(&mut state.waiters);
             drop(state);
-            callers.iter().for_each(ChannelNotifier::notify);
+            waiters.iter().for_each(ChannelNotifier::notify);
         }
         Ok(())
     }
 
     /// Waits for chunks to save. Returns `None` once the snapshot has ended.
-    fn next(&self) -> Option<Vec<u64>> {
+    fn wait_for_chunks(&self) -> Option<Vec<u64>> {
         let is_idle =
             |state: &mut SnapshotState| state.invalid_reason.is_none() && state.chunks_to_save.is_empty();
         let mut state = self
@@ -210,16 +213,16 @@ impl BackupSnapshot {
 }
 
 impl WriteGuard for BackupSnapshot {
-    fn admits(&self, bytes: &mut Range<u64>, caller: &ChannelNotifier) -> bool {
+    fn admits(&self, bytes: &mut Range<u64>, notifier: &ChannelNotifier) -> bool {
         let mut state = lock(&self.state);
-        let Range { start, end } = state.needed;
+        let Range { start, end } = state.unread_chunks;
         let chunks = start.max(bytes.start / CHUNK_BYTES)..end.min(bytes.end.div_ceil(CHUNK_BYTES));
         let missing: Vec<u64> =
             chunks.filter(|chunk| !state.saved_chunks.contains(chunk)).take(BATCH_MAX).collect();
         let Some(first) = missing.first() else { return true };
         bytes.start = bytes.start.max(first * CHUNK_BYTES);
         state.chunks_to_save.extend(missing);
-        state.waiters.push(caller.clone());
+        state.waiters.push(notifier.clone());
         self.work_available.notify_one();
         false
     }

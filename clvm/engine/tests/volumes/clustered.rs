@@ -65,11 +65,11 @@ struct MockPeer {
     /// The volumes that this node has locked, and whether each lock is exclusive.
     locks: Mutex<BTreeMap<Uuid, bool>>,
     /// Runs while this node acquires its next lock.
-    meanwhile: Mutex<Option<Box<dyn FnOnce() + Send>>>,
+    wait_hook: Mutex<Option<Box<dyn FnOnce() + Send>>>,
 }
 
 impl MockPeer {
-    fn next(&self) -> u64 {
+    fn next_position(&self) -> u64 {
         self.position.fetch_add(1, Ordering::Relaxed) + 1
     }
 
@@ -89,7 +89,7 @@ impl PeerNodes for MockPeer {
 
     fn suspend(&self, group: Uuid, volumes: Vec<Uuid>) -> Result<(), VolumeError> {
         self.suspended.lock().unwrap().extend(&volumes);
-        self.other().suspend_for_peer(group, &volumes, self.next())?;
+        self.other().suspend_for_peer(group, &volumes, self.next_position())?;
         match self.is_disconnected.load(Ordering::Relaxed) {
             true => Err(VolumeError::new("node 2 is not responding")),
             false => Ok(()),
@@ -97,7 +97,7 @@ impl PeerNodes for MockPeer {
     }
 
     fn reload(&self, group: Uuid) -> Vec<String> {
-        self.other().reload(group, self.next()).err().map(|e| e.message).into_iter().collect()
+        self.other().reload(group, self.next_position()).err().map(|e| e.message).into_iter().collect()
     }
 
     fn claim(
@@ -110,7 +110,7 @@ impl PeerNodes for MockPeer {
         if is_active && is_exclusive {
             return Err(VolumeError::busy(format!("{} is in use on the other node", volume.name)));
         }
-        self.meanwhile.lock().unwrap().take().into_iter().for_each(|happen| happen());
+        self.wait_hook.lock().unwrap().take().into_iter().for_each(|hook| hook());
         Ok(self.locks.lock().unwrap().insert(volume.uuid, is_exclusive))
     }
 
@@ -163,9 +163,9 @@ impl NodePair {
             let volumes = Arc::new(VolumeEngine::new(test_dir.root().clone(), Arc::clone(&registry), host));
             (registry, volumes, Arc::<MockPeer>::default())
         });
-        for (own, other) in [(0, 1), (1, 0)] {
-            *nodes[own].2.other.lock().unwrap() = Arc::downgrade(&nodes[other].1);
-            nodes[own].1.set_peer_nodes(Some(Arc::clone(&nodes[own].2) as Arc<dyn PeerNodes>));
+        for (local, other) in [(0, 1), (1, 0)] {
+            *nodes[local].2.other.lock().unwrap() = Arc::downgrade(&nodes[other].1);
+            nodes[local].1.set_peer_nodes(Some(Arc::clone(&nodes[local].2) as Arc<dyn PeerNodes>));
         }
         let (uuid, device) = (Uuid::random(&mut random), SharedDisk(Arc::clone(&disk)));
         let label = clvm_store::pv::create(&device, uuid, None, &PvLayout::default()).unwrap();
@@ -179,10 +179,10 @@ impl NodePair {
 
     fn commit(&mut self, node: usize, from: u32, next: VolumeGroup) -> Result<Vec<String>, VolumeError> {
         let (text, group) = (next.print(&CreationInfo::default(), TextFormat::Disk), next.uuid.to_string());
-        let remarks =
+        let warnings =
             self.nodes[node].1.commit(&CommitRequest { group, from, text, devices: self.devices() })?;
         self.group = next;
-        Ok(remarks)
+        Ok(warnings)
     }
 
     fn devices(&self) -> BTreeMap<String, String> {
@@ -242,13 +242,13 @@ fn extension_on_one_node_is_immediately_usable_on_peer() {
         });
         for extents in 5..12 {
             let size = SizeSpec::Extents(extents);
-            let remarks = pair.change(0, |group, context| {
+            let warnings = pair.change(0, |group, context| {
                 let (choice, stripes) = (PvSelection::all(group), None);
                 let request =
                     ExtendLv { name: "shared", size, is_added: false, stripes, choice, allocation: None };
                 extend(group, &request, context)
             });
-            assert_eq!(remarks.unwrap(), Vec::<String>::new());
+            assert_eq!(warnings.unwrap(), Vec::<String>::new());
             let sizes = [0, 1].map(|node| pair.device(node, "shared").geometry().size_bytes);
             assert_eq!(sizes, [u64::from(extents) * 4 * MIB; 2]);
             let last = sizes[0] - 4096;
@@ -256,8 +256,8 @@ fn extension_on_one_node_is_immediately_usable_on_peer() {
                 .unwrap()
                 .write(last, &[extents as u8; 4096], true)
                 .unwrap();
-            let is_active = BlockingDevice::open(pair.device(1, "shared")).unwrap();
-            assert_eq!(is_active.read(last, 4096).unwrap()[..], [extents as u8; 4096]);
+            let peer_user = BlockingDevice::open(pair.device(1, "shared")).unwrap();
+            assert_eq!(peer_user.read(last, 4096).unwrap()[..], [extents as u8; 4096]);
         }
         stop.store(true, Ordering::Relaxed);
         writes.join().unwrap();
@@ -273,16 +273,16 @@ fn change_is_refused_if_a_node_cannot_apply_it() {
     assert!(pair.nodes[0].2.suspended.lock().unwrap().is_empty(), "a new volume must not suspend any I/O");
     pair.nodes[0].2.is_disconnected.store(true, Ordering::Relaxed);
     let before = pair.group.clone();
-    let gone = pair.change(0, |group, _| remove::remove(group, "one"));
-    assert_eq!(gone.unwrap_err().message, "node 2 is not responding");
+    let refused = pair.change(0, |group, _| remove::remove(group, "one"));
+    assert_eq!(refused.unwrap_err().message, "node 2 is not responding");
     assert!(pair.nodes[1].1.suspended_vgs().is_empty(), "the other node must resume I/O");
     pair.nodes[0].2.is_disconnected.store(false, Ordering::Relaxed);
     assert_eq!(pair.group, before);
     pair.change(0, |group, _| remove::remove(group, "one")).unwrap();
     // Outside a cluster, the node cannot know what the other nodes are doing.
     pair.nodes[0].1.set_peer_nodes(None);
-    let alone = pair.change(0, linear("three", 1)).unwrap_err().message;
-    assert!(alone.contains("not in a cluster"), "{alone}");
+    let message = pair.change(0, linear("three", 1)).unwrap_err().message;
+    assert!(message.contains("not in a cluster"), "{message}");
 }
 
 #[test]
@@ -291,9 +291,9 @@ fn commands_wait_for_node_to_join_cluster() {
     let start_joining = |pair: &NodePair| {
         let (_, volumes, peer) = pair.nodes[0].clone();
         volumes.set_peer_nodes(None);
-        *pair.host[0].absence.lock().unwrap() =
+        *pair.host[0].join_error.lock().unwrap() =
             Some(plinth_clvm_engine::JoinError::NoQuorum("no quorum".into()));
-        *pair.host[0].meanwhile.lock().unwrap() = Some(Box::new(move || volumes.set_peer_nodes(Some(peer))));
+        *pair.host[0].wait_hook.lock().unwrap() = Some(Box::new(move || volumes.set_peer_nodes(Some(peer))));
     };
     let is_active = |pair: &NodePair| [0, 1].map(|node| pair.nodes[node].0.get("/dev/vg/one").is_some());
     start_joining(&pair);
@@ -331,10 +331,10 @@ fn groups_autoactivate_once_per_boot_not_on_daemon_restart() {
     pair.test_dirs[1].write_file("/etc/lvm/lvm.conf", CLUSTER_LVM_CONF);
     let (registry, volumes, peer) = pair.nodes[1].clone();
     volumes.run_boot_activation(&mut BootActivation::default());
-    let left = volumes
+    let deactivated = volumes
         .deactivate(&DeactivateRequest { group: "vg".into(), ..DeactivateRequest::default() })
         .unwrap();
-    assert_eq!(left, ["/dev/vg/one"]);
+    assert_eq!(deactivated, ["/dev/vg/one"]);
     let next =
         VolumeEngine::new(pair.test_dirs[1].root().clone(), registry, Arc::<MockVolumeHost>::default());
     next.set_peer_nodes(Some(peer));
@@ -396,8 +396,8 @@ fn volume_in_use_on_another_node_cannot_be_removed_or_reduced() {
     );
     let text = String::new();
     let (group, from, devices) = (pair.group.uuid.to_string(), pair.group.seqno, pair.devices());
-    let gone = pair.nodes[0].1.commit(&CommitRequest { group, from, text, devices }).unwrap_err();
-    assert!(gone.message.contains("in use on the other node"), "{gone}");
+    let error = pair.nodes[0].1.commit(&CommitRequest { group, from, text, devices }).unwrap_err();
+    assert!(error.message.contains("in use on the other node"), "{error}");
     assert!(pair.nodes[0].2.locks.lock().unwrap().is_empty(), "the refused changes left a lock behind");
     // The node that uses the volume may reduce and remove it.
     pair.change(1, reduce).unwrap();
@@ -421,9 +421,10 @@ fn refused_exclusive_activation_keeps_all_existing_locks() {
     let before = pair.nodes[0].2.locks.lock().unwrap().clone();
     assert_eq!(before.values().collect::<Vec<_>>(), [&false; 2]);
     let volumes = vec!["one".to_owned(), "two".to_owned()];
-    let (group, devices, share) = ("vg".to_owned(), pair.devices(), ClusterActivation::Exclusive);
+    let (group, devices, cluster_activation) =
+        ("vg".to_owned(), pair.devices(), ClusterActivation::Exclusive);
     let request =
-        ActivateRequest { group, volumes, devices, cluster_activation: share, ..ActivateRequest::default() };
+        ActivateRequest { group, volumes, devices, cluster_activation, ..ActivateRequest::default() };
     assert!(pair.nodes[0].1.activate(&request).unwrap_err().is_busy);
     assert_eq!(*pair.nodes[0].2.locks.lock().unwrap(), before);
     pair.nodes[1]
@@ -439,21 +440,21 @@ fn exclusive_lock_is_weakened_only_after_the_volume_is_recorded_as_shared() {
     let mut pair = NodePair::new();
     pair.change(0, linear("one", 4)).unwrap();
     let (_, engine, peer) = &pair.nodes[0];
-    let activate = |share| {
+    let activate = |cluster_activation| {
         let (group, volumes, devices) = ("vg".to_owned(), vec!["one".to_owned()], pair.devices());
         engine
             .activate(&ActivateRequest {
                 group,
                 volumes,
                 devices,
-                cluster_activation: share,
+                cluster_activation,
                 ..ActivateRequest::default()
             })
             .unwrap();
     };
     activate(ClusterActivation::Exclusive);
     let observer = Arc::clone(engine);
-    *peer.meanwhile.lock().unwrap() = Some(Box::new(move || assert!(observer.list()[0].is_shared)));
+    *peer.wait_hook.lock().unwrap() = Some(Box::new(move || assert!(observer.list()[0].is_shared)));
     activate(ClusterActivation::Local);
     assert_eq!(peer.locks.lock().unwrap().values().collect::<Vec<_>>(), [&false]);
 }
@@ -481,8 +482,8 @@ fn late_reload_does_not_resume_next_change() {
 #[test]
 fn read_only_observer_can_read_pv_metadata_but_not_data() {
     /// A device as a read-only observer sees it.
-    struct View(Arc<VolumeEngine>, &'static str);
-    impl clvm_store::Device for View {
+    struct ObserverDevice(Arc<VolumeEngine>, &'static str);
+    impl clvm_store::Device for ObserverDevice {
         fn name(&self) -> &str {
             self.1
         }
@@ -491,8 +492,8 @@ fn read_only_observer_can_read_pv_metadata_but_not_data() {
         }
         fn read(&self, offset: u64, bytes: &mut [u8]) -> io::Result<()> {
             let (device, len) = (self.1.to_owned(), bytes.len() as u64);
-            let piece = DeviceRange { device, offset, bytes: len, data: String::new() };
-            let data = self.0.read_metadata(&piece).map_err(|e| io::Error::other(e.message))?.data;
+            let range = DeviceRange { device, offset, bytes: len, data: String::new() };
+            let data = self.0.read_metadata(&range).map_err(|e| io::Error::other(e.message))?.data;
             for (at, byte) in bytes.iter_mut().enumerate() {
                 *byte = u8::from_str_radix(&data[2 * at..2 * at + 2], 16).unwrap();
             }
@@ -510,7 +511,7 @@ fn read_only_observer_can_read_pv_metadata_but_not_data() {
     let plain: Arc<dyn BlockDevice> = Arc::new(MemoryDevice::new(256 * MIB, 512));
     BlockingDevice::open(Arc::clone(&plain)).unwrap().write(0, &[7; 4096], true).unwrap();
     assert!(pair.nodes[0].0.insert("/dev/plain", plain).is_ok());
-    let view = |name| View(Arc::clone(&pair.nodes[0].1), name);
+    let view = |name| ObserverDevice(Arc::clone(&pair.nodes[0].1), name);
     let found =
         clvm_store::scan_selected(vec![Arc::new(view(DISK))], clvm_store::scanner::DEVICE_SCAN_TIMEOUT);
     assert_eq!(found.group(pair.group.uuid).unwrap().group.lvs.len(), 1);
@@ -549,17 +550,17 @@ fn volume_activated_during_self_fencing_is_also_released() {
     }
     pair.activate(1, "one");
     let (volumes, first) = (Arc::clone(&pair.nodes[1].1), pair.device(1, "one"));
-    let (sender, active_volume) = std::sync::mpsc::channel();
-    let meanwhile = move || {
+    let (sender, receiver) = std::sync::mpsc::channel();
+    let wait_hook = move || {
         let user = BlockingDevice::open(first).unwrap();
         sender
             .send(std::thread::spawn(move || volumes.fence_clustered_volumes("this node was fenced")))
             .unwrap();
         while user.write(0, &[1; 4096], true).is_ok() {}
     };
-    *pair.nodes[1].2.meanwhile.lock().unwrap() = Some(Box::new(meanwhile));
+    *pair.nodes[1].2.wait_hook.lock().unwrap() = Some(Box::new(wait_hook));
     pair.activate(1, "two");
-    active_volume.recv().unwrap().join().unwrap();
+    receiver.recv().unwrap().join().unwrap();
     assert!(pair.nodes[1].0.get("/dev/vg/two").is_none() && pair.nodes[1].1.list().is_empty());
     assert_eq!(pair.nodes[1].1.awaiting_reactivation().len(), 2);
 }
@@ -568,28 +569,28 @@ fn volume_activated_during_self_fencing_is_also_released() {
 fn activation_mode_determines_nodes_where_volume_is_active() {
     let mut pair = NodePair::new();
     pair.change(0, linear("one", 4)).unwrap();
-    let request = |share| {
+    let request = |cluster_activation| {
         let (group, volumes) = ("vg".to_owned(), vec!["one".to_owned()]);
         ActivateRequest {
             group,
             volumes,
             devices: pair.devices(),
-            cluster_activation: share,
+            cluster_activation,
             ..ActivateRequest::default()
         }
     };
     let is_active = || [0, 1].map(|node| pair.nodes[node].0.get("/dev/vg/one").is_some());
     let deactivation = DeactivateRequest { group: "vg".into(), ..DeactivateRequest::default() };
-    for (share, expected) in [
+    for (cluster_activation, expected) in [
         (ClusterActivation::Automatic, [true; 2]),
         (ClusterActivation::Shared, [true; 2]),
         (ClusterActivation::Exclusive, [true, false]),
         (ClusterActivation::Local, [true, false]),
     ] {
-        pair.nodes[0].1.activate_cluster_wide(&request(share)).unwrap();
-        assert_eq!(is_active(), expected, "{share:?}");
+        pair.nodes[0].1.activate_cluster_wide(&request(cluster_activation)).unwrap();
+        assert_eq!(is_active(), expected, "{cluster_activation:?}");
         pair.nodes[0].1.deactivate_cluster_wide(&deactivation).unwrap();
-        assert_eq!(is_active(), [false; 2], "{share:?}");
+        assert_eq!(is_active(), [false; 2], "{cluster_activation:?}");
     }
 }
 
@@ -604,9 +605,13 @@ impl NodePair {
         })
     }
 
-    fn set_clustered(&mut self, devices: &BTreeMap<String, String>, is: bool) -> Result<(), VolumeError> {
+    fn set_clustered(
+        &mut self,
+        devices: &BTreeMap<String, String>,
+        is_clustered: bool,
+    ) -> Result<(), VolumeError> {
         let mut next = self.group.clone();
-        next.flags.set(&Flags::CLUSTERED, is);
+        next.flags.set(&Flags::CLUSTERED, is_clustered);
         next.seqno += 1;
         let (text, group) = (next.print(&CreationInfo::default(), TextFormat::Disk), next.uuid.to_string());
         self.nodes[0].1.commit(&CommitRequest {
@@ -619,7 +624,11 @@ impl NodePair {
         Ok(())
     }
 
-    fn activate_by(&self, node: usize, devices: &BTreeMap<String, String>) -> Result<(), VolumeError> {
+    fn activate_with_devices(
+        &self,
+        node: usize,
+        devices: &BTreeMap<String, String>,
+    ) -> Result<(), VolumeError> {
         let (group, volumes, devices) = ("vg".to_owned(), vec!["one".to_owned()], devices.clone());
         self.nodes[node].1.activate(&ActivateRequest {
             group,
@@ -636,12 +645,12 @@ fn nbd_export_is_refused_as_pv_of_clustered_group() {
     pair.change(0, linear("one", 4)).unwrap();
     let [export, image] = pair.rename_disk(["nbd://store1/pv", "rbd:disks/pv"]);
     let is_refused =
-        |done: Result<(), VolumeError>| done.unwrap_err().message.contains("for one node at a time");
-    assert!(is_refused(pair.activate_by(0, &export)));
+        |result: Result<(), VolumeError>| result.unwrap_err().message.contains("for one node at a time");
+    assert!(is_refused(pair.activate_with_devices(0, &export)));
     assert!(is_refused(pair.set_clustered(&export, true)));
     pair.set_clustered(&export, false).unwrap();
     assert!(is_refused(pair.set_clustered(&export, true)));
-    pair.activate_by(1, &image).unwrap();
+    pair.activate_with_devices(1, &image).unwrap();
 }
 
 #[test]
@@ -654,10 +663,10 @@ fn unclustered_volume_on_remote_disk_is_active_on_one_node_only() {
         pair.change(0, linear("one", 4)).unwrap();
         let [first, second] = pair.rename_disk(names);
         pair.set_clustered(&first, false).unwrap();
-        pair.activate_by(0, &first).unwrap();
+        pair.activate_with_devices(0, &first).unwrap();
         let lock_name = pair.host[0].locks.lock().unwrap().first().cloned();
         *pair.host[1].held_by_peer.lock().unwrap() = Some(lock_name.expect("the first node holds a lock"));
-        let refused = pair.activate_by(1, &second).unwrap_err();
+        let refused = pair.activate_with_devices(1, &second).unwrap_err();
         assert_eq!(refused.message, "Logical volume vg/one is in use on node 2");
     }
 }

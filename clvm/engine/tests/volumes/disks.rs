@@ -73,13 +73,13 @@ fn copy_of_a_disk_never_replaces_the_one_in_use() {
     let next = clvm_volume::group::tag_group(&group, &["tag"], &[]).unwrap();
     let refused = node.commit(group.seqno, &next).unwrap_err().message;
     assert!(refused.contains("copy is another disk with that UUID"), "{refused}");
-    for share in [ClusterActivation::Automatic, ClusterActivation::Same] {
+    for cluster_activation in [ClusterActivation::Automatic, ClusterActivation::Same] {
         let (group, volumes) = ("vgx".to_owned(), vec!["home".to_owned()]);
         let request = ActivateRequest {
             group,
             volumes,
             devices: node.devices(),
-            cluster_activation: share,
+            cluster_activation,
             ..ActivateRequest::default()
         };
         node.volumes.activate(&request).unwrap_err();

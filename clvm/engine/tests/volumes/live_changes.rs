@@ -12,7 +12,7 @@ use clvm_volume::{ChangeContext, SizeSpec, remove, rename};
 use plinth_clvm_engine::ReplicatedDevice;
 
 use crate::node::{MIB, TestNode};
-use crate::writer::{BackgroundWriter, is_full_of};
+use crate::writer::{BackgroundWriter, assert_filled_with};
 
 #[test]
 fn volume_can_be_created_used_and_removed() {
@@ -40,11 +40,11 @@ fn volume_can_be_created_used_and_removed() {
     node.host.users.lock().unwrap().push(("/dev/vgx/str".into(), "iqn.x LUN 1".into()));
     assert!(node.deactivate("vgx").unwrap_err().message.contains("iqn.x LUN 1"));
     let group = node.group("vgx");
-    let gone = remove::remove(&group, "str").unwrap();
-    assert!(node.commit(group.seqno, &gone).unwrap_err().is_busy);
+    let without_lv = remove::remove(&group, "str").unwrap();
+    assert!(node.commit(group.seqno, &without_lv).unwrap_err().is_busy);
     assert_eq!(node.group("vgx").seqno, group.seqno, "the refused change was written");
     node.host.users.lock().unwrap().clear();
-    node.commit(group.seqno, &gone).unwrap();
+    node.commit(group.seqno, &without_lv).unwrap();
     assert!(node.registry.names().is_empty() && node.volumes.list().is_empty());
     assert_eq!(*node.host.events.lock().unwrap(), ["+/dev/vgx/str", "-/dev/vgx/str"]);
 }
@@ -56,14 +56,14 @@ fn backing_disk_of_replicated_device_is_not_a_pv() {
     // The replicated device refers to the PV by a different name.
     let link = node.test_dir.path("link");
     std::os::unix::fs::symlink(&node.disks[0], &link).unwrap();
-    let below = vec![link.to_str().unwrap().to_owned()];
+    let backing_devices = vec![link.to_str().unwrap().to_owned()];
     *node.host.stacked.lock().unwrap() = vec![ReplicatedDevice {
         name: "/dev/drbd0".into(),
-        backing_devices: below.clone(),
+        backing_devices: backing_devices.clone(),
         skip_reason: None,
     }];
     let listed = node.volumes.devices();
-    assert_eq!((listed.len(), &listed[0].name, listed[0].is_underlying), (1, &below[0], true));
+    assert_eq!((listed.len(), &listed[0].name, listed[0].is_underlying), (1, &backing_devices[0], true));
     let next = tag_group(&group, &["x"], &[]).unwrap();
     node.commit(group.seqno, &next).unwrap();
     let seqno = |pv: Option<FoundPv>| {
@@ -86,7 +86,7 @@ fn pv_in_use_is_locked() {
         || reactor::FileDevice::open(node.disks[0].as_ref(), reactor::FileOptions::default()).map(drop);
     assert!(matches!(open(), Err(reactor::FileError::InUse { .. })));
     node.deactivate("vgx").unwrap();
-    node.until("the PV is free", |_| open().is_ok());
+    node.wait_until("the PV is free", |_| open().is_ok());
 }
 
 #[test]
@@ -117,24 +117,24 @@ fn io_continues_while_volume_is_extended_and_moved() {
     assert!(node.active("pvmove0").sync.is_some());
     // Start the background worker only now, because it ends the move as soon as the copy has finished.
     node.start_background_worker();
-    node.until("the move has finished", |node| node.group("vgx").lv("pvmove0").is_none());
+    node.wait_until("the move has finished", |node| node.group("vgx").lv("pvmove0").is_none());
     let group = node.change("vgx", |group, _| rename::rename(group, "lin", "other"));
     let round = writer.stop();
-    let is_left = |lv: &clvm_metadata::LogicalVolume| {
+    let is_on_first_pv = |lv: &clvm_metadata::LogicalVolume| {
         lv.segments
             .iter()
             .flat_map(|segment| segment.areas())
             .any(|part| matches!(part, SegmentArea::Pv { pv: 0, .. }))
     };
-    assert!(!group.lvs.iter().any(is_left), "some extents are still on the first PV");
+    assert!(!group.lvs.iter().any(is_on_first_pv), "some extents are still on the first PV");
     assert_eq!(node.registry.names(), ["/dev/vgx/other"]);
-    is_full_of(&node, "/dev/vgx/other", 8 * MIB, round);
+    assert_filled_with(&node, "/dev/vgx/other", 8 * MIB, round);
     // The old PV is no longer needed.
     let path = std::path::PathBuf::from(&node.disks[0]);
     node.deactivate("vgx").unwrap();
     std::fs::write(&path, vec![0; (40 * MIB) as usize]).unwrap();
     node.activate("vgx", &["other"]).unwrap();
-    is_full_of(&node, "/dev/vgx/other", 8 * MIB, round);
+    assert_filled_with(&node, "/dev/vgx/other", 8 * MIB, round);
 }
 
 #[test]
@@ -190,16 +190,16 @@ fn volumes_reactivate_after_restart_once_their_pvs_appear() {
     node.open("/dev/vgx/two").write(0, &[2; 512], true).unwrap();
     node.restart();
     assert_eq!(node.registry.names(), ["/dev/vgx/one", "/dev/vgx/two"]);
-    let (path, away) = (node.disks[1].clone(), format!("{}.away", node.disks[1]));
-    std::fs::rename(&path, &away).unwrap();
+    let (path, hidden_path) = (node.disks[1].clone(), format!("{}.away", node.disks[1]));
+    std::fs::rename(&path, &hidden_path).unwrap();
     node.restart();
     assert_eq!(node.registry.names(), ["/dev/vgx/one"], "a volume needs only its own PVs");
-    let awaited = node.volumes.awaiting_reactivation();
-    assert!(awaited.len() == 1 && awaited[0].0 == "/dev/vgx/two", "{awaited:?}");
+    let pending = node.volumes.awaiting_reactivation();
+    assert!(pending.len() == 1 && pending[0].0 == "/dev/vgx/two", "{pending:?}");
     node.restart();
-    std::fs::rename(&away, &path).unwrap();
+    std::fs::rename(&hidden_path, &path).unwrap();
     node.start_background_worker();
-    node.until("the second volume is active again", |node| node.registry.get("/dev/vgx/two").is_some());
+    node.wait_until("the second volume is active again", |node| node.registry.get("/dev/vgx/two").is_some());
     assert_eq!(node.open("/dev/vgx/two").read(0, 512).unwrap()[..], [2; 512]);
     node.deactivate("vgx").unwrap();
     node.restart();

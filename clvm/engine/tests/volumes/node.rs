@@ -32,20 +32,21 @@ pub struct MockVolumeHost {
     pub events: Mutex<Vec<String>>,
     pub stacked: Mutex<Vec<ReplicatedDevice>>,
     pub configured_backing_disks: Mutex<Option<Result<Vec<String>, String>>>,
-    /// The locks that this node holds. Another node holds every lock whose name contains `held_by_peer`.
+    /// The locks that this node holds.
     pub locks: Mutex<BTreeSet<String>>,
+    /// Another node holds every lock whose name contains this string.
     pub held_by_peer: Mutex<Option<String>>,
     /// Runs the next time that the node waits for the other nodes or for a lock.
-    pub meanwhile: Mutex<Option<Box<dyn FnOnce() + Send>>>,
+    pub wait_hook: Mutex<Option<Box<dyn FnOnce() + Send>>>,
     /// If the node is in a cluster, the reason why the other nodes cannot be reached.
-    pub absence: Mutex<Option<JoinError>>,
+    pub join_error: Mutex<Option<JoinError>>,
 }
 
 impl MockVolumeHost {
-    /// Runs the `meanwhile` hook unless the timeout is zero, and returns whether it ran.
+    /// Runs `wait_hook` unless the timeout is zero, and returns whether it ran.
     fn wait(&self, timeout: Duration) -> bool {
-        let happens = self.meanwhile.lock().unwrap().take_if(|_| !timeout.is_zero());
-        happens.map(|happens| happens()).is_some()
+        let hook = self.wait_hook.lock().unwrap().take_if(|_| !timeout.is_zero());
+        hook.map(|hook| hook()).is_some()
     }
 }
 
@@ -67,13 +68,13 @@ impl VolumeHost for MockVolumeHost {
         if self.wait(timeout) {
             return Ok(true);
         }
-        self.absence.lock().unwrap().clone().map_or(Ok(false), Err)
+        self.join_error.lock().unwrap().clone().map_or(Ok(false), Err)
     }
 
     fn reserve(&self, name: &str, timeout: Duration) -> Result<(), HostError> {
         self.wait(timeout);
-        let taken = self.held_by_peer.lock().unwrap().clone();
-        if taken.as_ref().is_some_and(|part| name.contains(part)) {
+        let held_by_peer = self.held_by_peer.lock().unwrap().clone();
+        if held_by_peer.as_ref().is_some_and(|part| name.contains(part)) {
             return Err("in use on node 2".into());
         }
         self.locks.lock().unwrap().insert(name.to_owned());
@@ -167,8 +168,8 @@ impl TestNode {
     }
 
     pub fn devices(&self) -> std::collections::BTreeMap<String, String> {
-        let looked = self.scan();
-        let pvs = looked.devices.iter().zip(&looked.pvs);
+        let scan = self.scan();
+        let pvs = scan.devices.iter().zip(&scan.pvs);
         pvs.filter_map(|(device, pv)| Some((pv.as_ref()?.label.uuid.to_string(), device.name().to_owned())))
             .collect()
     }
@@ -185,8 +186,8 @@ impl TestNode {
 
     /// Creates a group from all PVs.
     pub fn create(&mut self, name: &str) -> VolumeGroup {
-        let looked = self.scan();
-        let pvs = looked.devices.iter().zip(&looked.pvs);
+        let scan = self.scan();
+        let pvs = scan.devices.iter().zip(&scan.pvs);
         let pvs: Vec<NewPv> =
             pvs.map(|(device, pv)| NewPv::of(&pv.as_ref().unwrap().label, device.name())).collect();
         let mut context = ChangeContext::new(&mut self.random, 1_800_000_000, "node1");
@@ -234,8 +235,8 @@ impl TestNode {
         self.volumes.list().into_iter().find(|active| active.name == name).unwrap()
     }
 
-    pub fn until(&self, what: &str, is_so: impl Fn(&TestNode) -> bool) {
-        wait_for_state(what, || self.volumes.list(), |_| is_so(self));
+    pub fn wait_until(&self, description: &str, condition: impl Fn(&TestNode) -> bool) {
+        wait_for_state(description, || self.volumes.list(), |_| condition(self));
     }
 }
 

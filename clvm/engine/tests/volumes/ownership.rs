@@ -19,7 +19,7 @@ use crate::node::{MIB, TestNode};
 const LUN: &str = "/dev/disk/by-id/scsi-3600";
 
 /// Creates a node with a linear volume for each of `names`.
-fn with_volume(names: &[&str]) -> TestNode {
+fn node_with_volumes(names: &[&str]) -> TestNode {
     let mut node = TestNode::new(&[40]);
     node.create("vgx");
     for name in names {
@@ -36,8 +36,8 @@ fn with_volume(names: &[&str]) -> TestNode {
 
 /// Commits `next` as another host would, bypassing the node daemon.
 pub fn commit_from_other_host(node: &TestNode, next: &VolumeGroup) {
-    let (looked, text) = (node.scan(), next.print(&CreationInfo::default(), TextFormat::Disk));
-    commit(&looked, &MetadataChange { uuid: next.uuid, from: next.seqno - 1, text: &text }).unwrap();
+    let (scan, text) = (node.scan(), next.print(&CreationInfo::default(), TextFormat::Disk));
+    commit(&scan, &MetadataChange { uuid: next.uuid, from: next.seqno - 1, text: &text }).unwrap();
 }
 
 fn deactivate_inaccessible_vg(node: &TestNode) -> Vec<String> {
@@ -48,7 +48,7 @@ fn deactivate_inaccessible_vg(node: &TestNode) -> Vec<String> {
 
 #[test]
 fn writes_stop_after_another_host_takes_over_group() {
-    let mut node = with_volume(&["one"]);
+    let mut node = node_with_volumes(&["one"]);
     let owned = |group: &VolumeGroup, id| set_system_id(group, Some(id)).unwrap();
     node.change("vgx", |group, _| Ok(owned(group, "web1")));
     node.activate("vgx", &["one"]).unwrap();
@@ -56,7 +56,7 @@ fn writes_stop_after_another_host_takes_over_group() {
     let user = node.open("/dev/vgx/one");
     user.write(0, &[7; 4096], true).unwrap();
     commit_from_other_host(&node, &owned(&node.group("vgx"), "web2"));
-    node.until("the takeover is detected", |node| !node.volumes.awaiting_reactivation().is_empty());
+    node.wait_until("the takeover is detected", |node| !node.volumes.awaiting_reactivation().is_empty());
     assert!(user.write(0, &[8; 4096], true).is_err());
     assert!(node.volumes.list().is_empty() && node.registry.names().is_empty());
     assert!(
@@ -70,13 +70,13 @@ fn writes_stop_after_another_host_takes_over_group() {
     assert!(node.registry.names().is_empty() && node.volumes.awaiting_reactivation().len() == 1);
     commit_from_other_host(&node, &owned(&node.group("vgx"), "web1"));
     node.start_background_worker();
-    node.until("the group is back", |node| !node.registry.names().is_empty());
+    node.wait_until("the group is back", |node| !node.registry.names().is_empty());
     assert_eq!(node.open("/dev/vgx/one").read(0, 4096).unwrap()[..], [7; 4096]);
 }
 
 #[test]
 fn volume_can_be_deactivated_after_its_pv_is_wiped() {
-    let mut node = with_volume(&["one"]);
+    let mut node = node_with_volumes(&["one"]);
     node.activate("vgx", &["one"]).unwrap();
     // Another host has reinitialized the disk for its own use.
     let before = std::fs::read(&node.disks[0]).unwrap();
@@ -88,7 +88,7 @@ fn volume_can_be_deactivated_after_its_pv_is_wiped() {
     node.activate("vgx", &["one"]).unwrap();
     // If only the command fails to find the group, the volume is deactivated normally.
     assert_eq!(deactivate_inaccessible_vg(&node), ["/dev/vgx/one"]);
-    // A volume that the daemon is waiting for can be deactivated too.
+    // A volume that is awaiting reactivation can be deactivated too.
     node.activate("vgx", &["one"]).unwrap();
     clvm_store::pv::remove(&*disk).unwrap();
     node.restart();
@@ -103,7 +103,7 @@ fn volume_can_be_deactivated_after_its_pv_is_wiped() {
 
 #[test]
 fn volume_in_use_by_another_node_on_shared_disk_is_refused() {
-    let node = with_volume(&["one", "two"]);
+    let node = node_with_volumes(&["one", "two"]);
     let group = node.group("vgx");
     let disk = reactor::FileDevice::open(Path::new(&node.disks[0]), reactor::FileOptions::default()).unwrap();
     node.registry.insert(LUN, Arc::new(disk)).unwrap();
@@ -124,10 +124,13 @@ fn volume_in_use_by_another_node_on_shared_disk_is_refused() {
     assert!(refused.is_busy && refused.message == "Logical volume vgx/two is in use on node 2", "{refused}");
     let locks = || node.host.locks.lock().unwrap().iter().cloned().collect::<Vec<_>>();
     assert!(locks().len() == 1 && locks()[0].starts_with(&lock_name(0)), "{:?}", locks());
-    let gone = remove::remove(&group, "two").unwrap();
+    let without_lv = remove::remove(&group, "two").unwrap();
     let commit = || {
-        let (group, from, text) =
-            (gone.uuid.to_string(), group.seqno, gone.print(&CreationInfo::default(), TextFormat::Disk));
+        let (group, from, text) = (
+            without_lv.uuid.to_string(),
+            group.seqno,
+            without_lv.print(&CreationInfo::default(), TextFormat::Disk),
+        );
         node.volumes.commit(&CommitRequest { group, from, text, devices: devices.clone().into() })
     };
     assert!(commit().unwrap_err().message.contains("in use on node 2"));
@@ -141,7 +144,7 @@ fn volume_in_use_by_another_node_on_shared_disk_is_refused() {
 
 #[test]
 fn concurrent_changes_on_shared_disk_lose_no_update() {
-    let node = with_volume(&["one"]);
+    let node = node_with_volumes(&["one"]);
     let group = node.group("vgx");
     let disk = reactor::FileDevice::open(Path::new(&node.disks[0]), reactor::FileOptions::default()).unwrap();
     node.registry.insert(LUN, Arc::new(disk)).unwrap();
@@ -154,9 +157,9 @@ fn concurrent_changes_on_shared_disk_lose_no_update() {
         node.volumes.commit(&CommitRequest { group, from: from.seqno, text, devices })
     };
     // The other node gets the lock first.
-    let (looked, text, uuid, from) = (node.scan(), tagged(&group, "there"), group.uuid, group.seqno);
-    let writes = move || drop(commit(&looked, &MetadataChange { uuid, from, text: &text }).unwrap());
-    *node.host.meanwhile.lock().unwrap() = Some(Box::new(writes));
+    let (scan, text, uuid, from) = (node.scan(), tagged(&group, "there"), group.uuid, group.seqno);
+    let writes = move || drop(commit(&scan, &MetadataChange { uuid, from, text: &text }).unwrap());
+    *node.host.wait_hook.lock().unwrap() = Some(Box::new(writes));
     assert!(change(&group).unwrap_err().message.ends_with("reread the metadata"));
     assert_eq!(node.group("vgx").tags, ["there"]);
     *node.host.held_by_peer.lock().unwrap() = Some(uuid.to_string());
@@ -194,7 +197,7 @@ fn thin_pool_autoextends_before_it_is_full() {
     let user = node.open("/dev/vgx/thin");
     (0..14).for_each(|mib| user.write(mib * MIB, &vec![7; MIB as usize], false).unwrap());
     let extents = |node: &TestNode| node.group("vgx").lv("pool").unwrap().extents();
-    node.until("the pool has grown", |node| extents(node) == 6);
+    node.wait_until("the pool has grown", |node| extents(node) == 6);
     assert!(
         node.active("pool").autoextend_summary.unwrap().contains("autoextends by 50% when it is 70% full")
     );
@@ -203,7 +206,7 @@ fn thin_pool_autoextends_before_it_is_full() {
     commit_from_other_host(&node, &tag_group(&node.group("vgx"), &["elsewhere"], &[]).unwrap());
     // A write that exceeds the pool's capacity waits until the pool has grown.
     (14..40).for_each(|mib| user.write(mib * MIB, &vec![7; MIB as usize], false).unwrap());
-    node.until("the pool has grown again", |node| extents(node) >= 13);
+    node.wait_until("the pool has grown again", |node| extents(node) >= 13);
     // The pool grew onto a disk that was not open before.
     assert_eq!(user.read(39 * MIB, 512).unwrap()[..], [7; 512]);
     drop(user);

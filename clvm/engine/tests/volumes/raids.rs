@@ -13,7 +13,7 @@ use clvm_volume::{SizeSpec, remove};
 use plinth_clvm_engine::api::DeactivateRequest;
 
 use crate::node::{MIB, TestNode};
-use crate::writer::{BackgroundWriter, is_full_of};
+use crate::writer::{BackgroundWriter, assert_filled_with};
 
 fn raid(group: &VolumeGroup) -> CreateLv<'static> {
     let layout = LvLayout::Raid1 { images: 2, region_size: Some(128), is_synced: false };
@@ -28,25 +28,25 @@ fn raid_survives_pv_loss_and_resyncs_on_return() {
     node.activate("vgx", &["r1"]).unwrap();
     node.start_background_worker();
     let writer = BackgroundWriter::start(&node, "/dev/vgx/r1");
-    node.until("the images are in sync", |node| node.active("r1").sync == Some(10_000));
+    node.wait_until("the images are in sync", |node| node.active("r1").sync == Some(10_000));
     // Extend the volume while it is in use.
     node.change("vgx", |group, context| {
         let (size, choice) = (SizeSpec::Extents(1), PvSelection::all(group));
         let request = ExtendLv { name: "r1", size, is_added: true, stripes: None, choice, allocation: None };
         extend(group, &request, context)
     });
-    node.until("the new extents are in sync", |node| node.active("r1").sync == Some(10_000));
+    node.wait_until("the new extents are in sync", |node| node.active("r1").sync == Some(10_000));
     let round = writer.stop();
-    is_full_of(&node, "/dev/vgx/r1", 8 * MIB, round);
-    let (path, away) = (node.disks[0].clone(), format!("{}.away", node.disks[0]));
-    std::fs::rename(&path, &away).unwrap();
+    assert_filled_with(&node, "/dev/vgx/r1", 8 * MIB, round);
+    let (path, hidden_path) = (node.disks[0].clone(), format!("{}.away", node.disks[0]));
+    std::fs::rename(&path, &hidden_path).unwrap();
     node.restart();
     assert_eq!(node.active("r1").problem.as_deref(), Some("image 0 is missing"));
-    is_full_of(&node, "/dev/vgx/r1", 8 * MIB, round);
+    assert_filled_with(&node, "/dev/vgx/r1", 8 * MIB, round);
     node.open("/dev/vgx/r1").write(3 * MIB, &[99; 4096], true).unwrap();
-    std::fs::rename(&away, &path).unwrap();
+    std::fs::rename(&hidden_path, &path).unwrap();
     node.start_background_worker();
-    node.until("the image is back", |node| {
+    node.wait_until("the image is back", |node| {
         let active = node.active("r1");
         active.problem.is_none() && active.sync == Some(10_000)
     });
@@ -73,12 +73,12 @@ fn linear_volume_converts_to_raid1_online() {
     let writer = BackgroundWriter::start(&node, "/dev/vgx/lin");
     node.change("vgx", |group, context| add_image(group, "lin", &PvSelection::all(group), context));
     let is_new = |lv: &clvm_metadata::LogicalVolume| lv.flags.has(&clvm_metadata::vg::Flags::REBUILD);
-    node.until("the new image is in sync", |node| !node.group("vgx").lvs.iter().any(is_new));
+    node.wait_until("the new image is in sync", |node| !node.group("vgx").lvs.iter().any(is_new));
     let round = writer.stop();
     node.deactivate("vgx").unwrap();
     std::fs::remove_file(&node.disks[0]).unwrap();
     node.activate("vgx", &["lin"]).unwrap();
-    is_full_of(&node, "/dev/vgx/lin", 8 * MIB, round);
+    assert_filled_with(&node, "/dev/vgx/lin", 8 * MIB, round);
 }
 
 #[test]
@@ -124,7 +124,7 @@ fn snapshot_preserves_point_in_time_and_merges_into_origin() {
     node.restart();
     assert_eq!(node.open("/dev/vgx/lin").read(0, 8192).unwrap()[..], [1; 8192]);
     node.start_background_worker();
-    node.until("the snapshot is merged", |node| node.group("vgx").lvs.len() == 1);
+    node.wait_until("the snapshot is merged", |node| node.group("vgx").lvs.len() == 1);
     assert_eq!(node.open("/dev/vgx/lin").read(1 << 20, 4096).unwrap()[..], [3; 4096]);
     assert_eq!(node.registry.names(), ["/dev/vgx/lin"]);
     node.deactivate("vgx").unwrap();
@@ -152,18 +152,20 @@ fn snapshot_cannot_be_reduced_below_used_size() {
     node.activate("vgx", &["lin", "snap"]).unwrap();
     let user = node.open("/dev/vgx/lin");
     (0..6).for_each(|at| user.write(at * MIB, &vec![5; MIB as usize], true).unwrap());
-    let held = node.active("snap").used_bytes.unwrap();
-    assert!((6 * MIB..7 * MIB).contains(&held), "{held}");
+    let used_bytes = node.active("snap").used_bytes.unwrap();
+    assert!((6 * MIB..7 * MIB).contains(&used_bytes), "{used_bytes}");
     // The command that planned the change saw a lower snapshot usage.
     let group = node.group("vgx");
-    let less = clvm_volume::resize::reduce(&group, "snap", 1, Some(0)).unwrap();
-    let refused = node.commit(group.seqno, &less).unwrap_err();
+    let reduced = clvm_volume::resize::reduce(&group, "snap", 1, Some(0)).unwrap();
+    let refused = node.commit(group.seqno, &reduced).unwrap_err();
     assert!(
-        refused.message.contains(&format!("cannot reduce snapshot snap: it holds {held} bytes")),
+        refused.message.contains(&format!("cannot reduce snapshot snap: it holds {used_bytes} bytes")),
         "{refused}"
     );
     assert_eq!(node.group("vgx").seqno, group.seqno, "the refused change was written");
-    node.change("vgx", |group, _| clvm_volume::resize::reduce(group, "snap", 2, Some(held.div_ceil(512))));
+    node.change("vgx", |group, _| {
+        clvm_volume::resize::reduce(group, "snap", 2, Some(used_bytes.div_ceil(512)))
+    });
     assert_eq!(node.open("/dev/vgx/snap").read(5 * MIB, 512).unwrap()[..], [0; 512]);
 }
 
@@ -187,7 +189,7 @@ fn thin_volumes_allocate_on_write_and_support_snapshots() {
     node.start_background_worker();
     assert_eq!(node.registry.get("/dev/vgx/one").unwrap().geometry().size_bytes, 16 * MIB);
     node.open("/dev/vgx/one").write(10 * MIB, &vec![1; 65536], true).unwrap();
-    node.until("the pool's messages are removed from the metadata", |node| {
+    node.wait_until("the pool's messages are removed from the metadata", |node| {
         clvm_volume::thin::clear_pool_messages(&node.group("vgx"), "pool").unwrap().lvs
             == node.group("vgx").lvs
     });
@@ -196,11 +198,11 @@ fn thin_volumes_allocate_on_write_and_support_snapshots() {
         create_thin(group, &thin("two", ThinSource::Snapshot("one")), context)
     });
     node.activate("vgx", &["two"]).unwrap();
-    let then = node.open("/dev/vgx/two").read(10 * MIB, 65536).unwrap().to_vec();
+    let snapshot_data = node.open("/dev/vgx/two").read(10 * MIB, 65536).unwrap().to_vec();
     writer.stop();
-    assert_eq!(node.open("/dev/vgx/two").read(10 * MIB, 65536).unwrap()[..], then);
+    assert_eq!(node.open("/dev/vgx/two").read(10 * MIB, 65536).unwrap()[..], snapshot_data);
     node.restart();
-    assert_eq!(node.open("/dev/vgx/two").read(10 * MIB, 65536).unwrap()[..], then);
+    assert_eq!(node.open("/dev/vgx/two").read(10 * MIB, 65536).unwrap()[..], snapshot_data);
     assert!(node.active("pool").data.is_some_and(|data| data > 0) && node.active("pool").metadata.is_some());
     node.volumes
         .deactivate(&DeactivateRequest {
@@ -211,7 +213,7 @@ fn thin_volumes_allocate_on_write_and_support_snapshots() {
         .unwrap();
     node.change("vgx", |group, _| remove::remove(group, "two"));
     node.start_background_worker();
-    node.until("the snapshot is gone", |node| {
+    node.wait_until("the snapshot is gone", |node| {
         clvm_volume::thin::clear_pool_messages(&node.group("vgx"), "pool").unwrap().lvs
             == node.group("vgx").lvs
     });

@@ -46,7 +46,7 @@ impl BackgroundWriter {
     }
 }
 
-pub fn is_full_of(node: &TestNode, name: &str, bytes: u64, round: u8) {
+pub fn assert_filled_with(node: &TestNode, name: &str, bytes: u64, round: u8) {
     let user = node.open(name);
     for at in (0..bytes).step_by(STRIDE_BYTES as usize) {
         assert_eq!(user.read(at, 4096).unwrap()[..], [round; 4096], "{name} at {at}");

@@ -40,8 +40,8 @@ pub(super) fn open(shared: &Arc<SharedMirror>, context: &ChannelContext) -> Resu
         waiting: RefCell::default(),
         awaiting_log: RefCell::default(),
     });
-    let called = Rc::downgrade(&inner);
-    inner.id.set(shared.register_notifier(context, called));
+    let notifiable = Rc::downgrade(&inner);
+    inner.id.set(shared.register_notifier(context, notifiable));
     Ok(Rc::new(MirrorChannel(inner)))
 }
 
@@ -86,11 +86,11 @@ impl Channel for MirrorChannel {
 
 impl Inner {
     fn channel(&self, image: usize) -> Result<&Rc<dyn Channel>, IoError> {
-        let below = self.shared.images[image].as_ref().ok_or(IoErrorKind::Gone)?;
+        let devices = self.shared.images[image].as_ref().ok_or(IoErrorKind::Gone)?;
         if let Some(channel) = self.channels[image].get() {
             return Ok(channel);
         }
-        let channel = below.data.open(&self.context)?;
+        let channel = devices.data.open(&self.context)?;
         Ok(self.channels[image].get_or_init(|| channel))
     }
 
@@ -115,11 +115,11 @@ impl Inner {
     fn admit(self: &Rc<Self>, request: Request) {
         let range = self.shared.write_range(request.offset, request.len);
         let is_read = matches!(request.op, Op::Read | Op::Map);
-        let begin = self.shared.change(|state| {
-            let begin = if is_read { state.begin_read(&range) } else { state.begin_write(&range) };
-            (begin, begin == IoAdmission::Mark)
+        let admission = self.shared.change(|state| {
+            let admission = if is_read { state.begin_read(&range) } else { state.begin_write(&range) };
+            (admission, admission == IoAdmission::Mark)
         });
-        match begin {
+        match admission {
             IoAdmission::Admit(readable) if is_read => self.read_from_any_image(request, readable),
             IoAdmission::Admit(live) => self.write(request, range, live),
             IoAdmission::Refused(error) => self.context.completions.push(request, Err(error)),
@@ -137,7 +137,7 @@ impl Inner {
     fn write(self: &Rc<Self>, mut request: Request, range: WriteRange, live: ImageMask) {
         let (op, offset, len) = (request.op, request.offset, request.len);
         let mut bufs = std::mem::take(&mut request.bufs);
-        let fan = Rc::new(FanOut {
+        let fan_out = Rc::new(FanOut {
             inner: Rc::clone(self),
             parent: RefCell::new(Some(request)),
             range,
@@ -147,14 +147,14 @@ impl Inner {
             error: Cell::new(None),
         });
         if live == 0 {
-            return fan.finish();
+            return fan_out.finish();
         }
         // The last image gets the original buffers, and the others get copies.
         let last = images(live).last();
         for image in images(live) {
             let mut part = Request::new(op, offset, len);
             part.bufs = if Some(image) == last { std::mem::take(&mut bufs) } else { self.copy(&bufs) };
-            part.push_frame(Rc::clone(&fan) as Rc<dyn CompletionHandler>, image as u64);
+            part.push_frame(Rc::clone(&fan_out) as Rc<dyn CompletionHandler>, image as u64);
             match self.channel(image) {
                 Ok(channel) => channel.submit(part),
                 Err(e) => self.context.completions.push(part, Err(e)),
@@ -203,17 +203,17 @@ impl CompletionHandler for Inner {
 
 impl Notifiable for Inner {
     fn on_notify(self: Rc<Self>) {
-        let (logged_version, broken) = {
+        let (logged_version, log_error) = {
             let state = lock(&self.shared.state);
             (state.logged_version, state.log_error)
         };
         let awaiting_log = self.awaiting_log.take();
-        let is_due = |(version, _): &(u64, Request)| *version <= logged_version || broken.is_some();
+        let is_due = |(version, _): &(u64, Request)| *version <= logged_version || log_error.is_some();
         let (due, rest) = awaiting_log.into_iter().partition(is_due);
         *self.awaiting_log.borrow_mut() = rest;
         let due: Vec<(u64, Request)> = due;
         for (version, request) in due {
-            let result = broken.filter(|_| version > logged_version).map_or(Ok(()), Err);
+            let result = log_error.filter(|_| version > logged_version).map_or(Ok(()), Err);
             self.context.completions.push(request, result);
         }
         let waiting = self.waiting.take();
@@ -234,17 +234,17 @@ struct FanOut {
 
 impl FanOut {
     fn finish(&self) {
-        let Some(whole) = self.parent.take() else { return };
+        let Some(parent) = self.parent.take() else { return };
         let (failed, error) = (self.failed.get(), self.error.get());
         let shared = &self.inner.shared;
-        let end = shared.change(|state| {
-            let end = state.end_write(&self.range, self.live, failed, error);
-            (end, failed != 0 || state.has_write_waiter())
+        let completion = shared.change(|state| {
+            let completion = state.end_write(&self.range, self.live, failed, error);
+            (completion, failed != 0 || state.has_write_waiter())
         });
-        match end {
-            WriteCompletion::Immediate(result) => self.inner.context.completions.push(whole, result),
+        match completion {
+            WriteCompletion::Immediate(result) => self.inner.context.completions.push(parent, result),
             WriteCompletion::AfterLogWrite(version) => {
-                self.inner.awaiting_log.borrow_mut().push((version, whole));
+                self.inner.awaiting_log.borrow_mut().push((version, parent));
             }
         }
     }
@@ -256,10 +256,10 @@ impl CompletionHandler for FanOut {
             self.failed.set(self.failed.get() | 1 << image);
             self.error.set(Some(error));
         }
-        if let Some(whole) = &mut *self.parent.borrow_mut()
+        if let Some(parent) = &mut *self.parent.borrow_mut()
             && Some(image as usize) == images(self.live).last()
         {
-            whole.bufs = std::mem::take(&mut part.bufs);
+            parent.bufs = std::mem::take(&mut part.bufs);
         }
         self.remaining.set(self.remaining.get() - 1);
         if self.remaining.get() == 0 {
@@ -271,8 +271,8 @@ impl CompletionHandler for FanOut {
 impl Drop for FanOut {
     /// Abandons the request, because its thread is exiting and nothing is left to notify.
     fn drop(&mut self) {
-        if let Some(whole) = self.parent.take() {
-            whole.abandon();
+        if let Some(parent) = self.parent.take() {
+            parent.abandon();
         }
     }
 }

@@ -6,8 +6,8 @@
 //!   4096  bitm, 4, uuid │ events, events at the last bit clearing │ sectors │ state, region bytes, ... │ 256: one bit per region
 //! ```
 //!
-//! A superblock is one sector. The bitmap is written first, so that its event count is never older than the superblock's. If it
-//! were, the kernel would do a full resync.
+//! A superblock is one sector. The bitmap is written first, because the kernel does a full resync if the bitmap's event count is
+//! older than the superblock's.
 
 use std::collections::BTreeSet;
 
@@ -132,11 +132,11 @@ impl ImageMetadata<'_> {
 /// The in-memory log of an active raid.
 #[derive(Debug)]
 pub(crate) struct RaidLog {
-    /// The newest superblock. Those of the individual images differ in only a few fields.
+    /// The newest superblock. It is the template for each image's superblock, which differs in only a few fields.
     superblock: [u8; SECTOR as usize],
     /// The bitmap as it is on disk, or is about to be.
     bitmap: Vec<u8>,
-    changed: BTreeSet<usize>,
+    changed_pages: BTreeSet<usize>,
     events: u64,
     /// Whether the superblocks say that no region is marked.
     is_clean: bool,
@@ -167,8 +167,10 @@ pub(crate) fn recover_state(
     let present = found.iter().enumerate().filter_map(|(image, bytes)| Some((image, bytes.as_deref()?)));
     let headers: Vec<ImageMetadata<'_>> =
         present.filter_map(|(image, bytes)| ImageMetadata::of(image, bytes)).collect();
-    let best = headers.iter().filter(|one| !one.marks_image_failed(one.number()) && !one.is_recovering());
-    let best = best.max_by_key(|one| (one.events(), std::cmp::Reverse(one.image)));
+    let best = headers
+        .iter()
+        .filter(|metadata| !metadata.marks_image_failed(metadata.number()) && !metadata.is_recovering());
+    let best = best.max_by_key(|metadata| (metadata.events(), std::cmp::Reverse(metadata.image)));
     if headers.iter().any(ImageMetadata::is_reshaping) {
         return Err(RaidError::Reshaping);
     }
@@ -193,42 +195,42 @@ pub(crate) fn recover_state(
     let mut log =
         RaidLog::new(parameters, found.len(), best.region_bytes().unwrap_or(parameters.region_bytes))?;
     log.superblock.copy_from_slice(&best.bytes[..SECTOR as usize]);
-    log.describe(parameters, found.len());
+    log.set_parameters(parameters, found.len());
     log.events = best.events();
     let regions = log.regions(parameters.size_bytes);
     let cleared = u64_at(best.bitmap(), 32);
     let mut is_all_stale = best.region_bytes().is_none();
     let image_state = |(image, bytes): (usize, &Option<Vec<u8>>)| {
         let Some(bytes) = bytes else { return ImageState::Missing };
-        let Some(one) = ImageMetadata::of(image, bytes) else {
+        let Some(metadata) = ImageMetadata::of(image, bytes) else {
             // An image without a superblock is new.
             is_all_stale = true;
             return ImageState::Recovering;
         };
         // Tolerate a difference of one event, because a crash may have come between the superblock writes.
-        let is_behind = one.events() + 1 < best.events();
-        is_all_stale |= one.events() < cleared || one.region_bytes() != Some(log.region_bytes);
-        let is_incomplete = best.marks_image_failed(one.number())
-            || one.marks_image_failed(one.number())
-            || one.is_recovering();
+        let is_behind = metadata.events() + 1 < best.events();
+        is_all_stale |= metadata.events() < cleared || metadata.region_bytes() != Some(log.region_bytes);
+        let is_incomplete = best.marks_image_failed(metadata.number())
+            || metadata.marks_image_failed(metadata.number())
+            || metadata.is_recovering();
         if is_behind || is_incomplete { ImageState::Recovering } else { ImageState::InSync }
     };
     let image_states = found.iter().enumerate().map(image_state).collect();
     let mut stale = RegionBitmap::new(regions, is_all_stale);
-    for one in headers.iter().filter(|one| one.region_bytes() == Some(log.region_bytes)) {
-        let bits = &one.bitmap()[BITS_AT..];
+    for metadata in headers.iter().filter(|metadata| metadata.region_bytes() == Some(log.region_bytes)) {
+        let bits = &metadata.bitmap()[BITS_AT..];
         let is_set =
             |region: &u32| bits.get(*region as usize / 8).is_none_or(|byte| byte >> (region % 8) & 1 == 1);
         (0..regions).filter(is_set).for_each(|region| _ = stale.set(region, true));
     }
     // Regions that were added since the bitmap was written are stale.
-    let known = u64_at(best.bitmap(), 40).saturating_mul(SECTOR) / log.region_bytes;
-    (known.min(u64::from(regions)) as u32..regions).for_each(|region| _ = stale.set(region, true));
+    let known_regions = u64_at(best.bitmap(), 40).saturating_mul(SECTOR) / log.region_bytes;
+    (known_regions.min(u64::from(regions)) as u32..regions).for_each(|region| _ = stale.set(region, true));
     Ok((MirrorState::new(image_states, stale, regions, true), log))
 }
 
 impl RaidLog {
-    fn new(parameters: RaidParameters, number: usize, region_bytes: u64) -> Result<RaidLog, RaidError> {
+    fn new(parameters: RaidParameters, image_count: usize, region_bytes: u64) -> Result<RaidLog, RaidError> {
         let is_valid = region_bytes.is_power_of_two() && (SECTOR..=1 << 31).contains(&region_bytes);
         if !is_valid || parameters.size_bytes.div_ceil(region_bytes) > REGIONS_MAX {
             return Err(RaidError::Regions(region_bytes));
@@ -242,20 +244,20 @@ impl RaidLog {
         let mut log = RaidLog {
             superblock,
             bitmap: vec![0; bytes],
-            changed: (0..bytes / PAGE).collect(),
+            changed_pages: (0..bytes / PAGE).collect(),
             events: 0,
             is_clean: false,
             region_bytes,
         };
-        log.describe(parameters, number);
+        log.set_parameters(parameters, image_count);
         Ok(log)
     }
 
     /// Sets the fields that come from the VG metadata.
-    fn describe(&mut self, parameters: RaidParameters, number: usize) {
+    fn set_parameters(&mut self, parameters: RaidParameters, image_count: usize) {
         let sectors = (parameters.size_bytes / SECTOR).to_le_bytes();
-        put_bytes(&mut self.superblock, 8, &(number as u32).to_le_bytes());
-        // The level is raid1, and so is the level after a reshape (none is in progress).
+        put_bytes(&mut self.superblock, 8, &(image_count as u32).to_le_bytes());
+        // Set both the current level and the reshape's target level to raid1, because no reshape is in progress.
         put_bytes(&mut self.superblock, 48, &1u32.to_le_bytes());
         put_bytes(&mut self.superblock, 72, &1u32.to_le_bytes());
         put_bytes(&mut self.superblock, 88, &sectors);
@@ -284,7 +286,7 @@ impl RaidLog {
             && (*byte & bit != 0) != value
         {
             *byte ^= bit;
-            self.changed.insert(at / PAGE);
+            self.changed_pages.insert(at / PAGE);
         }
     }
 
@@ -294,15 +296,15 @@ impl RaidLog {
     }
 
     /// Returns the next update to write, if there is one.
-    pub fn next(&mut self, state: &mut MirrorState) -> Option<LogUpdate> {
-        let marks: Vec<u32> = state.marks_requested.iter().collect();
-        marks.iter().for_each(|region| self.mark(*region, true));
+    pub fn next_update(&mut self, state: &mut MirrorState) -> Option<LogUpdate> {
+        let marked_regions: Vec<u32> = state.marks_requested.iter().collect();
+        marked_regions.iter().for_each(|region| self.mark(*region, true));
         if state.logged_version == 0 {
             state.marked.iter().for_each(|region| self.mark(region, true));
         }
-        let is_clean = marks.is_empty() && state.marked.count() == 0;
+        let is_clean = marked_regions.is_empty() && state.marked.count() == 0;
         let is_new = state.version > state.logged_version || is_clean != self.is_clean;
-        if !is_new && self.changed.is_empty() {
+        if !is_new && self.changed_pages.is_empty() {
             return None;
         }
         state.marking =
@@ -310,20 +312,21 @@ impl RaidLog {
         let superblocks = if is_new { self.superblocks(state, is_clean) } else { Vec::new() };
         let page =
             |page: usize| ((BITMAP_AT + page * PAGE) as u64, self.bitmap[page * PAGE..][..PAGE].to_vec());
-        let pages = std::mem::take(&mut self.changed).into_iter().map(page).collect();
-        Some(LogUpdate { pages, superblocks, version: state.version, marked_regions: marks })
+        let pages = std::mem::take(&mut self.changed_pages).into_iter().map(page).collect();
+        Some(LogUpdate { pages, superblocks, version: state.version, marked_regions })
     }
 
     fn superblocks(&mut self, state: &MirrorState, is_clean: bool) -> Vec<Vec<u8>> {
         self.events += 1;
         self.is_clean = is_clean;
         put_bytes(&mut self.bitmap, 24, &self.events.to_le_bytes());
-        let unavailable = state.with(ImageState::Failed) | state.with(ImageState::Missing);
-        if unavailable | state.with(ImageState::Recovering) == 0 {
+        let unavailable =
+            state.images_in_state(ImageState::Failed) | state.images_in_state(ImageState::Missing);
+        if unavailable | state.images_in_state(ImageState::Recovering) == 0 {
             put_bytes(&mut self.bitmap, 32, &self.events.to_le_bytes());
         }
-        self.changed.insert(0);
-        let one = |(image, image_state): (usize, &ImageState)| {
+        self.changed_pages.insert(0);
+        let superblock_for = |(image, image_state): (usize, &ImageState)| {
             let mut block = self.superblock.to_vec();
             put_bytes(&mut block, 12, &(image as u32).to_le_bytes());
             put_bytes(&mut block, 16, &self.events.to_le_bytes());
@@ -335,13 +338,13 @@ impl RaidLog {
             block.resize(BITMAP_AT, 0);
             block
         };
-        state.image_states.iter().enumerate().map(one).collect()
+        state.image_states.iter().enumerate().map(superblock_for).collect()
     }
 
     /// Records that an update is on disk, except on the images in `failed`.
-    pub fn done(&mut self, state: &mut MirrorState, update: &LogUpdate, failed: ImageMask) {
+    pub fn record_written(&mut self, state: &mut MirrorState, update: &LogUpdate, failed: ImageMask) {
         state.marking = RegionBitmap::new(state.regions, false);
-        let in_sync = state.with(ImageState::InSync);
+        let in_sync = state.images_in_state(ImageState::InSync);
         if in_sync & !failed == 0 {
             state.log_error = Some(block::IoErrorKind::Medium.into());
             return;

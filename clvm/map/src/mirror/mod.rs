@@ -1,4 +1,4 @@
-//! A mirrored device, whose images hold the same data. It is either a raid1 with an on-disk log, or moving extents whose second
+//! A mirrored device, whose images hold the same data. It is either a raid1 with an on-disk log, or a pvmove mirror whose second
 //! image is filled while I/O continues.
 //!
 //! ```text
@@ -99,7 +99,7 @@ struct SharedMirror {
     /// The images that can serve reads of any region.
     readable: AtomicU64,
     /// Whether the device has had user I/O since the worker last checked.
-    is_used: AtomicBool,
+    has_user_io: AtomicBool,
     rates: Mutex<ResyncRates>,
     state: Mutex<MirrorState>,
     log: Mutex<Option<RaidLog>>,
@@ -114,7 +114,7 @@ impl fmt::Debug for SharedMirror {
 }
 
 impl MirrorDevice {
-    /// Creates a device for moving extents. The data is copied from `from` to `to` in regions of `region_bytes`.
+    /// Creates a pvmove mirror. The data is copied from `from` to `to` in regions of `region_bytes`.
     ///
     /// # Errors
     /// There are more regions than [`REGIONS_MAX`], or the region size is invalid.
@@ -157,8 +157,9 @@ impl MirrorDevice {
         if capacity.is_none_or(|capacity| capacity < log.bytes()) {
             return Err(RaidError::MetadataSize { actual: capacity.unwrap_or(0), needed: log.bytes() });
         }
-        let below = |image: MirrorImage| ImageDevices { data: image.data, metadata: Some(image.metadata) };
-        let images = images.into_iter().map(|image| image.map(below)).collect();
+        let to_devices =
+            |image: MirrorImage| ImageDevices { data: image.data, metadata: Some(image.metadata) };
+        let images = images.into_iter().map(|image| image.map(to_devices)).collect();
         let region_bytes = log.region_bytes;
         Ok(MirrorDevice::new(images, parameters.size_bytes, region_bytes, state, Some(log)))
     }
@@ -171,27 +172,27 @@ impl MirrorDevice {
         log: Option<RaidLog>,
     ) -> MirrorDevice {
         let all = || images.iter().flatten().map(|image| image.data.geometry());
-        let most = |of: fn(Geometry) -> u32| all().map(of).max().unwrap_or(0);
+        let max_of = |of: fn(Geometry) -> u32| all().map(of).max().unwrap_or(0);
         let geometry = Geometry {
             size_bytes,
-            logical_block_bytes: most(|g| g.logical_block_bytes).max(512),
-            physical_block_bytes: most(|g| g.physical_block_bytes).max(512),
-            optimal_io_bytes: most(|g| g.optimal_io_bytes),
-            discard_granularity_bytes: most(|g| g.discard_granularity_bytes),
+            logical_block_bytes: max_of(|g| g.logical_block_bytes).max(512),
+            physical_block_bytes: max_of(|g| g.physical_block_bytes).max(512),
+            optimal_io_bytes: max_of(|g| g.optimal_io_bytes),
+            discard_granularity_bytes: max_of(|g| g.discard_granularity_bytes),
         };
         let readable = AtomicU64::new(state.fully_readable_images());
-        let (state, log, callers) = (Mutex::new(state), Mutex::new(log), Mutex::default());
-        let (is_used, rates) = (AtomicBool::new(false), Mutex::default());
+        let (state, log, notifiers) = (Mutex::new(state), Mutex::new(log), Mutex::default());
+        let (has_user_io, rates) = (AtomicBool::new(false), Mutex::default());
         MirrorDevice(Arc::new(SharedMirror {
             images,
             geometry,
             region_bytes,
             readable,
-            is_used,
+            has_user_io,
             rates,
             state,
             log,
-            notifiers: callers,
+            notifiers,
         }))
     }
 
@@ -228,24 +229,24 @@ impl MirrorDevice {
 }
 
 impl SharedMirror {
-    /// Changes the state, and notifies all threads if `change` says that they may be waiting for it.
+    /// Changes the state, and notifies all threads if the second value that `change` returns is true.
     fn change<T>(&self, change: impl FnOnce(&mut MirrorState) -> (T, bool)) -> T {
         let mut state = lock(&self.state);
         let (result, should_notify) = change(&mut state);
         self.readable.store(state.fully_readable_images(), Ordering::Release);
         drop(state);
         if should_notify {
-            let callers: Vec<ChannelNotifier> =
-                lock(&self.notifiers).iter().map(|(_, caller)| caller.clone()).collect();
-            callers.iter().for_each(ChannelNotifier::notify);
+            let notifiers: Vec<ChannelNotifier> =
+                lock(&self.notifiers).iter().map(|(_, notifier)| notifier.clone()).collect();
+            notifiers.iter().for_each(ChannelNotifier::notify);
         }
         result
     }
 
     /// Records user I/O, which slows down the resync.
     fn record_user_io(&self) {
-        if !self.is_used.load(Ordering::Relaxed) {
-            self.is_used.store(true, Ordering::Relaxed);
+        if !self.has_user_io.load(Ordering::Relaxed) {
+            self.has_user_io.store(true, Ordering::Relaxed);
         }
     }
 
@@ -255,11 +256,11 @@ impl SharedMirror {
         WriteRange { bytes: offset..offset + len, regions }
     }
 
-    fn register_notifier(&self, context: &ChannelContext, called: WeakCallback) -> u64 {
-        let mut callers = lock(&self.notifiers);
-        let id = callers.iter().map(|(id, _)| id + 1).max().unwrap_or(0);
-        callers.push((id, context.notifications.notifier()));
-        context.notifications.add(called);
+    fn register_notifier(&self, context: &ChannelContext, notifiable: WeakCallback) -> u64 {
+        let mut notifiers = lock(&self.notifiers);
+        let id = notifiers.iter().map(|(id, _)| id + 1).max().unwrap_or(0);
+        notifiers.push((id, context.notifications.notifier()));
+        context.notifications.add(notifiable);
         id
     }
 
@@ -269,7 +270,8 @@ impl SharedMirror {
 
     /// Returns the mask of the images that are present.
     fn present_images(&self) -> ImageMask {
-        let if_present = |(image, below): (usize, &Option<ImageDevices>)| u64::from(below.is_some()) << image;
+        let if_present =
+            |(image, devices): (usize, &Option<ImageDevices>)| u64::from(devices.is_some()) << image;
         self.images.iter().enumerate().map(if_present).sum()
     }
 

@@ -36,7 +36,7 @@ impl Default for ResyncRates {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ResyncPacer {
     /// The time of the last user I/O.
-    used: Option<Mono>,
+    last_user_io: Option<Mono>,
     /// The start time and total size of the current burst of copies.
     burst: Option<(Mono, u64)>,
     /// No region starts before this time.
@@ -45,36 +45,39 @@ pub(super) struct ResyncPacer {
 
 impl ResyncPacer {
     /// Records user I/O.
-    pub fn is_used(&mut self, now: Mono) {
-        self.used = Some(now);
+    pub fn record_user_io(&mut self, now: Mono) {
+        self.last_user_io = Some(now);
     }
 
-    /// Checks whether a region of `bytes` may start while `open` others are being copied. If not, returns the time at which it
-    /// may, or `None` if it must wait for the others.
+    /// Checks whether a region of `bytes` may start while `copies_in_flight` others are being copied. If not, returns the time at
+    /// which it may, or `None` if it must wait for the others.
     pub fn try_start(
         &mut self,
         now: Mono,
         rates: ResyncRates,
-        open: usize,
+        copies_in_flight: usize,
         bytes: u64,
     ) -> Result<(), Option<Mono>> {
-        let has_users = self.used.is_some_and(|used| now.since(used) < IDLE_DELAY);
+        let has_users = self.last_user_io.is_some_and(|last_io| now.since(last_io) < IDLE_DELAY);
         if !has_users && rates.max.is_none() {
             (self.burst, self.paused_until) = (None, None);
             return Ok(());
         }
-        if open > 0 {
+        if copies_in_flight > 0 {
             return Err(None);
         }
         if let Some((began, copied)) = self.burst.take() {
-            let took = now.since(began);
-            let rest = |rate: u64| {
-                let whole = Duration::from_micros(copied.saturating_mul(1_000_000) / rate.max(1));
-                whole.saturating_sub(took)
+            let elapsed = now.since(began);
+            let pause_for_rate = |rate: u64| {
+                let target_duration = Duration::from_micros(copied.saturating_mul(1_000_000) / rate.max(1));
+                target_duration.saturating_sub(elapsed)
             };
-            let yield_pause =
-                if has_users { (took * BUSY_PAUSE_FACTOR).min(rest(rates.min)) } else { Duration::ZERO };
-            self.paused_until = Some(now + yield_pause.max(rates.max.map_or(Duration::ZERO, rest)));
+            let yield_pause = if has_users {
+                (elapsed * BUSY_PAUSE_FACTOR).min(pause_for_rate(rates.min))
+            } else {
+                Duration::ZERO
+            };
+            self.paused_until = Some(now + yield_pause.max(rates.max.map_or(Duration::ZERO, pause_for_rate)));
         }
         if let Some(until) = self.paused_until.filter(|until| now < *until) {
             return Err(Some(until));
@@ -98,12 +101,12 @@ mod tests {
         let (mut copied, mut busy) = (0, Duration::ZERO);
         while now < end {
             if has_users {
-                pacer.is_used(now);
+                pacer.record_user_io(now);
             }
             match pacer.try_start(now, rates, 0, REGION) {
                 Ok(()) => {
-                    let took = Duration::from_nanos(REGION * 1_000_000_000 / disk);
-                    (now, copied, busy) = (now + took, copied + REGION, busy + took);
+                    let elapsed = Duration::from_nanos(REGION * 1_000_000_000 / disk);
+                    (now, copied, busy) = (now + elapsed, copied + REGION, busy + elapsed);
                 }
                 Err(until) => now = until.unwrap(),
             }
@@ -131,7 +134,7 @@ mod tests {
     fn resync_copies_one_region_at_a_time_during_application_io() {
         let (mut pacer, now) = (ResyncPacer::default(), Mono::from_nanos(1));
         assert_eq!(pacer.try_start(now, ResyncRates::default(), 3, REGION), Ok(()));
-        pacer.is_used(now);
+        pacer.record_user_io(now);
         assert_eq!(pacer.try_start(now, ResyncRates::default(), 3, REGION), Err(None));
         assert_eq!(pacer.try_start(now, ResyncRates::default(), 0, REGION), Ok(()));
         assert_eq!(

@@ -32,12 +32,12 @@ pub struct ResyncWorker {
     image_channels: Vec<Option<ImageChannels>>,
     is_writing_log: Cell<bool>,
     /// Regions whose copy is waiting for in-flight writes to finish.
-    copies: RefCell<Vec<u32>>,
+    waiting_copies: RefCell<Vec<u32>>,
     is_flushing: Cell<bool>,
-    /// The last image failed to flush. The flush is retried after a delay.
+    /// The flush failed on the last in-sync image. The flush is retried after a delay.
     flush_failed: Cell<bool>,
     /// The number of requests in flight.
-    out: Cell<usize>,
+    in_flight: Cell<usize>,
     is_paused: Cell<bool>,
 }
 
@@ -62,7 +62,7 @@ impl CompletionHandler for RequestBatch {
     fn complete(&self, image: u64, request: Request) {
         self.done.borrow_mut().push((image as usize, request));
         self.remaining.set(self.remaining.get() - 1);
-        self.resync_worker.out.set(self.resync_worker.out.get() - 1);
+        self.resync_worker.in_flight.set(self.resync_worker.in_flight.get() - 1);
         if self.remaining.get() == 0
             && let Some(then) = self.then.take()
         {
@@ -71,7 +71,7 @@ impl CompletionHandler for RequestBatch {
     }
 }
 
-fn failed(done: &[(usize, Request)]) -> ImageMask {
+fn failed_images(done: &[(usize, Request)]) -> ImageMask {
     done.iter().filter(|(_, request)| request.result.is_err()).fold(0, |mask, (image, _)| mask | 1 << image)
 }
 
@@ -81,10 +81,10 @@ impl ResyncWorker {
         context: &ChannelContext,
         clock: fn() -> Mono,
     ) -> Result<Rc<ResyncWorker>, IoError> {
-        let open = |below: &Option<ImageDevices>| {
-            let Some(below) = below else { return Ok(None) };
-            let metadata = below.metadata.as_ref().map(|metadata| metadata.open(context)).transpose()?;
-            Ok(Some((below.data.open(context)?, metadata)))
+        let open = |devices: &Option<ImageDevices>| {
+            let Some(devices) = devices else { return Ok(None) };
+            let metadata = devices.metadata.as_ref().map(|metadata| metadata.open(context)).transpose()?;
+            Ok(Some((devices.data.open(context)?, metadata)))
         };
         let worker = Rc::new(ResyncWorker {
             id: Cell::default(),
@@ -95,14 +95,14 @@ impl ResyncWorker {
             next_start: Cell::default(),
             image_channels: shared.images.iter().map(open).collect::<Result<_, IoError>>()?,
             is_writing_log: Cell::default(),
-            copies: RefCell::default(),
+            waiting_copies: RefCell::default(),
             is_flushing: Cell::default(),
             flush_failed: Cell::default(),
-            out: Cell::default(),
+            in_flight: Cell::default(),
             is_paused: Cell::default(),
         });
-        let called = Rc::downgrade(&worker);
-        worker.id.set(shared.register_notifier(context, called));
+        let notifiable = Rc::downgrade(&worker);
+        worker.id.set(shared.register_notifier(context, notifiable));
         worker.step();
         Ok(worker)
     }
@@ -112,7 +112,7 @@ impl ResyncWorker {
     pub fn halt(&self) {
         self.is_paused.set(true);
         // Release the writes that wait for regions which will not be copied now.
-        let copies = self.copies.take();
+        let copies = self.waiting_copies.take();
         self.shared.change(|state| {
             copies.into_iter().for_each(|region| state.abandon_copy(region));
             ((), true)
@@ -137,16 +137,16 @@ impl ResyncWorker {
 
     /// Whether the worker has no requests in flight.
     pub fn is_idle(&self) -> bool {
-        self.out.get() == 0
+        self.in_flight.get() == 0
     }
 
     /// Clears the dirty marks of regions that have not been written since the last call. Call this every few seconds and before
-    /// closing the device: regions that are still marked then are resynced at the next start.
+    /// closing the device: any region that is still marked at close is resynced at the next activation.
     pub fn clear_dirty_marks(self: &Rc<Self>) {
         if self.flush_failed.take() {
             self.step();
         }
-        // Skip this pass during a flush, whose completion needs the record of the writes made meanwhile.
+        // Skip this pass during a flush. The pass resets the record of written regions, which the flush needs when it completes.
         if self.is_flushing.get() {
             return;
         }
@@ -171,28 +171,28 @@ impl ResyncWorker {
         let live = lock(&self.shared.state).live();
         let then: Continuation = Box::new(move |worker, done| {
             worker.is_flushing.set(false);
-            let failed = failed(&done);
+            let failed = failed_images(&done);
             let end = |state: &mut super::MirrorState| {
                 (images(failed).for_each(|image| state.fail(image)), failed != 0)
             };
             worker.shared.change(end);
             then(worker, failed == 0);
         });
-        self.each(live, ImageArea::Data, |_| Request::flush(), then);
+        self.submit_to_images(live, ImageArea::Data, |_| Request::flush(), then);
     }
 
     /// Submits a request to each image in `mask`.
-    fn each(
+    fn submit_to_images(
         self: &Rc<Self>,
         mask: ImageMask,
-        of: ImageArea,
+        area: ImageArea,
         request: impl Fn(usize) -> Request,
         then: Continuation,
     ) {
-        let left = Cell::new(mask.count_ones() as usize);
+        let remaining = Cell::new(mask.count_ones() as usize);
         let batch = Rc::new(RequestBatch {
             resync_worker: Rc::clone(self),
-            remaining: left,
+            remaining,
             done: RefCell::default(),
             then: RefCell::new(Some(then)),
         });
@@ -205,10 +205,10 @@ impl ResyncWorker {
         for image in images(mask) {
             let mut request = request(image);
             request.push_frame(Rc::clone(&batch) as Rc<dyn CompletionHandler>, image as u64);
-            self.out.set(self.out.get() + 1);
+            self.in_flight.set(self.in_flight.get() + 1);
             let channels = self.image_channels[image].as_ref();
             match channels.and_then(
-                |(data, metadata)| if of == ImageArea::Data { Some(data) } else { metadata.as_ref() },
+                |(data, metadata)| if area == ImageArea::Data { Some(data) } else { metadata.as_ref() },
             ) {
                 Some(channel) => channel.submit(request),
                 None => self.context.completions.push(request, Err(IoErrorKind::Gone.into())),
@@ -217,10 +217,10 @@ impl ResyncWorker {
     }
 
     /// Returns the next region that may be copied now, and locks it against writes.
-    fn next(&self) -> Option<u32> {
+    fn next_region(&self) -> Option<u32> {
         let (now, mut pacer, rates) = ((self.clock)(), self.pacer.get(), *lock(&self.shared.rates));
-        if self.shared.is_used.swap(false, Ordering::Relaxed) {
-            pacer.is_used(now);
+        if self.shared.has_user_io.swap(false, Ordering::Relaxed) {
+            pacer.record_user_io(now);
         }
         let (region, due) = self.shared.change(|state| {
             let Some((region, is_urgent)) = state.next_copy() else { return ((None, None), false) };
@@ -243,22 +243,22 @@ impl ResyncWorker {
         if self.is_paused.get() {
             return;
         }
-        while let Some(region) = self.next() {
-            self.copies.borrow_mut().push(region);
+        while let Some(region) = self.next_region() {
+            self.waiting_copies.borrow_mut().push(region);
         }
-        let quiet = {
+        let idle_regions = {
             let state = lock(&self.shared.state);
-            let (quiet, rest) =
-                self.copies.take().into_iter().partition(|region| state.is_region_idle(*region));
-            *self.copies.borrow_mut() = rest;
-            let quiet: Vec<u32> = quiet;
-            quiet
+            let (idle_regions, rest) =
+                self.waiting_copies.take().into_iter().partition(|region| state.is_region_idle(*region));
+            *self.waiting_copies.borrow_mut() = rest;
+            let idle_regions: Vec<u32> = idle_regions;
+            idle_regions
         };
-        quiet.into_iter().for_each(|region| self.copy(region, 0));
+        idle_regions.into_iter().for_each(|region| self.copy(region, 0));
         let copies = lock(&self.shared.state).regions_to_flush();
         if !copies.is_empty() && !self.flush_failed.get() && !self.is_flushing.replace(true) {
-            self.flush(move |worker, is_done| {
-                if is_done {
+            self.flush(move |worker, succeeded| {
+                if succeeded {
                     worker.shared.change(|state| (state.record_flushed_copies(&copies), true));
                 }
                 worker.step();
@@ -278,7 +278,7 @@ impl ResyncWorker {
             return self.shared.change(|state| (state.abandon_copy(region), true));
         }
         if offset >= end {
-            self.shared.change(|state| (state.copied(region, true), true));
+            self.shared.change(|state| (state.end_copy(region, true), true));
             return self.step();
         }
         let len = (end - offset).min(COPY_BYTES_MAX);
@@ -288,7 +288,7 @@ impl ResyncWorker {
 
     fn read(self: &Rc<Self>, region: u32, (offset, len): (u64, u64), sources: ImageMask) {
         let Some(source) = images(sources).next() else {
-            self.shared.change(|state| (state.copied(region, false), true));
+            self.shared.change(|state| (state.end_copy(region, false), true));
             return self.step();
         };
         let buf = RefCell::new(Some(self.context.pool.get(len as usize)));
@@ -300,7 +300,7 @@ impl ResyncWorker {
                 Err(_) => worker.read(region, (offset, len), sources & !(1 << source)),
             }
         });
-        self.each(1 << source, ImageArea::Data, request, then);
+        self.submit_to_images(1 << source, ImageArea::Data, request, then);
     }
 
     fn write(self: &Rc<Self>, region: u32, source: usize, read: &Request) {
@@ -312,11 +312,11 @@ impl ResyncWorker {
         let request =
             |_| Request::write(offset, read.bufs.iter().map(|buf| Buf::copy_of(buf)).collect(), false);
         let then: Continuation = Box::new(move |worker, done| {
-            let failed = failed(&done);
+            let failed = failed_images(&done);
             worker.shared.change(|state| (images(failed).for_each(|image| state.fail(image)), failed != 0));
             worker.copy(region, offset + len - u64::from(region) * worker.shared.region_bytes);
         });
-        self.each(others, ImageArea::Data, request, then);
+        self.submit_to_images(others, ImageArea::Data, request, then);
     }
 
     /// Writes the pending log changes, bitmap first.
@@ -326,7 +326,7 @@ impl ResyncWorker {
         }
         let (update, live) = {
             let (mut log, mut state) = (lock(&self.shared.log), lock(&self.shared.state));
-            let Some(update) = log.as_mut().and_then(|log| log.next(&mut state)) else { return };
+            let Some(update) = log.as_mut().and_then(|log| log.next_update(&mut state)) else { return };
             (Rc::new(update), state.live())
         };
         self.is_writing_log.set(true);
@@ -345,18 +345,24 @@ impl ResyncWorker {
         if let Some((offset, bytes)) = update.pages.get(page) {
             let next = Rc::clone(update);
             let then: Continuation = Box::new(move |worker, done| {
-                worker.write_page(&next, page + 1, live, failed_before | failed(&done));
+                worker.write_page(&next, page + 1, live, failed_before | failed_images(&done));
             });
-            return self.each(live, ImageArea::Metadata, |_| fua_write(*offset, bytes), then);
+            return self.submit_to_images(live, ImageArea::Metadata, |_| fua_write(*offset, bytes), then);
         }
         let next = Rc::clone(update);
-        let then: Continuation =
-            Box::new(move |worker, done| worker.logged_version(&next, live, failed_before | failed(&done)));
+        let then: Continuation = Box::new(move |worker, done| {
+            worker.finish_log_write(&next, live, failed_before | failed_images(&done))
+        });
         let superblocks = if update.superblocks.is_empty() { 0 } else { live };
-        self.each(superblocks, ImageArea::Metadata, |image| fua_write(0, &update.superblocks[image]), then);
+        self.submit_to_images(
+            superblocks,
+            ImageArea::Metadata,
+            |image| fua_write(0, &update.superblocks[image]),
+            then,
+        );
     }
 
-    fn logged_version(
+    fn finish_log_write(
         self: &Rc<Self>,
         update: &super::log::LogUpdate,
         targets: ImageMask,
@@ -365,7 +371,7 @@ impl ResyncWorker {
         let excluded = {
             let (mut log, mut state) = (lock(&self.shared.log), lock(&self.shared.state));
             if let Some(log) = &mut *log {
-                log.done(&mut state, update, failed);
+                log.record_written(&mut state, update, failed);
             }
             !targets & self.shared.present_images()
         };
@@ -376,7 +382,7 @@ impl ResyncWorker {
             let write_superblock = |image: usize| {
                 Request::write(0, Bufs::from_iter([Buf::copy_of(&update.superblocks[image])]), true)
             };
-            self.each(excluded, ImageArea::Metadata, write_superblock, Box::new(|_, _| {}));
+            self.submit_to_images(excluded, ImageArea::Metadata, write_superblock, Box::new(|_, _| {}));
         }
         self.step();
     }
@@ -396,6 +402,6 @@ impl Drop for ResyncWorker {
 
 impl std::fmt::Debug for ResyncWorker {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "ResyncWorker({} requests)", self.out.get())
+        write!(f, "ResyncWorker({} requests)", self.in_flight.get())
     }
 }

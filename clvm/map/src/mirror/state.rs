@@ -1,7 +1,8 @@
 //! The state of a mirrored device: which images are in sync, which regions may differ, and which I/O is in flight.
 //!
-//! A region is *stale* if its images may differ. It is *marked* while the on-disk log says that they may: from before the first
-//! write until all images have that write on stable storage. After a crash, only unmarked regions are assumed to be in sync.
+//! A region is *stale* if its images may differ. It is *marked* while its bit is set in the on-disk log. The bit is set before
+//! the first write to the region, and stays set until all images have that write on stable storage. After a crash, only unmarked
+//! regions are assumed to be in sync.
 
 use std::ops::Range;
 
@@ -71,8 +72,9 @@ pub(crate) struct MirrorState {
     /// The regions that the log marks or is about to mark, if the device has a log.
     pub marked: RegionBitmap,
     pub has_log: bool,
-    /// The regions whose marks writes are waiting for. `marking` holds those whose marks are being written.
+    /// The regions that must be marked in the log before waiting writes can start.
     pub marks_requested: RegionBitmap,
+    /// The regions whose marks are being written to the log.
     pub marking: RegionBitmap,
     /// The regions written since the last check for idle marks.
     pub touched: RegionBitmap,
@@ -86,11 +88,12 @@ pub(crate) struct MirrorState {
     pub urgent: RegionBitmap,
     /// The regions that could not be read from any up-to-date image.
     pub unreadable: RegionBitmap,
-    /// The current version of the log. `logged_version` is the version on disk, and `failed` is the version that records the last image
-    /// failure.
+    /// The current version of the log.
     pub version: u64,
+    /// The version of the log that is on disk.
     pub logged_version: u64,
-    failed: u64,
+    /// The version of the log that records the last image failure.
+    last_failure_version: u64,
     /// The log cannot be written.
     pub log_error: Option<IoError>,
 }
@@ -119,29 +122,29 @@ impl MirrorState {
             unreadable: RegionBitmap::new(regions, false),
             version: u64::from(has_log),
             logged_version: 0,
-            failed: 0,
+            last_failure_version: 0,
             log_error: None,
         }
     }
 
-    pub fn with(&self, image_state: ImageState) -> ImageMask {
+    pub fn images_in_state(&self, image_state: ImageState) -> ImageMask {
         let all = self.image_states.iter().enumerate().filter(|(_, s)| **s == image_state);
         all.fold(0, |mask, (image, _)| mask | 1 << image)
     }
 
     /// Returns the images that receive writes.
     pub fn live(&self) -> ImageMask {
-        self.with(ImageState::InSync) | self.with(ImageState::Recovering)
+        self.images_in_state(ImageState::InSync) | self.images_in_state(ImageState::Recovering)
     }
 
-    /// Returns the images that have the latest data of these regions, best first.
+    /// Returns the images that have the latest data of these regions.
     pub fn readable(&self, regions: Range<u32>) -> ImageMask {
-        if self.stale.any(regions) { self.with(ImageState::InSync) } else { self.live() }
+        if self.stale.any(regions) { self.images_in_state(ImageState::InSync) } else { self.live() }
     }
 
     /// Returns the images that can serve reads of any region, or an empty mask if that depends on the region.
     pub fn fully_readable_images(&self) -> ImageMask {
-        let in_sync = self.with(ImageState::InSync);
+        let in_sync = self.images_in_state(ImageState::InSync);
         match in_sync.count_ones() {
             _ if self.stale.count() == 0 => self.live(),
             1 => in_sync,
@@ -152,7 +155,7 @@ impl MirrorState {
     /// Checks whether a read may start. If in-sync images may differ in a region, a write was in flight during a crash. Data that
     /// a user has read must survive the failure of the image that supplied it, so the region is resynced first.
     pub fn begin_read(&mut self, range: &WriteRange) -> IoAdmission {
-        if self.with(ImageState::InSync).count_ones() < 2 {
+        if self.images_in_state(ImageState::InSync).count_ones() < 2 {
             return IoAdmission::Admit(self.readable(range.regions.clone()));
         }
         let (mut waits, mut is_new) = (false, false);
@@ -214,7 +217,7 @@ impl MirrorState {
             self.touched.set(region, true);
             self.unreadable.set(region, false);
         }
-        if self.with(ImageState::InSync) & targets & !failed == 0 {
+        if self.images_in_state(ImageState::InSync) & targets & !failed == 0 {
             // It is unknown which images have the write, so the regions must be resynced.
             regions.clone().for_each(|region| _ = self.stale.set(region, true));
             self.unflushed.retain(|region| !regions.contains(region));
@@ -223,8 +226,8 @@ impl MirrorState {
         images(failed).for_each(|image| self.fail(image));
         if let Some(error) = self.log_error {
             WriteCompletion::Immediate(Err(error))
-        } else if self.logged_version < self.failed {
-            WriteCompletion::AfterLogWrite(self.failed)
+        } else if self.logged_version < self.last_failure_version {
+            WriteCompletion::AfterLogWrite(self.last_failure_version)
         } else {
             WriteCompletion::Immediate(Ok(()))
         }
@@ -237,14 +240,14 @@ impl MirrorState {
 
     /// Marks an image as failed, unless it is the last one in sync.
     pub fn fail(&mut self, image: usize) {
-        let (in_sync, one) = (self.with(ImageState::InSync), 1 << image);
-        if self.live() & one == 0 || in_sync == one {
+        let (in_sync, image_bit) = (self.images_in_state(ImageState::InSync), 1 << image);
+        if self.live() & image_bit == 0 || in_sync == image_bit {
             return;
         }
         self.image_states[image] = ImageState::Failed;
         if self.has_log {
             self.version += 1;
-            self.failed = self.version;
+            self.last_failure_version = self.version;
         }
     }
 
@@ -272,10 +275,10 @@ impl MirrorState {
     }
 
     /// Records that a region has been copied to all images, or could not be read.
-    pub fn copied(&mut self, region: u32, is_read: bool) {
+    pub fn end_copy(&mut self, region: u32, read_succeeded: bool) {
         self.regions_being_copied.retain(|other| *other != region);
         self.touched.set(region, true);
-        if is_read {
+        if read_succeeded {
             self.unflushed.push(region);
         } else {
             self.unreadable.set(region, true);
@@ -307,7 +310,7 @@ impl MirrorState {
 
     /// Marks recovering images as in sync once no region is stale. Returns whether any image changed.
     pub fn promote(&mut self) -> bool {
-        let recovering = self.with(ImageState::Recovering);
+        let recovering = self.images_in_state(ImageState::Recovering);
         if self.stale.count() > 0 || recovering == 0 {
             return false;
         }
@@ -316,8 +319,8 @@ impl MirrorState {
         true
     }
 
-    /// Returns the marked regions that have not been written since the last call. Returns none unless all images are in sync,
-    /// because the marks record what an absent image has missed.
+    /// Returns the marked regions that have not been written since the last call. The result is empty unless all images are in
+    /// sync, because the marks record what an absent image has missed.
     pub fn idle_regions(&mut self) -> Vec<u32> {
         let all_in_sync = self.image_states.iter().all(|image_state| *image_state == ImageState::InSync);
         let is_idle = |region: &u32| {

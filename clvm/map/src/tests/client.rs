@@ -36,12 +36,12 @@ impl TestClient {
 
     /// Submits a request, and returns its token.
     pub fn submit(&self, mut request: Request) -> u64 {
-        let number = self.next.get();
-        self.next.set(number + 1);
-        request.push_frame(Rc::clone(&self.sink) as Rc<dyn CompletionHandler>, number);
+        let token = self.next.get();
+        self.next.set(token + 1);
+        request.push_frame(Rc::clone(&self.sink) as Rc<dyn CompletionHandler>, token);
         self.channel.submit(request);
-        assert!(!self.sink.0.borrow().contains_key(&number), "completed inside submit");
-        number
+        assert!(!self.sink.0.borrow().contains_key(&token), "completed inside submit");
+        token
     }
 
     pub fn poll(&self) {
@@ -49,15 +49,15 @@ impl TestClient {
         self.context.completions.run();
     }
 
-    pub fn done(&self, number: u64) -> Option<Request> {
-        self.sink.0.borrow_mut().remove(&number)
+    pub fn take_completed(&self, token: u64) -> Option<Request> {
+        self.sink.0.borrow_mut().remove(&token)
     }
 
     /// Runs a request on a device that completes everything immediately.
     pub fn run(&self, request: Request) -> Request {
-        let number = self.submit(request);
+        let token = self.submit(request);
         self.poll();
-        self.done(number).expect("the request has completed")
+        self.take_completed(token).expect("the request has completed")
     }
 
     pub fn read(&self, offset: u64, len: usize) -> Result<Vec<u8>, IoError> {
@@ -74,10 +74,10 @@ impl TestClient {
     }
 }
 
-/// Copies `data` into buffers whose lengths are given by `cuts`. A last buffer takes the rest.
-pub fn bufs(mut data: &[u8], cuts: &[usize]) -> Bufs {
+/// Copies `data` into buffers whose lengths are given by `lengths`. A last buffer takes the rest.
+pub fn bufs(mut data: &[u8], lengths: &[usize]) -> Bufs {
     let mut all = Bufs::new();
-    for cut in cuts {
+    for cut in lengths {
         let (first, rest) = data.split_at((*cut).min(data.len()));
         if !first.is_empty() {
             all.push(Buf::copy_of(first));
@@ -98,12 +98,12 @@ pub fn bytes(request: &Request) -> Vec<u8> {
 #[derive(Debug)]
 pub struct SimDisk {
     pub fault_device: FaultDevice,
-    unmap_generation: Arc<WriteLossTracker>,
+    write_loss_tracker: Arc<WriteLossTracker>,
 }
 
 impl SimDisk {
-    pub fn new(fault: FaultDevice) -> Arc<SimDisk> {
-        Arc::new(SimDisk { fault_device: fault, unmap_generation: Arc::default() })
+    pub fn new(fault_device: FaultDevice) -> Arc<SimDisk> {
+        Arc::new(SimDisk { fault_device, write_loss_tracker: Arc::default() })
     }
 }
 
@@ -118,9 +118,9 @@ impl BlockDevice for SimDisk {
 
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
         let fault_device = self.fault_device.clone();
-        let below = self.fault_device.open(context)?;
-        Ok(self.unmap_generation.guard(
-            below,
+        let channel = self.fault_device.open(context)?;
+        Ok(self.write_loss_tracker.guard(
+            channel,
             true,
             Some(Box::new(move || fault_device.take_writeback_error())),
         ))

@@ -20,9 +20,9 @@ fn first_write_to_chunk_waits_for_flush() {
     let user = TestClient::of(&device);
     let write = |offset, len: usize| user.submit(Request::write(offset, bufs(&vec![1; len], &[]), false));
     // Returns the number of disk requests that the request needed.
-    let run = |number| {
+    let run = |token| {
         for pending in 0.. {
-            if user.done(number).is_some_and(|done| done.result.is_ok()) {
+            if user.take_completed(token).is_some_and(|done| done.result.is_ok()) {
                 return pending;
             }
             disk.release_all();
@@ -30,16 +30,27 @@ fn first_write_to_chunk_waits_for_flush() {
         }
         unreachable!("the loop ends only when the request completes")
     };
-    let (both, one) = (2, 1);
-    assert_eq!((run(write(0, 512)), run(write(4096, 512)), run(write(0, 65536))), (both, one, one));
-    assert_eq!((run(write(65024, 1024)), run(write(65536, 512))), (both, one), "a new chunk needs a flush");
+    let (write_and_flush, single_request) = (2, 1);
+    assert_eq!(
+        (run(write(0, 512)), run(write(4096, 512)), run(write(0, 65536))),
+        (write_and_flush, single_request, single_request)
+    );
+    assert_eq!(
+        (run(write(65024, 1024)), run(write(65536, 512))),
+        (write_and_flush, single_request),
+        "a new chunk needs a flush"
+    );
     unmap_generation.fetch_add(1, Ordering::SeqCst);
-    assert_eq!((run(write(0, 512)), run(write(0, 512))), (both, one));
-    assert_eq!(run(user.submit(Request::new(Op::Discard, 0, 512))), one);
-    assert_eq!(run(write(0, 512)), both);
+    assert_eq!((run(write(0, 512)), run(write(0, 512))), (write_and_flush, single_request));
+    assert_eq!(run(user.submit(Request::new(Op::Discard, 0, 512))), single_request);
+    assert_eq!(run(write(0, 512)), write_and_flush);
     let zeroes = Op::WriteZeroes { unmap: true };
-    assert_eq!(run(user.submit(Request::new(zeroes, 0, 65536))), both);
-    assert_eq!((run(write(0, 512)), run(write(0, 512))), (both, one), "a zeroed chunk counts as unallocated");
+    assert_eq!(run(user.submit(Request::new(zeroes, 0, 65536))), write_and_flush);
+    assert_eq!(
+        (run(write(0, 512)), run(write(0, 512))),
+        (write_and_flush, single_request),
+        "a zeroed chunk counts as unallocated"
+    );
     // All waiting writes share one flush. A later write waits for the next flush.
     let all: Vec<u64> = (4..8).map(|chunk| write(chunk * 65536, 512)).collect();
     disk.release_all();
@@ -49,5 +60,5 @@ fn first_write_to_chunk_waits_for_flush() {
         disk.release_all();
         user.poll();
     });
-    assert!(all.iter().all(|number| user.done(*number).is_some()));
+    assert!(all.iter().all(|token| user.take_completed(*token).is_some()));
 }

@@ -43,39 +43,39 @@ fn read_log(image: &MirrorImage) -> Vec<u8> {
     TestClient::of(&image.metadata).read(0, 65536).unwrap()
 }
 
-fn begin(images: &[MirrorImage], present: &[usize]) -> Result<MirrorDevice, RaidError> {
+fn assemble(images: &[MirrorImage], present: &[usize]) -> Result<MirrorDevice, RaidError> {
     let is_present = |number: &usize| present.contains(number);
     let given = images.iter().enumerate().map(|(n, image)| is_present(&n).then(|| image.clone()));
     let logs: Vec<_> = images.iter().map(|image| Some(read_log(image))).collect();
     MirrorDevice::raid1(given.collect(), &logs, RAID_PARAMETERS)
 }
 
-/// Writes to one region of the active array. If `is_end` is set, shuts the array down cleanly afterwards.
-fn record_user_io(mirror: &MirrorDevice, offset: u64, is_end: bool) {
+/// Writes to one region of the active array. If `shuts_down` is set, shuts the array down cleanly afterwards.
+fn write_region(mirror: &MirrorDevice, offset: u64, shuts_down: bool) {
     let is_marked = mirror.progress().stale == mirror.progress().regions;
     let context = ChannelContext::in_memory_only();
     let resync_worker = mirror.start_worker(&context, || Mono::ZERO).unwrap();
-    let turn = || {
+    let run_worker = || {
         for _ in 0..10 {
             context.notifications.dispatch();
             context.completions.run();
         }
     };
-    turn();
+    run_worker();
     let user = TestClient::of(&(Arc::new(mirror.clone()) as Arc<dyn BlockDevice>));
     let number = user.submit(block::Request::write(offset, super::client::bufs(&[7; 512], &[]), false));
     user.poll();
-    let early = user.done(number);
+    let early = user.take_completed(number);
     // Stale regions are already marked, so a write to them does not wait for the log.
     assert_eq!(early.is_none(), !is_marked);
-    turn();
+    run_worker();
     user.poll();
     user.poll();
-    assert_eq!(early.or_else(|| user.done(number)).unwrap().result, Ok(()));
-    if is_end {
+    assert_eq!(early.or_else(|| user.take_completed(number)).unwrap().result, Ok(()));
+    if shuts_down {
         (0..3).for_each(|_| {
             resync_worker.clear_dirty_marks();
-            turn();
+            run_worker();
         });
     }
 }
@@ -83,16 +83,16 @@ fn record_user_io(mirror: &MirrorDevice, offset: u64, is_end: bool) {
 #[test]
 fn superblock_and_bitmap_match_kernel_format() {
     let images = [image(), image()];
-    record_user_io(&begin(&images, &[0, 1]).unwrap(), 65536 * 9, false);
+    write_region(&assemble(&images, &[0, 1]).unwrap(), 65536 * 9, false);
     for (number, image) in images.iter().enumerate() {
         let log = read_log(image);
         assert_eq!(log[..512], superblock(number as u8, 2, 0, false));
         assert_eq!(log[4096..][..264], bitmap(2, 2, 1 << 9));
     }
     // After an unclean shutdown, the marked region is resynced. The array is then clean.
-    let mirror = begin(&images, &[0, 1]).unwrap();
+    let mirror = assemble(&images, &[0, 1]).unwrap();
     assert_eq!((mirror.progress().stale, mirror.progress().regions), (1, 128));
-    record_user_io(&mirror, 0, true);
+    write_region(&mirror, 0, true);
     assert!(mirror.progress().is_done());
     let clean = read_log(&images[1]);
     assert_eq!(clean[..512], superblock(1, clean[16], 0, true));
@@ -102,17 +102,17 @@ fn superblock_and_bitmap_match_kernel_format() {
 #[test]
 fn returning_image_resyncs_only_stale_regions() {
     let images = [image(), image()];
-    record_user_io(&begin(&images, &[0, 1]).unwrap(), 0, true);
-    let degraded = begin(&images, &[1]).unwrap();
+    write_region(&assemble(&images, &[0, 1]).unwrap(), 0, true);
+    let degraded = assemble(&images, &[1]).unwrap();
     assert_eq!(degraded.progress().images, [ImageState::Missing, ImageState::InSync]);
-    record_user_io(&degraded, 65536 * 3, true);
-    let left = read_log(&images[1]);
-    assert_eq!(left[..512], superblock(1, left[16], 1, false));
-    assert_eq!(left[4096 + 256], 1 << 3, "the region must stay marked");
-    let mirror = begin(&images, &[0, 1]).unwrap();
+    write_region(&degraded, 65536 * 3, true);
+    let survivor_log = read_log(&images[1]);
+    assert_eq!(survivor_log[..512], superblock(1, survivor_log[16], 1, false));
+    assert_eq!(survivor_log[4096 + 256], 1 << 3, "the region must stay marked");
+    let mirror = assemble(&images, &[0, 1]).unwrap();
     assert_eq!(mirror.progress().images, [ImageState::Recovering, ImageState::InSync]);
     assert_eq!(mirror.progress().stale, 1);
-    record_user_io(&mirror, 0, true);
+    write_region(&mirror, 0, true);
     assert!(mirror.progress().is_done());
     assert_eq!(TestClient::of(&images[0].data).read(65536 * 3, 512).unwrap(), [7; 512]);
 }
@@ -126,18 +126,18 @@ fn new_image_is_synced_from_existing_image() {
     let parameters = RaidParameters { is_synced: false, ..RAID_PARAMETERS };
     let mirror = MirrorDevice::raid1(images.clone().map(Some).into(), &logs, parameters).unwrap();
     assert_eq!(mirror.progress().images, [ImageState::Recovering, ImageState::InSync]);
-    record_user_io(&mirror, 0, false);
+    write_region(&mirror, 0, false);
     assert!(mirror.progress().is_done());
     assert_eq!(TestClient::of(&images[0].data).read(65536 * 5, 512).unwrap(), [9; 512]);
     // The image's own superblock now says that it is in sync, which overrides the group's metadata.
-    assert_eq!(begin(&images, &[0, 1]).unwrap().progress().images, [ImageState::InSync; 2]);
+    assert_eq!(assemble(&images, &[0, 1]).unwrap().progress().images, [ImageState::InSync; 2]);
 }
 
 #[test]
 fn invalid_raid_metadata_is_rejected() {
     let images = [image(), image()];
-    assert_eq!(begin(&images, &[]).map(drop), Err(RaidError::Outdated));
-    record_user_io(&begin(&images, &[0]).unwrap(), 0, true);
+    assert_eq!(assemble(&images, &[]).map(drop), Err(RaidError::Outdated));
+    write_region(&assemble(&images, &[0]).unwrap(), 0, true);
     let mut other = read_log(&images[0]);
     // The image's own superblock marks it as failed.
     other[24] = 1;

@@ -39,9 +39,9 @@ struct RaidSimulation {
     disks: Vec<Arc<SimDisk>>,
     oracle: Oracle,
     /// The array as assembled since the last crash.
-    copies: MirrorDevice,
+    mirror: MirrorDevice,
     users: Vec<TestClient>,
-    writes_in_flight: Vec<(usize, u64, PendingIo)>,
+    requests_in_flight: Vec<(usize, u64, PendingIo)>,
     context: ChannelContext,
     resync_worker: Rc<ResyncWorker>,
     /// Assembles the array from the disks, leaving out the missing ones.
@@ -93,27 +93,27 @@ fn clock() -> Mono {
 }
 
 impl RaidSimulation {
-    fn new(seed: u64, make: MirrorFactory) -> RaidSimulation {
+    fn new(seed: u64, factory: MirrorFactory) -> RaidSimulation {
         let mut random = SeededRandom::new(seed);
         let disk = |n| SimDisk::new(FaultDevice::new(FaultConfig::harsh(1 << 20, 512, seed * 8 + n)));
         let disks: Vec<Arc<SimDisk>> = (0..2 + random.below(2)).map(disk).collect();
-        let mirror = make(&disks, &[]).unwrap();
+        let mirror = factory(&disks, &[]).unwrap();
         let context = ChannelContext::in_memory_only();
         let resync_worker = mirror.start_worker(&context, clock).unwrap();
         let device = Arc::new(mirror.clone()) as Arc<dyn BlockDevice>;
         let users = (0..2).map(|_| TestClient::of(&device)).collect();
-        let (oracle, writes_in_flight) = (Oracle::new(BLOCK as usize), Vec::new());
+        let (oracle, requests_in_flight) = (Oracle::new(BLOCK as usize), Vec::new());
         RaidSimulation {
             random,
             now: Mono::ZERO,
             disks,
             oracle,
-            copies: mirror,
+            mirror,
             users,
-            writes_in_flight,
+            requests_in_flight,
             context,
             resync_worker,
-            factory: make,
+            factory,
         }
     }
 
@@ -130,14 +130,14 @@ impl RaidSimulation {
         self.context.completions.run();
         self.users.iter().for_each(TestClient::poll);
         let (users, oracle) = (&self.users, &mut self.oracle);
-        self.writes_in_flight.retain(|(user, number, pending)| {
-            let Some(done) = users[*user].done(*number) else { return true };
-            let is_good = done.result.is_ok();
+        self.requests_in_flight.retain(|(user, number, pending)| {
+            let Some(done) = users[*user].take_completed(*number) else { return true };
+            let succeeded = done.result.is_ok();
             match pending {
-                PendingIo::Write(token) => oracle.write_done(*token, is_good),
-                PendingIo::Zero(token) => oracle.write_done(*token, is_good),
-                PendingIo::Flush(token) => oracle.flush_done(*token, is_good),
-                PendingIo::Read(token) if is_good => oracle.read_done(*token, &bytes(&done)).unwrap(),
+                PendingIo::Write(token) => oracle.write_done(*token, succeeded),
+                PendingIo::Zero(token) => oracle.write_done(*token, succeeded),
+                PendingIo::Flush(token) => oracle.flush_done(*token, succeeded),
+                PendingIo::Read(token) if succeeded => oracle.read_done(*token, &bytes(&done)).unwrap(),
                 PendingIo::Read(token) => oracle.read_failed(*token),
             }
             false
@@ -166,39 +166,39 @@ impl RaidSimulation {
         };
         let user = self.random.below(2) as usize;
         let number = self.users[user].submit(request);
-        self.writes_in_flight.push((user, number, pending));
+        self.requests_in_flight.push((user, number, pending));
     }
 
     fn drain(&mut self) {
-        let mut turns = 0;
-        while !self.writes_in_flight.is_empty() {
+        let mut steps = 0;
+        while !self.requests_in_flight.is_empty() {
             self.step();
-            turns += 1;
+            steps += 1;
             assert!(
-                turns < 100_000,
+                steps < 100_000,
                 "{} requests wait forever; {:?}",
-                self.writes_in_flight.len(),
-                self.copies.progress()
+                self.requests_in_flight.len(),
+                self.mirror.progress()
             );
         }
     }
 
     /// Runs until all images are in sync.
     fn recover(&mut self) {
-        let mut turns = 0;
-        while !self.copies.progress().is_done() {
+        let mut steps = 0;
+        while !self.mirror.progress().is_done() {
             self.step();
-            turns += 1;
-            assert!(turns < 100_000, "{:?}", self.copies.progress());
+            steps += 1;
+            assert!(steps < 100_000, "{:?}", self.mirror.progress());
         }
     }
 
     /// Reads every block, and checks it against what is permitted after a crash.
     fn check(&mut self) {
-        let number = self.users[0].submit(Request::read(0, bufs(&vec![0; (BLOCKS * BLOCK) as usize], &[])));
+        let token = self.users[0].submit(Request::read(0, bufs(&vec![0; (BLOCKS * BLOCK) as usize], &[])));
         let done = loop {
             self.step();
-            if let Some(done) = self.users[0].done(number) {
+            if let Some(done) = self.users[0].take_completed(token) {
                 break done;
             }
         };
@@ -218,11 +218,11 @@ impl RaidSimulation {
         let contexts = self.users.iter().map(|user| user.context.clone()).chain([self.context.clone()]);
         let contexts: Vec<ChannelContext> = contexts.collect();
         self.users.clear();
-        self.writes_in_flight.clear();
-        self.copies = (self.factory)(&self.disks, missing).unwrap();
-        let device = Arc::new(self.copies.clone()) as Arc<dyn BlockDevice>;
+        self.requests_in_flight.clear();
+        self.mirror = (self.factory)(&self.disks, missing).unwrap();
+        let device = Arc::new(self.mirror.clone()) as Arc<dyn BlockDevice>;
         self.context = ChannelContext::in_memory_only();
-        self.resync_worker = self.copies.start_worker(&self.context, clock).unwrap();
+        self.resync_worker = self.mirror.start_worker(&self.context, clock).unwrap();
         // Discard the pending completions of the old contexts.
         contexts.iter().for_each(|context| context.completions.abandon());
         self.users = (0..2).map(|_| TestClient::of(&device)).collect();
@@ -250,9 +250,10 @@ fn raid_preserves_durable_writes_across_failures_and_crashes() {
                 0 if failed.is_none() => failed = Some(world.fail()),
                 1 => {
                     // After the crash, the failed disk is either missing or works normally again.
-                    let progress = world.copies.progress();
-                    let is_noted = progress.is_logged && progress.images.contains(&ImageState::Failed);
-                    let missing = failed.filter(|_| is_noted && world.random.one_in(2));
+                    let progress = world.mirror.progress();
+                    let is_failure_logged =
+                        progress.is_logged && progress.images.contains(&ImageState::Failed);
+                    let missing = failed.filter(|_| is_failure_logged && world.random.one_in(2));
                     if let Some(disk) = failed {
                         world.disks[disk].fault_device.clear_all();
                     }
@@ -276,12 +277,12 @@ fn raid_preserves_durable_writes_across_failures_and_crashes() {
         }
         world.crash(&[]);
         world.recover();
-        same(&world);
+        assert_images_identical(&world);
     });
 }
 
 /// Asserts that all disks hold the same data.
-fn same(world: &RaidSimulation) {
+fn assert_images_identical(world: &RaidSimulation) {
     let data = |disk: &Arc<SimDisk>| {
         let mut data = vec![0; (BLOCKS * BLOCK) as usize];
         disk.fault_device.visible(METADATA, &mut data);
@@ -312,9 +313,9 @@ fn move_keeps_source_and_destination_consistent() {
         world.drain();
         let flush = world.users[0].submit(Request::flush());
         let token = world.oracle.flush();
-        world.writes_in_flight.push((0, flush, PendingIo::Flush(token)));
+        world.requests_in_flight.push((0, flush, PendingIo::Flush(token)));
         world.drain();
-        assert!(world.copies.progress().is_done());
+        assert!(world.mirror.progress().is_done());
         // From now on, the destination alone must hold the data, whatever happens to the source.
         let copy = image(&world.disks[1]).data;
         world.disks.iter().for_each(|disk| _ = disk.fault_device.crash(InFlightPolicy::Fail));
@@ -323,7 +324,7 @@ fn move_keeps_source_and_destination_consistent() {
         world.now = world.now + Duration::from_secs(1);
         world.disks[1].fault_device.advance(world.now);
         reader.poll();
-        let done = reader.done(number).unwrap();
+        let done = reader.take_completed(number).unwrap();
         for (block, data) in bytes(&done).chunks(BLOCK as usize).enumerate() {
             world.oracle.check_after_crash(block as u64, data).unwrap();
         }
@@ -342,7 +343,7 @@ fn move_to_failing_disk_does_not_disrupt_io() {
             world.step();
         }
         world.drain();
-        let progress = world.copies.progress();
+        let progress = world.mirror.progress();
         assert!(progress.images == [ImageState::InSync, ImageState::Failed] && !progress.is_done());
         world.check();
     });
@@ -357,18 +358,18 @@ fn halted_resync_worker_issues_no_io() {
         while !world.resync_worker.is_idle() {
             world.step();
         }
-        let held = |world: &RaidSimulation| {
+        let disk_requests = |world: &RaidSimulation| {
             world.disks.iter().map(|disk| disk.fault_device.in_flight().len()).sum::<usize>()
         };
-        let stale = world.copies.progress().stale;
+        let stale = world.mirror.progress().stale;
         (0..20).for_each(|_| {
-            assert_eq!(held(&world), 0);
+            assert_eq!(disk_requests(&world), 0);
             world.step();
         });
         // Writes do not wait for the halted resync.
         (0..20).for_each(|_| world.request());
         world.drain();
-        assert_eq!(world.copies.progress().stale, stale);
+        assert_eq!(world.mirror.progress().stale, stale);
         world.resync_worker.resume();
         world.recover();
     });

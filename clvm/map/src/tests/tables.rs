@@ -27,12 +27,12 @@ struct Disks {
 }
 
 impl Disks {
-    fn new(seed: u64, number: usize, timing: Timing) -> Disks {
+    fn new(seed: u64, count: usize, timing: Timing) -> Disks {
         let disk = |n| {
             let config = FaultConfig { timing, ..FaultConfig::harsh(DISK_BYTES, 512, seed * 100 + n as u64) };
             Arc::new(FaultDevice::new(FaultConfig { discard: DiscardEffect::Zeroes, ..config }))
         };
-        Disks { disks: (0..number).map(disk).collect(), used: vec![0; number] }
+        Disks { disks: (0..count).map(disk).collect(), used: vec![0; count] }
     }
 
     fn advance(&self, now: Mono) {
@@ -72,7 +72,7 @@ impl Disks {
 /// A user's request in flight.
 struct PendingIo {
     user: usize,
-    number: u64,
+    token: u64,
     from: u64,
     to: u64,
     /// The data that a read must return.
@@ -86,7 +86,7 @@ struct TableSimulation {
     volume: Arc<MappedVolume>,
     users: Vec<TestClient>,
     memory: Vec<u8>,
-    writes_in_flight: Vec<PendingIo>,
+    requests_in_flight: Vec<PendingIo>,
 }
 
 impl TableSimulation {
@@ -105,7 +105,7 @@ impl TableSimulation {
             volume,
             users,
             memory,
-            writes_in_flight: Vec::new(),
+            requests_in_flight: Vec::new(),
         }
     }
 
@@ -114,11 +114,11 @@ impl TableSimulation {
         self.now = self.now + Duration::from_micros(self.random.below(3000));
         self.disks.advance(self.now);
         self.users.iter().for_each(TestClient::poll);
-        self.writes_in_flight.retain(|one| {
-            let Some(done) = self.users[one.user].done(one.number) else { return true };
+        self.requests_in_flight.retain(|pending| {
+            let Some(done) = self.users[pending.user].take_completed(pending.token) else { return true };
             assert_eq!(done.result, Ok(()));
-            assert_eq!((done.offset, done.end()), (one.from, Some(one.to)), "{done:?}");
-            if let Some(expected) = &one.expected {
+            assert_eq!((done.offset, done.end()), (pending.from, Some(pending.to)), "{done:?}");
+            if let Some(expected) = &pending.expected {
                 assert!(bytes(&done) == *expected, "{done:?} returned the wrong data");
             }
             false
@@ -130,49 +130,49 @@ impl TableSimulation {
         let from = self.random.below(blocks);
         let to = (from + 1 + self.random.below(80)).min(blocks);
         let (from, to) = (from * BLOCK, to * BLOCK);
-        if self.writes_in_flight.iter().any(|one| one.from < to && from < one.to) {
+        if self.requests_in_flight.iter().any(|pending| pending.from < to && from < pending.to) {
             return;
         }
         let range = from as usize..to as usize;
-        let cuts = [self.random.below(to - from) as usize, self.random.below(to - from) as usize];
+        let buffer_lengths = [self.random.below(to - from) as usize, self.random.below(to - from) as usize];
         let (request, expected) = match self.random.below(8) {
             0 => (Request::new(Op::Discard, from, to - from), None),
             1 => (Request::new(Op::WriteZeroes { unmap: true }, from, to - from), None),
             2..=4 => {
                 let data: Vec<u8> = range.clone().map(|_| self.random.below(256) as u8).collect();
                 self.memory[range.clone()].copy_from_slice(&data);
-                (Request::write(from, bufs(&data, &cuts), self.random.one_in(4)), None)
+                (Request::write(from, bufs(&data, &buffer_lengths), self.random.one_in(4)), None)
             }
             _ => {
                 let expected = self.memory[range.clone()].to_vec();
-                (Request::read(from, bufs(&vec![0xee; expected.len()], &cuts)), Some(expected))
+                (Request::read(from, bufs(&vec![0xee; expected.len()], &buffer_lengths)), Some(expected))
             }
         };
         if matches!(request.op, Op::Discard | Op::WriteZeroes { .. }) {
             self.memory[range].fill(0);
         }
         let user = self.random.below(2) as usize;
-        let number = self.users[user].submit(request);
-        self.writes_in_flight.push(PendingIo { user, number, from, to, expected });
+        let token = self.users[user].submit(request);
+        self.requests_in_flight.push(PendingIo { user, token, from, to, expected });
     }
 
     fn flush(&mut self) {
         let user = self.random.below(2) as usize;
-        let number = self.users[user].submit(Request::flush());
-        self.writes_in_flight.push(PendingIo { user, number, from: 0, to: 0, expected: None });
+        let token = self.users[user].submit(Request::flush());
+        self.requests_in_flight.push(PendingIo { user, token, from: 0, to: 0, expected: None });
     }
 
     fn drain(&mut self) {
-        while !self.writes_in_flight.is_empty() {
+        while !self.requests_in_flight.is_empty() {
             self.step();
         }
     }
 
     /// Runs a request to completion, however long the disks take.
     fn run(&mut self, user: &TestClient, request: Request) -> Request {
-        let number = user.submit(request);
+        let token = user.submit(request);
         loop {
-            if let Some(done) = user.done(number) {
+            if let Some(done) = user.take_completed(token) {
                 assert_eq!(done.result, Ok(()));
                 return done;
             }
@@ -184,32 +184,32 @@ impl TableSimulation {
 
     /// Swaps in a table with different disks, offsets and size, while the users keep issuing requests.
     fn exchange(&mut self) {
-        let settled: Arc<AtomicBool> = Arc::default();
-        let notified = Arc::clone(&settled);
+        let is_drained: Arc<AtomicBool> = Arc::default();
+        let notified = Arc::clone(&is_drained);
         self.volume.suspend(move || notified.store(true, Ordering::Relaxed));
-        let before = self.writes_in_flight.len();
+        let before = self.requests_in_flight.len();
         (0..5).for_each(|_| self.request());
-        let late = self.writes_in_flight.len() - before;
-        while !settled.load(Ordering::Relaxed) {
+        let late = self.requests_in_flight.len() - before;
+        while !is_drained.load(Ordering::Relaxed) {
             self.step();
         }
         (0..20).for_each(|_| self.step());
         assert_eq!(
-            self.writes_in_flight.len(),
+            self.requests_in_flight.len(),
             late,
             "earlier requests must have completed, and later ones must wait"
         );
 
         let old = self.volume.table();
         let size = old.size_bytes();
-        let last = self.writes_in_flight.iter().map(|one| one.to).max().unwrap_or(BLOCK);
+        let last = self.requests_in_flight.iter().map(|pending| pending.to).max().unwrap_or(BLOCK);
         let next_size = if self.random.one_in(2) { size } else { last + self.random.below(300) * BLOCK };
-        let stays = size.min(next_size);
+        let retained_bytes = size.min(next_size);
         let reader = TestClient::of(&(MappedVolume::new((*old).clone()) as Arc<dyn BlockDevice>));
-        let contents = self.run(&reader, Request::read(0, bufs(&vec![0; stays as usize], &[])));
+        let contents = self.run(&reader, Request::read(0, bufs(&vec![0; retained_bytes as usize], &[])));
         let mut next = Disks::new(self.random.below(1 << 40), 3, Timing::Timed(Latency::default()));
         let table = next.table(&mut self.random, next_size);
-        for disk in self.volume.leaving(&table) {
+        for disk in self.volume.unflushed_removed_devices(&table) {
             self.run(&TestClient::of(&disk), Request::flush());
         }
         assert!(
@@ -261,11 +261,14 @@ fn invalid_mapping_table_is_rejected() {
         table(1 << 20, linear(&disk, 512)),
         Err(TableError::Short { needed: (1 << 20) + 512, device_bytes: 1 << 20 })
     );
-    let uneven = |bytes| Err(TableError::Misaligned { start: 0, bytes });
-    assert_eq!(table(0, SegmentTarget::Zero), uneven(0));
-    assert_eq!(table(1000, SegmentTarget::Error), uneven(1000));
-    assert_eq!(table(512, linear(&disk, 100)), uneven(512));
-    assert_eq!(table(512, SegmentTarget::Striped { chunk_bytes: 4096, stripes: Vec::new() }), uneven(512));
+    let misaligned = |bytes| Err(TableError::Misaligned { start: 0, bytes });
+    assert_eq!(table(0, SegmentTarget::Zero), misaligned(0));
+    assert_eq!(table(1000, SegmentTarget::Error), misaligned(1000));
+    assert_eq!(table(512, linear(&disk, 100)), misaligned(512));
+    assert_eq!(
+        table(512, SegmentTarget::Striped { chunk_bytes: 4096, stripes: Vec::new() }),
+        misaligned(512)
+    );
     assert_eq!(table(512, linear(&disk, u64::MAX)), Err(TableError::TooLarge));
     let large = MemoryDevice::new(1 << 20, 4096);
     let volume = MappedVolume::new(
@@ -369,7 +372,7 @@ fn idle_channel_releases_disk_removed_from_table() {
         .unwrap()
     };
     let old = Arc::new(MemoryDevice::new(4096, 512));
-    let left = Arc::downgrade(&old);
+    let old_weak = Arc::downgrade(&old);
     let volume = MappedVolume::new(table(old));
     let user = TestClient::of(&(Arc::clone(&volume) as Arc<dyn BlockDevice>));
     volume.suspend(|| {});
@@ -377,5 +380,5 @@ fn idle_channel_releases_disk_removed_from_table() {
     volume.exchange(table(Arc::new(MemoryDevice::new(4096, 512))));
     volume.resume();
     user.poll();
-    assert_eq!(left.strong_count(), 0);
+    assert_eq!(old_weak.strong_count(), 0);
 }

@@ -40,7 +40,7 @@ impl SimDisk {
     }
 
     /// Flips one bit.
-    pub fn damage(&mut self, offset: u64) {
+    pub fn flip_bit(&mut self, offset: u64) {
         self.sectors.entry(offset / SECTOR_BYTES).or_insert([0; 512])[(offset % SECTOR_BYTES) as usize] ^= 1;
     }
 

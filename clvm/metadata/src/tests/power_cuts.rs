@@ -96,7 +96,7 @@ impl CommitSimulation {
             let phase = commit.phase();
             for write in commit.next_step() {
                 unflushed.extend(sectors(&[write]));
-                self.cut(next, phase, &unflushed);
+                self.check_power_cut(next, phase, &unflushed);
             }
             if !self.never_flushes {
                 apply(&mut self.disks, &unflushed);
@@ -111,7 +111,7 @@ impl CommitSimulation {
 
     /// Checks the disks with subsets of the unflushed sectors applied. For a few sectors, it tries every subset. For many, it
     /// tries the nearly full and nearly empty subsets, and random ones.
-    fn cut(&mut self, next: &VolumeGroup, phase: CommitPhase, unflushed: &[UnflushedSector]) {
+    fn check_power_cut(&mut self, next: &VolumeGroup, phase: CommitPhase, unflushed: &[UnflushedSector]) {
         let len = unflushed.len();
         let subsets: Vec<u64> = if len <= 5 {
             (0..1 << len).collect()
@@ -150,8 +150,8 @@ impl CommitSimulation {
                 seqnos.push([self.group.seqno, next.seqno][which]);
             }
         }
-        let survey = AssembledGroups::of(&found);
-        let [group] = &survey.groups[..] else { panic!("one group") };
+        let assembled = AssembledGroups::of(&found);
+        let [group] = &assembled.groups[..] else { panic!("one group") };
         let newest = if group.group.seqno == next.seqno { next } else { &self.group };
         assert_eq!((&group.group, Some(&newest.seqno)), (newest, seqnos.iter().max()));
         for finding in &group.findings {
@@ -175,9 +175,9 @@ fn power_cut_leaves_old_or_new_metadata() {
             let next = world.change();
             match world.commit(&next) {
                 Ok(commit) => world.commit_with_cuts(&next, commit),
-                Err(CommitPlanError::TooLarge { bytes, max_bytes: most, .. }) => {
+                Err(CommitPlanError::TooLarge { bytes, max_bytes, .. }) => {
                     assert!(
-                        bytes > most && next.lvs.len() > world.group.lvs.len(),
+                        bytes > max_bytes && next.lvs.len() > world.group.lvs.len(),
                         "a removal must always fit"
                     );
                     refused += 1;
@@ -246,29 +246,29 @@ fn corrupt_and_stale_copies_are_reported_and_repaired() {
     // header.
     world.disks[0] = before;
     let header = world.disks[1].scan().unwrap().areas[0].header.clone().unwrap();
-    world.disks[1].damage(LARGE_AREA.offset + header.committed.unwrap().offset + 700);
-    let survey = AssembledGroups::of(&scan_all(&world.disks));
+    world.disks[1].flip_bit(LARGE_AREA.offset + header.committed.unwrap().offset + 700);
+    let assembled = AssembledGroups::of(&scan_all(&world.disks));
     let seqno = next.seqno - 1;
-    let messages = |survey: &AssembledGroups| {
-        survey.groups[0].findings.iter().map(|f| f.fault.to_string()).collect::<Vec<_>>()
+    let messages = |assembled: &AssembledGroups| {
+        assembled.groups[0].findings.iter().map(|f| f.fault.to_string()).collect::<Vec<_>>()
     };
-    assert_eq!(survey.groups[0].group, next, "the second area of the second PV has the new metadata");
+    assert_eq!(assembled.groups[0].group, next, "the second area of the second PV has the new metadata");
     assert_eq!(
-        messages(&survey)[0],
+        messages(&assembled)[0],
         format!("stale metadata with seqno {seqno}; the newest is {}", next.seqno)
     );
-    assert!(messages(&survey)[1].starts_with("metadata text at offset "), "{:?}", messages(&survey));
-    world.disks[1].damage(SECOND_AREA.offset + 30);
-    let survey = AssembledGroups::of(&scan_all(&world.disks));
-    assert_eq!(survey.groups[0].group.seqno, seqno, "only the stale copy is left");
-    world.disks[1].damage(SECOND_AREA.offset + 30);
+    assert!(messages(&assembled)[1].starts_with("metadata text at offset "), "{:?}", messages(&assembled));
+    world.disks[1].flip_bit(SECOND_AREA.offset + 30);
+    let assembled = AssembledGroups::of(&scan_all(&world.disks));
+    assert_eq!(assembled.groups[0].group.seqno, seqno, "only the stale copy is left");
+    world.disks[1].flip_bit(SECOND_AREA.offset + 30);
     let found = scan_all(&world.disks);
     let commit = AssembledGroups::of(&found).groups[0].repair(&found).unwrap().unwrap();
     world.run(commit);
     let found = scan_all(&world.disks);
-    let whole = AssembledGroups::of(&found);
-    assert_eq!((&whole.groups[0].group, messages(&whole)), (&next, Vec::new()));
-    assert!(whole.groups[0].repair(&found).unwrap().is_none(), "nothing must be left to repair");
+    let repaired = AssembledGroups::of(&found);
+    assert_eq!((&repaired.groups[0].group, messages(&repaired)), (&next, Vec::new()));
+    assert!(repaired.groups[0].repair(&found).unwrap().is_none(), "nothing must be left to repair");
 }
 
 #[test]
@@ -294,23 +294,23 @@ fn removal_fits_in_full_metadata_area() {
     let mut group = world.group.clone();
     // Fill the area to the last byte, using a short description.
     let terse = CreationInfo { description: "x".to_owned(), ..CreationInfo::default() };
-    let most = text_bytes_max(SMALL_AREA.bytes) as usize;
+    let max_bytes = text_bytes_max(SMALL_AREA.bytes) as usize;
     let mut full = String::new();
     for number in 0.. {
         let mut lv = LogicalVolume::new(format!("l{number}"), Uuid::random(&mut world.random));
         lv.segments = vec![Segment::new(0, 1, SegmentKind::Other("zero".to_owned()))];
         group.lvs.push(lv);
         let text = group.print(&terse, TextFormat::Disk);
-        if text.len() >= most {
+        if text.len() >= max_bytes {
             group.lvs.pop();
             break;
         }
         full = text;
     }
-    group.tags = vec!["t".repeat(most - 1 - full.len() - "tags = [\"\"]\n".len())];
+    group.tags = vec!["t".repeat(max_bytes - 1 - full.len() - "tags = [\"\"]\n".len())];
     full = group.print(&terse, TextFormat::Disk);
-    assert_eq!(full.len() + 1, most);
-    let location = TextLocation::after(None, &SMALL_AREA, (most as u64, 0));
+    assert_eq!(full.len() + 1, max_bytes);
+    let location = TextLocation::after(None, &SMALL_AREA, (max_bytes as u64, 0));
     assert_eq!(fill_percent(location.bytes, &[target(None)]), 100);
     // The removal has a longer description, a longer host name and a seqno with more digits.
     let wordy = CreationInfo {
@@ -349,10 +349,10 @@ fn group_exists_until_its_last_metadata_area_is_wiped() {
             &mut disks,
             wiped.iter().enumerate().filter(|(i, _)| subset & (1 << i) != 0).map(|(_, sector)| sector),
         );
-        let survey = AssembledGroups::of(&scan_all(&disks));
-        let found: Vec<&VolumeGroup> = survey.groups.iter().map(|group| &group.group).collect();
+        let assembled = AssembledGroups::of(&scan_all(&disks));
+        let found: Vec<&VolumeGroup> = assembled.groups.iter().map(|group| &group.group).collect();
         assert_eq!(found, if subset == 7 { vec![] } else { vec![&world.group] });
-        assert!(survey.orphan_findings.is_empty() && disks.iter().all(|disk| disk.scan().is_some()));
+        assert!(assembled.orphan_findings.is_empty() && disks.iter().all(|disk| disk.scan().is_some()));
     }
 }
 
@@ -371,8 +371,8 @@ fn commit_continues_without_failed_disk() {
                 sectors(&writes).into_iter().filter(|w| w.0 != 0 || step < failing).collect();
             apply(&mut world.disks, &taken);
         }
-        let survey = AssembledGroups::of(&scan_all(&world.disks));
-        let [group] = &survey.groups[..] else { panic!("one group") };
+        let assembled = AssembledGroups::of(&scan_all(&world.disks));
+        let [group] = &assembled.groups[..] else { panic!("one group") };
         let stale = AreaFault::Stale { seqno: world.group.seqno, newest: next.seqno };
         assert_eq!(
             (&group.group, &group.findings[0].fault),

@@ -42,12 +42,12 @@ pub fn group(random: &mut impl Entropy, pvs: usize) -> VolumeGroup {
 }
 
 pub fn sample_creation_info() -> CreationInfo {
-    let made = CreationInfo {
+    let creation_info = CreationInfo {
         by: "Plinth version 1".to_owned(),
         description: "Write from lvcreate.".to_owned(),
         host: "node1".to_owned(),
         system: "Linux node1 6.1.0 x86_64".to_owned(),
         ..CreationInfo::default()
     };
-    made.at(1_797_863_845, crate::text::LocalTime::default())
+    creation_info.at(1_797_863_845, crate::text::LocalTime::default())
 }

@@ -15,8 +15,8 @@ fn uuid() -> impl Strategy<Value = Uuid> {
     "[0-9a-zA-Z!#]{32}".prop_map(|text| text.parse().expect("32 letters"))
 }
 
-fn areas(most: usize) -> impl Strategy<Value = Vec<Area>> {
-    prop::collection::vec(area(), 0..=most)
+fn areas(max_areas: usize) -> impl Strategy<Value = Vec<Area>> {
+    prop::collection::vec(area(), 0..=max_areas)
 }
 
 fn label() -> impl Strategy<Value = Label> {
@@ -102,7 +102,7 @@ proptest! {
             Err(PvLayoutError::AlignmentOffset(offset)) => prop_assert!(!offset.is_multiple_of(512)),
             Err(PvLayoutError::Copies(_)) => prop_assert!(copies > 2),
             Err(PvLayoutError::MetadataSize(_)) => prop_assert!(metadata_bytes < METADATA_BYTES_MIN),
-            Err(PvLayoutError::DeviceSize { actual: found, required: least }) => prop_assert!(found <= least),
+            Err(PvLayoutError::DeviceSize { actual, required }) => prop_assert!(actual <= required),
         }
     }
 }

@@ -23,11 +23,11 @@ fn on_disk(backup: &str) -> String {
 
 #[test]
 fn lvm2_metadata_round_trips_byte_for_byte() {
-    let (group, made) = VolumeGroup::parse(ALL_LV_TYPES_VG).unwrap();
-    assert_eq!(group.print(&made, TextFormat::Backup(LocalTime::default())), ALL_LV_TYPES_VG);
+    let (group, creation_info) = VolumeGroup::parse(ALL_LV_TYPES_VG).unwrap();
+    assert_eq!(group.print(&creation_info, TextFormat::Backup(LocalTime::default())), ALL_LV_TYPES_VG);
     let disk = on_disk(ALL_LV_TYPES_VG);
-    assert_eq!(group.print(&made, TextFormat::Disk), disk);
-    assert_eq!(VolumeGroup::parse(&disk).unwrap(), (group.clone(), made));
+    assert_eq!(group.print(&creation_info, TextFormat::Disk), disk);
+    assert_eq!(VolumeGroup::parse(&disk).unwrap(), (group.clone(), creation_info));
     assert_eq!(Section::parse(&disk).unwrap().print(), disk);
     // A hand-edited file may list the LVs first.
     let (start, rest) = disk.split_at(disk.find("physical_volumes").unwrap());
@@ -41,16 +41,24 @@ fn lvm2_metadata_round_trips_byte_for_byte() {
 fn unknown_entries_in_place_of_lv_section_round_trip() {
     let disk = on_disk(ALL_LV_TYPES_VG);
     let (start, end) = (disk.find("\n\nlogical_volumes").unwrap(), disk.find("\n# Generated").unwrap());
-    for odd in ["\nother {\n}", "\n\nother = 1", "\t# a remark"] {
-        let (group, made) = VolumeGroup::parse(&[&disk[..start], odd, "\n}", &disk[end..]].concat()).unwrap();
-        assert_eq!(VolumeGroup::parse(&group.print(&made, TextFormat::Disk)).unwrap().0, group, "{odd}");
+    for unknown_entry in ["\nother {\n}", "\n\nother = 1", "\t# a remark"] {
+        let (group, creation_info) =
+            VolumeGroup::parse(&[&disk[..start], unknown_entry, "\n}", &disk[end..]].concat()).unwrap();
+        assert_eq!(
+            VolumeGroup::parse(&group.print(&creation_info, TextFormat::Disk)).unwrap().0,
+            group,
+            "{unknown_entry}"
+        );
     }
 }
 
 #[test]
 fn lvm2_metadata_parses_into_expected_fields() {
-    let (group, made) = VolumeGroup::parse(ALL_LV_TYPES_VG).unwrap();
-    assert_eq!((made.description.as_str(), made.host.as_str()), ("vgcfgbackup -f \"zoo\" vgx", "node1"));
+    let (group, creation_info) = VolumeGroup::parse(ALL_LV_TYPES_VG).unwrap();
+    assert_eq!(
+        (creation_info.description.as_str(), creation_info.host.as_str()),
+        ("vgcfgbackup -f \"zoo\" vgx", "node1")
+    );
     assert_eq!((group.seqno, group.extent_size, group.pvs.len()), (8, 2048, 2));
     assert!(group.flags.has(&Flags::NOAUTOACTIVATE) && !group.flags.has(&Flags::CLUSTERED));
     let kind = |name: &str| &group.lv(name).unwrap().segments[0].kind;
@@ -145,12 +153,13 @@ fn item() -> impl Strategy<Value = Item<'static>> {
 }
 
 fn section(item: impl Strategy<Value = Item<'static>>) -> impl Strategy<Value = Section<'static>> {
-    let place = prop_oneof![Just(LinePosition::Next), Just(LinePosition::AfterBlankLine)];
-    let entry =
-        ("[a-z][a-z0-9_#= ]{0,8}", item, place, any::<bool>()).prop_map(|(key, item, place, tight)| {
-            let is_compact_syntax = tight && !matches!(item, Item::Section(_));
-            Entry { key: key.into(), item, position: place, is_compact_syntax }
-        });
+    let position = prop_oneof![Just(LinePosition::Next), Just(LinePosition::AfterBlankLine)];
+    let entry = ("[a-z][a-z0-9_#= ]{0,8}", item, position, any::<bool>()).prop_map(
+        |(key, item, position, is_compact)| {
+            let is_compact_syntax = is_compact && !matches!(item, Item::Section(_));
+            Entry { key: key.into(), item, position, is_compact_syntax }
+        },
+    );
     (prop::collection::vec(entry, 0..6), any::<bool>())
         .prop_map(|(entries, has_blank_line)| Section { entries, has_blank_line })
 }

@@ -38,7 +38,7 @@ pub(super) fn head(text: &str) -> Option<(&str, EntryHead<'_>)> {
 #[inline(always)]
 fn value(text: &str) -> Option<(&str, Value<'_>)> {
     if let Some(inside) = text.strip_prefix('"') {
-        let (contents, after) = inside.split_at_checked(quote(inside.as_bytes())?)?;
+        let (contents, after) = inside.split_at_checked(find_quote_or_backslash(inside.as_bytes())?)?;
         return Some((after.strip_prefix('"')?, Value::Text(contents.into())));
     }
     let (mut number, mut end) = (0, 0);
@@ -53,7 +53,7 @@ fn value(text: &str) -> Option<(&str, Value<'_>)> {
 
 /// Finds the first quote or backslash, eight bytes at a time. It does not search the last few bytes of the text.
 #[inline(always)]
-fn quote(bytes: &[u8]) -> Option<usize> {
+fn find_quote_or_backslash(bytes: &[u8]) -> Option<usize> {
     const ONES: u64 = u64::MAX / 255;
     // The lowest set bit of the result is in the first byte that equals `byte`.
     let has = |word: u64, byte: u8| {

@@ -126,14 +126,14 @@ struct OpenSection<'u> {
 /// Writes entries in the order given, and reinserts unrecognized entries at their original positions.
 pub(crate) struct TextPrinter<'u> {
     out: String,
-    form: TextFormat,
+    format: TextFormat,
     open: Vec<OpenSection<'u>>,
     has_blank_line: bool,
 }
 
 impl<'u> TextPrinter<'u> {
-    pub fn new(form: TextFormat, bytes: usize) -> TextPrinter<'u> {
-        TextPrinter { out: String::with_capacity(bytes), form, open: Vec::new(), has_blank_line: false }
+    pub fn new(format: TextFormat, bytes: usize) -> TextPrinter<'u> {
+        TextPrinter { out: String::with_capacity(bytes), format, open: Vec::new(), has_blank_line: false }
     }
 
     pub fn finish(self) -> String {
@@ -141,12 +141,12 @@ impl<'u> TextPrinter<'u> {
     }
 
     /// Puts a blank line before the next entry.
-    pub fn space(&mut self) {
+    pub fn blank_line_before_next(&mut self) {
         self.has_blank_line = true;
     }
 
-    /// Writes a blank line in place of a section, unless that would change how a following unrecognized entry is parsed next
-    /// time.
+    /// Writes a blank line in place of an omitted section. The line is left out if it would change the recorded position of the
+    /// next unrecognized entry when the text is parsed again.
     pub fn blank_line(&mut self) {
         let next = self.open.last().and_then(|open| open.unknown.first());
         if next.is_none_or(|unknown| unknown.entry.position == LinePosition::AfterBlankLine) {
@@ -155,7 +155,7 @@ impl<'u> TextPrinter<'u> {
     }
 
     fn indent(&mut self) {
-        if self.form != TextFormat::Disk {
+        if self.format != TextFormat::Disk {
             (0..self.open.len().min(INDENT_MAX)).for_each(|_| self.out.push('\t'));
         }
     }
@@ -189,8 +189,8 @@ impl<'u> TextPrinter<'u> {
 
     pub fn end_section(&mut self) {
         let has_blank_line = std::mem::take(&mut self.has_blank_line);
-        let left = self.open.last_mut().map_or(&[][..], |open| std::mem::take(&mut open.unknown));
-        left.iter().for_each(|unknown| self.entry(&unknown.entry));
+        let remaining = self.open.last_mut().map_or(&[][..], |open| std::mem::take(&mut open.unknown));
+        remaining.iter().for_each(|unknown| self.entry(&unknown.entry));
         if has_blank_line {
             self.out.push('\n');
         }
@@ -236,7 +236,7 @@ impl<'u> TextPrinter<'u> {
 
     /// Writes a list with one line for each of `lines`.
     pub fn lines<T>(&mut self, key: &str, lines: &[T], mut write: impl FnMut(&mut Self, &T)) {
-        self.space();
+        self.blank_line_before_next();
         self.begin_entry(key);
         self.out.push_str(" = [\n");
         self.open.push(OpenSection { entries_written: 0, unknown: &[] });
@@ -252,7 +252,7 @@ impl<'u> TextPrinter<'u> {
 
     /// Appends a comment to the last line. The on-disk form has no such comments.
     pub fn trailing_comment(&mut self, comment: impl FnOnce(LocalTime) -> String) {
-        let TextFormat::Backup(local) = self.form else { return };
+        let TextFormat::Backup(local) = self.format else { return };
         let line = self.out.trim_end_matches('\n').len();
         self.out.truncate(line);
         let start = self.out.rfind('\n').map_or(0, |at| at + 1);
@@ -275,7 +275,7 @@ impl<'u> TextPrinter<'u> {
         self.trailing_comment(|_| format_size_comment(sectors));
     }
 
-    /// Writes a line, or the rest of one, that is the same in both forms.
+    /// Writes a line, or the rest of one, that is the same on disk and in a backup file.
     pub fn line(&mut self, line: std::fmt::Arguments<'_>) {
         let written = writeln!(self.out, "{line}");
         debug_assert!(written.is_ok(), "writing to a String cannot fail");
@@ -337,7 +337,7 @@ impl<'u> TextPrinter<'u> {
         }
         if entry.position != LinePosition::Same {
             self.indent();
-            self.out.push_str(if entry.is_compact_syntax && self.form == TextFormat::Disk {
+            self.out.push_str(if entry.is_compact_syntax && self.format == TextFormat::Disk {
                 "\t"
             } else {
                 ""
@@ -390,7 +390,7 @@ impl<'u> TextPrinter<'u> {
             });
             if is_first {
                 self.indent();
-                self.out.push_str(if self.form == TextFormat::Disk { "" } else { "\t" });
+                self.out.push_str(if self.format == TextFormat::Disk { "" } else { "\t" });
             }
             self.value(value);
         }

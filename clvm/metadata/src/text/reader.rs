@@ -44,10 +44,10 @@ impl<'t> TextReader<'t> {
         let (position, start) = match self.rest.as_bytes() {
             [b'\n', b'\n', ..] => (LinePosition::AfterBlankLine, &self.rest[2..]),
             [b'\n', ..] => (LinePosition::Next, &self.rest[1..]),
-            _ => return self.any(),
+            _ => return self.next_slow(),
         };
         if !(1..DEPTH_MAX).contains(&self.depth) {
-            return self.any();
+            return self.next_slow();
         }
         let (after, next) = match fast_path::head(start) {
             Some((after, EntryHead::Field(key, item, is_compact_syntax))) => {
@@ -62,14 +62,14 @@ impl<'t> TextReader<'t> {
                 self.depth -= 1;
                 (&start[1..], ParseEvent::SectionEnd)
             }
-            None => return self.any(),
+            None => return self.next_slow(),
         };
         (self.rest, self.position) = (after, position);
         Ok(next)
     }
 
     #[inline(never)]
-    fn any(&mut self) -> Result<ParseEvent<'t>, TextError> {
+    fn next_slow(&mut self) -> Result<ParseEvent<'t>, TextError> {
         let start = self.rest.trim_ascii_start();
         let breaks = self.rest.as_bytes()[..self.rest.len() - start.len()].iter().filter(|&&b| b == b'\n');
         // The start of the text counts as the start of a line.

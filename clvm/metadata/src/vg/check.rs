@@ -10,7 +10,8 @@ use super::{LogicalVolume, Segment, SegmentArea, VolumeGroup};
 pub const NAME_BYTES_MAX: usize = 127;
 /// The maximum depth of stacked LVs.
 pub const LAYERS_MAX: usize = 32;
-/// The maximum number of sectors before a PV's extents, and in all its extents. A device's size in bytes fits in 63 bits.
+/// The limit, in sectors, on both the offset and the total size of a PV's extents. It follows from a device's size in bytes
+/// fitting in 63 bits.
 const SECTORS_MAX: u64 = 1 << 54;
 
 /// An inconsistency in a VG.
@@ -160,8 +161,8 @@ impl VolumeGroup {
             if let Some(name) = missing {
                 return Err(VgInconsistency::Missing { lv: lv.name.clone(), name: name.to_owned() });
             }
-            for part in segment.areas() {
-                let (start, extent_count) = match part {
+            for area in segment.areas() {
+                let (start, extent_count) = match area {
                     SegmentArea::Pv { pv, extent } => {
                         extents.push((*pv, *extent, len, at));
                         (*extent, self.pvs.get(*pv).map_or(0, |pv| pv.pe_count))
@@ -172,7 +173,7 @@ impl VolumeGroup {
                 };
                 let end = u64::from(start) + u64::from(len);
                 if end > u64::from(extent_count) {
-                    let on = match part {
+                    let on = match area {
                         SegmentArea::Pv { pv, .. } => format!("pv{pv}"),
                         SegmentArea::Lv { name, .. } => name.clone(),
                     };

@@ -212,8 +212,8 @@ impl VolumeGroup {
 
     /// Returns whether each LV is visible to users.
     ///
-    /// For a snapshot, the visible LV is the COW store, although it lacks the flag. The internal LV that links the store to the
-    /// origin is never visible. During a merge, only the origin is visible.
+    /// For a snapshot, the visible LV is the COW store, although it lacks the `VISIBLE` flag. The internal LV that links the
+    /// store to the origin is never visible. During a merge, only the origin is visible.
     pub fn visible(&self) -> Vec<bool> {
         let snapshots =
             self.lvs.iter().flat_map(|lv| &lv.segments).filter_map(|segment| match &segment.kind {

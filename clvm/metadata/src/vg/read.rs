@@ -63,7 +63,7 @@ impl<'r, 't> SectionFields<'r, 't> {
     }
 
     /// Returns the value of a required field.
-    pub fn need<T>(&self, key: &str, value: Option<T>) -> ReadResult<T> {
+    pub fn require<T>(&self, key: &str, value: Option<T>) -> ReadResult<T> {
         value.ok_or_else(|| self.error(format_args!("missing field {key}")))
     }
 
@@ -274,20 +274,21 @@ fn read_group(reader: &mut TextReader<'_>, name: &str) -> ReadResult<VolumeGroup
         }
     }
     resolve_pv_references(&mut group, &pv_names);
-    group.uuid = fields.need("id", uuid)?;
-    group.seqno = fields.need("seqno", seqno)?;
-    group.extent_size = fields.need("extent_size", extent_size)?;
+    group.uuid = fields.require("id", uuid)?;
+    group.seqno = fields.require("seqno", seqno)?;
+    group.extent_size = fields.require("extent_size", extent_size)?;
     group.unknown = fields.unknown();
     Ok(group)
 }
 
-/// Resolves PV references late. A hand-edited text may list the LVs first, in which case their PVs were parsed as LV names.
+/// Resolves PV references after the whole VG has been read. If a hand-edited text lists the LVs before the PVs, the parser has
+/// taken the PV names for LV names.
 fn resolve_pv_references(group: &mut VolumeGroup, names: &[String]) {
-    for part in group.lvs.iter_mut().flat_map(|lv| &mut lv.segments).flat_map(Segment::areas_mut) {
-        if let SegmentArea::Lv { name, extent } = part
+    for area in group.lvs.iter_mut().flat_map(|lv| &mut lv.segments).flat_map(Segment::areas_mut) {
+        if let SegmentArea::Lv { name, extent } = area
             && let Some(pv) = names.iter().position(|pv| pv == name)
         {
-            *part = SegmentArea::Pv { pv, extent: *extent };
+            *area = SegmentArea::Pv { pv, extent: *extent };
         }
     }
 }
@@ -346,9 +347,9 @@ fn read_pv(reader: &mut TextReader<'_>, name: &str) -> ReadResult<PhysicalVolume
             _ => fields.keep_unknown(ParseEvent::Field(key, item))?,
         }
     }
-    pv.uuid = fields.need("id", uuid)?;
-    pv.pe_start = fields.need("pe_start", pe_start)?;
-    pv.pe_count = fields.need("pe_count", pe_count)?;
+    pv.uuid = fields.require("id", uuid)?;
+    pv.pe_start = fields.require("pe_start", pe_start)?;
+    pv.pe_count = fields.require("pe_count", pe_count)?;
     pv.device_id = id_type.zip(id);
     pv.unknown = fields.unknown();
     Ok(pv)
@@ -377,7 +378,7 @@ fn read_lv(reader: &mut TextReader<'_>, name: &str, pvs: &[String]) -> ReadResul
             ParseEvent::Field(key, item) => (key, item),
             ParseEvent::SectionStart(key) if key.starts_with("segment") => {
                 let segment = super::read_segment::read(fields.reader, name, &key, pvs)?;
-                // Most LVs have one segment, and a vector would initially allocate four.
+                // Most LVs have one segment, but a vector would initially allocate space for four.
                 lv.segments.reserve_exact(usize::from(lv.segments.is_empty()));
                 lv.segments.push(segment);
                 continue;
@@ -404,8 +405,8 @@ fn read_lv(reader: &mut TextReader<'_>, name: &str, pvs: &[String]) -> ReadResul
             _ => fields.keep_unknown(ParseEvent::Field(key, item))?,
         }
     }
-    lv.uuid = fields.need("id", uuid)?;
-    let (found, count) = (lv.segments.len(), fields.need("segment_count", count)?);
+    lv.uuid = fields.require("id", uuid)?;
+    let (found, count) = (lv.segments.len(), fields.require("segment_count", count)?);
     if found != count {
         return Err(fields.error(format_args!("segment_count is {count}, but {found} segments are listed")));
     }

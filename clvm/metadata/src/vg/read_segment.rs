@@ -43,9 +43,9 @@ pub(super) fn read(reader: &mut TextReader<'_>, lv: &str, key: &str, pvs: &[Stri
             }
         }
     }
-    segment.start_extent = fields.need("start_extent", start)?;
-    segment.extent_count = fields.need("extent_count", count)?;
-    fields.need("type", has_type.then_some(()))?;
+    segment.start_extent = fields.require("start_extent", start)?;
+    segment.extent_count = fields.require("extent_count", count)?;
+    fields.require("type", has_type.then_some(()))?;
     if let Some(declared) = context.declared_areas
         && declared != context.found_areas
     {
@@ -55,7 +55,7 @@ pub(super) fn read(reader: &mut TextReader<'_>, lv: &str, key: &str, pvs: &[Stri
         )));
     }
     if let Some(key) = segment.kind.fields().missing_field() {
-        fields.need::<()>(key, None)?;
+        fields.require::<()>(key, None)?;
     }
     segment.unknown = fields.unknown();
     Ok(segment)

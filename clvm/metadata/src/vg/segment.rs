@@ -87,8 +87,8 @@ impl Segment {
 
     /// Calls `visit` with every known reference to another LV, mutably.
     pub fn for_each_lv_mut(&mut self, mut visit: impl FnMut(&mut String)) {
-        for part in self.areas_mut() {
-            if let SegmentArea::Lv { name, .. } = part {
+        for area in self.areas_mut() {
+            if let SegmentArea::Lv { name, .. } = area {
                 visit(name);
             }
         }

@@ -10,10 +10,10 @@ const LV_BYTES: usize = 400;
 
 impl VolumeGroup {
     /// Formats the metadata as lvm2 would.
-    pub fn print(&self, creation_info: &CreationInfo, form: TextFormat) -> String {
+    pub fn print(&self, creation_info: &CreationInfo, format: TextFormat) -> String {
         let bytes = (self.pvs.len() + self.lvs.len() + 4) * LV_BYTES;
-        let mut out = TextPrinter::new(form, if form == TextFormat::Disk { bytes } else { 2 * bytes });
-        if form == TextFormat::Disk {
+        let mut out = TextPrinter::new(format, if format == TextFormat::Disk { bytes } else { 2 * bytes });
+        if format == TextFormat::Disk {
             self.write(&mut out);
             creation_info.write(&mut out);
         } else {
@@ -41,12 +41,12 @@ impl VolumeGroup {
         out.number("max_lv", self.max_lv);
         out.number("max_pv", self.max_pv);
         if let Some(policy) = self.allocation {
-            out.space();
+            out.blank_line_before_next();
             out.text("allocation_policy", policy.name());
         }
         optional(out, "profile", &self.profile);
         out.number("metadata_copies", self.metadata_copies);
-        out.space();
+        out.blank_line_before_next();
         out.begin_section("physical_volumes", &[]);
         for (number, pv) in self.pvs.iter().enumerate() {
             pv.write(out, number, self.extent_size);
@@ -55,7 +55,7 @@ impl VolumeGroup {
         if self.lvs.is_empty() {
             out.blank_line();
         } else {
-            out.space();
+            out.blank_line_before_next();
             out.begin_section("logical_volumes", &[]);
             let visible = self.visible();
             for visibility in [true, false] {
@@ -66,7 +66,7 @@ impl VolumeGroup {
         }
         // lvm2's history of removed LVs comes after this blank line.
         if !self.unknown.iter().any(|unknown| unknown.entry.key == "historical_logical_volumes") {
-            out.space();
+            out.blank_line_before_next();
         }
         out.end_section();
     }
@@ -93,12 +93,12 @@ pub(super) fn optional_number(out: &mut TextPrinter<'_>, key: &str, number: Opti
 
 impl PhysicalVolume {
     fn write<'u>(&'u self, out: &mut TextPrinter<'u>, number: usize, extent_size: u32) {
-        out.space();
+        out.blank_line_before_next();
         out.begin_section(&format!("pv{number}"), &self.unknown);
         out.uuid("id", self.uuid);
         out.text("device", &self.device);
         out.trailing_comment(|_| "Hint only".to_owned());
-        out.space();
+        out.blank_line_before_next();
         if let Some((kind, name)) = &self.device_id {
             out.text("device_id_type", kind);
             out.text("device_id", name);
@@ -116,7 +116,7 @@ impl PhysicalVolume {
 
 impl LogicalVolume {
     fn write<'u>(&'u self, out: &mut TextPrinter<'u>, extent_size: u32, is_guarded: bool) {
-        out.space();
+        out.blank_line_before_next();
         out.begin_section(&self.name, &self.unknown);
         out.uuid("id", self.uuid);
         flags(out, &self.flags, is_guarded);
@@ -140,7 +140,7 @@ impl LogicalVolume {
         optional_number(out, "major", self.major);
         optional_number(out, "minor", self.minor);
         out.number("segment_count", self.segments.len() as u64);
-        out.space();
+        out.blank_line_before_next();
         for (number, segment) in self.segments.iter().enumerate() {
             segment.write(out, number + 1, extent_size);
         }
@@ -158,7 +158,7 @@ impl Segment {
         out.number("start_extent", self.start_extent);
         out.number("extent_count", self.extent_count);
         out.push_size_comment(sectors(self.extent_count));
-        out.space();
+        out.blank_line_before_next();
         if let Some(count) = self.reshape_count {
             out.number("reshape_count", count);
             out.push_size_comment(sectors(count));

@@ -10,8 +10,9 @@
 //! 2. To get a chunk's old contents, a node reads the volume first and the records afterwards. If no record covers the chunk, no
 //!    node had started to overwrite it when it was read. Otherwise the record has the old contents.
 //!
-//! Two nodes may both copy a chunk, and both copies are correct. A node that cannot follow the first rule writes anyway, so data
-//! that was read is valid only once all nodes have confirmed that they followed it. The snapshot does not survive a crash.
+//! Two nodes may both copy a chunk, and both copies are correct. A node that cannot follow the first rule writes anyway. Data
+//! read from the snapshot is therefore valid only once all nodes have confirmed that they followed the rule. The snapshot does
+//! not survive a crash.
 
 mod record;
 
@@ -90,9 +91,9 @@ pub enum InvalidationCause {
 #[derive(Debug)]
 pub struct SavedChunkIndex {
     layout: SnapshotLayout,
-    /// The number of records of each area that this instance has read or written.
+    /// For each area, the number of records that this index has read or written.
     records: Vec<u32>,
-    /// The number of slots that this instance has written.
+    /// The number of slots that this index has written.
     slots: u32,
     /// The saved chunks, each with its area and entry.
     chunks: HashMap<u64, (u32, SavedChunk)>,
@@ -104,14 +105,14 @@ impl SavedChunkIndex {
         SavedChunkIndex { layout, records: vec![0; layout.areas as usize], slots: 0, chunks: HashMap::new() }
     }
 
-    /// Reads the new records of all areas except `own`.
+    /// Reads the new records of all areas except `local_area`.
     fn read_new_records(
         &mut self,
-        own: Option<u32>,
+        local_area: Option<u32>,
         store: &mut StoreIoFn<'_>,
     ) -> Result<(), InvalidationCause> {
         let layout = self.layout;
-        for (area, number) in (0..).zip(&mut self.records).filter(|(area, _)| Some(*area) != own) {
+        for (area, number) in (0..).zip(&mut self.records).filter(|(area, _)| Some(*area) != local_area) {
             'area: while *number < layout.slots() {
                 let len = RECORDS_PER_READ.min(layout.slots() - *number) as usize * RECORD_BYTES;
                 let blocks = store(StoreRequest::Read(layout.record_at(area, *number), len))
@@ -127,8 +128,8 @@ impl SavedChunkIndex {
         Ok(())
     }
 
-    /// Saves these chunks, so that they may be overwritten. They must be sorted, and at most [`BATCH_MAX`]. `area` is this node's
-    /// area.
+    /// Saves these chunks, so that they may be overwritten. `chunks` must be sorted, and have at most [`BATCH_MAX`] elements.
+    /// `area` is this node's area.
     ///
     /// # Errors
     /// The chunks cannot be saved.
@@ -184,7 +185,7 @@ impl SavedChunkIndex {
         Ok(())
     }
 
-    /// Returns how full the area that this instance writes is, in hundredths of a percent.
+    /// Returns how full `area` is, in hundredths of a percent. It must be the area to which this index writes.
     pub fn fill(&self, area: u32) -> u32 {
         base::basis_points(
             self.slots.max(self.records[area as usize]).into(),

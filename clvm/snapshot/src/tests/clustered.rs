@@ -21,18 +21,18 @@ struct SimCluster {
 }
 
 impl SimCluster {
-    fn new(seed: u64, room_bytes: usize) -> SimCluster {
+    fn new(seed: u64, store_bytes: usize) -> SimCluster {
         let layout = SnapshotLayout {
             snapshot: seed,
             size_bytes: SIZE as u64,
-            store_bytes: room_bytes as u64,
+            store_bytes: store_bytes as u64,
             areas: 3,
         };
         // The first chunk contains zeroes.
         let mut volume: Vec<u8> = (0..6).flat_map(|chunk| vec![chunk; CHUNK]).collect();
         volume.truncate(SIZE);
         SimCluster {
-            disks: [volume, vec![0x77; room_bytes]].map(RefCell::new),
+            disks: [volume, vec![0x77; store_bytes]].map(RefCell::new),
             nodes: (0..3).map(|_| RefCell::new(SavedChunkIndex::new(layout))).collect(),
             random: RefCell::new(SeededRandom::new(seed)),
             layout,
@@ -102,12 +102,12 @@ fn overflow_and_corruption_are_reported_and_old_snapshot_is_ignored() {
     // Keep the other nodes from writing.
     let _busy: Vec<_> = cluster.nodes.iter().map(RefCell::borrow_mut).collect();
     let mut index = SavedChunkIndex::new(cluster.layout);
-    let mut keep = |chunk| {
+    let mut save_chunk = |chunk| {
         index.save_chunks(0, &[chunk], &mut |request| Ok(cluster.io(0, request)), &mut |request| {
             Ok(cluster.io(1, request))
         })
     };
-    assert_eq!([keep(1), keep(1), keep(2)], [Ok(()), Ok(()), Err(InvalidationCause::Full)]);
+    assert_eq!([save_chunk(1), save_chunk(1), save_chunk(2)], [Ok(()), Ok(()), Err(InvalidationCause::Full)]);
     cluster.disks[1].borrow_mut()[CHUNK] ^= 1;
     assert_eq!(
         cluster.read(&mut SavedChunkIndex::new(cluster.layout), 0).err(),

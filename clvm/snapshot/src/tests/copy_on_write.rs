@@ -8,16 +8,16 @@ use super::*;
 use crate::StoreValidity;
 
 /// Issues concurrent writes to the origin on two channels for `steps` steps, before the caller cuts the power.
-fn storm(host: &mut SimHost, random: &mut SeededRandom, stores: &[Arc<CowStore>], steps: u64) {
+fn write_concurrently(host: &mut SimHost, random: &mut SeededRandom, stores: &[Arc<CowStore>], steps: u64) {
     let channels = [host.origin(stores), host.origin(stores)];
     for _ in 0..steps {
         if random.next_u64().is_multiple_of(3) {
             let request = match random.next_u64() % 8 {
                 0 => {
-                    let (offset, len) = blocks(random);
+                    let (offset, len) = random_range(random);
                     Request::new(Op::Discard, offset, len)
                 }
-                _ => change(random).0,
+                _ => random_write(random).0,
             };
             host.submit(&*channels[random.next_u64() as usize % 2], request);
         }
@@ -41,7 +41,7 @@ fn snapshot_is_correct_or_marked_invalid_after_power_cut() {
         for _ in 0..3 {
             let stores = [host.store(1, 8).unwrap(), host.store(2, 32).unwrap()];
             let steps = random.next_u64() % 600;
-            storm(&mut host, &mut random, &stores, steps);
+            write_concurrently(&mut host, &mut random, &stores, steps);
             drop(stores);
             host.crash();
             for disk in 1..3 {
@@ -78,7 +78,7 @@ fn origin_and_snapshot_are_written_independently() {
             for _ in 0..random.next_u64() % 30 {
                 let which = random.next_u64() as usize % 2;
                 let model = if which == 0 { &mut origin } else { &mut preserved };
-                let (request, byte) = change(&mut random);
+                let (request, byte) = random_write(&mut random);
                 let range = request.offset as usize..(request.offset + request.len) as usize;
                 // A concurrent read of the other volume must return valid data for each block.
                 let reads = host.submit(
@@ -99,7 +99,7 @@ fn origin_and_snapshot_are_written_independently() {
                     read.result.is_ok() && read.bufs[0][..] == other[..],
                     "a write is visible in the other volume"
                 );
-                let (at, len) = blocks(&mut random);
+                let (at, len) = random_range(&mut random);
                 let found = host.read(&*channels[which], at, len).unwrap();
                 let model = if which == 0 { &origin } else { &preserved };
                 assert!(found == model[at as usize..(at + len) as usize]);

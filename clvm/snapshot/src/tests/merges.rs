@@ -1,4 +1,4 @@
-//! Merges a snapshot into its origin while the origin is in use, with power cuts.
+//! Tests merging a snapshot into its origin while the origin is in use, with power cuts.
 
 use std::cell::Cell;
 
@@ -18,11 +18,11 @@ fn merge_resumes_after_crash_and_preserves_other_snapshots() {
         // The second snapshot is taken later.
         let (origin, snapshot) = (host.origin(&stores[..1]), host.snapshot(&stores[0]));
         for _ in 0..10 {
-            let (request, byte) = change(&mut random);
+            let (request, byte) = random_write(&mut random);
             let range = request.offset as usize..(request.offset + request.len) as usize;
             host.run_request(&*snapshot, request).result.unwrap();
             merged[range].fill(byte);
-            host.run_request(&*origin, change(&mut random).0).result.unwrap();
+            host.run_request(&*origin, random_write(&mut random).0).result.unwrap();
         }
         let other = host.read_all(&*origin).unwrap();
         for channel in [&origin, &snapshot] {
@@ -32,18 +32,18 @@ fn merge_resumes_after_crash_and_preserves_other_snapshots() {
         loop {
             host.crash();
             let stores = [host.store(1, 8).unwrap(), host.store(2, 16).unwrap()];
-            let below = Arc::new(OriginDevice::new(host.disk(0), vec![Arc::clone(&stores[1])]));
-            let merging = MergingOrigin::new(below, Arc::clone(&stores[0])).unwrap();
+            let lower = Arc::new(OriginDevice::new(host.disk(0), vec![Arc::clone(&stores[1])]));
+            let merging = MergingOrigin::new(lower, Arc::clone(&stores[0])).unwrap();
             let (outcome, user) = (Rc::new(Cell::new(None)), merging.open(&host.context).unwrap());
             let on_done = Rc::clone(&outcome);
             let merger = merging.start(&host.context, move |result| on_done.set(Some(result))).unwrap();
-            let cut = random.next_u64() % 400;
+            let crash_step = random.next_u64() % 400;
             for step in 0.. {
-                if outcome.get().is_some() || (step > cut && !random.next_u64().is_multiple_of(4)) {
+                if outcome.get().is_some() || (step > crash_step && !random.next_u64().is_multiple_of(4)) {
                     break;
                 }
                 if random.next_u64().is_multiple_of(16) {
-                    let (request, byte) = change(&mut random);
+                    let (request, byte) = random_write(&mut random);
                     let range = request.offset as usize..(request.offset + request.len) as usize;
                     host.run_request(&*user, request).result.unwrap();
                     merged[range.clone()].fill(byte);

@@ -149,15 +149,15 @@ fn write(offset: u64, bytes: &[u8]) -> Request {
 }
 
 /// Picks a random range of blocks, which is usually short and sometimes long.
-fn blocks(random: &mut SeededRandom) -> (u64, u64) {
-    let most = if random.next_u64().is_multiple_of(8) { 300 } else { 24 };
-    let len = (1 + random.next_u64() % most) * 512;
+fn random_range(random: &mut SeededRandom) -> (u64, u64) {
+    let max_blocks = if random.next_u64().is_multiple_of(8) { 300 } else { 24 };
+    let len = (1 + random.next_u64() % max_blocks) * 512;
     (random.next_u64() % ((SIZE - len) / 512 + 1) * 512, len)
 }
 
 /// Returns a random write, and the byte value that its range holds afterwards.
-fn change(random: &mut SeededRandom) -> (Request, u8) {
-    let ((offset, len), byte) = (blocks(random), random.next_u64() as u8);
+fn random_write(random: &mut SeededRandom) -> (Request, u8) {
+    let ((offset, len), byte) = (random_range(random), random.next_u64() as u8);
     match random.next_u64() % 6 {
         0 => (Request::new(Op::WriteZeroes { unmap: false }, offset, len), 0),
         _ => (write(offset, &vec![byte; len as usize]), byte),

@@ -22,9 +22,9 @@ fn run_request(context: &ChannelContext, channel: &dyn Channel, mut request: Req
 
 #[test]
 fn concurrent_writes_to_same_chunk_share_one_copy() {
-    let below = Arc::new(MemoryDevice::new(SIZE, 512));
+    let lower = Arc::new(MemoryDevice::new(SIZE, 512));
     let context = ChannelContext::in_memory_only();
-    let channel = below.open(&context).unwrap();
+    let channel = lower.open(&context).unwrap();
     let before: Vec<u8> = (0..SIZE).map(|at| (at / 512) as u8).collect();
     run_request(&context, &*channel, write(0, &before)).result.unwrap();
     let device = Arc::new(MemoryDevice::new(SIZE + 16384, 512));
@@ -39,7 +39,7 @@ fn concurrent_writes_to_same_chunk_share_one_copy() {
         done.result.map(|()| done.bufs.into_iter().next().unwrap_or_else(|| Buf::zeroed(0)))
     };
     let store = CowStore::open(device, SIZE, 8, &mut io).unwrap();
-    let origin = OriginDevice::new(below.clone(), vec![Arc::clone(&store)]);
+    let origin = OriginDevice::new(lower.clone(), vec![Arc::clone(&store)]);
     let start = Barrier::new(4);
     std::thread::scope(|scope| {
         for thread in 0..4 {
@@ -58,7 +58,7 @@ fn concurrent_writes_to_same_chunk_share_one_copy() {
     // The store would have overflowed if any chunk had been copied twice.
     assert_eq!(store.usage().health, crate::StoreValidity::Valid);
     assert_eq!(store.usage().used_bytes, SIZE + 3 * 4096);
-    let snapshot = SnapshotDevice::new(below, store).open(&context).unwrap();
+    let snapshot = SnapshotDevice::new(lower, store).open(&context).unwrap();
     let read = Request::read(0, Bufs::from_iter([Buf::zeroed(SIZE as usize)]));
     assert!(run_request(&context, &*snapshot, read).bufs[0][..] == before[..]);
     let read = Request::read(0, Bufs::from_iter([Buf::zeroed(SIZE as usize)]));

@@ -41,7 +41,7 @@ pub(super) fn read_areas(
     let Item::List { values, .. } = item else {
         return Err(fields.error(format_args!("{key} is not a list")));
     };
-    let mut parts = Vec::with_capacity(values.len() / 2);
+    let mut areas = Vec::with_capacity(values.len() / 2);
     let (pairs, rest) = values.as_chunks::<2>();
     for pair in pairs {
         let [Value::Text(name), Value::Int(extent)] = pair else {
@@ -52,7 +52,7 @@ pub(super) fn read_areas(
         // PV names contain their index, so the first guess is usually right.
         let guess = name.strip_prefix("pv").and_then(|number| number.parse().ok());
         let guess = guess.filter(|&at| pvs.get(at).is_some_and(|pv| pv == name));
-        parts.push(match guess.or_else(|| pvs.iter().position(|pv| pv == name)) {
+        areas.push(match guess.or_else(|| pvs.iter().position(|pv| pv == name)) {
             Some(pv) => SegmentArea::Pv { pv, extent },
             None => SegmentArea::Lv { name: name.clone().into_owned(), extent },
         });
@@ -60,11 +60,11 @@ pub(super) fn read_areas(
     if !rest.is_empty() {
         return Err(fields.error(format_args!("{key} ends with a name that has no extent")));
     }
-    Ok(parts)
+    Ok(areas)
 }
 
-pub(super) fn write_area(out: &mut TextPrinter<'_>, part: &SegmentArea) {
-    let extent = match part {
+pub(super) fn write_area(out: &mut TextPrinter<'_>, area: &SegmentArea) {
+    let extent = match area {
         SegmentArea::Pv { pv, extent } => {
             out.push("\"pv");
             out.push_number(*pv as i128);

@@ -22,7 +22,7 @@ pub struct SegmentType {
     pub name: &'static str,
     /// Creates the empty fields that the parser fills, given the name.
     pub(in crate::vg) new_kind: fn(&str) -> SegmentKind,
-    /// What Plinth can do with it.
+    /// What Plinth can do with volumes of this type.
     pub support: SegmentSupport,
     /// The first letter of `lv_attr`. With `None`, the LV's role decides.
     pub volume_letter: Option<char>,
@@ -32,21 +32,21 @@ pub struct SegmentType {
     pub layout: fn(&str) -> Vec<&str>,
     /// `lv_modules`: the device-mapper modules that the kernel would need.
     pub modules: &'static [&'static str],
-    /// The roles of the LVs that unparsed fields name, by key.
+    /// The unparsed fields that refer to LVs: each field's key, and the role of those LVs.
     pub unparsed_roles: &'static [(&'static str, LvRole)],
-    /// It has no on-disk state of its own, so it can be active on several nodes.
+    /// The segment has no on-disk state of its own, so its LV can be active on several nodes.
     pub is_shareable: bool,
-    /// Its size is virtual: it takes no extents on any PV.
+    /// The segment's size is virtual: it takes no extents on any PV.
     pub is_virtual: bool,
-    /// It has images that are synchronized.
+    /// The segment has images that are kept in sync.
     pub is_mirrored: bool,
-    /// It is a pool, so the VG needs the spare metadata LV.
+    /// The segment is a pool, so the VG needs the spare metadata LV.
     pub is_pool: bool,
-    /// It only links two other LVs. Its own LV is never shown or activated.
+    /// The segment only links two other LVs. Its own LV is never shown or activated.
     pub is_link: bool,
-    /// The underlying LVs are its components, and are renamed and moved with it.
+    /// The underlying LVs are sub-LVs, which are renamed and moved together with the segment's LV.
     pub owns_underlying_lvs: bool,
-    /// Resizing it affects a file system on it.
+    /// Resizing the LV affects a file system on it.
     pub resizes_file_system: bool,
 }
 

@@ -13,7 +13,7 @@ pub(in crate::vg) struct ReadContext<'p> {
     pub pvs: &'p [String],
     /// The number of stripes, mirrors or devices that the segment declares.
     pub declared_areas: Option<usize>,
-    /// The number that it lists.
+    /// The number of stripes, mirrors or devices that the segment actually lists.
     pub found_areas: usize,
 }
 
@@ -22,7 +22,7 @@ pub(in crate::vg) trait SegmentFields {
     /// The type name as written in the text, without flags.
     fn type_name(&self) -> &str;
 
-    /// Consumes a field that belongs to this type, and returns any other.
+    /// Consumes the field if it belongs to this type. Otherwise returns its value.
     fn read_field<'t>(
         &mut self,
         fields: &SectionFields<'_, 't>,

@@ -47,7 +47,7 @@ pub enum LvRole {
 }
 
 impl LvRole {
-    /// Whether the segment is stacked on the LV, and does not only name it.
+    /// Whether the segment is stacked on the LV, rather than only referring to it.
     pub fn is_underlying(self) -> bool {
         !matches!(self, LvRole::MergeTarget | LvRole::SnapshotSource | LvRole::PendingThin)
     }

@@ -126,7 +126,7 @@ impl SegmentFields for ThinPool {
         optional_number(out, "crop_metadata", self.crop_metadata.map(i32::from));
         for (number, message) in self.messages.iter().enumerate() {
             if number == 0 {
-                out.space();
+                out.blank_line_before_next();
             }
             out.begin_section(&format!("message{}", number + 1), &[]);
             match message {
@@ -175,5 +175,5 @@ fn read_message(reader: &mut TextReader<'_>, name: &str) -> ReadResult<ThinMessa
             }
         }
     }
-    fields.need("create or delete", message)
+    fields.require("create or delete", message)
 }

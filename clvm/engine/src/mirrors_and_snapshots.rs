@@ -23,8 +23,8 @@ pub(crate) struct ImageSet {
     pub spec: SegmentSpec,
     /// The source and destination devices of a move.
     pvs: Vec<Arc<dyn BlockDevice>>,
-    pub copies: MirrorDevice,
-    /// `copies` as a block device, for use in tables.
+    pub mirror: MirrorDevice,
+    /// `mirror` as a block device, for use in tables.
     pub device: Arc<dyn BlockDevice>,
     resync: Mutex<Option<Arc<ResyncHandle>>>,
 }
@@ -42,13 +42,13 @@ impl ImageSet {
     pub fn start_resync(&self, resync_thread: &ResyncThread) -> Result<(), VolumeError> {
         let mut resync = self.resync.lock().unwrap_or_else(PoisonError::into_inner);
         if resync.is_none() {
-            *resync = Some(resync_thread.start_worker(&self.copies)?);
+            *resync = Some(resync_thread.start_worker(&self.mirror)?);
         }
         Ok(())
     }
 
     /// Whether this image set implements the given segment on these devices, and so can be reused.
-    pub fn is(
+    pub fn matches_config(
         &self,
         lv: Uuid,
         range: (u64, u64),
@@ -75,13 +75,13 @@ impl ImageSet {
             byte_range: range,
             spec: segment,
             pvs,
-            copies: mirror,
+            mirror,
             device,
             resync: Mutex::default(),
         })
     }
 
-    /// Creates the image set for extents that move from the first of `ends` to the second.
+    /// Creates the image set that moves extents from `ends[0]` to `ends[1]`.
     pub fn for_move(
         lv: Uuid,
         range: (u64, u64),
@@ -126,15 +126,15 @@ impl ImageSet {
 
 /// Reads a raid's metadata volume through its current or pending table.
 pub(crate) fn read_log(table: &MappingTable) -> Result<Vec<u8>, VolumeError> {
-    let failed = |e: &dyn std::fmt::Display| {
+    let to_error = |e: &dyn std::fmt::Display| {
         VolumeError::new(format!("cannot read the metadata of a raid image: {e}"))
     };
     let len = table.size_bytes().min(LOG_BYTES_MAX as u64) as usize;
-    let volume = BlockingDevice::open(MappedVolume::new(table.clone())).map_err(|e| failed(&e))?;
+    let volume = BlockingDevice::open(MappedVolume::new(table.clone())).map_err(|e| to_error(&e))?;
     let mut log = Vec::with_capacity(len);
     while log.len() < len {
-        let piece = (len - log.len()).min(1 << 20);
-        log.extend_from_slice(&volume.read(log.len() as u64, piece).map_err(|e| failed(&e))?);
+        let chunk_len = (len - log.len()).min(1 << 20);
+        log.extend_from_slice(&volume.read(log.len() as u64, chunk_len).map_err(|e| to_error(&e))?);
     }
     Ok(log)
 }
@@ -143,26 +143,27 @@ pub(crate) fn read_log(table: &MappingTable) -> Result<Vec<u8>, VolumeError> {
 pub(crate) fn open_store(
     device: Arc<dyn BlockDevice>,
     table: &MappingTable,
-    (origin_bytes, of): (u64, CowStoreSpec),
+    (origin_bytes, spec): (u64, CowStoreSpec),
 ) -> Result<Arc<CowStore>, VolumeError> {
-    let failed = |e: &dyn std::fmt::Display| VolumeError::new(format!("cannot open the snapshot store: {e}"));
-    let volume = BlockingDevice::open(MappedVolume::new(table.clone())).map_err(|e| failed(&e))?;
+    let to_error =
+        |e: &dyn std::fmt::Display| VolumeError::new(format!("cannot open the snapshot store: {e}"));
+    let volume = BlockingDevice::open(MappedVolume::new(table.clone())).map_err(|e| to_error(&e))?;
     let mut io = |request: StoreRequest<'_>| -> Result<Buf, IoError> {
         match request {
             StoreRequest::Read(at, len) => volume.read(at, len),
             StoreRequest::Write(at, bytes) => volume.write(at, bytes, true).map(|()| Buf::zeroed(0)),
         }
     };
-    CowStore::open(device, origin_bytes, of.chunk_sectors, &mut io).map_err(|e| failed(&e))
+    CowStore::open(device, origin_bytes, spec.chunk_sectors, &mut io).map_err(|e| to_error(&e))
 }
 
 /// The user-visible device of a snapshot or an origin.
 #[derive(Clone, Debug)]
 pub(crate) struct SnapshotLayer {
     pub lv: Uuid,
-    pub view: SnapshotRole,
+    pub snapshot_role: SnapshotRole,
     /// The underlying origin device.
-    pub on: Arc<dyn BlockDevice>,
+    pub origin: Arc<dyn BlockDevice>,
     pub stores: Vec<Arc<CowStore>>,
     pub device: Arc<dyn BlockDevice>,
     /// The merge in progress, if a snapshot is being merged into this origin.
@@ -172,7 +173,7 @@ pub(crate) struct SnapshotLayer {
 /// The merge of a snapshot into its origin.
 #[derive(Debug)]
 pub(crate) struct ActiveMerge {
-    /// The UUID of the snapshot's store.
+    /// The UUID of the LV that holds the snapshot's store.
     pub lv: Uuid,
     pub merging: Arc<MergingOrigin>,
     worker: Mutex<Option<MergeHandle>>,
@@ -188,38 +189,38 @@ impl ActiveMerge {
         &self,
         resync_thread: &ResyncThread,
     ) -> Result<Option<Result<(), IoError>>, VolumeError> {
-        let mut work = self.worker.lock().unwrap_or_else(PoisonError::into_inner);
-        let merged = match &*work {
-            Some(merged) => merged,
-            None => work.insert(resync_thread.merge(&self.merging)?),
+        let mut worker = self.worker.lock().unwrap_or_else(PoisonError::into_inner);
+        let handle = match &*worker {
+            Some(handle) => handle,
+            None => worker.insert(resync_thread.start_merge(&self.merging)?),
         };
-        let result = merged.result();
+        let result = handle.result();
         if matches!(result, Some(Err(_))) {
             // The next call restarts the merge.
-            *work = None;
+            *worker = None;
         }
         Ok(result)
     }
 
     /// Whether the merge has finished successfully.
     pub fn has_succeeded(&self) -> bool {
-        let work = self.worker.lock().unwrap_or_else(PoisonError::into_inner);
-        work.as_ref().is_some_and(|merged| merged.result() == Some(Ok(())))
+        let worker = self.worker.lock().unwrap_or_else(PoisonError::into_inner);
+        worker.as_ref().is_some_and(|handle| handle.result() == Some(Ok(())))
     }
 }
 
 impl SnapshotLayer {
     /// Whether this device matches the given configuration, and so can be reused.
-    pub fn is(
+    pub fn matches_config(
         &self,
         lv: Uuid,
-        view: &SnapshotRole,
-        on: &Arc<dyn BlockDevice>,
+        snapshot_role: &SnapshotRole,
+        origin_device: &Arc<dyn BlockDevice>,
         stores: &[Arc<CowStore>],
     ) -> bool {
         self.lv == lv
-            && self.view == *view
-            && clvm_map::is_same(&self.on, on)
+            && self.snapshot_role == *snapshot_role
+            && clvm_map::is_same(&self.origin, origin_device)
             && self.stores.len() == stores.len()
             && self.stores.iter().zip(stores).all(|(one, other)| Arc::ptr_eq(one, other))
     }

@@ -17,8 +17,8 @@ const DISKS: usize = 5;
 const DISK_BYTES: u64 = 24 << 20;
 
 /// The UUID of the PV on each device, if any.
-fn pvs(looked: &ScanResult) -> Vec<Option<Uuid>> {
-    looked.pvs.iter().map(|found| found.as_ref().map(|pv| pv.label.uuid)).collect()
+fn pvs(scan: &ScanResult) -> Vec<Option<Uuid>> {
+    scan.pvs.iter().map(|found| found.as_ref().map(|pv| pv.label.uuid)).collect()
 }
 
 /// Runs the commands that an administrator would run next, on the disks as a power cut left them.
@@ -40,14 +40,15 @@ fn run_next_commands(host: &SimHost, disks: &[DiskImage], found: &[VolumeGroup],
             next = host.after(next, &[&format!("vgck --updatemetadata {}", group.name)]);
         }
     }
-    let looked = host.scan(&next);
-    for left in &looked.assembled.groups {
-        assert!(left.findings.is_empty(), "{line}: the next change left {:?}", left.findings);
+    let scan = host.scan(&next);
+    for group in &scan.assembled.groups {
+        assert!(group.findings.is_empty(), "{line}: the next change left {:?}", group.findings);
     }
-    assert_eq!(looked.assembled.groups.len(), found.len());
-    let is_lost = |pv: &&FoundPv| pv.label.is_used() == Some(true) && looked.owner(pv.label.uuid).is_none();
+    assert_eq!(scan.assembled.groups.len(), found.len());
+    let is_used_orphan =
+        |pv: &&FoundPv| pv.label.is_used() == Some(true) && scan.owner(pv.label.uuid).is_none();
     assert_eq!(
-        looked.pvs.iter().flatten().find(is_lost),
+        scan.pvs.iter().flatten().find(is_used_orphan),
         None,
         "{line}: the PV is marked as used, but belongs to no VG"
     );
@@ -58,33 +59,38 @@ fn run_next_commands(host: &SimHost, disks: &[DiskImage], found: &[VolumeGroup],
     }
 }
 
-fn cut(host: &SimHost, first: &[DiskImage], case: &CommandCase, random: &mut SeededRandom) -> usize {
+fn check_power_cuts(
+    host: &SimHost,
+    initial_disks: &[DiskImage],
+    case: &CommandCase,
+    random: &mut SeededRandom,
+) -> usize {
     let line = case.command_line;
-    let disks = case.disks(host, first);
-    let ran = host.run(&disks, line);
-    assert_eq!(ran.code, 0, "{line}: {}", ran.output);
+    let disks = case.disks(host, initial_disks);
+    let outcome = host.run(&disks, line);
+    assert_eq!(outcome.code, 0, "{line}: {}", outcome.output);
     let before = host.scan(&disks);
-    let (old, new) = (groups(&before), groups(&host.scan(&ran.disks)));
-    let mut between: Vec<Vec<VolumeGroup>> = Vec::new();
+    let (old, new) = (groups(&before), groups(&host.scan(&outcome.disks)));
+    let mut intermediate_states: Vec<Vec<VolumeGroup>> = Vec::new();
     let mut cuts = 0;
-    power_cuts(&disks, &ran.events, random, |number, left, disks| {
-        let looked = host.scan(disks);
+    power_cuts(&disks, &outcome.events, random, |number, surviving, disks| {
+        let scan = host.scan(disks);
         assert!(
-            looked.assembled.orphan_findings.is_empty(),
-            "{line}, write {number}, {left:?}: {:?}",
-            looked.assembled.orphan_findings
+            scan.assembled.orphan_findings.is_empty(),
+            "{line}, write {number}, {surviving:?}: {:?}",
+            scan.assembled.orphan_findings
         );
-        let found = groups(&looked);
-        if found != old && found != new && !between.contains(&found) {
-            between.push(found.clone());
+        let found = groups(&scan);
+        if found != old && found != new && !intermediate_states.contains(&found) {
+            intermediate_states.push(found.clone());
             assert!(
-                between.len() <= case.intermediate_states,
-                "{line}, write {number}, {left:?}: neither old nor new: {found:#?}"
+                intermediate_states.len() <= case.intermediate_states,
+                "{line}, write {number}, {surviving:?}: neither old nor new: {found:#?}"
             );
         }
         // States without the last write were already checked after the previous write.
-        if matches!(left, SurvivingWrites::Everything | SurvivingWrites::Last) {
-            let is_old = found == old && pvs(&looked) == pvs(&before);
+        if matches!(surviving, SurvivingWrites::Everything | SurvivingWrites::Last) {
+            let is_old = found == old && pvs(&scan) == pvs(&before);
             run_next_commands(host, disks, &found, line, is_old);
         }
         cuts += 1;
@@ -96,12 +102,14 @@ fn cut(host: &SimHost, first: &[DiskImage], case: &CommandCase, random: &mut See
 #[test]
 fn power_cut_during_any_command_leaves_old_or_new_state() {
     let host = SimHost::new(DISKS, DISK_BYTES);
-    let first = host.after(host.blank(), COMMON_SETUP);
+    let initial_disks = host.after(host.blank(), COMMON_SETUP);
     let mut random = SeededRandom::new(1);
-    let wanted = std::env::var("LINE").unwrap_or_default();
+    let filter = std::env::var("LINE").unwrap_or_default();
     let mut failed = Vec::new();
-    for case in COMMAND_CASES.iter().filter(|case| case.command_line.contains(&wanted)) {
-        if let Err(message) = world::catch_panic(|| cut(&host, &first, case, &mut random)) {
+    for case in COMMAND_CASES.iter().filter(|case| case.command_line.contains(&filter)) {
+        if let Err(message) =
+            world::catch_panic(|| check_power_cuts(&host, &initial_disks, case, &mut random))
+        {
             failed.push(format!("after {:?}: {message}", case.before));
         }
     }
@@ -111,9 +119,9 @@ fn power_cut_during_any_command_leaves_old_or_new_state() {
 #[test]
 fn every_writing_command_has_power_cut_case() {
     for name in clvm_ctl::names() {
-        let is_cut = COMMAND_CASES.iter().any(|case| case.command_line.split(' ').next() == Some(name));
+        let has_case = COMMAND_CASES.iter().any(|case| case.command_line.split(' ').next() == Some(name));
         assert!(
-            is_cut != READ_ONLY_COMMANDS.contains(&name),
+            has_case != READ_ONLY_COMMANDS.contains(&name),
             "{name} must be in exactly one of COMMAND_CASES and READ_ONLY_COMMANDS"
         );
     }
