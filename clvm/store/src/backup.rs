@@ -1,9 +1,10 @@
 //! Metadata backups in lvm2's format: `backup/NAME` holds a VG's current metadata, and `archive/NAME_00012-1804289383.vg` its
 //! metadata before each change.
 //!
-//! Archives are removed once there are more than `retain_min` and they are older than `retain_days`. To avoid listing a directory
-//! of 100,000 files for that, `archive/.queue` holds a queue of archive numbers for each VG, and only the oldest entries are
-//! examined. If another program has added or removed files, the directory's mtime shows it, and the queues are rebuilt.
+//! An archive is removed when it is older than `retain_days` and the VG has more than `retain_min` archives. To find such
+//! archives without listing a directory of 100,000 files, `archive/.queue` holds a queue of archive numbers for each VG, and only
+//! the oldest entries are examined. If another program has added or removed files, the directory's mtime has changed, and the
+//! queues are rebuilt.
 
 use std::collections::HashMap;
 use std::fs::{self, File};
@@ -46,10 +47,10 @@ pub struct ArchiveFile {
     pub time: u64,
 }
 
-/// The creator information of a backup.
+/// Who creates a backup or archive, as recorded in its header.
 #[derive(Clone, Copy, Debug)]
 pub struct BackupCreator<'a> {
-    /// The creator information for the text. Its description is replaced.
+    /// The header fields. The description is replaced with one that quotes `command`.
     pub creation_info: &'a CreationInfo,
     /// The host's time zone.
     pub local: LocalTime,
@@ -73,25 +74,25 @@ impl MetadataBackups {
         })
     }
 
-    /// Archives a VG's metadata before `stamp.command` changes it.
+    /// Archives a VG's metadata before `creator.command` changes it.
     ///
     /// # Errors
     /// The file could not be written.
     pub fn before(
         &self,
         group: &VolumeGroup,
-        stamp: &BackupCreator<'_>,
+        creator: &BackupCreator<'_>,
         random: &mut dyn Entropy,
     ) -> io::Result<()> {
         let Some(dir) = &self.archive else { return Ok(()) };
-        let text = text(group, stamp, "before");
+        let text = backup_text(group, creator, "before");
         let queues = ArchiveQueues::open(dir)?;
         let number = queues.next(&group.name)?;
-        let name = ArchiveId { number, random: random.next_u64() as u32 >> 1 };
-        state::write_durably(&dir.join(name.file(&group.name)), text.as_bytes(), 0o600)?;
-        queues.push(&group.name, name)?;
-        let oldest = stamp.creation_info.time.saturating_sub(self.retain_days * DAY_SECONDS);
-        queues.expire(&group.name, self.retain_min, oldest)?;
+        let id = ArchiveId { number, random: random.next_u64() as u32 >> 1 };
+        state::write_durably(&dir.join(id.file(&group.name)), text.as_bytes(), 0o600)?;
+        queues.push(&group.name, id)?;
+        let cutoff = creator.creation_info.time.saturating_sub(self.retain_days * DAY_SECONDS);
+        queues.expire(&group.name, self.retain_min, cutoff)?;
         queues.close()
     }
 
@@ -99,10 +100,10 @@ impl MetadataBackups {
     ///
     /// # Errors
     /// The file could not be written.
-    pub fn after(&self, group: &VolumeGroup, stamp: &BackupCreator<'_>) -> io::Result<()> {
+    pub fn after(&self, group: &VolumeGroup, creator: &BackupCreator<'_>) -> io::Result<()> {
         let Some(dir) = &self.backup else { return Ok(()) };
         make_dir(dir)?;
-        let text = text(group, stamp, "after");
+        let text = backup_text(group, creator, "after");
         state::write_durably(&dir.join(&group.name), text.as_bytes(), 0o600)
     }
 
@@ -129,9 +130,12 @@ impl MetadataBackups {
     }
 }
 
-fn text(group: &VolumeGroup, stamp: &BackupCreator<'_>, when: &str) -> String {
-    let description = format!("Created *{when}* executing '{}'", stamp.command);
-    group.print(&CreationInfo { description, ..stamp.creation_info.clone() }, TextFormat::Backup(stamp.local))
+fn backup_text(group: &VolumeGroup, creator: &BackupCreator<'_>, when: &str) -> String {
+    let description = format!("Created *{when}* executing '{}'", creator.command);
+    group.print(
+        &CreationInfo { description, ..creator.creation_info.clone() },
+        TextFormat::Backup(creator.local),
+    )
 }
 
 fn make_dir(dir: &Path) -> io::Result<()> {
@@ -195,7 +199,7 @@ impl ArchiveId {
         let (group, rest) = file.strip_suffix(".vg")?.rsplit_once('_')?;
         let (number, random) = rest.split_once('-')?;
         let entry = ArchiveId { number: number.parse().ok()?, random: random.parse().ok()? };
-        // Accept only names that can be reconstructed from their numbers.
+        // The queue stores only the numbers, so accept a name only if they reproduce it exactly.
         (entry.file(group) == file).then(|| (group.to_owned(), entry))
     }
 
@@ -225,7 +229,7 @@ struct ArchiveQueues<'d> {
     archive: &'d Path,
     dir: PathBuf,
     /// The lock file. It holds the mtime of the archive directory for which the queues are valid.
-    stamp: File,
+    lock_file: File,
 }
 
 /// One queue file: the offset of the first live record, followed by the records.
@@ -242,25 +246,25 @@ impl<'d> ArchiveQueues<'d> {
         make_dir(&dir)?;
         let mut options = File::options();
         let options = options.read(true).write(true).create(true).truncate(false).mode(0o600);
-        let mut stamp = options.open(dir.join(".time"))?;
-        rustix::fs::flock(&stamp, rustix::fs::FlockOperation::LockExclusive)?;
+        let mut lock_file = options.open(dir.join(".time"))?;
+        rustix::fs::flock(&lock_file, rustix::fs::FlockOperation::LockExclusive)?;
         let mut recorded_mtime = String::new();
-        (&mut stamp).take(64).read_to_string(&mut recorded_mtime)?;
-        let queues = ArchiveQueues { archive, dir, stamp };
-        if recorded_mtime != queues.time()? {
-            queues.rebuild_archive_index()?;
+        (&mut lock_file).take(64).read_to_string(&mut recorded_mtime)?;
+        let queues = ArchiveQueues { archive, dir, lock_file };
+        if recorded_mtime != queues.archive_mtime()? {
+            queues.rebuild()?;
         }
         // Mark the queues as invalid until this change is complete.
-        queues.stamp.set_len(0)?;
+        queues.lock_file.set_len(0)?;
         Ok(queues)
     }
 
-    fn time(&self) -> io::Result<String> {
+    fn archive_mtime(&self) -> io::Result<String> {
         let metadata = fs::metadata(self.archive)?;
         Ok(format!("{}.{:09}", metadata.mtime(), metadata.mtime_nsec()))
     }
 
-    fn rebuild_archive_index(&self) -> io::Result<()> {
+    fn rebuild(&self) -> io::Result<()> {
         for queue in fs::read_dir(&self.dir)?.flatten().filter(|queue| queue.file_name() != ".time") {
             fs::remove_file(queue.path())?;
         }
@@ -306,8 +310,8 @@ impl<'d> ArchiveQueues<'d> {
         queue.file.write_all_at(&entry.bytes(), queue.end)
     }
 
-    /// Removes the oldest archives that are from before `oldest`, keeping at least `retain_min`.
-    fn expire(&self, group: &str, retain_min: u64, oldest: u64) -> io::Result<()> {
+    /// Removes archives that were modified before the time `cutoff`, oldest first. Keeps at least `retain_min`.
+    fn expire(&self, group: &str, retain_min: u64, cutoff: u64) -> io::Result<()> {
         let mut queue = self.open_queue(group)?;
         for _ in 0..PRUNED_ARCHIVES_MAX {
             if (queue.end - queue.first) / RECORD_BYTES <= retain_min.max(1) {
@@ -315,7 +319,7 @@ impl<'d> ArchiveQueues<'d> {
             }
             let path = self.archive.join(queue.entry(queue.first)?.file(group));
             match fs::metadata(&path) {
-                Ok(metadata) if u64::try_from(metadata.mtime()).unwrap_or(0) >= oldest => break,
+                Ok(metadata) if u64::try_from(metadata.mtime()).unwrap_or(0) >= cutoff => break,
                 Ok(_) => fs::remove_file(&path)?,
                 Err(_) => {}
             }
@@ -325,7 +329,7 @@ impl<'d> ArchiveQueues<'d> {
     }
 
     fn close(self) -> io::Result<()> {
-        self.stamp.write_all_at(self.time()?.as_bytes(), 0)
+        self.lock_file.write_all_at(self.archive_mtime()?.as_bytes(), 0)
     }
 }
 
@@ -364,26 +368,29 @@ mod tests {
             .unwrap();
         let backups = MetadataBackups::of(&conf).unwrap();
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs();
-        let made = CreationInfo { time: now, ..sample_creation_info() };
-        let stamp =
-            BackupCreator { creation_info: &made, local: LocalTime::default(), command: "lvcreate -l1 vg_x" };
+        let creation_info = CreationInfo { time: now, ..sample_creation_info() };
+        let creator = BackupCreator {
+            creation_info: &creation_info,
+            local: LocalTime::default(),
+            command: "lvcreate -l1 vg_x",
+        };
         let mut random = SeededRandom::new(1);
         for _ in 0..6 {
-            backups.before(&group, &stamp, &mut random).unwrap();
+            backups.before(&group, &creator, &mut random).unwrap();
         }
         assert_eq!(archived(&conf), [0, 1, 2, 3, 4, 5], "recent archives must not be pruned");
         for found in list(&conf, Some("vg_x")).unwrap() {
             let old = SystemTime::now() - Duration::from_secs(3 * DAY_SECONDS);
             File::options().write(true).open(found.path).unwrap().set_modified(old).unwrap();
         }
-        backups.before(&group, &stamp, &mut random).unwrap();
+        backups.before(&group, &creator, &mut random).unwrap();
         assert_eq!(archived(&conf), [4, 5, 6]);
         // Another program adds an archive, which is detected by the directory's mtime.
         let other = conf.path("backup/archive_dir").join("vg_x_00041-7.vg");
         std::fs::write(&other, "").unwrap();
-        backups.before(&group, &stamp, &mut random).unwrap();
+        backups.before(&group, &creator, &mut random).unwrap();
         assert_eq!(archived(&conf).last(), Some(&42));
-        backups.after(&group, &stamp).unwrap();
+        backups.after(&group, &creator).unwrap();
         let all = list(&conf, Some("vg_x")).unwrap();
         assert_eq!(all.last().unwrap().description, "Created *after* executing 'lvcreate -l1 vg_x'");
         assert_eq!(read(&all.last().unwrap().path).unwrap().0, group);

@@ -1,7 +1,7 @@
 //! Writes a VG change to all of its devices.
 //!
 //! A standalone command and the node daemon both use [`commit`]. It rechecks the on-disk state, writes the text as
-//! [`clvm_metadata::commit`] specifies, and then updates the labels of PVs that joined or left.
+//! [`clvm_metadata::commit`] specifies, and then updates the labels of the PVs that were added or removed.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -42,7 +42,7 @@ pub enum CommitError {
     #[error(
         "the metadata is for VG {actual} with seqno {seqno}, expected VG {expected} with a seqno above {from}"
     )]
-    Other {
+    Mismatch {
         /// The UUID in the text.
         actual: Uuid,
         /// The seqno in the text.
@@ -90,7 +90,7 @@ pub enum CommitError {
 /// The warnings from a successful commit.
 pub type CommitWarnings = Vec<String>;
 
-/// Writes a change. `scan` must be a fresh scan of the VG's devices, including those of PVs that join or leave.
+/// Writes a change. `scan` must be a fresh scan of the VG's devices, including the PVs that are added or removed.
 ///
 /// # Errors
 /// See [`CommitError`].
@@ -99,8 +99,8 @@ pub fn commit(scan: &ScanResult, change: &MetadataChange<'_>) -> Result<CommitWa
     commit_group(scan, change, next.as_ref().map(|(next, _)| next))
 }
 
-/// Writes a change whose VG the caller already has, either parsed from the text or checked and printed to it. `next` is `None` if
-/// the VG is removed.
+/// Like [`commit`], but does not parse the text again. `next` is the validated VG that the text describes, or `None` if the VG is
+/// removed.
 ///
 /// # Errors
 /// See [`CommitError`].
@@ -113,12 +113,12 @@ pub fn commit_group(
     debug_assert_eq!(VolumeGroup::parse(text).ok().map(|(read, _)| read.seqno), next.map(|next| next.seqno));
     check(scan, change, next)?;
     let current = scan.group(uuid);
-    let left = |next: Option<&VolumeGroup>| -> Vec<usize> {
-        let is_left = |uuid: Uuid| next.is_none_or(|next| !next.pvs.iter().any(|pv| pv.uuid == uuid));
+    let removed_pvs = |next: Option<&VolumeGroup>| -> Vec<usize> {
+        let is_removed = |uuid: Uuid| next.is_none_or(|next| !next.pvs.iter().any(|pv| pv.uuid == uuid));
         let pvs = current.iter().flat_map(|current| &current.group.pvs);
-        pvs.filter(|pv| is_left(pv.uuid)).filter_map(|pv| scan.device_index(pv.uuid)).collect()
+        pvs.filter(|pv| is_removed(pv.uuid)).filter_map(|pv| scan.device_index(pv.uuid)).collect()
     };
-    let Some(next) = next else { return free(scan, &left(None)) };
+    let Some(next) = next else { return make_orphans(scan, &removed_pvs(None)) };
     let targets = targets(next, &scan.pvs);
     let mut warnings = CommitWarnings::new();
     let percent = fill_percent(text.len() as u64 + 1, &targets);
@@ -129,12 +129,12 @@ pub fn commit_group(
         ));
     }
     write_metadata(scan, text, targets, &mut warnings)?;
-    let joined = next.pvs.iter().filter_map(|pv| scan.device_index(pv.uuid));
-    for at in joined {
-        mark(scan, at, true, &mut warnings);
+    let members = next.pvs.iter().filter_map(|pv| scan.device_index(pv.uuid));
+    for at in members {
+        set_in_use_flag(scan, at, true, &mut warnings);
     }
-    // The change is committed, so the caller must apply it even if the PVs that left cannot be wiped.
-    match free(scan, &left(Some(next))) {
+    // The change is committed, so the caller must apply it even if the removed PVs cannot be wiped.
+    match make_orphans(scan, &removed_pvs(Some(next))) {
         Ok(wipe_warnings) => warnings.extend(wipe_warnings),
         Err(error) => warnings
             .push(format!("Cannot wipe the metadata of a removed PV: {error}. Use pvremove to wipe it.")),
@@ -142,7 +142,8 @@ pub fn commit_group(
     Ok(warnings)
 }
 
-/// Checks, without writing, that the disks still hold the metadata that a change is based on, and that its text fits.
+/// Checks, without writing, that the disks still hold the metadata that a change is based on, and that the new text fits in the
+/// metadata areas.
 ///
 /// # Errors
 /// See [`CommitError`].
@@ -153,13 +154,13 @@ pub fn check(
 ) -> Result<(), CommitError> {
     let &MetadataChange { uuid, from, text } = change;
     let current = scan.group(uuid).map(|current| &current.group);
-    let found = current.map_or(0, |current| current.seqno);
-    if found != from {
-        return Err(CommitError::Stale { actual: found, from });
+    let actual = current.map_or(0, |current| current.seqno);
+    if actual != from {
+        return Err(CommitError::Stale { actual, from });
     }
     let Some(next) = next else { return Ok(()) };
     if next.uuid != uuid || next.seqno <= from {
-        return Err(CommitError::Other { actual: next.uuid, seqno: next.seqno, expected: uuid, from });
+        return Err(CommitError::Mismatch { actual: next.uuid, seqno: next.seqno, expected: uuid, from });
     }
     for pv in &next.pvs {
         if let Some(owner) = scan.owner(pv.uuid).filter(|owner| owner.uuid != uuid) {
@@ -174,7 +175,7 @@ pub fn check(
     Ok(())
 }
 
-/// Writes the text and its headers, step by step.
+/// Writes the text and the area headers, one commit phase at a time.
 fn write_metadata(
     scan: &ScanResult,
     text: &str,
@@ -183,7 +184,7 @@ fn write_metadata(
 ) -> Result<(), CommitError> {
     let mut commit = MetadataCommit::new(text, targets)?;
     loop {
-        let is_last = commit.phase() == clvm_metadata::commit::CommitPhase::Commit;
+        let is_final_phase = commit.phase() == clvm_metadata::commit::CommitPhase::Commit;
         let writes = commit.next_step();
         if writes.is_empty() {
             return Ok(());
@@ -191,7 +192,7 @@ fn write_metadata(
         for (device, source) in write_all(scan, &writes) {
             let name = scan.devices[device].name().to_owned();
             if commit.drop_device(device).is_err() {
-                return Err(if is_last {
+                return Err(if is_final_phase {
                     CommitError::InDoubt { device: name, source }
                 } else {
                     CommitError::Io { device: name, source }
@@ -204,16 +205,16 @@ fn write_metadata(
     }
 }
 
-/// Performs the writes in order for each device, and flushes it. Returns the devices that failed.
+/// Performs each device's writes in order, and then flushes that device. Returns the devices that failed.
 fn write_all(scan: &ScanResult, writes: &[MetadataWrite]) -> Vec<(usize, io::Error)> {
-    let mut of_devices: BTreeMap<usize, Vec<&MetadataWrite>> = BTreeMap::new();
-    writes.iter().for_each(|write| of_devices.entry(write.device).or_default().push(write));
+    let mut by_device: BTreeMap<usize, Vec<&MetadataWrite>> = BTreeMap::new();
+    writes.iter().for_each(|write| by_device.entry(write.device).or_default().push(write));
     let write_device = |(at, writes): (usize, &[&MetadataWrite])| {
         let device: &dyn Device = &*scan.devices[at];
         let written = writes.iter().try_for_each(|write| device.write(write.offset, &write.bytes));
         written.and_then(|()| device.flush()).err().map(|error| (at, error))
     };
-    let all: Vec<(usize, Vec<&MetadataWrite>)> = of_devices.into_iter().collect();
+    let all: Vec<(usize, Vec<&MetadataWrite>)> = by_device.into_iter().collect();
     if let [(at, writes)] = &all[..] {
         return write_device((*at, writes)).into_iter().collect();
     }
@@ -233,11 +234,12 @@ fn write_all(scan: &ScanResult, writes: &[MetadataWrite]) -> Vec<(usize, io::Err
     failed
 }
 
-/// Turns PVs that have left their VG into orphans: clears the in-use flag in their labels, and empties their metadata areas.
-fn free(scan: &ScanResult, removed: &[usize]) -> Result<CommitWarnings, CommitError> {
+/// Turns PVs that were removed from their VG into orphans: clears the in-use flag in their labels, and empties their metadata
+/// areas.
+fn make_orphans(scan: &ScanResult, removed: &[usize]) -> Result<CommitWarnings, CommitError> {
     let mut warnings = CommitWarnings::new();
     // Update the labels first: a PV that is marked as in use but has no metadata cannot be reused.
-    removed.iter().for_each(|at| mark(scan, *at, false, &mut warnings));
+    removed.iter().for_each(|at| set_in_use_flag(scan, *at, false, &mut warnings));
     let areas = |at: &usize| {
         let found = scan.pvs[*at].iter().flat_map(|found| &found.areas);
         found
@@ -257,8 +259,9 @@ fn free(scan: &ScanResult, removed: &[usize]) -> Result<CommitWarnings, CommitEr
     Ok(warnings)
 }
 
-/// Updates the in-use flag in a PV's label. A failure is only a warning: the VG is valid without it, and the next change retries.
-fn mark(scan: &ScanResult, at: usize, is_used: bool, warnings: &mut CommitWarnings) {
+/// Updates the in-use flag in a PV's label. A failure is only a warning: the VG is valid without the flag, and the next change
+/// retries.
+fn set_in_use_flag(scan: &ScanResult, at: usize, is_used: bool, warnings: &mut CommitWarnings) {
     let Some(FoundPv { label, .. }) = &scan.pvs[at] else { return };
     if label.is_used() == Some(is_used) {
         return;
@@ -299,14 +302,14 @@ pub fn repair(scan: &ScanResult, uuid: Uuid) -> Result<Vec<String>, CommitError>
     }
     let removed_pvs: Vec<usize> =
         found.removed_pv_areas(&scan.pvs).iter().map(|target| target.device).collect();
-    free(scan, &removed_pvs)?;
+    make_orphans(scan, &removed_pvs)?;
     written.extend(removed_pvs);
     written.sort_unstable();
     written.dedup();
     Ok(written.into_iter().map(|at| scan.devices[at].name().to_owned()).collect())
 }
 
-/// Sets or clears the ignore flag (`--metadataignore`) in a PV's area headers. The texts stay in place.
+/// Sets or clears the ignore flag (`--metadataignore`) in a PV's area headers. The metadata text stays on disk.
 ///
 /// # Errors
 /// A write failed.
@@ -403,7 +406,7 @@ mod tests {
         let scan = disks.scan();
         let same = text(&group);
         let change = MetadataChange { uuid: group.uuid, from: 1, text: &same };
-        assert!(matches!(commit(&scan, &change), Err(CommitError::Other { .. })));
+        assert!(matches!(commit(&scan, &change), Err(CommitError::Mismatch { .. })));
         assert!(matches!(commit(&scan, &MetadataChange { text: "x", ..change }), Err(CommitError::Text(_))));
         assert_eq!(disks.scan().assembled.groups[0].group, group);
         assert_eq!(

@@ -18,7 +18,7 @@ use crate::DiskIdentity;
 
 /// The page size, which is the granularity of the kernel's cache of a disk.
 const PAGE_BYTES: u64 = 4096;
-/// How long a helper keeps a hung device open, so that this process can exit.
+/// How many seconds a helper process keeps a hung device open, so that this process can exit.
 const HUNG_DEVICE_HOLD_SECS: &str = "30";
 
 /// A device with blocking reads and writes.
@@ -56,7 +56,7 @@ pub trait Device: Send + Sync {
     /// # Errors
     /// The flush failed, and the on-disk state is unknown.
     fn flush(&self) -> io::Result<()>;
-    /// Arranges for the process to be able to exit although this device hangs.
+    /// Lets the process exit even though this device hangs.
     fn abandon(&self) {}
 }
 
@@ -67,7 +67,7 @@ impl fmt::Debug for dyn Device {
 }
 
 /// A regular file or a kernel block device. It is opened for writing only on the first write. Closing a disk that was open for
-/// writing makes udev rescan it, which a report must not cause.
+/// writing makes udev rescan it, and a reporting command must not cause that.
 #[derive(Debug)]
 pub struct FileDevice {
     name: String,
@@ -82,7 +82,7 @@ struct Handles {
     writer: Option<Arc<File>>,
 }
 
-/// Opens a file or a block device for reading. Opening anything else could block.
+/// Opens a file or a block device for reading. Other file types are rejected, because opening them could block.
 fn open_disk(path: &Path) -> io::Result<(File, DiskIdentity)> {
     let identify = |metadata| {
         let invalid = || io::Error::new(io::ErrorKind::InvalidInput, "neither a file nor a block device");
@@ -121,14 +121,14 @@ impl FileDevice {
         Ok(Arc::clone(lock(&self.handles).reader.insert(Arc::new(file))))
     }
 
-    /// Returns a writable handle to the same device, even if its name now refers to another.
+    /// Returns a writable handle to the same device, even if its name now refers to another device.
     fn writer(&self) -> io::Result<Arc<File>> {
         if let Some(writer) = &lock(&self.handles).writer {
             return Ok(Arc::clone(writer));
         }
         let reader = self.reader()?;
-        let same = format!("/proc/self/fd/{}", reader.as_raw_fd());
-        let opened = OpenOptions::new().read(true).write(true).open(same)?;
+        let fd_path = format!("/proc/self/fd/{}", reader.as_raw_fd());
+        let opened = OpenOptions::new().read(true).write(true).open(fd_path)?;
         Ok(Arc::clone(lock(&self.handles).writer.get_or_insert(Arc::new(opened))))
     }
 
@@ -159,7 +159,7 @@ impl Device for FileDevice {
     }
 
     fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        // A partial page write reads the page first, so that must be fresh too.
+        // The kernel reads a page before it overwrites part of it, so the cached page must not be stale.
         self.drop_cached_pages(&*self.reader()?, offset, bytes.len());
         if offset.saturating_add(bytes.len() as u64) > self.size_bytes {
             return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "write beyond the end of the device"));
@@ -278,7 +278,7 @@ mod tests {
         device.read(0, &mut [0; 512]).unwrap();
         device.flush().unwrap();
         assert_eq!(writers(), 0);
-        // The name may refer to something else by now.
+        // The write must reach the opened file even after that file has been renamed.
         let other = test_dir.path("other");
         std::fs::rename(&path, &other).unwrap();
         device.write(0, &[1; 512]).unwrap();

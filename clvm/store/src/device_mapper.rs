@@ -9,7 +9,7 @@ use clvm_metadata::vg::Flags;
 use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
 use clvm_volume::mapping;
 
-/// Characters of a VG UUID followed by an LV UUID.
+/// The length of a VG UUID followed by an LV UUID, without hyphens.
 const ID_BYTES: usize = 64;
 
 /// The set of logical volumes that are active in device-mapper.
@@ -50,8 +50,8 @@ impl DeviceMapperLvs {
         old: &'g VolumeGroup,
         next: Option<&VolumeGroup>,
     ) -> Option<&'g LogicalVolume> {
-        let stays = |lv: &LogicalVolume| next.is_some_and(|next| is_unchanged(old, next, lv));
-        old.lvs.iter().find(|lv| self.has(old.uuid, lv.uuid) && !stays(lv))
+        let is_unaffected = |lv: &LogicalVolume| next.is_some_and(|next| is_unchanged(old, next, lv));
+        old.lvs.iter().find(|lv| self.has(old.uuid, lv.uuid) && !is_unaffected(lv))
     }
 }
 
@@ -63,15 +63,17 @@ fn is_unchanged(old: &VolumeGroup, next: &VolumeGroup, lv: &LogicalVolume) -> bo
         // Types that Plinth cannot map, such as caches.
         _ => lv.segments == new.segments,
     };
-    let mut below = Vec::new();
-    lv.segments.iter().for_each(|segment| segment.for_each_underlying_lv(|name| below.extend(old.lv(name))));
+    let mut underlying = Vec::new();
+    lv.segments
+        .iter()
+        .for_each(|segment| segment.for_each_underlying_lv(|name| underlying.extend(old.lv(name))));
     old.name == next.name
         && has_same_mapping
         && lv.flags.has(&Flags::WRITE) == new.flags.has(&Flags::WRITE)
-        && below.into_iter().all(|lv| is_unchanged(old, next, lv))
+        && underlying.into_iter().all(|lv| is_unchanged(old, next, lv))
 }
 
-/// Why a volume in device-mapper is refused, and what to do.
+/// Returns the error message for a volume that is active in device-mapper, including the remedy.
 pub fn refusal(group: &str, lv: &str) -> String {
     format!(
         "Logical volume {group}/{lv} is active in the kernel's device-mapper; deactivate it there first (lvm2's own lvchange -an)."

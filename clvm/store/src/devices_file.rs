@@ -11,7 +11,7 @@ use clvm_metadata::Uuid;
 use crate::conf::ConfError;
 use crate::{Device, DiskIdentity, LvmConf};
 
-/// The largest file that is read.
+/// The maximum number of bytes that are read from the file.
 const FILE_BYTES_MAX: u64 = 16 << 20;
 
 /// A parsed devices file.
@@ -27,11 +27,11 @@ struct DevicesFileEntry {
     id_type: String,
     id: String,
     pv: Option<Uuid>,
-    /// 0 for a whole disk.
+    /// The partition number, or 0 for a whole disk.
     partition: u32,
 }
 
-/// The kinds of identifiers that sysfs provides, with their attributes.
+/// Each `IDTYPE` that sysfs provides, with the sysfs attributes that may hold the identifier.
 const ATTRIBUTES: [(&str, &[&str]); 12] = [
     ("sys_wwid", &["device/wwid", "wwid"]),
     ("wwid_naa", &["device/wwid"]),
@@ -47,7 +47,7 @@ const ATTRIBUTES: [(&str, &[&str]); 12] = [
     ("loop_file", &["loop/backing_file"]),
 ];
 
-/// Versions of lvm2 differ in how they replace spaces and quotes in an identifier.
+/// Strips the characters that lvm2 versions encode differently in an identifier, such as spaces and quotes.
 fn normalized(id: &str) -> String {
     id.replace("\\0", "").chars().filter(|c| c.is_ascii_graphic() && !matches!(c, '_' | '"')).collect()
 }
@@ -75,9 +75,10 @@ impl DevicesFileEntry {
         let (disk, partition) = identity.partition_of().unwrap_or((identity, 0));
         let mut ids = attributes.iter().filter_map(|attribute| disk.attribute(attribute));
         // A partition of a multipath device has a UUID of its own.
-        let is_partition = partition == self.partition || attributes.contains(&"dm/uuid") && partition == 0;
+        let is_same_partition =
+            partition == self.partition || attributes.contains(&"dm/uuid") && partition == 0;
         match ids.next() {
-            Some(id) => Some(is_partition && normalized(&id) == normalized(&self.id)),
+            Some(id) => Some(is_same_partition && normalized(&id) == normalized(&self.id)),
             // Most SCSI disks have their serial number only in a VPD page.
             None => (self.id_type != "sys_serial").then_some(false),
         }
@@ -111,7 +112,7 @@ impl DevicesFile {
         conf.dir().join("devices").join(name)
     }
 
-    /// The file that is in force, if any. `option` is the argument of `--devicesfile`; an empty one disables the file.
+    /// Reads the devices file that applies, if any. `option` is the argument of `--devicesfile`; an empty one disables the file.
     ///
     /// # Errors
     /// The file cannot be read. As in lvm2, a missing system file means that there is no restriction.

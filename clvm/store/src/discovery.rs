@@ -26,24 +26,24 @@ const SKIPPED_DIRECTORIES: [&str; 6] =
 #[derive(Clone, Debug, Default)]
 pub struct UnderlyingDevices {
     names: Vec<String>,
-    keys: Vec<DiskIdentity>,
+    identities: Vec<DiskIdentity>,
 }
 
 impl UnderlyingDevices {
     /// Creates the set from names and paths.
     pub fn new(names: Vec<String>) -> UnderlyingDevices {
         let paths = names.iter().map(Path::new);
-        let keys =
+        let identities =
             paths.flat_map(|path| DiskIdentity::of(path).into_iter().chain(backing_file(path))).collect();
-        UnderlyingDevices { names, keys }
+        UnderlyingDevices { names, identities }
     }
 
     /// Whether a device or file is in the set, under any of its names.
     pub fn has(&self, name: &str) -> bool {
-        let is_underlying = |key: DiskIdentity| self.keys.contains(&key);
+        let is_underlying = |identity: DiskIdentity| self.identities.contains(&identity);
         let path = Path::new(name);
-        self.names.iter().any(|below| below == name)
-            || !self.keys.is_empty()
+        self.names.iter().any(|known| known == name)
+            || !self.identities.is_empty()
                 && (DiskIdentity::of(path).is_some_and(is_underlying)
                     || backing_file(path).is_some_and(is_underlying))
     }
@@ -61,15 +61,15 @@ pub struct PvCandidate {
 }
 
 /// Returns the candidates in the `devices/scan` directories that the filters accept: devices by number, then files by name. If
-/// `only` has paths from `--devices`, all others are skipped. So are devices that underlie others, according to their contents,
-/// the kernel or `below`.
+/// `only` has paths from `--devices`, all other devices are skipped. A device is also skipped if sysfs shows that another device
+/// is stacked on it, or if it is in `underlying`.
 ///
 /// # Errors
 /// A filter is invalid.
 pub fn list_candidates(
     conf: &LvmConf,
     only: &[String],
-    below: &UnderlyingDevices,
+    underlying: &UnderlyingDevices,
 ) -> Result<Vec<PvCandidate>, ConfError> {
     let filters = DeviceFilter::of(conf)?;
     let preferred =
@@ -81,29 +81,29 @@ pub fn list_candidates(
     let mut candidates: Vec<PvCandidate> = Vec::new();
     let mut found: Vec<(DiskIdentity, Vec<String>)> = found.into_iter().collect();
     // Sort files by name, because their inode numbers are arbitrary.
-    found.sort_by_cached_key(|(key, names)| match key {
+    found.sort_by_cached_key(|(identity, names)| match identity {
         DiskIdentity::Block(device) => (false, *device, None),
         DiskIdentity::File(..) => (true, 0, names.iter().min().cloned()),
     });
     let mut backing: Vec<DiskIdentity> = Vec::new();
     let only_identities: Vec<DiskIdentity> = only.iter().filter_map(DiskIdentity::of).collect();
-    for (key, mut names) in found {
-        let is_selected = only.is_empty() || only_identities.contains(&key);
+    for (identity, mut names) in found {
+        let is_selected = only.is_empty() || only_identities.contains(&identity);
         if !is_selected || !filters.iter().all(|filter| filter.accepts(&names)) {
             continue;
         }
-        if let Some(dir) = key.sysfs() {
+        if let Some(dir) = identity.sysfs() {
             backing.extend(backing_file(Path::new(&names[0])));
-            if is_unusable_as_pv(&dir, conf) || is_hidden_volume(key, conf) {
+            if is_unusable_as_pv(&dir, conf) || is_hidden_volume(identity, conf) {
                 continue;
             }
         }
-        if below.has(&names[0]) {
+        if underlying.has(&names[0]) {
             continue;
         }
         let is_preferred = |name: &str| !preferred.is_empty() && preferred.accepts(&[name]);
         names.sort_by_key(|name| (!is_preferred(name), is_link(name), name.len(), name.clone()));
-        candidates.push(PvCandidate { path: PathBuf::from(&names[0]), names, identity: key });
+        candidates.push(PvCandidate { path: PathBuf::from(&names[0]), names, identity });
     }
     candidates.retain(|candidate| !backing.contains(&candidate.identity));
     Ok(candidates)
@@ -132,25 +132,26 @@ fn collect_devices(dir: &Path, is_dev: bool, depth: usize, found: &mut BTreeMap<
             continue;
         }
         let Ok(metadata) = fs::metadata(&path) else { continue };
-        let key = if metadata.file_type().is_block_device() {
+        let identity = if metadata.file_type().is_block_device() {
             DiskIdentity::Block(metadata.rdev())
         } else if metadata.is_file() && !is_dev && metadata.len() > 0 {
             DiskIdentity::File(metadata.dev(), metadata.ino())
         } else {
             continue;
         };
-        if found.len() < CANDIDATES_MAX || found.contains_key(&key) {
-            found.entry(key).or_default().push(path.to_string_lossy().into_owned());
+        if found.len() < CANDIDATES_MAX || found.contains_key(&identity) {
+            found.entry(identity).or_default().push(path.to_string_lossy().into_owned());
         }
     }
 }
 
 fn is_link(name: &str) -> bool {
-    // A device-mapper device is known by its link name.
+    // The name under /dev/mapper is a device-mapper device's main name, so it does not count as a link.
     !name.starts_with("/dev/mapper/") && fs::symlink_metadata(name).is_ok_and(|m| m.file_type().is_symlink())
 }
 
-/// Whether a device is a logical volume in device-mapper, whose content belongs to its user unless `devices/scan_lvs` is set.
+/// Whether a device is a logical volume in device-mapper, which is not scanned unless `devices/scan_lvs` is set, because its
+/// content belongs to its user.
 fn is_hidden_volume(device: DiskIdentity, conf: &LvmConf) -> bool {
     device.attribute("dm/uuid").is_some_and(|uuid| uuid.starts_with("LVM-"))
         && !conf.is_on("devices/scan_lvs")
@@ -167,13 +168,13 @@ fn is_unusable_as_pv(dir: &Path, conf: &LvmConf) -> bool {
     if read(dir.join("size")).trim() == "0" {
         return true;
     }
-    let is_upper = |holder: String| {
+    let is_stacked_device = |holder: String| {
         let uuid = read(dir.join("holders").join(&holder).join("dm/uuid"));
         (uuid.starts_with("mpath-") && conf.is_on("devices/multipath_component_detection"))
             || (holder.starts_with("md") && conf.is_on("devices/md_component_detection"))
             || holder.starts_with("drbd")
     };
-    children(&dir.join("holders")).any(is_upper)
+    children(&dir.join("holders")).any(is_stacked_device)
         || children(dir).any(|child| dir.join(child).join("partition").exists())
 }
 

@@ -36,9 +36,11 @@ impl DeviceFilter {
                 Some(other) => other,
                 None => return Err(invalid("a or r must be followed by a pattern, as in a|^/dev/sd|")),
             };
-            let inside = chars.as_str().strip_suffix(end).filter(|inside| inside.len() <= PATTERN_BYTES_MAX);
-            let inside = inside.ok_or_else(|| invalid(&format!("the pattern must end with {end}")))?;
-            let regex = Regex::new(inside).map_err(|e| invalid(&e.to_string()))?;
+            let expression =
+                chars.as_str().strip_suffix(end).filter(|expression| expression.len() <= PATTERN_BYTES_MAX);
+            let expression =
+                expression.ok_or_else(|| invalid(&format!("the pattern must end with {end}")))?;
+            let regex = Regex::new(expression).map_err(|e| invalid(&e.to_string()))?;
             Ok((is_accepted, regex))
         };
         patterns.iter().map(read).collect::<Result<_, _>>().map(DeviceFilter)
@@ -58,7 +60,7 @@ impl DeviceFilter {
         self.0.is_empty()
     }
 
-    /// Whether a device with these names is scanned. It is if any name is accepted, or if no pattern matches any name.
+    /// Whether a device with these names passes the filter: one of its names is accepted, or no pattern matches any of them.
     pub fn accepts(&self, names: &[impl AsRef<str>]) -> bool {
         let mut is_rejected = false;
         for name in names {
@@ -83,12 +85,12 @@ mod tests {
 
     #[test]
     fn first_matching_pattern_wins() {
-        let some = filter(&["a|^/dev/loop[45]$|", "r|.*|"]).unwrap();
-        assert!(some.accepts(&["/dev/loop4"]));
-        assert!(!some.accepts(&["/dev/loop45"]));
-        assert!(some.accepts(&["/dev/disk/by-id/x", "/dev/loop5"]), "one accepted name must be enough");
-        let others = filter(&["r/cdrom/"]).unwrap();
-        assert!(others.accepts(&["/dev/sda"]) && !others.accepts(&["/dev/cdrom1"]));
+        let only_loops = filter(&["a|^/dev/loop[45]$|", "r|.*|"]).unwrap();
+        assert!(only_loops.accepts(&["/dev/loop4"]));
+        assert!(!only_loops.accepts(&["/dev/loop45"]));
+        assert!(only_loops.accepts(&["/dev/disk/by-id/x", "/dev/loop5"]), "one accepted name must be enough");
+        let no_cdrom = filter(&["r/cdrom/"]).unwrap();
+        assert!(no_cdrom.accepts(&["/dev/sda"]) && !no_cdrom.accepts(&["/dev/cdrom1"]));
         assert!(DeviceFilter::default().accepts(&["/dev/sda"]));
     }
 

@@ -1,4 +1,4 @@
-//! Identifies the disk behind a path. Disk names change and one disk has many, so disks are compared by [`DiskIdentity`].
+//! Identifies the disk behind a path. A disk has many names, and they can change, so disks are compared by [`DiskIdentity`].
 
 use std::collections::HashMap;
 use std::fs::{self, Metadata};
@@ -54,15 +54,15 @@ impl DiskIdentity {
         self.attribute("device/wwid").or_else(|| self.attribute("wwid"))
     }
 
-    /// Whether both are paths to the same disk or partition. Only NAA and EUI identifiers count, because unrelated disks often
-    /// share a vendor identifier.
+    /// Whether `self` and `other` are paths to the same disk or partition. Only NAA and EUI identifiers count, because unrelated
+    /// disks often share a vendor identifier.
     pub fn is_path_to(self, other: DiskIdentity) -> bool {
-        let global = |identity: DiskIdentity| {
+        let global_id = |identity: DiskIdentity| {
             let (disk, partition) = identity.partition_of().unwrap_or((identity, 0));
             let wwid = disk.wwid().filter(|wwid| wwid.starts_with("naa.") || wwid.starts_with("eui."))?;
             Some((wwid, partition))
         };
-        self == other || global(self).is_some_and(|id| Some(id) == global(other))
+        self == other || global_id(self).is_some_and(|id| Some(id) == global_id(other))
     }
 }
 
@@ -70,12 +70,12 @@ impl DiskIdentity {
 #[derive(Clone, Debug, Default)]
 pub struct AttachedDevices(HashMap<DiskIdentity, String>);
 
-/// How a kernel block device relates to the named device of the node daemon.
+/// How a kernel block device relates to a device of the node daemon. Each variant holds the name of the daemon's device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AttachedAs<'a> {
-    /// It is that device.
+    /// The block device presents the whole device.
     Whole(&'a str),
-    /// It is a partition of that device.
+    /// The block device is a partition of the device.
     Partition(&'a str),
 }
 

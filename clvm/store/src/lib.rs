@@ -14,7 +14,7 @@
 //! | [`identity`], [`devices_file`] | which disk a path refers to, and whether it may be used |
 //! | [`device_mapper`] | volumes that are active in the kernel's device-mapper |
 //! | [`zeroing`] | zeroes the start of new metadata volumes |
-//! | [`mod@look`] | scans devices, each with a timeout |
+//! | [`scanner`] | scans devices, each with a timeout |
 //! | [`system_id`] | which host owns a VG |
 //! | [`lock`] | host-local VG locks |
 //! | [`commit`] | writes a change, for commands and for the node daemon |

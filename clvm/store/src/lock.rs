@@ -1,7 +1,7 @@
 //! Host-local VG locks. As in lvm2, they are files in `global/locking_dir`.
 //!
-//! Waiters queue fairly. Everyone takes `V_NAME:aux` first, and a writer keeps it until it has the VG lock, so later readers wait
-//! behind the writer. A timeout reports who holds the lock.
+//! Waiters queue fairly. Every process locks `V_NAME:aux` first, and a writer keeps it until it has the VG lock, so later readers
+//! wait behind the writer. The error for a timeout names the processes that hold the lock.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -30,14 +30,14 @@ pub enum VgLockMode {
 #[derive(Debug, thiserror::Error)]
 pub enum LockError {
     /// Another process holds the lock.
-    #[error("{} is locked by {}{}", path.display(), describe_holders(holders), wait_suffix(*limit))]
+    #[error("{} is locked by {}{}", path.display(), describe_holders(holders), wait_suffix(*timeout))]
     Busy {
         /// The lock file.
         path: PathBuf,
         /// The processes that hold it, as far as they are visible.
         holders: Vec<LockHolder>,
         /// How long this process waited.
-        limit: Duration,
+        timeout: Duration,
     },
     /// A system call failed.
     #[error("{}: {source}", path.display())]
@@ -85,16 +85,16 @@ pub struct VgLock {
 
 impl Drop for VgLock {
     fn drop(&mut self) {
-        // Remove the file, or those of removed VGs would stay forever. Only the sole holder may do so, and only if the path still
-        // refers to this file.
-        let is_alone = flock(&self.file, FlockOperation::NonBlockingLockExclusive).is_ok();
-        if is_alone && is_at(&self.file, &self.path) {
+        // Remove the file, because the lock files of removed VGs would otherwise stay forever. Only the sole holder may do so,
+        // and only if the path still refers to this file.
+        let is_sole_holder = flock(&self.file, FlockOperation::NonBlockingLockExclusive).is_ok();
+        if is_sole_holder && is_file_at_path(&self.file, &self.path) {
             let _ = std::fs::remove_file(&self.path);
         }
     }
 }
 
-fn is_at(file: &File, path: &Path) -> bool {
+fn is_file_at_path(file: &File, path: &Path) -> bool {
     match (file.metadata(), std::fs::metadata(path)) {
         (Ok(a), Ok(b)) => (a.dev(), a.ino()) == (b.dev(), b.ino()),
         _ => false,
@@ -122,7 +122,7 @@ pub fn acquire(path: &Path, mode: VgLockMode, timeout: Duration) -> Result<VgLoc
     let mut name = path.as_os_str().to_owned();
     name.push(":aux");
     let queue_lock = wait(Path::new(&name), FlockOperation::LockExclusive, deadline, timeout)
-        // Report the holders of the lock itself, because the first in the queue is only waiting for it.
+        // Report the holders of the lock itself, because the holder of the `:aux` lock is only another waiter.
         .map_err(|error| with_holders_of(error, path))?;
     let operation = match mode {
         VgLockMode::Write => FlockOperation::LockExclusive,
@@ -136,10 +136,10 @@ pub fn acquire(path: &Path, mode: VgLockMode, timeout: Duration) -> Result<VgLoc
 
 fn with_holders_of(error: LockError, path: &Path) -> LockError {
     match error {
-        LockError::Busy { holders, limit: timeout, .. } => {
-            let real = File::open(path).map(|file| self::holders(&file)).unwrap_or_default();
-            let holders = if real.is_empty() { holders } else { real };
-            LockError::Busy { path: path.to_owned(), holders, limit: timeout }
+        LockError::Busy { holders, timeout, .. } => {
+            let lock_holders = File::open(path).map(|file| self::holders(&file)).unwrap_or_default();
+            let holders = if lock_holders.is_empty() { holders } else { lock_holders };
+            LockError::Busy { path: path.to_owned(), holders, timeout }
         }
         other => other,
     }
@@ -157,18 +157,19 @@ fn wait(
         let options = options.read(true).write(true).create(true).truncate(false).mode(0o600);
         let file = options.open(path).map_err(failed)?;
         let file = lock(file, operation, deadline).map_err(|refused| match refused {
-            Ok(file) => LockError::Busy { path: path.to_owned(), holders: holders(&file), limit: timeout },
+            Ok(file) => LockError::Busy { path: path.to_owned(), holders: holders(&file), timeout },
             Err(source) => failed(source),
         })?;
         // The previous holder may have removed the file.
-        if is_at(&file, path) {
+        if is_file_at_path(&file, path) {
             return Ok(VgLock { file, path: path.to_owned() });
         }
     }
 }
 
 /// Locks a file with a deadline. If the lock is busy, a thread waits for it in the kernel's queue, because flock has no timeout.
-/// A lock that is granted too late is released by closing the file.
+/// A lock that is granted too late is released by closing the file. The error is `Ok(file)` for a timeout, and `Err` for a failed
+/// system call.
 fn lock(file: File, operation: FlockOperation, deadline: Instant) -> Result<File, Result<File, io::Error>> {
     let non_blocking = match operation {
         FlockOperation::LockShared => FlockOperation::NonBlockingLockShared,
@@ -188,7 +189,8 @@ fn lock(file: File, operation: FlockOperation, deadline: Instant) -> Result<File
                 taken => break taken,
             }
         };
-        // If the waiter has timed out, it has closed its clone of the file, and dropping this one releases the lock.
+        // If the waiter has timed out, it has closed its clone of the file, so dropping the last descriptor here releases the
+        // lock.
         drop(sender.send(taken.map(|()| file).map_err(io::Error::from)));
     })
     .map_err(Err)?;

@@ -13,9 +13,9 @@ use crate::Device;
 /// Why a PV could not be created.
 #[derive(Debug, thiserror::Error)]
 pub enum PvError {
-    /// The device is too small, or the plan is invalid.
+    /// The device is too small, or the layout is invalid.
     #[error(transparent)]
-    Plan(#[from] PvLayoutError),
+    Layout(#[from] PvLayoutError),
     /// A write failed.
     #[error(transparent)]
     Io(#[from] io::Error),
@@ -30,9 +30,9 @@ pub fn create(
     device: &dyn Device,
     uuid: Uuid,
     bytes: Option<u64>,
-    plan: &PvLayout,
+    layout: &PvLayout,
 ) -> Result<Label, PvError> {
-    let label = Label::plan(uuid, bytes.unwrap_or(device.size_bytes()), plan)?;
+    let label = Label::plan(uuid, bytes.unwrap_or(device.size_bytes()), layout)?;
     write(device, &label)?;
     Ok(label)
 }
@@ -59,11 +59,11 @@ pub fn update(device: &dyn Device, label: &Label) -> io::Result<()> {
     device.flush()
 }
 
-/// Implements `pvresize`: replaces the label with one from [`Label::resized`]. A metadata area that moves takes its text along.
-/// Its new location must not hold any extents.
+/// Implements `pvresize`: replaces the label with one from [`Label::resized`]. If a metadata area moves, its text is copied. The
+/// area's new location must not hold any extents.
 ///
 /// # Errors
-/// A write failed, or the area that would move holds the PV's only text.
+/// A write failed, or the area that would move holds the PV's only copy of the metadata.
 pub fn resize(device: &dyn Device, found: &FoundPv, label: &Label) -> io::Result<()> {
     let old = found.areas.iter().find(|old| !label.metadata.contains(&old.area));
     let new = label.metadata.iter().find(|new| !found.label.metadata.contains(new));

@@ -1,7 +1,7 @@
 //! Scans devices for PVs, and assembles their VGs.
 //!
 //! Devices are read on separate threads, each with a timeout. A device that does not respond is reported, and the scan returns
-//! the rest.
+//! the results of the other devices.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::ops::Range;
@@ -36,7 +36,7 @@ pub struct ScanResult {
     pub assembled: AssembledGroups,
     /// The problems that the scan found.
     pub warnings: Vec<ScanWarning>,
-    /// Devices with a PV that another device has too.
+    /// The devices that are ignored because another device has the same PV UUID.
     pub duplicates: Vec<DuplicatePv>,
     /// The names of devices that the devices file excludes. They are not in `devices`.
     pub unlisted: Vec<String>,
@@ -51,7 +51,7 @@ pub struct DuplicatePv {
     pub ignored: String,
     /// The name of the device that represents the PV in reports.
     pub chosen: String,
-    /// Whether active volumes use the chosen device. Otherwise nothing shows which one is the original.
+    /// Whether active volumes use the chosen device. If they do not, the original cannot be told from the copy.
     pub is_in_use: bool,
 }
 
@@ -73,7 +73,7 @@ pub struct ScanRules {
     pub arrays: ArrayChecks,
     /// The devices file. Devices that it does not list do not count as PVs.
     pub devices_file: Option<DevicesFile>,
-    /// The names of the devices that active volumes use, by PV UUID. A copy never replaces one of them.
+    /// The names of the devices that active volumes use, by PV UUID. Such a device is always chosen over a duplicate.
     pub in_use: BTreeMap<Uuid, String>,
 }
 
@@ -158,7 +158,7 @@ pub fn scan_with_rules(
         )
     });
     for (at, (device, result)) in devices.into_iter().zip(results).enumerate() {
-        // A device that could not be read may be a listed one.
+        // Do not count an unreadable device as unlisted, because the devices file may list it by its PV.
         if matches!(result, Some(Ok(_))) && listed.as_ref().is_some_and(|listed| !listed[at]) {
             scanned.unlisted.push(device.name().to_owned());
         } else {
@@ -183,38 +183,39 @@ fn read_all(
     let (sender, receiver) = channel();
     // The number of threads that have started and are not stuck.
     let mut readers = (0..devices.len().min(CONCURRENT_SCANS_MAX)).filter(|_| start(&queue, &sender)).count();
-    let mut open: HashMap<usize, Instant> = HashMap::new();
-    let mut left = devices.len();
+    let mut in_flight: HashMap<usize, Instant> = HashMap::new();
+    let mut remaining = devices.len();
     loop {
         if readers == 0 {
             // Reading the queued devices on this thread could block forever.
             for (at, _) in queue.lock().unwrap_or_else(PoisonError::into_inner).drain(..) {
-                left -= 1;
+                remaining -= 1;
                 results[at] = Some(Err(std::io::Error::other(NoScanThread)));
             }
         }
-        if left == 0 {
+        if remaining == 0 {
             break;
         }
-        let next = open.values().min().map_or(timeout, |started| timeout.saturating_sub(started.elapsed()));
-        match receiver.recv_timeout(next) {
-            Ok(ScanEvent::Started(at)) => drop(open.insert(at, Instant::now())),
+        let wait_time =
+            in_flight.values().min().map_or(timeout, |started| timeout.saturating_sub(started.elapsed()));
+        match receiver.recv_timeout(wait_time) {
+            Ok(ScanEvent::Started(at)) => drop(in_flight.insert(at, Instant::now())),
             Ok(ScanEvent::Read(at, result)) => {
                 // Ignore a late result from a device that has timed out.
-                if open.remove(&at).is_some() {
-                    left -= 1;
+                if in_flight.remove(&at).is_some() {
+                    remaining -= 1;
                     results[at] = Some(*result);
                 }
             }
             Err(RecvTimeoutError::Timeout) => {
-                let late: Vec<usize> = open
+                let timed_out: Vec<usize> = in_flight
                     .iter()
                     .filter(|(_, started)| started.elapsed() >= timeout)
                     .map(|(at, _)| *at)
                     .collect();
-                for at in late {
-                    open.remove(&at);
-                    left -= 1;
+                for at in timed_out {
+                    in_flight.remove(&at);
+                    remaining -= 1;
                     // Replace the thread, which is stuck on the device.
                     if !start(&queue, &sender) {
                         readers = readers.saturating_sub(1);
@@ -248,10 +249,11 @@ fn scan_queued(queue: &ScanQueue, events: &Sender<ScanEvent>, arrays: ArrayCheck
     }
 }
 
-/// Writing to one member of an array would make the members differ, so its label does not count.
+/// Scans one device, but ignores the label on a member of a RAID array, because writing to one member would make the members
+/// differ.
 fn scan_unless_raid_member(device: &dyn Device, arrays: ArrayChecks) -> DeviceScanResult {
     let found = scan(device)?;
-    // A PV stays usable if its last sectors are bad, or if the user may read only metadata.
+    // Ignore read errors, so that a PV stays usable if its last sectors are bad, or if the user may read only metadata.
     let is_member = |pv: &FoundPv| array_member(device, &pv.label, arrays).is_ok_and(|name| name.is_some());
     Ok(if found.as_ref().is_ok_and(is_member) { Err(LabelError::NotFound) } else { found })
 }
@@ -291,17 +293,17 @@ impl ScanResult {
         self.devices.push(device);
     }
 
-    /// Leaves one device for each PV in `pvs`, and records the others.
+    /// Leaves one device for each PV in `pvs`, and records the other devices as duplicates.
     fn deduplicate_pvs(&mut self, in_use: &BTreeMap<Uuid, String>) {
         let mut by_pv: BTreeMap<Uuid, Vec<usize>> = BTreeMap::new();
         for (at, found) in self.pvs.iter().enumerate() {
             found.iter().for_each(|pv| by_pv.entry(pv.label.uuid).or_default().push(at));
         }
-        for (uuid, mut others) in by_pv.into_iter().filter(|(_, all)| all.len() > 1) {
+        for (uuid, mut indices) in by_pv.into_iter().filter(|(_, all)| all.len() > 1) {
             let used = in_use.get(&uuid).and_then(|name| self.device(name));
-            others.sort_by_key(|at| (Some(*at) != used, std::cmp::Reverse(self.devices[*at].layer())));
-            let first = others.remove(0);
-            for at in others {
+            indices.sort_by_key(|at| (Some(*at) != used, std::cmp::Reverse(self.devices[*at].layer())));
+            let first = indices.remove(0);
+            for at in indices {
                 let is_same_disk = self.is_same_disk(first, at);
                 let Some(FoundPv { label, .. }) = self.pvs[at].take().filter(|_| !is_same_disk) else {
                     continue;
@@ -313,8 +315,8 @@ impl ScanResult {
         }
     }
 
-    /// Whether two devices with one PV are paths to the same disk: they have one WWID, or `other` is the backing store of a
-    /// target from which the node daemon has imported `first`.
+    /// Whether two devices with the same PV are paths to the same disk: they have the same WWID, or `other` is the backing store
+    /// of a target from which the node daemon has imported `first`.
     fn is_same_disk(&self, first: usize, other: usize) -> bool {
         let is_identical = self.pvs[first] == self.pvs[other];
         let (first, other) = (&self.devices[first], &self.devices[other]);
@@ -383,9 +385,9 @@ mod tests {
     use super::*;
     use crate::tests::{Disks, MIB};
 
-    struct Hangs;
+    struct HungDevice;
 
-    impl Device for Hangs {
+    impl Device for HungDevice {
         fn name(&self) -> &str {
             "/dev/hangs"
         }
@@ -412,7 +414,7 @@ mod tests {
         let mut devices = disks.devices();
         // Add more hung devices than are read concurrently.
         for _ in 0..CONCURRENT_SCANS_MAX + 3 {
-            devices.insert(0, Arc::new(Hangs));
+            devices.insert(0, Arc::new(HungDevice));
         }
         let scanned = scan_selected(devices, Duration::from_millis(300));
         assert_eq!(scanned.warnings.len(), CONCURRENT_SCANS_MAX + 3);
@@ -426,7 +428,7 @@ mod tests {
     #[test]
     fn queued_devices_are_reported_if_no_scan_thread_is_left() {
         let timeout = Duration::from_millis(50);
-        let devices: Vec<Arc<dyn Device>> = vec![Arc::new(Hangs), Arc::new(Hangs)];
+        let devices: Vec<Arc<dyn Device>> = vec![Arc::new(HungDevice), Arc::new(HungDevice)];
         let may_start = std::cell::Cell::new(true);
         let results = read_all(&devices, timeout, |queue, events| {
             may_start.take() && start_reader(queue, events, ArrayChecks::default())

@@ -6,7 +6,7 @@ use crate::LvmConf;
 
 /// Returns this host's system ID, from the source that `global/system_id_source` selects.
 pub fn system_id(conf: &LvmConf, root: &Root) -> Option<String> {
-    let first = |text: &str| {
+    let first_line = |text: &str| {
         let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
         lines.next().unwrap_or_default().to_owned()
     };
@@ -15,7 +15,7 @@ pub fn system_id(conf: &LvmConf, root: &Root) -> Option<String> {
         "lvmlocal" => conf.text("local/system_id"),
         "uname" => rustix::system::uname().nodename().to_string_lossy().into_owned(),
         "machineid" => read(root.join("/etc/machine-id")).trim().to_owned(),
-        "file" => first(&read(conf.path("global/system_id_file"))),
+        "file" => first_line(&read(conf.path("global/system_id_file"))),
         _ => String::new(),
     };
     Some(id).filter(|id| !id.is_empty())
@@ -23,6 +23,8 @@ pub fn system_id(conf: &LvmConf, root: &Root) -> Option<String> {
 
 /// Whether this host may use VGs with the system ID `owner`.
 pub fn is_local_system_id(conf: &LvmConf, root: &Root, owner: &str) -> bool {
-    let own = system_id(conf, root);
-    own.is_some_and(|own| own == owner || conf.list("local/extra_system_ids").iter().any(|id| id == owner))
+    let local_id = system_id(conf, root);
+    local_id.is_some_and(|local_id| {
+        local_id == owner || conf.list("local/extra_system_ids").iter().any(|id| id == owner)
+    })
 }

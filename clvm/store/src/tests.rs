@@ -55,8 +55,8 @@ impl Disks {
     }
 
     pub fn pvs(&self) -> Vec<NewPv> {
-        let looked = self.scan();
-        let named = looked.devices.iter().zip(&looked.pvs);
+        let scan = self.scan();
+        let named = scan.devices.iter().zip(&scan.pvs);
         named.map(|(device, pv)| NewPv::of(&pv.as_ref().unwrap().label, device.name())).collect()
     }
 

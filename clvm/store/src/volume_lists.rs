@@ -12,15 +12,15 @@ pub const AUTO_ACTIVATION_LIST: &str = "activation/auto_activation_volume_list";
 const READ_ONLY_LIST: &str = "activation/read_only_volume_list";
 
 /// Returns the host's tags: its name if `tags/hosttags` is set, and each section under `tags` that applies to all hosts or lists
-/// this one.
+/// this host.
 pub fn host_tags(conf: &LvmConf) -> Vec<String> {
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    let is_ours = |tag: &&str| {
+    let applies_to_host = |tag: &&str| {
         let hosts = format!("tags/{tag}/host_list");
         conf.get(&hosts).is_none() || conf.list(&hosts).contains(&host)
     };
     let sections = conf.sections().iter().filter_map(|section| section.strip_prefix("tags/"));
-    let named = sections.filter(is_ours).map(|tag| tag.trim_start_matches('@').to_owned());
+    let named = sections.filter(applies_to_host).map(|tag| tag.trim_start_matches('@').to_owned());
     conf.is_on("tags/hosttags").then(|| host.clone()).into_iter().chain(named).collect()
 }
 
@@ -48,10 +48,10 @@ impl VolumeList {
 
     /// Whether the list names an LV, its VG, or a tag of either. `@*` stands for the host's tags.
     pub fn admits(&self, group: &VolumeGroup, lv: &LogicalVolume) -> bool {
-        let has = |tag: &str| group.tags.iter().chain(&lv.tags).any(|has| has == tag);
+        let has_tag = |tag: &str| group.tags.iter().chain(&lv.tags).any(|other| other == tag);
         let is_match = |entry: &String| match entry.strip_prefix('@') {
-            Some("*") => self.host_tags.iter().any(|tag| has(tag)),
-            Some(tag) => has(tag),
+            Some("*") => self.host_tags.iter().any(|tag| has_tag(tag)),
+            Some(tag) => has_tag(tag),
             None => *entry == group.name || entry.split_once('/') == Some((&group.name, &lv.name)),
         };
         self.entries.as_ref().is_none_or(|entries| entries.iter().any(is_match))

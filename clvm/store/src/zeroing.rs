@@ -1,7 +1,7 @@
 //! Zeroes the start of new pool metadata, snapshot stores and raid logs, so that old data in their extents is not read as a header.
 //!
-//! The extents are free only according to the metadata that the change was planned from. Call [`zero_stripe_starts`] only while holding the
-//! group's lock, and after checking that the disks still have that metadata.
+//! The extents are known to be free only in the metadata that the change was planned from. Call [`zero_stripe_starts`] only while
+//! holding the group's lock, and after checking that the disks still have that metadata.
 
 use std::collections::HashSet;
 use std::io;
@@ -11,7 +11,7 @@ use clvm_metadata::{SECTOR_BYTES, VolumeGroup};
 
 use crate::ScanResult;
 
-/// Covers the headers of all three formats.
+/// The number of bytes to zero, which covers the headers of all three formats.
 const ZEROED_BYTES: u64 = 64 << 10;
 
 /// Why a volume was not zeroed.
@@ -28,8 +28,9 @@ pub fn new_metadata_volumes(old: &VolumeGroup, next: &VolumeGroup) -> Vec<String
     for segment in next.lvs.iter().flat_map(|lv| &lv.segments) {
         segment.for_each_reference(|name, role| names.extend(role.needs_zeroing().then_some(name)));
     }
-    let known = old.by_uuid();
-    let new = next.lvs.iter().filter(|lv| names.contains(lv.name.as_str()) && !known.contains_key(&lv.uuid));
+    let old_lvs = old.by_uuid();
+    let new =
+        next.lvs.iter().filter(|lv| names.contains(lv.name.as_str()) && !old_lvs.contains_key(&lv.uuid));
     new.map(|lv| lv.name.clone()).collect()
 }
 
@@ -43,8 +44,8 @@ pub fn zero_stripe_starts(scan: &ScanResult, next: &VolumeGroup, names: &[String
         let SegmentKind::Striped(striped) = &segment.kind else { continue };
         let stripe_bytes = u64::from(segment.extent_count) * extent_bytes / striped.stripes.len() as u64;
         let zeroes = vec![0; ZEROED_BYTES.min(stripe_bytes) as usize];
-        for part in &striped.stripes {
-            let SegmentArea::Pv { pv, extent } = part else { continue };
+        for area in &striped.stripes {
+            let SegmentArea::Pv { pv, extent } = area else { continue };
             let pv = &next.pvs[*pv];
             let offset = pv.pe_start * SECTOR_BYTES + u64::from(*extent) * extent_bytes;
             let written = match scan.device_index(pv.uuid).map(|at| &scan.devices[at]) {

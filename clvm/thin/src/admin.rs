@@ -8,7 +8,7 @@ use block::{BlockDevice, Buf, IoError, IoErrorKind};
 use crate::block_manager::{BlockManager, MetadataError};
 use crate::layout::{BLOCK_BYTES, BlockBytes, PoolOpenError, Superblock};
 use crate::mapping::{DeviceDetails, MessageRefusal, next_volume};
-use crate::metadata_space_map::{load_counts, new_blocks};
+use crate::metadata_space_map::{format_metadata, load_counts};
 use crate::pool::{Pool, PoolOptions, metadata_blocks};
 use crate::state::{CommitWrites, NoSpaceTimer, PoolState, ReadOnlyCause, StepResult, WaitReason};
 
@@ -39,7 +39,7 @@ pub enum PoolIoRequest<'a> {
     Pause,
 }
 
-/// Performs an operation and waits for it. Only a read returns data.
+/// Performs an operation and waits for it to complete. Only a read returns data.
 pub type PoolIoFn<'a> = dyn FnMut(PoolIoRequest<'_>) -> Result<Buf, IoError> + 'a;
 
 /// A message to a pool.
@@ -94,7 +94,7 @@ fn load(superblock: &Superblock, io: &mut PoolIoFn<'_>) -> Result<BlockManager, 
     loop {
         match load_counts(&blocks, superblock) {
             Ok((counts, bitmaps)) => {
-                blocks.count(counts, bitmaps);
+                blocks.set_counts(counts, bitmaps);
                 return Ok(blocks);
             }
             Err(MetadataError::Missing(missing)) => {
@@ -120,29 +120,28 @@ impl Pool {
         io: &mut PoolIoFn<'_>,
     ) -> Result<Arc<Pool>, PoolOpenError> {
         let total = metadata_blocks(&*metadata);
-        let small =
-            |what, found, wanted| Err(PoolOpenError::Small { device: what, actual: found, required: wanted });
+        let too_small =
+            |device, actual, required| Err(PoolOpenError::DeviceTooSmall { device, actual, required });
         if total < BLOCKS_MIN {
-            return small("metadata", total * BLOCK_BYTES as u64, BLOCKS_MIN * BLOCK_BYTES as u64);
+            return too_small("metadata", total * BLOCK_BYTES as u64, BLOCKS_MIN * BLOCK_BYTES as u64);
         }
         let found = Superblock::decode(&*read(io, 0)?)?;
         let blocks = match found {
             Some(superblock) if superblock.metadata.blocks > total => {
-                return small(
+                return too_small(
                     "metadata",
                     total * BLOCK_BYTES as u64,
                     superblock.metadata.blocks.saturating_mul(BLOCK_BYTES as u64),
                 );
             }
             Some(superblock) => load(&superblock, io)?,
-            None => {
-                new_blocks(total, options.chunk_sectors).map_err(|_| IoError::new(IoErrorKind::NoSpace))?
-            }
+            None => format_metadata(total, options.chunk_sectors)
+                .map_err(|_| IoError::new(IoErrorKind::NoSpace))?,
         };
         let chunk_bytes = u64::from(blocks.superblock.chunk_sectors) * 512;
         let found = data.geometry().size_bytes;
         if found / chunk_bytes < blocks.superblock.data.blocks {
-            return small("data", found, blocks.superblock.data.blocks.saturating_mul(chunk_bytes));
+            return too_small("data", found, blocks.superblock.data.blocks.saturating_mul(chunk_bytes));
         }
         let pool = Arc::new(Pool::new((metadata, data), options, PoolState::new(blocks)));
         let watcher: Weak<Pool> = Arc::downgrade(&pool);
@@ -167,7 +166,7 @@ impl Pool {
         Ok(())
     }
 
-    /// Runs a step, retrying as often as it has to wait or load blocks.
+    /// Runs a step, and retries it whenever it had to wait, commit or load blocks first.
     pub(crate) fn until_done<T>(
         &self,
         io: &mut PoolIoFn<'_>,
@@ -202,7 +201,7 @@ impl Pool {
         let result = self.write_commit(&commit, io);
         if result.is_err() {
             let superblock = self.read().blocks.needs_check_superblock();
-            // If this fails too, the next open finds the last commit.
+            // Try to set `needs_check` on disk. If this fails too, the next open finds the last commit.
             drop(
                 io(PoolIoRequest::Write(0, &superblock[..]))
                     .and_then(|_| io(PoolIoRequest::Flush(PoolDevice::Metadata))),
@@ -219,13 +218,13 @@ impl Pool {
             io(PoolIoRequest::Write(at * BLOCK_BYTES as u64, &bytes[..]))?;
         }
         io(PoolIoRequest::Flush(PoolDevice::Metadata))?;
-        io(PoolIoRequest::Write(0, &commit.first[..]))?;
+        io(PoolIoRequest::Write(0, &commit.superblock[..]))?;
         io(PoolIoRequest::Flush(PoolDevice::Metadata))?;
         while !commit.freed.is_empty() && !self.is_phase_drained(commit.old_phase) {
             io(PoolIoRequest::Pause)?;
         }
         for (at, len) in self.discards(commit) {
-            // A failed discard is harmless, and leaves the data as it is.
+            // Ignore a failed discard, which only leaves the old data in place.
             drop(io(PoolIoRequest::Discard(at, len)));
         }
         Ok(())
@@ -240,29 +239,29 @@ impl Pool {
         message: PoolMessage,
         io: &mut PoolIoFn<'_>,
     ) -> Result<(), PoolMessageError> {
-        // Commit the state that the message starts from, so that it can be replayed after a crash.
+        // Commit first, so that the message can be replayed on the same state after a crash.
         self.commit(io)?;
         // Deleting a volume needs its whole mapping tree in memory.
         self.write().blocks.is_eviction_suspended = true;
-        let done = self.until_done(io, |pool| {
+        let result = self.until_done(io, |pool| {
             let mut state = pool.write();
             if let PoolMessage::CreateSnap { origin, .. } = message
                 && pool.is_busy(origin)
             {
                 return Ok(Err(PoolMessageError::Busy(origin)));
             }
-            let done = state.change(|change| match message {
-                PoolMessage::CreateThin(volume) => change.create_thin(volume),
-                PoolMessage::CreateSnap { volume, origin } => change.create_snap(volume, origin),
-                PoolMessage::Delete(volume) => change.delete(volume),
-                PoolMessage::SetTransactionId { expected: old, new } => {
-                    Ok(change.set_transaction_id(old, new))
+            let result = state.update_metadata(|update| match message {
+                PoolMessage::CreateThin(volume) => update.create_thin(volume),
+                PoolMessage::CreateSnap { volume, origin } => update.create_snap(volume, origin),
+                PoolMessage::Delete(volume) => update.delete(volume),
+                PoolMessage::SetTransactionId { expected, new } => {
+                    Ok(update.set_transaction_id(expected, new))
                 }
             })?;
-            Ok(done.map_err(PoolMessageError::Refused))
+            Ok(result.map_err(PoolMessageError::Refused))
         });
         self.write().blocks.is_eviction_suspended = false;
-        done??;
+        result??;
         self.commit(io)
     }
 

@@ -1,9 +1,10 @@
 //! The metadata block manager: the cache of blocks that were read, the blocks that the current transaction created, and all
 //! reference counts.
 //!
-//! No block that the last commit uses is overwritten before the next commit is on stable storage. A [`MetadataUpdate`] is one step of a
-//! transaction. It overlays its own blocks on the shared ones, and is applied completely or not at all. If a block is not in
-//! memory, the step stops and names it. The caller then reads the block and retries.
+//! No block that the last commit uses is overwritten before the next commit is on stable storage. A [`MetadataUpdate`] is one
+//! step of a transaction. It keeps its changes separate from the block manager's state until it finishes, and is applied
+//! completely or not at all. If a block is not in memory, the step stops and returns the block's number. The caller then reads
+//! the block and retries.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -11,7 +12,7 @@ use std::sync::Arc;
 use crate::data_space_map::IndexEntry;
 use crate::layout::{BlockBytes, BlockKind, PoolCorruption, Superblock};
 
-/// The number of cached blocks, unless an operation needs more.
+/// The target size of the cache in blocks. An operation that needs more blocks may exceed it.
 const CACHED_MAX: usize = 16 << 10;
 /// The minimum and maximum number of blocks reserved for commits.
 const COMMIT_RESERVE: (u64, u64) = (16, 4096);
@@ -29,8 +30,8 @@ pub(crate) enum MetadataError {
 
 pub(crate) type MetadataResult<T> = Result<T, MetadataError>;
 
-pub(crate) fn corruption_error<T>(block: u64, what: &'static str) -> MetadataResult<T> {
-    Err(MetadataError::Corrupt(PoolCorruption { block, problem: what }))
+pub(crate) fn corruption_error<T>(block: u64, problem: &'static str) -> MetadataResult<T> {
+    Err(MetadataError::Corrupt(PoolCorruption { block, problem }))
 }
 
 /// A source of metadata blocks.
@@ -49,24 +50,24 @@ struct MetadataBlock {
 pub(crate) struct BlockManager {
     pub superblock: Superblock,
     /// The superblock as it is on stable storage.
-    saved: Superblock,
+    committed_superblock: Superblock,
     /// The cache, indexed by block number. It has a slot for every block, and most slots are empty.
     cached: Vec<Option<MetadataBlock>>,
     /// The number of cached blocks.
     cached_count: usize,
-    /// Suspends eviction, because a step needs many blocks at once.
+    /// Whether eviction is suspended, because a step needs many blocks in memory at the same time.
     pub is_eviction_suspended: bool,
     /// The blocks created since the last commit.
     fresh: BTreeSet<u64>,
     /// The reference count of each block.
     counts: Vec<u32>,
     /// The counts as of the last commit, for the blocks whose count has changed.
-    before: BTreeMap<u64, u32>,
-    /// The number of blocks that are used neither now nor by the last commit.
+    committed_counts: BTreeMap<u64, u32>,
+    /// The number of blocks that neither the current transaction nor the last commit uses.
     free: u64,
     /// The index entries of the metadata space map's bitmaps.
     pub bitmaps: Vec<IndexEntry>,
-    /// No block before this one is free.
+    /// Where the search for a free block starts. All earlier blocks are in use.
     cursor: u64,
 }
 
@@ -84,16 +85,16 @@ impl BlockSource for BlockManager {
 impl BlockManager {
     pub fn new(superblock: Superblock, counts: Vec<u32>, bitmaps: Vec<IndexEntry>) -> BlockManager {
         let free = counts.iter().filter(|count| **count == 0).count() as u64;
-        let (cached, fresh, before) = (vec![None; counts.len()], BTreeSet::new(), BTreeMap::new());
+        let (cached, fresh, committed_counts) = (vec![None; counts.len()], BTreeSet::new(), BTreeMap::new());
         BlockManager {
-            saved: superblock.clone(),
+            committed_superblock: superblock.clone(),
             superblock,
             cached,
             cached_count: 0,
             is_eviction_suspended: false,
             fresh,
             counts,
-            before,
+            committed_counts,
             free,
             bitmaps,
             cursor: 0,
@@ -101,7 +102,7 @@ impl BlockManager {
     }
 
     /// Sets the reference counts, once they have been loaded.
-    pub fn count(&mut self, counts: Vec<u32>, bitmaps: Vec<IndexEntry>) {
+    pub fn set_counts(&mut self, counts: Vec<u32>, bitmaps: Vec<IndexEntry>) {
         self.free = counts.iter().filter(|count| **count == 0).count() as u64;
         (self.counts, self.bitmaps) = (counts, bitmaps);
     }
@@ -130,16 +131,20 @@ impl BlockManager {
 
     /// Returns the number of blocks that the next commit will free.
     pub fn pending_free_blocks(&self) -> u64 {
-        self.before.iter().filter(|(at, before)| **before > 0 && self.counts[**at as usize] == 0).count()
-            as u64
+        self.committed_counts
+            .iter()
+            .filter(|(at, old_count)| **old_count > 0 && self.counts[**at as usize] == 0)
+            .count() as u64
     }
 
     /// Whether a commit would change anything.
     pub fn is_changed(&self) -> bool {
-        !self.before.is_empty() || !self.fresh.is_empty() || self.superblock != self.saved
+        !self.committed_counts.is_empty()
+            || !self.fresh.is_empty()
+            || self.superblock != self.committed_superblock
     }
 
-    /// Returns the number of blocks reserved for commits. The kernel reserves as many, and counts them as used.
+    /// Returns the number of blocks reserved for commits. The kernel reserves the same number, and counts them as used.
     pub fn reserve(&self) -> u64 {
         (self.total() / 10).clamp(COMMIT_RESERVE.0, COMMIT_RESERVE.1)
     }
@@ -149,14 +154,14 @@ impl BlockManager {
         let more = blocks.saturating_sub(self.total());
         for at in self.total()..self.total() + more {
             // Mark the new blocks as changed, so that their bitmaps are written.
-            self.before.insert(at, 0);
+            self.committed_counts.insert(at, 0);
         }
         self.counts.resize((self.total() + more) as usize, 0);
         self.cached.resize(self.counts.len(), None);
         self.free += more;
     }
 
-    pub fn change(&mut self) -> MetadataUpdate<'_> {
+    pub fn begin_update(&mut self) -> MetadataUpdate<'_> {
         MetadataUpdate {
             superblock: self.superblock.clone(),
             bitmaps: None,
@@ -184,18 +189,18 @@ impl BlockManager {
 
     /// Returns the last committed superblock with the `needs_check` flag set.
     pub fn needs_check_superblock(&self) -> Box<BlockBytes> {
-        Superblock { needs_check: true, ..self.saved.clone() }.encode()
+        Superblock { needs_check: true, ..self.committed_superblock.clone() }.encode()
     }
 
     /// Records that the new blocks and the superblock are on stable storage.
     pub fn committed(&mut self) {
         let is_free =
-            |(at, before): (&u64, &u32)| (*before > 0 && self.counts[*at as usize] == 0).then_some(*at);
-        self.cursor = self.before.iter().find_map(is_free).unwrap_or(u64::MAX).min(self.cursor);
+            |(at, old_count): (&u64, &u32)| (*old_count > 0 && self.counts[*at as usize] == 0).then_some(*at);
+        self.cursor = self.committed_counts.iter().find_map(is_free).unwrap_or(u64::MAX).min(self.cursor);
         self.free += self.pending_free_blocks();
         self.fresh.clear();
-        self.before.clear();
-        self.saved = self.superblock.clone();
+        self.committed_counts.clear();
+        self.committed_superblock = self.superblock.clone();
         self.evict_cached();
     }
 
@@ -258,7 +263,7 @@ impl MetadataUpdate<'_> {
         } = self;
         for (at, count) in counts {
             let old = std::mem::replace(&mut base.counts[at as usize], count);
-            base.before.entry(at).or_insert(old);
+            base.committed_counts.entry(at).or_insert(old);
         }
         for (at, block) in new_blocks_by_number {
             base.fresh.insert(at);
@@ -285,7 +290,7 @@ impl MetadataUpdate<'_> {
     /// Returns a block's reference count as of the last commit.
     fn committed_ref_count(&self, at: u64) -> u32 {
         let now = self.base.counts.get(at as usize).copied().unwrap_or(0);
-        self.base.before.get(&at).copied().unwrap_or(now)
+        self.base.committed_counts.get(&at).copied().unwrap_or(now)
     }
 
     fn set_count(&mut self, at: u64, count: u32) -> MetadataResult<()> {
@@ -302,7 +307,7 @@ impl MetadataUpdate<'_> {
     }
 
     /// Increments a block's reference count.
-    pub fn add(&mut self, at: u64) -> MetadataResult<()> {
+    pub fn add_reference(&mut self, at: u64) -> MetadataResult<()> {
         match self.count(at)? {
             0 => corruption_error(at, "in use, but its reference count is zero"),
             count => self.set_count(at, count.saturating_add(1)),
@@ -340,7 +345,7 @@ impl MetadataUpdate<'_> {
         Ok(is_fresh && self.count(at)? == 1)
     }
 
-    /// Returns such a block's contents for modification in place.
+    /// Returns the contents of a block for modification in place. The block must be shadowed ([`Self::is_shadowed`]).
     pub fn edit(&mut self, at: u64, kind: BlockKind) -> MetadataResult<&mut BlockBytes> {
         if !self.new_blocks_by_number.contains_key(&at) {
             let bytes = Arc::new(*self.base.block(at, kind)?);
@@ -354,8 +359,13 @@ impl MetadataUpdate<'_> {
 
     /// Returns the blocks whose count has changed since the last commit, with their old counts.
     pub fn changed_counts(&self) -> BTreeMap<u64, u32> {
-        let here = self.counts.keys().map(|at| (*at, self.committed_ref_count(*at)));
-        self.base.before.iter().map(|(at, before)| (*at, *before)).chain(here).collect()
+        let in_this_step = self.counts.keys().map(|at| (*at, self.committed_ref_count(*at)));
+        self.base
+            .committed_counts
+            .iter()
+            .map(|(at, old_count)| (*at, *old_count))
+            .chain(in_this_step)
+            .collect()
     }
 
     pub fn total(&self) -> u64 {

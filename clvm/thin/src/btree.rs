@@ -1,6 +1,6 @@
 //! Copy-on-write B-trees with 64-bit keys. Snapshots share nodes, and a shared node is copied before it is modified.
 //!
-//! Nodes below the root are kept at least one third full, as other programs expect.
+//! Nodes below the root are kept at least one third full, because other programs that use this format expect that.
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -33,9 +33,9 @@ pub(crate) struct BtreeKind {
     references: ValueReferences,
 }
 
-/// One volume's mappings, from block to data block and timestamp.
+/// One volume's mappings, from a volume block to its data block and timestamp.
 pub(crate) const MAPPING_TREE: BtreeKind = BtreeKind { value_bytes: 8, references: ValueReferences::Data };
-/// The mapping tree of each volume.
+/// Maps each volume's device ID to the root of its mapping tree.
 pub(crate) const VOLUMES_TREE: BtreeKind = BtreeKind { value_bytes: 8, references: ValueReferences::Trees };
 /// The details of each volume.
 pub(crate) const DETAILS_TREE: BtreeKind = BtreeKind { value_bytes: 24, references: ValueReferences::None };
@@ -107,32 +107,32 @@ impl BtreeKind {
     }
 
     /// Creates an empty tree.
-    pub fn create(self, change: &mut MetadataUpdate<'_>) -> MetadataResult<u64> {
-        self.new_node(change, true)
+    pub fn create(self, update: &mut MetadataUpdate<'_>) -> MetadataResult<u64> {
+        self.new_node(update, true)
     }
 
-    fn new_node(self, change: &mut MetadataUpdate<'_>, is_leaf: bool) -> MetadataResult<u64> {
+    fn new_node(self, update: &mut MetadataUpdate<'_>, is_leaf: bool) -> MetadataResult<u64> {
         let mut bytes = Arc::new([0; BLOCK_BYTES]);
         BtreeNodeMut(Arc::make_mut(&mut bytes)).clear(is_leaf, self.value_bytes.into());
-        change.new_block(self.kind(), bytes)
+        update.new_block(self.kind(), bytes)
     }
 
-    fn edit<'c>(self, change: &'c mut MetadataUpdate<'_>, at: u64) -> MetadataResult<BtreeNodeMut<'c>> {
-        change.edit(at, self.kind()).map(BtreeNodeMut)
+    fn edit<'c>(self, update: &'c mut MetadataUpdate<'_>, at: u64) -> MetadataResult<BtreeNodeMut<'c>> {
+        update.edit(at, self.kind()).map(BtreeNodeMut)
     }
 
     /// Returns a node that may be modified, copying it first if necessary.
-    fn shadow(self, change: &mut MetadataUpdate<'_>, at: u64) -> MetadataResult<u64> {
-        if change.is_shadowed(at)? {
+    fn shadow(self, update: &mut MetadataUpdate<'_>, at: u64) -> MetadataResult<u64> {
+        if update.is_shadowed(at)? {
             return Ok(at);
         }
-        let bytes: BlockBytes = *self.node(change, at)?.0;
-        let copy = change.new_block(self.kind(), Arc::new(bytes))?;
-        if change.release(at)? > 0 {
+        let bytes: BlockBytes = *self.node(update, at)?.0;
+        let copy = update.new_block(self.kind(), Arc::new(bytes))?;
+        if update.release(at)? > 0 {
             // The original and the copy now both reference the children.
-            self.for_each_reference(&bytes, &mut |holds, word| match holds {
-                ValueReferences::Data => data_space_map::add(change, word),
-                _ => change.add(word),
+            self.for_each_reference(&bytes, &mut |references, block| match references {
+                ValueReferences::Data => data_space_map::add_reference(update, block),
+                _ => update.add_reference(block),
             })?;
         }
         Ok(copy)
@@ -161,25 +161,25 @@ impl BtreeKind {
     /// Inserts or replaces a value, and returns the tree's new root. The caller must release whatever the old value referenced.
     pub fn insert(
         self,
-        change: &mut MetadataUpdate<'_>,
+        update: &mut MetadataUpdate<'_>,
         root: u64,
         key: u64,
         value: &[u8],
     ) -> MetadataResult<u64> {
-        let mut root = self.shadow(change, root)?;
-        let node = self.node(change, root)?;
+        let mut root = self.shadow(update, root)?;
+        let node = self.node(update, root)?;
         if node.len() == node.max() {
-            let (first, above) = (node.key(0), self.new_node(change, false)?);
-            self.edit(change, above)?.insert(0, first, &root.to_le_bytes());
-            self.split(change, above, 0)?;
-            root = above;
+            let (first, parent) = (node.key(0), self.new_node(update, false)?);
+            self.edit(update, parent)?.insert(0, first, &root.to_le_bytes());
+            self.split(update, parent, 0)?;
+            root = parent;
         }
         let mut at = root;
         for _ in 0..DEPTH_MAX {
-            let node = self.node(change, at)?;
+            let node = self.node(update, at)?;
             if node.is_leaf() {
                 let position = node.search(key);
-                let mut node = self.edit(change, at)?;
+                let mut node = self.edit(update, at)?;
                 match position {
                     Ok(entry) => node.set_value(entry, value),
                     Err(entry) => node.insert(entry, key, value),
@@ -188,145 +188,145 @@ impl BtreeKind {
             }
             let mut entry = node.child(key);
             if key < node.key(entry) {
-                self.edit(change, at)?.set_key(entry, key);
+                self.edit(update, at)?.set_key(entry, key);
             }
-            let below = self.shadow_child(change, at, entry)?;
-            let child = self.node(change, below)?;
+            let child_block = self.shadow_child(update, at, entry)?;
+            let child = self.node(update, child_block)?;
             if child.len() == child.max() {
-                self.split(change, at, entry)?;
-                entry = self.node(change, at)?.child(key);
+                self.split(update, at, entry)?;
+                entry = self.node(update, at)?.child(key);
             }
-            at = self.node(change, at)?.value_u64(entry);
+            at = self.node(update, at)?.value_u64(entry);
         }
         corruption_error(root, "B-tree exceeds the maximum depth")
     }
 
-    fn shadow_child(self, change: &mut MetadataUpdate<'_>, at: u64, entry: usize) -> MetadataResult<u64> {
-        let old = self.node(change, at)?.value_u64(entry);
-        let new = self.shadow(change, old)?;
+    fn shadow_child(self, update: &mut MetadataUpdate<'_>, at: u64, entry: usize) -> MetadataResult<u64> {
+        let old = self.node(update, at)?.value_u64(entry);
+        let new = self.shadow(update, old)?;
         if new != old {
-            self.edit(change, at)?.set_value(entry, &new.to_le_bytes());
+            self.edit(update, at)?.set_value(entry, &new.to_le_bytes());
         }
         Ok(new)
     }
 
     /// Splits a full, unshared node whose parent has a free slot.
-    fn split(self, change: &mut MetadataUpdate<'_>, above: u64, entry: usize) -> MetadataResult<()> {
-        let left = self.node(change, above)?.value_u64(entry);
-        let node = self.node(change, left)?;
+    fn split(self, update: &mut MetadataUpdate<'_>, parent: u64, entry: usize) -> MetadataResult<()> {
+        let left = self.node(update, parent)?.value_u64(entry);
+        let node = self.node(update, left)?;
         let (half, is_leaf) = (node.len() / 2, node.is_leaf());
-        let right = self.new_node(change, is_leaf)?;
-        self.redistribute(change, left, right, half)?;
-        let first = self.node(change, right)?.key(0);
-        self.edit(change, above)?.insert(entry + 1, first, &right.to_le_bytes());
+        let right = self.new_node(update, is_leaf)?;
+        self.redistribute(update, left, right, half)?;
+        let first = self.node(update, right)?.key(0);
+        self.edit(update, parent)?.insert(entry + 1, first, &right.to_le_bytes());
         Ok(())
     }
 
     /// Redistributes the entries of two unshared siblings, so that the left one has `count` and the right one the rest.
     fn redistribute(
         self,
-        change: &mut MetadataUpdate<'_>,
+        update: &mut MetadataUpdate<'_>,
         left: u64,
         right: u64,
         count: usize,
     ) -> MetadataResult<()> {
-        let mut other: BlockBytes = *self.node(change, right)?.0;
-        self.edit(change, left)?.redistribute(&mut BtreeNodeMut(&mut other), count);
-        *self.edit(change, right)?.0 = other;
+        let mut other: BlockBytes = *self.node(update, right)?.0;
+        self.edit(update, left)?.redistribute(&mut BtreeNodeMut(&mut other), count);
+        *self.edit(update, right)?.0 = other;
         Ok(())
     }
 
     /// Removes an existing key, and returns the tree's new root.
-    pub fn remove(self, change: &mut MetadataUpdate<'_>, root: u64, key: u64) -> MetadataResult<u64> {
-        let mut root = self.shadow(change, root)?;
+    pub fn remove(self, update: &mut MetadataUpdate<'_>, root: u64, key: u64) -> MetadataResult<u64> {
+        let mut root = self.shadow(update, root)?;
         let mut at = root;
         for _ in 0..DEPTH_MAX {
-            let node = self.node(change, at)?;
+            let node = self.node(update, at)?;
             if node.is_leaf() {
                 if let Ok(entry) = node.search(key) {
-                    self.edit(change, at)?.remove(entry);
+                    self.edit(update, at)?.remove(entry);
                 }
                 return Ok(root);
             }
             let entry = node.child(key);
-            let below = self.shadow_child(change, at, entry)?;
-            let child = self.node(change, below)?;
-            if child.len() <= child.max() / 3 && self.node(change, at)?.len() > 1 {
-                self.rebalance(change, at, entry)?;
+            let child_block = self.shadow_child(update, at, entry)?;
+            let child = self.node(update, child_block)?;
+            if child.len() <= child.max() / 3 && self.node(update, at)?.len() > 1 {
+                self.rebalance(update, at, entry)?;
             }
-            let node = self.node(change, at)?;
-            let below = node.value_u64(node.child(key));
+            let node = self.node(update, at)?;
+            let child_block = node.value_u64(node.child(key));
             if at == root && node.len() == 1 {
                 // A root with a single child is redundant.
-                change.release(root)?;
-                root = below;
+                update.release(root)?;
+                root = child_block;
             }
-            at = below;
+            at = child_block;
         }
         corruption_error(root, "B-tree exceeds the maximum depth")
     }
 
     /// Refills a minimally filled child from a sibling, or merges the two.
-    fn rebalance(self, change: &mut MetadataUpdate<'_>, above: u64, entry: usize) -> MetadataResult<()> {
+    fn rebalance(self, update: &mut MetadataUpdate<'_>, parent: u64, entry: usize) -> MetadataResult<()> {
         let first = entry.saturating_sub(1);
         let (left, right) =
-            (self.shadow_child(change, above, first)?, self.shadow_child(change, above, first + 1)?);
-        let (one, other) = (self.node(change, left)?, self.node(change, right)?);
-        let total = one.len() + other.len();
-        if one.is_leaf() != other.is_leaf() {
-            return corruption_error(above, "child nodes have different depths");
+            (self.shadow_child(update, parent, first)?, self.shadow_child(update, parent, first + 1)?);
+        let (left_node, right_node) = (self.node(update, left)?, self.node(update, right)?);
+        let total = left_node.len() + right_node.len();
+        if left_node.is_leaf() != right_node.is_leaf() {
+            return corruption_error(parent, "child nodes have different depths");
         }
-        if total <= one.max() {
-            self.redistribute(change, left, right, total)?;
-            self.edit(change, above)?.remove(first + 1);
-            return change.release(right).map(drop);
+        if total <= left_node.max() {
+            self.redistribute(update, left, right, total)?;
+            self.edit(update, parent)?.remove(first + 1);
+            return update.release(right).map(drop);
         }
-        self.redistribute(change, left, right, total / 2)?;
-        let key = self.node(change, right)?.key(0);
-        self.edit(change, above)?.set_key(first + 1, key);
+        self.redistribute(update, left, right, total / 2)?;
+        let key = self.node(update, right)?.key(0);
+        self.edit(update, parent)?.set_key(first + 1, key);
         Ok(())
     }
 
-    /// Drops one reference to the tree. The last one frees all of it.
-    pub fn release(self, change: &mut MetadataUpdate<'_>, root: u64) -> MetadataResult<()> {
+    /// Drops one reference to the tree. Dropping the last reference frees the whole tree.
+    pub fn release(self, update: &mut MetadataUpdate<'_>, root: u64) -> MetadataResult<()> {
         let mut missing = HashSet::new();
-        self.collect_unread_blocks(change, root, DEPTH_MAX, &mut missing)?;
+        self.collect_unread_blocks(update, root, DEPTH_MAX, &mut missing)?;
         if !missing.is_empty() {
             return Err(MetadataError::Missing(missing.into_iter().collect()));
         }
-        self.release_subtree(change, root, DEPTH_MAX)
+        self.release_subtree(update, root, DEPTH_MAX)
     }
 
     /// Collects the blocks that must be read before the tree can be freed. They are requested together, because a step restarts
     /// after each read.
     fn collect_unread_blocks(
         self,
-        change: &MetadataUpdate<'_>,
+        update: &MetadataUpdate<'_>,
         at: u64,
         depth: usize,
         missing: &mut HashSet<(u64, BlockKind)>,
     ) -> MetadataResult<()> {
-        if change.count(at)? != 1 || missing.len() >= MISSING_MAX {
+        if update.count(at)? != 1 || missing.len() >= MISSING_MAX {
             return Ok(());
         }
-        let mut note = |step| match step {
+        let mut record_missing = |step| match step {
             Err(MetadataError::Missing(blocks)) => {
                 missing.extend(blocks);
                 Ok(())
             }
             other => other,
         };
-        let node = match self.node(change, at) {
+        let node = match self.node(update, at) {
             Ok(node) => node,
-            Err(error) => return note(Err(error)),
+            Err(error) => return record_missing(Err(error)),
         };
         if node.is_leaf() {
             let is_data = self.references == ValueReferences::Data;
             return (0..node.len()).filter(|_| is_data).try_for_each(|entry| {
-                note(
+                record_missing(
                     data_space_map::count(
-                        change,
-                        &change.superblock.data,
+                        update,
+                        &update.superblock.data,
                         mapping::unpack(node.value_u64(entry)).0,
                     )
                     .map(drop),
@@ -337,32 +337,32 @@ impl BtreeKind {
             return corruption_error(at, "B-tree exceeds the maximum depth");
         }
         for entry in 0..node.len() {
-            if change.count(node.value_u64(entry))? != 1 {
+            if update.count(node.value_u64(entry))? != 1 {
                 continue;
             }
-            match self.check_child_key_range(change, node, entry) {
+            match self.check_child_key_range(update, node, entry) {
                 Err(MetadataError::Missing(blocks)) => missing.extend(blocks),
                 checked => {
                     checked?;
-                    self.collect_unread_blocks(change, node.value_u64(entry), depth - 1, missing)?;
+                    self.collect_unread_blocks(update, node.value_u64(entry), depth - 1, missing)?;
                 }
             }
         }
         Ok(())
     }
 
-    /// Checks that a child's keys are within its parent entry's range. Without this check, a few corrupt blocks could form a huge
-    /// number of paths.
+    /// Checks that a child's keys are within its parent entry's range. Without this check, a few corrupt blocks could form so
+    /// many paths that a traversal would take extremely long.
     fn check_child_key_range(
         self,
         view: &impl BlockSource,
         node: BtreeNode<'_>,
         entry: usize,
     ) -> MetadataResult<()> {
-        let below = self.node(view, node.value_u64(entry))?;
-        let until = if entry + 1 < node.len() { node.key(entry + 1) } else { u64::MAX };
+        let child = self.node(view, node.value_u64(entry))?;
+        let key_limit = if entry + 1 < node.len() { node.key(entry + 1) } else { u64::MAX };
         let is_valid =
-            below.len() > 0 && below.key(0) >= node.key(entry) && below.key(below.len() - 1) < until;
+            child.len() > 0 && child.key(0) >= node.key(entry) && child.key(child.len() - 1) < key_limit;
         if is_valid {
             Ok(())
         } else {
@@ -370,19 +370,19 @@ impl BtreeKind {
         }
     }
 
-    fn release_subtree(self, change: &mut MetadataUpdate<'_>, at: u64, depth: usize) -> MetadataResult<()> {
-        if change.count(at)? > 1 {
-            return change.release(at).map(drop);
+    fn release_subtree(self, update: &mut MetadataUpdate<'_>, at: u64, depth: usize) -> MetadataResult<()> {
+        if update.count(at)? > 1 {
+            return update.release(at).map(drop);
         }
         if depth == 0 {
             return corruption_error(at, "B-tree exceeds the maximum depth");
         }
-        let bytes: BlockBytes = *self.node(change, at)?.0;
-        change.release(at)?;
-        self.for_each_reference(&bytes, &mut |holds, word| match holds {
-            ValueReferences::None => self.release_subtree(change, word, depth - 1),
-            ValueReferences::Data => data_space_map::release(change, word),
-            ValueReferences::Trees => MAPPING_TREE.release(change, word),
+        let bytes: BlockBytes = *self.node(update, at)?.0;
+        update.release(at)?;
+        self.for_each_reference(&bytes, &mut |references, block| match references {
+            ValueReferences::None => self.release_subtree(update, block, depth - 1),
+            ValueReferences::Data => data_space_map::release(update, block),
+            ValueReferences::Trees => MAPPING_TREE.release(update, block),
         })
     }
 }

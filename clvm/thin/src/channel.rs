@@ -24,15 +24,17 @@ use crate::layout::{BLOCK_BYTES, BlockKind};
 use crate::pool::{InFlightCounts, Pool};
 use crate::state::{PendingMapping, WaitReason};
 
-/// The completion token of a fast-path request holds its original offset. The bits below the smallest block size hold these
-/// flags.
+/// Marks the completion token of a fast-path request. Such a token is the request's original offset, with flags in its `LOW_BITS`
+/// low bits.
 pub(crate) const FAST_PATH_FLAG: u64 = 2;
+/// The bit of a fast-path token that holds the request's phase.
 pub(crate) const PHASE_FLAG: u64 = 1;
+/// The number of token bits for flags. They are zero in every offset, because a logical block has at least 512 bytes.
 pub(crate) const LOW_BITS: u32 = 9;
 
 /// The state of one thread's channel to a thin volume.
-pub(crate) struct Inner {
-    me: Weak<Inner>,
+pub(crate) struct ChannelState {
+    me: Weak<ChannelState>,
     pub pool: Arc<Pool>,
     pub volume: u32,
     pub in_flight_counts: Arc<InFlightCounts>,
@@ -48,15 +50,15 @@ pub(crate) struct Inner {
     pub yielded_jobs: RefCell<Vec<MetadataJob>>,
     pub committer: Committer,
     /// The number of metadata block reads in flight.
-    pub reading: Cell<usize>,
+    pub metadata_reads_in_flight: Cell<usize>,
     pub read_error: Cell<Option<IoError>>,
-    pub is_listening: Cell<bool>,
+    pub is_registered_for_wakeup: Cell<bool>,
 }
 
 /// A user's request with parts in flight.
 pub(crate) struct SplitRequest {
     pub request: Request,
-    open: usize,
+    pending_ops: usize,
     result: Result<(), IoError>,
     /// The request has FUA, so it ends with a commit.
     is_fua: bool,
@@ -70,7 +72,7 @@ pub(crate) struct RequestPart {
     pub len: u64,
 }
 
-/// The filling of a newly allocated data block.
+/// The progress of writing the initial contents of a newly allocated data block.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BlockFill {
     pub part: RequestPart,
@@ -112,14 +114,18 @@ pub(crate) enum IoPurpose {
     Commit,
 }
 
-impl Inner {
-    pub fn open(pool: &Arc<Pool>, volume: u32, context: &ChannelContext) -> Result<Rc<Inner>, IoError> {
+impl ChannelState {
+    pub fn open(
+        pool: &Arc<Pool>,
+        volume: u32,
+        context: &ChannelContext,
+    ) -> Result<Rc<ChannelState>, IoError> {
         let (data, metadata) = (pool.data.open(context)?, pool.metadata.open(context)?);
-        let inner = Rc::new_cyclic(|me| Inner {
+        let inner = Rc::new_cyclic(|me| ChannelState {
             me: Weak::clone(me),
             pool: Arc::clone(pool),
             volume,
-            in_flight_counts: pool.join(volume),
+            in_flight_counts: pool.register_channel(volume),
             data,
             metadata,
             buffers: context.pool.clone(),
@@ -130,22 +136,22 @@ impl Inner {
             jobs: RefCell::default(),
             yielded_jobs: RefCell::default(),
             committer: Committer::default(),
-            reading: Cell::new(0),
+            metadata_reads_in_flight: Cell::new(0),
             read_error: Cell::new(None),
-            is_listening: Cell::new(false),
+            is_registered_for_wakeup: Cell::new(false),
         });
-        let called = Rc::downgrade(&inner);
-        context.notifications.add(called);
+        let notifiable = Rc::downgrade(&inner);
+        context.notifications.add(notifiable);
         Ok(inner)
     }
 
     /// Handles a read or write, on the fast path if possible.
     pub fn dispatch(&self, mut request: Request) {
         let is_fua = request.op == Op::Write { fua: true };
-        let writes = request.op != Op::Read;
+        let is_write = request.op != Op::Read;
         let range = request.offset..request.offset + request.len;
         match (
-            self.pool.route(self.volume, range, (writes, is_fua), &self.in_flight_counts),
+            self.pool.route(self.volume, range, (is_write, is_fua), &self.in_flight_counts),
             self.me.upgrade(),
         ) {
             (Some((at, phase)), Some(me)) => {
@@ -164,7 +170,7 @@ impl Inner {
         let is_fua = op == Op::Write { fua: true };
         // Count one extra part, so that the request cannot complete while parts are still being created.
         let split =
-            self.splits.borrow_mut().insert(SplitRequest { request, open: 1, result: Ok(()), is_fua });
+            self.splits.borrow_mut().insert(SplitRequest { request, pending_ops: 1, result: Ok(()), is_fua });
         let parts = |from: u64, to: u64| {
             let mut at = from;
             while at < to {
@@ -201,20 +207,20 @@ impl Inner {
     /// Adds one more operation that must finish before the request completes.
     fn add_pending_op(&self, split: usize) {
         if let Some(split) = self.splits.borrow_mut().get_mut(split) {
-            split.open += 1;
+            split.pending_ops += 1;
         }
     }
 
     pub fn part_done(&self, key: usize, result: Result<(), IoError>) {
         let mut splits = self.splits.borrow_mut();
         let Some(split) = splits.get_mut(key) else { return };
-        split.open -= 1;
+        split.pending_ops -= 1;
         split.result = split.result.and(result);
-        if split.open > 0 {
+        if split.pending_ops > 0 {
             return;
         }
         if split.is_fua && split.result.is_ok() {
-            (split.is_fua, split.open) = (false, 1);
+            (split.is_fua, split.pending_ops) = (false, 1);
             return self.jobs.borrow_mut().push_back(MetadataJob::Commit { split: key });
         }
         let split = splits.remove(key);
@@ -224,23 +230,23 @@ impl Inner {
 
     /// Runs all jobs that can make progress.
     pub fn advance(&self) {
-        let mut later = VecDeque::new();
+        let mut deferred = VecDeque::new();
         loop {
             let Some(job) = self.jobs.borrow_mut().pop_front() else { break };
             let mut step = self.step(job);
             if step == Err(WaitReason::Wakeup) {
                 // Register for a wakeup and then retry, so that an event in between is not missed.
-                self.listen();
+                self.register_for_wakeup();
                 step = self.step(job);
             }
             match step {
                 Ok(()) => {}
                 Err(WaitReason::Failed(kind)) => self.fail(job, kind.into()),
-                Err(WaitReason::Missing(blocks)) => self.wait_for_blocks(job, blocks, &mut later),
+                Err(WaitReason::Missing(blocks)) => self.wait_for_blocks(job, blocks, &mut deferred),
                 Err(WaitReason::Commit) => {
-                    self.listen();
-                    // The request completes only after the commit that it triggered, so that its thread cannot go idle before
-                    // then.
+                    self.register_for_wakeup();
+                    // The request completes only after the commit that it triggered, so that its thread cannot go idle during
+                    // that commit.
                     self.add_pending_op(job.split());
                     let started = self.committer.start(self, job.split());
                     if started != Ok(true) {
@@ -248,20 +254,20 @@ impl Inner {
                     }
                     match started {
                         Err(WaitReason::Failed(kind)) => self.fail(job, kind.into()),
-                        Err(WaitReason::Missing(blocks)) => self.wait_for_blocks(job, blocks, &mut later),
+                        Err(WaitReason::Missing(blocks)) => self.wait_for_blocks(job, blocks, &mut deferred),
                         Ok(false) => {
                             // Another thread has already committed.
                             self.notifier.notify();
-                            later.push_back(job);
+                            deferred.push_back(job);
                         }
-                        _ => later.push_back(job),
+                        _ => deferred.push_back(job),
                     }
                 }
-                Err(WaitReason::Wakeup) => later.push_back(job),
+                Err(WaitReason::Wakeup) => deferred.push_back(job),
             }
         }
         self.read_error.set(None);
-        self.jobs.borrow_mut().append(&mut later);
+        self.jobs.borrow_mut().append(&mut deferred);
     }
 
     /// Makes a job wait for metadata blocks, or fails it if they could not be read.
@@ -269,19 +275,19 @@ impl Inner {
         &self,
         job: MetadataJob,
         blocks: Vec<(u64, BlockKind)>,
-        later: &mut VecDeque<MetadataJob>,
+        deferred: &mut VecDeque<MetadataJob>,
     ) {
         if let Some(error) = self.read_error.get() {
             return self.fail(job, error);
         }
         blocks.into_iter().for_each(|(at, kind)| self.fetch(at, kind));
-        later.push_back(job);
+        deferred.push_back(job);
     }
 
     /// Registers for a wakeup when another thread changes the pool.
-    pub fn listen(&self) {
-        if !self.is_listening.replace(true) {
-            self.pool.wait(&self.notifier);
+    pub fn register_for_wakeup(&self) {
+        if !self.is_registered_for_wakeup.replace(true) {
+            self.pool.add_waiter(&self.notifier);
         }
     }
 
@@ -299,7 +305,7 @@ impl Inner {
         if self.pending_io.borrow().iter().any(is_requested) {
             return;
         }
-        self.reading.set(self.reading.get() + 1);
+        self.metadata_reads_in_flight.set(self.metadata_reads_in_flight.get() + 1);
         let generation = self.pool.read().generation;
         let buf = Bufs::from_iter([self.buffers.get(BLOCK_BYTES)]);
         let read = Request::read(at * BLOCK_BYTES as u64, buf);

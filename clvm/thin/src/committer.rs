@@ -1,7 +1,7 @@
 //! The asynchronous commit on a channel's thread.
 //!
 //! ```text
-//!   flush data ─▶ write new metadata blocks ─▶ flush ─▶ write the first block (FUA) ─▶ drain I/O to freed blocks ─▶ discard them
+//!   flush data ─▶ write new metadata blocks ─▶ flush ─▶ write the superblock (FUA) ─▶ drain I/O to freed blocks ─▶ discard them
 //! ```
 
 use std::cell::RefCell;
@@ -9,13 +9,13 @@ use std::collections::VecDeque;
 
 use block::{Buf, Bufs, IoError, IoErrorKind, Op, Request};
 
-use crate::channel::Inner;
+use crate::channel::ChannelState;
 use crate::layout::BLOCK_BYTES;
 use crate::pool::Pool;
 use crate::state::{CommitWrites, WaitReason};
 
 /// The maximum number of blocks in one request.
-const RUN_MAX: usize = 256;
+const REQUEST_BLOCKS_MAX: usize = 256;
 /// The maximum number of requests in flight.
 const IN_FLIGHT_MAX: usize = 32;
 
@@ -28,7 +28,7 @@ struct CommitJob {
     step: CommitStep,
     /// The requests of this step that have not been submitted yet.
     queue: VecDeque<Request>,
-    open: usize,
+    in_flight: usize,
     result: Result<(), IoError>,
     /// The user request that is waiting for the commit.
     split: usize,
@@ -36,9 +36,9 @@ struct CommitJob {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CommitStep {
-    Data,
-    Blocks,
-    Metadata,
+    FlushData,
+    WriteBlocks,
+    FlushMetadata,
     WriteSuperblock,
     Drain,
     Discards,
@@ -48,14 +48,14 @@ enum CommitStep {
 }
 
 impl Committer {
-    /// Starts a commit, or returns false if there is nothing to commit. The request `split` completes with the commit.
-    pub fn start(&self, inner: &Inner, split: usize) -> Result<bool, WaitReason> {
+    /// Starts a commit, or returns false if there is nothing to commit. The user request `split` completes when the commit does.
+    pub fn start(&self, inner: &ChannelState, split: usize) -> Result<bool, WaitReason> {
         let Some(commit) = inner.pool.write().begin_commit()? else { return Ok(false) };
         *self.0.borrow_mut() = Some(CommitJob {
             commit,
-            step: CommitStep::Data,
+            step: CommitStep::FlushData,
             queue: VecDeque::new(),
-            open: 1,
+            in_flight: 1,
             result: Ok(()),
             split,
         });
@@ -64,60 +64,60 @@ impl Committer {
     }
 
     /// Handles the completion of one of the commit's requests.
-    pub fn on_completion(&self, inner: &Inner, result: Result<(), IoError>) {
+    pub fn on_completion(&self, inner: &ChannelState, result: Result<(), IoError>) {
         let mut slot = self.0.borrow_mut();
-        let Some(work) = &mut *slot else { return };
-        work.open -= 1;
-        // Ignore failures of discards, which leave the data as it is, and of the `needs_check` write.
-        if work.step != CommitStep::Discards && work.step != CommitStep::SetNeedsCheck {
-            work.result = work.result.and(result);
+        let Some(job) = &mut *slot else { return };
+        job.in_flight -= 1;
+        // Ignore a failed discard, which only leaves the old data in place. Also ignore a failure to set `needs_check`.
+        if job.step != CommitStep::Discards && job.step != CommitStep::SetNeedsCheck {
+            job.result = job.result.and(result);
         }
-        let is_step_done = work.open == 0;
+        let is_step_complete = job.in_flight == 0;
         drop(slot);
-        if is_step_done {
+        if is_step_complete {
             self.next(inner);
         }
     }
 
     /// Rechecks whether the requests that the commit is draining have finished.
-    pub fn check_drained(&self, inner: &Inner) {
-        if self.0.borrow().as_ref().is_some_and(|work| work.step == CommitStep::Drain) {
+    pub fn check_drained(&self, inner: &ChannelState) {
+        if self.0.borrow().as_ref().is_some_and(|job| job.step == CommitStep::Drain) {
             self.next(inner);
         }
     }
 
-    fn next(&self, inner: &Inner) {
+    fn next(&self, inner: &ChannelState) {
         loop {
             let mut slot = self.0.borrow_mut();
-            let Some(work) = &mut *slot else { return };
-            if work.step == CommitStep::Drain && !work.commit.freed.is_empty() {
+            let Some(job) = &mut *slot else { return };
+            if job.step == CommitStep::Drain && !job.commit.freed.is_empty() {
                 // Register first, so that a request that finishes after the check causes a wakeup.
-                inner.listen();
-                if !inner.pool.is_phase_drained(work.commit.old_phase) {
+                inner.register_for_wakeup();
+                if !inner.pool.is_phase_drained(job.commit.old_phase) {
                     return;
                 }
             }
-            if work.queue.is_empty() || work.result.is_err() {
-                work.step = work.after();
-                work.queue = work.requests(&inner.pool).into();
+            if job.queue.is_empty() || job.result.is_err() {
+                job.step = job.next_step();
+                job.queue = job.requests(&inner.pool).into();
             }
-            let requests: Vec<Request> = work.queue.drain(..work.queue.len().min(IN_FLIGHT_MAX)).collect();
-            let (step, open) = (work.step, requests.len());
-            work.open = open;
+            let requests: Vec<Request> = job.queue.drain(..job.queue.len().min(IN_FLIGHT_MAX)).collect();
+            let (step, in_flight) = (job.step, requests.len());
+            job.in_flight = in_flight;
             drop(slot);
             if step == CommitStep::Finished {
                 break;
             }
             let to = if step == CommitStep::Discards { &inner.data } else { &inner.metadata };
             requests.into_iter().for_each(|request| inner.send_commit(to, request));
-            if open > 0 {
+            if in_flight > 0 {
                 return;
             }
         }
-        let Some(work) = self.0.take() else { return };
-        inner.pool.write().end_commit(work.result);
+        let Some(job) = self.0.take() else { return };
+        inner.pool.write().end_commit(job.result);
         inner.pool.notify_all_waiters();
-        inner.part_done(work.split, work.result);
+        inner.part_done(job.split, job.result);
     }
 
     /// Fails the commit in progress, because its thread is exiting.
@@ -129,26 +129,27 @@ impl Committer {
 }
 
 impl CommitJob {
-    fn after(&self) -> CommitStep {
+    fn next_step(&self) -> CommitStep {
         match self.step {
             CommitStep::Discards | CommitStep::SetNeedsCheck | CommitStep::Finished => CommitStep::Finished,
             _ if self.result.is_err() => CommitStep::SetNeedsCheck,
-            CommitStep::Data => CommitStep::Blocks,
-            CommitStep::Blocks => CommitStep::Metadata,
-            CommitStep::Metadata => CommitStep::WriteSuperblock,
+            CommitStep::FlushData => CommitStep::WriteBlocks,
+            CommitStep::WriteBlocks => CommitStep::FlushMetadata,
+            CommitStep::FlushMetadata => CommitStep::WriteSuperblock,
             CommitStep::WriteSuperblock => CommitStep::Drain,
             CommitStep::Drain => CommitStep::Discards,
         }
     }
 
     fn requests(&self, pool: &Pool) -> Vec<Request> {
-        let first = |bytes: &[u8]| vec![Request::write(0, Bufs::from_iter([Buf::copy_of(bytes)]), true)];
+        let write_superblock =
+            |bytes: &[u8]| vec![Request::write(0, Bufs::from_iter([Buf::copy_of(bytes)]), true)];
         match self.step {
-            CommitStep::Data | CommitStep::Drain | CommitStep::Finished => Vec::new(),
-            CommitStep::Blocks => self.writes(),
-            CommitStep::Metadata => vec![Request::flush()],
-            CommitStep::WriteSuperblock => first(&self.commit.first[..]),
-            CommitStep::SetNeedsCheck => first(&pool.read().blocks.needs_check_superblock()[..]),
+            CommitStep::FlushData | CommitStep::Drain | CommitStep::Finished => Vec::new(),
+            CommitStep::WriteBlocks => self.writes(),
+            CommitStep::FlushMetadata => vec![Request::flush()],
+            CommitStep::WriteSuperblock => write_superblock(&self.commit.superblock[..]),
+            CommitStep::SetNeedsCheck => write_superblock(&pool.read().blocks.needs_check_superblock()[..]),
             CommitStep::Discards => pool
                 .discards(&self.commit)
                 .into_iter()
@@ -160,7 +161,9 @@ impl CommitJob {
     /// Returns the writes of the new blocks. Adjacent blocks share one request.
     fn writes(&self) -> Vec<Request> {
         let blocks = &self.commit.blocks;
-        let runs = blocks.chunk_by(|(at, _), (next, _)| at + 1 == *next).flat_map(|run| run.chunks(RUN_MAX));
+        let runs = blocks
+            .chunk_by(|(at, _), (next, _)| at + 1 == *next)
+            .flat_map(|run| run.chunks(REQUEST_BLOCKS_MAX));
         let write = |run: &[(u64, std::sync::Arc<crate::layout::BlockBytes>)]| {
             let mut buf = Buf::zeroed(run.len() * BLOCK_BYTES);
             for (out, (_, bytes)) in buf.chunks_exact_mut(BLOCK_BYTES).zip(run) {

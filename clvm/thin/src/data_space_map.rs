@@ -15,7 +15,7 @@ const HEADER_BYTES: usize = 16;
 pub(crate) struct IndexEntry {
     pub block: u64,
     pub free: u32,
-    /// No count before this one is zero.
+    /// Where the search for a free block starts. All earlier blocks of the bitmap are in use.
     pub first_free: u32,
 }
 
@@ -74,79 +74,79 @@ pub(crate) fn count(view: &impl BlockSource, map: &SpaceMap, at: u64) -> Metadat
 }
 
 /// Returns a bitmap that may be modified, copying it first if necessary.
-fn shadow_bitmap(change: &mut MetadataUpdate<'_>, at: u64) -> MetadataResult<u64> {
-    if change.is_shadowed(at)? {
+fn shadow_bitmap(update: &mut MetadataUpdate<'_>, at: u64) -> MetadataResult<u64> {
+    if update.is_shadowed(at)? {
         return Ok(at);
     }
-    let bytes: BlockBytes = *change.block(at, BlockKind::Bitmap)?;
-    change.release(at)?;
-    change.new_block(BlockKind::Bitmap, Arc::new(bytes))
+    let bytes: BlockBytes = *update.block(at, BlockKind::Bitmap)?;
+    update.release(at)?;
+    update.new_block(BlockKind::Bitmap, Arc::new(bytes))
 }
 
-fn set(change: &mut MetadataUpdate<'_>, at: u64, old: u32, new: u32) -> MetadataResult<()> {
+fn set(update: &mut MetadataUpdate<'_>, at: u64, old: u32, new: u32) -> MetadataResult<()> {
     let (bitmap, index) = (at / BITMAP_ENTRIES, at % BITMAP_ENTRIES);
-    let mut entry = entry(change, &change.superblock.data, bitmap)?;
-    let block = shadow_bitmap(change, entry.block)?;
-    set_bits(change.edit(block, BlockKind::Bitmap)?, index, new);
+    let mut entry = entry(update, &update.superblock.data, bitmap)?;
+    let block = shadow_bitmap(update, entry.block)?;
+    set_bits(update.edit(block, BlockKind::Bitmap)?, index, new);
     if new > 2 {
-        change.superblock.data.counts =
-            REFCOUNT_TREE.insert(change, change.superblock.data.counts, at, &new.to_le_bytes())?;
+        update.superblock.data.counts =
+            REFCOUNT_TREE.insert(update, update.superblock.data.counts, at, &new.to_le_bytes())?;
     } else if old > 2 {
-        change.superblock.data.counts = REFCOUNT_TREE.remove(change, change.superblock.data.counts, at)?;
+        update.superblock.data.counts = REFCOUNT_TREE.remove(update, update.superblock.data.counts, at)?;
     }
     if old == 0 {
         entry.free = entry.free.saturating_sub(1);
         entry.first_free += u32::from(u64::from(entry.first_free) == index);
-        change.superblock.data.used = change.superblock.data.used.saturating_add(1);
+        update.superblock.data.used = update.superblock.data.used.saturating_add(1);
     } else if new == 0 {
         entry.free = entry.free.saturating_add(1);
         entry.first_free = entry.first_free.min(index as u32);
-        change.superblock.data.used = change.superblock.data.used.saturating_sub(1);
+        update.superblock.data.used = update.superblock.data.used.saturating_sub(1);
     } else if block == entry.block {
         return Ok(());
     }
     entry.block = block;
-    change.superblock.data.bitmaps =
-        BITMAPS_TREE.insert(change, change.superblock.data.bitmaps, bitmap, &entry.encode())?;
+    update.superblock.data.bitmaps =
+        BITMAPS_TREE.insert(update, update.superblock.data.bitmaps, bitmap, &entry.encode())?;
     Ok(())
 }
 
 /// Allocates a free data block.
-pub(crate) fn allocate_block(change: &mut MetadataUpdate<'_>, at: u64) -> MetadataResult<()> {
-    match count(change, &change.superblock.data, at)? {
-        0 => set(change, at, 0, 1),
-        _ => corruption_error(change.superblock.data.bitmaps, "a data block that should be free is in use"),
+pub(crate) fn allocate_block(update: &mut MetadataUpdate<'_>, at: u64) -> MetadataResult<()> {
+    match count(update, &update.superblock.data, at)? {
+        0 => set(update, at, 0, 1),
+        _ => corruption_error(update.superblock.data.bitmaps, "a data block that should be free is in use"),
     }
 }
 
 /// Increments a data block's reference count.
-pub(crate) fn add(change: &mut MetadataUpdate<'_>, at: u64) -> MetadataResult<()> {
-    match count(change, &change.superblock.data, at)? {
+pub(crate) fn add_reference(update: &mut MetadataUpdate<'_>, at: u64) -> MetadataResult<()> {
+    match count(update, &update.superblock.data, at)? {
         0 => corruption_error(
-            change.superblock.data.bitmaps,
+            update.superblock.data.bitmaps,
             "a data block is in use, but its reference count is zero",
         ),
-        old => set(change, at, old, old.saturating_add(1)),
+        old => set(update, at, old, old.saturating_add(1)),
     }
 }
 
 /// Decrements a data block's reference count.
-pub(crate) fn release(change: &mut MetadataUpdate<'_>, at: u64) -> MetadataResult<()> {
-    match count(change, &change.superblock.data, at)? {
+pub(crate) fn release(update: &mut MetadataUpdate<'_>, at: u64) -> MetadataResult<()> {
+    match count(update, &update.superblock.data, at)? {
         0 => corruption_error(
-            change.superblock.data.bitmaps,
+            update.superblock.data.bitmaps,
             "a data block is in use, but its reference count is zero",
         ),
         old => {
             if old == 1 {
-                change.freed.push(at);
+                update.freed.push(at);
             }
-            set(change, at, old, old - 1)
+            set(update, at, old, old - 1)
         }
     }
 }
 
-/// Finds the first free block from `from` on that `is_taken` does not exclude.
+/// Finds the first free block at or after `from`, skipping those for which `is_taken` is true.
 pub(crate) fn find_free(
     view: &impl BlockSource,
     map: &SpaceMap,
@@ -174,14 +174,14 @@ pub(crate) fn find_free(
 }
 
 /// Extends the space map to `blocks` blocks.
-pub(crate) fn grow(change: &mut MetadataUpdate<'_>, blocks: u64) -> MetadataResult<()> {
-    let known = change.superblock.data.blocks.div_ceil(BITMAP_ENTRIES);
-    for bitmap in known..blocks.div_ceil(BITMAP_ENTRIES) {
-        let block = change.new_block(BlockKind::Bitmap, Arc::new([0; BLOCK_BYTES]))?;
+pub(crate) fn grow(update: &mut MetadataUpdate<'_>, blocks: u64) -> MetadataResult<()> {
+    let existing = update.superblock.data.blocks.div_ceil(BITMAP_ENTRIES);
+    for bitmap in existing..blocks.div_ceil(BITMAP_ENTRIES) {
+        let block = update.new_block(BlockKind::Bitmap, Arc::new([0; BLOCK_BYTES]))?;
         let entry = IndexEntry { block, free: BITMAP_ENTRIES as u32, first_free: 0 };
-        change.superblock.data.bitmaps =
-            BITMAPS_TREE.insert(change, change.superblock.data.bitmaps, bitmap, &entry.encode())?;
+        update.superblock.data.bitmaps =
+            BITMAPS_TREE.insert(update, update.superblock.data.bitmaps, bitmap, &entry.encode())?;
     }
-    change.superblock.data.blocks = change.superblock.data.blocks.max(blocks);
+    update.superblock.data.blocks = update.superblock.data.blocks.max(blocks);
     Ok(())
 }

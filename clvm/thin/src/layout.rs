@@ -7,9 +7,9 @@ use crate::mapping::TIME_MAX;
 
 /// The size of a metadata block.
 pub const BLOCK_BYTES: usize = 4096;
-/// The maximum number of metadata blocks, which is what the bitmaps of one index can cover.
+/// The maximum number of metadata blocks, limited by the number of bitmaps that fit in one index block.
 pub(crate) const BLOCKS_MAX: u64 = 255 * BITMAP_ENTRIES;
-/// The number of counts in a bitmap.
+/// The number of reference counts in a bitmap.
 pub(crate) const BITMAP_ENTRIES: u64 = (BLOCK_BYTES as u64 - 16) * 4;
 
 pub(crate) type BlockBytes = [u8; BLOCK_BYTES];
@@ -69,7 +69,7 @@ impl BlockKind {
         }
         match self {
             BlockKind::Node(value_bytes) => btree_node::check(bytes, value_bytes.into())
-                .map_err(|what| PoolCorruption { block, problem: what }),
+                .map_err(|problem| PoolCorruption { block, problem }),
             _ => Ok(()),
         }
     }
@@ -156,7 +156,7 @@ pub enum PoolOpenError {
     },
     /// A device is too small.
     #[error("the {device} device has {actual} bytes, but needs {required}")]
-    Small {
+    DeviceTooSmall {
         /// The device: metadata or data.
         device: &'static str,
         /// Its size.
@@ -175,29 +175,32 @@ impl Superblock {
         if bytes.iter().all(|byte| *byte == 0) {
             return Ok(None);
         }
-        let foreign = |what, found, expected| {
-            Err(PoolOpenError::Unsupported { field: what, actual: found, supported: expected })
-        };
+        let unsupported =
+            |field, actual, supported| Err(PoolOpenError::Unsupported { field, actual, supported });
         if u64_at(bytes, 32) != MAGIC {
-            return foreign("the magic number", u64_at(bytes, 32), "27022010, or zeroes for new metadata");
+            return unsupported(
+                "the magic number",
+                u64_at(bytes, 32),
+                "27022010, or zeroes for new metadata",
+            );
         }
         BlockKind::Superblock.check(0, bytes)?;
         if u32_at(bytes, 40) != VERSION {
-            return foreign("the version", u32_at(bytes, 40).into(), "2");
+            return unsupported("the version", u32_at(bytes, 40).into(), "2");
         }
         if u32_at(bytes, 360) != 0 {
-            return foreign("the set of incompatible features", u32_at(bytes, 360).into(), "0");
+            return unsupported("the set of incompatible features", u32_at(bytes, 360).into(), "0");
         }
         let chunk = u32_at(bytes, 336);
         if !CHUNK_SECTORS_RANGE.contains(&chunk) || !chunk.is_multiple_of(128) {
-            return foreign(
+            return unsupported(
                 "the data block size in sectors",
                 chunk.into(),
                 "a multiple of 128 up to 2097152",
             );
         }
         if u32_at(bytes, 44) > TIME_MAX {
-            return foreign("the timestamp", u32_at(bytes, 44).into(), "a 24-bit number");
+            return unsupported("the timestamp", u32_at(bytes, 44).into(), "a 24-bit number");
         }
         let mut uuid = [0; 16];
         uuid.copy_from_slice(&bytes[16..32]);

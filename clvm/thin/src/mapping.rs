@@ -47,7 +47,7 @@ pub enum MessageRefusal {
     Unknown(u32),
     /// The device ID is out of range.
     #[error("thin device ID {0} exceeds the maximum of {TIME_MAX}")]
-    Number(u32),
+    IdOutOfRange(u32),
     /// Another writer has changed the transaction ID.
     #[error("the pool's transaction ID is {actual}, expected {expected}")]
     Transaction {
@@ -58,7 +58,7 @@ pub enum MessageRefusal {
     },
     /// The pool's clock is exhausted by too many snapshots.
     #[error("the pool's timestamp has reached its limit after {TIME_MAX} snapshots")]
-    Time,
+    TimestampExhausted,
 }
 
 pub(crate) fn unpack(value: u64) -> (u64, u32) {
@@ -168,18 +168,18 @@ impl MetadataUpdate<'_> {
         Ok(())
     }
 
-    /// Applies `change` to a volume's mapping tree, after unsharing the path to its root.
+    /// Applies `edit_tree` to a volume's mapping tree, after unsharing the path to its root.
     fn with_root(
         &mut self,
         volume: u32,
-        change: impl FnOnce(&mut Self, u64) -> MetadataResult<u64>,
+        edit_tree: impl FnOnce(&mut Self, u64) -> MetadataResult<u64>,
     ) -> MetadataResult<()> {
-        // The path may be shared with a held metadata snapshot. Copying it first counts that reference to the mappings before
-        // they change.
+        // A held metadata snapshot may share the path to the volume's root. Copy that path first, so that the root's reference
+        // count includes the snapshot before the mappings change.
         let old = root(self, self.superblock.mappings, volume)?;
         self.superblock.mappings =
             VOLUMES_TREE.insert(self, self.superblock.mappings, volume.into(), &old.to_le_bytes())?;
-        let new = change(self, old)?;
+        let new = edit_tree(self, old)?;
         self.superblock.mappings =
             VOLUMES_TREE.insert(self, self.superblock.mappings, volume.into(), &new.to_le_bytes())?;
         Ok(())
@@ -191,9 +191,9 @@ impl MetadataUpdate<'_> {
         let time = self.superblock.time;
         data_space_map::allocate_block(self, data)?;
         let mut old = None;
-        self.with_root(volume, |change, root| {
-            old = MAPPING_TREE.find(change, root, block)?.map(|value| unpack(u64_at(value, 0)).0);
-            MAPPING_TREE.insert(change, root, block, &pack(data, time))
+        self.with_root(volume, |update, root| {
+            old = MAPPING_TREE.find(update, root, block)?.map(|value| unpack(u64_at(value, 0)).0);
+            MAPPING_TREE.insert(update, root, block, &pack(data, time))
         })?;
         match old {
             Some(old) => data_space_map::release(self, old)?,
@@ -213,16 +213,16 @@ impl MetadataUpdate<'_> {
         if MAPPING_TREE.next(self, first, range.clone())?.is_none() {
             return Ok(None);
         }
-        self.with_root(volume, |change, mut root| {
+        self.with_root(volume, |update, mut root| {
             while removed < REMOVED_MAX {
-                let found = MAPPING_TREE.next(change, root, next..range.end)?;
+                let found = MAPPING_TREE.next(update, root, next..range.end)?;
                 let Some((block, data)) = found.map(|(block, value)| (block, unpack(u64_at(value, 0)).0))
                 else {
                     next = range.end;
                     break;
                 };
-                root = MAPPING_TREE.remove(change, root, block)?;
-                data_space_map::release(change, data)?;
+                root = MAPPING_TREE.remove(update, root, block)?;
+                data_space_map::release(update, data)?;
                 (next, removed) = (block + 1, removed + 1);
             }
             Ok(root)
@@ -234,7 +234,7 @@ impl MetadataUpdate<'_> {
 
     fn check_new_device_id(&mut self, volume: u32) -> MetadataResult<Result<(), MessageRefusal>> {
         if volume > TIME_MAX {
-            return Ok(Err(MessageRefusal::Number(volume)));
+            return Ok(Err(MessageRefusal::IdOutOfRange(volume)));
         }
         let exists = details(self, self.superblock.details, volume)?.is_some();
         Ok(if exists { Err(MessageRefusal::Exists(volume)) } else { Ok(()) })
@@ -268,15 +268,15 @@ impl MetadataUpdate<'_> {
             return Ok(Err(MessageRefusal::Unknown(origin)));
         };
         if self.superblock.time == TIME_MAX {
-            return Ok(Err(MessageRefusal::Time));
+            return Ok(Err(MessageRefusal::TimestampExhausted));
         }
         self.superblock.time += 1;
         let root = root(self, self.superblock.mappings, origin)?;
-        // Copy a shared path to the volume first, which adds its own reference to the root. Only then add the snapshot's
-        // reference.
+        // First unshare the path to the origin's root, because copying the path adds a reference to that root. Only then add the
+        // new snapshot's reference.
         self.superblock.mappings =
             VOLUMES_TREE.insert(self, self.superblock.mappings, origin.into(), &root.to_le_bytes())?;
-        self.add(root)?;
+        self.add_reference(root)?;
         details.snapshotted_time = self.superblock.time;
         self.set_details(origin, &details)?;
         self.insert_thin_device(volume, root, details.mapped).map(Ok)
@@ -295,9 +295,9 @@ impl MetadataUpdate<'_> {
 
     /// Advances the transaction ID, from which the VG can tell which messages the pool has processed.
     pub fn set_transaction_id(&mut self, expected: u64, new: u64) -> Result<(), MessageRefusal> {
-        let found = self.superblock.transaction_id;
-        if found != expected {
-            return Err(MessageRefusal::Transaction { actual: found, expected });
+        let actual = self.superblock.transaction_id;
+        if actual != expected {
+            return Err(MessageRefusal::Transaction { actual, expected });
         }
         self.superblock.transaction_id = new;
         Ok(())

@@ -1,6 +1,6 @@
 //! Ends a transaction by writing the metadata space map, whose counts include the space map's own blocks.
 //!
-//! All counts are held in memory. Their tree and bitmaps are written here in an order in which nothing changes twice: first the
+//! All reference counts are held in memory. They are written in an order in which no step invalidates an earlier one: first the
 //! tree of large counts, then the locations of all changed bitmaps, and finally the contents of those bitmaps.
 
 use std::collections::BTreeSet;
@@ -66,7 +66,7 @@ impl MetadataUpdate<'_> {
         Ok(())
     }
 
-    /// Builds the bitmap of the blocks from `first` on. Blocks beyond the end count as free, but are never allocated.
+    /// Builds the bitmap that starts at block `first`. Blocks beyond the end count as free, but are never allocated.
     fn bitmap(&self, first: u64, entry: &mut IndexEntry) -> MetadataResult<Box<BlockBytes>> {
         let (mut bytes, mut first_free) = (Box::new([0; BLOCK_BYTES]), None);
         entry.free = BITMAP_ENTRIES as u32;
@@ -84,7 +84,7 @@ impl MetadataUpdate<'_> {
 }
 
 /// Creates the metadata of a new pool.
-pub(crate) fn new_blocks(total: u64, chunk_sectors: u32) -> MetadataResult<BlockManager> {
+pub(crate) fn format_metadata(total: u64, chunk_sectors: u32) -> MetadataResult<BlockManager> {
     let superblock = Superblock {
         needs_check: false,
         uuid: [0; 16],
@@ -101,18 +101,18 @@ pub(crate) fn new_blocks(total: u64, chunk_sectors: u32) -> MetadataResult<Block
         ro_compat_flags: 0,
     };
     let mut blocks = BlockManager::new(superblock, vec![0; total as usize], Vec::new());
-    let mut change = blocks.change();
-    change.reserve_superblock()?;
-    change.superblock.data.bitmaps = BITMAPS_TREE.create(&mut change)?;
-    change.superblock.data.counts = REFCOUNT_TREE.create(&mut change)?;
-    change.superblock.metadata.counts = REFCOUNT_TREE.create(&mut change)?;
-    change.superblock.mappings = VOLUMES_TREE.create(&mut change)?;
-    change.superblock.details = DETAILS_TREE.create(&mut change)?;
-    change.finish();
+    let mut update = blocks.begin_update();
+    update.reserve_superblock()?;
+    update.superblock.data.bitmaps = BITMAPS_TREE.create(&mut update)?;
+    update.superblock.data.counts = REFCOUNT_TREE.create(&mut update)?;
+    update.superblock.metadata.counts = REFCOUNT_TREE.create(&mut update)?;
+    update.superblock.mappings = VOLUMES_TREE.create(&mut update)?;
+    update.superblock.details = DETAILS_TREE.create(&mut update)?;
+    update.finish();
     Ok(blocks)
 }
 
-/// Loads the reference counts of all metadata blocks. Like any step, it stops and names the blocks that are not in memory.
+/// Loads the reference counts of all metadata blocks. Like any step, it fails with `Missing` if a block is not in memory.
 pub(crate) fn load_counts(
     view: &impl BlockSource,
     superblock: &Superblock,
@@ -124,8 +124,8 @@ pub(crate) fn load_counts(
         let at = INDEX_HEADER_BYTES + bitmap as usize * 16;
         let entry = IndexEntry::decode(&index[at..at + 16]);
         let bytes = view.block(entry.block, BlockKind::Bitmap)?;
-        let here = BITMAP_ENTRIES.min(total - bitmap * BITMAP_ENTRIES);
-        counts.extend((0..here).map(|at| bits(bytes, at)));
+        let entry_count = BITMAP_ENTRIES.min(total - bitmap * BITMAP_ENTRIES);
+        counts.extend((0..entry_count).map(|at| bits(bytes, at)));
         bitmaps.push(entry);
     }
     for at in 0..total {

@@ -22,7 +22,7 @@ pub struct PoolOptions {
     pub chunk_sectors: u32,
     /// Zero a new block if the first write covers only part of it.
     pub zero_new_blocks: bool,
-    /// Discards free blocks.
+    /// A discard unmaps the blocks that it covers, which frees them.
     pub discard: bool,
     /// Freed blocks are also discarded on the data device.
     pub discard_passdown: bool,
@@ -42,7 +42,8 @@ impl Default for PoolOptions {
     }
 }
 
-/// The counts of a volume's requests in flight on the data device, by the phase in which they started.
+/// The counts of a volume's requests in flight on the data device, by the phase in which they started. A commit that frees blocks
+/// switches the phase, and then waits for the requests of the old phase.
 #[derive(Debug, Default)]
 pub(crate) struct InFlightCounts([AtomicUsize; 2]);
 
@@ -129,9 +130,9 @@ impl Pool {
         self.read().status()
     }
 
-    /// Registers `caller` for a wakeup at the next change.
-    pub(crate) fn wait(&self, caller: &ChannelNotifier) {
-        lock(&self.waiting).push(caller.clone());
+    /// Registers `notifier` for a wakeup at the next change.
+    pub(crate) fn add_waiter(&self, notifier: &ChannelNotifier) {
+        lock(&self.waiting).push(notifier.clone());
     }
 
     /// Wakes all waiting threads.
@@ -141,7 +142,7 @@ impl Pool {
     }
 
     /// Creates and registers the in-flight counters of a channel to `volume`.
-    pub(crate) fn join(&self, volume: u32) -> Arc<InFlightCounts> {
+    pub(crate) fn register_channel(&self, volume: u32) -> Arc<InFlightCounts> {
         let in_flight_counts: Arc<InFlightCounts> = Arc::default();
         let mut all = lock(&self.in_flight_counts);
         all.retain(|(_, in_flight_counts)| in_flight_counts.strong_count() > 0);
@@ -154,7 +155,7 @@ impl Pool {
         let in_flight_counts = lock(&self.in_flight_counts);
         let mut counters = in_flight_counts
             .iter()
-            .filter(|(of, _)| *of == volume)
+            .filter(|(owner, _)| *owner == volume)
             .filter_map(|(_, in_flight_counts)| in_flight_counts.upgrade());
         counters.any(|in_flight_counts| {
             !(in_flight_counts.is_phase_drained(0) && in_flight_counts.is_phase_drained(1))
@@ -179,7 +180,7 @@ impl Pool {
         is_drained
     }
 
-    /// Grows the pool to the current sizes of its devices. Returns whether they have grown.
+    /// Grows the pool to the current sizes of its devices. Returns whether a device has grown.
     pub(crate) fn apply_size_update(&self) -> StepResult<bool> {
         let data = self.data.geometry().size_bytes / self.chunk_bytes;
         self.write().grow(data, metadata_blocks(&*self.metadata))
@@ -191,7 +192,7 @@ impl Pool {
         &self,
         volume: u32,
         bytes: Range<u64>,
-        (writes, is_fua): (bool, bool),
+        (is_write, is_fua): (bool, bool),
         in_flight_counts: &InFlightCounts,
     ) -> Option<(u64, usize)> {
         let state = self.read();
@@ -201,7 +202,7 @@ impl Pool {
         for block in first..bytes.end.div_ceil(self.chunk_bytes) {
             let mapped = view.find(block).ok()??;
             let start = *target.get_or_insert(mapped.data);
-            if (writes && mapped.is_shared) || mapped.data - start.min(mapped.data) != block - first {
+            if (is_write && mapped.is_shared) || mapped.data - start.min(mapped.data) != block - first {
                 return None;
             }
         }
@@ -218,12 +219,12 @@ impl Pool {
         &self,
         volume: u32,
         block: u64,
-        writes: bool,
+        is_write: bool,
         in_flight_counts: &InFlightCounts,
     ) -> StepResult<BlockLookup> {
         let state = self.read();
         Ok(match state.find(volume, block)? {
-            Some(mapped) if !(writes && mapped.is_shared) => {
+            Some(mapped) if !(is_write && mapped.is_shared) => {
                 in_flight_counts.begin(state.phase);
                 BlockLookup::At(mapped.data * self.chunk_bytes, state.phase)
             }
@@ -232,8 +233,8 @@ impl Pool {
         })
     }
 
-    /// Reserves a new data block for a block, unless it already has an unshared one. Also returns the phase of the request that
-    /// copies the old contents.
+    /// Reserves a new data block for a volume block, unless that already has an unshared data block. Also returns the phase of
+    /// the request that copies the old contents.
     pub(crate) fn reserve(
         &self,
         volume: u32,
@@ -245,10 +246,10 @@ impl Pool {
             let mut state = self.write();
             match state.reserve(volume, block) {
                 Err(WaitReason::Wakeup | WaitReason::Failed(IoErrorKind::NoSpace)) if !is_retry => {}
-                target => {
-                    return Ok(target?.map(|target| {
+                reservation => {
+                    return Ok(reservation?.map(|reservation| {
                         in_flight_counts.begin(state.phase);
-                        (target, state.phase)
+                        (reservation, state.phase)
                     }));
                 }
             }

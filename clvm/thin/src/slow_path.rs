@@ -6,7 +6,7 @@ use std::sync::Arc;
 use block::{Bufs, CompletionHandler, Extent, ExtentState, IoError, IoErrorKind, Notifiable, Op, Request};
 
 use crate::channel::{
-    BlockFill, FAST_PATH_FLAG, Inner, IoPurpose, LOW_BITS, MetadataJob, PHASE_FLAG, RequestPart,
+    BlockFill, ChannelState, FAST_PATH_FLAG, IoPurpose, LOW_BITS, MetadataJob, PHASE_FLAG, RequestPart,
 };
 use crate::layout::{BLOCK_BYTES, BlockBytes};
 use crate::mapping::MappingView;
@@ -18,12 +18,12 @@ const FILL_REQUEST_BYTES_MAX: u64 = 1 << 20;
 /// The maximum number of extents in one reply.
 const EXTENTS_MAX: usize = 1024;
 
-impl Inner {
+impl ChannelState {
     fn op(&self, split: usize) -> Op {
         self.splits.borrow().get(split).map_or(Op::Flush, |split| split.request.op)
     }
 
-    /// Calls `each` on corresponding slices of the user's buffers, starting at volume offset `at`, and of `other`.
+    /// Calls `each` with a slice of the user's buffers and the matching slice of `other`, which starts at volume offset `at`.
     fn copy(&self, split: usize, at: u64, mut other: &mut [u8], each: impl Fn(&mut [u8], &mut [u8])) {
         let mut splits = self.splits.borrow_mut();
         let Some(split) = splits.get_mut(split) else { return };
@@ -40,9 +40,9 @@ impl Inner {
 
     pub fn step_part(&self, part: RequestPart) -> Result<(), WaitReason> {
         let (chunk, op) = (self.pool.chunk_bytes, self.op(part.split));
-        let (block, within) = (part.at / chunk, part.at % chunk);
+        let (block, offset_in_block) = (part.at / chunk, part.at % chunk);
         match self.pool.locate(self.volume, block, op != Op::Read, &self.in_flight_counts)? {
-            BlockLookup::At(data, phase) => self.submit_part(part, phase, op, data + within),
+            BlockLookup::At(data, phase) => self.submit_part(part, phase, op, data + offset_in_block),
             BlockLookup::Unmapped if op == Op::Read => {
                 let mut zeroes = vec![0; part.len as usize];
                 self.copy(part.split, part.at, &mut zeroes, |user_buf, part_buf| {
@@ -63,7 +63,7 @@ impl Inner {
     }
 
     fn submit_part(&self, part: RequestPart, phase: usize, op: Op, at: u64) {
-        // Drop FUA, because a commit follows in that case.
+        // Clear the FUA flag, because a FUA request ends with a commit anyway.
         let op = if let Op::Write { .. } = op { Op::Write { fua: false } } else { op };
         let mut request = Request::new(op, at, part.len);
         if let Op::Read | Op::Write { .. } = op {
@@ -83,26 +83,26 @@ impl Inner {
         let BlockFill { part, mapping: pending, done: start, .. } = fill;
         let chunk = self.pool.chunk_bytes;
         let end = (start + FILL_REQUEST_BYTES_MAX).min(chunk);
-        let within = part.at % chunk;
+        let offset_in_block = part.at % chunk;
         if pending.old_block.is_none() && !self.pool.options.zero_new_blocks {
             // Zeroing is disabled, so the rest of the block is left as it is.
             let mut buf = self.buffers.get(part.len as usize);
             self.copy(part.split, part.at, &mut buf, |user_buf, part_buf| part_buf.copy_from_slice(user_buf));
-            let write = Request::write(pending.data * chunk + within, Bufs::from_iter([buf]), false);
+            let write = Request::write(pending.data * chunk + offset_in_block, Bufs::from_iter([buf]), false);
             return self.send(
                 &self.data,
                 IoPurpose::Fill(BlockFill { done: chunk - part.len, ..fill }),
                 write,
             );
         }
-        let is_all_new = within <= start && within + part.len >= end;
+        let is_fully_overwritten = offset_in_block <= start && offset_in_block + part.len >= end;
         let mut buf = self.buffers.get((end - start) as usize);
         match pending.old_block {
-            Some(old) if !is_all_new => {
+            Some(old) if !is_fully_overwritten => {
                 let read = Request::read(old * chunk + start, Bufs::from_iter([buf]));
                 return self.send(&self.data, IoPurpose::Fill(fill), read);
             }
-            _ if !is_all_new => buf.fill(0),
+            _ if !is_fully_overwritten => buf.fill(0),
             _ => {}
         }
         self.write_piece(fill, Bufs::from_iter([buf]));
@@ -112,13 +112,13 @@ impl Inner {
         let BlockFill { part, mapping: pending, done: start, .. } = fill;
         let chunk = self.pool.chunk_bytes;
         let len: usize = bufs.iter().map(|buf| buf.len()).sum();
-        let within = part.at % chunk;
-        let (from, to) = (within.max(start), (within + part.len).min(start + len as u64));
+        let offset_in_block = part.at % chunk;
+        let (from, to) = (offset_in_block.max(start), (offset_in_block + part.len).min(start + len as u64));
         if let (Some(buf), true) = (bufs.first_mut(), from < to) {
             let part_buf = &mut buf[(from - start) as usize..(to - start) as usize];
             match self.op(part.split) {
                 Op::Write { .. } => {
-                    let at = part.at - within + from;
+                    let at = part.at - offset_in_block + from;
                     self.copy(part.split, at, part_buf, |user_buf, part_buf| {
                         part_buf.copy_from_slice(user_buf);
                     });
@@ -193,7 +193,7 @@ fn with_volume_offset(result: Result<(), IoError>, offset: u64) -> Result<(), Io
     result.map_err(|error| IoError { offset: Some(offset), ..error })
 }
 
-impl CompletionHandler for Inner {
+impl CompletionHandler for ChannelState {
     fn complete(&self, token: u64, mut request: Request) {
         if token & FAST_PATH_FLAG != 0 {
             self.pool.complete_in_flight(&self.in_flight_counts, (token & PHASE_FLAG) as usize);
@@ -217,7 +217,7 @@ impl CompletionHandler for Inner {
             }
             IoPurpose::Fill(fill) => self.on_fill_completion(fill, request),
             IoPurpose::Block { at, kind, generation } => {
-                self.reading.set(self.reading.get() - 1);
+                self.metadata_reads_in_flight.set(self.metadata_reads_in_flight.get() - 1);
                 let bytes: Option<&BlockBytes> =
                     request.bufs.first().and_then(|buf| buf.first_chunk::<BLOCK_BYTES>());
                 let loaded = match (request.result, bytes) {
@@ -227,7 +227,7 @@ impl CompletionHandler for Inner {
                 if let Err(error) = loaded {
                     self.read_error.set(Some(error));
                 }
-                if self.reading.get() > 0 {
+                if self.metadata_reads_in_flight.get() > 0 {
                     return;
                 }
             }
@@ -238,9 +238,9 @@ impl CompletionHandler for Inner {
     }
 }
 
-impl Notifiable for Inner {
+impl Notifiable for ChannelState {
     fn on_notify(self: Rc<Self>) {
-        self.is_listening.set(false);
+        self.is_registered_for_wakeup.set(false);
         let yielded_jobs = self.yielded_jobs.take();
         self.jobs.borrow_mut().extend(yielded_jobs);
         self.committer.check_drained(&self);
@@ -248,7 +248,7 @@ impl Notifiable for Inner {
     }
 }
 
-impl Drop for Inner {
+impl Drop for ChannelState {
     /// Abandons this channel's unfinished work when its thread exits, so that other threads can continue.
     fn drop(&mut self) {
         for (_, purpose) in self.pending_io.take() {

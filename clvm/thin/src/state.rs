@@ -13,7 +13,7 @@ use crate::layout::{BlockBytes, BlockKind, PoolCorruption};
 use crate::mapping::{BlockMapping, MappingView};
 use crate::range_set::BlockRangeSet;
 
-/// The number of ranges of freed blocks above which a commit must come before further changes.
+/// The maximum number of freed block ranges. Beyond it, further changes must wait for a commit.
 const FREED_MAX: usize = 64 << 10;
 
 /// Why a pool's metadata has become read-only. Mapped blocks can still be read, and written unless a snapshot shares them.
@@ -111,10 +111,10 @@ pub(crate) struct PendingMapping {
     pub old_block: Option<u64>,
 }
 
-/// The writes of a commit. The data is flushed first, then `blocks` are written, and the superblock last.
+/// The writes of a commit. The data device is flushed first, then `blocks` are written, and finally `superblock`.
 pub(crate) struct CommitWrites {
     pub blocks: Vec<(u64, Arc<BlockBytes>)>,
-    pub first: Box<BlockBytes>,
+    pub superblock: Box<BlockBytes>,
     /// The phase of the requests that started before this commit.
     pub old_phase: usize,
     /// The data blocks that this commit frees.
@@ -171,7 +171,7 @@ impl PoolState {
     }
 
     /// Changes the metadata in one step.
-    pub fn change<T>(
+    pub fn update_metadata<T>(
         &mut self,
         step: impl FnOnce(&mut MetadataUpdate<'_>) -> MetadataResult<T>,
     ) -> StepResult<T> {
@@ -184,13 +184,13 @@ impl PoolState {
         if self.freed.len() > FREED_MAX {
             return Err(WaitReason::Commit);
         }
-        let mut change = self.blocks.change();
-        match step(&mut change) {
-            Ok(done) => {
-                for block in change.finish() {
+        let mut update = self.blocks.begin_update();
+        match step(&mut update) {
+            Ok(value) => {
+                for block in update.finish() {
                     self.freed.insert(block);
                 }
-                Ok(done)
+                Ok(value)
             }
             Err(MetadataError::Missing(blocks)) => Err(WaitReason::Missing(blocks)),
             Err(MetadataError::Full) if self.blocks.pending_free_blocks() > 0 => Err(WaitReason::Commit),
@@ -205,7 +205,7 @@ impl PoolState {
         }
     }
 
-    /// Reserves a new data block for a volume block. Returns `None` if it already has an unshared one.
+    /// Reserves a new data block for a volume block. Returns `None` if the volume block already has an unshared data block.
     pub fn reserve(&mut self, volume: u32, block: u64) -> StepResult<Option<PendingMapping>> {
         let old = match self.find(volume, block)? {
             Some(BlockMapping { is_shared: false, .. }) => return Ok(None),
@@ -251,23 +251,23 @@ impl PoolState {
 
     /// Maps a filled data block into its volume.
     pub fn map(&mut self, pending: &PendingMapping) -> StepResult<()> {
-        let done = self.change(|change| change.map(pending.volume, pending.block, pending.data));
-        if done.is_ok() {
+        let result = self.update_metadata(|update| update.map(pending.volume, pending.block, pending.data));
+        if result.is_ok() {
             self.changed.insert(pending.volume);
         }
-        if !matches!(done, Err(WaitReason::Missing(_) | WaitReason::Wakeup | WaitReason::Commit)) {
+        if !matches!(result, Err(WaitReason::Missing(_) | WaitReason::Wakeup | WaitReason::Commit)) {
             self.release_reserved(pending);
         }
-        if done? { Ok(()) } else { Err(WaitReason::Failed(IoErrorKind::Gone)) }
+        if result? { Ok(()) } else { Err(WaitReason::Failed(IoErrorKind::Gone)) }
     }
 
     /// Removes a batch of a volume's mappings. Returns where to continue, or `None` if the range is done.
     pub fn unmap(&mut self, volume: u32, blocks: Range<u64>) -> StepResult<Option<u64>> {
-        if self.provisioning.iter().any(|(of, block)| *of == volume && blocks.contains(block)) {
+        if self.provisioning.iter().any(|(owner, block)| *owner == volume && blocks.contains(block)) {
             // Wait for the block that is being filled, or it would be mapped again with its old contents.
             return Err(WaitReason::Wakeup);
         }
-        let next = self.change(|change| change.unmap(volume, blocks))?;
+        let next = self.update_metadata(|update| update.unmap(volume, blocks))?;
         self.changed.insert(volume);
         Ok(next)
     }
@@ -278,7 +278,7 @@ impl PoolState {
         self.provisioning.remove(&(pending.volume, pending.block));
     }
 
-    /// Abandons a block whose filling may still be in flight. It stays reserved, so that it is never reused.
+    /// Abandons a data block that may still have writes in flight. The block stays reserved, so that it is never reused.
     pub fn abandon_reserved(&mut self, pending: &PendingMapping) {
         self.provisioning.remove(&(pending.volume, pending.block));
     }
@@ -299,9 +299,9 @@ impl PoolState {
             None | Some(ReadOnlyCause::Full) => {}
             Some(_) => return Err(WaitReason::Failed(IoErrorKind::ReadOnly)),
         }
-        let mut change = self.blocks.change();
-        match change.write_refcounts() {
-            Ok(()) => drop(change.finish()),
+        let mut update = self.blocks.begin_update();
+        match update.write_refcounts() {
+            Ok(()) => drop(update.finish()),
             Err(MetadataError::Missing(blocks)) => return Err(WaitReason::Missing(blocks)),
             Err(MetadataError::Full) => {
                 self.read_only = Some(ReadOnlyCause::Io(IoErrorKind::NoSpace.into()));
@@ -320,11 +320,12 @@ impl PoolState {
             self.freed = freed.clone();
             self.phase ^= 1;
         }
-        let (blocks, first) = (self.blocks.unwritten(), self.blocks.superblock.encode());
-        Ok(Some(CommitWrites { blocks, first, old_phase, freed }))
+        let (blocks, superblock) = (self.blocks.unwritten(), self.blocks.superblock.encode());
+        Ok(Some(CommitWrites { blocks, superblock, old_phase, freed }))
     }
 
-    /// Ends a commit. On success, it must be on stable storage, and the blocks that it freed must have no requests in flight.
+    /// Ends a commit. Pass `Ok` only after the commit is on stable storage and the blocks that it freed have no requests in
+    /// flight.
     pub fn end_commit(&mut self, result: Result<(), IoError>) {
         self.is_committing = false;
         match result {
@@ -351,7 +352,7 @@ impl PoolState {
             }
         }
         if data > self.blocks.superblock.data.blocks {
-            self.change(|change| data_space_map::grow(change, data))?;
+            self.update_metadata(|update| data_space_map::grow(update, data))?;
         }
         self.no_space_timer = None;
         Ok(true)

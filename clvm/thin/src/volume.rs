@@ -8,7 +8,7 @@ use block::{
     ResizeWatcher, check,
 };
 
-use crate::channel::Inner;
+use crate::channel::ChannelState;
 use crate::pool::Pool;
 
 /// The block device of one thin volume in a pool.
@@ -28,32 +28,36 @@ impl ThinVolume {
 
 impl BlockDevice for ThinVolume {
     fn geometry(&self) -> Geometry {
-        let below = self.pool.data.geometry();
+        let data_device = self.pool.data.geometry();
         // The cast is safe, because a block is at most 1 GiB.
         let chunk = self.pool.chunk_bytes as u32;
         Geometry {
             size_bytes: self.size_bytes,
             optimal_io_bytes: chunk,
             discard_granularity_bytes: chunk,
-            ..below
+            ..data_device
         }
     }
 
     fn features(&self) -> Features {
-        let below = self.pool.data.features();
+        let data_device = self.pool.data.features();
         Features {
-            read_only: below.read_only,
+            read_only: data_device.read_only,
             discard: self.pool.options.discard,
             discard_zeroes: false,
             volatile_cache: true,
             maps: true,
-            rotational: below.rotational,
+            rotational: data_device.rotational,
         }
     }
 
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
         let (geometry, features) = (self.geometry(), self.features());
-        Ok(Rc::new(ThinChannel { inner: Inner::open(&self.pool, self.volume, context)?, geometry, features }))
+        Ok(Rc::new(ThinChannel {
+            inner: ChannelState::open(&self.pool, self.volume, context)?,
+            geometry,
+            features,
+        }))
     }
 
     /// Does nothing, because this device never changes size.
@@ -61,7 +65,7 @@ impl BlockDevice for ThinVolume {
 }
 
 struct ThinChannel {
-    inner: Rc<Inner>,
+    inner: Rc<ChannelState>,
     geometry: Geometry,
     features: Features,
 }

@@ -22,27 +22,27 @@ fn thread_cpu_ns() -> u64 {
 }
 
 /// Prints the mean of several rounds, because the kernel accounts CPU time in ticks.
-fn measure<T>(what: &str, mut run: impl FnMut() -> T) {
+fn measure<T>(label: &str, mut run: impl FnMut() -> T) {
     let mut sum = 0;
     for _ in 0..ROUNDS {
-        let began = thread_cpu_ns();
-        let made = run();
-        sum += thread_cpu_ns() - began;
-        drop(made);
+        let start = thread_cpu_ns();
+        let result = run();
+        sum += thread_cpu_ns() - start;
+        drop(result);
     }
-    println!("{what:<40} {:>6.1} ms", sum as f64 / f64::from(ROUNDS) / 1e6);
+    println!("{label:<40} {:>6.1} ms", sum as f64 / f64::from(ROUNDS) / 1e6);
 }
 
-fn full(context: &mut ChangeContext<'_>) -> ChangeResult {
+fn large_group(context: &mut ChangeContext<'_>) -> ChangeResult {
     let label =
         Label::plan(Uuid::random(context.entropy), 1 << 40, &PvLayout::default()).expect("enough free space");
     let mut group = create_group(&CreateGroup::new("vg"), &[NewPv::of(&label, "/dev/sda")], context)?;
-    let one = create(&group, &CreateLv::linear(&group, SizeSpec::Extents(10)), context)?.lvs.remove(0);
+    let template = create(&group, &CreateLv::linear(&group, SizeSpec::Extents(10)), context)?.lvs.remove(0);
     for number in 0..LVS {
-        let mut lv = one.clone();
+        let mut lv = template.clone();
         (lv.name, lv.uuid) = (format!("volume-{number:05}"), Uuid::random(context.entropy));
-        for part in lv.segments[0].areas_mut() {
-            if let clvm_metadata::vg::SegmentArea::Pv { extent, .. } = part {
+        for area in lv.segments[0].areas_mut() {
+            if let clvm_metadata::vg::SegmentArea::Pv { extent, .. } = area {
                 *extent = number as u32 * 20;
             }
         }
@@ -55,7 +55,7 @@ fn full(context: &mut ChangeContext<'_>) -> ChangeResult {
 fn main() {
     let mut random = SeededRandom::new(1);
     let mut context = ChangeContext::new(&mut random, 1_800_000_000, "node1");
-    let group: VolumeGroup = full(&mut context).expect("a group");
+    let group: VolumeGroup = large_group(&mut context).expect("a group");
     measure("lvcreate: the next group", || {
         create(&group, &CreateLv::linear(&group, SizeSpec::Extents(5)), &mut context)
             .expect("enough free space")

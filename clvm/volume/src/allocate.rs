@@ -1,6 +1,7 @@
 //! The extent allocator.
 //!
-//! The policies are tried from the strictest up to the requested one. Each allocates what the earlier ones could not:
+//! The policies are tried from the strictest up to the requested one. Each policy allocates the extents that the stricter ones
+//! could not:
 //!
 //! | policy | where extents go |
 //! |---|---|
@@ -10,9 +11,9 @@
 //! | normal | in one area on each PV, largest first; never two legs on one PV |
 //! | anywhere | in any area, even with two legs on one PV |
 //!
-//! lvm2 does the same, and any choice here that looks odd is lvm2's. A PV's free areas are examined from the largest down. A
-//! tentatively reserved area is moved behind those that are larger than its remainder, and the search continues from there.
-//! Programs and people can therefore predict where extents go, and the two allocators can be compared step by step.
+//! The algorithm follows lvm2's, including its oddities, so that users can predict where extents go and the two allocators can be
+//! compared step by step. A PV's free areas are examined from largest to smallest. When part of an area is tentatively reserved,
+//! the area moves to the position in that list that matches its remaining size, and the search continues from there.
 
 use std::ops::Range;
 
@@ -36,8 +37,8 @@ pub(crate) struct AllocationRequest<'g> {
     pub extents: u32,
     /// The allocation policy. It must not be [`Allocation::Inherit`].
     pub policy: Allocation,
-    /// The existing legs of an LV that is being extended, if it has the same number of legs.
-    pub before: Option<Vec<LegLocation>>,
+    /// The existing legs of an LV that is being extended, if their number equals `legs`.
+    pub existing_legs: Option<Vec<LegLocation>>,
     /// Allocating fewer extents is acceptable.
     pub allows_fewer: bool,
 }
@@ -95,10 +96,10 @@ pub(crate) fn allocate(
     choice: &PvSelection,
     request: &AllocationRequest<'_>,
 ) -> Result<Vec<AllocatedAreas>, VgChangeError> {
-    let space = ExtentMap::of(group);
+    let extent_map = ExtentMap::of(group);
     let mut ids = 0..;
     let mut areas = |pv: usize, ranges: &[Range<u32>]| {
-        let free = ranges.iter().flat_map(|range| space.free(pv, range.clone()));
+        let free = ranges.iter().flat_map(|range| extent_map.free(pv, range.clone()));
         let mut areas: Vec<FreeArea> = free
             .zip(&mut ids)
             .map(|(free, id)| {
@@ -136,7 +137,7 @@ impl Allocator<'_> {
             let needed =
                 u64::from(self.missing) * self.request.legs as u64 / u64::from(self.request.multiple);
             if needed > free && !self.request.allows_fewer {
-                return Err(VgChangeError::NotEnough(needed, free));
+                return Err(VgChangeError::NotEnoughExtents(needed, free));
             }
             match current_policy {
                 Allocation::Contiguous => drop(self.contiguous()),
@@ -153,8 +154,9 @@ impl Allocator<'_> {
             _ if self.request.allows_fewer && !self.allocated_areas.is_empty() => Ok(()),
             _ if self.request.allows_fewer => Err(VgChangeError::NoSuitableExtents(kind, name)),
             missing => {
-                let more = u64::from(missing) * self.request.legs as u64 / u64::from(self.request.multiple);
-                Err(VgChangeError::Unsuitable(kind, name, more))
+                let shortfall =
+                    u64::from(missing) * self.request.legs as u64 / u64::from(self.request.multiple);
+                Err(VgChangeError::Unsuitable(kind, name, shortfall))
             }
         }
     }
@@ -166,8 +168,8 @@ impl Allocator<'_> {
 
     fn contiguous(&mut self) -> bool {
         let request = self.request;
-        let candidates = match &request.before {
-            Some(_) => self.positional(None),
+        let candidates = match &request.existing_legs {
+            Some(_) => self.select_area_per_leg(None),
             None => {
                 self.select_area_per_pv(None, request.policy == Allocation::Contiguous, self.is_same_site)
             }
@@ -182,16 +184,16 @@ impl Allocator<'_> {
         while self.missing > 0 {
             let candidates = if is_by_leg {
                 let allocated = self.allocated_areas.clone();
-                let is_near = |leg: usize, pv: usize| match &request.before {
-                    Some(before) => before[leg].first == pv,
+                let is_preferred = |leg: usize, pv: usize| match &request.existing_legs {
+                    Some(existing_legs) => existing_legs[leg].first == pv,
                     None => allocated.iter().any(|allocated| allocated.at[leg].0 == pv),
                 };
-                self.positional(Some(&is_near))
+                self.select_area_per_leg(Some(&is_preferred))
             } else {
                 self.select_area_per_pv(Some(&first_pvs(request)), false, None)
             };
             if !self.allocate_from(candidates) {
-                if !is_by_leg || request.before.is_none() {
+                if !is_by_leg || request.existing_legs.is_none() {
                     return;
                 }
                 is_by_leg = false;
@@ -201,10 +203,14 @@ impl Allocator<'_> {
 
     /// Allocates the largest area on a PV at each leg's site.
     fn cling_by_tags(&mut self) {
-        let (Some(is_same_site), Some(before)) = (self.is_same_site, &self.request.before) else { return };
+        let (Some(is_same_site), Some(existing_legs)) = (self.is_same_site, &self.request.existing_legs)
+        else {
+            return;
+        };
         while self.missing > 0 {
-            let candidates =
-                self.positional(Some(&|leg: usize, pv: usize| is_same_site(before[leg].first, pv)));
+            let candidates = self.select_area_per_leg(Some(&|leg: usize, pv: usize| {
+                is_same_site(existing_legs[leg].first, pv)
+            }));
             if !self.allocate_from(candidates) {
                 return;
             }
@@ -213,35 +219,40 @@ impl Allocator<'_> {
 
     /// Allocates on any PVs, preferring those already used as long as they have free areas.
     fn allocate_normal(&mut self) {
-        let mut is_near = true;
+        let mut is_preferred = true;
         while self.missing > 0 {
-            let near: Option<Vec<usize>> = is_near.then(|| {
+            let preferred_pvs: Option<Vec<usize>> = is_preferred.then(|| {
                 let allocated =
                     self.allocated_areas.iter().flat_map(|allocated| allocated.at.iter().map(|(pv, _)| *pv));
                 first_pvs(self.request).into_iter().chain(allocated).collect()
             });
-            let candidates = self.select_area_per_pv(near.as_deref(), false, None);
-            let was_taken = self.allocate_from(candidates);
-            if !was_taken && !is_near {
+            let candidates = self.select_area_per_pv(preferred_pvs.as_deref(), false, None);
+            let has_allocated = self.allocate_from(candidates);
+            if !has_allocated && !is_preferred {
                 return;
             }
-            is_near = was_taken;
+            is_preferred = has_allocated;
         }
     }
 
-    /// Selects, for each leg, the area directly after its end, or else the largest area on a PV that `is_near` accepts. Each PV
-    /// serves one leg. Returns areas for all legs, or none.
-    fn positional(&mut self, is_near: Option<&dyn Fn(usize, usize) -> bool>) -> Vec<CandidateArea> {
+    /// Selects one area for each leg: the area directly after the leg's end, or else the largest area on a PV that `is_preferred`
+    /// accepts. Each PV serves one leg. Returns areas for all legs, or none.
+    fn select_area_per_leg(
+        &mut self,
+        is_preferred: Option<&dyn Fn(usize, usize) -> bool>,
+    ) -> Vec<CandidateArea> {
         self.clear_tentative_areas();
-        let before = self.request.before.as_deref().unwrap_or_default();
+        let existing_legs = self.request.existing_legs.as_deref().unwrap_or_default();
         let mut legs: Vec<Option<CandidateArea>> = vec![None; self.request.legs];
         for (pv, areas) in &self.pvs {
-            let max_areas = if is_near.is_some() { 1 } else { areas.len() };
+            let max_areas = if is_preferred.is_some() { 1 } else { areas.len() };
             let found = areas.iter().take(max_areas).find_map(|area| {
                 let free = || (0..legs.len()).filter(|&leg| legs[leg].is_none());
-                let behind = free().find(|&leg| before.get(leg).is_some_and(|b| b.end == (*pv, area.start)));
-                let leg =
-                    behind.or_else(|| free().find(|&leg| is_near.is_some_and(|is_near| is_near(leg, *pv))));
+                let adjacent_leg =
+                    free().find(|&leg| existing_legs.get(leg).is_some_and(|b| b.end == (*pv, area.start)));
+                let leg = adjacent_leg.or_else(|| {
+                    free().find(|&leg| is_preferred.is_some_and(|is_preferred| is_preferred(leg, *pv)))
+                });
                 Some((leg?, area))
             });
             if let Some((leg, area)) = found {
@@ -251,18 +262,18 @@ impl Allocator<'_> {
         legs.into_iter().collect::<Option<_>>().unwrap_or_default()
     }
 
-    /// Selects one area per PV, largest first. On each PV that is the smallest sufficient area, or else the largest. With `near`,
-    /// it is the smallest area of those PVs, or one directly after the LV. With `is_same_site`, only one area per site is
-    /// selected.
+    /// Selects one area per PV, and returns the largest of them, one for each leg. On each PV, it selects the smallest area that
+    /// is large enough, or else the largest area. With `preferred_pvs`, it instead selects the smallest area on each of those
+    /// PVs, or an area directly after the LV. With `is_same_site`, only one area per site is selected.
     fn select_area_per_pv(
         &mut self,
-        near: Option<&[usize]>,
-        is_whole: bool,
+        preferred_pvs: Option<&[usize]>,
+        must_fit_whole: bool,
         is_same_site: Option<&dyn Fn(usize, usize) -> bool>,
     ) -> Vec<CandidateArea> {
         self.clear_tentative_areas();
         let (needed, missing, multiple) = (self.needed(), self.missing, self.request.multiple);
-        let before = self.request.before.as_deref().unwrap_or_default();
+        let existing_legs = self.request.existing_legs.as_deref().unwrap_or_default();
         let mut candidates = Vec::new();
         for (pv, areas) in &mut self.pvs {
             let (mut best, mut at) = (None, 0);
@@ -272,11 +283,12 @@ impl Allocator<'_> {
                     continue;
                 }
                 let is_large_enough = u64::from(area.remaining) * u64::from(multiple) >= u64::from(missing);
-                let is_suitable = match near {
-                    Some(near) => {
-                        near.contains(pv) || before.iter().any(|location| location.end == (*pv, area.start))
+                let is_suitable = match preferred_pvs {
+                    Some(preferred_pvs) => {
+                        preferred_pvs.contains(pv)
+                            || existing_legs.iter().any(|location| location.end == (*pv, area.start))
                     }
-                    None => is_large_enough || (!is_whole && best.is_none()),
+                    None => is_large_enough || (!must_fit_whole && best.is_none()),
                 };
                 if !is_suitable {
                     break;
@@ -307,7 +319,7 @@ impl Allocator<'_> {
         let (needed, legs) = (self.needed(), self.request.legs);
         let mut candidates = Vec::new();
         loop {
-            let before = candidates.len();
+            let previous_len = candidates.len();
             for (pv, areas) in &mut self.pvs {
                 let mut at = 0;
                 while let Some(area) = areas.get(at) {
@@ -328,7 +340,7 @@ impl Allocator<'_> {
                     break;
                 }
             }
-            if candidates.len() >= legs || candidates.len() == before {
+            if candidates.len() >= legs || candidates.len() == previous_len {
                 break;
             }
         }
@@ -340,7 +352,7 @@ impl Allocator<'_> {
         self.allocate_from(candidates)
     }
 
-    /// Cancels all tentative reservations, keeping the order that they have left.
+    /// Cancels all tentative reservations. Areas of equal size do not return to their original order.
     fn clear_tentative_areas(&mut self) {
         for (_, areas) in &mut self.pvs {
             let mut at = 0;
@@ -355,7 +367,8 @@ impl Allocator<'_> {
         }
     }
 
-    /// Allocates to each leg as much as the smallest selected area has. Returns whether anything was allocated.
+    /// Allocates the same number of extents to each leg, limited by the smallest candidate. Returns whether anything was
+    /// allocated.
     fn allocate_from(&mut self, candidates: Vec<CandidateArea>) -> bool {
         let count = candidates.iter().map(|candidate| candidate.count).min().unwrap_or(0).min(self.needed());
         if count == 0 {
@@ -363,7 +376,7 @@ impl Allocator<'_> {
         }
         let mut at = Vec::with_capacity(candidates.len());
         for CandidateArea { pv, id, .. } in candidates {
-            let Some((_, areas)) = self.pvs.iter_mut().find(|(of, _)| *of == pv) else { continue };
+            let Some((_, areas)) = self.pvs.iter_mut().find(|(index, _)| *index == pv) else { continue };
             let Some(index) = areas.iter().position(|area| area.id == id) else { continue };
             let area = areas.remove(index);
             at.push((pv, area.start));
@@ -384,7 +397,7 @@ impl Allocator<'_> {
 
 /// Returns the PVs on which an LV's legs start.
 fn first_pvs(request: &AllocationRequest<'_>) -> Vec<usize> {
-    request.before.iter().flatten().map(|location| location.first).collect()
+    request.existing_legs.iter().flatten().map(|location| location.first).collect()
 }
 
 /// Tentatively reserves `needed` extents of an area, and returns the index of the next area to examine.
@@ -405,15 +418,15 @@ pub(crate) fn leg_locations(group: &VolumeGroup, lv: &LogicalVolume) -> Option<V
         let of_image = |name: &str| leg_locations(group, group.lv(name)?)?.first().copied();
         return raid.legs.iter().map(|leg| of_image(&leg.image)).collect();
     }
-    let pv = |part: &SegmentArea| {
-        if let SegmentArea::Pv { pv, extent } = part { Some((*pv, *extent)) } else { None }
+    let pv = |area: &SegmentArea| {
+        if let SegmentArea::Pv { pv, extent } = area { Some((*pv, *extent)) } else { None }
     };
     let count = last.area_extents();
     let (first, last) = (first.areas(), last.areas());
-    let location = |(leg, part): (usize, &SegmentArea)| {
-        let (pv_of_end, extent) = pv(part)?;
+    let location = |(leg, area): (usize, &SegmentArea)| {
+        let (pv_of_end, extent) = pv(area)?;
         // If the LV started with fewer legs, the other legs have no PV to cling to.
-        let first = first.get(leg).map_or(Some(usize::MAX), |part| pv(part).map(|(pv, _)| pv))?;
+        let first = first.get(leg).map_or(Some(usize::MAX), |area| pv(area).map(|(pv, _)| pv))?;
         Some(LegLocation { first, end: (pv_of_end, extent + count) })
     };
     let leg_locations: Vec<LegLocation> = last.iter().enumerate().map(location).collect::<Option<_>>()?;

@@ -37,40 +37,40 @@ impl LvRuntimeState {
 #[derive(Clone, Debug)]
 pub struct LvAttributes<'g> {
     group: &'g VolumeGroup,
-    uses: HashMap<&'g str, Vec<LvRole>>,
+    roles: HashMap<&'g str, Vec<LvRole>>,
     partial: Vec<&'g str>,
 }
 
 impl<'g> LvAttributes<'g> {
     /// Indexes the roles of all LVs in a VG.
     pub fn of(group: &'g VolumeGroup) -> LvAttributes<'g> {
-        let mut uses: HashMap<&str, Vec<LvRole>> = HashMap::new();
-        let mut note = |name: &'g str, role: LvRole| {
+        let mut roles: HashMap<&str, Vec<LvRole>> = HashMap::new();
+        let mut add_role = |name: &'g str, role: LvRole| {
             if role.affects_attributes() {
-                uses.entry(name).or_default().push(role);
+                roles.entry(name).or_default().push(role);
             }
         };
         for segment in group.lvs.iter().flat_map(|lv| &lv.segments) {
-            segment.for_each_reference(&mut note);
-            for (key, name) in segment.unknown.iter().flat_map(|unknown| texts(&unknown.entry)) {
-                let roles = segment.descriptor().unparsed_roles.iter().filter(|(known, _)| *known == key);
-                roles.for_each(|(_, role)| note(name, *role));
+            segment.for_each_reference(&mut add_role);
+            for (key, name) in segment.unknown.iter().flat_map(|unknown| string_values(&unknown.entry)) {
+                let matching = segment.descriptor().unparsed_roles.iter().filter(|(known, _)| *known == key);
+                matching.for_each(|(_, role)| add_role(name, *role));
             }
         }
-        uses.values_mut().for_each(|uses| uses.sort_unstable());
+        roles.values_mut().for_each(|roles| roles.sort_unstable());
         let partial = crate::group::partial(group).iter().map(|lv| lv.name.as_str()).collect();
-        LvAttributes { group, uses, partial }
+        LvAttributes { group, roles, partial }
     }
 
-    fn uses(&self, lv: &LogicalVolume) -> &[LvRole] {
-        self.uses.get(lv.name.as_str()).map_or(&[], Vec::as_slice)
+    fn roles(&self, lv: &LogicalVolume) -> &[LvRole] {
+        self.roles.get(lv.name.as_str()).map_or(&[], Vec::as_slice)
     }
 
     /// `lv_attr`: ten letters.
     pub fn lv(&self, lv: &LogicalVolume, state: LvRuntimeState) -> String {
         let descriptor = lv.segments.first().map(Segment::descriptor);
-        let own_target = descriptor.map_or('-', |descriptor| descriptor.target_letter);
-        let uses = self.uses(lv);
+        let segment_target = descriptor.map_or('-', |descriptor| descriptor.target_letter);
+        let roles = self.roles(lv);
         let is_pvmove = lv.flags.has(&Flags::PVMOVE);
         let policy = policy_letter(lv.allocation.unwrap_or(Allocation::Inherit));
         let policy = if lv.flags.has(&Flags::LOCKED) { policy.to_ascii_uppercase() } else { policy };
@@ -88,22 +88,24 @@ impl<'g> LvAttributes<'g> {
             }
             _ => None,
         };
-        let is_raid = own_target == 'r'
-            || uses.iter().any(|u| matches!(u, LvRole::RaidImage | LvRole::Metadata { is_raid: true }));
-        let is_mirror =
-            own_target == 'm' || uses.iter().any(|u| matches!(u, LvRole::MirrorImage | LvRole::MirrorLog));
-        let is_cache = own_target == 'C' || uses.contains(&LvRole::CacheOrigin);
-        let target = match own_target {
+        let is_raid = segment_target == 'r'
+            || roles
+                .iter()
+                .any(|role| matches!(role, LvRole::RaidImage | LvRole::Metadata { is_raid: true }));
+        let is_mirror = segment_target == 'm'
+            || roles.iter().any(|role| matches!(role, LvRole::MirrorImage | LvRole::MirrorLog));
+        let is_cache = segment_target == 'C' || roles.contains(&LvRole::CacheOrigin);
+        let target = match segment_target {
             't' => 't',
             _ if is_cache => 'C',
             _ if is_raid => 'r',
             _ if is_mirror || is_pvmove => 'm',
-            _ if uses.iter().any(|u| matches!(u, LvRole::Origin { .. } | LvRole::Store { .. })) => 's',
+            _ if roles.iter().any(|role| matches!(role, LvRole::Origin { .. } | LvRole::Store { .. })) => 's',
             letter => letter,
         };
         let health = match state.health {
             _ if self.partial.contains(&lv.name.as_str()) => 'p',
-            // Only a raid can have a health problem that is unknown without its runtime state.
+            // Only a raid's health depends on its runtime state, so only a raid shows `X`.
             'X' if !is_raid => '-',
             health => health,
         };
@@ -124,29 +126,31 @@ impl<'g> LvAttributes<'g> {
 
     /// Returns the first letter, the volume type.
     fn kind(&self, lv: &LogicalVolume, volume_letter: Option<char>, state: LvRuntimeState) -> char {
-        let uses = self.uses(lv);
+        let roles = self.roles(lv);
         let is_synced = !lv.flags.has(&Flags::NOTSYNCED);
         if lv.flags.has(&Flags::PVMOVE) {
             return 'p';
         }
-        match uses.first() {
-            Some(LvRole::Origin { .. }) if uses.contains(&LvRole::Origin { is_merging: true }) => return 'O',
+        match roles.first() {
+            Some(LvRole::Origin { .. }) if roles.contains(&LvRole::Origin { is_merging: true }) => {
+                return 'O';
+            }
             Some(LvRole::Origin { .. } | LvRole::ExternalOrigin) => return 'o',
             Some(LvRole::Metadata { .. }) => return 'e',
             _ if lv.name == crate::remove::SPARE_LV_NAME => return 'e',
             Some(LvRole::CacheData | LvRole::CachePool) => return 'C',
             _ => {}
         }
-        let merges = |lv: &LogicalVolume| {
+        let is_merging_snapshot = |lv: &LogicalVolume| {
             lv.segments.iter().any(|s| matches!(&s.kind, SegmentKind::Thin(thin) if thin.merge.is_some()))
         };
         match volume_letter {
             Some(letter @ ('m' | 'r')) if !is_synced => letter.to_ascii_uppercase(),
-            Some('V') if uses.contains(&LvRole::MergeTarget) => 'O',
-            Some('V') if merges(lv) => 'S',
+            Some('V') if roles.contains(&LvRole::MergeTarget) => 'O',
+            Some('V') if is_merging_snapshot(lv) => 'S',
             // A volume without storage shows its role, if it has one.
-            Some(letter) if letter != 'v' || uses.is_empty() => letter,
-            _ => match uses.first() {
+            Some(letter) if letter != 'v' || roles.is_empty() => letter,
+            _ => match roles.first() {
                 Some(LvRole::PoolData) => 'T',
                 Some(LvRole::MirrorImage | LvRole::RaidImage) => {
                     if state.is_in_sync {
@@ -171,7 +175,7 @@ impl<'g> LvAttributes<'g> {
 }
 
 /// Returns the string values of an entry, each with the entry's key.
-fn texts<'e>(entry: &'e Entry<'static>) -> Vec<(&'e str, &'e str)> {
+fn string_values<'e>(entry: &'e Entry<'static>) -> Vec<(&'e str, &'e str)> {
     let values = match &entry.item {
         Item::Value(value) => std::slice::from_ref(value),
         Item::List { values, .. } => values,
@@ -196,16 +200,16 @@ fn policy_letter(policy: Allocation) -> char {
 
 /// `vg_attr`: six letters.
 pub fn group(group: &VolumeGroup) -> String {
-    let either = |is_set: bool, letter: char| if is_set { letter } else { '-' };
+    let letter_if = |is_set: bool, letter: char| if is_set { letter } else { '-' };
     let flags = &group.flags;
     let is_locked = group.lock_type.as_ref().is_some_and(|kind| kind != "none");
     let letters = [
         if flags.has(&Flags::WRITE) { 'w' } else { 'r' },
-        either(flags.has(&Flags::RESIZEABLE), 'z'),
-        either(flags.has(&Flags::EXPORTED), 'x'),
-        either(group.pvs.iter().any(|pv| pv.flags.has(&Flags::MISSING)), 'p'),
+        letter_if(flags.has(&Flags::RESIZEABLE), 'z'),
+        letter_if(flags.has(&Flags::EXPORTED), 'x'),
+        letter_if(group.pvs.iter().any(|pv| pv.flags.has(&Flags::MISSING)), 'p'),
         policy_letter(group.allocation.unwrap_or(Allocation::Normal)),
-        if flags.has(&Flags::CLUSTERED) { 'c' } else { either(is_locked, 's') },
+        if flags.has(&Flags::CLUSTERED) { 'c' } else { letter_if(is_locked, 's') },
     ];
     letters.into_iter().collect()
 }

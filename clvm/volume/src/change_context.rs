@@ -38,31 +38,32 @@ impl<'a> ChangeContext<'a> {
 }
 
 /// Returns a copy of the VG with the next seqno, if the VG may be changed.
-pub(crate) fn next(group: &VolumeGroup) -> Result<VolumeGroup, VgChangeError> {
+pub(crate) fn begin_change(group: &VolumeGroup) -> Result<VolumeGroup, VgChangeError> {
     crate::group::check_no_missing_pvs(group)?;
-    next_of_partial(group)
+    begin_change_allowing_missing_pvs(group)
 }
 
-/// Like `next`, but allows missing PVs.
-pub(crate) fn next_of_partial(group: &VolumeGroup) -> Result<VolumeGroup, VgChangeError> {
+/// Like `begin_change`, but allows missing PVs.
+pub(crate) fn begin_change_allowing_missing_pvs(group: &VolumeGroup) -> Result<VolumeGroup, VgChangeError> {
     if group.flags.has(&Flags::EXPORTED) {
         return Err(VgChangeError::Exported(group.name.clone()));
     }
-    next_of_exported(group)
+    begin_change_allowing_exported(group)
 }
 
-/// Like `next_of_partial`, but also allows an exported VG, which another host may be about to import.
-pub(crate) fn next_of_exported(group: &VolumeGroup) -> Result<VolumeGroup, VgChangeError> {
+/// Like `begin_change_allowing_missing_pvs`, but also allows an exported VG, which another host may be about to import.
+pub(crate) fn begin_change_allowing_exported(group: &VolumeGroup) -> Result<VolumeGroup, VgChangeError> {
     if !group.flags.has(&Flags::WRITE) {
         return Err(VgChangeError::ReadOnly(group.name.clone()));
     }
     let mut next = group.clone();
-    next.seqno = group.seqno.checked_add(1).ok_or_else(|| VgChangeError::Seqno(group.name.clone()))?;
+    next.seqno =
+        group.seqno.checked_add(1).ok_or_else(|| VgChangeError::SeqnoOverflow(group.name.clone()))?;
     Ok(next)
 }
 
 /// Validates a changed VG, and sorts its LVs into the order in which they are written and read back.
-pub(crate) fn done(mut group: VolumeGroup) -> crate::ChangeResult {
+pub(crate) fn finish_change(mut group: VolumeGroup) -> crate::ChangeResult {
     group.sort_lvs_visible_first();
     group.check()?;
     Ok(group)

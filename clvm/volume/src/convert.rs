@@ -3,7 +3,7 @@
 use clvm_metadata::vg::{Flags, Raid, RaidLeg, Segment, SegmentKind};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 
-use crate::change_context::{done, next, next_of_partial};
+use crate::change_context::{begin_change, begin_change_allowing_missing_pvs, finish_change};
 use crate::create::{GrowRequest, IMAGES_MAX, append, metadata_extents, region_size_for};
 use crate::extent_map::for_each_pv;
 use crate::pv_selection::PvSelection;
@@ -19,16 +19,16 @@ pub fn add_image(
     choice: &PvSelection,
     context: &mut ChangeContext<'_>,
 ) -> ChangeResult {
-    add(next(group)?, group, (name, choice), context)
+    add_one_image(begin_change(group)?, group, (name, choice), context)
 }
 
-fn add(
+fn add_one_image(
     mut next: VolumeGroup,
     group: &VolumeGroup,
     (name, choice): (&str, &PvSelection),
     context: &mut ChangeContext<'_>,
 ) -> ChangeResult {
-    let lv = find(group, name)?;
+    let lv = find_convertible_lv(group, name)?;
     let choice = choice.clone().without(&pvs(group, name));
     let extents = lv.extents();
     let raid = match lv.segments.first().map(|segment| &segment.kind) {
@@ -40,21 +40,21 @@ fn add(
             // The existing extents become the first image.
             let mut image = context.new_lv(format!("{name}_rimage_0"), Flags::READ.with(&Flags::WRITE));
             image.segments.clone_from(&lv.segments);
-            let near = PvSelection::all(group).only(&pvs(group, name));
-            let metadata = match metadata(&next, name, 0, extents, region_size, &near, context) {
+            let same_pvs = PvSelection::all(group).only(&pvs(group, name));
+            let metadata = match allocate_rmeta(&next, name, 0, extents, region_size, &same_pvs, context) {
                 Ok(metadata) => metadata,
                 // The image's own PV is full, so put its metadata elsewhere.
-                Err(_) => metadata(&next, name, 0, extents, region_size, &choice, context)?,
+                Err(_) => allocate_rmeta(&next, name, 0, extents, region_size, &choice, context)?,
             };
             raid.legs.push(RaidLeg { metadata: Some(metadata.name.clone()), image: image.name.clone() });
-            // Take the extents from the LV, so that they never have two owners.
+            // Remove the extents from the top-level LV, so that they never have two owners.
             if let Some(lv) = next.lv_mut(name) {
                 lv.segments.clear();
             }
             next.lvs.extend([image, metadata]);
             raid
         }
-        _ => return Err(kind(lv)),
+        _ => return Err(wrong_type_error(lv)),
     };
     if raid.legs.len() >= IMAGES_MAX {
         return Err(VgChangeError::Images(name.to_owned(), raid.legs.len() + 1));
@@ -62,7 +62,7 @@ fn add(
     let number = |leg: &RaidLeg| leg.image.rsplit('_').next().and_then(|number| number.parse::<u32>().ok());
     let number = raid.legs.iter().filter_map(number).max().map_or(0, |highest| highest + 1);
     let region_size = raid.region_size.unwrap_or(crate::create::REGION_SIZE);
-    let metadata = metadata(&next, name, number, extents, region_size, &choice, context)?;
+    let metadata = allocate_rmeta(&next, name, number, extents, region_size, &choice, context)?;
     next.lvs.push(metadata.clone());
     let mut image = context.new_lv(format!("{name}_rimage_{number}"), Flags::READ.with(&Flags::WRITE));
     image.flags.set(&Flags::REBUILD, true);
@@ -73,10 +73,10 @@ fn add(
     raid.legs.push(RaidLeg { metadata: Some(metadata.name), image: image.name.clone() });
     next.lvs.push(image);
     set_segment(&mut next, name, extents, raid);
-    done(next)
+    finish_change(next)
 }
 
-fn find<'g>(group: &'g VolumeGroup, name: &str) -> Result<&'g LogicalVolume, VgChangeError> {
+fn find_convertible_lv<'g>(group: &'g VolumeGroup, name: &str) -> Result<&'g LogicalVolume, VgChangeError> {
     let lv = group.lv(name).ok_or_else(|| VgChangeError::NoLv(name.to_owned(), group.name.clone()))?;
     crate::unsupported::check(group, name, "convert")?;
     if crate::pvmove::is_moving(group, name) {
@@ -86,24 +86,24 @@ fn find<'g>(group: &'g VolumeGroup, name: &str) -> Result<&'g LogicalVolume, VgC
     }
 }
 
-fn kind(lv: &LogicalVolume) -> VgChangeError {
+fn wrong_type_error(lv: &LogicalVolume) -> VgChangeError {
     let kind = lv.segments.first().map_or("", Segment::type_name);
     VgChangeError::Kind(lv.name.clone(), kind.to_owned())
 }
 
 /// Returns the PVs of an LV and its sub-LVs.
 fn pvs(group: &VolumeGroup, name: &str) -> Vec<usize> {
-    let (mut pvs, mut rest) = (Vec::new(), vec![name]);
-    while let Some(lv) = rest.pop().and_then(|name| group.lv(name)) {
+    let (mut pvs, mut to_visit) = (Vec::new(), vec![name]);
+    while let Some(lv) = to_visit.pop().and_then(|name| group.lv(name)) {
         for segment in &lv.segments {
             for_each_pv(segment, |pv, _, _| pvs.push(pv));
-            segment.for_each_underlying_lv(|below| rest.push(below));
+            segment.for_each_underlying_lv(|underlying| to_visit.push(underlying));
         }
     }
     pvs
 }
 
-fn metadata(
+fn allocate_rmeta(
     group: &VolumeGroup,
     name: &str,
     number: u32,
@@ -132,12 +132,12 @@ fn is_on_missing_pv(group: &VolumeGroup, image: &str) -> bool {
     pvs.is_empty() || pvs.iter().any(|&pv| group.pvs.get(pv).is_none_or(|pv| pv.flags.has(&Flags::MISSING)))
 }
 
-/// Whether an image has all data, according to the VG metadata.
+/// Whether an image is in sync, according to the VG metadata.
 fn is_image_complete(group: &VolumeGroup, image: &str) -> bool {
     group.lv(image).is_some_and(|lv| !lv.flags.has(&Flags::REBUILD)) && !is_on_missing_pv(group, image)
 }
 
-/// Returns the positions of a raid1's images that do not have all data.
+/// Returns the positions of a raid1's images that are not in sync.
 pub fn incomplete_images(group: &VolumeGroup, name: &str) -> Vec<usize> {
     match group.lv(name).and_then(|lv| lv.segments.first()).map(|segment| &segment.kind) {
         Some(SegmentKind::Raid(raid)) => {
@@ -158,24 +158,24 @@ pub fn repair(
     choice: &PvSelection,
     context: &mut ChangeContext<'_>,
 ) -> Result<(VolumeGroup, usize), VgChangeError> {
-    let lv = find(group, name)?;
+    let lv = find_convertible_lv(group, name)?;
     let Some(SegmentKind::Raid(raid)) = lv.segments.first().map(|segment| &segment.kind) else {
-        return Err(kind(lv));
+        return Err(wrong_type_error(lv));
     };
     let count = raid.legs.iter().filter(|leg| is_on_missing_pv(group, &leg.image)).count();
-    let mut repaired = next_of_partial(group)?;
+    let mut repaired = begin_change_allowing_missing_pvs(group)?;
     for _ in 0..count {
-        repaired = add(repaired.clone(), &repaired, (name, choice), context)?;
+        repaired = add_one_image(repaired.clone(), &repaired, (name, choice), context)?;
         repaired = remove_one_image(repaired.clone(), &repaired, name, &[])?;
     }
     Ok((repaired, count))
 }
 
-/// `lvconvert -m0` or `-m-1`: removes the image on `pv`, or else one that lacks data, or else the last one. If only one image
-/// remains, the LV becomes linear.
+/// `lvconvert -m0` or `-m-1`: removes one image, which must be on `pv` if that is given. It prefers an image that is not in sync,
+/// and otherwise removes the last one. If only one image remains, the LV becomes linear.
 ///
 /// # Errors
-/// The LV is not a raid1 or has no image on `pv`, or no image with all data would remain.
+/// The LV is not a raid1 or has no image on `pv`, or no in-sync image would remain.
 pub fn remove_image(group: &VolumeGroup, name: &str, pv: Option<usize>) -> ChangeResult {
     remove_image_on(group, name, pv.as_slice())
 }
@@ -185,11 +185,11 @@ pub fn remove_image(group: &VolumeGroup, name: &str, pv: Option<usize>) -> Chang
 /// # Errors
 /// See [`remove_image`].
 pub fn remove_image_on(group: &VolumeGroup, name: &str, on: &[usize]) -> ChangeResult {
-    // A missing disk is a common reason for this change.
-    remove_one_image(next_of_partial(group)?, group, name, on)
+    // Allow missing PVs, because a failed disk is a common reason to remove an image.
+    remove_one_image(begin_change_allowing_missing_pvs(group)?, group, name, on)
 }
 
-/// Whether a raid has data of an image on the PV.
+/// Whether any image of a raid has extents on the PV.
 pub fn has_image_on(group: &VolumeGroup, name: &str, pv: usize) -> bool {
     images(group, name).iter().any(|image| pvs(group, image).contains(&pv))
 }
@@ -202,7 +202,7 @@ pub fn images<'g>(group: &'g VolumeGroup, name: &str) -> Vec<&'g str> {
     }
 }
 
-/// Records which images of a running raid hold all data. `current` lists their positions.
+/// Records which images of a running raid are in sync. `current` lists their positions.
 ///
 /// The metadata lags behind the running raid: it records a finished rebuild late, and never records a failed image.
 pub fn with_current_images(group: &VolumeGroup, name: &str, current: &[usize]) -> VolumeGroup {
@@ -218,12 +218,12 @@ pub fn with_current_images(group: &VolumeGroup, name: &str, current: &[usize]) -
 }
 
 fn remove_one_image(mut next: VolumeGroup, group: &VolumeGroup, name: &str, on: &[usize]) -> ChangeResult {
-    let lv = find(group, name)?;
+    let lv = find_convertible_lv(group, name)?;
     let Some(SegmentKind::Raid(raid)) = lv.segments.first().map(|segment| &segment.kind) else {
-        return Err(kind(lv));
+        return Err(wrong_type_error(lv));
     };
     if raid.level != "raid1" {
-        return Err(kind(lv));
+        return Err(wrong_type_error(lv));
     }
     let is_on_pvs = |leg: &RaidLeg| on.is_empty() || pvs(group, &leg.image).iter().any(|pv| on.contains(pv));
     let candidates = || raid.legs.iter().enumerate().rev().filter(|(_, leg)| is_on_pvs(leg));
@@ -243,8 +243,8 @@ fn remove_one_image(mut next: VolumeGroup, group: &VolumeGroup, name: &str, on: 
     next.lvs.retain(|lv| !removed.contains(&lv.name));
     if let [last] = &raid.legs[..] {
         let segments = next.lv(&last.image).map(|image| image.segments.clone()).unwrap_or_default();
-        let parts: Vec<String> = names(last.clone()).collect();
-        next.lvs.retain(|lv| !parts.contains(&lv.name));
+        let sub_lvs: Vec<String> = names(last.clone()).collect();
+        next.lvs.retain(|lv| !sub_lvs.contains(&lv.name));
         if let Some(lv) = next.lv_mut(name) {
             lv.flags.set(&Flags::NOTSYNCED, false);
             lv.segments = segments;
@@ -252,7 +252,7 @@ fn remove_one_image(mut next: VolumeGroup, group: &VolumeGroup, name: &str, on: 
     } else {
         set_segment(&mut next, name, lv.extents(), raid);
     }
-    done(next)
+    finish_change(next)
 }
 
 /// Records that an image's rebuild has finished.
@@ -260,7 +260,7 @@ fn remove_one_image(mut next: VolumeGroup, group: &VolumeGroup, name: &str, on: 
 /// # Errors
 /// The LV does not exist.
 pub fn mark_image_rebuilt(group: &VolumeGroup, image: &str) -> ChangeResult {
-    let mut next = next(group)?;
+    let mut next = begin_change(group)?;
     let no_lv = || VgChangeError::NoLv(image.to_owned(), group.name.clone());
     next.lv_mut(image).ok_or_else(no_lv)?.flags.set(&Flags::REBUILD, false);
     Ok(next)
@@ -272,9 +272,11 @@ pub fn mark_image_rebuilt(group: &VolumeGroup, image: &str) -> ChangeResult {
 /// # Errors
 /// The LV is not a snapshot, or another snapshot of the origin is being merged.
 pub fn merge_snapshot(group: &VolumeGroup, name: &str) -> ChangeResult {
-    let mut next = next(group)?;
-    let lv = find(group, name)?;
-    let Some(snapshot) = crate::snapshot::snapshot_of_cow_store(group, name) else { return Err(kind(lv)) };
+    let mut next = begin_change(group)?;
+    let lv = find_convertible_lv(group, name)?;
+    let Some(snapshot) = crate::snapshot::snapshot_of_cow_store(group, name) else {
+        return Err(wrong_type_error(lv));
+    };
     if crate::snapshot::all(group).any(|other| other.origin == snapshot.origin && other.is_merging) {
         return Err(VgChangeError::Merging(snapshot.origin.clone()));
     }
@@ -289,7 +291,7 @@ pub fn merge_snapshot(group: &VolumeGroup, name: &str) -> ChangeResult {
             }
         }
     }
-    done(next)
+    finish_change(next)
 }
 
 /// Removes a snapshot whose merge has finished.
@@ -297,10 +299,10 @@ pub fn merge_snapshot(group: &VolumeGroup, name: &str) -> ChangeResult {
 /// # Errors
 /// The LV is not a merging snapshot.
 pub fn snapshot_merged(group: &VolumeGroup, name: &str) -> ChangeResult {
-    let mut next = next(group)?;
+    let mut next = begin_change(group)?;
     match crate::snapshot::snapshot_of_cow_store(group, name) {
         Some(snapshot) if snapshot.is_merging => crate::remove::remove_with_sub_lvs(&mut next, name)?,
         _ => return Err(VgChangeError::NoLv(name.to_owned(), group.name.clone())),
     }
-    done(next)
+    finish_change(next)
 }

@@ -4,7 +4,7 @@ use clvm_metadata::vg::{Allocation, Flags, Raid, RaidLeg, Segment, SegmentArea, 
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 
 use crate::allocate::{AllocatedAreas, AllocationRequest, allocate, leg_locations};
-use crate::change_context::{done, next};
+use crate::change_context::{begin_change, finish_change};
 use crate::names::{check_tag, name_for};
 use crate::pv_selection::PvSelection;
 use crate::{ChangeContext, ChangeResult, SizeSpec, VgChangeError, display_size};
@@ -85,7 +85,7 @@ impl CreateLv<'_> {
 /// # Errors
 /// There is not enough free space, or the request is invalid.
 pub fn create(group: &VolumeGroup, request: &CreateLv<'_>, context: &mut ChangeContext<'_>) -> ChangeResult {
-    let mut next = next(group)?;
+    let mut next = begin_change(group)?;
     let name = new_name(group, request.name)?;
     request.tags.iter().try_for_each(|tag| check_tag(tag))?;
     let extents = request.size.extents(group, &request.choice, context)?;
@@ -105,7 +105,7 @@ pub fn create(group: &VolumeGroup, request: &CreateLv<'_>, context: &mut ChangeC
         }
         LvLayout::Striped { stripes, stripe_size } => {
             let stripe_size = check_stripes(group, &request.choice, lv.allocation, stripes, stripe_size)?;
-            let extents = round(group, extents, stripes, context)?;
+            let extents = round_to_stripe_boundary(group, extents, stripes, context)?;
             let grow = GrowRequest {
                 lv: &lv,
                 extents,
@@ -123,13 +123,13 @@ pub fn create(group: &VolumeGroup, request: &CreateLv<'_>, context: &mut ChangeC
             }
             lv.flags.set(&Flags::NOTSYNCED, is_synced);
             let region_size = region_size_for(group, extents, region_size.unwrap_or(REGION_SIZE));
-            let is_at_most = request.size.allows_fewer();
+            let allows_fewer = request.size.allows_fewer();
             // A percentage of the free extents covers all images together.
-            let extents = if is_at_most { extents / images as u32 } else { extents };
-            raid1(&mut next, lv, extents, images, region_size, &request.choice, is_at_most, context)?;
+            let extents = if allows_fewer { extents / images as u32 } else { extents };
+            raid1(&mut next, lv, extents, images, region_size, &request.choice, allows_fewer, context)?;
         }
     }
-    done(next)
+    finish_change(next)
 }
 
 /// Returns the name for a new LV, and checks that the VG allows another LV.
@@ -164,7 +164,7 @@ pub(crate) fn check_stripes(
 }
 
 /// Rounds the size up, so that each stripe has the same number of extents.
-pub(crate) fn round(
+pub(crate) fn round_to_stripe_boundary(
     group: &VolumeGroup,
     extents: u32,
     stripes: usize,
@@ -174,14 +174,18 @@ pub(crate) fn round(
     if extents.is_multiple_of(stripes) {
         return Ok(extents);
     }
-    let shown = |extents: u32| display_size(u64::from(extents) * u64::from(group.extent_size));
+    let display_extents = |extents: u32| display_size(u64::from(extents) * u64::from(group.extent_size));
     let rounded = extents.checked_next_multiple_of(stripes).ok_or_else(|| {
-        VgChangeError::TooLarge(shown(extents), display_size(group.extent_size.into()), shown(u32::MAX))
+        VgChangeError::TooLarge(
+            display_extents(extents),
+            display_size(group.extent_size.into()),
+            display_extents(u32::MAX),
+        )
     })?;
     context.add_notice(format!(
         "Rounding size {} ({extents} extents) up to stripe boundary size {} ({rounded} extents).",
-        shown(extents),
-        shown(rounded)
+        display_extents(extents),
+        display_extents(rounded)
     ));
     Ok(rounded)
 }
@@ -214,7 +218,8 @@ impl GrowRequest<'_> {
             multiple: if self.is_striped { u32::try_from(self.legs).unwrap_or(1) } else { 1 },
             extents: self.extents,
             policy: if policy == Allocation::Inherit { Allocation::Normal } else { policy },
-            before: leg_locations(group, self.lv).filter(|leg_locations| leg_locations.len() == self.legs),
+            existing_legs: leg_locations(group, self.lv)
+                .filter(|leg_locations| leg_locations.len() == self.legs),
             allows_fewer: self.allows_fewer,
         };
         allocate(group, choice, &request)
@@ -293,41 +298,41 @@ fn raid1(
     images: usize,
     region_size: u32,
     choice: &PvSelection,
-    is_at_most: bool,
+    allows_fewer: bool,
     context: &mut ChangeContext<'_>,
 ) -> Result<(), VgChangeError> {
     let metadata = metadata_extents(group, extents, region_size);
-    let extents = if is_at_most { extents } else { extents.saturating_add(metadata) };
-    let grow = GrowRequest { lv: &lv, extents, legs: images, is_striped: false, allows_fewer: is_at_most };
+    let extents = if allows_fewer { extents } else { extents.saturating_add(metadata) };
+    let grow = GrowRequest { lv: &lv, extents, legs: images, is_striped: false, allows_fewer };
     let allocated = grow.allocate(group, choice)?;
     let mut legs = Vec::with_capacity(images);
-    let mut parts = Vec::with_capacity(2 * images);
+    let mut sub_lvs = Vec::with_capacity(2 * images);
     for leg in 0..images {
         let mut image = context.new_lv(format!("{}_rimage_{leg}", lv.name), Flags::READ.with(&Flags::WRITE));
-        let mut state = context.new_lv(format!("{}_rmeta_{leg}", lv.name), Flags::READ.with(&Flags::WRITE));
-        (image.allocation, state.allocation) = (lv.allocation, lv.allocation);
-        let mut before = metadata;
+        let mut rmeta = context.new_lv(format!("{}_rmeta_{leg}", lv.name), Flags::READ.with(&Flags::WRITE));
+        (image.allocation, rmeta.allocation) = (lv.allocation, lv.allocation);
+        let mut metadata_remaining = metadata;
         for part in &allocated {
             let (pv, extent) = part.at[leg];
-            let first = before.min(part.count);
-            before -= first;
+            let metadata_count = metadata_remaining.min(part.count);
+            metadata_remaining -= metadata_count;
             let area = |count, extent| vec![AllocatedAreas { count, at: vec![(pv, extent)] }];
-            if first > 0 {
-                append(&mut state, area(first, extent), 0);
+            if metadata_count > 0 {
+                append(&mut rmeta, area(metadata_count, extent), 0);
             }
-            if part.count > first {
-                append(&mut image, area(part.count - first, extent + first), 0);
+            if part.count > metadata_count {
+                append(&mut image, area(part.count - metadata_count, extent + metadata_count), 0);
             }
         }
         if image.segments.is_empty() {
             return Err(VgChangeError::Unsuitable("", lv.name, 1));
         }
-        legs.push(RaidLeg { metadata: Some(state.name.clone()), image: image.name.clone() });
-        parts.extend([image, state]);
+        legs.push(RaidLeg { metadata: Some(rmeta.name.clone()), image: image.name.clone() });
+        sub_lvs.extend([image, rmeta]);
     }
     let raid = Raid { level: "raid1".to_owned(), region_size: Some(region_size), legs, ..Raid::default() };
-    lv.segments = vec![Segment::new(0, parts[0].extents(), SegmentKind::Raid(raid))];
+    lv.segments = vec![Segment::new(0, sub_lvs[0].extents(), SegmentKind::Raid(raid))];
     group.lvs.push(lv);
-    group.lvs.extend(parts);
+    group.lvs.extend(sub_lvs);
     Ok(())
 }

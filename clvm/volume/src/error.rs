@@ -26,7 +26,7 @@ pub enum VgChangeError {
     NotResizeable(String),
     /// The seqno would overflow, after four billion changes.
     #[error("Cannot change volume group {0}: its seqno would overflow.")]
-    Seqno(String),
+    SeqnoOverflow(String),
     /// The changed VG would be inconsistent. Nothing was written.
     #[error("Internal error: the change would make the volume group inconsistent: {0}")]
     Invalid(#[from] VgInconsistency),
@@ -81,7 +81,7 @@ pub enum VgChangeError {
     GroupFull(String, u64, u64),
     /// The usable PVs have too few free extents. The fields are the needed and the free extents.
     #[error("Insufficient free space: {0} extents needed, but only {1} available")]
-    NotEnough(u64, u64),
+    NotEnoughExtents(u64, u64),
     /// There are free extents, but not where the allocation policy requires them.
     #[error("Insufficient suitable {0}allocatable extents for logical volume {1}: {2} more required")]
     Unsuitable(&'static str, String, u64),
@@ -100,7 +100,7 @@ pub enum VgChangeError {
     Overlap(String, String, String),
     /// An extent range has invalid syntax.
     #[error("Physical extent parsing error at {0}.")]
-    Ranges(String),
+    RangeSyntax(String),
     /// The PV does not have the extents in this range.
     #[error("PE range error: start extent {0} to end extent {1}.")]
     Range(u32, u32),

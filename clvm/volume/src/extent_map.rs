@@ -78,8 +78,8 @@ impl ExtentMap {
 
 /// Calls `visit` with the PV, the first extent and the extent count of each stripe or image that is on a PV.
 pub(crate) fn for_each_pv(segment: &Segment, mut visit: impl FnMut(usize, u32, u32)) {
-    for part in segment.areas() {
-        if let SegmentArea::Pv { pv, extent } = part {
+    for area in segment.areas() {
+        if let SegmentArea::Pv { pv, extent } = area {
             visit(*pv, *extent, segment.area_extents());
         }
     }

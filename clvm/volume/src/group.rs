@@ -4,7 +4,7 @@ use clvm_metadata::label::Label;
 use clvm_metadata::vg::{Allocation, Flags, PhysicalVolume, Segment, SegmentArea, SegmentKind};
 use clvm_metadata::{LogicalVolume, SECTOR_BYTES, Uuid, VolumeGroup};
 
-use crate::change_context::{done, next, next_of_partial};
+use crate::change_context::{begin_change, begin_change_allowing_missing_pvs, finish_change};
 use crate::extent_map::{ExtentMap, for_each_pv};
 use crate::names::check_tag;
 use crate::remove::{dependents, remove_with_sub_lvs};
@@ -120,8 +120,8 @@ pub fn create_group(
         lvs: Vec::new(),
         unknown: Vec::new(),
     };
-    pvs.iter().try_for_each(|pv| add(&mut group, pv))?;
-    done(group)
+    pvs.iter().try_for_each(|pv| add_pv(&mut group, pv))?;
+    finish_change(group)
 }
 
 /// `vgextend`: adds PVs to a VG.
@@ -129,10 +129,10 @@ pub fn create_group(
 /// # Errors
 /// A PV is already in the VG, or is too small for one extent.
 pub fn extend_group(group: &VolumeGroup, pvs: &[NewPv]) -> ChangeResult {
-    let mut next = next_of_partial(group)?;
+    let mut next = begin_change_allowing_missing_pvs(group)?;
     check_resizeable(group)?;
-    pvs.iter().try_for_each(|pv| add(&mut next, pv))?;
-    done(next)
+    pvs.iter().try_for_each(|pv| add_pv(&mut next, pv))?;
+    finish_change(next)
 }
 
 fn check_resizeable(group: &VolumeGroup) -> Result<(), VgChangeError> {
@@ -147,7 +147,7 @@ fn extents_between(group: &VolumeGroup, start: u64, end: u64) -> u32 {
     u32::try_from(end.saturating_sub(start) / u64::from(group.extent_size)).unwrap_or(u32::MAX)
 }
 
-fn add(group: &mut VolumeGroup, pv: &NewPv) -> Result<(), VgChangeError> {
+fn add_pv(group: &mut VolumeGroup, pv: &NewPv) -> Result<(), VgChangeError> {
     if group.pvs.iter().any(|other| other.uuid == pv.uuid || other.device == pv.device) {
         return Err(VgChangeError::PvAlreadyInGroup(pv.device.clone(), pv.uuid));
     }
@@ -181,10 +181,10 @@ fn find(group: &VolumeGroup, pv: &str) -> Result<usize, VgChangeError> {
 
 /// Removes PVs without allocated extents from a VG, and renumbers the references to the others.
 fn remove_pvs(group: &mut VolumeGroup, removed: &[usize]) {
-    let moved = |pv: usize| pv - removed.iter().filter(|removed| **removed < pv).count();
-    for part in group.lvs.iter_mut().flat_map(|lv| &mut lv.segments).flat_map(Segment::areas_mut) {
-        if let SegmentArea::Pv { pv, .. } = part {
-            *pv = moved(*pv);
+    let new_index = |pv: usize| pv - removed.iter().filter(|removed| **removed < pv).count();
+    for area in group.lvs.iter_mut().flat_map(|lv| &mut lv.segments).flat_map(Segment::areas_mut) {
+        if let SegmentArea::Pv { pv, .. } = area {
+            *pv = new_index(*pv);
         }
     }
     let mut at = 0..;
@@ -196,7 +196,7 @@ fn remove_pvs(group: &mut VolumeGroup, removed: &[usize]) {
 /// # Errors
 /// The PV has allocated extents, or is the last one.
 pub fn reduce_group(group: &VolumeGroup, pv: &str) -> ChangeResult {
-    let mut next = next(group)?;
+    let mut next = begin_change(group)?;
     check_resizeable(group)?;
     let at = find(group, pv)?;
     let device = group.pvs[at].device.clone();
@@ -208,10 +208,10 @@ pub fn reduce_group(group: &VolumeGroup, pv: &str) -> ChangeResult {
     }
     check_pvs_renumberable(group)?;
     remove_pvs(&mut next, &[at]);
-    done(next)
+    finish_change(next)
 }
 
-/// Checks that the PVs can be renumbered. A segment of an unrecognized type may refer to them by index.
+/// Checks that the PVs can be renumbered, which is unsafe if a segment of an unrecognized type refers to them by index.
 fn check_pvs_renumberable(group: &VolumeGroup) -> Result<(), VgChangeError> {
     let has_pvs = |segment: &Segment| {
         let mut has_any = false;
@@ -249,7 +249,7 @@ pub fn partial(group: &VolumeGroup) -> Vec<&LogicalVolume> {
 /// # Errors
 /// LVs have data on the missing PVs, or no PV would be left.
 pub fn remove_missing(group: &VolumeGroup, is_forced: bool) -> ChangeResult {
-    let mut next = next_of_partial(group)?;
+    let mut next = begin_change_allowing_missing_pvs(group)?;
     let missing: Vec<usize> =
         (0..group.pvs.len()).filter(|&pv| group.pvs[pv].flags.has(&Flags::MISSING)).collect();
     if missing.len() == group.pvs.len() {
@@ -269,7 +269,7 @@ pub fn remove_missing(group: &VolumeGroup, is_forced: bool) -> ChangeResult {
     {
         return Err(crate::unsupported::refusal(group, &lv.name, kind, "remove missing PVs from"));
     }
-    let lost = unreadable(group, &partial_lvs);
+    let lost = lvs_with_lost_data(group, &partial_lvs);
     let is_lost = |name: &str| lost.contains(&name);
     for lv in partial_lvs.iter().filter(|lv| is_lost(&lv.name) && !is_sub_lv(group, &lv.name)) {
         for removed in dependents(&next, &lv.name).iter().chain([&lv.name]) {
@@ -286,12 +286,12 @@ pub fn remove_missing(group: &VolumeGroup, is_forced: bool) -> ChangeResult {
         }
     }
     remove_pvs(&mut next, &missing);
-    done(next)
+    finish_change(next)
 }
 
-/// Returns the volumes among `partial` that have lost data. A raid1 with one intact image has not, and neither has a volume
-/// stacked on it.
-fn unreadable<'g>(group: &VolumeGroup, partial: &[&'g LogicalVolume]) -> Vec<&'g str> {
+/// Returns the volumes among `partial` that have lost data. A raid1 with an intact image does not count, nor does a volume that
+/// is stacked on such a raid1.
+fn lvs_with_lost_data<'g>(group: &VolumeGroup, partial: &[&'g LogicalVolume]) -> Vec<&'g str> {
     let is_missing = |pv: usize| group.pvs.get(pv).is_some_and(|pv| pv.flags.has(&Flags::MISSING));
     let mut lost: Vec<&str> = Vec::new();
     loop {
@@ -333,8 +333,8 @@ fn replace_with_error_segment(group: &mut VolumeGroup, name: &str) {
     lv.segments = vec![Segment::new(0, extents, SegmentKind::Other("error".to_owned()))];
 }
 
-/// Refuses a change that needs all PVs. Changing tags or the owner and adding PVs do not, because a takeover or a repair starts
-/// with those.
+/// Fails if a PV is missing. Operations that change tags or the owner, or that add PVs, skip this check, because a takeover or a
+/// repair starts with them.
 ///
 /// # Errors
 /// A PV is missing.
@@ -348,7 +348,7 @@ pub fn check_no_missing_pvs(group: &VolumeGroup) -> Result<(), VgChangeError> {
 /// # Errors
 /// A tag is invalid.
 pub fn tag_group(group: &VolumeGroup, add: &[&str], remove: &[&str]) -> ChangeResult {
-    let mut next = next_of_partial(group)?;
+    let mut next = begin_change_allowing_missing_pvs(group)?;
     change_tags(&mut next.tags, add, remove)?;
     Ok(next)
 }
@@ -358,7 +358,7 @@ pub fn tag_group(group: &VolumeGroup, add: &[&str], remove: &[&str]) -> ChangeRe
 /// # Errors
 /// A tag is invalid, or the LV does not exist.
 pub fn tag_lv(group: &VolumeGroup, name: &str, add: &[&str], remove: &[&str]) -> ChangeResult {
-    let mut next = next_of_partial(group)?;
+    let mut next = begin_change_allowing_missing_pvs(group)?;
     let lv = next.lv_mut(name).ok_or_else(|| VgChangeError::NoLv(name.to_owned(), group.name.clone()))?;
     change_tags(&mut lv.tags, add, remove)?;
     Ok(next)
@@ -369,7 +369,7 @@ pub fn tag_lv(group: &VolumeGroup, name: &str, add: &[&str], remove: &[&str]) ->
 /// # Errors
 /// A tag is invalid, or the PV does not exist.
 pub fn tag_pv(group: &VolumeGroup, pv: &str, add: &[&str], remove: &[&str]) -> ChangeResult {
-    let mut next = next(group)?;
+    let mut next = begin_change(group)?;
     let at = find(group, pv)?;
     change_tags(&mut next.pvs[at].tags, add, remove)?;
     Ok(next)
@@ -378,7 +378,7 @@ pub fn tag_pv(group: &VolumeGroup, pv: &str, add: &[&str], remove: &[&str]) -> C
 fn change_tags(tags: &mut Vec<String>, add: &[&str], remove: &[&str]) -> Result<(), VgChangeError> {
     for tag in add {
         check_tag(tag)?;
-        if !tags.iter().any(|has| has == tag) {
+        if !tags.iter().any(|other| other == tag) {
             tags.push((*tag).to_owned());
         }
     }
@@ -391,7 +391,7 @@ fn change_tags(tags: &mut Vec<String>, add: &[&str], remove: &[&str]) -> Result<
 /// # Errors
 /// The PV does not exist.
 pub fn restore(group: &VolumeGroup, pv: &str) -> ChangeResult {
-    let mut next = next_of_partial(group)?;
+    let mut next = begin_change_allowing_missing_pvs(group)?;
     let at = find(group, pv)?;
     next.pvs[at].flags.set(&Flags::MISSING, false);
     Ok(next)
@@ -402,7 +402,7 @@ pub fn restore(group: &VolumeGroup, pv: &str) -> ChangeResult {
 /// # Errors
 /// The VG cannot be changed, or is shared.
 pub fn set_system_id(group: &VolumeGroup, system_id: Option<&str>) -> ChangeResult {
-    let mut next = next_of_partial(group)?;
+    let mut next = begin_change_allowing_missing_pvs(group)?;
     if system_id.is_some() && group.is_shared() {
         return Err(VgChangeError::Shared(group.name.clone()));
     }
@@ -416,7 +416,7 @@ pub fn set_system_id(group: &VolumeGroup, system_id: Option<&str>) -> ChangeResu
 /// # Errors
 /// The VG cannot be changed.
 pub fn set_lock(group: &VolumeGroup, lock: Option<(&str, &str)>) -> ChangeResult {
-    let mut next = next(group)?;
+    let mut next = begin_change(group)?;
     (next.lock_type, next.lock_args) = lock.map(|(kind, args)| (kind.to_owned(), args.to_owned())).unzip();
     Ok(clear_system_id_if_shared(next))
 }
@@ -433,7 +433,7 @@ fn clear_system_id_if_shared(mut next: VolumeGroup) -> VolumeGroup {
 /// # Errors
 /// The VG cannot be changed.
 pub fn set_clustered(group: &VolumeGroup, is_clustered: bool) -> ChangeResult {
-    let mut next = next(group)?;
+    let mut next = begin_change(group)?;
     next.flags.set(&Flags::CLUSTERED, is_clustered);
     Ok(clear_system_id_if_shared(next))
 }
@@ -443,7 +443,7 @@ pub fn set_clustered(group: &VolumeGroup, is_clustered: bool) -> ChangeResult {
 /// # Errors
 /// The policy is `inherit`, which is invalid for a VG, or is already set.
 pub fn set_allocation(group: &VolumeGroup, policy: Allocation) -> ChangeResult {
-    let mut next = next(group)?;
+    let mut next = begin_change(group)?;
     if policy == Allocation::Inherit {
         return Err(VgChangeError::Inherit);
     }
@@ -459,7 +459,7 @@ pub fn set_allocation(group: &VolumeGroup, policy: Allocation) -> ChangeResult {
 /// # Errors
 /// The PV does not exist.
 pub fn allow(group: &VolumeGroup, pv: &str, is_allocatable: bool) -> ChangeResult {
-    let mut next = next(group)?;
+    let mut next = begin_change(group)?;
     let at = find(group, pv)?;
     next.pvs[at].flags.set(&Flags::ALLOCATABLE, is_allocatable);
     Ok(next)
@@ -470,30 +470,30 @@ pub fn allow(group: &VolumeGroup, pv: &str, is_allocatable: bool) -> ChangeResul
 /// # Errors
 /// Extents beyond the new end are in use.
 pub fn resize_pv(group: &VolumeGroup, pv: &str, dev_size: u64, end: u64) -> ChangeResult {
-    let mut next = next(group)?;
+    let mut next = begin_change(group)?;
     let at = find(group, pv)?;
-    let space = ExtentMap::of(group);
+    let extent_map = ExtentMap::of(group);
     let count = extents_between(group, group.pvs[at].pe_start, end.min(dev_size));
-    let (device, used) = (group.pvs[at].device.clone(), space.used_count(at));
+    let (device, used) = (group.pvs[at].device.clone(), extent_map.used_count(at));
     if count == 0 || count == u32::MAX {
         return Err(VgChangeError::PvSize(device, display_size(group.extent_size.into())));
     }
     if count < used {
         return Err(VgChangeError::PvAllocated(device, count, used));
     }
-    if space.used(at).iter().any(|used| used.start + used.count > count) {
+    if extent_map.used(at).iter().any(|used| used.start + used.count > count) {
         return Err(VgChangeError::PvAllocatedPastEnd(device, count));
     }
     (next.pvs[at].dev_size, next.pvs[at].pe_count) = (dev_size, count);
-    done(next)
+    finish_change(next)
 }
 
-/// Checks that `vgremove` may remove the VG, which it does by wiping the metadata areas.
+/// Checks that `vgremove` may remove the VG. The removal itself only wipes the metadata areas.
 ///
 /// # Errors
 /// The VG has visible LVs.
 pub fn check_removable(group: &VolumeGroup) -> Result<(), VgChangeError> {
-    next(group)?;
+    begin_change(group)?;
     match group.visible().into_iter().filter(|is_visible| *is_visible).count() {
         0 => Ok(()),
         visible => Err(VgChangeError::NotEmpty(group.name.clone(), visible)),

@@ -8,7 +8,7 @@ use clvm_metadata::{Uuid, VolumeGroup};
 
 use crate::VgChangeError;
 
-/// The description from which an LV is activated.
+/// Everything that is needed to activate an LV.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LvMapping {
     /// The segments, in order and without gaps.
@@ -17,7 +17,7 @@ pub struct LvMapping {
     pub role: LvSnapshotRole,
 }
 
-/// The role of a [`LvMapping`] in snapshots.
+/// The role of an [`LvMapping`] in snapshots.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LvSnapshotRole {
     /// The volume is neither a snapshot nor an origin.
@@ -93,7 +93,7 @@ pub enum MappingTarget {
 pub fn volume(group: &VolumeGroup, name: &str) -> Result<LvMapping, VgChangeError> {
     let lv = group.lv(name).ok_or_else(|| VgChangeError::NoLv(name.to_owned(), group.name.clone()))?;
     let sectors = |extents: u32| u64::from(extents) * u64::from(group.extent_size);
-    let on = |part: &SegmentArea| match part {
+    let area_start = |area: &SegmentArea| match area {
         SegmentArea::Pv { pv, extent } => {
             let pv = &group.pvs[*pv];
             AreaStart::Pv { uuid: pv.uuid, sector: pv.pe_start + sectors(*extent) }
@@ -104,16 +104,16 @@ pub fn volume(group: &VolumeGroup, name: &str) -> Result<LvMapping, VgChangeErro
     for segment in &lv.segments {
         let target = match &segment.kind {
             SegmentKind::Striped(striped) => match &striped.stripes[..] {
-                [one] => MappingTarget::Linear(on(one)),
-                all => MappingTarget::Striped(striped.stripe_size, all.iter().map(on).collect()),
+                [one] => MappingTarget::Linear(area_start(one)),
+                all => MappingTarget::Striped(striped.stripe_size, all.iter().map(area_start).collect()),
             },
             SegmentKind::Mirror(mirror) if crate::pvmove::is_moved(segment) && mirror.images.len() == 2 => {
-                MappingTarget::Linear(on(&mirror.images[1]))
+                MappingTarget::Linear(area_start(&mirror.images[1]))
             }
             SegmentKind::Mirror(mirror) => MappingTarget::Mirror {
                 region_size: mirror.region_size.unwrap_or(1),
                 log: mirror.log.clone(),
-                images: mirror.images.iter().map(on).collect(),
+                images: mirror.images.iter().map(area_start).collect(),
             },
             SegmentKind::Raid(raid) => MappingTarget::Raid(raid.clone()),
             SegmentKind::ThinPool(pool) => MappingTarget::ThinPool(pool.clone()),
@@ -143,8 +143,8 @@ pub fn volume(group: &VolumeGroup, name: &str) -> Result<LvMapping, VgChangeErro
 
 /// Returns the PVs that an LV needs, directly or through its underlying LVs. A missing PV affects only the LVs that need it.
 pub fn pvs(group: &VolumeGroup, name: &str) -> Vec<Uuid> {
-    let (mut pvs, mut seen, mut rest) = (Vec::new(), Vec::new(), vec![name]);
-    while let Some(lv) = rest.pop().and_then(|name| group.lv(name)) {
+    let (mut pvs, mut seen, mut to_visit) = (Vec::new(), Vec::new(), vec![name]);
+    while let Some(lv) = to_visit.pop().and_then(|name| group.lv(name)) {
         if seen.contains(&lv.name.as_str()) {
             continue;
         }
@@ -153,7 +153,7 @@ pub fn pvs(group: &VolumeGroup, name: &str) -> Vec<Uuid> {
             crate::extent_map::for_each_pv(segment, |pv, _, _| {
                 pvs.extend(group.pvs.get(pv).map(|pv| pv.uuid));
             });
-            segment.for_each_underlying_lv(|below| rest.push(below));
+            segment.for_each_underlying_lv(|underlying| to_visit.push(underlying));
         }
     }
     pvs.sort_unstable();

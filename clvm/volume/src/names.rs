@@ -44,7 +44,7 @@ pub(crate) fn check_tag(tag: &str) -> Result<(), VgChangeError> {
     if is_valid { Ok(()) } else { Err(VgChangeError::Tag(tag.to_owned())) }
 }
 
-/// Returns `prefix` followed by the number after the highest one that the VG's LVs use with it.
+/// Returns `prefix` followed by the next number, such as `lvol3` if the highest existing name is `lvol2`.
 pub(crate) fn next_numbered_name(group: &VolumeGroup, prefix: &str) -> String {
     let number = |name: &str| {
         let digits = name.strip_prefix(prefix)?;

@@ -44,7 +44,7 @@ impl PvSelection {
         for argument in arguments {
             if let Some(tag) = argument.strip_prefix('@') {
                 for (at, pv) in group.pvs.iter().enumerate() {
-                    if pv.tags.iter().any(|has| has == tag) {
+                    if pv.tags.iter().any(|other| other == tag) {
                         choice.add(group, at, 0..pv.pe_count)?;
                     }
                 }
@@ -69,8 +69,8 @@ impl PvSelection {
                 choice.add(group, at, parse_range(range, count)?)?;
             }
         }
-        let space = ExtentMap::of(group);
-        choice.pvs.retain(|(pv, _)| space.free_count(*pv) > 0 && is_allocatable(&group.pvs[*pv].flags));
+        let extent_map = ExtentMap::of(group);
+        choice.pvs.retain(|(pv, _)| extent_map.free_count(*pv) > 0 && is_allocatable(&group.pvs[*pv].flags));
         if choice.pvs.is_empty() { Err(VgChangeError::NoSpaceOnPvs) } else { Ok(choice) }
     }
 
@@ -80,8 +80,12 @@ impl PvSelection {
             return Ok(());
         };
         if let Some(other) = ranges.iter().find(|r| r.start < range.end && range.start < r.end) {
-            let shown = |r: &Range<u32>| format!("{}-{}", r.start, r.end.saturating_sub(1));
-            return Err(VgChangeError::Overlap(shown(&range), shown(other), group.pvs[pv].device.clone()));
+            let display_range = |r: &Range<u32>| format!("{}-{}", r.start, r.end.saturating_sub(1));
+            return Err(VgChangeError::Overlap(
+                display_range(&range),
+                display_range(other),
+                group.pvs[pv].device.clone(),
+            ));
         }
         ranges.push(range);
         Ok(())
@@ -98,8 +102,8 @@ impl PvSelection {
     /// Whether two PVs are at the same site.
     pub(crate) fn is_same_site(&self, group: &VolumeGroup, one: usize, other: usize) -> bool {
         let Some((one, other)) = group.pvs.get(one).zip(group.pvs.get(other)) else { return false };
-        let counts = |tag: &String| self.sites.iter().any(|site| site == "*" || site == tag);
-        one.tags.iter().any(|tag| other.tags.contains(tag) && counts(tag))
+        let is_site_tag = |tag: &String| self.sites.iter().any(|site| site == "*" || site == tag);
+        one.tags.iter().any(|tag| other.tags.contains(tag) && is_site_tag(tag))
     }
 
     /// Restricts the selection to these PVs.
@@ -132,9 +136,9 @@ impl PvSelection {
     }
 
     /// Returns the number of free extents in the selection.
-    pub fn free(&self, space: &ExtentMap) -> u64 {
+    pub fn free(&self, extent_map: &ExtentMap) -> u64 {
         let ranges = self.pvs.iter().flat_map(|(pv, ranges)| ranges.iter().map(move |range| (*pv, range)));
-        let free = ranges.flat_map(|(pv, range)| space.free(pv, range.clone()));
+        let free = ranges.flat_map(|(pv, range)| extent_map.free(pv, range.clone()));
         free.map(|free| u64::from(free.end - free.start)).sum()
     }
 }
@@ -148,9 +152,9 @@ fn is_allocatable(flags: &Flags) -> bool {
 /// # Errors
 /// The text is not a range, or the range exceeds the PV.
 pub fn parse_range(text: &str, count: u32) -> Result<Range<u32>, VgChangeError> {
-    let invalid = || VgChangeError::Ranges(text.to_owned());
-    let number = |text: &str, otherwise: u32| {
-        if text.is_empty() { Ok(otherwise) } else { text.parse::<u32>().map_err(|_| invalid()) }
+    let invalid = || VgChangeError::RangeSyntax(text.to_owned());
+    let number = |text: &str, default: u32| {
+        if text.is_empty() { Ok(default) } else { text.parse::<u32>().map_err(|_| invalid()) }
     };
     let last = count.saturating_sub(1);
     let (start, end) = if let Some((start, len)) = text.split_once('+') {
@@ -180,7 +184,7 @@ mod tests {
             assert_eq!(parse_range(text, 20), Ok(range), "{text}");
         }
         for text in ["", "x", "5-x", "-1-3"] {
-            assert_eq!(parse_range(text, 20), Err(VgChangeError::Ranges(text.to_owned())));
+            assert_eq!(parse_range(text, 20), Err(VgChangeError::RangeSyntax(text.to_owned())));
         }
         for text in ["20", "9-5", "5+16", "0-20"] {
             assert!(matches!(parse_range(text, 20), Err(VgChangeError::Range(..))), "{text}");

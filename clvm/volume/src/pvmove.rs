@@ -7,9 +7,10 @@
 //!   abort:                                lv ─▶ pv1 where a piece was moved, pv0 elsewhere
 //! ```
 //!
-//! Each step is one commit. Between commits, a mirror writes to both the source and the destination, so that either outcome is
-//! correct at any moment. After a crash, the metadata shows which moves were in progress ([`active_moves`]), and copying restarts at the
-//! first piece that was not moved. lvm2 can continue a move that Plinth started, and vice versa.
+//! Each step is one commit. A piece is one stripe or image of a segment on the source PV. Between commits, a mirror writes to
+//! both the source and the destination, so that either outcome is correct at any moment. After a crash, the metadata shows which
+//! moves were in progress ([`active_moves`]), and copying restarts at the first piece that was not moved. lvm2 can continue a
+//! move that Plinth started, and vice versa.
 
 use std::ops::Range;
 
@@ -17,7 +18,7 @@ use clvm_metadata::vg::{Allocation, Flags, Mirror, Segment, SegmentArea, Segment
 use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
 
 use crate::allocate::{AllocationRequest, allocate};
-use crate::change_context::{done, next, next_of_partial};
+use crate::change_context::{begin_change, begin_change_allowing_missing_pvs, finish_change};
 use crate::create::merge;
 use crate::names::next_numbered_name;
 use crate::pv_selection::PvSelection;
@@ -56,13 +57,13 @@ pub struct ActiveMove {
 
 /// Returns the moves in progress.
 pub fn active_moves(group: &VolumeGroup) -> Vec<ActiveMove> {
-    let of_lv = |lv: &LogicalVolume| {
+    let describe_move = |lv: &LogicalVolume| {
         let image = |number: usize| {
-            let parts = lv.segments.iter().filter_map(move |segment| segment.areas().get(number));
-            let uuid = |part: &SegmentArea| {
-                if let SegmentArea::Pv { pv, .. } = part { Some(group.pvs[*pv].uuid) } else { None }
+            let areas = lv.segments.iter().filter_map(move |segment| segment.areas().get(number));
+            let uuid = |area: &SegmentArea| {
+                if let SegmentArea::Pv { pv, .. } = area { Some(group.pvs[*pv].uuid) } else { None }
             };
-            parts.filter_map(uuid).collect::<Vec<Uuid>>()
+            areas.filter_map(uuid).collect::<Vec<Uuid>>()
         };
         let mut to = image(1);
         to.sort_unstable();
@@ -77,7 +78,7 @@ pub fn active_moves(group: &VolumeGroup) -> Vec<ActiveMove> {
             moved_extents: moved,
         })
     };
-    group.lvs.iter().filter(|lv| lv.flags.has(&Flags::PVMOVE)).filter_map(of_lv).collect()
+    group.lvs.iter().filter(|lv| lv.flags.has(&Flags::PVMOVE)).filter_map(describe_move).collect()
 }
 
 /// Returns the LV that lvm2 leaves behind if it is interrupted between the two commits that end a move. It is hidden, has no
@@ -90,13 +91,13 @@ pub fn leftover_pvmove_lv(group: &VolumeGroup) -> Option<&str> {
         segments.for_each(|segment| segment.for_each_underlying_lv(|below| is_used |= below == name));
         is_used
     };
-    let is_left = |lv: &&LogicalVolume| {
+    let is_leftover = |lv: &&LogicalVolume| {
         lv.name.strip_prefix("pvmove").is_some_and(|number| number.parse::<u32>().is_ok())
             && !lv.flags.has(&Flags::VISIBLE)
             && lv.segments.iter().all(is_error)
             && !is_used(&lv.name)
     };
-    group.lvs.iter().find(is_left).map(|lv| lv.name.as_str())
+    group.lvs.iter().find(is_leftover).map(|lv| lv.name.as_str())
 }
 
 /// Removes the VG's [`leftover_pvmove_lv`].
@@ -104,9 +105,9 @@ pub fn leftover_pvmove_lv(group: &VolumeGroup) -> Option<&str> {
 /// # Errors
 /// The VG cannot be changed.
 pub fn remove_leftover_lv(group: &VolumeGroup) -> ChangeResult {
-    let mut next = next_of_partial(group)?;
+    let mut next = begin_change_allowing_missing_pvs(group)?;
     next.lvs.retain(|lv| Some(lv.name.as_str()) != leftover_pvmove_lv(group));
-    done(next)
+    finish_change(next)
 }
 
 /// Whether extents of an LV or of its sub-LVs are being moved. The LV cannot be changed until the move has finished.
@@ -133,7 +134,7 @@ pub fn start_move(
     request: &PvMoveRequest<'_>,
     context: &mut ChangeContext<'_>,
 ) -> ChangeResult {
-    let mut next = next(group)?;
+    let mut next = begin_change(group)?;
     let (from, ranges) = &request.from;
     let only: Option<Vec<String>> = match request.lv {
         None => None,
@@ -143,7 +144,7 @@ pub fn start_move(
         Some(name) => Some(lv_with_sub_lvs(group, name)),
     };
     let is_selected = |lv: &LogicalVolume| only.as_ref().is_none_or(|only| only.contains(&lv.name));
-    ranges.iter().for_each(|range| split_at_boundaries(&mut next, *from, range));
+    ranges.iter().for_each(|range| split_at_range_boundaries(&mut next, *from, range));
     let policy = request.allocation.or(group.allocation).unwrap_or(Allocation::Normal);
     let choice = request.choice.clone().without(&sibling_image_pvs(group, *from));
     let choice = match policy {
@@ -163,40 +164,44 @@ pub fn start_move(
             multiple: 1,
             extents,
             policy,
-            before: None,
+            existing_legs: None,
             allows_fewer: false,
         };
         let allocated = allocate(&next, &choice, &allocation_request)?;
-        if !split_at_bounds(&mut next, &pieces, allocated.iter().map(|allocated| allocated.count)) {
+        if !split_at_destination_boundaries(
+            &mut next,
+            &pieces,
+            allocated.iter().map(|allocated| allocated.count),
+        ) {
             break allocated;
         }
     };
     let mut free = allocated.iter().map(|allocated| (allocated.at[0], allocated.count));
     let mut destination = free.next();
     let region_size = REGION_SIZE_MAX.min(1 << group.extent_size.trailing_zeros());
-    let mut moving = context
+    let mut pvmove_lv = context
         .new_lv(name.clone(), Flags::READ.with(&Flags::WRITE).with(&Flags::PVMOVE).with(&Flags::LOCKED));
-    moving.allocation = Some(Allocation::Contiguous);
+    pvmove_lv.allocation = Some(Allocation::Contiguous);
     let mut start = 0;
     for piece in pieces(&next, *from, ranges, is_selected) {
-        let Some(((pv, extent), left)) = destination else { break };
+        let Some(((pv, extent), remaining)) = destination else { break };
         let images =
             vec![SegmentArea::Pv { pv: *from, extent: piece.extent }, SegmentArea::Pv { pv, extent }];
         let mirror = Mirror { extents_moved: Some(0), log: None, region_size: Some(region_size), images };
-        moving.segments.push(Segment::new(start, piece.count, SegmentKind::Mirror(mirror)));
+        pvmove_lv.segments.push(Segment::new(start, piece.count, SegmentKind::Mirror(mirror)));
         let lv = &mut next.lvs[piece.lv];
         lv.flags.set(&Flags::LOCKED, true);
         lv.segments[piece.segment].areas_mut()[piece.area_index] =
             SegmentArea::Lv { name: name.clone(), extent: start };
         start += piece.count;
-        destination = if left > piece.count {
-            Some(((pv, extent + piece.count), left - piece.count))
+        destination = if remaining > piece.count {
+            Some(((pv, extent + piece.count), remaining - piece.count))
         } else {
             free.next()
         };
     }
-    next.lvs.push(moving);
-    done(next)
+    next.lvs.push(pvmove_lv);
+    finish_change(next)
 }
 
 /// Returns an LV and all its sub-LVs.
@@ -219,7 +224,7 @@ fn lv_with_sub_lvs(group: &VolumeGroup, name: &str) -> Vec<String> {
 /// Returns the PVs that hold the other images of any raid with an image on `from`. They are excluded as destinations, because two
 /// images on one PV would fail together.
 fn sibling_image_pvs(group: &VolumeGroup, from: usize) -> Vec<usize> {
-    let on = |name: &str| {
+    let pvs_of = |name: &str| {
         let mut pvs = Vec::new();
         let segments = group.lv(name).into_iter().flat_map(|lv| &lv.segments);
         segments.for_each(|segment| crate::extent_map::for_each_pv(segment, |pv, _, _| pvs.push(pv)));
@@ -228,10 +233,10 @@ fn sibling_image_pvs(group: &VolumeGroup, from: usize) -> Vec<usize> {
     let mut sibling_pvs = Vec::new();
     for segment in group.lvs.iter().flat_map(|lv| &lv.segments) {
         let images: Vec<Vec<usize>> = match &segment.kind {
-            SegmentKind::Raid(raid) => raid.legs.iter().map(|leg| on(&leg.image)).collect(),
+            SegmentKind::Raid(raid) => raid.legs.iter().map(|leg| pvs_of(&leg.image)).collect(),
             SegmentKind::Mirror(mirror) => {
-                let names = mirror.images.iter().filter_map(|part| match part {
-                    SegmentArea::Lv { name, .. } => Some(on(name)),
+                let names = mirror.images.iter().filter_map(|area| match area {
+                    SegmentArea::Lv { name, .. } => Some(pvs_of(name)),
                     SegmentArea::Pv { .. } => None,
                 });
                 names.collect()
@@ -257,13 +262,13 @@ fn pieces(
         group.lvs.iter().enumerate().filter(|(_, lv)| !lv.flags.has(&Flags::LOCKED) && is_selected(lv))
     {
         for (segment_at, segment) in lv.segments.iter().enumerate() {
-            for (part, on) in segment.areas().iter().enumerate() {
-                if let SegmentArea::Pv { pv, extent } = on
+            for (area_index, area) in segment.areas().iter().enumerate() {
+                if let SegmentArea::Pv { pv, extent } = area
                     && *pv == from
                     && ranges.iter().any(|range| range.contains(extent))
                 {
                     let (extent, count) = (*extent, segment.area_extents());
-                    pieces.push(MovedArea { lv: at, segment: segment_at, area_index: part, extent, count });
+                    pieces.push(MovedArea { lv: at, segment: segment_at, area_index, extent, count });
                 }
             }
         }
@@ -282,21 +287,21 @@ fn split(lv: &mut LogicalVolume, at: usize, count: u32) {
     first.extent_count = segment.extent_count / whole * count;
     second.start_extent += first.extent_count;
     second.extent_count -= first.extent_count;
-    for part in second.areas_mut() {
-        let (SegmentArea::Pv { extent, .. } | SegmentArea::Lv { extent, .. }) = part;
+    for area in second.areas_mut() {
+        let (SegmentArea::Pv { extent, .. } | SegmentArea::Lv { extent, .. }) = area;
         *extent += count;
     }
     lv.segments.splice(at..=at, [first, second]);
 }
 
 /// Splits the segments on a PV at the boundaries of `range`.
-fn split_at_boundaries(group: &mut VolumeGroup, from: usize, range: &Range<u32>) {
+fn split_at_range_boundaries(group: &mut VolumeGroup, from: usize, range: &Range<u32>) {
     for lv in group.lvs.iter_mut().filter(|lv| !lv.flags.has(&Flags::LOCKED)) {
         let mut at = 0;
         while let Some(segment) = lv.segments.get(at) {
             let count = segment.area_extents();
-            let inside = segment.areas().iter().find_map(|part| {
-                let SegmentArea::Pv { pv, extent } = part else { return None };
+            let inside = segment.areas().iter().find_map(|area| {
+                let SegmentArea::Pv { pv, extent } = area else { return None };
                 let bound = [range.start, range.end].into_iter().find(|b| extent < b && *b < extent + count);
                 bound.filter(|_| *pv == from).map(|bound| bound - extent)
             });
@@ -310,7 +315,11 @@ fn split_at_boundaries(group: &mut VolumeGroup, from: usize, range: &Range<u32>)
 }
 
 /// Splits the segments whose pieces would span two destination areas. Returns whether there were any.
-fn split_at_bounds(group: &mut VolumeGroup, pieces: &[MovedArea], counts: impl Iterator<Item = u32>) -> bool {
+fn split_at_destination_boundaries(
+    group: &mut VolumeGroup,
+    pieces: &[MovedArea],
+    counts: impl Iterator<Item = u32>,
+) -> bool {
     let bounds: Vec<u32> = counts
         .scan(0, |end, count| {
             *end += count;
@@ -342,7 +351,7 @@ pub(crate) fn is_moved(segment: &Segment) -> bool {
 /// # Errors
 /// The move or the piece does not exist.
 pub fn mark_segment_moved(group: &VolumeGroup, name: &str, piece: usize) -> ChangeResult {
-    let mut next = next_of_partial(group)?;
+    let mut next = begin_change_allowing_missing_pvs(group)?;
     let no_lv = || VgChangeError::NoLv(name.to_owned(), group.name.clone());
     let segment = next.lv_mut(name).and_then(|lv| lv.segments.get_mut(piece)).ok_or_else(no_lv)?;
     match &mut segment.kind {
@@ -351,7 +360,7 @@ pub fn mark_segment_moved(group: &VolumeGroup, name: &str, piece: usize) -> Chan
         }
         _ => return Err(no_lv()),
     }
-    done(next)
+    finish_change(next)
 }
 
 /// Completes a move whose data has all been copied. The LVs use the new extents, and the old ones are freed.
@@ -371,23 +380,24 @@ pub fn abort(group: &VolumeGroup, name: &str) -> ChangeResult {
 }
 
 fn finish_move(group: &VolumeGroup, name: &str, image: impl Fn(&Segment) -> usize) -> ChangeResult {
-    let mut next = next_of_partial(group)?;
+    let mut next = begin_change_allowing_missing_pvs(group)?;
     let at = next.lvs.iter().position(|lv| lv.name == name && lv.flags.has(&Flags::PVMOVE));
-    let moving = next.lvs.remove(at.ok_or_else(|| VgChangeError::NoLv(name.to_owned(), group.name.clone()))?);
+    let pvmove_lv =
+        next.lvs.remove(at.ok_or_else(|| VgChangeError::NoLv(name.to_owned(), group.name.clone()))?);
     for lv in &mut next.lvs {
         let mut was_moving = false;
-        for part in lv.segments.iter_mut().flat_map(Segment::areas_mut) {
-            let SegmentArea::Lv { name: on, extent } = part else { continue };
-            if on != name {
+        for area in lv.segments.iter_mut().flat_map(Segment::areas_mut) {
+            let SegmentArea::Lv { name: underlying, extent } = area else { continue };
+            if underlying != name {
                 continue;
             }
             was_moving = true;
-            let segment = moving.segments.iter().rfind(|segment| segment.start_extent <= *extent);
+            let segment = pvmove_lv.segments.iter().rfind(|segment| segment.start_extent <= *extent);
             let Some(segment) = segment else { continue };
-            // In older VGs, lvm2 leaves linear pieces, which have only one part.
+            // In older VGs, lvm2 leaves linear pieces, which have only one area.
             let destination = segment.areas().get(image(segment)).or(segment.areas().first());
             if let Some(SegmentArea::Pv { pv, extent: first }) = destination {
-                *part = SegmentArea::Pv { pv: *pv, extent: first + (*extent - segment.start_extent) };
+                *area = SegmentArea::Pv { pv: *pv, extent: first + (*extent - segment.start_extent) };
             }
         }
         if was_moving {
@@ -395,5 +405,5 @@ fn finish_move(group: &VolumeGroup, name: &str, image: impl Fn(&Segment) -> usiz
             merge(lv);
         }
     }
-    done(next)
+    finish_change(next)
 }

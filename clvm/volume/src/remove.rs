@@ -3,7 +3,7 @@
 use clvm_metadata::vg::{Flags, SegmentKind, SegmentSupport, ThinMessage};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 
-use crate::change_context::{done, next_of_partial};
+use crate::change_context::{begin_change_allowing_missing_pvs, finish_change};
 use crate::{ChangeResult, VgChangeError};
 
 /// The name of the spare LV for repairs of pool metadata.
@@ -12,12 +12,12 @@ pub(crate) const SPARE_LV_NAME: &str = "lvol0_pmspare";
 /// `lvremove`: removes an LV and everything that depends on it, such as an origin's snapshots or a pool's thin volumes.
 /// [`dependents`] lists those.
 ///
-/// The removal of a thin volume leaves a pending message for its pool: see [`crate::thin::told`].
+/// The removal of a thin volume leaves a pending message for its pool: see [`crate::thin::clear_pool_messages`].
 ///
 /// # Errors
 /// The LV does not exist, is a sub-LV, or has extents that are being moved.
 pub fn remove(group: &VolumeGroup, name: &str) -> ChangeResult {
-    let mut next = next_of_partial(group)?;
+    let mut next = begin_change_allowing_missing_pvs(group)?;
     let at = group.lvs.iter().position(|lv| lv.name == name);
     let at = at.ok_or_else(|| VgChangeError::NoLv(name.to_owned(), group.name.clone()))?;
     if !group.visible()[at] && name != SPARE_LV_NAME {
@@ -33,7 +33,7 @@ pub fn remove(group: &VolumeGroup, name: &str) -> ChangeResult {
     if !has_pool && name != SPARE_LV_NAME {
         next.lvs.retain(|lv| lv.name != SPARE_LV_NAME);
     }
-    done(next)
+    finish_change(next)
 }
 
 /// Whether an LV is a pool, and so needs the spare LV.
@@ -43,8 +43,8 @@ fn is_pool(lv: &LogicalVolume) -> bool {
 
 /// Returns the LVs that depend on this one, in the order in which they must be removed.
 pub fn dependents(group: &VolumeGroup, name: &str) -> Vec<String> {
-    let (mut found, mut rest) = (Vec::new(), vec![name.to_owned()]);
-    while let Some(lower) = rest.pop() {
+    let (mut found, mut to_visit) = (Vec::new(), vec![name.to_owned()]);
+    while let Some(lower) = to_visit.pop() {
         for segment in group.lvs.iter().flat_map(|lv| lv.segments.iter().map(move |segment| (lv, segment))) {
             let upper = match (&segment.1.kind, segment.0) {
                 (SegmentKind::Snapshot(snapshot), _) if snapshot.origin == lower => &snapshot.store,
@@ -57,7 +57,7 @@ pub fn dependents(group: &VolumeGroup, name: &str) -> Vec<String> {
             };
             if upper != name && !found.contains(upper) {
                 found.push(upper.clone());
-                rest.push(upper.clone());
+                to_visit.push(upper.clone());
             }
         }
     }
@@ -65,7 +65,8 @@ pub fn dependents(group: &VolumeGroup, name: &str) -> Vec<String> {
     found
 }
 
-/// Whether all of an LV's segment types are understood, so that removing it neither leaves nor loses anything.
+/// Whether all of an LV's segment types are understood, so that removing it neither leaves sub-LVs behind nor deletes unrelated
+/// data.
 pub(crate) fn has_known_segment_types(lv: &LogicalVolume) -> bool {
     lv.segments.iter().all(|segment| {
         !matches!(segment.kind, SegmentKind::Other(_)) || segment.descriptor().support == SegmentSupport::Full
@@ -83,24 +84,24 @@ pub(crate) fn remove_with_sub_lvs(group: &mut VolumeGroup, name: &str) -> Result
         return Err(VgChangeError::Unknown(group.name.clone()));
     }
     let lv = group.lvs.remove(at);
-    let mut parts = Vec::new();
+    let mut sub_lvs = Vec::new();
     for segment in &lv.segments {
         match &segment.kind {
             SegmentKind::Thin(thin) => queue_thin_deletion(group, &lv.name, &thin.pool, thin.device_id)?,
             SegmentKind::Snapshot(_) => {}
-            _ => segment.for_each_underlying_lv(|part| parts.push(part.to_owned())),
+            _ => segment.for_each_underlying_lv(|sub_lv| sub_lvs.push(sub_lv.to_owned())),
         }
     }
     // Also remove the internal LV that links this snapshot to its origin.
-    let names = |other: &LogicalVolume| {
-        let store =
+    let is_link_lv = |other: &LogicalVolume| {
+        let has_this_store =
             |kind: &SegmentKind| matches!(kind, SegmentKind::Snapshot(snapshot) if snapshot.store == name);
-        other.segments.iter().any(|segment| store(&segment.kind))
+        other.segments.iter().any(|segment| has_this_store(&segment.kind))
     };
-    group.lvs.retain(|other| !names(other));
-    parts.sort_unstable();
-    parts.dedup();
-    parts.iter().try_for_each(|part| remove_with_sub_lvs(group, part))
+    group.lvs.retain(|other| !is_link_lv(other));
+    sub_lvs.sort_unstable();
+    sub_lvs.dedup();
+    sub_lvs.iter().try_for_each(|sub_lv| remove_with_sub_lvs(group, sub_lv))
 }
 
 /// Queues the deletion of a thin device in its pool. Snapshots of the volume remain, without an origin.
@@ -124,11 +125,11 @@ fn queue_thin_deletion(
     let Some(SegmentKind::ThinPool(pool)) = pool.map(|segment| &mut segment.kind) else {
         return Ok(());
     };
-    let before = pool.messages.len();
+    let pending_count = pool.messages.len();
     pool.messages.retain(|message| !matches!(message, ThinMessage::Create(created) if created == name));
-    // All pending messages belong to one transaction. The pool may or may not have processed a dropped create message, so it is
-    // told to delete a device that may not exist.
-    if before == 0 {
+    // All pending messages belong to one transaction. If a create message was dropped above, the pool may have processed it
+    // already, so queue the deletion even though the device may not exist.
+    if pending_count == 0 {
         pool.transaction_id += 1;
     }
     pool.messages.push(ThinMessage::Delete(device));

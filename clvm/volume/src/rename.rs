@@ -4,7 +4,9 @@ use clvm_metadata::VolumeGroup;
 use clvm_metadata::text::{Entry, Item, Value};
 use clvm_metadata::vg::{Flags, check_name};
 
-use crate::change_context::{done, next_of_exported, next_of_partial};
+use crate::change_context::{
+    begin_change_allowing_exported, begin_change_allowing_missing_pvs, finish_change,
+};
 use crate::names::check_lv_name;
 use crate::remove::has_known_segment_types;
 use crate::{ChangeResult, VgChangeError};
@@ -18,7 +20,7 @@ pub fn rename_group(group: &VolumeGroup, name: &str) -> ChangeResult {
         return Err(VgChangeError::SameGroupName);
     }
     check_name(name).map_err(|_| VgChangeError::GroupName(name.to_owned()))?;
-    let mut next = next_of_exported(group)?;
+    let mut next = begin_change_allowing_exported(group)?;
     name.clone_into(&mut next.name);
     Ok(next)
 }
@@ -32,7 +34,7 @@ pub fn rename(group: &VolumeGroup, old: &str, new: &str) -> ChangeResult {
     if old == new {
         return Err(VgChangeError::SameName);
     }
-    let mut next = next_of_partial(group)?;
+    let mut next = begin_change_allowing_missing_pvs(group)?;
     let at = group.lvs.iter().position(|lv| lv.name == old);
     let at = at.ok_or_else(|| VgChangeError::NoLv(old.to_owned(), group.name.clone()))?;
     if !group.visible()[at] {
@@ -45,9 +47,9 @@ pub fn rename(group: &VolumeGroup, old: &str, new: &str) -> ChangeResult {
         return Err(VgChangeError::Locked("rename", old.to_owned()));
     }
     let mut names = vec![(old.to_owned(), new.to_owned())];
-    names.extend(prefixed_sub_lvs(group, old).into_iter().map(|part| {
-        let renamed = format!("{new}{}", &part[old.len()..]);
-        (part, renamed)
+    names.extend(prefixed_sub_lvs(group, old).into_iter().map(|sub_lv| {
+        let renamed = format!("{new}{}", &sub_lv[old.len()..]);
+        (sub_lv, renamed)
     }));
     let renamed = |name: &str| names.iter().find(|(old, _)| old == name).map(|(_, new)| new.clone());
     let rename = |name: &mut String| {
@@ -67,7 +69,7 @@ pub fn rename(group: &VolumeGroup, old: &str, new: &str) -> ChangeResult {
     if !is_safe || !has_known_segment_types(&group.lvs[at]) {
         return Err(VgChangeError::Unknown(group.name.clone()));
     }
-    done(next)
+    finish_change(next)
 }
 
 /// Returns the sub-LVs whose names start with the LV's own, such as `r1_rimage_0` for `r1`.
@@ -78,8 +80,8 @@ fn prefixed_sub_lvs(group: &VolumeGroup, name: &str) -> Vec<String> {
         // A thin volume's pool and external origin are not its sub-LVs.
         for segment in lv.segments.iter().filter(|segment| segment.descriptor().owns_underlying_lvs) {
             segment.for_each_underlying_lv(|below| {
-                let is_part = below.strip_prefix(name).is_some_and(|rest| rest.starts_with('_'));
-                if is_part && !found.iter().any(|known| known == below) {
+                let has_prefix = below.strip_prefix(name).is_some_and(|rest| rest.starts_with('_'));
+                if has_prefix && !found.iter().any(|known| known == below) {
                     found.push(below.to_owned());
                     rest.push(below.to_owned());
                 }

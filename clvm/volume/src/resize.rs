@@ -3,8 +3,8 @@
 use clvm_metadata::vg::{Allocation, SegmentKind};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 
-use crate::change_context::{done, next};
-use crate::create::{GrowRequest, append, metadata_extents, round};
+use crate::change_context::{begin_change, finish_change};
+use crate::create::{GrowRequest, append, metadata_extents, round_to_stripe_boundary};
 use crate::pv_selection::PvSelection;
 use crate::pvmove::is_moving;
 use crate::{ChangeContext, ChangeResult, SizeSpec, VgChangeError, display_size};
@@ -74,21 +74,21 @@ fn nothing_to_extend(lv: &LogicalVolume, request: &ExtendLv<'_>, requested: u32)
 /// # Errors
 /// There is not enough free space, or the new size is not larger.
 pub fn extend(group: &VolumeGroup, request: &ExtendLv<'_>, context: &mut ChangeContext<'_>) -> ChangeResult {
-    let mut next = next(group)?;
+    let mut next = begin_change(group)?;
     let lv = extent_holding_lv(group, request.name)?;
     let (old, requested) = (lv.extents(), request.size.new_extents(group, &request.choice, context)?);
-    let more = match request.is_added {
+    let added_extents = match request.is_added {
         true => requested,
         false if request.size.allows_fewer() => requested.saturating_sub(physical_extents_used(group, lv)),
         false => requested.saturating_sub(old),
     };
-    if more == 0 {
+    if added_extents == 0 {
         return Err(nothing_to_extend(lv, request, requested));
     }
-    if old.checked_add(more).is_none_or(|new| new == u32::MAX) {
-        return Err(too_large(group, u64::from(old) + u64::from(more)));
+    if old.checked_add(added_extents).is_none_or(|new| new == u32::MAX) {
+        return Err(too_large(group, u64::from(old) + u64::from(added_extents)));
     }
-    let more = limit_store(group, lv, more, context)?;
+    let added_extents = limit_store(group, lv, added_extents, context)?;
     let name = lv.name.clone();
     let mut lv = lv.clone();
     lv.allocation = request.allocation.or(lv.allocation);
@@ -101,33 +101,34 @@ pub fn extend(group: &VolumeGroup, request: &ExtendLv<'_>, context: &mut ChangeC
     match lv.segments.last().map(|segment| segment.kind.clone()) {
         Some(_) if is_virtual => {
             if let Some(last) = lv.segments.last_mut() {
-                last.extent_count += more;
+                last.extent_count += added_extents;
             }
         }
         Some(SegmentKind::Raid(raid)) if raid.level == "raid1" => {
             let region_size = raid.region_size.unwrap_or(1);
             let needed = |extents| metadata_extents(group, extents, region_size);
-            if needed(old + more) > needed(old) {
+            if needed(old + added_extents) > needed(old) {
                 return Err(VgChangeError::Kind(name, "raid1 whose metadata would have to grow".to_owned()));
             }
-            let is_at_most = request.size.allows_fewer();
+            let allows_fewer = request.size.allows_fewer();
             // A percentage of the free extents covers all images together.
-            let more = if is_at_most { more / raid.legs.len() as u32 } else { more };
+            let added_extents =
+                if allows_fewer { added_extents / raid.legs.len() as u32 } else { added_extents };
             let grow = GrowRequest {
                 lv: &lv,
-                extents: more,
+                extents: added_extents,
                 legs: raid.legs.len(),
                 is_striped: false,
-                allows_fewer: is_at_most,
+                allows_fewer,
             };
             let allocated = grow.allocate(&next, &request.choice)?;
             for (leg, raid_leg) in raid.legs.iter().enumerate() {
                 let Some(image) = next.lv_mut(&raid_leg.image) else { continue };
-                let of_leg = allocated.iter().map(|part| crate::allocate::AllocatedAreas {
+                let leg_areas = allocated.iter().map(|part| crate::allocate::AllocatedAreas {
                     count: part.count,
                     at: vec![part.at[leg]],
                 });
-                append(image, of_leg.collect(), 0);
+                append(image, leg_areas.collect(), 0);
             }
             if let Some(last) = lv.segments.last_mut() {
                 last.extent_count += allocated.iter().map(|part| part.count).sum::<u32>();
@@ -139,14 +140,14 @@ pub fn extend(group: &VolumeGroup, request: &ExtendLv<'_>, context: &mut ChangeC
             if stripes > 1 && (stripe_size == 0 || !stripe_size.is_power_of_two()) {
                 return Err(VgChangeError::StripeSize(display_size(stripe_size.into())));
             }
-            let more = round(group, more, stripes, context)?;
-            let is_at_most = request.size.allows_fewer();
+            let added_extents = round_to_stripe_boundary(group, added_extents, stripes, context)?;
+            let allows_fewer = request.size.allows_fewer();
             let grow = GrowRequest {
                 lv: &lv,
-                extents: more,
+                extents: added_extents,
                 legs: stripes.max(1),
                 is_striped: true,
-                allows_fewer: is_at_most,
+                allows_fewer,
             };
             let allocated = grow.allocate(&next, &request.choice)?;
             append(&mut lv, allocated, stripe_size);
@@ -170,15 +171,17 @@ fn too_large(group: &VolumeGroup, extents: u64) -> VgChangeError {
 fn limit_store(
     group: &VolumeGroup,
     lv: &LogicalVolume,
-    more: u32,
+    added_extents: u32,
     context: &mut ChangeContext<'_>,
 ) -> Result<u32, VgChangeError> {
-    let Some(snapshot) = crate::snapshot::snapshot_of_cow_store(group, &lv.name) else { return Ok(more) };
+    let Some(snapshot) = crate::snapshot::snapshot_of_cow_store(group, &lv.name) else {
+        return Ok(added_extents);
+    };
     let origin = group.lv(&snapshot.origin).map_or(0, LogicalVolume::extents);
     let max_extents = crate::snapshot::store_extents_max(group, origin, snapshot.chunk_size);
     let old = lv.extents();
-    if old + more <= max_extents {
-        return Ok(more);
+    if old + added_extents <= max_extents {
+        return Ok(added_extents);
     }
     let size = display_size(u64::from(max_extents) * u64::from(group.extent_size));
     context.add_notice(format!("Reached maximum COW size {size} ({max_extents} extents)."));
@@ -191,7 +194,7 @@ fn limit_store(
 /// # Errors
 /// The new size is not smaller, or the LV cannot be reduced.
 pub fn reduce(group: &VolumeGroup, name: &str, extents: u32, store_used: Option<u64>) -> ChangeResult {
-    let mut next = next(group)?;
+    let mut next = begin_change(group)?;
     let lv = extent_holding_lv(group, name)?;
     let old = lv.extents();
     if lv.name != name {
@@ -206,8 +209,8 @@ pub fn reduce(group: &VolumeGroup, name: &str, extents: u32, store_used: Option<
         _ if extents > old => {
             let stripes =
                 lv.segments.last().map_or(1, |segment| segment.extent_count / segment.area_extents().max(1));
-            let more = (extents - old).checked_next_multiple_of(stripes.max(1)).unwrap_or(0);
-            return Err(VgChangeError::NotSmaller(old.saturating_add(more), old));
+            let added_extents = (extents - old).checked_next_multiple_of(stripes.max(1)).unwrap_or(0);
+            return Err(VgChangeError::NotSmaller(old.saturating_add(added_extents), old));
         }
         _ => {}
     }
@@ -285,5 +288,5 @@ fn replace(mut group: VolumeGroup, lv: &LogicalVolume) -> ChangeResult {
             other.clone_from(lv);
         }
     }
-    done(group)
+    finish_change(group)
 }

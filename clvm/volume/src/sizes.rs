@@ -15,7 +15,7 @@ pub enum SizeSpec {
     Extents(u32),
     /// `-l 50%FREE`: a percentage of all free extents. Fewer are allocated if not all of them are usable.
     PercentFree(u32),
-    /// `-l 50%PVS`: the same for the free extents of the selected PVs.
+    /// `-l 50%PVS`: like `%FREE`, but only for the selected PVs.
     PercentPvs(u32),
     /// `-l 50%VG`: a percentage of all extents in the VG.
     PercentGroup(u32),
@@ -71,8 +71,8 @@ impl SizeSpec {
             }
             SizeSpec::PercentPvs(p) => percent(p, choice.free(&ExtentMap::of(group))),
             SizeSpec::PercentFree(p) => {
-                let space = ExtentMap::of(group);
-                percent(p, (0..group.pvs.len()).map(|pv| u64::from(space.free_count(pv))).sum())
+                let extent_map = ExtentMap::of(group);
+                percent(p, (0..group.pvs.len()).map(|pv| u64::from(extent_map.free_count(pv))).sum())
             }
             SizeSpec::PercentGroup(p) => percent(p, group.pvs.iter().map(|pv| u64::from(pv.pe_count)).sum()),
         };
@@ -100,9 +100,9 @@ pub fn display_size(sectors: u64) -> String {
     };
     let hundredths = (bytes * 100) >> shift;
     // Round half up.
-    let is_up = (bytes * 200) >> shift > hundredths * 2;
-    let shown = hundredths + u128::from(is_up);
-    let sign = if is_up { "<" } else { "" };
+    let is_rounded_up = (bytes * 200) >> shift > hundredths * 2;
+    let shown = hundredths + u128::from(is_rounded_up);
+    let sign = if is_rounded_up { "<" } else { "" };
     format!("{sign}{}.{:02} {unit}", shown / 100, shown % 100)
 }
 

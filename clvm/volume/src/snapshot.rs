@@ -3,7 +3,7 @@
 use clvm_metadata::vg::{Flags, Segment, SegmentKind, Snapshot};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 
-use crate::change_context::{done, next};
+use crate::change_context::{begin_change, finish_change};
 use crate::create::{GrowRequest, append, new_name};
 use crate::names::next_numbered_name;
 use crate::pv_selection::PvSelection;
@@ -51,14 +51,14 @@ pub fn all(group: &VolumeGroup) -> impl Iterator<Item = &Snapshot> {
     })
 }
 
-/// Returns the size of a store that can hold all chunks of an origin: a header, and exception tables that are each followed by
-/// their chunks.
+/// Returns the size of a store that can hold all chunks of an origin: a header, then exception tables, each followed by the
+/// chunks that it describes.
 pub fn store_extents_max(group: &VolumeGroup, origin_extents: u32, chunk_size: u32) -> u32 {
     let (extent, chunk) = (u64::from(group.extent_size), u64::from(chunk_size.max(1)));
     let chunks = (u64::from(origin_extents) * extent).div_ceil(chunk);
-    let per_table = chunk * 512 / 16;
+    let chunks_per_table = chunk * 512 / 16;
     // A full table is followed by another one, which marks the end.
-    let all = 1 + chunks + chunks / per_table + 1;
+    let all = 1 + chunks + chunks / chunks_per_table + 1;
     u32::try_from((all * chunk).div_ceil(extent)).unwrap_or(u32::MAX)
 }
 
@@ -71,7 +71,7 @@ pub fn create_snapshot(
     request: &CreateSnapshot<'_>,
     context: &mut ChangeContext<'_>,
 ) -> ChangeResult {
-    let mut next = next(group)?;
+    let mut next = begin_change(group)?;
     let name = new_name(group, request.name)?;
     let origin = check_origin(group, request.origin)?;
     let chunk = request.chunk_size;
@@ -94,8 +94,8 @@ pub fn create_snapshot(
     let mut flags = Flags::READ.with(&Flags::WRITE);
     flags.set(&Flags::WRITE, !request.is_read_only);
     let mut store = context.new_lv(name, flags);
-    let is_at_most = request.size.allows_fewer();
-    let grow = GrowRequest { lv: &store, extents, legs: 1, is_striped: true, allows_fewer: is_at_most };
+    let allows_fewer = request.size.allows_fewer();
+    let grow = GrowRequest { lv: &store, extents, legs: 1, is_striped: true, allows_fewer };
     let allocated = grow.allocate(&next, &request.choice)?;
     append(&mut store, allocated, 0);
     let flags = Flags::READ.with(&Flags::WRITE).with(&Flags::VISIBLE);
@@ -108,7 +108,7 @@ pub fn create_snapshot(
     };
     link_lv.segments = vec![Segment::new(0, origin.extents(), SegmentKind::Snapshot(snapshot))];
     next.lvs.extend([store, link_lv]);
-    done(next)
+    finish_change(next)
 }
 
 /// Looks up an origin, and checks that it may have snapshots.
@@ -117,7 +117,7 @@ fn check_origin<'g>(group: &'g VolumeGroup, name: &str) -> Result<&'g LogicalVol
     let at = at.ok_or_else(|| VgChangeError::NoLv(name.to_owned(), group.name.clone()))?;
     let lv = &group.lvs[at];
     let first = lv.segments.first().map(|segment| &segment.kind);
-    let what = if snapshot_of_cow_store(group, name).is_some() {
+    let unsupported_kind = if snapshot_of_cow_store(group, name).is_some() {
         "snapshots"
     } else if crate::pvmove::is_moving(group, name) {
         "locked volumes"
@@ -130,5 +130,5 @@ fn check_origin<'g>(group: &'g VolumeGroup, name: &str) -> Result<&'g LogicalVol
     } else {
         return Ok(lv);
     };
-    Err(VgChangeError::Origin(what))
+    Err(VgChangeError::Origin(unsupported_kind))
 }

@@ -1,16 +1,17 @@
 //! Thin pools and thin volumes.
 //!
 //! A pool has its own on-disk state, with a transaction ID that the VG metadata records too. A change is first written to the VG,
-//! as messages with the next ID. The pool then processes them, and finally [`clear_pool_messages`] removes them from the VG. After a crash in
-//! between, the pool is either one ID behind, in which case the messages say what it lacks, or has already processed them.
+//! as messages with the next ID. The pool then processes them, and finally [`clear_pool_messages`] removes them from the VG.
+//! After a crash between these steps, the pool has either processed the messages already, or is one ID behind and must still
+//! process them.
 
 use std::ops::Range;
 
 use clvm_metadata::vg::{Discards, Flags, Segment, SegmentKind, Thin, ThinMessage, ThinPool};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 
-use crate::change_context::{done, next};
-use crate::create::{GrowRequest, append, check_stripes, new_name, round};
+use crate::change_context::{begin_change, finish_change};
+use crate::create::{GrowRequest, append, check_stripes, new_name, round_to_stripe_boundary};
 use crate::extent_map::{ExtentMap, for_each_pv};
 use crate::pv_selection::PvSelection;
 use crate::remove::SPARE_LV_NAME;
@@ -77,7 +78,7 @@ pub fn create_pool_with(
     layout: PoolLayout,
     context: &mut ChangeContext<'_>,
 ) -> ChangeResult {
-    let mut next = next(group)?;
+    let mut next = begin_change(group)?;
     let name = new_name(group, request.name)?;
     let stripe_size =
         check_stripes(group, &request.choice, group.allocation, layout.stripes, layout.stripe_size)?;
@@ -89,7 +90,7 @@ pub fn create_pool_with(
     }
     let extent = u64::from(group.extent_size);
     let data_extents = request.size.extents(group, &request.choice, context)?;
-    let data_extents = round(group, data_extents, layout.stripes, context)?;
+    let data_extents = round_to_stripe_boundary(group, data_extents, layout.stripes, context)?;
     if u64::from(data_extents) * extent < chunk {
         return Err(VgChangeError::PoolSize("thin-pool"));
     }
@@ -103,10 +104,10 @@ pub fn create_pool_with(
         }
     };
     let hidden = Flags::READ.with(&Flags::WRITE);
-    let mut part =
-        |group: &mut VolumeGroup, name: String, (extents, legs), choice: &PvSelection, is_at_most| {
+    let mut create_sub_lv =
+        |group: &mut VolumeGroup, name: String, (extents, legs), choice: &PvSelection, allows_fewer| {
             let mut lv = context.new_lv(name, hidden.clone());
-            let grow = GrowRequest { lv: &lv, extents, legs, is_striped: true, allows_fewer: is_at_most };
+            let grow = GrowRequest { lv: &lv, extents, legs, is_striped: true, allows_fewer };
             let allocated = grow.allocate(group, choice)?;
             append(&mut lv, allocated, stripe_size);
             group.lvs.push(lv.clone());
@@ -114,18 +115,23 @@ pub fn create_pool_with(
         };
     let spare = group.lv(SPARE_LV_NAME).map_or(0, LogicalVolume::extents);
     if spare == 0 && layout.has_spare {
-        part(&mut next, SPARE_LV_NAME.to_owned(), (metadata_extents, 1), &request.choice, false)?;
+        create_sub_lv(&mut next, SPARE_LV_NAME.to_owned(), (metadata_extents, 1), &request.choice, false)?;
     }
     // If the data may take all remaining space, allocate the metadata first.
-    let is_at_most = request.size.allows_fewer();
+    let allows_fewer = request.size.allows_fewer();
     let (data_name, metadata_name) = (format!("{name}_tdata"), format!("{name}_tmeta"));
-    let (data, metadata) = if is_at_most {
-        let metadata = part(&mut next, metadata_name, (metadata_extents, 1), &request.choice, false)?;
-        (part(&mut next, data_name, (data_extents, layout.stripes), &request.choice, true)?, metadata)
+    let (data, metadata) = if allows_fewer {
+        let metadata =
+            create_sub_lv(&mut next, metadata_name, (metadata_extents, 1), &request.choice, false)?;
+        (
+            create_sub_lv(&mut next, data_name, (data_extents, layout.stripes), &request.choice, true)?,
+            metadata,
+        )
     } else {
-        let data = part(&mut next, data_name, (data_extents, layout.stripes), &request.choice, false)?;
-        let apart = select_metadata_area(&next, &request.choice, &data, metadata_extents);
-        (data, part(&mut next, metadata_name, (metadata_extents, 1), &apart, false)?)
+        let data =
+            create_sub_lv(&mut next, data_name, (data_extents, layout.stripes), &request.choice, false)?;
+        let metadata_pvs = select_metadata_area(&next, &request.choice, &data, metadata_extents);
+        (data, create_sub_lv(&mut next, metadata_name, (metadata_extents, 1), &metadata_pvs, false)?)
     };
     let mut pool = context.new_lv(name, hidden.with(&Flags::VISIBLE));
     let kind = ThinPool {
@@ -140,29 +146,30 @@ pub fn create_pool_with(
     };
     pool.segments = vec![Segment::new(0, data.extents(), SegmentKind::ThinPool(kind))];
     next.lvs.push(pool);
-    done(next)
+    finish_change(next)
 }
 
 /// Selects where a pool's metadata goes. It prefers a PV without the pool's data that has a large enough free area, and among
-/// those the one with the least space for data.
+/// those PVs the one that is least useful for data, because its free area is the smallest.
 fn select_metadata_area(
     group: &VolumeGroup,
     choice: &PvSelection,
     data: &LogicalVolume,
     extents: u32,
 ) -> PvSelection {
-    let space = ExtentMap::of(group);
-    let mut taken = Vec::new();
-    data.segments.iter().for_each(|segment| for_each_pv(segment, |pv, _, _| taken.push(pv)));
-    let wanted = data.extents() as usize;
-    let best = choice.clone().without(&taken).pvs.into_iter().filter_map(|(pv, ranges)| {
-        let mut areas: Vec<Range<u32>> = ranges.into_iter().flat_map(|range| space.free(pv, range)).collect();
+    let extent_map = ExtentMap::of(group);
+    let mut data_pvs = Vec::new();
+    data.segments.iter().for_each(|segment| for_each_pv(segment, |pv, _, _| data_pvs.push(pv)));
+    let data_extents = data.extents() as usize;
+    let best = choice.clone().without(&data_pvs).pvs.into_iter().filter_map(|(pv, ranges)| {
+        let mut areas: Vec<Range<u32>> =
+            ranges.into_iter().flat_map(|range| extent_map.free(pv, range)).collect();
         areas.sort_by_key(|area| std::cmp::Reverse(area.len()));
-        let area = areas.iter().rfind(|area| area.len() >= wanted).or(areas.first())?.clone();
+        let area = areas.iter().rfind(|area| area.len() >= data_extents).or(areas.first())?.clone();
         (area.len() >= extents as usize).then_some((pv, area))
     });
     // On a tie, take the last one.
-    match best.rev().min_by_key(|(_, area)| area.len().min(wanted)) {
+    match best.rev().min_by_key(|(_, area)| area.len().min(data_extents)) {
         Some((pv, area)) => PvSelection {
             pvs: vec![(pv, std::iter::once(area.start..area.start + extents).collect())],
             sites: Vec::new(),
@@ -209,7 +216,7 @@ pub fn create_thin(
     request: &CreateThin<'_>,
     context: &mut ChangeContext<'_>,
 ) -> ChangeResult {
-    let mut next = next(group)?;
+    let mut next = begin_change(group)?;
     let name = new_name(group, request.name)?;
     let thins = group.lvs.iter().flat_map(|lv| &lv.segments).filter_map(|segment| match &segment.kind {
         SegmentKind::Thin(thin) if thin.pool == request.pool => Some(thin.device_id),
@@ -257,7 +264,7 @@ pub fn create_thin(
     };
     lv.segments = vec![Segment::new(0, extents, SegmentKind::Thin(thin))];
     next.lvs.push(lv);
-    done(next)
+    finish_change(next)
 }
 
 /// Returns the thin volumes that a pool has not created yet.
@@ -282,7 +289,7 @@ fn thin<'g>(group: &'g VolumeGroup, name: &str) -> Option<&'g Thin> {
 /// # Errors
 /// The LV is not a thin snapshot, or its origin no longer exists.
 pub fn replace_origin(group: &VolumeGroup, name: &str) -> ChangeResult {
-    let mut next = next(group)?;
+    let mut next = begin_change(group)?;
     let no_origin = || VgChangeError::NoOrigin(format!("{}/{name}", group.name));
     let origin = thin(group, name).and_then(|thin| thin.origin.as_deref()).ok_or_else(no_origin)?;
     let origin_index = group.lvs.iter().position(|lv| lv.name == origin).ok_or_else(no_origin)?;
@@ -298,7 +305,7 @@ pub fn replace_origin(group: &VolumeGroup, name: &str) -> ChangeResult {
     }
     let at = origin_index.min(next.lvs.len());
     next.lvs.insert(at, LogicalVolume { segments, ..group.lvs[origin_index].clone() });
-    done(next)
+    finish_change(next)
 }
 
 /// Removes a pool's messages from the VG after the pool has processed them.
@@ -306,7 +313,7 @@ pub fn replace_origin(group: &VolumeGroup, name: &str) -> ChangeResult {
 /// # Errors
 /// The pool does not exist.
 pub fn clear_pool_messages(group: &VolumeGroup, pool: &str) -> ChangeResult {
-    let mut next = next(group)?;
+    let mut next = begin_change(group)?;
     pool_mut(&mut next, pool)?.messages.clear();
     Ok(next)
 }

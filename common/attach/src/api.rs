@@ -61,11 +61,11 @@ pub struct DeviceView {
     pub read_only: bool,
     /// Whether it supports discard.
     pub discard: bool,
-    /// The block device as which it is attached.
+    /// The path of its block device, if it is attached.
     pub attached: Option<PathBuf>,
     /// The links under /dev/disk that point to that block device.
     #[serde(default)]
     pub links: Vec<PathBuf>,
-    /// The LUNs and other users that it backs.
+    /// The LUNs and other users of the device.
     pub users: Vec<String>,
 }

@@ -1,4 +1,5 @@
-//! The table of attachments: serializes changes to each attachment, and decides what is left to the next daemon.
+//! The table of attachments: serializes changes to each attachment, and decides which attachments are handed over to the next
+//! daemon.
 //!
 //! Invariant: only one caller at a time works on an attachment, after taking it out of the table. Other callers wait, with a
 //! timeout, and the list still shows the attachment's previous state.
@@ -28,7 +29,7 @@ const ATTACHMENTS_MAX: usize = 256;
 pub const REACTOR_JOB_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a caller waits for another caller that is working on the same attachment.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a device may stay open before it counts as in use. udev probes every new device.
+/// How long a device may stay open before it counts as in use, because udev briefly opens every new device to probe it.
 const UDEV_PROBE_GRACE: Duration = Duration::from_secs(2);
 
 /// The timeout for a device's final flush.
@@ -80,7 +81,7 @@ struct AttachmentTable {
 #[derive(Debug)]
 struct AttachmentEntry {
     /// `None` while a caller is working on the attachment.
-    live: Option<Box<dyn AttachedDevice>>,
+    attached: Option<Box<dyn AttachedDevice>>,
     /// The state that the list shows. `None` while the attachment is being created.
     view: Option<Attachment>,
 }
@@ -89,7 +90,7 @@ struct AttachmentEntry {
 struct AttachmentClaim<'a> {
     shared: &'a AttacherShared,
     name: &'a str,
-    live: Option<Box<dyn AttachedDevice>>,
+    attached: Option<Box<dyn AttachedDevice>>,
 }
 
 impl AttacherShared {
@@ -98,9 +99,9 @@ impl AttacherShared {
         state::make_dir(&dir)?;
         crate::namespace::pin()?;
         // Memory reclaim may have to write to one of our devices, so the thread that serves them must not wait for reclaim.
-        let flusher =
+        let marked_as_flusher =
             reactor.call(REACTOR_JOB_TIMEOUT, |_| rustix::process::configure_io_flusher_behavior(true));
-        if let Err(e) = flusher.map_err(io::Error::other)? {
+        if let Err(e) = marked_as_flusher.map_err(io::Error::other)? {
             tracing::info!(error = %e, "cannot mark the reactor thread as an I/O flusher; attached devices may stall under memory pressure");
         }
         let resources = BackendResources {
@@ -114,14 +115,17 @@ impl AttacherShared {
         let mut table = AttachmentTable::default();
         for record in AttachmentRecord::load_all(&resources.dir)? {
             let fds = inherited.remove(&record.id);
-            let live: Option<Box<dyn AttachedDevice>> = match record.backend {
+            let attached: Option<Box<dyn AttachedDevice>> = match record.backend {
                 Backend::Fuse => fuse::LoopDevice::inherit(&resources, record, fds).map(|d| Box::new(d) as _),
                 Backend::Nbd => nbd::NbdDevice::inherit(&resources, record).map(|d| Box::new(d) as _),
                 Backend::Ublk => None,
             };
-            if let Some(live) = live {
-                let view = Some(view(&*live));
-                table.entries.insert(live.record().name.clone(), AttachmentEntry { live: Some(live), view });
+            if let Some(attached) = attached {
+                let view = Some(view(&*attached));
+                table.entries.insert(
+                    attached.record().name.clone(),
+                    AttachmentEntry { attached: Some(attached), view },
+                );
             }
         }
         // Descriptors without a record belong to an attach that was abandoned early, so nothing depends on them.
@@ -152,18 +156,18 @@ impl AttacherShared {
                     return Err(AttachError::Unsupported(text));
                 }
                 None => {
-                    table.entries.insert(name.to_owned(), AttachmentEntry { live: None, view: None });
-                    return Ok(AttachmentClaim { shared: self, name, live: None });
+                    table.entries.insert(name.to_owned(), AttachmentEntry { attached: None, view: None });
+                    return Ok(AttachmentClaim { shared: self, name, attached: None });
                 }
-                Some(entry) if entry.live.is_some() => {
-                    return Ok(AttachmentClaim { shared: self, name, live: entry.live.take() });
+                Some(entry) if entry.attached.is_some() => {
+                    return Ok(AttachmentClaim { shared: self, name, attached: entry.attached.take() });
                 }
                 Some(_) => {}
             }
             let remaining = deadline.saturating_duration_since(Instant::now());
             if remaining.is_zero() {
-                let what = format!("lock {name}, which another command is using");
-                return Err(AttachError::system(&what, io::ErrorKind::TimedOut.into()));
+                let operation = format!("lock {name}, which another command is using");
+                return Err(AttachError::system(&operation, io::ErrorKind::TimedOut.into()));
             }
             table = self.changed.wait_timeout(table, remaining).unwrap_or_else(PoisonError::into_inner).0;
         }
@@ -181,23 +185,23 @@ impl AttacherShared {
         );
         let mut claim = self.claim(name, CLAIM_TIMEOUT)?;
         let block = device.geometry().logical_block_bytes;
-        if let Some(live) = claim.live.as_mut().filter(|live| live.is_removed()) {
+        if let Some(attached) = claim.attached.as_mut().filter(|attached| attached.is_removed()) {
             tracing::warn!(device = %name, "the block device was removed by another program; creating a new one");
-            live.detach(true, FINAL_FLUSH_TIMEOUT)?;
-            claim.live = None;
+            attached.detach(true, FINAL_FLUSH_TIMEOUT)?;
+            claim.attached = None;
         }
-        if let Some(live) = &mut claim.live {
-            if live.is_waiting() {
-                let old_block = live.record().block;
+        if let Some(attached) = &mut claim.attached {
+            if attached.is_waiting() {
+                let old_block = attached.record().block;
                 if old_block != block {
                     let text = format!(
                         "cannot resume {name}: its block size changed from {old_block} to {block} bytes, so it is a different device"
                     );
                     return Err(AttachError::Unsupported(text));
                 }
-                live.resume(device)?;
+                attached.resume(device)?;
             }
-            return Ok(view(&**live));
+            return Ok(view(&**attached));
         }
         let record = AttachmentRecord {
             id: new_id()?,
@@ -208,45 +212,49 @@ impl AttacherShared {
             path: None,
             resends: false,
         };
-        let live: Box<dyn AttachedDevice> = match record.backend {
+        let attached: Box<dyn AttachedDevice> = match record.backend {
             Backend::Fuse => Box::new(fuse::LoopDevice::attach(&self.resources, record, device)?),
             Backend::Nbd => Box::new(nbd::NbdDevice::attach(&self.resources, record, device)?),
             Backend::Ublk => {
                 return Err(AttachError::Unsupported("ublk is not supported: use nbd or fuse".into()));
             }
         };
-        let view = view(&*live);
-        claim.live = Some(live);
+        let view = view(&*attached);
+        claim.attached = Some(attached);
         Ok(view)
     }
 
     pub fn detach(&self, name: &str, force: bool) -> Result<(), AttachError> {
         let mut claim = self.claim(name, CLAIM_TIMEOUT)?;
-        let Some(live) = &mut claim.live else { return Err(AttachError::NotAttached(name.to_owned())) };
+        let Some(attached) = &mut claim.attached else {
+            return Err(AttachError::NotAttached(name.to_owned()));
+        };
         if !force {
-            unused(&**live, UDEV_PROBE_GRACE)?;
+            check_unused(&**attached, UDEV_PROBE_GRACE)?;
         }
-        live.detach(force, FINAL_FLUSH_TIMEOUT).map_err(|e| e.with_name(name))?;
-        claim.live = None;
+        attached.detach(force, FINAL_FLUSH_TIMEOUT).map_err(|e| e.with_name(name))?;
+        claim.attached = None;
         Ok(())
     }
 
     pub fn rename(&self, old: &str, new: &str) -> Result<(), AttachError> {
         let (mut from, mut to) = (self.claim(old, CLAIM_TIMEOUT)?, self.claim(new, CLAIM_TIMEOUT)?);
-        let Some(live) = &mut from.live else { return Err(AttachError::NotAttached(old.to_owned())) };
-        if to.live.is_some() {
+        let Some(attached) = &mut from.attached else { return Err(AttachError::NotAttached(old.to_owned())) };
+        if to.attached.is_some() {
             return Err(AttachError::Unsupported(format!("another device is already attached as {new}")));
         }
-        let saved = live.rename(new);
-        to.live = from.live.take();
+        let saved = attached.rename(new);
+        to.attached = from.attached.take();
         saved.map_err(|e| AttachError::system("write the attachment record", e))
     }
 
     pub fn suspend(&self, name: &str, timeout: Duration) -> Result<(), AttachError> {
         let deadline = Instant::now() + timeout;
         let mut claim = self.claim(name, timeout)?;
-        let Some(live) = &mut claim.live else { return Err(AttachError::NotAttached(name.to_owned())) };
-        live.hand_over(deadline);
+        let Some(attached) = &mut claim.attached else {
+            return Err(AttachError::NotAttached(name.to_owned()));
+        };
+        attached.hand_over(deadline);
         Ok(())
     }
 
@@ -260,14 +268,14 @@ impl AttacherShared {
         for name in names {
             let remaining = deadline.saturating_duration_since(Instant::now());
             let Ok(mut claim) = self.claim(&name, remaining) else { continue };
-            let Some(live) = &mut claim.live else { continue };
+            let Some(attached) = &mut claim.attached else { continue };
             let remaining = deadline.saturating_duration_since(Instant::now());
-            let idle = !live.is_waiting() && unused(&**live, Duration::ZERO).is_ok();
-            let detached = idle && live.detach(false, remaining).is_ok();
+            let idle = !attached.is_waiting() && check_unused(&**attached, Duration::ZERO).is_ok();
+            let detached = idle && attached.detach(false, remaining).is_ok();
             if detached {
-                claim.live = None;
+                claim.attached = None;
             } else {
-                live.hand_over(deadline);
+                attached.hand_over(deadline);
             }
         }
         self.lock().stopping = true;
@@ -277,10 +285,12 @@ impl AttacherShared {
 impl Drop for AttachmentClaim<'_> {
     fn drop(&mut self) {
         let mut table = self.shared.lock();
-        match self.live.take() {
-            Some(live) => {
-                let view = Some(view(&*live));
-                table.entries.insert(self.name.to_owned(), AttachmentEntry { live: Some(live), view });
+        match self.attached.take() {
+            Some(attached) => {
+                let view = Some(view(&*attached));
+                table
+                    .entries
+                    .insert(self.name.to_owned(), AttachmentEntry { attached: Some(attached), view });
             }
             None => drop(table.entries.remove(self.name)),
         }
@@ -289,19 +299,20 @@ impl Drop for AttachmentClaim<'_> {
     }
 }
 
-fn view(live: &dyn AttachedDevice) -> Attachment {
-    let record = live.record();
+fn view(attached: &dyn AttachedDevice) -> Attachment {
+    let record = attached.record();
     Attachment {
         name: record.name.clone(),
         path: record.path.clone().unwrap_or_default(),
         backend: record.backend,
         read_only: record.read_only,
-        waiting: live.is_waiting(),
+        waiting: attached.is_waiting(),
     }
 }
 
-/// Selects the best backend for this kernel. If FUSE can resend requests (Linux 6.9), a daemon restart costs nothing and every
-/// error is passed through. On older kernels, NBD survives a restart, although slowly, whereas FUSE fails requests.
+/// Selects the best backend for this kernel. If FUSE can resend requests (Linux 6.9), FUSE survives a daemon restart without
+/// delay, and it passes every error code through. On older kernels, NBD survives a restart, although slowly, whereas FUSE fails
+/// requests.
 fn best_backend() -> Backend {
     let release = rustix::system::uname().release().to_string_lossy().into_owned();
     let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(|n| n.parse().unwrap_or(0u32));
@@ -310,12 +321,12 @@ fn best_backend() -> Backend {
 }
 
 /// Fails if the device is in use. If the device is merely open, waits up to `grace` for it to be closed.
-fn unused(live: &dyn AttachedDevice, grace: Duration) -> Result<(), AttachError> {
+fn check_unused(attached: &dyn AttachedDevice, grace: Duration) -> Result<(), AttachError> {
     let deadline = Instant::now() + grace;
-    let Some(path) = live.record().path.as_deref() else { return Ok(()) };
+    let Some(path) = attached.record().path.as_deref() else { return Ok(()) };
     while let Some(by) = usage::of(path) {
         if Instant::now() >= deadline || !matches!(by, DeviceUsage::Open { .. }) {
-            let (name, by) = (live.record().name.clone(), by.to_string());
+            let (name, by) = (attached.record().name.clone(), by.to_string());
             return Err(AttachError::Busy { name, path: path.to_owned(), by });
         }
         std::thread::sleep(Duration::from_millis(50));

@@ -18,11 +18,15 @@ pub fn names_of(registry: &Registry, name: &str) -> Vec<String> {
 /// name. Other names are unchanged.
 pub fn registered_name(registry: &Registry, name: String) -> String {
     if remote::is_name(&name) {
-        return registry.names().into_iter().find(|own| remote::is_same(own, &name)).unwrap_or(name);
+        return registry
+            .names()
+            .into_iter()
+            .find(|registered| remote::is_same(registered, &name))
+            .unwrap_or(name);
     }
     let Some(mapped) = name.strip_prefix("/dev/mapper/") else { return name };
-    let is_match = |own: &String| {
-        let parts = own.strip_prefix("/dev/").and_then(|rest| rest.split_once('/'));
+    let is_match = |registered: &String| {
+        let parts = registered.strip_prefix("/dev/").and_then(|rest| rest.split_once('/'));
         parts.is_some_and(|(group, lv)| [group, lv].map(|part| part.replace('-', "--")).join("-") == mapped)
     };
     registry.names().into_iter().find(is_match).unwrap_or(name)

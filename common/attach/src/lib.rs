@@ -130,8 +130,8 @@ pub enum AttachError {
 }
 
 impl AttachError {
-    fn system(what: &str, source: io::Error) -> AttachError {
-        AttachError::System { operation: what.to_owned(), source }
+    fn system(operation: &str, source: io::Error) -> AttachError {
+        AttachError::System { operation: operation.to_owned(), source }
     }
 
     /// Fills in the attachment's name, which only the caller knows.
@@ -151,13 +151,13 @@ impl AttachError {
 pub struct Attacher(Arc<attacher::AttacherShared>);
 
 impl Attacher {
-    /// Starts on the reactor `reactor`, with state below `root`, and takes over an earlier daemon's attachments. Each is listed as
-    /// waiting until its device is attached again under the same name.
+    /// Starts on `reactor`, with its state under `root`, and takes over an earlier daemon's attachments. Each of them is listed
+    /// as waiting until its device is attached again under the same name.
     pub fn start(reactor: &ReactorThread, root: &Root) -> io::Result<Attacher> {
         attacher::AttacherShared::start(reactor, root).map(|shared| Attacher(Arc::new(shared)))
     }
 
-    /// Attaches `device` as `name`. An existing attachment is returned unchanged, and a waiting attachment resumes.
+    /// Attaches `device` as `name`. If `name` is already attached, returns that attachment, and resumes it if it was waiting.
     ///
     /// On resuming, the kernel resends the requests that the earlier daemon did not answer. No I/O of that daemon may still be in
     /// flight to the disk. (Reinstating an iSCSI session ends the old session's tasks.)

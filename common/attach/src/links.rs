@@ -2,8 +2,8 @@
 //! volume gets lvm2's names: `/dev/VG/LV` and `/dev/mapper/VG-LV`.
 //!
 //! An existing link belongs to another program and is left alone. Each link is recorded before it is created, so that the next
-//! daemon can remove the links of a dead daemon. If the record is lost (a container's /run), a stale link is recognized by its
-//! target: udev gives no such names to that kind of device, and the device no longer serves an attachment.
+//! daemon can remove the links of a dead daemon. If the record is lost, as with a container's /run, a stale link is recognized by
+//! its target: a loop or NBD device that no longer serves an attachment. udev never gives these names to such devices.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -44,8 +44,9 @@ impl Stored for LinkTable {
 #[derive(Debug)]
 struct DiskLinksShared {
     file: PathBuf,
-    /// `disk` is /dev/disk and `sys` is /sys/class/block, except in tests.
+    /// /dev/disk, except in tests.
     disk: PathBuf,
+    /// /sys/class/block, except in tests.
     sys: PathBuf,
     table: Mutex<LinkTable>,
 }
@@ -62,7 +63,7 @@ impl DiskLinks {
             Path::new(DISK_LINKS_DIR),
             Path::new("/sys/class/block"),
         );
-        let follower = links.clone();
+        let listener = links.clone();
         // Partitions can appear and disappear while their disk is attached.
         let socket = socket_with(
             AddressFamily::NETLINK,
@@ -75,9 +76,9 @@ impl DiskLinks {
             let mut event = vec![0; EVENT_BYTES_MAX];
             loop {
                 match retry_on_intr(|| recv(&socket, &mut event[..], RecvFlags::empty())) {
-                    Ok((n, _)) => follower.on_uevent(&event[..n]),
+                    Ok((n, _)) => listener.on_uevent(&event[..n]),
                     // Events were lost, so check all devices.
-                    Err(rustix::io::Errno::NOBUFS) => follower.refresh(),
+                    Err(rustix::io::Errno::NOBUFS) => listener.refresh(),
                     Err(e) => {
                         return tracing::error!(error = %e, "cannot receive uevents; links to new partitions will no longer be created");
                     }
@@ -106,8 +107,8 @@ impl DiskLinks {
         self.0.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Replaces the links of `device` with those for `names`, including derived names. Only names below /dev/disk and names of
-    /// logical volumes count.
+    /// Replaces the links of `device` with those for `names`, including derived names. Only names under /dev/disk and names of
+    /// logical volumes get links.
     pub fn set<'a>(&self, device: &Path, names: impl IntoIterator<Item = &'a str>) {
         let names: BTreeSet<PathBuf> = names.into_iter().flat_map(links_for).collect();
         let mut table = self.table();
@@ -143,9 +144,10 @@ impl DiskLinks {
     /// Handles a uevent, which starts with a header such as `add@/devices/virtual/block/loop3/loop3p1`.
     fn on_uevent(&self, event: &[u8]) {
         let header = event.split(|b| *b == 0).next().and_then(|text| std::str::from_utf8(text).ok());
-        let whole = header.and_then(|text| text.rsplit('/').nth(1)).map(|name| Path::new("/dev").join(name));
+        let whole_disk =
+            header.and_then(|text| text.rsplit('/').nth(1)).map(|name| Path::new("/dev").join(name));
         let mut table = self.table();
-        if whole.is_some_and(|device| table.names.contains_key(&device)) {
+        if whole_disk.is_some_and(|device| table.names.contains_key(&device)) {
             self.reconcile_links(&mut table);
         }
     }
@@ -154,15 +156,16 @@ impl DiskLinks {
     fn reconcile_links(&self, table: &mut LinkTable) {
         let mut wanted = BTreeMap::new();
         for (device, names) in &table.names {
-            let parts = self.partitions(device);
+            let partitions = self.partitions(device);
             for name in names {
-                let (link, up) = match name.strip_prefix("..") {
+                let (link, to_dev_dir) = match name.strip_prefix("..") {
                     Ok(name) => (self.0.disk.with_file_name(name), ".."),
                     Err(_) => (self.0.disk.join(name), "../.."),
                 };
                 // The target is relative, as with udev.
-                let target = |device: &Path| Path::new(up).join(device.file_name().unwrap_or_default());
-                wanted.extend(parts.iter().map(|(number, part)| {
+                let target =
+                    |device: &Path| Path::new(to_dev_dir).join(device.file_name().unwrap_or_default());
+                wanted.extend(partitions.iter().map(|(number, part)| {
                     let mut link = link.clone().into_os_string();
                     link.push(format!("-part{number}"));
                     (PathBuf::from(link), target(part))
@@ -206,8 +209,8 @@ impl DiskLinks {
         }
     }
 
-    /// Whether `link` is stale: it points to a loop or NBD device that is not an attachment, or to one of our attachments, whose
-    /// valid names would be in the table.
+    /// Whether `link`, which is not in the table, is stale. It is stale if it points to a loop or NBD device that is not an
+    /// attachment, or to one of this daemon's attachments, because their valid links are all in the table.
     fn is_stale_link(&self, link: &Path, attached: &BTreeMap<PathBuf, BTreeSet<PathBuf>>) -> bool {
         let Ok(to) = fs::read_link(link) else { return false };
         let Some(name) =
@@ -215,16 +218,16 @@ impl DiskLinks {
         else {
             return false;
         };
-        let whole = |kind: &str| {
+        let whole_disk = |kind: &str| {
             let number: String = name.strip_prefix(kind)?.chars().take_while(char::is_ascii_digit).collect();
             (!number.is_empty()).then(|| self.0.sys.join(format!("{kind}{number}")))
         };
-        let device = whole("loop").or_else(|| whole("nbd"));
+        let device = whole_disk("loop").or_else(|| whole_disk("nbd"));
         let device = device.as_deref().and_then(Path::file_name).map(|name| Path::new("/dev").join(name));
         if device.is_some_and(|device| attached.contains_key(&device)) {
             return true;
         }
-        match (whole("loop"), whole("nbd")) {
+        match (whole_disk("loop"), whole_disk("nbd")) {
             // An attachment's backing file is the root of a file system that is not mounted anywhere.
             (Some(device), _) => {
                 !fs::read_to_string(device.join("loop/backing_file")).is_ok_and(|file| file.trim() == "/")

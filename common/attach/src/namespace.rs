@@ -12,11 +12,11 @@ use std::sync::OnceLock;
 use crate::record::AttachmentRecord;
 use crate::usage;
 
-/// Makes this process close its FUSE connections before it can end its mount namespace.
+/// Ensures that, when this process exits, its FUSE connections close before its mount namespace is torn down.
 ///
-/// An exiting process defers both, and runs the deferred work in reverse order: it would unmount first, and wait for a connection
-/// that only it keeps open. If a file holds the last reference to the namespace, the unmounts are deferred once more, until all
-/// files are closed.
+/// The kernel defers both steps of an exiting process, and runs them in reverse order. The process would therefore unmount first,
+/// and wait for a connection that only it keeps open. If an open file holds the last reference to the namespace, the unmounts are
+/// deferred once more, until all files are closed.
 pub fn pin() -> io::Result<()> {
     static NAMESPACE: OnceLock<File> = OnceLock::new();
     let namespace = File::open("/proc/self/ns/mnt")?;
@@ -26,7 +26,8 @@ pub fn pin() -> io::Result<()> {
 
 /// Returns one process from every other mount namespace, or `None` if another process shares this namespace.
 fn other_namespaces() -> Option<Vec<PathBuf>> {
-    let (own, own_pid) = (fs::read_link("/proc/self/ns/mnt").ok()?, fs::read_link("/proc/self").ok()?);
+    let (own_namespace, own_pid) =
+        (fs::read_link("/proc/self/ns/mnt").ok()?, fs::read_link("/proc/self").ok()?);
     let (mut seen, mut processes) = (BTreeSet::new(), Vec::new());
     for entry in fs::read_dir("/proc").ok()?.flatten() {
         let name = entry.file_name();
@@ -36,7 +37,7 @@ fn other_namespaces() -> Option<Vec<PathBuf>> {
         else {
             continue;
         };
-        if namespace == own {
+        if namespace == own_namespace {
             return None;
         }
         processes.extend(seen.insert(namespace).then(|| entry.path()));
@@ -44,19 +45,20 @@ fn other_namespaces() -> Option<Vec<PathBuf>> {
     Some(processes)
 }
 
-/// Returns the IDs of the attachments in `dir` that are mounted only in a namespace in which this is the last process.
+/// Returns the IDs of the attachments in `dir` whose only mounts are in this process's namespace, provided that no other process
+/// is left in it.
 pub fn orphaned(dir: &Path) -> Vec<String> {
-    let Some(others) = other_namespaces() else { return Vec::new() };
-    let own = usage::own_mounts();
+    let Some(other_processes) = other_namespaces() else { return Vec::new() };
+    let own_mounts = usage::own_mounts();
     let is_orphaned = |device: &Path| {
         let points = usage::mount_points(device);
         let numbers: Vec<_> =
-            own.iter().filter(|mount| points.contains(&mount.at)).map(|mount| mount.number).collect();
+            own_mounts.iter().filter(|mount| points.contains(&mount.at)).map(|mount| mount.number).collect();
         let has_mount = |process: &PathBuf| {
             service::mounts::of_process(process)
                 .is_ok_and(|all| all.iter().any(|mount| numbers.contains(&mount.number)))
         };
-        !numbers.is_empty() && !others.iter().any(has_mount)
+        !numbers.is_empty() && !other_processes.iter().any(has_mount)
     };
     let records = AttachmentRecord::load_all(dir).unwrap_or_default().into_iter();
     records.filter(|record| record.path.as_deref().is_some_and(is_orphaned)).map(|record| record.id).collect()

@@ -76,14 +76,14 @@ impl LoopInfo {
     }
 }
 
-fn done(result: i32) -> io::Result<i32> {
+fn check_result(result: i32) -> io::Result<i32> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result) }
 }
 
 /// Returns the number of a free loop device, which is created if necessary.
 pub fn free_loop(control: BorrowedFd<'_>) -> io::Result<u32> {
     // SAFETY: this request takes no argument, and the descriptor is open.
-    done(unsafe { libc::ioctl(control.as_raw_fd(), LOOP_CTL_GET_FREE as _) }).map(|n| n as u32)
+    check_result(unsafe { libc::ioctl(control.as_raw_fd(), LOOP_CTL_GET_FREE as _) }).map(|n| n as u32)
 }
 
 /// Binds `device` to `file` and configures it atomically (Linux 5.8).
@@ -95,33 +95,33 @@ pub fn configure_loop(
 ) -> io::Result<()> {
     let config = LoopConfig { fd: file.as_raw_fd() as u32, block_size, info, reserved: [0; 8] };
     // SAFETY: the argument points to a valid `struct loop_config`, which the kernel only reads.
-    done(unsafe { libc::ioctl(device.as_raw_fd(), LOOP_CONFIGURE as _, &raw const config) }).map(drop)
+    check_result(unsafe { libc::ioctl(device.as_raw_fd(), LOOP_CONFIGURE as _, &raw const config) }).map(drop)
 }
 
 /// Returns the configuration of `device`. Fails with ENXIO if it is not configured.
 pub fn loop_status(device: BorrowedFd<'_>) -> io::Result<LoopInfo> {
     let mut info = LoopInfo::new(0, "");
     // SAFETY: the argument points to a valid `struct loop_info64`, which the kernel fills. Every bit pattern is a valid value.
-    done(unsafe { libc::ioctl(device.as_raw_fd(), LOOP_GET_STATUS64 as _, &raw mut info) })?;
+    check_result(unsafe { libc::ioctl(device.as_raw_fd(), LOOP_GET_STATUS64 as _, &raw mut info) })?;
     Ok(info)
 }
 
 /// Makes `device` reread the size of its backing file.
 pub fn resize_loop(device: BorrowedFd<'_>) -> io::Result<()> {
     // SAFETY: this request takes no argument, and the descriptor is open.
-    done(unsafe { libc::ioctl(device.as_raw_fd(), LOOP_SET_CAPACITY as _) }).map(drop)
+    check_result(unsafe { libc::ioctl(device.as_raw_fd(), LOOP_SET_CAPACITY as _) }).map(drop)
 }
 
 /// Detaches `device` from its file, either immediately or when its last user closes it.
 pub fn clear_loop(device: BorrowedFd<'_>) -> io::Result<()> {
     // SAFETY: this request takes no argument, and the descriptor is open.
-    done(unsafe { libc::ioctl(device.as_raw_fd(), LOOP_CLR_FD as _) }).map(drop)
+    check_result(unsafe { libc::ioctl(device.as_raw_fd(), LOOP_CLR_FD as _) }).map(drop)
 }
 
 /// Makes the kernel write back its cached data of a block device, and of the file system that is mounted from it.
 pub fn write_back(device: BorrowedFd<'_>) -> io::Result<()> {
     // SAFETY: this request takes no argument, and the descriptor is open.
-    done(unsafe { libc::ioctl(device.as_raw_fd(), BLKFLSBUF as _) }).map(drop)
+    check_result(unsafe { libc::ioctl(device.as_raw_fd(), BLKFLSBUF as _) }).map(drop)
 }
 
 /// Makes `fresh` (a newly opened `/dev/fuse`) a clone of `fuse`. Closing the clone fails only the requests that were read from
@@ -129,5 +129,6 @@ pub fn write_back(device: BorrowedFd<'_>) -> io::Result<()> {
 pub fn clone_fuse(fresh: BorrowedFd<'_>, fuse: BorrowedFd<'_>) -> io::Result<()> {
     let number = fuse.as_raw_fd() as u32;
     // SAFETY: the argument points to a valid 32-bit integer, which the kernel only reads.
-    done(unsafe { libc::ioctl(fresh.as_raw_fd(), FUSE_DEV_IOC_CLONE as _, &raw const number) }).map(drop)
+    check_result(unsafe { libc::ioctl(fresh.as_raw_fd(), FUSE_DEV_IOC_CLONE as _, &raw const number) })
+        .map(drop)
 }

@@ -39,8 +39,11 @@ impl fmt::Display for DeviceUsage {
 
 /// Returns how `device` (such as `/dev/loop3`) or one of its partitions is used.
 pub fn of(device: &Path) -> Option<DeviceUsage> {
-    let parts = PartitionPaths::of(device);
-    mounted(&parts).or_else(|| find_holder(&parts)).or_else(|| swapped(&parts)).or_else(|| open(&parts))
+    let partitions = PartitionPaths::of(device);
+    find_mount(&partitions)
+        .or_else(|| find_holder(&partitions))
+        .or_else(|| find_swap(&partitions))
+        .or_else(|| find_open_process(&partitions))
 }
 
 /// Returns the usage of many devices, reading the mount table and all processes' open files only once.
@@ -50,9 +53,9 @@ pub fn of_all(devices: &[PathBuf]) -> Vec<Option<DeviceUsage>> {
     }
     let all: Vec<PartitionPaths> = devices.iter().map(|device| PartitionPaths::of(device)).collect();
     let (mut by_number, mut by_path) = (HashMap::new(), HashMap::new());
-    for (index, parts) in all.iter().enumerate() {
-        by_number.extend(parts.0.keys().map(|number| (number.as_str(), index)));
-        by_path.extend(parts.0.values().map(|path| (path.as_path(), index)));
+    for (index, partitions) in all.iter().enumerate() {
+        by_number.extend(partitions.0.keys().map(|number| (number.as_str(), index)));
+        by_path.extend(partitions.0.values().map(|path| (path.as_path(), index)));
     }
     let mut usages: Vec<Option<DeviceUsage>> = vec![None; devices.len()];
     for mount in own_mounts() {
@@ -63,8 +66,8 @@ pub fn of_all(devices: &[PathBuf]) -> Vec<Option<DeviceUsage>> {
             usages[*index].get_or_insert(DeviceUsage::Mounted(at));
         }
     }
-    for (usage, parts) in usages.iter_mut().zip(&all).filter(|(usage, _)| usage.is_none()) {
-        *usage = find_holder(parts).or_else(|| swapped(parts));
+    for (usage, partitions) in usages.iter_mut().zip(&all).filter(|(usage, _)| usage.is_none()) {
+        *usage = find_holder(partitions).or_else(|| find_swap(partitions));
     }
     if usages.iter().any(Option::is_none) {
         for process in Process::all() {
@@ -116,38 +119,38 @@ impl PartitionPaths {
     }
 }
 
-fn mounts(parts: &PartitionPaths) -> impl Iterator<Item = PathBuf> {
+fn mounts(partitions: &PartitionPaths) -> impl Iterator<Item = PathBuf> {
     own_mounts().into_iter().filter_map(|mount| {
         let (major, minor) = mount.number;
-        let is_match = parts.0.contains_key(&format!("{major}:{minor}"))
-            || parts.0.values().any(|part| *part == mount.source);
+        let is_match = partitions.0.contains_key(&format!("{major}:{minor}"))
+            || partitions.0.values().any(|part| *part == mount.source);
         is_match.then_some(mount.at)
     })
 }
 
-fn mounted(parts: &PartitionPaths) -> Option<DeviceUsage> {
-    mounts(parts)
+fn find_mount(partitions: &PartitionPaths) -> Option<DeviceUsage> {
+    mounts(partitions)
         .next()
         .map(|at| DeviceUsage::Mounted(base::text::escape_unprintable(&at.to_string_lossy()).to_string()))
 }
 
-fn find_holder(parts: &PartitionPaths) -> Option<DeviceUsage> {
-    parts.0.values().find_map(|part| {
+fn find_holder(partitions: &PartitionPaths) -> Option<DeviceUsage> {
+    partitions.0.values().find_map(|part| {
         let dir = Path::new("/sys/class/block").join(part.file_name()?).join("holders");
         let holder = fs::read_dir(dir).ok()?.flatten().next()?.file_name();
         Some(DeviceUsage::HasHolder(Path::new("/dev").join(holder)))
     })
 }
 
-fn swapped(parts: &PartitionPaths) -> Option<DeviceUsage> {
+fn find_swap(partitions: &PartitionPaths) -> Option<DeviceUsage> {
     let table = fs::read_to_string("/proc/swaps").ok()?;
-    let is_match = table.lines().filter_map(|l| l.split_whitespace().next()).any(|path| parts.has(path));
+    let is_match = table.lines().filter_map(|l| l.split_whitespace().next()).any(|path| partitions.has(path));
     is_match.then_some(DeviceUsage::Swap)
 }
 
-fn open(parts: &PartitionPaths) -> Option<DeviceUsage> {
-    let is_part = |to: PathBuf| to.to_str().is_some_and(|path| parts.has(path));
+fn find_open_process(partitions: &PartitionPaths) -> Option<DeviceUsage> {
+    let is_partition = |to: PathBuf| to.to_str().is_some_and(|path| partitions.has(path));
     let user = Process::all()
-        .find(|process| process.files().filter_map(|link| fs::read_link(link).ok()).any(is_part))?;
+        .find(|process| process.files().filter_map(|link| fs::read_link(link).ok()).any(is_partition))?;
     Some(DeviceUsage::Open { pid: user.0.to_string(), name: user.name() })
 }

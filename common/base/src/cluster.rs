@@ -34,7 +34,7 @@ impl fmt::Display for Epoch {
 }
 
 /// Identifies a view by its epoch and proposer. Two partitions may reach the same epoch. The proposer distinguishes their views,
-/// and only one of them can be quorate.
+/// and only one of those views can be quorate.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ViewId {
     /// The view's epoch.
@@ -81,7 +81,7 @@ pub struct View {
     pub quorate: bool,
     /// The members, sorted by node ID.
     pub members: Vec<Member>,
-    /// The incarnations that are missing from this view, but were in the last quorate view known to any member.
+    /// The incarnations that have left: they were in the newest quorate view that any member knows, but are not in this view.
     pub left: Vec<(NodeId, Incarnation)>,
     /// The nodes in `left` that announced their departure.
     pub left_cleanly: Vec<NodeId>,

@@ -1,4 +1,4 @@
-//! A cluster node's incarnation, as the node presents it to storage outside the cluster.
+//! The identifier with which a cluster node presents its incarnation to storage outside the cluster.
 
 use std::fmt;
 use std::str::FromStr;
@@ -14,26 +14,27 @@ const CLUSTER_NAME_BYTES_MAX: usize = 15;
 
 /// An incarnation, such as `mycluster/4/12/17`: node 4 of mycluster, in its 12th start, a member since epoch 17.
 ///
-/// Both numbers order a node's incarnations in time. Fencing a node rejects all of its incarnations up to a given one
-/// ([`NodeIncarnation::is_covered_by`]). Anything that a node opens before it joins the cluster has epoch 0.
+/// The start count and the epoch both order a node's incarnations in time. Fencing a node rejects all of its incarnations up to a
+/// given one ([`NodeIncarnation::is_covered_by`]). Anything that a node opens before it joins the cluster has epoch 0.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct NodeIncarnation {
     /// The cluster's name.
     pub cluster: String,
     /// The node's ID.
     pub node: NodeId,
-    /// The number of the node's start.
+    /// The incarnation number, which increases with each start of the node.
     pub incarnation: Incarnation,
     /// The epoch at which the node joined the cluster, or rejoined it after discarding its state.
     pub epoch: Epoch,
 }
 
 impl NodeIncarnation {
-    /// Whether fencing `last` also covers this incarnation: it belongs to the same node, and neither started nor rejoined later.
-    pub fn is_covered_by(&self, last: &NodeIncarnation) -> bool {
-        (&self.cluster, self.node) == (&last.cluster, last.node)
-            && self.incarnation <= last.incarnation
-            && self.epoch <= last.epoch
+    /// Whether fencing `fenced` also fences this incarnation. That is the case if both belong to the same node, and this one
+    /// neither started nor rejoined after `fenced`.
+    pub fn is_covered_by(&self, fenced: &NodeIncarnation) -> bool {
+        (&self.cluster, self.node) == (&fenced.cluster, fenced.node)
+            && self.incarnation <= fenced.incarnation
+            && self.epoch <= fenced.epoch
     }
 }
 

@@ -26,11 +26,11 @@ pub const RECV_DATA_SEGMENT_MAX: u32 = 256 * 1024;
 pub const TRANSFER_BYTES_MAX: u32 = 16 * 1024 * 1024;
 /// The maximum amount of write data that a session may buffer while it collects Data-Out. R2Ts wait for free space.
 pub const SESSION_WRITE_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// The amount of queued replies at which a connection's input is no longer read.
+/// The maximum size of a connection's queued replies. At this limit, its input is no longer read.
 pub const CONNECTION_TX_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// How many seconds a pending send may make no progress before the connection is dropped.
 pub const TX_STALL_SECONDS_MAX: u64 = 30;
-/// The amount of buffer memory in use on one reactor thread at which further reads wait for buffers to be released.
+/// The maximum buffer memory in use on one reactor thread. At this limit, further reads wait for buffers to be released.
 pub const REACTOR_BUFFER_BYTES_MAX: usize = 512 * 1024 * 1024;
 /// The maximum amount of write data that the sessions of one reactor thread collect and write at a time. The remaining buffer
 /// memory is reserved for reads.
@@ -45,7 +45,8 @@ pub const REGISTRATIONS_MAX: usize = 1024;
 pub const UNIT_ATTENTIONS_MAX: usize = 8;
 /// The maximum number of cluster nodes that a target records as fenced.
 pub const FENCED_NODES_MAX: usize = 1024;
-/// The maximum number of incarnations recorded for a fenced node. Further entries are merged, which rejects more incarnations.
+/// The maximum number of incarnations recorded for a fenced node. Beyond this limit, entries are merged, so the target rejects
+/// more incarnations than were fenced.
 pub const FENCED_INCARNATIONS_MAX: usize = 8;
 /// The maximum number of third-party initiators recorded for a fenced node.
 pub const FENCED_INITIATORS_MAX: usize = 64;
@@ -55,7 +56,7 @@ pub const MANAGEMENT_PAYLOAD_MAX: usize = 8 * 1024;
 pub const MANAGEMENT_BATCH_MAX: usize = 32 * 1024 * 1024;
 /// The maximum number of threads per process for system calls that block on disks.
 pub const FILE_THREADS_MAX: usize = 512;
-/// The maximum number of those threads that one file or block device may occupy.
+/// The maximum number of blocking I/O threads that one file or block device may occupy.
 pub const THREADS_PER_FILE_MAX: usize = 16;
 /// The maximum number of requests per channel that wait at a frozen gate.
 pub const GATE_WAITING_MAX: usize = 16 * 1024;

@@ -1,4 +1,4 @@
-//! Randomness as an argument.
+//! Sources of randomness that are passed as arguments, so that simulations are deterministic.
 
 /// A source of unpredictable bytes: the system's in a daemon, a seeded one in a simulation.
 pub trait Entropy {

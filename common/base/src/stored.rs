@@ -59,10 +59,10 @@ impl fmt::Display for DecodeError {
                 f,
                 "checksum mismatch: the file is corrupt (if you edited it by hand, remove its last line)"
             ),
-            DecodeError::Newer { version, max_supported: known } => {
+            DecodeError::Newer { version, max_supported } => {
                 write!(
                     f,
-                    "the file was written by a newer release (version {version}; this release supports up to {known})"
+                    "the file was written by a newer release (version {version}; this release supports up to {max_supported})"
                 )
             }
             DecodeError::Content(reason) => write!(f, "the file is corrupt: {reason}"),
@@ -100,12 +100,12 @@ pub fn from_bytes<T: Stored>(bytes: &[u8]) -> Result<T, DecodeError> {
         None => 0,
         Some(version) => version.as_u64().ok_or_else(|| content(&"the version is not a number"))?,
     };
-    let known = T::VERSION;
+    let max_supported = T::VERSION;
     let version = u32::try_from(version)
         .ok()
-        .filter(|v| *v <= known)
-        .ok_or(DecodeError::Newer { version, max_supported: known })?;
-    for version in version..known {
+        .filter(|v| *v <= max_supported)
+        .ok_or(DecodeError::Newer { version, max_supported })?;
+    for version in version..max_supported {
         fields = T::next(version, fields).map_err(|e| content(&e))?;
     }
     serde_json::from_value(Value::Object(fields)).map_err(|e| content(&e))
@@ -180,8 +180,8 @@ mod tests {
         let whole = to_bytes(&Disk { size: 5, name: "x".into() }).unwrap();
         for at in 0..whole.len() - 1 {
             // A file without the checksum line is accepted, because it may have been edited by hand.
-            let is_line_lost = whole[at..].trim_ascii_start().starts_with(CHECKSUM.as_bytes());
-            assert_eq!(from_bytes::<Disk>(&whole[..at]).is_ok(), is_line_lost, "cut at {at}");
+            let lacks_only_checksum = whole[at..].trim_ascii_start().starts_with(CHECKSUM.as_bytes());
+            assert_eq!(from_bytes::<Disk>(&whole[..at]).is_ok(), lacks_only_checksum, "cut at {at}");
             let mut bytes = whole.clone();
             bytes[at] ^= 0x20;
             assert!(from_bytes::<Disk>(&bytes).is_err(), "changed at {at}");

@@ -1,4 +1,4 @@
-//! Untrusted text: comparing names, and escaping text for people and for scripts that read lines.
+//! Compares untrusted names, and escapes untrusted text for terminals and line-based scripts.
 
 use std::borrow::Cow;
 
@@ -14,12 +14,12 @@ pub fn same_name(a: &str, b: &str) -> bool {
 
 /// Whether a terminal interprets `c` instead of displaying it: control characters, line separators and bidirectional formatting.
 pub fn is_nonprinting(c: char) -> bool {
-    let formats = matches!(
+    let is_formatting = matches!(
         c,
         '\u{61c}' | '\u{200b}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}'
             | '\u{fff9}'..='\u{fffb}' | '\u{e0000}'..='\u{e007f}'
     );
-    c.is_control() || formats
+    c.is_control() || is_formatting
 }
 
 /// Escapes the non-printing characters in `text`, so that it stays on one line.

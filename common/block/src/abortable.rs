@@ -1,4 +1,4 @@
-//! A channel that can be abandoned while its device still has requests in flight. Those requests fail immediately, and the device
+//! A channel that can be aborted while its device still has requests in flight. Those requests fail immediately, and the device
 //! keeps their buffers for as long as it needs them.
 
 use std::cell::{Cell, RefCell};
@@ -12,50 +12,50 @@ use crate::{Buf, Bufs, Channel, CompletionHandler, CompletionQueue, IoErrorKind,
 /// A channel wrapper whose requests can be failed without waiting for the device.
 pub struct AbortableChannel {
     channel: Rc<dyn Channel>,
-    out: Rc<InFlightRequests>,
+    in_flight: Rc<InFlightRequests>,
     is_aborted: Cell<bool>,
 }
 
-/// The requests in flight. They refer only to this struct, because a reference to the channel would form a cycle.
+/// The requests in flight. Their completion frames refer to this struct, because a reference to the channel would form a cycle.
 struct InFlightRequests {
     completions: CompletionQueue,
     /// The original requests, whose buffers the device holds. An entry is `None` if its request has already been failed.
     requests: RefCell<Slab<Option<Request>>>,
-    /// Keeps an abandoned channel open until the device has completed all requests.
+    /// Keeps an aborted channel open until the device has completed all requests.
     retained_channel: RefCell<Option<Rc<dyn Channel>>>,
 }
 
 impl fmt::Debug for AbortableChannel {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "AbortableChannel({} requests)", self.out.requests.borrow().len())
+        write!(f, "AbortableChannel({} requests)", self.in_flight.requests.borrow().len())
     }
 }
 
 impl AbortableChannel {
     /// Wraps `channel`, which belongs to the thread that runs `completions`.
     pub fn new(channel: Rc<dyn Channel>, completions: CompletionQueue) -> Rc<AbortableChannel> {
-        let out = Rc::new(InFlightRequests {
+        let in_flight = Rc::new(InFlightRequests {
             completions,
             requests: RefCell::default(),
             retained_channel: RefCell::default(),
         });
-        Rc::new(AbortableChannel { channel, out, is_aborted: Cell::new(false) })
+        Rc::new(AbortableChannel { channel, in_flight, is_aborted: Cell::new(false) })
     }
 
-    /// Abandons the channel: all requests fail, including those in flight. A write in flight comes back without its buffers. The
+    /// Aborts the channel: all requests fail, including those in flight. A write in flight completes without its buffers. The
     /// device stays open until it has completed its requests.
     pub fn abort(&self) {
         self.is_aborted.set(true);
-        let mut requests = self.out.requests.borrow_mut();
+        let mut requests = self.in_flight.requests.borrow_mut();
         if !requests.is_empty() {
-            *self.out.retained_channel.borrow_mut() = Some(Rc::clone(&self.channel));
+            *self.in_flight.retained_channel.borrow_mut() = Some(Rc::clone(&self.channel));
         }
         for (_, original) in &mut *requests {
             let Some(mut request) = original.take() else { continue };
             if request.op == Op::Read {
                 request.bufs = Bufs::from_iter([Buf::zeroed(request.len as usize)]);
             }
-            self.out.completions.push(request, Err(IoErrorKind::Gone.into()));
+            self.in_flight.completions.push(request, Err(IoErrorKind::Gone.into()));
         }
     }
 }
@@ -63,12 +63,12 @@ impl AbortableChannel {
 impl Channel for AbortableChannel {
     fn submit(&self, mut request: Request) {
         if self.is_aborted.get() {
-            return self.out.completions.push(request, Err(IoErrorKind::Gone.into()));
+            return self.in_flight.completions.push(request, Err(IoErrorKind::Gone.into()));
         }
         let mut forwarded = Request::new(request.op, request.offset, request.len);
         forwarded.bufs = std::mem::take(&mut request.bufs);
-        let key = self.out.requests.borrow_mut().insert(Some(request));
-        forwarded.push_frame(Rc::<InFlightRequests>::clone(&self.out), key as u64);
+        let key = self.in_flight.requests.borrow_mut().insert(Some(request));
+        forwarded.push_frame(Rc::<InFlightRequests>::clone(&self.in_flight), key as u64);
         self.channel.submit(forwarded);
     }
 }
@@ -92,7 +92,7 @@ impl CompletionHandler for InFlightRequests {
 impl Drop for AbortableChannel {
     /// The thread is exiting, so no completion handler is left to run.
     fn drop(&mut self) {
-        let mut requests = self.out.requests.borrow_mut();
+        let mut requests = self.in_flight.requests.borrow_mut();
         if !self.is_aborted.get() {
             requests.drain().flatten().for_each(Request::abandon);
         }
@@ -106,15 +106,15 @@ mod tests {
 
     /// A channel that never completes its requests.
     #[derive(Default)]
-    struct Stuck(RefCell<Vec<Request>>);
+    struct StalledChannel(RefCell<Vec<Request>>);
 
-    impl Channel for Stuck {
+    impl Channel for StalledChannel {
         fn submit(&self, request: Request) {
             self.0.borrow_mut().push(request);
         }
     }
 
-    impl Drop for Stuck {
+    impl Drop for StalledChannel {
         fn drop(&mut self) {
             self.0.take().into_iter().for_each(Request::abandon);
         }
@@ -135,9 +135,12 @@ mod tests {
 
     #[test]
     fn abort_completes_requests_without_waiting_for_device() {
-        let (queue, stuck, completed) =
-            (CompletionQueue::default(), Rc::new(Stuck::default()), Rc::new(CompletionLog::default()));
-        let channel = AbortableChannel::new(Rc::<Stuck>::clone(&stuck), queue.clone());
+        let (queue, stalled, completed) = (
+            CompletionQueue::default(),
+            Rc::new(StalledChannel::default()),
+            Rc::new(CompletionLog::default()),
+        );
+        let channel = AbortableChannel::new(Rc::<StalledChannel>::clone(&stalled), queue.clone());
         let data = || Bufs::from_iter([Buf::copy_of(&[1; 512])]);
         let submit = |token, mut request: Request| {
             request.push_frame(Rc::<CompletionLog>::clone(&completed), token);
@@ -146,7 +149,7 @@ mod tests {
         submit(0, Request::write(0, data(), false));
         submit(1, Request::write(512, data(), false));
         submit(2, Request::read(0, data()));
-        stuck.0.borrow_mut().remove(0).complete(Ok(()));
+        stalled.0.borrow_mut().remove(0).complete(Ok(()));
         queue.run();
         assert_eq!(completed.0.take(), [(0, 512, Ok(()))]);
         channel.abort();
@@ -155,22 +158,22 @@ mod tests {
         let gone = || Err(IoErrorKind::Gone.into());
         assert_eq!(completed.0.take(), [(1, 0, gone()), (2, 512, gone()), (3, 0, gone())]);
         // The device finally completes the requests.
-        let late = stuck.0.take();
+        let late = stalled.0.take();
         assert_eq!(late.len(), 2);
         drop(channel);
-        assert_eq!(Rc::strong_count(&stuck), 2, "the device must stay open until its requests complete");
+        assert_eq!(Rc::strong_count(&stalled), 2, "the device must stay open until its requests complete");
         late.into_iter().for_each(|request| request.complete(Ok(())));
         queue.run();
-        assert!(completed.0.take().is_empty() && Rc::strong_count(&stuck) == 1);
+        assert!(completed.0.take().is_empty() && Rc::strong_count(&stalled) == 1);
     }
 
     #[test]
     fn pending_request_does_not_leak_device() {
-        let (queue, stuck) = (CompletionQueue::default(), Rc::new(Stuck::default()));
-        let channel = AbortableChannel::new(Rc::<Stuck>::clone(&stuck), queue);
+        let (queue, stalled) = (CompletionQueue::default(), Rc::new(StalledChannel::default()));
+        let channel = AbortableChannel::new(Rc::<StalledChannel>::clone(&stalled), queue);
         channel.submit(Request::flush());
-        let device = Rc::downgrade(&stuck);
-        drop((channel, stuck));
+        let device = Rc::downgrade(&stalled);
+        drop((channel, stalled));
         assert!(device.upgrade().is_none());
     }
 }

@@ -156,7 +156,7 @@ impl Drop for Buf {
     }
 }
 
-/// Smaller buffers gain nothing from a reserve.
+/// The minimum size, in pages, of a buffer that comes from the [`PageReserve`]. Smaller buffers gain nothing from it.
 const RESERVED_PAGES_MIN: usize = 16;
 /// The maximum free memory that one size class retains. Any excess is returned to the allocator.
 const SIZE_CLASS_BYTES_MAX: usize = 8 * 1024 * 1024;

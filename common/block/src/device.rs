@@ -49,7 +49,7 @@ pub struct Features {
     pub rotational: bool,
 }
 
-/// Describes a disk that several nodes have a copy of, and serve as one disk.
+/// Describes a replicated disk: several nodes each have a copy, and present the copies as one disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SharedDiskInfo {
     /// The disk's unique name, which is the same on all of these nodes.
@@ -82,10 +82,10 @@ pub trait BlockDevice: Send + Sync + fmt::Debug {
     }
     /// Acknowledges a data loss and accepts the device's current content.
     fn accept_loss(&self) {}
-    /// Releases the caller's use of the device. If that closes the device, flushes it and waits at most `limit`. The next user
-    /// learns of any data that could not be written through [`BlockDevice::write_loss`].
-    fn flush_and_release(&self, limit: Duration) {
-        let _ = limit;
+    /// Releases the caller's use of the device. If that closes the device, flushes it and waits at most `timeout`. If data could
+    /// not be written, [`BlockDevice::write_loss`] reports that to the next user.
+    fn flush_and_release(&self, timeout: Duration) {
+        let _ = timeout;
     }
     /// Notifies `watcher` of every later size change. The device keeps only a weak reference.
     fn watch_size(&self, watcher: Weak<dyn ResizeWatcher>);

@@ -16,8 +16,8 @@ pub enum FastRead {
     ZeroCopy(PageLoan),
 }
 
-/// An opaque reference to the device's own pages. The ring of the channel's thread can send them once. Until the peer has
-/// received them, it sees any later write to those pages.
+/// An opaque reference to the device's own pages. The ring of the channel's thread can send them once. A write to those pages
+/// changes the data that is sent, until the peer has received it.
 pub struct PageLoan(Box<dyn Any>);
 
 impl PageLoan {

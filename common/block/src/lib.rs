@@ -19,7 +19,8 @@
 //! - A completed read contains all of its data.
 //! - After a flush completes, every write that completed before the flush was submitted is on stable storage. So is a completed
 //!   FUA write.
-//! - This also holds after failures: [`WriteLossTracker`] guards the channels of a device that would otherwise forget them.
+//! - The flush guarantee also holds after a failed writeback. If a device reports such a failure only once, [`WriteLossTracker`]
+//!   remembers it.
 
 mod abortable;
 mod buf;

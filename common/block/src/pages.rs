@@ -24,7 +24,7 @@ pub(crate) enum Pages {
 impl Pages {
     /// Allocates `n` zeroed pages on the heap.
     pub fn new(n: usize) -> Pages {
-        // If a few pages cannot be allocated, nothing is better than the allocator's standard handler.
+        // There is no way to recover if a few pages cannot be allocated, so use the standard out-of-memory handler.
         let fail = |_| std::alloc::handle_alloc_error(std::alloc::Layout::new::<Page>());
         Pages::Heap(Page::new_vec_zeroed(n).unwrap_or_else(fail).into_boxed_slice())
     }

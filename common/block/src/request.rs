@@ -62,7 +62,7 @@ pub trait CompletionHandler {
 }
 
 struct CompletionFrame {
-    to: Rc<dyn CompletionHandler>,
+    handler: Rc<dyn CompletionHandler>,
     token: u64,
 }
 
@@ -128,8 +128,8 @@ impl Request {
     }
 
     /// Pushes a completion handler, which runs before the existing ones.
-    pub fn push_frame(&mut self, to: Rc<dyn CompletionHandler>, token: u64) {
-        self.frames.0.push(CompletionFrame { to, token });
+    pub fn push_frame(&mut self, handler: Rc<dyn CompletionHandler>, token: u64) {
+        self.frames.0.push(CompletionFrame { handler, token });
     }
 
     /// The token of the last frame.
@@ -149,8 +149,8 @@ impl Request {
     }
 
     fn run(mut self) {
-        if let Some(CompletionFrame { to, token }) = self.frames.0.pop() {
-            to.complete(token, self);
+        if let Some(CompletionFrame { handler, token }) = self.frames.0.pop() {
+            handler.complete(token, self);
         }
     }
 

@@ -7,8 +7,8 @@ const HEADER_BYTES_RETAINED: usize = 64 * 1024;
 
 static ZEROES: [u8; 32 * 1024] = [0; 32 * 1024];
 
-/// The buffers for a connection's next receive. The rest of a payload goes directly into its command's buffer, followed by
-/// headers and small payloads in the staging buffer. Each buffer's view is exactly its free space.
+/// The buffers for a connection's next receive. The remainder of a large payload goes directly into its command's buffer. The
+/// headers and small payloads that follow it go into the staging buffer. Each buffer's view is exactly its free space.
 #[derive(Debug)]
 pub struct RxBatch {
     /// Receives a large payload without a copy.

@@ -1,7 +1,7 @@
 //! Reads lvm.conf, and supplies the defaults of settings that it omits.
 //!
-//! Every setting that lvm2 knows can be parsed. `support` says which are implemented, which are harmless to ignore, and which
-//! make the commands that they would affect fail.
+//! Every setting that lvm2 knows can be parsed. The `support` module classifies each one as implemented, safe to ignore, or
+//! unsupported. An unsupported setting fails the commands that it would affect.
 
 mod settings;
 mod support;
@@ -114,9 +114,9 @@ impl LvmConf {
             }
             let name = format!("{prefix}{key}");
             match item {
-                Item::Section(inside) => {
+                Item::Section(subsection) => {
                     self.add_section(&name);
-                    self.merge_section(&format!("{name}/"), inside);
+                    self.merge_section(&format!("{name}/"), subsection);
                 }
                 item => {
                     if let Some((section, _)) = name.rsplit_once('/') {
@@ -150,7 +150,7 @@ impl LvmConf {
         &self.sections
     }
 
-    /// Returns a setting's explicit value, or else its default.
+    /// Returns a setting's configured value, or its default if it is not configured.
     pub fn get(&self, name: &str) -> Option<Item<'static>> {
         let set = self.values.iter().find(|(other, _)| other == name).map(|(_, item)| item.clone());
         set.or_else(|| default(name))
@@ -224,7 +224,7 @@ impl LvmConf {
     }
 }
 
-/// Returns every setting with its default, by section. The default is empty if there is none.
+/// Returns every setting with its default, by section. An empty string means that the setting has no default.
 pub fn all() -> impl Iterator<Item = (&'static str, &'static [(&'static str, &'static str)])> {
     SECTIONS.iter().copied()
 }
@@ -232,8 +232,8 @@ pub fn all() -> impl Iterator<Item = (&'static str, &'static [(&'static str, &'s
 /// Whether lvm2 has this setting. Tag names, and everything below them, are free-form.
 pub fn is_known_setting(name: &str) -> bool {
     let Some((section, key)) = name.split_once('/') else { return false };
-    let is_free = section == "tags" || key.starts_with("cache_settings/");
-    is_free || SECTIONS.iter().any(|(s, keys)| *s == section && keys.iter().any(|(k, _)| *k == key))
+    let is_free_form = section == "tags" || key.starts_with("cache_settings/");
+    is_free_form || SECTIONS.iter().any(|(s, keys)| *s == section && keys.iter().any(|(k, _)| *k == key))
 }
 
 /// Returns a setting's default.

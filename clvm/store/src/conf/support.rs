@@ -1,4 +1,4 @@
-//! What Plinth does about each setting of lvm.conf. A test checks that every setting is listed here exactly once.
+//! How Plinth handles each setting of lvm.conf. A test checks that every setting is listed here exactly once.
 //!
 //! Lists have the form `section: name name ...`. A name that ends with `*` is a prefix.
 
@@ -29,7 +29,7 @@ const READ_BY_NAME: &str = "
     tags: hosttags
     local: system_id extra_system_ids";
 
-/// Settings whose reader computes the name.
+/// Settings that are read by a name which is built at run time.
 const READ_BY_PATTERN: &str = "
     activation: snapshot_autoextend_threshold snapshot_autoextend_percent
     report: lvs_sort lvs_cols lvs_cols_verbose vgs_sort vgs_cols vgs_cols_verbose pvs_sort pvs_cols pvs_cols_verbose
@@ -99,7 +99,8 @@ const IGNORED_SETTINGS: &[(&str, &str)] = &[
     ),
 ];
 
-/// Settings of which only the default is implemented: the name, prefixes of the command modes that fail with another value, and a hint.
+/// Settings for which only the default value is implemented. Each entry has the setting's name, the command modes (as prefixes)
+/// that fail with any other value, and a hint.
 ///
 /// Only commands whose result the setting would change are refused, so that existing volumes stay usable.
 pub(super) const UNSUPPORTED: &[(&str, &[&str], &str)] = &[
@@ -141,7 +142,7 @@ fn contains(list: &str, name: &str) -> bool {
     names(list).any(|entry| entry.strip_suffix('*').map_or(entry == name, |prefix| name.starts_with(prefix)))
 }
 
-/// Every entry that covers the setting.
+/// Returns one classification for each list that contains the setting.
 fn entries(name: &str) -> impl Iterator<Item = SettingSupport> {
     let read = [READ_BY_NAME, READ_BY_PATTERN]
         .into_iter()
@@ -176,11 +177,11 @@ mod tests {
         }
     }
 
-    fn sources(dir: &Path, text: &mut String) {
+    fn read_sources(dir: &Path, text: &mut String) {
         for path in std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
             let is_excluded = path.file_stem().is_some_and(|name| name == "tests" || name == "conf");
             if path.is_dir() && !is_excluded {
-                sources(&path, text);
+                read_sources(&path, text);
             } else if path.extension().is_some_and(|extension| extension == "rs") && !is_excluded {
                 text.push_str(&std::fs::read_to_string(path).unwrap());
             }
@@ -190,7 +191,7 @@ mod tests {
     #[test]
     fn every_implemented_setting_has_a_reader() {
         let mut text = String::new();
-        sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join(".."), &mut text);
+        read_sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join(".."), &mut text);
         let unread: Vec<String> =
             names(READ_BY_NAME).filter(|name| !text.contains(&format!("\"{name}\""))).collect();
         assert!(unread.is_empty(), "{unread:?}");

@@ -15,7 +15,7 @@ use crate::Device;
 
 /// The unit in which devices are read.
 const WINDOW_BYTES: u64 = 32 << 10;
-/// A ZFS label: a configuration list at 16 KiB, and a ring of uberblocks in its second half.
+/// The size of a ZFS label, which has a configuration list at 16 KiB, and a ring of uberblocks in its second half.
 const ZFS_LABEL_BYTES: u64 = 256 << 10;
 const ZFS_UBERBLOCK_MAGIC: u64 = 0x00ba_b10c;
 /// The name of the first pair of the configuration list, with its length.
@@ -32,7 +32,7 @@ pub struct Signature {
     ranges: Vec<Range<u64>>,
 }
 
-/// Reads each part of a device once.
+/// Reads a device in fixed-size windows and caches them, so that each part is read only once.
 struct WindowReader<'d> {
     device: &'d dyn Device,
     window_bytes: u64,
@@ -97,7 +97,7 @@ impl<'d> WindowReader<'d> {
                     ranges.push(offset..offset + 8);
                 }
             }
-            // Most devices are not ZFS, so skip the other three rings.
+            // Most devices are not ZFS, so skip the other three uberblock rings if nothing was found so far.
             if ranges.is_empty() {
                 return Ok(None);
             }
@@ -116,7 +116,7 @@ pub fn find(device: &dyn Device) -> io::Result<Vec<Signature>> {
     for magic in MAGICS {
         found.extend(reader.find(magic)?);
     }
-    // The boot sector of a file system or a GPT ends like a DOS partition table.
+    // A file system's boot sector and a GPT's protective MBR end with the same magic as a DOS partition table.
     if found.iter().any(|signature| signature.offset < 510 || signature.name == "gpt") {
         found.retain(|signature| signature.name != "dos");
     }
@@ -130,13 +130,14 @@ pub fn find(device: &dyn Device) -> io::Result<Vec<Signature>> {
 pub struct ArrayChecks {
     /// md superblocks at the start of a device (1.1 and 1.2).
     pub md_start: bool,
-    /// md superblocks at its end (0.90 and 1.0).
+    /// md superblocks at the end of a device (0.90 and 1.0).
     pub md_end: bool,
     /// The metadata of firmware RAID.
     pub firmware: bool,
 }
 
-/// Returns the signature's name if a device that starts with `label` is only a member of an array that holds the PV.
+/// Returns the name of the RAID signature if the device is an array member. In that case, `label` belongs to a PV on the array,
+/// not on this device.
 ///
 /// # Errors
 /// The device cannot be read.
@@ -154,11 +155,11 @@ pub fn array_member(
             MD_MEMBER => checks.md_end,
             _ => checks.firmware,
         };
-        // A superblock within the PV's size is only the contents of its last volume.
-        let is_covered_by =
+        // Ignore a trailing superblock that lies within the PV's size, because it is data of the PV's last volume.
+        let is_inside_pv =
             |offset: u64| !is_at_start && offset < label.device_bytes && label.device_bytes <= size;
         if is_checked
-            && !magic.position.offset(size).is_none_or(is_covered_by)
+            && !magic.position.offset(size).is_none_or(is_inside_pv)
             && reader.find(magic)?.is_some()
         {
             return Ok(Some(magic.name));

@@ -14,8 +14,8 @@ impl MagicPosition {
     pub fn offset(self, size: u64) -> Option<u64> {
         match self {
             MagicPosition::Start(offset) => Some(offset),
-            MagicPosition::End { alignment, bytes_before_end: back } => {
-                (size - size % alignment).checked_sub(back).filter(|_| size >= 1024 * K)
+            MagicPosition::End { alignment, bytes_before_end } => {
+                (size - size % alignment).checked_sub(bytes_before_end).filter(|_| size >= 1024 * K)
             }
         }
     }
@@ -27,7 +27,7 @@ pub struct Magic {
     pub name: &'static str,
     pub position: MagicPosition,
     pub bytes: &'static [u8],
-    /// For a short magic: more bytes that have to match, at this distance from it.
+    /// Additional bytes that must match if the magic is short, with their offset relative to the magic.
     pub confirmation: Option<(i64, &'static [u8])>,
 }
 
@@ -41,13 +41,13 @@ const fn at(offset: u64, bytes: &'static [u8], name: &'static str) -> Magic {
     Magic { name, position: MagicPosition::Start(offset), bytes, confirmation: None }
 }
 
-const fn magic_at_end(alignment: u64, back: u64, bytes: &'static [u8], name: &'static str) -> Magic {
-    Magic {
-        name,
-        position: MagicPosition::End { alignment, bytes_before_end: back },
-        bytes,
-        confirmation: None,
-    }
+const fn magic_at_end(
+    alignment: u64,
+    bytes_before_end: u64,
+    bytes: &'static [u8],
+    name: &'static str,
+) -> Magic {
+    Magic { name, position: MagicPosition::End { alignment, bytes_before_end }, bytes, confirmation: None }
 }
 
 const K: u64 = 1024;

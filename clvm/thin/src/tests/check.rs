@@ -44,8 +44,8 @@ impl MetadataImage<'_> {
                 each(self, node.key(entry), node.value(entry));
                 continue;
             }
-            let below = self.block(node.value_u64(entry), BlockKind::Node(value_bytes));
-            assert!(node.key(entry) <= BtreeNode(&below).key(0), "node {at} has a key that is too large");
+            let child = self.block(node.value_u64(entry), BlockKind::Node(value_bytes));
+            assert!(node.key(entry) <= BtreeNode(&child).key(0), "node {at} has a key that is too large");
             self.walk_tree(node.value_u64(entry), value_bytes, false, each);
         }
     }
@@ -79,8 +79,8 @@ pub(super) fn check(bytes: &[u8]) -> (Superblock, usize) {
     *image.metadata.entry(superblock.metadata.bitmaps).or_default() += 1;
     let mut blocks =
         BlockManager::new(superblock.clone(), vec![1; superblock.metadata.blocks as usize], Vec::new());
-    let load = |blocks: &mut BlockManager, stop: MetadataError| {
-        let MetadataError::Missing(missing) = stop else { panic!("{stop:?}") };
+    let load = |blocks: &mut BlockManager, error: MetadataError| {
+        let MetadataError::Missing(missing) = error else { panic!("{error:?}") };
         for (at, kind) in missing {
             blocks.load(at, kind, std::sync::Arc::new(image.block(at, kind))).unwrap();
         }
@@ -88,13 +88,13 @@ pub(super) fn check(bytes: &[u8]) -> (Superblock, usize) {
     let (counts, bitmaps) = loop {
         match load_counts(&blocks, &superblock) {
             Ok(found) => break found,
-            Err(stop) => load(&mut blocks, stop),
+            Err(error) => load(&mut blocks, error),
         }
     };
     for (at, count) in (0..).zip(&counts) {
         let expected = image.metadata.get(&at).copied().unwrap_or(0);
-        let of_bitmap = u32::from(bitmaps.iter().any(|entry| entry.block == at));
-        assert_eq!(*count, expected + of_bitmap, "metadata block {at}");
+        let bitmap_references = u32::from(bitmaps.iter().any(|entry| entry.block == at));
+        assert_eq!(*count, expected + bitmap_references, "metadata block {at}");
     }
     let used = counts.iter().filter(|count| **count > 0).count() as u64;
     assert_eq!(used, superblock.metadata.used, "metadata blocks in use");
@@ -103,7 +103,7 @@ pub(super) fn check(bytes: &[u8]) -> (Superblock, usize) {
         let count = loop {
             match data_space_map::count(&blocks, &superblock.data, at) {
                 Ok(count) => break count,
-                Err(stop) => load(&mut blocks, stop),
+                Err(error) => load(&mut blocks, error),
             }
         };
         used += u64::from(count > 0);

@@ -35,21 +35,21 @@ pub(super) fn step(
     let exists = model.contains_key(&volume);
     match random.below(40) {
         0 => {
-            let done = pool.execute_message(PoolMessage::CreateThin(volume), io);
-            assert_eq!(done.is_ok(), !exists);
+            let result = pool.execute_message(PoolMessage::CreateThin(volume), io);
+            assert_eq!(result.is_ok(), !exists);
             model.entry(volume).or_default();
         }
         1 | 2 => {
             let origin = random.below(6) as u32;
-            let done = pool.execute_message(PoolMessage::CreateSnap { volume, origin }, io);
-            assert_eq!(done.is_ok(), !exists && model.contains_key(&origin));
-            if done.is_ok() {
+            let result = pool.execute_message(PoolMessage::CreateSnap { volume, origin }, io);
+            assert_eq!(result.is_ok(), !exists && model.contains_key(&origin));
+            if result.is_ok() {
                 model.insert(volume, model[&origin].clone());
             }
         }
         3 => {
-            let done = pool.execute_message(PoolMessage::Delete(volume), io);
-            assert_eq!(done.is_ok(), exists);
+            let result = pool.execute_message(PoolMessage::Delete(volume), io);
+            assert_eq!(result.is_ok(), exists);
             model.remove(&volume);
         }
         4..8 if exists => {
@@ -58,7 +58,9 @@ pub(super) fn step(
             let mut next = Some(start);
             while let Some(from) = next {
                 next = pool
-                    .until_done(io, |pool| pool.write().change(|change| change.unmap(volume, from..end)))
+                    .until_done(io, |pool| {
+                        pool.write().update_metadata(|update| update.unmap(volume, from..end))
+                    })
                     .unwrap();
             }
             model.get_mut(&volume).unwrap().retain(|block, _| !(start..end).contains(block));
@@ -80,7 +82,7 @@ pub(super) fn step(
 
 /// Compares the pool with the model. Two volumes may share a data block only if the model has the same mapping time for both.
 fn compare(pool: &Pool, io: &mut PoolIoFn<'_>, model: &Model) {
-    let mut moments = BTreeMap::new();
+    let mut mapping_times = BTreeMap::new();
     let volumes = pool.volumes(io).unwrap();
     assert!(volumes.iter().map(|(volume, _)| volume).eq(model.keys()));
     for (volume, details) in volumes {
@@ -90,7 +92,7 @@ fn compare(pool: &Pool, io: &mut PoolIoFn<'_>, model: &Model) {
             let expected = model[&volume].get(&block);
             assert_eq!(found.is_some(), expected.is_some(), "block {block} of {volume}");
             if let (Some(found), Some(expected)) = (found, expected) {
-                assert_eq!(*moments.entry(found.data).or_insert(*expected), *expected);
+                assert_eq!(*mapping_times.entry(found.data).or_insert(*expected), *expected);
             }
         }
     }
@@ -99,16 +101,16 @@ fn compare(pool: &Pool, io: &mut PoolIoFn<'_>, model: &Model) {
 /// Takes a metadata snapshot, as the pool message `reserve_metadata_snap` does.
 fn reserve_metadata_snap(pool: &Pool, io: &mut PoolIoFn<'_>) {
     pool.commit(io).unwrap();
-    let done = pool.until_done(io, |pool| {
-        pool.write().change(|change| {
-            let block = change.new_block(BlockKind::Superblock, Arc::from(change.superblock.encode()))?;
-            change.superblock.held_root = block;
-            let superblock = change.superblock.clone();
-            change.add(superblock.mappings)?;
-            change.add(superblock.details)
+    let result = pool.until_done(io, |pool| {
+        pool.write().update_metadata(|update| {
+            let block = update.new_block(BlockKind::Superblock, Arc::from(update.superblock.encode()))?;
+            update.superblock.held_root = block;
+            let superblock = update.superblock.clone();
+            update.add_reference(superblock.mappings)?;
+            update.add_reference(superblock.details)
         })
     });
-    done.unwrap();
+    result.unwrap();
 }
 
 #[test]
@@ -141,16 +143,16 @@ pub(super) fn cut_power_at_each_write(
     random: &mut SeededRandom,
     mut check: impl FnMut(&[u8]),
 ) -> usize {
-    let mut medium = vec![0; log.bytes.len()];
+    let mut stable_storage = vec![0; log.bytes.len()];
     let (mut flushed, mut checked) = (0, 0);
     for cut in 0..log.writes.len() {
         if log.flushes.contains(&cut) {
             for (at, bytes) in &log.writes[flushed..cut] {
-                medium[*at..at + bytes.len()].copy_from_slice(bytes);
+                stable_storage[*at..at + bytes.len()].copy_from_slice(bytes);
             }
             flushed = cut;
         }
-        let mut crashed = medium.clone();
+        let mut crashed = stable_storage.clone();
         for (at, bytes) in &log.writes[flushed..=cut] {
             if random.below(2) == 0 {
                 crashed[*at..at + bytes.len()].copy_from_slice(bytes);
@@ -212,7 +214,7 @@ fn pool_with_full_metadata_resumes_after_extension() {
     let devices = (Arc::new(metadata.clone()), Arc::new(MemoryDevice::new(BLOCKS << 16, 512)));
     let pool = Pool::open(devices.0, devices.1, PoolOptions::default(), &mut io(&log)).unwrap();
     pool.execute_message(PoolMessage::CreateThin(1), &mut io(&log)).unwrap();
-    let in_flight_counts = pool.join(1);
+    let in_flight_counts = pool.register_channel(1);
     let map = |block: u64| {
         let reservation = pool.until_done(&mut io(&log), |pool| pool.reserve(1, block, &in_flight_counts))?;
         let (reservation, phase) = reservation.unwrap();

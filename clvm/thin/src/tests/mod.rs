@@ -21,8 +21,9 @@ use crate::{Pool, PoolDevice, PoolIoFn, PoolIoRequest, PoolOptions};
 #[derive(Default)]
 struct LoggingDevice {
     bytes: Vec<u8>,
-    /// The writes. `flushes` holds the index in this list at which each flush occurred.
+    /// The offset and data of each write, in order.
     writes: Vec<(usize, Vec<u8>)>,
+    /// For each flush, the number of writes that preceded it.
     flushes: Vec<usize>,
     /// The ranges that were discarded on the data device.
     discards: Vec<(u64, u64)>,
@@ -83,8 +84,8 @@ fn dump(pool: &Pool, io: &mut PoolIoFn<'_>) -> String {
         while let Some((block, data, time)) = pool
             .until_done(io, |pool| {
                 let state = pool.read();
-                let found = MappingView::new(&state.blocks, volume).and_then(|look| {
-                    let root = look.map_or(0, |look| look.root());
+                let found = MappingView::new(&state.blocks, volume).and_then(|view| {
+                    let root = view.map_or(0, |view| view.root());
                     MAPPING_TREE.next(&state.blocks, root, next..u64::MAX).map(|found| {
                         found.map(|(block, value)| {
                             let (data, time) = unpack(crate::layout::u64_at(value, 0));
@@ -97,7 +98,9 @@ fn dump(pool: &Pool, io: &mut PoolIoFn<'_>) -> String {
             .unwrap()
         {
             match runs.last_mut() {
-                Some((first, from, of, len)) if (*first + *len, *from + *len, *of) == (block, data, time) => {
+                Some((first, from, run_time, len))
+                    if (*first + *len, *from + *len, *run_time) == (block, data, time) =>
+                {
                     *len += 1;
                 }
                 _ => runs.push((block, data, time, 1)),

@@ -12,14 +12,14 @@ use super::metadata::{BLOCKS, Model, cut_power_at_each_write, step};
 use super::*;
 
 fn run(name: &str, args: &[&str]) -> String {
-    let done = Command::new(name).args(args).output().unwrap();
-    let stderr = String::from_utf8_lossy(&done.stderr);
-    assert!(done.status.success() && stderr.is_empty(), "{name} {args:?}: {stderr}");
-    String::from_utf8(done.stdout).unwrap()
+    let output = Command::new(name).args(args).output().unwrap();
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success() && stderr.is_empty(), "{name} {args:?}: {stderr}");
+    String::from_utf8(output.stdout).unwrap()
 }
 
 /// Returns the output of `thin_dump` without its `flags` attribute and blank lines.
-fn dumped(file: &str) -> String {
+fn stock_dump(file: &str) -> String {
     run("thin_dump", &[file]).replace(r#" flags="0""#, "").replace("\n\n", "\n")
 }
 
@@ -40,7 +40,7 @@ fn stock_tools_accept_and_round_trip_metadata_needs_thin_check() {
             std::fs::write(&ours, &log.borrow().bytes).unwrap();
             run("thin_check", &["-q", &ours]);
             let text = dump(&pool, &mut io(&log));
-            assert_eq!(dumped(&ours), text);
+            assert_eq!(stock_dump(&ours), text);
             if round == 2 {
                 // Both devices grow.
                 let bytes = log.borrow().bytes.len();

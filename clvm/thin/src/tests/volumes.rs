@@ -75,7 +75,8 @@ impl SimHost {
     fn run_request(&self, channel: &dyn Channel, request: Request) -> Request {
         let token = self.submit(channel, request);
         for _ in 0..200_000 {
-            let at = self.completed.0.borrow().iter().position(|(of, _)| *of == token);
+            let at =
+                self.completed.0.borrow().iter().position(|(completed_token, _)| *completed_token == token);
             if let Some(at) = at {
                 return self.completed.0.borrow_mut().swap_remove(at).1;
             }
@@ -154,8 +155,8 @@ struct Workload {
 }
 
 fn blocks(random: &mut SeededRandom) -> Range<u64> {
-    let most = if random.below(6) == 0 { 120 } else { 12 };
-    let len = 1 + random.below(most);
+    let max_len = if random.below(6) == 0 { 120 } else { 12 };
+    let len = 1 + random.below(max_len);
     let start = random.below(SIZE / BLOCK - len + 1);
     start..start + len
 }
@@ -207,7 +208,7 @@ impl Workload {
                     let bytes: Vec<u8> = request.bufs.iter().flat_map(|buf| buf.to_vec()).collect();
                     oracle
                         .read_done(token, &bytes)
-                        .unwrap_or_else(|wrong| panic!("volume {volume}: {wrong}"));
+                        .unwrap_or_else(|mismatch| panic!("volume {volume}: {mismatch}"));
                 }
             }
         }
@@ -231,14 +232,16 @@ impl Workload {
             let read = host
                 .run_request(&*channels[0], Request::read(0, Bufs::from_iter([Buf::zeroed(SIZE as usize)])));
             read.result.unwrap();
-            oracle.read_done(token, &read.bufs[0]).unwrap_or_else(|wrong| panic!("volume {volume}: {wrong}"));
+            oracle
+                .read_done(token, &read.bufs[0])
+                .unwrap_or_else(|mismatch| panic!("volume {volume}: {mismatch}"));
         }
     }
 
     fn change_volumes(&mut self, host: &SimHost, pool: &Arc<Pool>, random: &mut SeededRandom) {
         let free = (0..4).find(|volume| !self.volumes.contains_key(volume));
-        let some = self.volumes.keys().nth(random.next_u64() as usize % 4).copied();
-        match (free, some) {
+        let existing = self.volumes.keys().nth(random.next_u64() as usize % 4).copied();
+        match (free, existing) {
             (Some(volume), Some(origin)) => {
                 // The origin must have no writes in flight.
                 self.settle(host);
@@ -265,32 +268,32 @@ fn reads_return_written_data_across_snapshots_discards_and_crashes() {
     each_seed(12, |seed| {
         let mut random = SeededRandom::new(seed);
         let mut host = SimHost::new(seed, 6 * SIZE);
-        let mut users = Workload::default();
+        let mut workload = Workload::default();
         for _ in 0..4 {
             let pool = host.pool(PoolOptions::default());
-            for (volume, (_, channels)) in &mut users.volumes {
+            for (volume, (_, channels)) in &mut workload.volumes {
                 *channels = host.open(&pool, *volume);
             }
-            users.read_all(&host);
+            workload.read_all(&host);
             for _ in 0..random.below(800) {
                 match random.below(60) {
-                    0 => users.change_volumes(&host, &pool, &mut random),
-                    1..20 => users.submit_io(&host, &mut random),
+                    0 => workload.change_volumes(&host, &pool, &mut random),
+                    1..20 => workload.submit_io(&host, &mut random),
                     _ => host.step(),
                 }
-                users.collect_completions(&host);
+                workload.collect_completions(&host);
             }
             if random.below(2) == 0 {
-                users.settle(&host);
-                users.read_all(&host);
+                workload.settle(&host);
+                workload.read_all(&host);
             }
             let placeholder: Rc<dyn Channel> = Rc::new(NullChannel);
-            for (_, channels) in users.volumes.values_mut() {
+            for (_, channels) in workload.volumes.values_mut() {
                 *channels = [Rc::clone(&placeholder), Rc::clone(&placeholder)];
             }
             host.crash();
-            users.pending.clear();
-            users.volumes.values_mut().for_each(|(oracle, _)| oracle.crashed());
+            workload.pending.clear();
+            workload.volumes.values_mut().for_each(|(oracle, _)| oracle.crashed());
             host.check();
         }
     });
@@ -317,14 +320,14 @@ fn full_pool_serves_mapped_blocks_and_resumes_after_extension() {
     pool.execute_message(PoolMessage::CreateThin(1), &mut host.io()).unwrap();
     let [channel, other] = host.open(&pool, 1);
     assert_eq!(host.run_request(&*channel, write(0, 1, 4 << 16)).result, Ok(()));
-    let waits = host.submit(&*channel, write(4 << 16, 2, 512));
+    let waiting_token = host.submit(&*channel, write(4 << 16, 2, 512));
     (0..2000).for_each(|_| host.step());
     assert!(pool.status().is_full && host.completed.0.borrow().is_empty());
     assert_eq!(host.run_request(&*other, write(512, 3, 512)).result, Ok(()));
     host.data.resize(5 << 16);
     (0..2000).for_each(|_| host.step());
     let (token, done) = host.completed.0.borrow_mut().pop().unwrap();
-    assert_eq!((token, done.result, pool.status().data), (waits, Ok(()), (5, 5)));
+    assert_eq!((token, done.result, pool.status().data), (waiting_token, Ok(()), (5, 5)));
     // This time the pool does not grow. The first tick starts the timeout, and a later tick finds it expired.
     host.submit(&*other, write(5 << 16, 2, 512));
     (0..200).for_each(|_| host.step());
@@ -414,7 +417,7 @@ fn metadata_read_error_fails_request_and_corruption_stops_writes() {
     host.metadata.inject_bit_rot(mappings * BLOCK, 512);
     assert_eq!(host.run_request(&*channel, read()).result.unwrap_err().kind, IoErrorKind::Medium);
     assert!(
-        matches!(pool.status().read_only, Some(ReadOnlyCause::Corrupt(damage)) if damage.block == mappings)
+        matches!(pool.status().read_only, Some(ReadOnlyCause::Corrupt(corruption)) if corruption.block == mappings)
     );
     assert!(host.run_request(&*channel, write(0, 1, 512)).result.is_err());
 }

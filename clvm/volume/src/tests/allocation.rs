@@ -3,7 +3,7 @@
 use clvm_metadata::VolumeGroup;
 use clvm_metadata::vg::{Discards, SegmentArea};
 
-use super::{group, with};
+use super::{apply, group};
 use crate::convert::add_image;
 use crate::create::{CreateLv, LvLayout, create};
 use crate::pv_selection::PvSelection;
@@ -33,7 +33,7 @@ snap a:8-10
 ";
 
 fn step(group: &mut VolumeGroup, change: impl FnOnce(&VolumeGroup, &mut ChangeContext<'_>) -> ChangeResult) {
-    *group = with(group, change).unwrap();
+    *group = apply(group, change).unwrap();
 }
 
 fn raid(name: &'static str) -> impl Fn(&VolumeGroup, &mut ChangeContext<'_>) -> ChangeResult {
@@ -76,7 +76,7 @@ fn extent_allocation_matches_lvm2() {
     };
     step(&mut group, |group, context| create_pool(group, &pool, context));
     step(&mut group, raid("r2"));
-    let more = ExtendLv {
+    let extend_request = ExtendLv {
         name: "r1",
         size: SizeSpec::Extents(5),
         is_added: true,
@@ -84,11 +84,11 @@ fn extent_allocation_matches_lvm2() {
         choice: choice.clone(),
         allocation: None,
     };
-    step(&mut group, |group, context| extend(group, &more, context));
+    step(&mut group, |group, context| extend(group, &extend_request, context));
     step(&mut group, |group, context| add_image(group, "lin", &choice, context));
     let from = (0, std::iter::once(0..63).collect());
-    let away = PvMoveRequest { from, lv: Some("r2"), choice: choice.clone(), allocation: None };
-    step(&mut group, |group, context| start_move(group, &away, context));
+    let move_request = PvMoveRequest { from, lv: Some("r2"), choice: choice.clone(), allocation: None };
+    step(&mut group, |group, context| start_move(group, &move_request, context));
     let mut listed: Vec<String> = group.lvs.iter().map(|lv| format!("{}{}", lv.name, ranges(lv))).collect();
     listed.retain(|line| line.contains(' '));
     listed.sort();
@@ -96,15 +96,15 @@ fn extent_allocation_matches_lvm2() {
 }
 
 fn ranges(lv: &clvm_metadata::LogicalVolume) -> String {
-    let parts = lv
+    let areas = lv
         .segments
         .iter()
-        .flat_map(|segment| segment.areas().iter().map(|part| (part, segment.area_extents())));
-    let range = |(part, count): (&SegmentArea, u32)| match part {
+        .flat_map(|segment| segment.areas().iter().map(|area| (area, segment.area_extents())));
+    let range = |(area, count): (&SegmentArea, u32)| match area {
         SegmentArea::Pv { pv, extent } => {
             format!(" {}:{extent}-{}", ["a", "b", "c"][*pv], extent + count - 1)
         }
         SegmentArea::Lv { .. } => String::new(),
     };
-    parts.map(range).collect()
+    areas.map(range).collect()
 }

@@ -2,9 +2,9 @@
 
 mod allocation;
 mod attributes;
-mod moves;
+mod pvmove;
+mod random_changes;
 mod rules;
-mod sequences;
 
 use base::random::SeededRandom;
 use clvm_metadata::{Uuid, VolumeGroup};
@@ -30,7 +30,7 @@ fn group(extents: &[u64]) -> VolumeGroup {
 }
 
 /// Applies a change, with a random seed derived from the group's seqno.
-fn with(
+fn apply(
     group: &VolumeGroup,
     change: impl FnOnce(&VolumeGroup, &mut ChangeContext<'_>) -> ChangeResult,
 ) -> ChangeResult {

@@ -3,7 +3,7 @@
 use clvm_metadata::VolumeGroup;
 use clvm_metadata::vg::{Allocation, Discards, Flags, SegmentKind, ThinMessage, ThinPool};
 
-use super::{group, refusal, with};
+use super::{apply, group, refusal};
 use crate::convert::{
     add_image, incomplete_images, mark_image_rebuilt, merge_snapshot, remove_image, repair, snapshot_merged,
     with_current_images,
@@ -25,14 +25,14 @@ fn linear(group: &VolumeGroup, name: &str, extents: u32, on: &[&str]) -> VolumeG
     let choice = PvSelection::parse(group, on).unwrap();
     let request =
         CreateLv { name: Some(name), choice, ..CreateLv::linear(group, SizeSpec::Extents(extents)) };
-    with(group, |group, context| create(group, &request, context)).unwrap()
+    apply(group, |group, context| create(group, &request, context)).unwrap()
 }
 
 fn snapshot(group: &VolumeGroup, name: &str, origin: &str, extents: u32) -> crate::ChangeResult {
     let (size, choice) = (SizeSpec::Extents(extents), PvSelection::all(group));
     let request =
         CreateSnapshot { name: Some(name), origin, size, chunk_size: 8, choice, is_read_only: false };
-    with(group, |group, context| create_snapshot(group, &request, context))
+    apply(group, |group, context| create_snapshot(group, &request, context))
 }
 
 fn pool(group: &VolumeGroup) -> &ThinPool {
@@ -51,12 +51,12 @@ fn with_pool() -> VolumeGroup {
         zero_new_blocks: true,
         choice: PvSelection::all(&group),
     };
-    with(&group, |group, context| create_pool(group, &request, context)).unwrap()
+    apply(&group, |group, context| create_pool(group, &request, context)).unwrap()
 }
 
 fn thin(group: &VolumeGroup, name: &str, content: ThinSource<'_>) -> VolumeGroup {
     let request = CreateThin { name: Some(name), pool: "pool", content };
-    with(group, |group, context| create_thin(group, &request, context)).unwrap()
+    apply(group, |group, context| create_thin(group, &request, context)).unwrap()
 }
 
 #[test]
@@ -71,7 +71,7 @@ fn removing_missing_pv_deletes_no_lv_without_force() {
         "{refused}"
     );
     assert!(
-        refusal(with(&group, |g, o| create(g, &CreateLv::linear(g, SizeSpec::Extents(1)), o)))
+        refusal(apply(&group, |g, context| create(g, &CreateLv::linear(g, SizeSpec::Extents(1)), context)))
             .starts_with("Cannot change VG vg while PVs are missing")
     );
     assert_eq!(pvs(&group, "here"), [group.pvs[0].uuid], "the LV does not need the missing PV");
@@ -89,7 +89,7 @@ fn raid_survives_removal_of_missing_pv() {
     let group = group(&[10, 10, 10]);
     let layout = LvLayout::Raid1 { images: 2, region_size: None, is_synced: false };
     let request = CreateLv { name: Some("r"), layout, ..CreateLv::linear(&group, SizeSpec::Extents(6)) };
-    let mut group = with(&group, |group, context| create(group, &request, context)).unwrap();
+    let mut group = apply(&group, |group, context| create(group, &request, context)).unwrap();
     group.pvs[0].flags.set(&Flags::MISSING, true);
     assert!(remove_missing(&group, false).is_err());
     let forced = remove_missing(&group, true).unwrap();
@@ -102,13 +102,13 @@ fn raid_survives_removal_of_missing_pv() {
 fn raid_images_can_be_added_and_removed() {
     let before = linear(&group(&[10, 10, 10]), "lv", 6, &["/dev/b"]);
     let choice = PvSelection::all(&before);
-    let two = with(&before, |group, context| add_image(group, "lv", &choice, context)).unwrap();
+    let two = apply(&before, |group, context| add_image(group, "lv", &choice, context)).unwrap();
     assert_eq!(two.lvs.len(), 5);
     assert!(two.lv("lv_rimage_1").unwrap().flags.has(&Flags::REBUILD));
     assert_eq!(pvs(&two, "lv_rimage_0"), [two.pvs[1].uuid], "the original extents must not move");
-    let three = with(&two, |group, context| add_image(group, "lv", &choice, context)).unwrap();
+    let three = apply(&two, |group, context| add_image(group, "lv", &choice, context)).unwrap();
     assert_eq!(pvs(&three, "lv").len(), 3);
-    assert!(with(&three, |group, context| add_image(group, "lv", &choice, context)).is_err());
+    assert!(apply(&three, |group, context| add_image(group, "lv", &choice, context)).is_err());
     let again = remove_image(&remove_image(&three, "lv", Some(0)).unwrap(), "lv", Some(2)).unwrap();
     assert_eq!(again.lvs, before.lvs);
     // Only the original image has all data so far. If no image is named, an incomplete one is removed.
@@ -130,11 +130,11 @@ fn raid_images_can_be_added_and_removed() {
 fn raid_is_repaired_onto_another_pv() {
     let before = linear(&group(&[10, 10, 10]), "lv", 6, &["/dev/b"]);
     let choice = PvSelection::all(&before);
-    let two = with(&before, |group, context| add_image(group, "lv", &choice, context)).unwrap();
+    let two = apply(&before, |group, context| add_image(group, "lv", &choice, context)).unwrap();
     let mut lost = mark_image_rebuilt(&two, "lv_rimage_1").unwrap();
     lost.pvs[1].flags.set(&Flags::MISSING, true);
     let mut count = 0;
-    let repaired = with(&lost, |group, context| {
+    let repaired = apply(&lost, |group, context| {
         let (next, replaced) = repair(group, "lv", &PvSelection::all(group), context)?;
         count = replaced;
         Ok(next)
@@ -143,7 +143,7 @@ fn raid_is_repaired_onto_another_pv() {
     assert_eq!((count, incomplete_images(&repaired, "lv")), (1, vec![1]));
     assert!(!pvs(&repaired, "lv").contains(&lost.pvs[1].uuid));
     lost.pvs[0].flags.set(&Flags::MISSING, true);
-    let none = with(&lost, |group, context| repair(group, "lv", &choice, context).map(|(next, _)| next));
+    let none = apply(&lost, |group, context| repair(group, "lv", &choice, context).map(|(next, _)| next));
     assert!(matches!(none, Err(crate::VgChangeError::LastImage(_))), "{none:?}");
 }
 
@@ -266,7 +266,7 @@ fn extension_honors_allocation_policy() {
             choice,
             allocation: Some(allocation),
         };
-        with(&group, |group, context| extend(group, &request, context))
+        apply(&group, |group, context| extend(group, &request, context))
     };
     let expected =
         "Insufficient suitable contiguous allocatable extents for logical volume lv: 5 more required";
@@ -280,6 +280,6 @@ fn extension_beyond_extent_limit_reports_extent_size() {
     let group = linear(&group(&[10]), "lv", 4, &[]);
     let (size, choice) = (SizeSpec::Extents(u32::MAX - 1), PvSelection::all(&group));
     let request = ExtendLv { name: "lv", size, is_added: true, stripes: None, choice, allocation: None };
-    let refused = refusal(with(&group, |group, context| extend(group, &request, context)));
+    let refused = refusal(apply(&group, |group, context| extend(group, &request, context)));
     assert!(refused.starts_with("Volume too large (4.00 PiB) for extent size 1.00 MiB."), "{refused}");
 }

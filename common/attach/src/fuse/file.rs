@@ -1,6 +1,6 @@
 //! The only file in an attachment's file system. Its content is the device's data.
 //!
-//! Kernel requests need no lookup table, because a request's FUSE ID is the token of its completion frame.
+//! There is no table of requests in flight, because each request carries its FUSE ID as the token of its completion frame.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -14,8 +14,8 @@ use reactor::Ring;
 
 use crate::errno;
 
-/// The kernel caches the file's attributes until it is forced to refresh them. It can thus report a loop device's backing file
-/// even if no daemon replies.
+/// Effectively infinite, so that the kernel caches the file's attributes until it is forced to refresh them. The kernel can then
+/// report a loop device's backing file even if no daemon replies.
 const ATTRIBUTE_CACHE_TTL: Duration = Duration::from_secs(1 << 31);
 
 /// The file. Requests in flight on the device also hold a reference to it.
@@ -63,7 +63,7 @@ impl DeviceFile {
     }
 
     /// The loop device uses the block size reported here as its discard granularity.
-    fn space(&self) -> StatfsOut {
+    fn statfs(&self) -> StatfsOut {
         let geometry = self.0.device.geometry();
         let block = geometry.discard_granularity_bytes.max(geometry.logical_block_bytes);
         let blocks = geometry.size_bytes / u64::from(block.max(1));
@@ -73,7 +73,7 @@ impl DeviceFile {
 
 impl FileSystem for DeviceFile {
     fn features(&self) -> u64 {
-        // This file is never executed.
+        // The kernel need not clear the setuid bits on a write, because this file is never executed.
         wire::feature::HANDLE_KILLPRIV_V2
     }
 
@@ -90,7 +90,7 @@ impl FileSystem for DeviceFile {
             }
             Operation::Fsync { .. } => self.submit(Request::flush(), reply),
             Operation::Fallocate { .. } if self.0.read_only => reply.error(libc::EROFS),
-            Operation::Fallocate { offset, len, mode, .. } => match zeroes(mode) {
+            Operation::Fallocate { offset, len, mode, .. } => match fallocate_op(mode) {
                 // A loop device sends discards this way. If the device can no longer discard, zeroing would turn `fstrim` into a write of
                 // all free space. After this error the kernel drops a discard, and writes the zeroes itself if it needs them.
                 Some(Op::WriteZeroes { unmap: true }) if !self.0.device.features().discard => {
@@ -106,7 +106,7 @@ impl FileSystem for DeviceFile {
             }
             // The loop driver offers discards only if this succeeds when the device is set up.
             Operation::Statfs if !self.0.device.features().discard => reply.error(libc::EOPNOTSUPP),
-            Operation::Statfs => reply.space(&self.space()),
+            Operation::Statfs => reply.space(&self.statfs()),
             Operation::Release { .. } => reply.done(),
             _ => reply.error(libc::ENOSYS),
         }
@@ -122,7 +122,7 @@ impl FileSystem for DeviceFile {
 
 /// Maps a loop device's fallocate mode (`lo_fallocate`) to an operation. The loop driver punches a hole for a discard and for
 /// zeroes that may be unmapped, and otherwise zeroes the range. A hole must read as zeroes, which a discard does not guarantee.
-fn zeroes(mode: u32) -> Option<Op> {
+fn fallocate_op(mode: u32) -> Option<Op> {
     const HOLE: u32 = (libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE) as u32;
     const ZERO: u32 = libc::FALLOC_FL_ZERO_RANGE as u32;
     match mode {

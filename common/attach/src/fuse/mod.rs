@@ -6,8 +6,8 @@
 //! ```
 //!
 //! The file system therefore outlives this daemon, and the kernel's requests wait for the next daemon. Since Linux 6.9, the
-//! kernel resends requests that a killed daemon had read but not answered. Older kernels fail those requests, because there the
-//! daemon reads from its own clone of the FUSE descriptor, which closes when the daemon exits.
+//! kernel resends requests that a killed daemon had read but not answered. Older kernels fail those requests, because on those
+//! kernels the daemon reads from its own clone of the FUSE descriptor, which closes when the daemon exits.
 
 mod file;
 
@@ -40,7 +40,7 @@ const ABORT_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for kernel operations that do not wait for a device.
 const KERNEL_CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Starts the FUSE server on the reactor `reactor`.
+/// Starts the FUSE server on `reactor`.
 pub fn start(reactor: &ReactorThread) -> io::Result<HandlerRef<FuseServer>> {
     reactor.install(REACTOR_JOB_TIMEOUT, |context, token_range| Ok(FuseServer::new(context, token_range)))
 }
@@ -52,14 +52,14 @@ pub struct LoopDevice {
     mounted: DetachedMount,
     resources: BackendResources,
     /// `None` while the attachment is waiting for its device.
-    serving: Option<FuseSession>,
+    session: Option<FuseSession>,
 }
 
 #[derive(Debug)]
 struct FuseSession {
     /// The descriptor that the server reads.
     fuse: Arc<OwnedFd>,
-    /// The sender is dropped together with the connection.
+    /// Disconnects when the connection has ended, because the connection owns the sender.
     ended: Receiver<KernelOffer>,
     /// `None` until the loop device exists.
     resizes: Option<Arc<SizeWatcher>>,
@@ -91,7 +91,7 @@ impl LoopDevice {
                 return Err(AttachError::system(e.step, e.source));
             }
         };
-        let mut attached = LoopDevice { record, mounted, resources: resources.clone(), serving: None };
+        let mut attached = LoopDevice { record, mounted, resources: resources.clone(), session: None };
         let result = attached.bring_up(device);
         if result.is_err() {
             attached.abort();
@@ -106,9 +106,9 @@ impl LoopDevice {
         stored.map_err(|e| {
             AttachError::system("start the helper process that holds devices across a restart", e)
         })?;
-        let serving = self.serve(device, Arc::clone(&self.mounted.fuse), false)?;
-        let first = serving.ended.recv_timeout(KERNEL_CALL_TIMEOUT);
-        self.serving = Some(serving);
+        let session = self.serve(device, Arc::clone(&self.mounted.fuse), false)?;
+        let first = session.ended.recv_timeout(KERNEL_CALL_TIMEOUT);
+        self.session = Some(session);
         self.record.resends = match first {
             Ok(init) => init.resends(),
             Err(RecvTimeoutError::Timeout) => {
@@ -123,27 +123,28 @@ impl LoopDevice {
         };
         if !self.record.resends {
             self.hand_over(Instant::now() + KERNEL_CALL_TIMEOUT);
-            self.serving = Some(self.serve(device, self.clone_private_fd()?, false)?);
+            self.session = Some(self.serve(device, self.clone_private_fd()?, false)?);
         }
-        self.loop_device(deadline)?;
+        self.create_loop_device(deadline)?;
         let resizes = Some(self.follow_resizes(device));
-        if let Some(serving) = &mut self.serving {
-            serving.resizes = resizes;
+        if let Some(session) = &mut self.session {
+            session.resizes = resizes;
         }
         Ok(())
     }
 
-    fn loop_device(&mut self, deadline: Instant) -> Result<(), AttachError> {
-        let setup = |e| AttachError::system("set up a loop device", e);
+    fn create_loop_device(&mut self, deadline: Instant) -> Result<(), AttachError> {
+        let setup_error = |e| AttachError::system("set up a loop device", e);
         let remaining = || deadline.saturating_duration_since(Instant::now());
         let block = self.record.block.to_string();
         let mode = if self.record.read_only { "ro" } else { "rw" };
         let args = ["loop-attach", &self.tag(), &block, mode];
-        let mut job = HelperJob::start(&args, Some(&self.mounted.root)).map_err(setup)?;
-        self.record.path = Some(PathBuf::from(job.wait_for_reply(remaining()).map_err(setup)?));
-        // The record tells the next daemon about the loop device. Only after it is saved may the job keep the device.
-        self.record.save(&self.resources.dir).and_then(|()| job.accept()).map_err(setup)?;
-        job.finish(remaining()).map_err(setup)
+        let mut job = HelperJob::start(&args, Some(&self.mounted.root)).map_err(setup_error)?;
+        self.record.path = Some(PathBuf::from(job.wait_for_reply(remaining()).map_err(setup_error)?));
+        // The record tells the next daemon about the loop device. Acknowledge the job only after the record is saved, because the
+        // job removes an unacknowledged device.
+        self.record.save(&self.resources.dir).and_then(|()| job.accept()).map_err(setup_error)?;
+        job.finish(remaining()).map_err(setup_error)
     }
 
     /// Takes over an earlier daemon's attachment, which then waits for its device. If the attachment cannot be resumed, removes
@@ -165,7 +166,7 @@ impl LoopDevice {
             record,
             mounted: DetachedMount { fuse, root: file },
             resources: resources.clone(),
-            serving: None,
+            session: None,
         };
         let tag = device.tag();
         let args = ["loop-check", device.path().to_str().unwrap_or_default(), &tag];
@@ -235,9 +236,9 @@ impl LoopDevice {
         }
         self.resources.holder.release(&self.record.id);
         self.record.remove(&self.resources.dir);
-        if let Some(serving) = self.serving.take() {
+        if let Some(session) = self.session.take() {
             // A hung device keeps its requests, but nothing waits for them any more.
-            serving.wait(Instant::now() + ABORT_DRAIN_TIMEOUT);
+            session.wait(Instant::now() + ABORT_DRAIN_TIMEOUT);
         }
     }
 }
@@ -253,18 +254,18 @@ impl AttachedDevice for LoopDevice {
     }
 
     fn is_waiting(&self) -> bool {
-        self.serving.is_none()
+        self.session.is_none()
     }
 
     fn resume(&mut self, device: &Arc<dyn BlockDevice>) -> Result<(), AttachError> {
         let resends = self.record.resends;
         let fuse = if resends { Arc::clone(&self.mounted.fuse) } else { self.clone_private_fd()? };
-        let mut serving = self.serve(device, fuse, resends)?;
+        let mut session = self.serve(device, fuse, resends)?;
         let resizes = self.follow_resizes(device);
         // The size may have changed while the attachment was waiting.
         resizes.queue_resize();
-        serving.resizes = Some(resizes);
-        self.serving = Some(serving);
+        session.resizes = Some(resizes);
+        self.session = Some(session);
         Ok(())
     }
 
@@ -295,13 +296,13 @@ impl AttachedDevice for LoopDevice {
     }
 
     fn hand_over(&mut self, deadline: Instant) {
-        let Some(serving) = self.serving.take() else { return };
-        let fuse = Arc::clone(&serving.fuse);
+        let Some(session) = self.session.take() else { return };
+        let fuse = Arc::clone(&session.fuse);
         let timeout = deadline.saturating_duration_since(Instant::now());
         if self.resources.fuse.call(timeout, move |server| server.retire(&fuse)).is_err() {
             return;
         }
-        serving.wait(deadline);
+        session.wait(deadline);
     }
 }
 

@@ -8,9 +8,9 @@
 //! | `drop KEY` | `ok` |
 //! | `list` | the keys, one per line |
 //!
-//! The process exits when it holds nothing and no client is connected. While no daemon is connected, it releases devices that are
-//! mounted only in a namespace in which it is the last process. Nobody could unmount them, and `sync` would wait for them
-//! forever.
+//! The process exits when it holds nothing and no client is connected. While no daemon is connected, it releases any device whose
+//! only mounts are in a namespace that has no other process left. Nobody could unmount such devices, and `sync` would wait for
+//! them forever.
 
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
@@ -25,7 +25,7 @@ use super::holder_client::{HolderPacket, receive, send};
 const KEYS_MAX: usize = 1024;
 /// The maximum number of concurrent connections.
 const CLIENTS_MAX: usize = 16;
-/// How long no daemon has to be connected before each check for orphaned devices.
+/// The interval between checks for orphaned devices while no daemon is connected.
 const ORPHAN_CHECK_INTERVAL: Timespec = Timespec { tv_sec: 3, tv_nsec: 0 };
 
 /// Serves the listening socket on standard input. `dir` contains the attachment records.
@@ -33,7 +33,8 @@ pub fn run(dir: &Path) -> i32 {
     if crate::namespace::pin().is_err() {
         return 1;
     }
-    // Terminal signals are meant for the daemon. This fails only if the process already leads its own group.
+    // Start a new session, because terminal signals are meant only for the daemon. This fails only if the process already leads
+    // its own group.
     let _ = rustix::process::setsid();
     let Ok(listener) = rustix::io::dup(std::io::stdin()) else { return 1 };
     let mut held_fds: BTreeMap<String, Vec<OwnedFd>> = BTreeMap::new();

@@ -88,7 +88,7 @@ impl HolderClient {
     pub fn inherited(&self) -> io::Result<BTreeMap<String, Vec<Arc<OwnedFd>>>> {
         let mut state = self.lock();
         if state.socket.is_none() {
-            // No holder process is running, so nothing was left.
+            // If no holder process is running, there are no descriptors to inherit.
             let Ok(socket) = self.connect() else { return Ok(BTreeMap::new()) };
             state.socket = Some(socket);
             self.watch_holder(None);
@@ -151,7 +151,7 @@ impl HolderClient {
     }
 
     fn connect(&self) -> io::Result<OwnedFd> {
-        let socket = packets()?;
+        let socket = seqpacket_socket()?;
         connect(&socket, &self.address()?)?;
         set_socket_timeout(&socket, Timeout::Recv, Some(HOLDER_REPLY_TIMEOUT))?;
         set_socket_timeout(&socket, Timeout::Send, Some(HOLDER_REPLY_TIMEOUT))?;
@@ -159,7 +159,7 @@ impl HolderClient {
     }
 
     fn start(&self) -> io::Result<OwnedFd> {
-        let listener = packets()?;
+        let listener = seqpacket_socket()?;
         match std::fs::remove_file(self.0.dir.join("holder")) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
             _ => {}
@@ -185,8 +185,8 @@ impl HolderClient {
         let weak = Arc::downgrade(&self.0);
         let body = move || {
             // Nothing is ever sent on this connection, so the receive returns only when the connection closes.
-            let forever = set_socket_timeout(&socket, Timeout::Recv, None);
-            let _ = forever.map(|()| receive(&socket));
+            let timeout_cleared = set_socket_timeout(&socket, Timeout::Recv, None);
+            let _ = timeout_cleared.map(|()| receive(&socket));
             if let Some(mut child) = child {
                 let _ = child.wait();
             }
@@ -223,6 +223,6 @@ impl HolderClientState {
     }
 }
 
-fn packets() -> io::Result<OwnedFd> {
+fn seqpacket_socket() -> io::Result<OwnedFd> {
     Ok(socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?)
 }

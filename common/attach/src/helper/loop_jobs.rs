@@ -1,5 +1,5 @@
 //! Jobs on loop devices, each of which runs as a process. Standard input is the backing file, and standard output is a socket to
-//! the daemon. The job sends `ok ANSWER` or `errno NUMBER`, and the daemon acknowledges with a line.
+//! the daemon. The job sends `ok REPLY` or `errno NUMBER`, and the daemon acknowledges with a line.
 
 use std::io::{self, BufRead, BufReader, Write};
 use std::os::fd::{AsFd, OwnedFd};
@@ -14,7 +14,7 @@ use crate::sys::{
     free_loop, loop_status, resize_loop, write_back,
 };
 
-/// How often to retry if another process takes the free loop device first.
+/// The maximum number of attempts if another process takes the free loop device first.
 const TRIES_MAX: u32 = 64;
 
 /// Runs a job. Returns false if `args` do not name a job.
@@ -25,9 +25,9 @@ pub fn run(args: &[&str]) -> bool {
             attach(tag, block, *mode == "ro")
         }
         ["loop-resize", path, tag] => resize(path, tag).map(|()| None),
-        ["loop-detach", path, tag, how] => detach(path, tag, how).map(|()| None),
-        ["loop-check", path, tag] => check(path, tag).map(|_| None),
-        ["flush", path, how] => flush(path, *how == "flush").map(|()| None),
+        ["loop-detach", path, tag, mode] => detach(path, tag, mode).map(|()| None),
+        ["loop-check", path, tag] => open_if_tagged(path, tag).map(|_| None),
+        ["flush", path, mode] => flush(path, *mode == "flush").map(|()| None),
         ["sync", path] => sync(path).map(|()| None),
         _ => return false,
     };
@@ -95,7 +95,7 @@ fn refresh_file_size() -> io::Result<()> {
 }
 
 /// Whether `device` is still the loop device that was created with `tag`.
-fn is_ours(device: &OwnedFd, tag: &str) -> io::Result<bool> {
+fn has_tag(device: &OwnedFd, tag: &str) -> io::Result<bool> {
     match loop_status(device.as_fd()) {
         Ok(info) => Ok(info.file_name == LoopInfo::new(0, tag).file_name),
         Err(e) if e.raw_os_error() == Some(libc::ENXIO) => Ok(false),
@@ -105,17 +105,17 @@ fn is_ours(device: &OwnedFd, tag: &str) -> io::Result<bool> {
 
 fn resize(path: &str, tag: &str) -> io::Result<()> {
     refresh_file_size()?;
-    resize_loop(check(path, tag)?.as_fd())
+    resize_loop(open_if_tagged(path, tag)?.as_fd())
 }
 
 /// Opens the device, if it is still the loop device that was created with `tag`.
-fn check(path: &str, tag: &str) -> io::Result<OwnedFd> {
+fn open_if_tagged(path: &str, tag: &str) -> io::Result<OwnedFd> {
     let device = open(path, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?;
-    if is_ours(&device, tag)? { Ok(device) } else { Err(io::Error::from_raw_os_error(libc::ENXIO)) }
+    if has_tag(&device, tag)? { Ok(device) } else { Err(io::Error::from_raw_os_error(libc::ENXIO)) }
 }
 
 /// Whether the daemon has abandoned this job or exited.
-fn is_unwanted() -> io::Result<bool> {
+fn is_abandoned() -> io::Result<bool> {
     let output = std::io::stdout();
     let mut socket = [PollFd::new(&output, PollFlags::empty())];
     poll(&mut socket, Some(&Timespec { tv_sec: 0, tv_nsec: 0 }))?;
@@ -126,13 +126,13 @@ fn is_unwanted() -> io::Result<bool> {
 fn detach(path: &str, tag: &str, mode: &str) -> io::Result<()> {
     let exclusive = if mode == "force" { OFlags::empty() } else { OFlags::EXCL };
     let device = open(path, OFlags::RDONLY | OFlags::CLOEXEC | exclusive, Mode::empty())?;
-    if !is_ours(&device, tag)? {
+    if !has_tag(&device, tag)? {
         return Ok(());
     }
     if mode == "flush" {
         rustix::fs::fsync(&device)?;
     }
-    if is_unwanted()? {
+    if is_abandoned()? {
         return Err(io::Error::from_raw_os_error(libc::ECANCELED));
     }
     clear_loop(device.as_fd())?;

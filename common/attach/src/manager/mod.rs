@@ -5,7 +5,7 @@
 //! its device reappears.
 
 mod device_locks;
-mod identity;
+mod health_checks;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -133,7 +133,7 @@ impl AttachmentManager {
         registry: Arc<Registry>,
     ) -> std::io::Result<AttachmentManager> {
         let attacher = Attacher::start(reactor, root)?;
-        let attached = AttachmentManager {
+        let manager = AttachmentManager {
             started: Instant::now(),
             registry,
             attacher,
@@ -145,19 +145,19 @@ impl AttachmentManager {
             identities: Mutex::default(),
             file_watcher: Mutex::default(),
         };
-        attached.prune_device_links();
-        for left in attached.list().into_iter().filter(|a| a.waiting) {
+        manager.prune_device_links();
+        for waiting in manager.list().into_iter().filter(|a| a.waiting) {
             // Resume only files, which are named by their canonical path. The initiator's disks return with their session.
-            if std::fs::canonicalize(&left.name).is_ok_and(|path| path == Path::new(&left.name)) {
-                attached.resume(&left);
+            if std::fs::canonicalize(&waiting.name).is_ok_and(|path| path == Path::new(&waiting.name)) {
+                manager.resume(&waiting);
             }
         }
-        Ok(attached)
+        Ok(manager)
     }
 
     /// Starts reporting attached files that are deleted or replaced, until the manager is dropped.
     pub fn watch_files(self: &Arc<Self>) -> std::io::Result<()> {
-        *lock(&self.file_watcher) = Some(identity::start_path_checks(Arc::downgrade(self))?);
+        *lock(&self.file_watcher) = Some(health_checks::start_path_checks(Arc::downgrade(self))?);
         Ok(())
     }
 
@@ -173,12 +173,13 @@ impl AttachmentManager {
     pub fn attach(&self, name: &str, options: AttachOptions) -> Result<Attachment, AttachmentError> {
         let _guard = self.device_locks.acquire(&self.key(name));
         if let Some(existing) = self.find(name) {
-            // A file is opened in the requested mode, whereas a disk may be inherently read-only.
+            // A read-only disk satisfies a read-write request. A file does not, because it was opened in the mode that was
+            // requested.
             let is_inherently_read_only = !self.files().contains(&existing.name)
                 && self.registry.get(&existing.name).is_some_and(|device| device.features().read_only);
             check_options_match(&existing, options, is_inherently_read_only)?;
         }
-        self.attach_now(name, options)
+        self.attach_locked(name, options)
     }
 
     /// The canonical name of a device, which is the key of its lock.
@@ -200,14 +201,14 @@ impl AttachmentManager {
         options: AttachOptions,
     ) -> Result<Attachment, AttachmentError> {
         let _guard = self.device_locks.acquire(&self.key(name));
-        let attached = self.attach_now(name, options);
+        let attached = self.attach_locked(name, options);
         if let Err(e) = &attached {
             self.failures().insert(name.to_owned(), e.to_string());
         }
         attached
     }
 
-    fn attach_now(&self, name: &str, options: AttachOptions) -> Result<Attachment, AttachmentError> {
+    fn attach_locked(&self, name: &str, options: AttachOptions) -> Result<Attachment, AttachmentError> {
         let (name, device) = self.device(name, options)?;
         let is_new = !self.attacher.list().iter().any(|a| a.name == name && !a.waiting);
         match self.attacher.attach(&name, device, options) {
@@ -259,13 +260,13 @@ impl AttachmentManager {
         name: &str,
         options: AttachOptions,
     ) -> Result<(String, Arc<dyn BlockDevice>), AttachmentError> {
-        // Always use the first name. Otherwise, one disk could become two independent block devices.
+        // Always use the canonical name. Otherwise, one disk could become two independent block devices.
         if let Some(name) = names_of(&self.registry, name).into_iter().next()
             && let Some(device) = self.registry.get(&name)
         {
             return Ok((name, device));
         }
-        let absent = |reason: &dyn std::fmt::Display| AttachmentError::NoDevice {
+        let no_device = |reason: &dyn std::fmt::Display| AttachmentError::NoDevice {
             name: name.to_owned(),
             reason: reason.to_string(),
         };
@@ -273,11 +274,11 @@ impl AttachmentManager {
             return self.remote(name);
         }
         if !name.starts_with('/') {
-            return Err(absent(&"no device has this name"));
+            return Err(no_device(&"no device has this name"));
         }
-        let path = std::fs::canonicalize(name).map_err(|e| absent(&e))?;
+        let path = std::fs::canonicalize(name).map_err(|e| no_device(&e))?;
         let Some(name) = path.to_str().map(str::to_owned) else {
-            return Err(absent(&"the path is not valid UTF-8"));
+            return Err(no_device(&"the path is not valid UTF-8"));
         };
         if let Some(device) = self.registry.get(&name) {
             return Ok((name, device));
@@ -291,7 +292,8 @@ impl AttachmentManager {
             return Err(AttachmentError::NameInUse(name));
         }
         self.files().insert(name.clone());
-        lock(&self.identities).extend(identity::of(&name).map(|identity| (name.clone(), identity)));
+        lock(&self.identities)
+            .extend(health_checks::file_identity(&name).map(|identity| (name.clone(), identity)));
         Ok((name, device))
     }
 
@@ -340,9 +342,9 @@ impl AttachmentManager {
             return Err(AttachError::NotAttached(name.to_owned()).into());
         };
         // Force the detach of a removed device, because it cannot be flushed.
-        let gone =
+        let is_removed_and_unused =
             lock(&self.removed).contains_key(&found.name) && self.describe_usage(&found.name).is_none();
-        self.attacher.detach(&found.name, force || gone)?;
+        self.attacher.detach(&found.name, force || is_removed_and_unused)?;
         lock(&self.removed).remove(&found.name);
         self.links.set(&found.path, []);
         tracing::info!(device = %found.name, path = %found.path.display(), "device detached");
@@ -350,8 +352,8 @@ impl AttachmentManager {
         Ok(found)
     }
 
-    /// Reconnects the attachment that is waiting for, or has lost, the device `name`, with its previous options. Returns `None`
-    /// if none was resumed.
+    /// Reconnects the attachment of the device `name` with its previous options, if the attachment is waiting or has lost its
+    /// device. Returns `None` if none was resumed.
     pub fn on_device_added(&self, name: &str) -> Option<Attachment> {
         self.update_device_links();
         if lock(&self.removed).remove(name).is_some()
@@ -359,23 +361,23 @@ impl AttachmentManager {
         {
             tracing::error!(device = %name, error = %e, "the device has returned, but its attachment cannot be reconnected");
         }
-        let left = self.list().into_iter().find(|a| a.name == name && a.waiting)?;
-        self.resume(&left)
+        let waiting = self.list().into_iter().find(|a| a.name == name && a.waiting)?;
+        self.resume(&waiting)
     }
 
     /// Reattaches a device that was just detached.
-    pub fn restore(&self, gone: &Attachment) {
-        let options = AttachOptions { backend: Some(gone.backend), read_only: gone.read_only };
-        if let Err(e) = self.attach_or_record_failure(&gone.name, options) {
-            tracing::error!(device = %gone.name, error = %e, "cannot reattach the device");
+    pub fn restore(&self, detached: &Attachment) {
+        let options = AttachOptions { backend: Some(detached.backend), read_only: detached.read_only };
+        if let Err(e) = self.attach_or_record_failure(&detached.name, options) {
+            tracing::error!(device = %detached.name, error = %e, "cannot reattach the device");
         }
     }
 
-    fn resume(&self, left: &Attachment) -> Option<Attachment> {
-        let options = AttachOptions { backend: Some(left.backend), read_only: left.read_only };
-        let resumed = self.attach_or_record_failure(&left.name, options);
+    fn resume(&self, waiting: &Attachment) -> Option<Attachment> {
+        let options = AttachOptions { backend: Some(waiting.backend), read_only: waiting.read_only };
+        let resumed = self.attach_or_record_failure(&waiting.name, options);
         resumed
-            .inspect_err(|e| tracing::error!(path = %left.path.display(), error = %e, "cannot resume the attachment; it is still waiting for its device"))
+            .inspect_err(|e| tracing::error!(path = %waiting.path.display(), error = %e, "cannot resume the attachment; it is still waiting for its device"))
             .ok()
     }
 
@@ -386,7 +388,7 @@ impl AttachmentManager {
             && let Err(e) = self.detach(name, false)
         {
             tracing::error!(device = %name, error = %e, "the device was removed, but cannot be detached");
-            lock(&self.removed).insert(name.to_owned(), identity::device_lost_probe(&attachment));
+            lock(&self.removed).insert(name.to_owned(), health_checks::device_lost_probe(&attachment));
         }
     }
 
@@ -405,7 +407,7 @@ impl AttachmentManager {
         }
     }
 
-    /// The attached files, and what [`identity::of`] returned when they were opened.
+    /// Returns the path of each attached file, with the result of [`health_checks::file_identity`] from when the file was opened.
     fn identities(&self) -> BTreeMap<String, (u64, u64)> {
         lock(&self.identities).clone()
     }
@@ -413,8 +415,8 @@ impl AttachmentManager {
     /// Force-detaches all attachments whose device was removed permanently, so that data still cached in the kernel is never
     /// written. Fails if any remain.
     pub fn detach_removed_devices(&self) -> Result<(), ForceDetachError> {
-        let gone = |a: &Attachment| !a.waiting && self.registry.get(&a.name).is_none();
-        self.force_detach_all(&self.list().into_iter().filter(gone).collect::<Vec<_>>())
+        let is_removed = |a: &Attachment| !a.waiting && self.registry.get(&a.name).is_none();
+        self.force_detach_all(&self.list().into_iter().filter(is_removed).collect::<Vec<_>>())
     }
 
     /// Force-detaches the attachments that are waiting for the previous daemon's disks. In a cluster, other nodes may have taken
@@ -427,7 +429,7 @@ impl AttachmentManager {
     /// no earlier write is lost.
     pub fn sync_and_stop(&self, timeout: Duration) {
         let began = Instant::now();
-        // Sync all of them, because mounts in other namespaces are not visible.
+        // Sync even attachments that look unused, because mounts in other namespaces are not visible.
         for a in self.list().into_iter().filter(|a| !a.waiting) {
             if let Err(e) = Attacher::sync(&a.path, (timeout / 2).saturating_sub(began.elapsed())) {
                 tracing::error!(path = %a.path.display(), error = %e, "cannot sync the block device; unsynced writes may be lost");
@@ -440,7 +442,7 @@ impl AttachmentManager {
     }
 
     fn force_detach_all(&self, all: &[Attachment]) -> Result<(), ForceDetachError> {
-        let mut left = Ok(());
+        let mut result = Ok(());
         for a in all {
             match self.detach(&a.name, true) {
                 Ok(_) => {
@@ -451,11 +453,11 @@ impl AttachmentManager {
                 Err(e) => {
                     let error = ForceDetachError { path: a.path.clone(), cause: Box::new(e) };
                     tracing::error!("{error}");
-                    left = Err(error);
+                    result = Err(error);
                 }
             }
         }
-        left
+        result
     }
 
     /// Flushes the devices behind `attached`, and returns the names of those that succeeded within `timeout`.
@@ -474,9 +476,9 @@ impl AttachmentManager {
             }
         }
         drop(sender);
-        let end = Instant::now() + timeout;
-        let left = || end.saturating_duration_since(Instant::now());
-        std::iter::from_fn(|| flushed.recv_timeout(left()).ok()).collect()
+        let deadline = Instant::now() + timeout;
+        let remaining = || deadline.saturating_duration_since(Instant::now());
+        std::iter::from_fn(|| flushed.recv_timeout(remaining()).ok()).collect()
     }
 
     /// Describes what is using the block device of `name`, as the end of a sentence.
@@ -545,7 +547,7 @@ fn check_options_match(
     wanted: AttachOptions,
     is_inherently_read_only: bool,
 ) -> Result<(), AttachmentError> {
-    let how = match wanted.backend {
+    let difference = match wanted.backend {
         Some(backend) if backend != existing.backend => "with a different backend",
         _ if wanted.read_only && !existing.read_only => "read-write",
         _ if !wanted.read_only && existing.read_only && !is_inherently_read_only => "read-only",
@@ -553,7 +555,7 @@ fn check_options_match(
     };
     Err(AttachmentError::OptionsDiffer {
         name: existing.name.clone(),
-        difference: how,
+        difference,
         path: existing.path.clone(),
     })
 }

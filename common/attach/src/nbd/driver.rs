@@ -49,13 +49,13 @@ impl NbdDriver {
     }
 
     /// Sets up a free device on `socket` and returns its index.
-    pub fn connect(&self, socket: BorrowedFd<'_>, setup: &NbdDeviceConfig<'_>) -> io::Result<u32> {
+    pub fn connect(&self, socket: BorrowedFd<'_>, config: &NbdDeviceConfig<'_>) -> io::Result<u32> {
         let attributes = Attributes::new()
-            .u64(SIZE_BYTES, setup.size)
-            .u64(BLOCK_SIZE_BYTES, setup.block.into())
-            .u64(SERVER_FLAGS, setup.flags)
-            .u64(DEAD_CONN_TIMEOUT, setup.dead_connection_timeout.as_secs())
-            .text(BACKEND_IDENTIFIER, setup.identifier)
+            .u64(SIZE_BYTES, config.size)
+            .u64(BLOCK_SIZE_BYTES, config.block.into())
+            .u64(SERVER_FLAGS, config.flags)
+            .u64(DEAD_CONN_TIMEOUT, config.dead_connection_timeout.as_secs())
+            .text(BACKEND_IDENTIFIER, config.identifier)
             .nested(SOCKETS, &sockets(socket));
         let replies = self.0.request(CONNECT, &attributes)?;
         let index = replies.iter().find_map(|reply| Family::fields(reply).u32(INDEX));
@@ -65,12 +65,14 @@ impl NbdDriver {
     /// Gives device `index` a new socket, if its current socket is dead. Also clears any request timeout that an earlier daemon
     /// set.
     pub fn reconnect(&self, index: u32, identifier: &str, socket: BorrowedFd<'_>) -> io::Result<()> {
-        self.change(index, identifier, |named| named.u64(TIMEOUT, 0).nested(SOCKETS, &sockets(socket)))
+        self.change(index, identifier, |attributes| {
+            attributes.u64(TIMEOUT, 0).nested(SOCKETS, &sockets(socket))
+        })
     }
 
     /// Resizes device `index`.
     pub fn resize(&self, index: u32, identifier: &str, size: u64) -> io::Result<()> {
-        self.change(index, identifier, |named| named.u64(SIZE_BYTES, size))
+        self.change(index, identifier, |attributes| attributes.u64(SIZE_BYTES, size))
     }
 
     /// Reconfigures a device. The driver rejects the change unless `identifier` matches the device's.
@@ -78,10 +80,10 @@ impl NbdDriver {
         &self,
         index: u32,
         identifier: &str,
-        with: impl FnOnce(Attributes) -> Attributes,
+        add_attributes: impl FnOnce(Attributes) -> Attributes,
     ) -> io::Result<()> {
-        let named = Attributes::new().u32(INDEX, index).text(BACKEND_IDENTIFIER, identifier);
-        self.0.request(RECONFIGURE, &with(named)).map(drop)
+        let attributes = Attributes::new().u32(INDEX, index).text(BACKEND_IDENTIFIER, identifier);
+        self.0.request(RECONFIGURE, &add_attributes(attributes)).map(drop)
     }
 
     /// Disconnects device `index`. Its users get I/O errors.

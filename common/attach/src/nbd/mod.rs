@@ -1,6 +1,6 @@
 //! The NBD backend: the kernel's network block device, connected through a socket pair.
 //!
-//! When this daemon exits, the kernel's device stays and keeps all requests, and the next daemon gives it a new socket. The
+//! When this daemon exits, the kernel's device remains and holds all requests, and the next daemon gives it a new socket. The
 //! driver resends the old socket's requests when it next checks them, which it does every 30 s (`nbd_xmit_timeout` in
 //! drivers/block/nbd.c, since Linux 5.8). No request timeout is ever set, because a slow device would then lose its new
 //! connection too, and a device may be arbitrarily slow.
@@ -41,14 +41,14 @@ const DISCONNECT_DETECT_TIMEOUT: Duration = Duration::from_secs(20);
 /// The socket buffer size, enough for a large request.
 const SOCKET_BYTES: usize = 4 << 20;
 
-/// Starts the NBD server on the reactor `reactor`.
+/// Starts the NBD server on `reactor`.
 pub fn start(reactor: &ReactorThread) -> io::Result<HandlerRef<NbdServer>> {
     reactor.install(REACTOR_JOB_TIMEOUT, |context, token_range| Ok(NbdServer::new(context, token_range)))
 }
 
 /// Whether the NBD driver is available. Loads its module if necessary.
 pub fn is_available() -> bool {
-    // A missing module and a kernel without module support give the same result.
+    // If modprobe fails or does not exist, NBD is unavailable.
     let load = || std::process::Command::new("modprobe").args(["-q", "nbd"]).status();
     NbdDriver::open().is_ok() || (load().is_ok_and(|s| s.success()) && NbdDriver::open().is_ok())
 }
@@ -60,19 +60,19 @@ pub struct NbdDevice {
     index: u32,
     resources: BackendResources,
     /// `None` while the attachment is waiting for its device.
-    serving: Option<NbdSession>,
+    session: Option<NbdSession>,
 }
 
 #[derive(Debug)]
 struct NbdSession {
     socket: Arc<OwnedFd>,
-    /// The sender is dropped together with the connection.
+    /// Disconnects when the connection has ended, because the connection owns the sender.
     ended: Receiver<()>,
     _resizes: Arc<SizeWatcher>,
 }
 
-fn failed(what: &str) -> impl Fn(io::Error) -> AttachError {
-    move |e| AttachError::system(what, e)
+fn failed(operation: &str) -> impl Fn(io::Error) -> AttachError {
+    move |e| AttachError::system(operation, e)
 }
 
 /// Creates a socket pair: our end, then the kernel's.
@@ -80,7 +80,7 @@ fn socket_pair() -> io::Result<(OwnedFd, OwnedFd)> {
     let (server_end, kernel_end) =
         socketpair(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
     for end in [&server_end, &kernel_end] {
-        // A smaller buffer is only slower.
+        // Ignore a failure, because a smaller buffer only costs performance.
         let _ = sockopt::set_socket_send_buffer_size_force(end, SOCKET_BYTES);
     }
     Ok((server_end, kernel_end))
@@ -98,14 +98,14 @@ impl NbdDevice {
         let (server_end, kernel_end) = socket_pair().map_err(failed("create a socket pair"))?;
         let (socket, ended) = serve(resources, &record, server_end, device)?;
         let tag = tag(&record);
-        let setup = NbdDeviceConfig {
+        let config = NbdDeviceConfig {
             size: device.geometry().size_bytes,
             block: record.block,
             flags: flags(record.read_only, device.features()),
             identifier: &tag,
             dead_connection_timeout: DEAD_CONNECTION_TIMEOUT,
         };
-        let connected = driver.connect(kernel_end.as_fd(), &setup);
+        let connected = driver.connect(kernel_end.as_fd(), &config);
         let index = connected.map_err(failed("set up an NBD device"))?;
         record.path = Some(PathBuf::from(format!("/dev/nbd{index}")));
         if let Err(e) = record.save(&resources.dir) {
@@ -115,8 +115,8 @@ impl NbdDevice {
             return Err(AttachError::system("write the attachment record", e));
         }
         let resizes = follow_resizes(resources, &record, index, device);
-        let serving = Some(NbdSession { socket, ended, _resizes: resizes });
-        Ok(NbdDevice { record, index, resources: resources.clone(), serving })
+        let session = Some(NbdSession { socket, ended, _resizes: resizes });
+        Ok(NbdDevice { record, index, resources: resources.clone(), session })
     }
 
     /// Takes over an earlier daemon's attachment, if its NBD device still exists.
@@ -124,8 +124,8 @@ impl NbdDevice {
         let path = record.path.clone().unwrap_or_default();
         let index = path.to_str().and_then(|p| p.strip_prefix("/dev/nbd")).and_then(|n| n.parse().ok());
         match index {
-            Some(index) if is_ours(index, &record) => {
-                Some(NbdDevice { record, index, resources: resources.clone(), serving: None })
+            Some(index) if belongs_to_attachment(index, &record) => {
+                Some(NbdDevice { record, index, resources: resources.clone(), session: None })
             }
             _ => {
                 tracing::error!(device = %record.name, path = %path.display(), "dropping the attachment: the NBD device no longer belongs to it");
@@ -145,7 +145,7 @@ fn tag(record: &AttachmentRecord) -> String {
 }
 
 /// Whether device `index` belongs to this attachment. /sys shows the identifier since Linux 5.14.
-fn is_ours(index: u32, record: &AttachmentRecord) -> bool {
+fn belongs_to_attachment(index: u32, record: &AttachmentRecord) -> bool {
     let dir = PathBuf::from(format!("/sys/class/block/nbd{index}"));
     std::fs::read_to_string(dir.join("backend")).is_ok_and(|backend| backend.trim_end() == tag(record))
 }
@@ -159,14 +159,14 @@ fn flags(read_only: bool, features: Features) -> u64 {
     const ROTATIONAL: u64 = 1 << 4;
     const SEND_TRIM: u64 = 1 << 5;
     const SEND_WRITE_ZEROES: u64 = 1 << 6;
-    let choice = |wanted, flag| if wanted { flag } else { 0 };
+    let flag_if = |wanted, flag| if wanted { flag } else { 0 };
     HAS_FLAGS
         | SEND_FLUSH
         | SEND_FUA
         | SEND_WRITE_ZEROES
-        | choice(read_only, READ_ONLY)
-        | choice(features.rotational, ROTATIONAL)
-        | choice(features.discard, SEND_TRIM)
+        | flag_if(read_only, READ_ONLY)
+        | flag_if(features.rotational, ROTATIONAL)
+        | flag_if(features.discard, SEND_TRIM)
 }
 
 /// Starts serving the requests from the socket `server_end` with `device`.
@@ -176,15 +176,15 @@ fn serve(
     server_end: OwnedFd,
     device: &Arc<dyn BlockDevice>,
 ) -> Result<(Arc<OwnedFd>, Receiver<()>), AttachError> {
-    let (open, ended) = sync_channel(1);
+    let (alive, ended) = sync_channel(1);
     let socket = Arc::new(server_end);
-    let service = ConnectionConfig {
+    let config = ConnectionConfig {
         socket: Arc::clone(&socket),
         device: crate::probe::with_probe(device, &record.name),
         read_only: record.read_only,
-        _open: open,
+        _alive: alive,
     };
-    let added = resources.nbd.call(REACTOR_JOB_TIMEOUT, move |server| server.add(service));
+    let added = resources.nbd.call(REACTOR_JOB_TIMEOUT, move |server| server.add(config));
     let opened = added
         .map_err(|e| AttachError::system("reach the reactor that serves devices", io::Error::other(e)))?;
     opened.map_err(|e| AttachError::system(&format!("open {}", record.name), io::Error::other(e)))?;
@@ -207,7 +207,7 @@ fn follow_resizes(
     })
 }
 
-/// Whether the kernel has kept the socket's other end, shortly after receiving it.
+/// Whether the kernel has kept its end of the socket pair open. Waits briefly for a hangup.
 fn kernel_kept_socket(server_end: &OwnedFd) -> io::Result<bool> {
     let mut waiting = [PollFd::new(server_end, PollFlags::empty())];
     let timeout = Timespec { tv_sec: 0, tv_nsec: 20_000_000 };
@@ -225,7 +225,7 @@ impl AttachedDevice for NbdDevice {
     }
 
     fn is_waiting(&self) -> bool {
-        self.serving.is_none()
+        self.session.is_none()
     }
 
     fn resume(&mut self, device: &Arc<dyn BlockDevice>) -> Result<(), AttachError> {
@@ -249,12 +249,12 @@ impl AttachedDevice for NbdDevice {
         let (socket, ended) = serve(&self.resources, &self.record, server_end, device)?;
         let resizes = follow_resizes(&self.resources, &self.record, self.index, device);
         resizes.queue_resize();
-        self.serving = Some(NbdSession { socket, ended, _resizes: resizes });
+        self.session = Some(NbdSession { socket, ended, _resizes: resizes });
         Ok(())
     }
 
     fn is_removed(&self) -> bool {
-        !is_ours(self.index, &self.record)
+        !belongs_to_attachment(self.index, &self.record)
     }
 
     fn detach(&mut self, force: bool, timeout: Duration) -> Result<(), AttachError> {
@@ -266,19 +266,19 @@ impl AttachedDevice for NbdDevice {
             disconnected.map_err(failed("disconnect the NBD device"))?;
         }
         self.record.remove(&self.resources.dir);
-        if let Some(serving) = self.serving.take() {
+        if let Some(session) = self.session.take() {
             // A hung device keeps its requests, but nothing waits for them any more.
-            let _ = serving.ended.recv_timeout(Duration::from_secs(2));
+            let _ = session.ended.recv_timeout(Duration::from_secs(2));
         }
         Ok(())
     }
 
     fn hand_over(&mut self, deadline: Instant) {
-        let Some(serving) = self.serving.take() else { return };
+        let Some(session) = self.session.take() else { return };
         let remaining = || deadline.saturating_duration_since(Instant::now());
-        let socket = Arc::clone(&serving.socket);
+        let socket = Arc::clone(&session.socket);
         if self.resources.nbd.call(remaining(), move |server| server.retire(&socket)).is_ok() {
-            let _ = serving.ended.recv_timeout(remaining());
+            let _ = session.ended.recv_timeout(remaining());
         }
     }
 }

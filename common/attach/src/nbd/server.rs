@@ -23,7 +23,7 @@ use slab::Slab;
 
 use crate::errno;
 
-/// The size of the staging buffer. Except for its start, a larger write is received directly into its own buffer.
+/// The size of the staging buffer. If a write does not fit, its remainder is received directly into the write's own buffer.
 const STAGING_BYTES: usize = 64 * 1024;
 /// The limit for the data of one device's requests in flight.
 const IN_FLIGHT_BYTES_MAX: u64 = 128 << 20;
@@ -38,8 +38,8 @@ pub struct ConnectionConfig {
     pub device: Arc<dyn BlockDevice>,
     /// Whether writes are rejected.
     pub read_only: bool,
-    /// Dropped with the connection.
-    pub _open: SyncSender<()>,
+    /// Dropped with the connection, which tells the receiver that the connection has ended.
+    pub _alive: SyncSender<()>,
 }
 
 /// The handler that owns all NBD connections of a reactor.
@@ -54,7 +54,7 @@ pub struct NbdServer {
 type ReadyConnections = Rc<RefCell<Vec<usize>>>;
 
 struct Connection {
-    service: ConnectionConfig,
+    config: ConnectionConfig,
     handle: Rc<Handle>,
     channel: Rc<dyn Channel>,
     key: usize,
@@ -101,15 +101,15 @@ impl NbdServer {
     }
 
     /// Starts serving another connection.
-    pub fn add(&mut self, service: ConnectionConfig) -> Result<(), IoError> {
+    pub fn add(&mut self, config: ConnectionConfig) -> Result<(), IoError> {
         let ring = self.context.ring();
-        let channel = service.device.open(&ring.channel_context())?;
+        let channel = config.device.open(&ring.channel_context())?;
         let staging = Some(ring.pool().get(STAGING_BYTES));
         let entry = self.connections.vacant_entry();
         let key = entry.key();
         entry.insert(Rc::new(Connection {
-            handle: Handle::new(ring, Arc::clone(&service.socket)),
-            service,
+            handle: Handle::new(ring, Arc::clone(&config.socket)),
+            config,
             channel,
             key,
             ready: Rc::clone(&self.ready),
@@ -127,14 +127,14 @@ impl NbdServer {
     /// Closes the connection on `socket` after answering its requests in flight.
     pub fn retire(&mut self, socket: &Arc<OwnedFd>) {
         for (key, connection) in &self.connections {
-            if Arc::ptr_eq(&connection.service.socket, socket) {
+            if Arc::ptr_eq(&connection.config.socket, socket) {
                 connection.closing.set(true);
                 self.ready.borrow_mut().push(key);
             }
         }
     }
 
-    fn received(&self, connection: &Rc<Connection>, buf: Buf, n: usize) -> Result<(), MalformedMessage> {
+    fn on_received(&self, connection: &Rc<Connection>, buf: Buf, n: usize) -> Result<(), MalformedMessage> {
         let mut input = connection.input.borrow_mut();
         if let Some((header, _, done)) = input.partial.take() {
             let mut buf = buf;
@@ -228,7 +228,7 @@ impl NbdServer {
         self.context.ring().send(&connection.handle, token, batch);
     }
 
-    fn sent(&self, connection: &Connection, mut batch: TxBatch, n: usize) {
+    fn on_sent(&self, connection: &Connection, mut batch: TxBatch, n: usize) {
         batch.advance(n);
         if batch.total > 0 {
             self.send(connection, batch);
@@ -251,14 +251,14 @@ impl Handler for NbdServer {
                     // Requests that arrive while closing are left to the next daemon.
                     Ok(1..) if connection.closing.get() => true,
                     Ok(n @ 1..) => {
-                        let read = self.received(&connection, batch.staging, n);
+                        let read = self.on_received(&connection, batch.staging, n);
                         read.inspect_err(|e| tracing::error!(error = %e, "invalid request from the kernel; closing the NBD connection")).is_ok()
                     }
                     _ => false,
                 }
             }
             Event::Sent { batch, result: Ok(n), .. } => {
-                self.sent(&connection, batch, n);
+                self.on_sent(&connection, batch, n);
                 true
             }
             Event::Sent { .. } => {
@@ -311,10 +311,10 @@ impl Handler for NbdServer {
 impl Connection {
     fn submit(self: &Rc<Self>, header: &RequestHeader, bufs: Bufs) {
         let (offset, len) = (header.offset, u64::from(header.len));
-        let changes = !matches!(header.kind, NbdCommand::Read | NbdCommand::Flush);
+        let modifies_data = !matches!(header.kind, NbdCommand::Read | NbdCommand::Flush);
         let mut request = match header.kind {
             NbdCommand::Disconnect => return,
-            _ if changes && self.service.read_only => {
+            _ if modifies_data && self.config.read_only => {
                 return self.queue_reply(header.cookie, libc::EROFS, Bufs::new());
             }
             NbdCommand::Read => Request::read(offset, bufs),

@@ -34,7 +34,7 @@ pub const ALL: &[Case] = &[
     ("without_its_keeper_it_is_given_up", without_its_keeper_it_is_given_up),
 ];
 
-fn direct(path: &Path, write: bool) -> File {
+fn open_direct(path: &Path, write: bool) -> File {
     OpenOptions::new().read(true).write(write).custom_flags(libc::O_DIRECT).open(path).unwrap()
 }
 
@@ -47,8 +47,8 @@ fn sectors(device: &Path) -> u64 {
     attribute(device, "size").unwrap()
 }
 
-/// Returns a check for whether the device that is attached now has been detached. Another test may reuse its number immediately,
-/// but the kernel then gives it a new disk sequence number.
+/// Returns a function that tells whether the current attachment of `device` has been detached. Another test may reuse its number
+/// immediately, but the kernel then gives it a new disk sequence number.
 fn detach_check(device: &Path) -> impl Fn() -> bool {
     let sequence = attribute(device, "diskseq");
     move || sectors(device) == 0 || attribute(device, "diskseq") != sequence
@@ -70,11 +70,11 @@ fn a_file_system_lives_on_it() {
         "--verify_state_save=0",
     ];
     run("fio", &[&["--name=verify", "--ioengine=libaio", "--directory", mount.path()], &load[..]].concat());
-    let used = fixture.attacher.describe_usage("disk").unwrap();
-    assert_eq!(used, format!("is mounted at {}", mount.path()));
+    let usage = fixture.attacher.describe_usage("disk").unwrap();
+    assert_eq!(usage, format!("is mounted at {}", mount.path()));
     let refused = fixture.attacher.detach("disk", false).unwrap_err();
     assert!(
-        matches!(&refused, AttachError::Busy { name, by, .. } if name == "disk" && *by == used),
+        matches!(&refused, AttachError::Busy { name, by, .. } if name == "disk" && *by == usage),
         "{refused}"
     );
     drop(mount);
@@ -91,7 +91,7 @@ fn discards_and_flushes_reach_the_device() {
     let attached = fixture.attach("disk", device.clone());
     let path = text(&attached.path);
     assert_eq!(run("blockdev", &["--getss", path]).trim(), "4096");
-    let file = direct(&attached.path, true);
+    let file = open_direct(&attached.path, true);
     file.write_all_at(&Buf::copy_of(&vec![7; 65536]), 1 << 20).unwrap();
     let before = device.switches.flushes.load(Ordering::Relaxed);
     file.sync_data().unwrap();
@@ -121,7 +121,7 @@ fn device_without_discard_offers_none() {
     device.switches.lacks_discard.store(true, Ordering::Relaxed);
     let attached = fixture.attach("disk", device.clone());
     assert_eq!(run("lsblk", &["-nbo", "DISC-MAX", text(&attached.path)]).trim(), "0");
-    let file = direct(&attached.path, true);
+    let file = open_direct(&attached.path, true);
     file.write_all_at(&Buf::copy_of(&[7; 4096]), 0).unwrap();
     run("blkdiscard", &["-z", "-l", "4096", text(&attached.path)]);
     let mut read_back = Buf::copy_of(&[1; 4096]);
@@ -134,15 +134,15 @@ fn errors_come_out_as_what_they_are() {
     let device = TestDevice::new(64 << 20, 512);
     let attached = fixture.attach("disk", device.clone());
     // The NBD driver reports every error as EIO.
-    let only = (attached.backend == Backend::Nbd).then_some(libc::EIO);
+    let fixed_errno = (attached.backend == Backend::Nbd).then_some(libc::EIO);
     device.switches.faulty.store(true, Ordering::Relaxed);
-    let file = direct(&attached.path, true);
+    let file = open_direct(&attached.path, true);
     let mut buf = Buf::zeroed(4096);
     for (index, (kind, errno)) in FAULT_KINDS.iter().enumerate() {
         let at = TestDevice::FAULTS_AT + ((index as u64) << 20);
         let read = file.read_exact_at(&mut buf, at).map_err(|e| e.raw_os_error());
         let written = file.write_all_at(&buf, at).map_err(|e| e.raw_os_error());
-        let expected = Err(Some(only.unwrap_or(*errno)));
+        let expected = Err(Some(fixed_errno.unwrap_or(*errno)));
         assert_eq!((read, written), (expected, expected), "{kind:?}");
     }
     file.read_exact_at(&mut buf, 0).unwrap();
@@ -156,7 +156,7 @@ fn read_only_is_read_only() {
     assert!(attached.read_only);
     assert_eq!(run("blockdev", &["--getro", text(&attached.path)]).trim(), "1");
     let mut buf = Buf::zeroed(4096);
-    direct(&attached.path, false).read_exact_at(&mut buf, 0).unwrap();
+    open_direct(&attached.path, false).read_exact_at(&mut buf, 0).unwrap();
     let refused = OpenOptions::new().write(true).open(&attached.path).and_then(|f| f.write_all_at(&buf, 0));
     assert!(refused.is_err());
 }
@@ -171,7 +171,7 @@ fn a_new_size_reaches_the_block_device() {
         wait_for("the block device's new size", || sectors(&attached.path) == (mib << 20) / 512);
     }
     let buf = Buf::copy_of(&[1; 4096]);
-    direct(&attached.path, true).write_all_at(&buf, (128 << 20) - 4096).unwrap();
+    open_direct(&attached.path, true).write_all_at(&buf, (128 << 20) - 4096).unwrap();
 }
 
 fn taken_down_by_others_it_is_attached_anew() {
@@ -209,7 +209,8 @@ fn attached_once_whoever_asks() {
 }
 
 fn force_ends_what_waits_for_ever() {
-    // With 256 or more deviceless file systems, the kernel's name for a FUSE connection differs from its device number.
+    // Create more than 256 file systems without a device. Beyond that count, the kernel's name for a FUSE connection differs from
+    // its device number.
     let _many: Vec<_> = (0..300).map(|_| detached_tmpfs()).collect();
     let fixture = AttachFixture::new();
     let device = TestDevice::new(64 << 20, 512);
@@ -220,7 +221,7 @@ fn force_ends_what_waits_for_ever() {
     let path = attached.path.clone();
     let reader = std::thread::spawn(move || {
         let mut buf = Buf::zeroed(4096);
-        direct(&path, false).read_exact_at(&mut buf, 32 << 20)
+        open_direct(&path, false).read_exact_at(&mut buf, 32 << 20)
     });
     wait_for("the read is stalled", || device.switches.waiting.load(Ordering::Relaxed) > 0);
     assert!(matches!(fixture.attacher.detach("disk", false), Err(AttachError::Busy { .. })));
@@ -243,9 +244,9 @@ fn a_device_that_never_answers_is_not_attached() {
     let device = TestDevice::new(size, 512);
     device.switches.stuck.store(true, Ordering::Relaxed);
     let refused = fixture.attacher.attach("disk", Arc::new(device), options()).unwrap_err();
-    let late =
+    let timed_out =
         matches!(&refused, AttachError::System { source, .. } if source.kind() == io::ErrorKind::TimedOut);
-    assert!(late, "{refused}");
+    assert!(timed_out, "{refused}");
     assert_eq!(fixture.attacher.list(), []);
     wait_for("the loop device is removed", || {
         let mut disks = std::fs::read_dir("/sys/block").unwrap().flatten();
@@ -294,7 +295,7 @@ fn killed_under_load_it_goes_on() {
         assert_eq!(daemon.device, device, "the block device changed across the restart");
     }
     if resends {
-        load.succeeds();
+        load.assert_success();
     } else {
         load.wait_for_exit();
     }
@@ -321,7 +322,7 @@ fn stopped_it_is_left_to_the_next_daemon() {
     std::thread::sleep(Duration::from_millis(300));
     let daemon = Daemon::start(dir.path(), &image);
     assert_eq!(daemon.device, device);
-    writer.succeeds();
+    writer.assert_success();
     drop(mount);
     daemon.stop();
     run("e2fsck", &["-fn", text(&image)]);
@@ -344,10 +345,10 @@ fn without_its_keeper_it_is_given_up() {
     daemon.kill();
     daemon = Daemon::start(dir.path(), &image);
     let mut buf = Buf::zeroed(4096);
-    direct(&daemon.device, false).read_exact_at(&mut buf, 0).unwrap();
+    open_direct(&daemon.device, false).read_exact_at(&mut buf, 0).unwrap();
     let holder = daemon.holder();
     daemon.kill_with(&holder);
     let again = Daemon::start(dir.path(), &image);
-    direct(&again.device, false).read_exact_at(&mut buf, 0).unwrap();
+    open_direct(&again.device, false).read_exact_at(&mut buf, 0).unwrap();
     again.stop();
 }

@@ -12,7 +12,7 @@ use plinth_attach::{Attacher, helper};
 use reactor::{FileDevice, FileOptions, ReactorThread};
 use testkit::wait::wait_for_state;
 
-use crate::helpers::{Process, options, state, text};
+use crate::helpers::{Process, options, state_dir, text};
 
 /// Implements `daemon ROOT IMAGE`. The image `memory` is a 1 GiB memory device. Prints the block device's path once it is
 /// attached, and stops at the end of stdin.
@@ -32,7 +32,8 @@ pub fn run(arguments: &[&str]) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Waits for the file's lock, because the kernel tears down a killed process's ring, and releases that lock, asynchronously.
+/// Opens the image once its lock is free. A killed process holds the lock until the kernel has torn down its ring, which happens
+/// asynchronously.
 fn open(image: &Path) -> FileDevice {
     wait_for_state("the image is unlocked", || FileDevice::open(image, FileOptions::default()), Result::is_ok)
         .unwrap()
@@ -79,7 +80,7 @@ impl Daemon {
         self.child.wait().unwrap();
     }
 
-    /// Kills the `hold` helper and the daemon, in a way that keeps the daemon from starting another helper.
+    /// Kills the holder process and the daemon. The daemon is stopped first, so that it cannot start another holder.
     pub fn kill_with(&mut self, holder: &Process) {
         let daemon = Process { pid: self.child.id() as i32 };
         daemon.stop();
@@ -94,13 +95,13 @@ impl Daemon {
 
     /// Whether the kernel resends the requests that a killed daemon had read, according to the daemon's attachment record.
     pub fn resends(&self) -> bool {
-        let records = std::fs::read_dir(state(&self.root)).unwrap().flatten();
+        let records = std::fs::read_dir(state_dir(&self.root)).unwrap().flatten();
         let texts = records.filter_map(|r| std::fs::read_to_string(r.path()).ok());
         texts.into_iter().any(|t| t.contains("\"resends\":true"))
     }
 
     pub fn find_holder(&self) -> Option<Process> {
-        Process::find(&[helper::COMMAND, "hold", text(&state(&self.root))])
+        Process::find(&[helper::COMMAND, "hold", text(&state_dir(&self.root))])
     }
 
     pub fn holder(&self) -> Process {

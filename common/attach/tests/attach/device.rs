@@ -10,7 +10,7 @@ use block::{
     MemoryDevice, Op, Request, ResizeWatcher,
 };
 
-/// Each MiB from [`TestDevice::FAULTS_AT`] on fails with a different error.
+/// The injected errors, one for each MiB starting at [`TestDevice::FAULTS_AT`], with the errno that the kernel should report.
 pub const FAULT_KINDS: [(IoErrorKind, i32); 6] = [
     (IoErrorKind::Medium, libc::EIO),
     (IoErrorKind::NoSpace, libc::ENOSPC),

@@ -49,7 +49,7 @@ impl BackgroundProcess {
         self.1.wait_with_output().unwrap();
     }
 
-    pub fn succeeds(self) {
+    pub fn assert_success(self) {
         checked_stdout(&self.0, &self.1.wait_with_output().unwrap());
     }
 }
@@ -72,9 +72,9 @@ impl Mount {
 impl Drop for Mount {
     fn drop(&mut self) {
         // Unmount lazily if the test has failed, because the device may no longer exist to take the remaining writes.
-        let how = if std::thread::panicking() { &["-l"][..] } else { &[] };
-        let ended = command("umount", &[how, &[self.path()]].concat()).status();
-        assert!(std::thread::panicking() || ended.unwrap().success(), "cannot unmount {}", self.path());
+        let flags = if std::thread::panicking() { &["-l"][..] } else { &[] };
+        let status = command("umount", &[flags, &[self.path()]].concat()).status();
+        assert!(std::thread::panicking() || status.unwrap().success(), "cannot unmount {}", self.path());
     }
 }
 
@@ -121,8 +121,8 @@ impl AttachFixture {
 
 impl Drop for AttachFixture {
     fn drop(&mut self) {
-        for left in self.attacher.list() {
-            let _ = self.attacher.detach(&left.name, true);
+        for attachment in self.attacher.list() {
+            let _ = self.attacher.detach(&attachment.name, true);
         }
         self.attacher.stop(Duration::from_secs(5));
         self.reactor.stop();
@@ -159,6 +159,6 @@ impl Process {
 }
 
 /// Returns the directory that holds a daemon's attachment records.
-pub fn state(root: &Path) -> PathBuf {
+pub fn state_dir(root: &Path) -> PathBuf {
     root.join("run/plinth/attach")
 }

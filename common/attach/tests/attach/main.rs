@@ -17,16 +17,17 @@ use libtest_mimic::{Arguments, Trial};
 
 fn main() -> ExitCode {
     let arguments: Vec<OsString> = std::env::args_os().skip(1).collect();
-    let words: Vec<&str> = arguments.iter().filter_map(|a| a.to_str()).collect();
-    match words.first() {
+    let text_arguments: Vec<&str> = arguments.iter().filter_map(|a| a.to_str()).collect();
+    match text_arguments.first() {
         Some(&plinth_attach::helper::COMMAND) => {
             return ExitCode::from(plinth_attach::helper::main(&arguments) as u8);
         }
-        Some(&"daemon") => return daemon::run(&words[1..]),
+        Some(&"daemon") => return daemon::run(&text_arguments[1..]),
         _ => {}
     }
     let mut options = Arguments::from_args();
-    // A child that one case forks would keep the devices of another case open until its exec, and detaching them would fail.
+    // Run one case at a time. A forked child keeps the devices of all other cases open until it calls exec, so detaching them
+    // would fail.
     options.test_threads = Some(1);
     libtest_mimic::run(&options, cases::ALL.iter().chain(namespace::ALL).map(trial).collect()).exit_code()
 }

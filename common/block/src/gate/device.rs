@@ -22,9 +22,9 @@ pub struct GatedDevice {
 }
 
 impl GatedDevice {
-    /// Puts `below` behind `gate`.
-    pub fn new(below: Arc<dyn BlockDevice>, gate: Arc<Gate>) -> Self {
-        GatedDevice { lower: below, gate }
+    /// Puts `lower` behind `gate`.
+    pub fn new(lower: Arc<dyn BlockDevice>, gate: Arc<Gate>) -> Self {
+        GatedDevice { lower, gate }
     }
 }
 
@@ -38,18 +38,18 @@ impl BlockDevice for GatedDevice {
     }
 
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
-        let below = self.lower.open(context)?;
-        let (id, seen) = self.gate.register_channel(context.notifications.notifier());
+        let lower = self.lower.open(context)?;
+        let (id, snapshot) = self.gate.register_channel(context.notifications.notifier());
         let state = Rc::new(ChannelGateState {
             id,
             gate: Arc::clone(&self.gate),
-            lower: below,
+            lower,
             completions: context.completions.clone(),
-            opened: seen,
-            last_seen: Cell::new(seen),
-            open: Cell::new(CLOSED),
-            since: Cell::default(),
-            before: Cell::default(),
+            snapshot_at_open: snapshot,
+            last_seen: Cell::new(snapshot),
+            fast_path_state: Cell::new(CLOSED),
+            in_flight_current: Cell::default(),
+            in_flight_earlier: Cell::default(),
             waiting: RefCell::default(),
             is_idle: Cell::new(false),
         });
@@ -75,8 +75,8 @@ impl BlockDevice for GatedDevice {
         self.lower.accept_loss();
     }
 
-    fn flush_and_release(&self, limit: Duration) {
-        self.lower.flush_and_release(limit);
+    fn flush_and_release(&self, timeout: Duration) {
+        self.lower.flush_and_release(timeout);
     }
 
     fn watch_size(&self, watcher: Weak<dyn ResizeWatcher>) {
@@ -84,7 +84,7 @@ impl BlockDevice for GatedDevice {
     }
 }
 
-/// A value that the gate's state word never has.
+/// Disables a channel's fast path, because the gate's packed state never has this value.
 const CLOSED: u64 = u64::MAX;
 
 /// A channel's gate state. Requests in flight hold a reference to it.
@@ -94,14 +94,15 @@ struct ChannelGateState {
     lower: Rc<dyn Channel>,
     completions: CompletionQueue,
     /// The gate's state when the channel was opened.
-    opened: GateSnapshot,
+    snapshot_at_open: GateSnapshot,
     /// The gate's state at the last check.
     last_seen: Cell<GateSnapshot>,
-    /// The state word for which requests pass without further checks.
-    open: Cell<u64>,
-    /// The requests in flight that passed after (`since`) and before (`before`) the gate's last transition.
-    since: Cell<usize>,
-    before: Cell<usize>,
+    /// While the gate's packed state has this value, requests pass without further checks.
+    fast_path_state: Cell<u64>,
+    /// The number of requests in flight that passed after the gate's last transition.
+    in_flight_current: Cell<usize>,
+    /// The number of requests in flight that passed before the gate's last transition.
+    in_flight_earlier: Cell<usize>,
     waiting: RefCell<VecDeque<Request>>,
     /// Whether the channel is idle, so that the gate does not wait for it.
     is_idle: Cell<bool>,
@@ -119,7 +120,7 @@ enum GateDecision {
 impl Channel for GatedChannel {
     fn submit(&self, request: Request) {
         let state = &self.0;
-        if state.gate.packed_state() == state.open.get() {
+        if state.gate.packed_state() == state.fast_path_state.get() {
             return state.forward(request);
         }
         state.submit_slow_path(request);
@@ -149,12 +150,12 @@ impl ChannelGateState {
         if self.is_idle.take() {
             self.gate.resume(self.id);
         }
-        let (old, seen) = (self.last_seen.get(), self.gate.snapshot());
-        self.last_seen.set(seen);
-        if seen.transitions != old.transitions {
-            self.before.set(self.before.get() + self.since.take());
-            if self.before.get() == 0 {
-                self.gate.mark_drained(self.id, seen.transitions);
+        let (old, snapshot) = (self.last_seen.get(), self.gate.snapshot());
+        self.last_seen.set(snapshot);
+        if snapshot.transitions != old.transitions {
+            self.in_flight_earlier.set(self.in_flight_earlier.get() + self.in_flight_current.take());
+            if self.in_flight_earlier.get() == 0 {
+                self.gate.mark_drained(self.id, snapshot.transitions);
             }
         }
         if self.decision() != GateDecision::Wait {
@@ -163,14 +164,18 @@ impl ChannelGateState {
                 self.apply_decision(request);
             }
         }
-        self.open.set(if self.decision() == GateDecision::Pass { seen.packed_state } else { CLOSED });
+        self.fast_path_state.set(if self.decision() == GateDecision::Pass {
+            snapshot.packed_state
+        } else {
+            CLOSED
+        });
     }
 
     fn decision(&self) -> GateDecision {
-        let seen = self.last_seen.get();
-        match seen.packed_state & STATE_MASK {
-            _ if seen.fence_count != self.opened.fence_count => GateDecision::Reject,
-            _ if self.opened.packed_state & STATE_MASK == FENCED => GateDecision::Reject,
+        let snapshot = self.last_seen.get();
+        match snapshot.packed_state & STATE_MASK {
+            _ if snapshot.fence_count != self.snapshot_at_open.fence_count => GateDecision::Reject,
+            _ if self.snapshot_at_open.packed_state & STATE_MASK == FENCED => GateDecision::Reject,
             OPEN => GateDecision::Pass,
             FENCED => GateDecision::Reject,
             _ => GateDecision::Wait,
@@ -186,10 +191,11 @@ impl ChannelGateState {
     }
 
     fn apply_decision(self: &Rc<Self>, request: Request) {
-        let reads = matches!(request.op, Op::Read | Op::Map) && self.gate.reads == FencedReads::Served;
-        let refused = match self.decision() {
+        let is_permitted_read =
+            matches!(request.op, Op::Read | Op::Map) && self.gate.reads == FencedReads::Served;
+        let error_kind = match self.decision() {
             GateDecision::Pass => return self.forward(request),
-            GateDecision::Reject if reads => return self.forward(request),
+            GateDecision::Reject if is_permitted_read => return self.forward(request),
             GateDecision::Reject => IoErrorKind::Fenced,
             GateDecision::Wait => {
                 let mut waiting = self.waiting.borrow_mut();
@@ -199,12 +205,12 @@ impl ChannelGateState {
                 IoErrorKind::Frozen
             }
         };
-        self.completions.push(request, Err(refused.into()));
+        self.completions.push(request, Err(error_kind.into()));
     }
 
     #[inline]
     fn forward(self: &Rc<Self>, mut request: Request) {
-        self.since.set(self.since.get() + 1);
+        self.in_flight_current.set(self.in_flight_current.get() + 1);
         request.push_frame(Rc::clone(self) as Rc<dyn CompletionHandler>, self.last_seen.get().transitions);
         self.lower.submit(request);
     }
@@ -216,8 +222,10 @@ impl Notifiable for ChannelGateState {
     }
 
     fn on_pause(&self) {
-        if self.since.get() + self.before.get() == 0 && self.waiting.borrow().is_empty() {
-            self.open.set(CLOSED);
+        if self.in_flight_current.get() + self.in_flight_earlier.get() == 0
+            && self.waiting.borrow().is_empty()
+        {
+            self.fast_path_state.set(CLOSED);
             self.is_idle.set(true);
             self.gate.mark_drained(self.id, CHANNEL_IDLE);
         }
@@ -228,10 +236,10 @@ impl CompletionHandler for ChannelGateState {
     fn complete(&self, transitions: u64, request: Request) {
         let now = self.last_seen.get().transitions;
         if transitions == now {
-            self.since.set(self.since.get() - 1);
+            self.in_flight_current.set(self.in_flight_current.get() - 1);
         } else {
-            self.before.set(self.before.get() - 1);
-            if self.before.get() == 0 {
+            self.in_flight_earlier.set(self.in_flight_earlier.get() - 1);
+            if self.in_flight_earlier.get() == 0 {
                 self.gate.mark_drained(self.id, now);
             }
         }

@@ -8,8 +8,8 @@
 //! ```
 //!
 //! Invariants: the epoch never decreases. A channel opened before or during a fence is rejected forever, even after the gate
-//! reopens, because it belongs to a fenced incarnation. A transition is settled once all requests that passed before it have
-//! completed. Only then may others rely on it.
+//! reopens, because it belongs to a fenced incarnation. A transition has drained once all requests that passed before it have
+//! completed. Only then may the cluster rely on the new state.
 
 mod device;
 #[cfg(test)]
@@ -75,7 +75,7 @@ struct GateTransitions {
     fence_count: u64,
     registered_channels: Vec<RegisteredChannel>,
     last_id: u64,
-    /// The callbacks that wait for a transition to settle, with the transition's number.
+    /// The callbacks that wait for a transition to drain, with the transition's number.
     waiting: Vec<(u64, TransitionCallback)>,
 }
 
@@ -85,7 +85,7 @@ type TransitionCallback = Box<dyn FnOnce() + Send>;
 struct RegisteredChannel {
     id: u64,
     notifier: ChannelNotifier,
-    /// The last transition that has settled on this channel. While the channel is idle, all transitions count as settled.
+    /// The last transition that has drained on this channel. While the channel is idle, all transitions count as drained.
     drained_transition: u64,
 }
 
@@ -100,16 +100,21 @@ impl fmt::Debug for GateTransitions {
 
 impl GateTransitions {
     fn is_drained(&self, count: u64) -> bool {
-        self.registered_channels.iter().all(|p| p.drained_transition >= count)
+        self.registered_channels.iter().all(|channel| channel.drained_transition >= count)
     }
 
-    /// Removes and returns the callbacks whose transitions have settled.
+    /// Removes and returns the callbacks whose transitions have drained.
     fn take_ready_callbacks(&mut self) -> Vec<TransitionCallback> {
-        let settled = self.registered_channels.iter().map(|p| p.drained_transition).min().unwrap_or(u64::MAX);
-        let (due, waiting) =
-            std::mem::take(&mut self.waiting).into_iter().partition(|(count, _)| *count <= settled);
+        let drained = self
+            .registered_channels
+            .iter()
+            .map(|channel| channel.drained_transition)
+            .min()
+            .unwrap_or(u64::MAX);
+        let (ready, waiting) =
+            std::mem::take(&mut self.waiting).into_iter().partition(|(count, _)| *count <= drained);
         self.waiting = waiting;
-        due.into_iter().map(|(_, done): (u64, TransitionCallback)| done).collect()
+        ready.into_iter().map(|(_, done): (u64, TransitionCallback)| done).collect()
     }
 }
 
@@ -135,9 +140,9 @@ impl Gate {
 
     /// Returns the current state.
     pub fn state(&self) -> GateState {
-        let word = self.packed_state();
-        let epoch = word >> 2;
-        match word & STATE_MASK {
+        let packed = self.packed_state();
+        let epoch = packed >> 2;
+        match packed & STATE_MASK {
             OPEN => GateState::Open { epoch },
             FROZEN => GateState::Frozen { epoch },
             _ => GateState::Fenced { epoch },
@@ -154,20 +159,20 @@ impl Gate {
             GateState::Fenced { epoch } => (epoch, FENCED),
         };
         let mut transitions = self.transitions();
-        let (old, word) = (self.packed_state(), epoch << 2 | state);
-        if word == old {
+        let (old, packed) = (self.packed_state(), epoch << 2 | state);
+        if packed == old {
             return true;
         }
         if epoch < old >> 2 || (epoch == old >> 2 && old & STATE_MASK == FENCED) {
             return false;
         }
-        self.packed_state.store(word, Ordering::Release);
+        self.packed_state.store(packed, Ordering::Release);
         transitions.count += 1;
         transitions.fence_count += u64::from(state == FENCED);
-        let callers: Vec<ChannelNotifier> =
-            transitions.registered_channels.iter().map(|p| p.notifier.clone()).collect();
+        let notifiers: Vec<ChannelNotifier> =
+            transitions.registered_channels.iter().map(|channel| channel.notifier.clone()).collect();
         drop(transitions);
-        callers.iter().for_each(ChannelNotifier::notify);
+        notifiers.iter().for_each(ChannelNotifier::notify);
         true
     }
 
@@ -201,16 +206,12 @@ impl Gate {
         }
     }
 
-    /// Registers a channel that `caller` notifies. Returns its ID and the gate's current state.
-    fn register_channel(&self, caller: ChannelNotifier) -> (u64, GateSnapshot) {
+    /// Registers a channel that `notifier` notifies. Returns its ID and the gate's current state.
+    fn register_channel(&self, notifier: ChannelNotifier) -> (u64, GateSnapshot) {
         let mut transitions = self.transitions();
         transitions.last_id += 1;
-        let (id, settled) = (transitions.last_id, transitions.count);
-        transitions.registered_channels.push(RegisteredChannel {
-            id,
-            notifier: caller,
-            drained_transition: settled,
-        });
+        let (id, drained) = (transitions.last_id, transitions.count);
+        transitions.registered_channels.push(RegisteredChannel { id, notifier, drained_transition: drained });
         (
             id,
             GateSnapshot {
@@ -224,19 +225,19 @@ impl Gate {
     /// Records that channel `id` has no request in flight from before transition `count`.
     fn mark_drained(&self, id: u64, count: u64) {
         let mut transitions = self.transitions();
-        if let Some(channel) = transitions.registered_channels.iter_mut().find(|p| p.id == id) {
+        if let Some(channel) = transitions.registered_channels.iter_mut().find(|channel| channel.id == id) {
             channel.drained_transition = channel.drained_transition.max(count);
         }
-        let due = transitions.take_ready_callbacks();
+        let ready = transitions.take_ready_callbacks();
         drop(transitions);
-        due.into_iter().for_each(|done| done());
+        ready.into_iter().for_each(|done| done());
     }
 
     /// Marks channel `id` as active again. From now on, it obeys the gate's current state.
     fn resume(&self, id: u64) {
         let mut transitions = self.transitions();
         let count = transitions.count;
-        if let Some(channel) = transitions.registered_channels.iter_mut().find(|p| p.id == id) {
+        if let Some(channel) = transitions.registered_channels.iter_mut().find(|channel| channel.id == id) {
             channel.drained_transition = count;
         }
     }
@@ -244,9 +245,9 @@ impl Gate {
     /// Unregisters channel `id`, which has no requests left in flight.
     fn unregister_channel(&self, id: u64) {
         let mut transitions = self.transitions();
-        transitions.registered_channels.retain(|p| p.id != id);
-        let due = transitions.take_ready_callbacks();
+        transitions.registered_channels.retain(|channel| channel.id != id);
+        let ready = transitions.take_ready_callbacks();
         drop(transitions);
-        due.into_iter().for_each(|done| done());
+        ready.into_iter().for_each(|done| done());
     }
 }

@@ -67,7 +67,7 @@ impl CompletionHandler for CompletedRequests {
 struct Rig {
     context: ChannelContext,
     held: Rc<HeldRequests>,
-    ended: Rc<CompletedRequests>,
+    completed: Rc<CompletedRequests>,
     gate: Arc<Gate>,
     device: GatedDevice,
 }
@@ -80,7 +80,7 @@ impl Rig {
         let gate = Arc::new(Gate::new(reads));
         let device =
             GatedDevice::new(Arc::new(SlowDevice(MemoryDevice::new(64 * BLOCK, 512))), Arc::clone(&gate));
-        Rig { context, held, ended: Rc::default(), gate, device }
+        Rig { context, held, completed: Rc::default(), gate, device }
     }
 
     fn channel(&self) -> Rc<dyn Channel> {
@@ -88,7 +88,7 @@ impl Rig {
     }
 
     fn submit(&self, channel: &Rc<dyn Channel>, token: u64, mut request: Request) {
-        request.push_frame(Rc::clone(&self.ended) as Rc<dyn CompletionHandler>, token);
+        request.push_frame(Rc::clone(&self.completed) as Rc<dyn CompletionHandler>, token);
         channel.submit(request);
     }
 
@@ -102,7 +102,7 @@ impl Rig {
     }
 
     fn result_of(&self, token: u64) -> Option<Result<(), IoErrorKind>> {
-        self.ended.0.borrow().get(&token).copied()
+        self.completed.0.borrow().get(&token).copied()
     }
 
     fn drained_flag(&self) -> Arc<AtomicBool> {
@@ -159,7 +159,7 @@ fn fence_settles_after_in_flight_requests_complete() {
     let (channel, idle) = (rig.channel(), rig.channel());
     rig.submit(&channel, 1, write(0, 1));
     assert!(rig.gate.set(GateState::Fenced { epoch: 1 }));
-    let settled = rig.drained_flag();
+    let drained = rig.drained_flag();
     rig.context.notifications.dispatch();
     let late = rig.channel();
     rig.submit(&channel, 2, write(0, 2));
@@ -169,10 +169,10 @@ fn fence_settles_after_in_flight_requests_complete() {
     for refused in 2..=4 {
         assert_eq!(rig.result_of(refused), Some(Err(IoErrorKind::Fenced)), "request {refused}");
     }
-    assert!(!settled.load(Ordering::Relaxed), "a write is still in flight");
+    assert!(!drained.load(Ordering::Relaxed), "a write is still in flight");
     rig.run_iteration();
     assert_eq!(rig.result_of(1), Some(Ok(())));
-    assert!(settled.load(Ordering::Relaxed));
+    assert!(drained.load(Ordering::Relaxed));
     assert!(rig.gate.set(GateState::Open { epoch: 2 }));
     rig.submit(&channel, 5, write(0, 5));
     rig.submit(&rig.channel(), 6, write(0, 6));
@@ -226,11 +226,11 @@ fn dropped_channel_delays_fence_until_its_requests_complete() {
     rig.submit(&channel, 1, write(0, 1));
     drop(channel);
     assert!(rig.gate.set(GateState::Fenced { epoch: 1 }));
-    let settled = rig.drained_flag();
+    let drained = rig.drained_flag();
     rig.context.notifications.dispatch();
-    assert!(!settled.load(Ordering::Relaxed));
+    assert!(!drained.load(Ordering::Relaxed));
     rig.run_iteration();
-    assert!(settled.load(Ordering::Relaxed));
+    assert!(drained.load(Ordering::Relaxed));
 }
 
 /// A bug that is injected into the model.
@@ -245,7 +245,8 @@ enum Mutation {
     Revived,
 }
 
-/// Successive incarnations of a node on one disk. Each is fenced before the next starts, does not know it, and keeps writing.
+/// Successive incarnations of a node on one disk. Each one is fenced before the next starts, but keeps writing because it is
+/// unaware of the fence.
 struct Model {
     rig: Rig,
     random: SeededRandom,
@@ -301,7 +302,7 @@ impl Model {
     fn change_gate_state(&mut self) {
         let skips_drain = self.mutation == Mutation::SkipDrain;
         match &self.fence {
-            Some(settled) if settled.load(Ordering::Relaxed) || skips_drain => {
+            Some(drained) if drained.load(Ordering::Relaxed) || skips_drain => {
                 self.epoch += 1;
                 assert!(self.rig.gate.set(GateState::Open { epoch: self.epoch }));
                 self.fence = None;
@@ -353,16 +354,16 @@ impl Model {
         assert!(self.rig.gate.set(GateState::Open { epoch: self.epoch + 1 }));
         self.rig.run_iteration();
         self.rig.run_iteration();
-        assert_eq!(self.rig.ended.0.borrow().len() as u64, self.tokens, "a request never completed");
+        assert_eq!(self.rig.completed.0.borrow().len() as u64, self.tokens, "a request never completed");
         true
     }
 }
 
 #[test]
 fn fenced_writes_never_reach_disk_and_mutations_are_detected() {
-    let holds = |mutation| (0..200).all(|seed| Model::new(seed, mutation).run());
-    assert!(holds(Mutation::None));
+    let is_safe = |mutation| (0..200).all(|seed| Model::new(seed, mutation).run());
+    assert!(is_safe(Mutation::None));
     for broken in [Mutation::Bypass, Mutation::SkipDrain, Mutation::Revived] {
-        assert!(!holds(broken), "{broken:?} was not detected");
+        assert!(!is_safe(broken), "{broken:?} was not detected");
     }
 }

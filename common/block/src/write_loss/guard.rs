@@ -7,21 +7,21 @@ use std::sync::Arc;
 use super::{FlushStart, WriteLossTracker};
 use crate::{Channel, CompletionHandler, FastRead, IoError, IoErrorKind, Op, Request};
 
-/// Asks a device whether a writeback has failed since any channel last asked.
+/// Returns the error of a writeback that has failed since the last check by any of the device's channels.
 pub type WritebackErrorCheck = Box<dyn Fn() -> Option<IoError>>;
 
 impl WriteLossTracker {
-    /// Wraps `below`, a channel of the device whose losses are tracked. If `volatile` is false, the device treats every write as
+    /// Wraps `lower`, a channel of the device whose losses are tracked. If `volatile` is false, the device treats every write as
     /// FUA. Without `writeback_error`, only the result of each request reveals a loss.
     pub fn guard(
         self: &Arc<Self>,
-        below: Rc<dyn Channel>,
+        lower: Rc<dyn Channel>,
         volatile: bool,
         writeback_error: Option<WritebackErrorCheck>,
     ) -> Rc<dyn Channel> {
         Rc::new_cyclic(|me| LossGuard {
             me: Weak::clone(me),
-            lower: below,
+            lower,
             loss_tracker: Arc::clone(self),
             volatile,
             writeback_error,
@@ -36,7 +36,7 @@ struct LossGuard {
     loss_tracker: Arc<WriteLossTracker>,
     volatile: bool,
     writeback_error: Option<WritebackErrorCheck>,
-    /// Whether this channel's flush that advanced `WriteLossTracker::flush_generation` is in flight.
+    /// Whether this channel has a flush in flight that advanced `WriteLossTracker::flush_generation`.
     advanced_generation: Cell<bool>,
 }
 
@@ -45,9 +45,10 @@ impl Channel for LossGuard {
         let token = match request.op {
             Op::Read | Op::Map => return self.lower.submit(request),
             Op::Flush => {
-                let begun = self.loss_tracker.on_flush_submitted();
-                self.advanced_generation.set(self.advanced_generation.get() || begun.advanced_generation);
-                begun.token()
+                let flush_start = self.loss_tracker.on_flush_submitted();
+                self.advanced_generation
+                    .set(self.advanced_generation.get() || flush_start.advanced_generation);
+                flush_start.token()
             }
             Op::Write { .. } | Op::Discard | Op::WriteZeroes { .. } => self.loss_tracker.epoch(),
         };
@@ -80,9 +81,10 @@ impl CompletionHandler for LossGuard {
         };
         match request.op {
             Op::Flush => {
-                let begun = FlushStart::of(token);
-                self.advanced_generation.set(self.advanced_generation.get() && !begun.advanced_generation);
-                result = self.loss_tracker.on_flush_completed(begun, result, writeback_error);
+                let flush_start = FlushStart::of(token);
+                self.advanced_generation
+                    .set(self.advanced_generation.get() && !flush_start.advanced_generation);
+                result = self.loss_tracker.on_flush_completed(flush_start, result, writeback_error);
             }
             Op::Write { fua } if fua || !self.volatile => {
                 result = self.loss_tracker.on_fua_completed(token, (offset, len), result, writeback_error);
@@ -90,7 +92,7 @@ impl CompletionHandler for LossGuard {
             Op::Write { .. } | Op::WriteZeroes { .. } if result.is_ok() => {
                 self.loss_tracker.record_write(token, offset, len);
             }
-            Op::Discard if result.is_ok() => self.loss_tracker.discarded(token, offset, len),
+            Op::Discard if result.is_ok() => self.loss_tracker.record_discard(token, offset, len),
             _ => {}
         }
         request.complete(result);

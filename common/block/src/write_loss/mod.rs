@@ -12,12 +12,12 @@
 //! written. If every write is FUA, there are no unflushed writes, and each writer receives its own error.
 //!
 //! ```text
-//!   write ─▶ device ─▶ record as soft ─▶ epoch unchanged? ─ yes ─▶ complete       no ─▶ the write may have been lost
-//!   flush ─▶ device ─▶ writeback error? ─▶ epoch unchanged, nothing lost? ─ yes ─▶ writes soft at its start are durable
+//!   write ─▶ device ─▶ record as unflushed ─▶ epoch unchanged? ─ yes ─▶ complete       no ─▶ the write may have been lost
+//!   flush ─▶ device ─▶ writeback error? ─▶ epoch unchanged, nothing lost? ─ yes ─▶ earlier writes are durable
 //! ```
 //!
-//! A write records itself as unflushed ("soft") before it reads the epoch, and a loss increments the epoch before it reads those
-//! records. At least one therefore sees the other, provided that all of these accesses are sequentially consistent.
+//! A write records itself as unflushed before it reads the epoch, and a loss increments the epoch before it reads those records.
+//! At least one of the two therefore sees the other's update, provided that all of these accesses are sequentially consistent.
 
 mod guard;
 mod ranges;
@@ -36,14 +36,14 @@ use unflushed::UnflushedLog;
 /// Tracks a device's unflushed and lost writes across all of its channels.
 #[derive(Debug, Default)]
 pub struct WriteLossTracker {
-    /// The number of detected losses.
+    /// The loss epoch, which is the number of losses detected so far.
     epoch: AtomicU64,
-    /// Its parity selects the set in `unflushed` that records new writes. A flush increments it, and makes the other set's writes
-    /// durable.
+    /// A counter whose parity selects the log in `unflushed` that records new writes. A flush increments the counter, and then
+    /// makes the writes in the previous log durable.
     flush_generation: AtomicU64,
     unflushed: [UnflushedLog; 2],
     /// Whether any data is lost. If so, each write checks whether it replaces lost data.
-    any: AtomicBool,
+    has_lost_data: AtomicBool,
     state: Mutex<LossState>,
 }
 
@@ -86,7 +86,7 @@ impl WriteLossTracker {
     pub fn accept(&self) {
         let mut state = self.lock();
         state.lost_ranges = ByteRangeSet::default();
-        self.any.store(false, SeqCst);
+        self.has_lost_data.store(false, SeqCst);
     }
 
     /// Whether there has been no write without FUA since the last flush.
@@ -100,9 +100,9 @@ impl WriteLossTracker {
         flush: impl FnOnce() -> Result<(), IoError>,
         writeback_error: impl FnOnce() -> Option<IoError>,
     ) -> Result<(), IoError> {
-        let begun = self.on_flush_submitted();
+        let flush_start = self.on_flush_submitted();
         let result = flush();
-        self.on_flush_completed(begun, result, writeback_error)
+        self.on_flush_completed(flush_start, result, writeback_error)
     }
 
     fn lock(&self) -> MutexGuard<'_, LossState> {
@@ -116,19 +116,20 @@ impl WriteLossTracker {
     /// Records that a write that started at `epoch` has reached the device's cache.
     fn record_write(&self, epoch: u64, offset: u64, len: u64) {
         self.unflushed[(self.flush_generation.load(SeqCst) & 1) as usize].record(offset, len);
-        if self.epoch() != epoch || self.any.load(SeqCst) {
+        if self.epoch() != epoch || self.has_lost_data.load(SeqCst) {
             self.record_overwrite(epoch, offset, len, true);
         }
     }
 
     /// Records a discard, after which the range's old data no longer matters.
-    fn discarded(&self, epoch: u64, offset: u64, len: u64) {
-        if self.any.load(SeqCst) {
+    fn record_discard(&self, epoch: u64, offset: u64, len: u64) {
+        if self.has_lost_data.load(SeqCst) {
             self.record_overwrite(epoch, offset, len, false);
         }
     }
 
-    /// Records that a range was overwritten or discarded. A write during which a loss was detected may itself be lost.
+    /// Records that a range was overwritten or discarded. If a loss was detected while a write was in flight, that write counts
+    /// as lost too.
     #[cold]
     fn record_overwrite(&self, epoch: u64, offset: u64, len: u64, unflushed: bool) {
         let mut state = self.lock();
@@ -137,7 +138,7 @@ impl WriteLossTracker {
         } else if unflushed {
             state.lost_ranges.add(offset, len);
         }
-        self.any.store(!state.lost_ranges.is_empty(), SeqCst);
+        self.has_lost_data.store(!state.lost_ranges.is_empty(), SeqCst);
     }
 
     /// Handles the completion of a FUA write. `writeback_error` checks whether a writeback has failed.
@@ -152,45 +153,41 @@ impl WriteLossTracker {
         self.record_writeback_error(&mut state, writeback_error());
         result?;
         if self.epoch() != epoch {
-            return Err(state.reason());
+            return Err(state.loss_error());
         }
         state.lost_ranges.remove(offset, len);
-        self.any.store(!state.lost_ranges.is_empty(), SeqCst);
+        self.has_lost_data.store(!state.lost_ranges.is_empty(), SeqCst);
         Ok(())
     }
 
     fn on_flush_submitted(&self) -> FlushStart {
         let mut state = self.lock();
-        let advanced_turn = !std::mem::replace(&mut state.flushing, true);
-        if advanced_turn {
+        let advanced_generation = !std::mem::replace(&mut state.flushing, true);
+        if advanced_generation {
             self.flush_generation.fetch_add(1, SeqCst);
         }
-        FlushStart {
-            epoch: self.epoch(),
-            clean: state.lost_ranges.is_empty(),
-            advanced_generation: advanced_turn,
-        }
+        FlushStart { epoch: self.epoch(), clean: state.lost_ranges.is_empty(), advanced_generation }
     }
 
     fn on_flush_completed(
         &self,
-        begun: FlushStart,
+        flush_start: FlushStart,
         result: Result<(), IoError>,
         writeback_error: impl FnOnce() -> Option<IoError>,
     ) -> Result<(), IoError> {
         let mut state = self.lock();
-        if begun.advanced_generation {
+        if flush_start.advanced_generation {
             state.flushing = false;
         }
         self.record_writeback_error(&mut state, writeback_error());
         result?;
-        if self.epoch() != begun.epoch {
-            return Err(state.reason());
+        if self.epoch() != flush_start.epoch {
+            return Err(state.loss_error());
         }
-        if begun.advanced_generation {
+        if flush_start.advanced_generation {
             self.unflushed[(self.flush_generation.load(SeqCst) & 1 ^ 1) as usize].clear();
         }
-        if begun.clean { Ok(()) } else { Err(state.reason()) }
+        if flush_start.clean { Ok(()) } else { Err(state.loss_error()) }
     }
 
     /// Abandons a flush whose result will never be known.
@@ -203,16 +200,16 @@ impl WriteLossTracker {
         let Some(error) = writeback_error else { return };
         self.epoch.fetch_add(1, SeqCst);
         for unflushed in &self.unflushed {
-            unflushed.each(|offset, len| state.lost_ranges.add(offset, len));
+            unflushed.for_each(|offset, len| state.lost_ranges.add(offset, len));
             unflushed.clear();
         }
-        self.any.store(!state.lost_ranges.is_empty(), SeqCst);
+        self.has_lost_data.store(!state.lost_ranges.is_empty(), SeqCst);
         state.error = Some(IoError { offset: None, ..error });
     }
 }
 
 impl LossState {
-    fn reason(&self) -> IoError {
+    fn loss_error(&self) -> IoError {
         self.error.unwrap_or(IoError::new(IoErrorKind::Medium))
     }
 }

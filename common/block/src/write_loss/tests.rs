@@ -11,7 +11,7 @@ struct MockDevice {
     held: RefCell<Vec<Request>>,
     completions: CompletionQueue,
     writeback_error: Cell<Option<IoError>>,
-    ended: RefCell<Vec<Result<(), IoErrorKind>>>,
+    results: RefCell<Vec<Result<(), IoErrorKind>>>,
 }
 
 impl Channel for MockDevice {
@@ -22,39 +22,39 @@ impl Channel for MockDevice {
 
 impl CompletionHandler for MockDevice {
     fn complete(&self, _: u64, request: Request) {
-        self.ended.borrow_mut().push(request.result.map_err(|e| e.kind));
+        self.results.borrow_mut().push(request.result.map_err(|e| e.kind));
     }
 }
 
 const NO_SPACE: Result<(), IoErrorKind> = Err(IoErrorKind::NoSpace);
 
 struct Rig {
-    bench: Rc<MockDevice>,
+    mock: Rc<MockDevice>,
     channel: Rc<dyn Channel>,
 }
 
 impl Rig {
-    fn of(losses: &Arc<WriteLossTracker>) -> Rig {
-        let bench = Rc::new(MockDevice {
+    fn of(tracker: &Arc<WriteLossTracker>) -> Rig {
+        let mock = Rc::new(MockDevice {
             completions: ChannelContext::in_memory_only().completions,
             ..MockDevice::default()
         });
-        let device = Rc::clone(&bench);
+        let device = Rc::clone(&mock);
         let writeback_error: WritebackErrorCheck = Box::new(move || device.writeback_error.take());
-        Rig { channel: losses.guard(Rc::clone(&bench) as _, true, Some(writeback_error)), bench }
+        Rig { channel: tracker.guard(Rc::clone(&mock) as _, true, Some(writeback_error)), mock }
     }
 
     fn submit(&self, mut request: Request) {
-        request.push_frame(Rc::clone(&self.bench) as _, 0);
+        request.push_frame(Rc::clone(&self.mock) as _, 0);
         self.channel.submit(request);
     }
 
     /// Completes the oldest request.
     fn complete_oldest(&self, result: Result<(), IoErrorKind>) -> Result<(), IoErrorKind> {
-        let request = self.bench.held.borrow_mut().remove(0);
-        self.bench.completions.push(request, result.map_err(IoError::new));
-        self.bench.completions.run();
-        self.bench.ended.borrow_mut().pop().unwrap()
+        let request = self.mock.held.borrow_mut().remove(0);
+        self.mock.completions.push(request, result.map_err(IoError::new));
+        self.mock.completions.run();
+        self.mock.results.borrow_mut().pop().unwrap()
     }
 
     fn run(&self, request: Request) -> Result<(), IoErrorKind> {
@@ -72,13 +72,13 @@ impl Rig {
 
     /// Simulates a writeback failure.
     fn fail_writeback(&self) {
-        self.bench.writeback_error.set(Some(IoErrorKind::NoSpace.into()));
+        self.mock.writeback_error.set(Some(IoErrorKind::NoSpace.into()));
     }
 }
 
 impl Drop for Rig {
     fn drop(&mut self) {
-        self.bench.held.take().into_iter().for_each(Request::abandon);
+        self.mock.held.take().into_iter().for_each(Request::abandon);
     }
 }
 
@@ -103,21 +103,21 @@ fn flush_fails_until_lost_data_is_rewritten() {
 
 #[test]
 fn discard_or_fua_write_clears_pending_loss() {
-    let losses = Arc::default();
-    let rig = Rig::of(&losses);
+    let tracker = Arc::default();
+    let rig = Rig::of(&tracker);
     (0..4).for_each(|n| assert_eq!(rig.write(n * 4, false), Ok(())));
     rig.fail_writeback();
     assert_eq!(rig.flush(), NO_SPACE);
-    assert_eq!(losses.pending().map(|e| e.kind), Some(IoErrorKind::NoSpace));
+    assert_eq!(tracker.pending().map(|e| e.kind), Some(IoErrorKind::NoSpace));
     assert_eq!((rig.write(0, true), rig.flush()), (Ok(()), NO_SPACE));
     assert_eq!((rig.run(Request::new(Op::Discard, 512, 1 << 20)), rig.flush()), (Ok(()), Ok(())));
-    assert_eq!(losses.pending(), None);
+    assert_eq!(tracker.pending(), None);
 }
 
 #[test]
 fn fua_writes_and_flushes_concurrent_with_loss_all_fail() {
-    let losses = Arc::default();
-    let (a, b) = (Rig::of(&losses), Rig::of(&losses));
+    let tracker = Arc::default();
+    let (a, b) = (Rig::of(&tracker), Rig::of(&tracker));
     [write(1, true), write(2, true), Request::flush()].into_iter().for_each(|r| a.submit(r));
     b.submit(write(3, true));
     // The kernel reports the error only to the first caller.
@@ -151,15 +151,15 @@ fn in_flight_write_may_count_as_lost() {
     rig.submit(write(1, false));
     rig.submit(write(2, true));
     rig.fail_writeback();
-    rig.bench.held.borrow_mut().swap(0, 1);
+    rig.mock.held.borrow_mut().swap(0, 1);
     assert_eq!((rig.complete_oldest(Ok(())), rig.complete_oldest(Ok(()))), (NO_SPACE, Ok(())));
     assert_eq!((rig.flush(), rig.write(1, false), rig.flush()), (NO_SPACE, Ok(()), Ok(())));
 }
 
 #[test]
 fn abandoned_flush_does_not_block_other_channels() {
-    let losses = Arc::default();
-    let (a, b) = (Rig::of(&losses), Rig::of(&losses));
+    let tracker = Arc::default();
+    let (a, b) = (Rig::of(&tracker), Rig::of(&tracker));
     a.submit(Request::flush());
     drop(a);
     assert_eq!((b.write(1, false), b.flush(), b.write(2, false)), (Ok(()), Ok(()), Ok(())));
@@ -171,21 +171,23 @@ fn abandoned_flush_does_not_block_other_channels() {
 #[test]
 fn threads_never_miss_a_loss() {
     for round in 0..200 {
-        let losses = WriteLossTracker::default();
+        let tracker = WriteLossTracker::default();
         std::thread::scope(|scope| {
             for n in 0..2 {
-                let losses = &losses;
-                scope.spawn(move || (0..20).for_each(|i| losses.record_write(0, (n * 20 + i) * 1024, 512)));
+                let tracker = &tracker;
+                scope.spawn(move || (0..20).for_each(|i| tracker.record_write(0, (n * 20 + i) * 1024, 512)));
             }
-            let begun = losses.on_flush_submitted();
-            assert!(losses.on_flush_completed(begun, Ok(()), || Some(IoErrorKind::Medium.into())).is_err());
+            let flush_start = tracker.on_flush_submitted();
+            assert!(
+                tracker.on_flush_completed(flush_start, Ok(()), || Some(IoErrorKind::Medium.into())).is_err()
+            );
         });
         for n in 0..40 {
-            assert!(losses.pending().is_some(), "round {round}: a lost write was not tracked");
-            losses.discarded(1, (round + n) % 40 * 1024, 512);
+            assert!(tracker.pending().is_some(), "round {round}: a lost write was not tracked");
+            tracker.record_discard(1, (round + n) % 40 * 1024, 512);
         }
-        assert_eq!(losses.pending(), None);
-        let begun = losses.on_flush_submitted();
-        assert_eq!(losses.on_flush_completed(begun, Ok(()), || None), Ok(()));
+        assert_eq!(tracker.pending(), None);
+        let flush_start = tracker.on_flush_submitted();
+        assert_eq!(tracker.on_flush_completed(flush_start, Ok(()), || None), Ok(()));
     }
 }

@@ -9,14 +9,16 @@ pub(super) const WRITE_RECORDS_MAX: usize = 256 * 1024;
 /// The initial capacity for records. It doubles whenever it is full.
 const WRITE_RECORDS_INITIAL: usize = 1024;
 const GROWTH_STEPS: usize = (WRITE_RECORDS_MAX / WRITE_RECORDS_INITIAL).ilog2() as usize + 1;
-/// A record has the sector count in its low bits, and the first sector above them.
+/// The unit of a record, in bytes.
 const SECTOR: u64 = 512;
+/// The number of low bits of a record that hold the sector count. The bits above them hold the first sector.
 const COUNT_BITS: u32 = 21;
 
 #[derive(Debug)]
 pub(super) struct UnflushedLog {
-    /// `start` and `end` delimit the range that encloses all writes.
+    /// The offset of the lowest byte written.
     start: AtomicU64,
+    /// The offset just past the highest byte written.
     end: AtomicU64,
     /// The number of records. It exceeds [`WRITE_RECORDS_MAX`] if some did not fit.
     count: AtomicUsize,
@@ -63,18 +65,18 @@ impl UnflushedLog {
         if count > WRITE_RECORDS_MAX {
             return;
         }
-        let Some(note) = pack(offset, len) else { return self.count.store(WRITE_RECORDS_MAX + 1, SeqCst) };
+        let Some(packed) = pack(offset, len) else { return self.count.store(WRITE_RECORDS_MAX + 1, SeqCst) };
         // A write that continues or repeats the previous write needs no record of its own.
         if let Some(last) = count.checked_sub(1).and_then(|at| self.records.get(at)) {
             let old = last.load(SeqCst);
-            if let Some(joined) = join(old, note)
+            if let Some(joined) = join(old, packed)
                 && (joined == old || last.compare_exchange(old, joined, SeqCst, SeqCst).is_ok())
             {
                 return;
             }
         }
         if let Some(new) = self.records.get(self.count.fetch_add(1, SeqCst)) {
-            new.store(note, SeqCst);
+            new.store(packed, SeqCst);
         }
     }
 
@@ -82,12 +84,12 @@ impl UnflushedLog {
         self.end.load(SeqCst) == 0
     }
 
-    pub fn each(&self, mut visit: impl FnMut(u64, u64)) {
+    pub fn for_each(&self, mut visit: impl FnMut(u64, u64)) {
         let (start, end) = (self.start.load(SeqCst), self.end.load(SeqCst));
         let count = self.count.load(SeqCst);
         if count <= WRITE_RECORDS_MAX {
-            for note in (0..count).filter_map(|at| self.records.get(at)) {
-                let (offset, len) = unpack(note.load(SeqCst));
+            for packed in (0..count).filter_map(|at| self.records.get(at)) {
+                let (offset, len) = unpack(packed.load(SeqCst));
                 visit(offset, len);
             }
         } else if start < end {
@@ -109,8 +111,8 @@ fn pack(offset: u64, len: u64) -> Option<u64> {
         .then_some(first << COUNT_BITS | count)
 }
 
-fn unpack(note: u64) -> (u64, u64) {
-    ((note >> COUNT_BITS) * SECTOR, (note & ((1 << COUNT_BITS) - 1)) * SECTOR)
+fn unpack(packed: u64) -> (u64, u64) {
+    ((packed >> COUNT_BITS) * SECTOR, (packed & ((1 << COUNT_BITS) - 1)) * SECTOR)
 }
 
 /// Merges two records, if `next` starts within `last` or at its end.
@@ -126,9 +128,9 @@ fn join(last: u64, next: u64) -> Option<u64> {
 mod tests {
     use super::*;
 
-    fn of(unflushed: &UnflushedLog) -> Vec<(u64, u64)> {
+    fn recorded_sectors(unflushed: &UnflushedLog) -> Vec<(u64, u64)> {
         let mut all = Vec::new();
-        unflushed.each(|offset, len| all.push((offset / SECTOR, len / SECTOR)));
+        unflushed.for_each(|offset, len| all.push((offset / SECTOR, len / SECTOR)));
         all
     }
 
@@ -139,16 +141,16 @@ mod tests {
     #[test]
     fn few_writes_are_tracked_individually() {
         let unflushed = UnflushedLog::default();
-        assert!(of(&unflushed).is_empty() && unflushed.is_empty());
+        assert!(recorded_sectors(&unflushed).is_empty() && unflushed.is_empty());
         for (first, count) in [(8, 8), (16, 8), (16, 4), (100, 1), (0, 1)] {
             record_sectors(&unflushed, first, count);
         }
-        assert_eq!(of(&unflushed), [(8, 16), (100, 1), (0, 1)]);
+        assert_eq!(recorded_sectors(&unflushed), [(8, 16), (100, 1), (0, 1)]);
         assert!(!unflushed.is_empty());
         unflushed.clear();
-        assert_eq!(of(&unflushed), []);
+        assert_eq!(recorded_sectors(&unflushed), []);
         record_sectors(&unflushed, 7, 1);
-        assert_eq!(of(&unflushed), [(7, 1)]);
+        assert_eq!(recorded_sectors(&unflushed), [(7, 1)]);
     }
 
     #[test]
@@ -165,13 +167,13 @@ mod tests {
     fn too_many_or_oversized_writes_collapse_to_bounding_range() {
         let unflushed = UnflushedLog::default();
         (0..WRITE_RECORDS_MAX as u64).for_each(|n| record_sectors(&unflushed, 10 + n * 2, 1));
-        assert_eq!(of(&unflushed).len(), WRITE_RECORDS_MAX);
+        assert_eq!(recorded_sectors(&unflushed).len(), WRITE_RECORDS_MAX);
         record_sectors(&unflushed, 5, 1);
-        assert_eq!(of(&unflushed), [(5, 5 + WRITE_RECORDS_MAX as u64 * 2 - 1)]);
+        assert_eq!(recorded_sectors(&unflushed), [(5, 5 + WRITE_RECORDS_MAX as u64 * 2 - 1)]);
         unflushed.clear();
         record_sectors(&unflushed, 1, 1 << COUNT_BITS);
-        assert_eq!(of(&unflushed), [(1, 1 << COUNT_BITS)]);
+        assert_eq!(recorded_sectors(&unflushed), [(1, 1 << COUNT_BITS)]);
         record_sectors(&unflushed, 0, 1);
-        assert_eq!(of(&unflushed), [(0, (1 << COUNT_BITS) + 1)]);
+        assert_eq!(recorded_sectors(&unflushed), [(0, (1 << COUNT_BITS) + 1)]);
     }
 }

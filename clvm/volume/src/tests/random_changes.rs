@@ -29,8 +29,8 @@ fn extent_locations(group: &VolumeGroup) -> BTreeMap<(String, u64), AreaStart> {
         for mapped in volume.table {
             if let MappingTarget::Linear(AreaStart::Pv { uuid, sector }) = mapped.target {
                 for extent in (0..mapped.sectors).step_by(2048) {
-                    let on = AreaStart::Pv { uuid, sector: sector + extent };
-                    locations.insert((lv.name.clone(), mapped.start + extent), on);
+                    let location = AreaStart::Pv { uuid, sector: sector + extent };
+                    locations.insert((lv.name.clone(), mapped.start + extent), location);
                 }
             }
         }
@@ -38,7 +38,8 @@ fn extent_locations(group: &VolumeGroup) -> BTreeMap<(String, u64), AreaStart> {
     locations
 }
 
-/// Applies a random change. Returns its result, and the LV that it may have removed or moved.
+/// Applies a random change. Returns its result, and the name of the LV that it may have removed or moved. An empty name means any
+/// LV.
 fn step(
     random: &mut SeededRandom,
     group: &VolumeGroup,
@@ -92,8 +93,8 @@ fn step(
             let moving =
                 start_move(group, &PvMoveRequest { from, lv: None, choice, allocation: None }, context);
             let ended = moving.and_then(|moving| {
-                let back = abort(&moving, "pvmove0")?;
-                assert_eq!(back.lvs, group.lvs, "an aborted move must change nothing");
+                let aborted = abort(&moving, "pvmove0")?;
+                assert_eq!(aborted.lvs, group.lvs, "an aborted move must change nothing");
                 let done = finish(&moving, "pvmove0")?;
                 // A move takes one more commit than the other changes, so adjust the seqno.
                 Ok(VolumeGroup { seqno: group.seqno + 1, ..done })
@@ -105,41 +106,44 @@ fn step(
 
 #[test]
 fn random_changes_preserve_existing_extent_mappings() {
-    let (mut made, mut refused) = (0, 0);
+    let (mut applied, mut refused) = (0, 0);
     each_seed(60, |seed| {
         let mut random = SeededRandom::new(seed);
-        let mut now = group(&[40, 30, 20]);
+        let mut current = group(&[40, 30, 20]);
         for number in 0..60 {
             let mut entropy = SeededRandom::new(number);
             let mut context = ChangeContext::new(&mut entropy, 1, "node1");
-            let (change, other) = step(&mut random, &now, &mut context);
+            let (change, affected) = step(&mut random, &current, &mut context);
             let Ok(next) = change else {
                 refused += 1;
                 continue;
             };
-            made += 1;
-            assert_eq!(next.seqno, now.seqno + 1);
+            applied += 1;
+            assert_eq!(next.seqno, current.seqno + 1);
             let text = next.print(&CreationInfo::default(), TextFormat::Disk);
-            let (again, _) = VolumeGroup::parse(&text).expect("the printed metadata parses");
-            assert_eq!(again.print(&CreationInfo::default(), TextFormat::Disk), text);
+            let (reparsed, _) = VolumeGroup::parse(&text).expect("the printed metadata parses");
+            assert_eq!(reparsed.print(&CreationInfo::default(), TextFormat::Disk), text);
             let after = extent_locations(&next);
-            let may_go = |name: &str| {
-                let is_it = |other: &String| other.is_empty() || name.starts_with(other.as_str());
-                let depends =
-                    |other: &String| dependents(&now, other).iter().any(|gone| name.starts_with(gone));
-                name == "lvol0_pmspare" || other.as_ref().is_some_and(|other| is_it(other) || depends(other))
+            let may_be_relocated = |name: &str| {
+                let is_affected_lv =
+                    |affected: &String| affected.is_empty() || name.starts_with(affected.as_str());
+                let depends = |affected: &String| {
+                    dependents(&current, affected).iter().any(|dependent| name.starts_with(dependent))
+                };
+                name == "lvol0_pmspare"
+                    || affected.as_ref().is_some_and(|affected| is_affected_lv(affected) || depends(affected))
             };
-            for ((name, extent), on) in extent_locations(&now) {
-                let still = after.get(&(name.clone(), extent));
+            for ((name, extent), location) in extent_locations(&current) {
+                let new_location = after.get(&(name.clone(), extent));
                 // Only a reduction unmaps extents, and it never unmaps the first one.
-                let is_same = still.map_or(extent > 0, |still| *still == on);
+                let is_same = new_location.map_or(extent > 0, |new_location| *new_location == location);
                 assert!(
-                    is_same || may_go(&name),
-                    "step {number}: {name} at {extent} was {on:?}, is {still:?}"
+                    is_same || may_be_relocated(&name),
+                    "step {number}: {name} at {extent} was {location:?}, is {new_location:?}"
                 );
             }
-            now = next;
+            current = next;
         }
     });
-    assert!(made > 1000 && refused > 300, "{made} applied, {refused} refused");
+    assert!(applied > 1000 && refused > 300, "{applied} applied, {refused} refused");
 }

@@ -1,4 +1,4 @@
-//! Reports attached devices that are no longer the ones that were opened.
+//! Health probes for attachments whose device was removed, or whose file was deleted or replaced.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -17,7 +17,7 @@ use crate::Attachment;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The device and inode numbers of a file, or the number of a block device.
-pub fn of(path: &str) -> Option<(u64, u64)> {
+pub fn file_identity(path: &str) -> Option<(u64, u64)> {
     let metadata = std::fs::metadata(path).ok()?;
     Some(if metadata.file_type().is_block_device() {
         (metadata.rdev(), 0)
@@ -26,7 +26,7 @@ pub fn of(path: &str) -> Option<(u64, u64)> {
     })
 }
 
-fn failed(name: String, device: &str, failure: String) -> Probe {
+fn failed_probe(name: String, device: &str, failure: String) -> Probe {
     let scope = FailureScope::Device(device.to_owned());
     let probe = Probe::new(ProbeSubject { name, scope, stall_timeout: Duration::MAX, remedy: String::new() });
     probe.set_failure(Some(failure));
@@ -39,7 +39,7 @@ pub fn device_lost_probe(attachment: &Attachment) -> Probe {
     let failure = format!(
         "its users get I/O errors until the device returns; run `plinth detach --force {path}` to remove the block device"
     );
-    failed(format!("{path} has lost {name}"), &attachment.name, failure)
+    failed_probe(format!("{path} has lost {name}"), &attachment.name, failure)
 }
 
 fn file_replaced_probe(path: &str) -> Probe {
@@ -49,17 +49,17 @@ fn file_replaced_probe(path: &str) -> Probe {
          `plinth detach {}`",
         crate::shell_quote(&name)
     );
-    failed(format!("the attached file {name}"), path, failure)
+    failed_probe(format!("the attached file {name}"), path, failure)
 }
 
 /// Starts checking the paths of attached files. This needs its own thread, because `stat` may hang.
-pub fn start_path_checks(attached: Weak<AttachmentManager>) -> io::Result<Worker> {
+pub fn start_path_checks(manager: Weak<AttachmentManager>) -> io::Result<Worker> {
     let mut failures: BTreeMap<String, Probe> = BTreeMap::new();
     Worker::every("attach-health", CHECK_INTERVAL, move || {
-        let Some(mut files) = attached.upgrade().map(|attached| attached.identities()) else {
+        let Some(mut files) = manager.upgrade().map(|manager| manager.identities()) else {
             return ControlFlow::Break(());
         };
-        files.retain(|path, opened| of(path) != Some(*opened));
+        files.retain(|path, opened| file_identity(path) != Some(*opened));
         failures.retain(|path, _| files.contains_key(path));
         for path in files.into_keys() {
             failures.entry(path).or_insert_with_key(|path| file_replaced_probe(path));
