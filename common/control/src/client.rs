@@ -14,7 +14,8 @@ use crate::wire::{WireReply, WireRequest, read_line, write_line};
 use crate::{Failure, Operation, SOCKET, VERSION, VIEW_SOCKET};
 
 /// The reason why a control request failed.
-// The messages include the cause. `r#source` keeps thiserror from also returning it as `Error::source`, which anyhow would print again.
+// The messages include the cause. `r#source` keeps thiserror from also returning it as `Error::source`, which anyhow would print
+// again.
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
     /// No daemon is listening, or this user may not connect.
@@ -25,7 +26,7 @@ pub enum CallError {
         /// The underlying error.
         r#source: io::Error,
     },
-    /// No line of the reply arrived in time.
+    /// The next line of the reply did not arrive in time.
     #[error("the node daemon did not answer `{op}` within {} s", timeout.as_secs())]
     TimedOut {
         /// The requested operation.
@@ -105,14 +106,14 @@ impl ControlClient {
         self.call_with(O::NAME, request, timeout, progress)
     }
 
-    /// Sends the request `op` with `body`. `limit` is the timeout for each line of the reply.
+    /// Sends the request `op` with `body`. `timeout` applies to each line of the reply.
     pub fn call<T: DeserializeOwned>(
         &mut self,
         op: &str,
         body: &impl Serialize,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<T, CallError> {
-        self.call_with(op, body, limit, |_| ())
+        self.call_with(op, body, timeout, |_| ())
     }
 
     /// Like `call`, but passes each progress line to `progress`.
@@ -120,19 +121,22 @@ impl ControlClient {
         &mut self,
         op: &str,
         body: &impl Serialize,
-        limit: Duration,
+        timeout: Duration,
         mut progress: impl FnMut(Value),
     ) -> Result<T, CallError> {
         let failed = |source: io::Error| match source.kind() {
             io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => {
-                CallError::TimedOut { op: op.to_owned(), timeout: limit }
+                CallError::TimedOut { op: op.to_owned(), timeout }
             }
             _ => CallError::Broken { op: op.to_owned(), source },
         };
         let body = serde_json::to_value(body).map_err(|e| failed(e.into()))?;
         let socket = self.stream.get_mut();
-        let wait = Some(limit.max(Duration::from_millis(1)));
-        socket.set_read_timeout(wait).and_then(|()| socket.set_write_timeout(wait)).map_err(failed)?;
+        let socket_timeout = Some(timeout.max(Duration::from_millis(1)));
+        socket
+            .set_read_timeout(socket_timeout)
+            .and_then(|()| socket.set_write_timeout(socket_timeout))
+            .map_err(failed)?;
         write_line(socket, &WireRequest { version: VERSION, op: op.to_owned(), body }).map_err(failed)?;
         loop {
             match read_line(&mut self.stream).map_err(failed)? {

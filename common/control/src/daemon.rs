@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Done, Operation};
 
-/// Returns the node's status. `R` has the fields that the client needs, because the full type depends on every subsystem.
+/// Returns the node's status. The client declares `R` with only the fields that it needs, because the full status type depends on
+/// every subsystem.
 #[derive(Debug)]
 pub struct GetStatus<R>(PhantomData<R>);
 

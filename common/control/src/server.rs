@@ -55,9 +55,11 @@ pub trait ControlHandler: Send + Sync + 'static {
 /// A listening control socket. Dropping it removes the file, unless a supervisor passed in the socket.
 #[derive(Debug)]
 pub struct ControlServer {
+    /// The file to remove on drop, or `None` if a supervisor owns it.
     path: Option<PathBuf>,
     stopping: Arc<AtomicBool>,
-    connect: PathBuf,
+    /// Where to connect on drop, to wake the accepting thread.
+    wake_path: PathBuf,
 }
 
 impl ControlServer {
@@ -104,21 +106,21 @@ impl ControlServer {
 
     fn serve(
         listener: UnixListener,
-        owned: Option<PathBuf>,
-        connect: &Path,
+        owned_path: Option<PathBuf>,
+        wake_path: &Path,
         (access, handler): (SocketAccess, Arc<dyn ControlHandler>),
     ) -> io::Result<ControlServer> {
         let stopping = Arc::new(AtomicBool::new(false));
         let stop = Arc::clone(&stopping);
-        let open = Arc::new(AtomicUsize::new(0));
+        let connection_count = Arc::new(AtomicUsize::new(0));
         let body = move || {
             while !stop.load(Ordering::Acquire) {
-                if open.load(Ordering::Acquire) >= CONNECTIONS_MAX {
+                if connection_count.load(Ordering::Acquire) >= CONNECTIONS_MAX {
                     std::thread::sleep(Duration::from_millis(10));
                     continue;
                 }
                 match listener.accept() {
-                    Ok((stream, _)) => start(stream, access, &handler, &open),
+                    Ok((stream, _)) => spawn_connection_thread(stream, access, &handler, &connection_count),
                     Err(e) => {
                         tracing::error!(error = %e, "cannot accept a control connection");
                         std::thread::sleep(Duration::from_millis(100));
@@ -127,7 +129,7 @@ impl ControlServer {
             }
         };
         task::detach("control", body)?;
-        Ok(ControlServer { path: owned, stopping, connect: connect.to_owned() })
+        Ok(ControlServer { path: owned_path, stopping, wake_path: wake_path.to_owned() })
     }
 }
 
@@ -135,7 +137,7 @@ impl Drop for ControlServer {
     fn drop(&mut self) {
         self.stopping.store(true, Ordering::Release);
         // Wake the accepting thread. If this fails, nothing is listening any more.
-        let _ = UnixStream::connect(&self.connect);
+        let _ = UnixStream::connect(&self.wake_path);
         if let Some(path) = &self.path
             && let Err(e) = std::fs::remove_file(path)
             && e.kind() != io::ErrorKind::NotFound
@@ -145,7 +147,7 @@ impl Drop for ControlServer {
     }
 }
 
-/// Sets the file's owner and mode before listening, so that no client can connect earlier, whatever the umask is.
+/// Sets the file's owner and mode before listening, so that no client can connect while the umask still determines the mode.
 fn listen(path: &Path, access: SocketAccess) -> io::Result<UnixListener> {
     let socket =
         rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
@@ -162,27 +164,31 @@ fn listen(path: &Path, access: SocketAccess) -> io::Result<UnixListener> {
     Ok(socket.into())
 }
 
-fn start(
+fn spawn_connection_thread(
     stream: UnixStream,
     access: SocketAccess,
     handler: &Arc<dyn ControlHandler>,
-    open: &Arc<AtomicUsize>,
+    connection_count: &Arc<AtomicUsize>,
 ) {
-    let (handler, count) = (Arc::clone(handler), Arc::clone(open));
+    let (handler, count) = (Arc::clone(handler), Arc::clone(connection_count));
     count.fetch_add(1, Ordering::AcqRel);
     let body = move || {
-        if let Err(e) = run_exchange(&stream, access, &*handler) {
+        if let Err(e) = serve_connection(&stream, access, &*handler) {
             tracing::debug!(error = %e, "control connection closed with an error");
         }
         count.fetch_sub(1, Ordering::AcqRel);
     };
     if let Err(e) = task::detach("control-client", body) {
         tracing::error!(error = %e, "cannot start a thread for a control connection");
-        open.fetch_sub(1, Ordering::AcqRel);
+        connection_count.fetch_sub(1, Ordering::AcqRel);
     }
 }
 
-fn run_exchange(stream: &UnixStream, access: SocketAccess, handler: &dyn ControlHandler) -> io::Result<()> {
+fn serve_connection(
+    stream: &UnixStream,
+    access: SocketAccess,
+    handler: &dyn ControlHandler,
+) -> io::Result<()> {
     stream.set_read_timeout(Some(IDLE_TIMEOUT))?;
     stream.set_write_timeout(Some(IDLE_TIMEOUT))?;
     let credentials = rustix::net::sockopt::socket_peercred(stream.as_fd())?;

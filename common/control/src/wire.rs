@@ -33,26 +33,26 @@ pub(crate) enum WireReply {
 }
 
 /// Reads one line. Returns `None` at the end of the stream.
-pub fn read_line<T: for<'a> Deserialize<'a>>(from: &mut impl BufRead) -> io::Result<Option<T>> {
+pub fn read_line<T: for<'a> Deserialize<'a>>(reader: &mut impl BufRead) -> io::Result<Option<T>> {
     let mut line = Vec::new();
-    from.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut line)?;
+    reader.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut line)?;
     if line.is_empty() {
         return Ok(None);
     }
     if line.last() != Some(&b'\n') {
-        let what = if line.len() as u64 == LINE_BYTES_MAX { "is too long" } else { "is incomplete" };
+        let problem = if line.len() as u64 == LINE_BYTES_MAX { "is too long" } else { "is incomplete" };
         return Err(io::Error::new(
             io::ErrorKind::InvalidData,
-            format!("a line on the control socket {what}"),
+            format!("a line on the control socket {problem}"),
         ));
     }
     serde_json::from_slice(&line).map(Some).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))
 }
 
 /// Writes one line.
-pub(crate) fn write_line(to: &mut impl Write, what: &impl Serialize) -> io::Result<()> {
-    let mut line = serde_json::to_vec(what)?;
+pub(crate) fn write_line(writer: &mut impl Write, message: &impl Serialize) -> io::Result<()> {
+    let mut line = serde_json::to_vec(message)?;
     line.push(b'\n');
-    to.write_all(&line)?;
-    to.flush()
+    writer.write_all(&line)?;
+    writer.flush()
 }

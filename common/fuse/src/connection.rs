@@ -15,7 +15,7 @@ use crate::wire::{
     SizeOut, StatfsOut,
 };
 
-/// The connections that have requests to read.
+/// The keys of the connections that have requests to read.
 pub(crate) type ReadyConnections = Rc<RefCell<Vec<usize>>>;
 
 /// A file system's connection to the kernel. Clones share the connection, whose file stays open until the last one is dropped.
@@ -27,7 +27,7 @@ struct ConnectionShared {
     /// The number of unanswered requests.
     in_flight: Cell<u32>,
     /// Whether reading is paused until a request is answered.
-    full: Cell<bool>,
+    is_paused: Cell<bool>,
     key: usize,
     ready: ReadyConnections,
 }
@@ -37,7 +37,7 @@ impl Connection {
         Connection(Rc::new(ConnectionShared {
             fuse,
             in_flight: Cell::new(0),
-            full: Cell::new(false),
+            is_paused: Cell::new(false),
             key,
             ready,
         }))
@@ -52,7 +52,7 @@ impl Connection {
     }
 
     pub(crate) fn pause_until_reply(&self) {
-        self.0.full.set(true);
+        self.0.is_paused.set(true);
     }
 
     /// Creates the reply for a request that was just read.
@@ -61,7 +61,7 @@ impl Connection {
         self.reply(unique)
     }
 
-    /// Recreates a reply that [`Reply::defer`] deferred.
+    /// Recreates a deferred reply from the ID that [`Reply::defer`] returned.
     pub fn reply(&self, unique: u64) -> Reply {
         Reply { connection: self.clone(), unique: Some(unique) }
     }
@@ -69,7 +69,7 @@ impl Connection {
     fn send(&self, parts: &[IoSlice<'_>]) {
         let shared = &*self.0;
         shared.in_flight.set(self.in_flight().saturating_sub(1));
-        if shared.full.replace(false) {
+        if shared.is_paused.replace(false) {
             shared.ready.borrow_mut().push(shared.key);
         }
         match rustix::io::writev(shared.fuse.as_fd(), parts) {
@@ -88,8 +88,8 @@ pub struct Reply {
 }
 
 impl Reply {
-    /// Defers the reply and returns its ID, from which [`Connection::reply`] recreates it. A block request can carry the ID as
-    /// its frame's token.
+    /// Defers the reply and returns its ID, from which [`Connection::reply`] recreates it. The ID fits in the token of a block
+    /// request's completion frame.
     pub fn defer(mut self) -> u64 {
         self.unique.take().unwrap_or_default()
     }
@@ -102,7 +102,7 @@ impl Reply {
         }
     }
 
-    fn value(self, value: &(impl IntoBytes + Immutable)) {
+    fn send_struct(self, value: &(impl IntoBytes + Immutable)) {
         self.bytes(value.as_bytes());
     }
 
@@ -135,7 +135,7 @@ impl Reply {
 
     /// Replies with the number of bytes written.
     pub fn written(self, bytes: u32) {
-        self.value(&SizeOut { size: bytes, padding: 0 });
+        self.send_struct(&SizeOut { size: bytes, padding: 0 });
     }
 
     /// Replies with the size of an extended attribute, or of the list of their names.
@@ -145,27 +145,27 @@ impl Reply {
 
     /// Replies with the offset of the next data or hole.
     pub fn offset(self, offset: u64) {
-        self.value(&offset);
+        self.send_struct(&offset);
     }
 
     /// Replies with a node's attributes, which the kernel caches for `valid`.
     pub fn attributes(self, attributes: &Attributes, valid: Duration) {
-        self.value(&AttrOut::new(attributes, valid));
+        self.send_struct(&AttrOut::new(attributes, valid));
     }
 
     /// Replies with an entry that was found or created. This counts as a lookup.
     pub fn entry(self, entry: &Entry) {
-        self.value(&EntryOut::from(entry));
+        self.send_struct(&EntryOut::from(entry));
     }
 
     /// Replies that the file or directory is open.
     pub fn opened(self, opened: &OpenOut) {
-        self.value(opened);
+        self.send_struct(opened);
     }
 
     /// Replies that the file was created and opened.
     pub fn created(self, entry: &Entry, opened: &OpenOut) {
-        self.value(&CreateOut { entry: EntryOut::from(entry), opened: *opened });
+        self.send_struct(&CreateOut { entry: EntryOut::from(entry), opened: *opened });
     }
 
     /// Replies with directory entries.
@@ -175,7 +175,7 @@ impl Reply {
 
     /// Replies with the conflicting lock. A lock of type F_UNLCK means that there is none.
     pub fn lock(self, lock: &Lock) {
-        self.value(&LockOut::from(lock));
+        self.send_struct(&LockOut::from(lock));
     }
 
     /// Replies with the output of a successful ioctl(2).
@@ -184,8 +184,8 @@ impl Reply {
     }
 
     /// Replies with the file system's statistics.
-    pub fn space(self, space: &StatfsOut) {
-        self.value(space);
+    pub fn space(self, statistics: &StatfsOut) {
+        self.send_struct(statistics);
     }
 }
 

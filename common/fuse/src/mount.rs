@@ -1,5 +1,6 @@
 //! Detached FUSE mounts. The mount is only a descriptor (fsmount(2), Linux 5.2), so it has no mount point, no name, and nothing
-//! that a crash could leave behind. The file system ends with its last user, unless the mount is moved to a directory.
+//! that a crash could leave behind. The file system is unmounted when its last user closes it, unless the mount is moved to a
+//! directory.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -12,7 +13,7 @@ use rustix::mount::{
     fsmount, fsopen,
 };
 
-/// The two ends of the file system.
+/// The two descriptors of a mounted file system: one for its server, and one for its users.
 #[derive(Clone, Debug)]
 pub struct DetachedMount {
     /// The `/dev/fuse` descriptor that the server reads.
@@ -31,7 +32,7 @@ pub struct MountError {
     pub source: io::Error,
 }
 
-/// Creates a file system named `source`. The kernel's first request then waits on the server's descriptor. `root_mode` is the
+/// Creates a file system named `source`. The server can then read the kernel's first request from its descriptor. `root_mode` is the
 /// root's permissions and type (`libc::S_IFDIR`, or `S_IFREG` for a single-file file system). `options` are flags such as
 /// `default_permissions`, or `NAME=VALUE` pairs.
 pub fn mount(source: &str, root_mode: u32, options: &[&str]) -> Result<DetachedMount, MountError> {
@@ -44,17 +45,17 @@ pub fn mount(source: &str, root_mode: u32, options: &[&str]) -> Result<DetachedM
 /// Like `mount`, for a file system that will be moved to a directory. Also sets the mount attributes, and the subtype that the
 /// kernel shows after `fuse.`.
 pub fn mount_as(
-    (source, kind): (&str, Option<&str>),
+    (source, subtype): (&str, Option<&str>),
     root_mode: u32,
     options: &[&str],
     attributes: MountAttrFlags,
 ) -> Result<DetachedMount, MountError> {
-    let failed = |what| move |source| MountError { step: what, source };
+    let failed = |step| move |source| MountError { step, source };
     let fuse = open().map_err(failed("open /dev/fuse (is the fuse module loaded?)"))?;
-    let mounted = || -> io::Result<OwnedFd> {
+    let create_mount = || -> io::Result<OwnedFd> {
         let context = fsopen("fuse", FsOpenFlags::FSOPEN_CLOEXEC)?;
         fsconfig_set_string(&context, "source", source)?;
-        kind.map_or(Ok(()), |kind| fsconfig_set_string(&context, "subtype", kind))?;
+        subtype.map_or(Ok(()), |subtype| fsconfig_set_string(&context, "subtype", subtype))?;
         fsconfig_set_string(&context, "fd", fuse.as_raw_fd().to_string())?;
         fsconfig_set_string(&context, "rootmode", format!("{root_mode:o}"))?;
         fsconfig_set_string(&context, "user_id", rustix::process::getuid().as_raw().to_string())?;
@@ -66,7 +67,7 @@ pub fn mount_as(
         fsconfig_create(&context)?;
         Ok(fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, attributes)?)
     };
-    let root = mounted().map_err(failed("mount a FUSE file system (requires root)"))?;
+    let root = create_mount().map_err(failed("mount a FUSE file system (requires root)"))?;
     Ok(DetachedMount { fuse: Arc::new(fuse), root: Arc::new(root) })
 }
 
@@ -101,9 +102,9 @@ impl DetachedMount {
 
     /// Whether the kernel has ended the connection, which it signals on the server's descriptor.
     fn has_ended(&self) -> io::Result<bool> {
-        let mut end = [PollFd::new(&self.fuse, PollFlags::empty())];
-        poll(&mut end, Some(&Timespec { tv_sec: 0, tv_nsec: 0 }))?;
-        Ok(end[0].revents().contains(PollFlags::ERR))
+        let mut poll_fds = [PollFd::new(&self.fuse, PollFlags::empty())];
+        poll(&mut poll_fds, Some(&Timespec { tv_sec: 0, tv_nsec: 0 }))?;
+        Ok(poll_fds[0].revents().contains(PollFlags::ERR))
     }
 }
 
@@ -112,7 +113,7 @@ pub fn abort((major, minor): (u32, u32)) -> io::Result<()> {
     let context = fsopen("fusectl", FsOpenFlags::FSOPEN_CLOEXEC)?;
     fsconfig_create(&context)?;
     let control = fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?;
-    let abort = format!("{}/abort", connection(major, minor));
+    let abort = format!("{}/abort", connection_id(major, minor));
     let file = rustix::fs::openat(control.as_fd(), &abort, OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty());
     let file =
         file.map_err(|e| io::Error::other(format!("cannot open the FUSE control file {abort}: {e}")))?;
@@ -122,6 +123,6 @@ pub fn abort((major, minor): (u32, u32)) -> io::Result<()> {
 
 /// Returns the kernel's name for a connection: the device number in the kernel's internal encoding (MKDEV in
 /// include/linux/kdev_t.h). From minor 256 on, it differs from the encoding that programs see.
-fn connection(major: u32, minor: u32) -> u32 {
+fn connection_id(major: u32, minor: u32) -> u32 {
     major << 20 | minor
 }

@@ -28,8 +28,8 @@ pub fn invalidate_attributes(fuse: impl AsFd, node: u64) -> Result<bool, Errno> 
     invalidate_inode(fuse, node, -1, 0)
 }
 
-/// Invalidates the attributes and the cached pages of `bytes`. Dirty pages are written first. This waits for requests and cannot
-/// be killed meanwhile, so the process that serves them must not call it.
+/// Invalidates the attributes and the cached pages of `bytes`. Dirty pages are written first. The call blocks uninterruptibly
+/// until the FUSE requests for those pages are answered, so the process that serves the file system must not make it.
 pub fn invalidate_pages(fuse: impl AsFd, node: u64, bytes: &Range<u64>) -> Result<bool, Errno> {
     let Ok(offset) = i64::try_from(bytes.start) else { return Ok(true) };
     invalidate_inode(fuse, node, offset, i64::try_from(bytes.end).map_or(0, |end| end - offset))
@@ -37,8 +37,9 @@ pub fn invalidate_pages(fuse: impl AsFd, node: u64, bytes: &Range<u64>) -> Resul
 
 /// Raises the node's size to at least `size`. Returns false if the kernel does not know the node.
 ///
-/// FUSE_NOTIFY_STORE is the only notification that sets a size. It does so before it copies its data, so the data here are one
-/// unreadable byte, and no page changes. Afterwards the kernel waits for the lock of the last page, as in [`invalidate_pages`].
+/// FUSE_NOTIFY_STORE is the only notification that sets a size. The kernel sets the size before it copies the payload. This
+/// function sends one unreadable byte as the payload, so the copy fails and no page changes. Afterwards the kernel waits for the
+/// lock of the last page, as in [`invalidate_pages`].
 pub fn grow(fuse: impl AsFd, node: u64, size: u64) -> Result<bool, Errno> {
     let Some(last) = size.checked_sub(1) else { return Ok(true) };
     let store = [[node, last].as_bytes(), [1u32, 0].as_bytes()].concat();
@@ -50,8 +51,8 @@ pub fn grow(fuse: impl AsFd, node: u64, size: u64) -> Result<bool, Errno> {
     }
 }
 
-/// Invalidates a directory entry and all unused entries below it. This waits for the directory's lock, and therefore for
-/// requests, as [`invalidate_pages`] does.
+/// Invalidates a directory entry and all unused entries below it. The call waits for the directory's lock, so it can block on
+/// FUSE requests, as [`invalidate_pages`] does.
 pub fn inval_entry(fuse: impl AsFd, parent: u64, name: &[u8]) -> Result<bool, Errno> {
     let payload = [parent.as_bytes(), [name.len() as u32, 0].as_bytes(), name, &[0]].concat();
     send_notification(fuse, OutHeader::inval_entry(payload.len()), &payload)

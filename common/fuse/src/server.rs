@@ -29,7 +29,7 @@ use crate::wire::{
 pub const IN_FLIGHT_MAX: u32 = 256;
 /// The maximum number of requests read from one connection before the other connections are served.
 const REQUEST_BATCH_MAX: u32 = 64;
-/// The largest connection number. It shares a token with the connection's slot index.
+/// The largest connection number. The number and the connection's slot index must fit in one ring token.
 const CONNECTION_NUMBER_MAX: u32 = (1 << 24) - 1;
 /// The sizes of the receive buffers, in order. A write of 4 KiB times a power of two ends exactly at a buffer boundary.
 const RECEIVE_BUFFER_SIZES: [usize; 9] =
@@ -51,7 +51,8 @@ pub trait FileSystem {
         0
     }
 
-    /// The maximum number of unanswered requests. If requests can wait for each other, the limit must accommodate all of them.
+    /// The maximum number of unanswered requests. If requests can wait for each other, the limit must exceed the number that can
+    /// wait at the same time.
     fn in_flight_max(&self) -> u32 {
         IN_FLIGHT_MAX
     }
@@ -81,8 +82,8 @@ pub struct FuseServer {
     file_systems: Slab<Rc<ServedFileSystem>>,
     ready: ReadyConnections,
     receive_buffers: ReceiveBuffers,
-    /// The number of connections so far.
-    count: u32,
+    /// The number that was assigned to the newest connection.
+    last_number: u32,
 }
 
 /// A file system and its connection.
@@ -98,7 +99,7 @@ struct ServedFileSystem {
 enum ReadOutcome {
     /// More requests may be waiting.
     More,
-    /// No request is waiting. The ring reports the next one.
+    /// No request is waiting. The ring reports when the next one arrives.
     Empty,
     /// Too many requests are in flight. The next reply resumes reading.
     Full,
@@ -115,7 +116,7 @@ impl FuseServer {
             file_systems: Slab::new(),
             ready: ReadyConnections::default(),
             receive_buffers: ReceiveBuffers::new(context.ring().pool()),
-            count: 0,
+            last_number: 0,
         }
     }
 
@@ -132,7 +133,7 @@ impl FuseServer {
         let key = entry.key();
         let connection = Connection::new(Arc::clone(&fuse), key, Rc::clone(&self.ready));
         let file_system = make(ring, &connection)?;
-        self.count = self.count.wrapping_add(1) & CONNECTION_NUMBER_MAX;
+        self.last_number = self.last_number.wrapping_add(1) & CONNECTION_NUMBER_MAX;
         if resend {
             // This fails if the kernel has nothing to resend or cannot resend. Other requests still arrive.
             let result = rustix::io::write(&*fuse, OutHeader::resend().as_bytes());
@@ -141,7 +142,7 @@ impl FuseServer {
             }
         }
         let handle = Handle::new(ring, fuse);
-        entry.insert(Rc::new(ServedFileSystem { file_system, connection, handle, number: self.count }));
+        entry.insert(Rc::new(ServedFileSystem { file_system, connection, handle, number: self.last_number }));
         self.ready.borrow_mut().push(key);
         Ok(())
     }
@@ -290,10 +291,10 @@ impl ReceiveBuffers {
             if len == 0 {
                 break;
             }
-            let mut full = std::mem::replace(buf, pool.get(size));
-            full.truncate(len);
-            len -= full.len();
-            taken.push(full);
+            let mut filled = std::mem::replace(buf, pool.get(size));
+            filled.truncate(len);
+            len -= filled.len();
+            taken.push(filled);
         }
         taken
     }

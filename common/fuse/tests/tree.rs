@@ -44,9 +44,10 @@ struct Node {
 #[derive(Default)]
 struct TreeState {
     nodes: BTreeMap<u64, Node>,
-    last: u64,
-    /// The owner of the single lock. `waiting` lists the requests that wait for it.
-    locked: Option<u64>,
+    last_node: u64,
+    /// The owner of the file system's only lock.
+    lock_owner: Option<u64>,
+    /// The request ID and lock owner of each request that waits for the lock.
     waiting: Vec<(u64, u64)>,
 }
 
@@ -75,9 +76,9 @@ impl TreeState {
         self.node(dir)?.entries.get(name).copied().ok_or(libc::ENOENT)
     }
 
-    fn make(&mut self, dir: u64, name: &[u8], mode: u32, bytes: &[u8]) -> Result<u64, i32> {
-        self.last += 1;
-        let created = self.last;
+    fn create_node(&mut self, dir: u64, name: &[u8], mode: u32, bytes: &[u8]) -> Result<u64, i32> {
+        self.last_node += 1;
+        let created = self.last_node;
         self.nodes.insert(created, Node { mode, bytes: bytes.to_vec(), ..Node::default() });
         self.node(dir)?.entries.insert(name.to_vec(), created);
         Ok(created)
@@ -97,14 +98,14 @@ impl TreeState {
         Ok(())
     }
 
-    fn change_names(&mut self, node: u64, operation: &Operation<'_>) -> OpResult {
+    fn handle_namespace_op(&mut self, node: u64, operation: &Operation<'_>) -> OpResult {
         match *operation {
             Operation::Lookup { name } => return self.find(node, name).map(OpReply::Entry),
             Operation::Mkdir { name, mode, .. } => {
-                return self.make(node, name, libc::S_IFDIR | mode, &[]).map(OpReply::Entry);
+                return self.create_node(node, name, libc::S_IFDIR | mode, &[]).map(OpReply::Entry);
             }
             Operation::Symlink { name, target } => {
-                return self.make(node, name, libc::S_IFLNK | 0o777, target).map(OpReply::Entry);
+                return self.create_node(node, name, libc::S_IFLNK | 0o777, target).map(OpReply::Entry);
             }
             Operation::Link { of, name } => {
                 self.node(node)?.entries.insert(name.to_vec(), of);
@@ -124,8 +125,8 @@ impl TreeState {
                 self.node(node)?.xattrs.insert(name.to_vec(), value.to_vec());
             }
             Operation::Getxattr { name, .. } => {
-                let note = self.node(node)?.xattrs.get(name).cloned();
-                return note.map(OpReply::Bytes).ok_or(libc::ENODATA);
+                let xattr_value = self.node(node)?.xattrs.get(name).cloned();
+                return xattr_value.map(OpReply::Bytes).ok_or(libc::ENODATA);
             }
             Operation::Flush { .. } | Operation::Releasedir { .. } | Operation::Fsync { .. } => {}
             _ => return Err(libc::ENOSYS),
@@ -137,7 +138,7 @@ impl TreeState {
 impl Tree {
     fn lock(&self, unique: u64, lock: &Lock, wait: bool) {
         let mut state = self.state.borrow_mut();
-        let free = state.locked.is_none_or(|owner| owner == lock.owner);
+        let free = state.lock_owner.is_none_or(|owner| owner == lock.owner);
         match lock.kind as i32 {
             libc::F_UNLCK if free => {
                 drop(state);
@@ -146,7 +147,7 @@ impl Tree {
             }
             libc::F_UNLCK => self.connection.reply(unique).done(),
             _ if free => {
-                state.locked = Some(lock.owner);
+                state.lock_owner = Some(lock.owner);
                 self.connection.reply(unique).done();
             }
             _ if wait => state.waiting.push((unique, lock.owner)),
@@ -158,7 +159,7 @@ impl Tree {
     fn unlock(&self) {
         let mut state = self.state.borrow_mut();
         let next = state.waiting.pop();
-        state.locked = next.map(|(_, owner)| owner);
+        state.lock_owner = next.map(|(_, owner)| owner);
         if let Some((unique, _)) = next {
             self.connection.reply(unique).done();
         }
@@ -194,7 +195,7 @@ impl FileSystem for Tree {
             }
             Operation::Create { name, mode, .. } => {
                 let mut state = self.state.borrow_mut();
-                match state.make(node, name, libc::S_IFREG | mode, &[]) {
+                match state.create_node(node, name, libc::S_IFREG | mode, &[]) {
                     Ok(created) => reply.created(&state.entry(created), &OpenOut::default()),
                     Err(errno) => reply.error(errno),
                 }
@@ -209,7 +210,7 @@ impl FileSystem for Tree {
             Operation::Readdir { range, plus } => reply.directory_entries(&self.entries(node, range, plus)),
             Operation::Setlk { lock, wait } => self.lock(reply.defer(), &lock, wait),
             Operation::Release { unlock, .. } => {
-                if unlock.is_some() && self.state.borrow().locked == unlock {
+                if unlock.is_some() && self.state.borrow().lock_owner == unlock {
                     self.unlock();
                 }
                 reply.done();
@@ -219,7 +220,7 @@ impl FileSystem for Tree {
             }
             operation => {
                 let mut state = self.state.borrow_mut();
-                match state.change_names(node, &operation) {
+                match state.handle_namespace_op(node, &operation) {
                     Ok(OpReply::Empty) => reply.done(),
                     Ok(OpReply::Entry(found)) => reply.entry(&state.entry(found)),
                     Ok(OpReply::Bytes(bytes)) => match operation {
@@ -261,7 +262,7 @@ fn files_directories_links_and_locks_work_needs_root() {
         server.add(fuse, false, |_, connection| {
             let root = Node { mode: libc::S_IFDIR | 0o755, ..Node::default() };
             let state =
-                TreeState { nodes: BTreeMap::from([(ROOT, root)]), last: ROOT, ..TreeState::default() };
+                TreeState { nodes: BTreeMap::from([(ROOT, root)]), last_node: ROOT, ..TreeState::default() };
             let state = RefCell::new(state);
             let tree = Tree { state, connection: connection.clone(), forgotten: Cell::new(0) };
             Ok::<_, ()>(Rc::new(tree) as Rc<dyn FileSystem>)
@@ -294,21 +295,21 @@ fn files_directories_links_and_locks_work_needs_root() {
     file.set_len(10).unwrap();
     file.write_all_at(b"end", 9).unwrap();
     file.set_permissions(fs::Permissions::from_mode(0o600)).unwrap();
-    let then = SystemTime::UNIX_EPOCH + Duration::from_secs(1_234_567_890);
-    file.set_modified(then).unwrap();
+    let mtime = SystemTime::UNIX_EPOCH + Duration::from_secs(1_234_567_890);
+    file.set_modified(mtime).unwrap();
     let meta = fs::metadata(root.join("moved")).unwrap();
-    assert_eq!((meta.len(), meta.permissions().mode(), meta.modified().unwrap()), (12, 0o100_600, then));
+    assert_eq!((meta.len(), meta.permissions().mode(), meta.modified().unwrap()), (12, 0o100_600, mtime));
     setxattr(root.join("moved"), "user.note", b"value", XattrFlags::empty()).unwrap();
-    let mut note = [0u8; 16];
-    assert_eq!(getxattr(root.join("moved"), "user.note", &mut note).unwrap(), 5);
-    assert_eq!((&note[..5], statvfs(&root).unwrap().f_blocks), (&b"value"[..], 7));
+    let mut xattr_value = [0u8; 16];
+    assert_eq!(getxattr(root.join("moved"), "user.note", &mut xattr_value).unwrap(), 5);
+    assert_eq!((&xattr_value[..5], statvfs(&root).unwrap().f_blocks), (&b"value"[..], 7));
 
     flock(&file, FlockOperation::LockExclusive).unwrap();
     let other = File::open(root.join("moved")).unwrap();
     assert!(flock(&other, FlockOperation::NonBlockingLockExclusive).is_err());
-    let waits = std::thread::spawn(move || flock(&other, FlockOperation::LockExclusive));
+    let waiter = std::thread::spawn(move || flock(&other, FlockOperation::LockExclusive));
     flock(&file, FlockOperation::Unlock).unwrap();
-    waits.join().unwrap().unwrap();
+    waiter.join().unwrap().unwrap();
 
     fs::remove_file(root.join("link")).unwrap();
     assert_eq!(names("."), ["a directory", "moved"]);

@@ -1,8 +1,8 @@
-//! The health verdict of a process, judged by progress.
+//! The health verdict of a process, based on whether its requests make progress.
 //!
-//! A subsystem creates a [`Probe`] for each thread, device or connection that can stall, and records there since when its oldest
-//! request has been waiting. [`verdict`] reads all probes without a request to their owners, so it works while they are stuck.
-//! `plinth status`, the web UI, the metrics, the resource monitors, the witness vote and the watchdog all read that verdict.
+//! A subsystem creates a [`Probe`] for each thread, device or connection that can stall, and records in it when its oldest
+//! unanswered request was submitted. [`verdict`] reads all probes directly, so it works even while a subsystem is stuck. `plinth
+//! status`, the web UI, the metrics, the resource monitors, the witness vote and the watchdog all read that verdict.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod channel;
@@ -23,7 +23,7 @@ static PROBES: Mutex<Vec<Weak<ProbeInner>>> = Mutex::new(Vec::new());
 pub enum FailureScope {
     /// The whole node: it stops renewing its witness vote and feeding its watchdog.
     Node,
-    /// One device, named as in the registry, or one mount point: the monitors of its resources fail.
+    /// One device (by its registry name) or one mount point. The monitors of the resources that use it fail.
     Device(String),
     /// Nothing is done automatically; the failure is only reported.
     Report,
@@ -46,7 +46,7 @@ pub struct ProbeSubject {
 struct ProbeState {
     /// Set by [`Probe::set_oldest`].
     oldest: Option<Instant>,
-    /// The start of each [`InFlight`], by its number.
+    /// The submission time of each [`InFlight`] request, by request number.
     in_flight: BTreeMap<u64, Instant>,
     next_request: u64,
     failure: Option<String>,
@@ -83,7 +83,7 @@ impl Probe {
         lock(&self.0.state).oldest = submitted;
     }
 
-    /// Counts one request as unanswered until the result is dropped.
+    /// Counts one request as unanswered until the returned guard is dropped.
     pub fn track_request(&self) -> InFlight {
         let mut state = lock(&self.0.state);
         let number = state.next_request;
@@ -92,8 +92,8 @@ impl Probe {
         InFlight { probe: self.clone(), number }
     }
 
-    /// Records a failure other than a stall, such as a device that is no longer the one that was opened, or clears it. The text
-    /// follows the subject's name, and ends with the command that repairs it.
+    /// Sets or clears a failure other than a stall, such as a device that was replaced while it was open. The text is printed
+    /// after the subject's name, and should end with the command that repairs the failure.
     pub fn set_failure(&self, failure: Option<String>) {
         lock(&self.0.state).failure = failure;
     }
@@ -158,7 +158,7 @@ impl fmt::Display for ProbeReading {
 /// The readings of all probes of the process.
 #[derive(Clone, Debug, Default)]
 pub struct Verdict {
-    /// In the order in which the probes were created.
+    /// The readings, in the order in which the probes were created.
     pub readings: Vec<ProbeReading>,
 }
 
@@ -168,12 +168,12 @@ impl Verdict {
         self.readings.iter().filter(|reading| !reading.is_healthy())
     }
 
-    /// Why the node must not keep its witness vote or feed its watchdog, if it must not.
+    /// Returns a problem that forbids the node to renew its witness vote or feed its watchdog, if there is one.
     pub fn node_problem(&self) -> Option<&ProbeReading> {
         self.problems().find(|reading| reading.subject.scope == FailureScope::Node)
     }
 
-    /// Why the monitor of a resource that uses `device` must fail, if it must.
+    /// Returns a problem that must fail the monitor of each resource on `device`, if there is one.
     pub fn device_problem(&self, device: &str) -> Option<&ProbeReading> {
         self.problems()
             .find(|reading| matches!(&reading.subject.scope, FailureScope::Device(name) if name == device))

@@ -74,17 +74,17 @@ fn arp(mac: [u8; 6], ip: Ipv4Addr, target: Ipv4Addr) -> Vec<u8> {
     [&[0, 1, 8, 0, 6, 4, 0, 1][..], &mac, &ip.octets(), &[0; 6], &target.octets()].concat()
 }
 
-/// RFC 4861 4.4 and 7.2.6: unsolicited, with the Override flag and the target's link-layer address.
+/// An unsolicited neighbour advertisement, with the Override flag and the target's link-layer address (RFC 4861 4.4, 7.2.6).
 fn advertisement(mac: [u8; 6], ip: Ipv6Addr) -> Vec<u8> {
     icmp(ip, ALL_NODES, [&[136, 0, 0, 0, 0x20, 0, 0, 0][..], &ip.octets(), &[2, 1], &mac].concat())
 }
 
 /// The IPv6 packet of a neighbour discovery message, with its checksum.
 fn icmp(from: Ipv6Addr, to: Ipv6Addr, mut message: Vec<u8>) -> Vec<u8> {
-    let (ends, bytes) = ([from.octets(), to.octets()].concat(), message.len() as u8);
-    let summed = [&ends[..], &[0, bytes, 0, ICMPV6], &message].concat();
-    let sum: u32 = summed.chunks(2).map(|pair| u32::from(pair[0]) << 8 | u32::from(pair[1])).sum();
+    let (addresses, payload_len) = ([from.octets(), to.octets()].concat(), message.len() as u8);
+    let checksum_input = [&addresses[..], &[0, payload_len, 0, ICMPV6], &message].concat();
+    let sum: u32 = checksum_input.chunks(2).map(|pair| u32::from(pair[0]) << 8 | u32::from(pair[1])).sum();
     let folded = (sum >> 16) + (sum & 0xffff);
     message[2..4].copy_from_slice(&(!((folded + (folded >> 16)) as u16)).to_be_bytes());
-    [&[0x60, 0, 0, 0, 0, bytes, ICMPV6, 255][..], &ends, &message].concat()
+    [&[0x60, 0, 0, 0, 0, payload_len, ICMPV6, 255][..], &addresses, &message].concat()
 }

@@ -53,7 +53,7 @@ pub struct Neighbour {
 }
 
 impl Neighbour {
-    fn of(message: &Message) -> Option<Neighbour> {
+    fn from_message(message: &Message) -> Option<Neighbour> {
         let (fields, state) = (message.attributes(HEADER_BYTES), message.body.get(8..)?.first_chunk()?);
         let state = u16::from_ne_bytes(*state);
         let mac = fields.get(NDA_LLADDR).filter(|_| state & NUD_VALID != 0);
@@ -66,7 +66,8 @@ impl Neighbour {
     }
 }
 
-/// Both headers begin with the family, and both protocols have the address as their first attribute.
+/// Builds a route or neighbour request for `ip`. Both kinds of header begin with the address family, and the address is the first
+/// attribute.
 fn address_request(mut header: [u8; HEADER_BYTES], kind: u16, ip: IpAddr) -> Vec<u8> {
     header[0] = if ip.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 } as u8;
     [&header, Attributes::new().bytes(kind, &octets(ip)).as_bytes()].concat()
@@ -86,15 +87,15 @@ impl RtnetlinkSocket {
         let mut header = [0; HEADER_BYTES];
         header[1] = bits(ip);
         let replies = self.0.request(libc::RTM_GETROUTE, 0, &address_request(header, RTA_DST, ip))?;
-        let none = || io::Error::from_raw_os_error(libc::ENETUNREACH);
-        let reply = replies.first().ok_or_else(none)?;
+        let unreachable_error = || io::Error::from_raw_os_error(libc::ENETUNREACH);
+        let reply = replies.first().ok_or_else(unreachable_error)?;
         let is_local = match reply.body.get(7) {
             Some(&libc::RTN_LOCAL) => true,
             Some(&libc::RTN_UNICAST) => false,
-            _ => return Err(none()),
+            _ => return Err(unreachable_error()),
         };
         let fields = reply.attributes(HEADER_BYTES);
-        let link = self.link(fields.u32(RTA_OIF).ok_or_else(none)?)?;
+        let link = self.link(fields.u32(RTA_OIF).ok_or_else(unreachable_error)?)?;
         let mtu = fields.nested(RTA_METRICS).and_then(|metrics| metrics.u32(RTAX_MTU));
         Ok(Route {
             link: link.index,
@@ -107,14 +108,19 @@ impl RtnetlinkSocket {
 
     /// Returns all neighbour entries.
     pub fn neighbours(&self) -> io::Result<Vec<Neighbour>> {
-        Ok(self.0.dump(libc::RTM_GETNEIGH, &[0; HEADER_BYTES])?.iter().filter_map(Neighbour::of).collect())
+        Ok(self
+            .0
+            .dump(libc::RTM_GETNEIGH, &[0; HEADER_BYTES])?
+            .iter()
+            .filter_map(Neighbour::from_message)
+            .collect())
     }
 
     /// Returns the entry for `ip` on `link`, if the kernel has one.
     pub fn neighbour(&self, link: u32, ip: IpAddr) -> io::Result<Option<Neighbour>> {
         match self.0.request(libc::RTM_GETNEIGH, 0, &neighbour_request(link, ip, 0)) {
             Err(e) if e.raw_os_error() == Some(libc::ENOENT) => Ok(None),
-            replies => Ok(replies?.iter().find_map(Neighbour::of)),
+            replies => Ok(replies?.iter().find_map(Neighbour::from_message)),
         }
     }
 

@@ -6,8 +6,9 @@ use std::net::{IpAddr, Ipv4Addr};
 use base::bytes::ne32;
 use netlink::{Attributes, Message, Protocol, Socket, flag};
 
-/// The sizes of `struct ifinfomsg` and `struct ifaddrmsg`.
+/// The size of `struct ifinfomsg`.
 const LINK_BYTES: usize = 16;
+/// The size of `struct ifaddrmsg`.
 const ADDRESS_BYTES: usize = 8;
 const IFLA_ADDRESS: u16 = 1;
 const IFLA_IFNAME: u16 = 3;
@@ -77,7 +78,7 @@ pub fn ip_of(bytes: &[u8]) -> Option<IpAddr> {
 }
 
 impl Link {
-    fn of(message: &Message) -> Option<Link> {
+    fn from_message(message: &Message) -> Option<Link> {
         let (fields, flags) = (message.attributes(LINK_BYTES), ne32(&message.body, 8)? as i32);
         let is_ethernet = message.body[2..4] == libc::ARPHRD_ETHER.to_ne_bytes();
         Some(Link {
@@ -93,7 +94,7 @@ impl Link {
 }
 
 impl Address {
-    fn of(message: &Message) -> Option<Address> {
+    fn from_message(message: &Message) -> Option<Address> {
         let fields = message.attributes(ADDRESS_BYTES);
         Some(Address {
             link: ne32(&message.body, 4)?,
@@ -118,10 +119,10 @@ impl Address {
         differing.checked_shr(bits(other).saturating_sub(self.prefix).into()).unwrap_or(0) == 0
     }
 
-    fn body(&self, more: Attributes) -> Vec<u8> {
+    fn body(&self, attributes: Attributes) -> Vec<u8> {
         let family = if self.ip.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
         let scope = if self.ip.is_loopback() { libc::RT_SCOPE_HOST } else { libc::RT_SCOPE_UNIVERSE };
-        let all = more.bytes(IFA_LOCAL, &octets(self.ip)).bytes(IFA_ADDRESS, &octets(self.ip));
+        let all = attributes.bytes(IFA_LOCAL, &octets(self.ip)).bytes(IFA_ADDRESS, &octets(self.ip));
         [&[family as u8, self.prefix, 0, scope], &self.link.to_ne_bytes(), all.as_bytes()].concat()
     }
 }
@@ -137,24 +138,29 @@ impl RtnetlinkSocket {
 
     /// All interfaces.
     pub fn links(&self) -> io::Result<Vec<Link>> {
-        Ok(self.0.dump(libc::RTM_GETLINK, &[0; LINK_BYTES])?.iter().filter_map(Link::of).collect())
+        Ok(self.0.dump(libc::RTM_GETLINK, &[0; LINK_BYTES])?.iter().filter_map(Link::from_message).collect())
     }
 
     /// Returns the interface with this index.
     pub fn link(&self, index: u32) -> io::Result<Link> {
         let mut body = [0; LINK_BYTES];
         body[4..8].copy_from_slice(&index.to_ne_bytes());
-        let found = self.0.request(libc::RTM_GETLINK, 0, &body)?.iter().find_map(Link::of);
+        let found = self.0.request(libc::RTM_GETLINK, 0, &body)?.iter().find_map(Link::from_message);
         found.ok_or_else(|| io::Error::from_raw_os_error(libc::ENODEV))
     }
 
     /// Returns the addresses of all interfaces.
     pub fn addresses(&self) -> io::Result<Vec<Address>> {
-        Ok(self.0.dump(libc::RTM_GETADDR, &[0; ADDRESS_BYTES])?.iter().filter_map(Address::of).collect())
+        Ok(self
+            .0
+            .dump(libc::RTM_GETADDR, &[0; ADDRESS_BYTES])?
+            .iter()
+            .filter_map(Address::from_message)
+            .collect())
     }
 
     /// Adds the address, or updates its lifetimes. Duplicate address detection is disabled, because it would take a second and
-    /// find the node that has just died.
+    /// could find the address on the node that has just failed.
     pub fn add_or_update_address(
         &self,
         address: &Address,
@@ -164,21 +170,21 @@ impl RtnetlinkSocket {
         let flags = if address.ip.is_ipv6() { libc::IFA_F_NODAD } else { 0 }
             | if address.adds_prefix_route { 0 } else { libc::IFA_F_NOPREFIXROUTE };
         let lifetimes = [preferred_lifetime_s.min(valid_s), valid_s, 0, 0].map(u32::to_ne_bytes).concat();
-        let mut more = Attributes::new().u32(IFA_FLAGS, flags).bytes(IFA_CACHEINFO, &lifetimes);
+        let mut attributes = Attributes::new().u32(IFA_FLAGS, flags).bytes(IFA_CACHEINFO, &lifetimes);
         if let Some(broadcast) = address.broadcast {
-            more = more.bytes(IFA_BROADCAST, &broadcast.octets());
+            attributes = attributes.bytes(IFA_BROADCAST, &broadcast.octets());
         }
         if let Some(label) = &address.label {
-            more = more.text(IFA_LABEL, label);
+            attributes = attributes.text(IFA_LABEL, label);
         }
-        self.0.request(libc::RTM_NEWADDR, flag::CREATE | flag::REPLACE, &address.body(more)).map(drop)
+        self.0.request(libc::RTM_NEWADDR, flag::CREATE | flag::REPLACE, &address.body(attributes)).map(drop)
     }
 
     /// Removes the address, if it exists.
     pub fn remove(&self, address: &Address) -> io::Result<()> {
         match self.0.request(libc::RTM_DELADDR, 0, &address.body(Attributes::new())) {
             Err(e) if matches!(e.raw_os_error(), Some(libc::EADDRNOTAVAIL | libc::ENODEV)) => Ok(()),
-            done => done.map(drop),
+            result => result.map(drop),
         }
     }
 }

@@ -89,7 +89,7 @@ impl FromStr for ExportAddress {
         let (mut socket, mut timeout) = (None, DEFAULT_TIMEOUT);
         for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
             match parameter.split_once('=') {
-                Some(("socket", path)) => socket = Some(decoded(path)?),
+                Some(("socket", path)) => socket = Some(percent_decode(path)?),
                 Some(("x-timeout", seconds)) => {
                     let seconds = seconds.parse().ok().filter(|s| (1..=TIMEOUT_S_MAX).contains(s));
                     let invalid = || AddressError::Timeout(parameter.into());
@@ -99,7 +99,7 @@ impl FromStr for ExportAddress {
             }
         }
         let server = match (scheme, socket) {
-            ("nbd", None) => tcp(authority)?,
+            ("nbd", None) => parse_tcp_authority(authority)?,
             ("nbd+unix", Some(path)) if authority.is_empty() && path.starts_with('/') => {
                 ServerAddress::Unix(path.into())
             }
@@ -107,7 +107,7 @@ impl FromStr for ExportAddress {
             ("nbds" | "nbds+unix", _) => return Err(AddressError::Tls),
             _ => return Err(AddressError::Syntax),
         };
-        let export = decoded(export)?;
+        let export = percent_decode(export)?;
         if export.len() > EXPORT_BYTES_MAX {
             return Err(AddressError::ExportTooLong);
         }
@@ -115,7 +115,7 @@ impl FromStr for ExportAddress {
     }
 }
 
-fn tcp(authority: &str) -> Result<ServerAddress, AddressError> {
+fn parse_tcp_authority(authority: &str) -> Result<ServerAddress, AddressError> {
     let (host, port) = match authority.strip_prefix('[') {
         Some(rest) => rest.split_once(']').ok_or(AddressError::UnclosedBracket)?,
         None => authority.split_at(authority.find(':').unwrap_or(authority.len())),
@@ -132,7 +132,7 @@ fn tcp(authority: &str) -> Result<ServerAddress, AddressError> {
 }
 
 /// Decodes percent-encoding (RFC 3986 2.1).
-fn decoded(text: &str) -> Result<String, AddressError> {
+fn percent_decode(text: &str) -> Result<String, AddressError> {
     let invalid = || AddressError::Encoding(text.into());
     let (mut bytes, mut rest) = (Vec::new(), text.bytes());
     while let Some(byte) = rest.next() {

@@ -1,4 +1,4 @@
-//! Drives a [`NbdClient`] with a socket and timers, as the only handler on its reactor.
+//! Drives an [`NbdClient`] with a socket and timers, as the only handler on its reactor.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -16,7 +16,7 @@ use crate::wire::{self, NbdCommand, RequestHeader};
 use crate::{ClientError, Export, ExportAddress, NbdClient, handshake};
 
 const RECEIVE_BYTES: usize = 256 << 10;
-/// The interval at which the client's timers are checked, while it has any.
+/// How often the client's timers are checked while the client is busy.
 const TICK_INTERVAL: Duration = Duration::from_millis(100);
 /// The delay between connection attempts.
 const RECONNECT_DELAY: Duration = Duration::from_millis(250);
@@ -62,11 +62,11 @@ impl ConnectionShared {
 
 pub(crate) struct ConnectionDriver {
     shared: Arc<ConnectionShared>,
-    me: HandlerRef<ConnectionDriver>,
+    self_ref: HandlerRef<ConnectionDriver>,
     token_range: u8,
     ring: Rc<Ring>,
     inbox: Rc<DeviceInbox>,
-    port: Rc<LocalChannel>,
+    channel: Rc<LocalChannel>,
     client: NbdClient,
     socket: Option<Rc<Handle>>,
     /// Numbers the connections, so that events from an earlier one are ignored.
@@ -76,10 +76,11 @@ pub(crate) struct ConnectionDriver {
     tick_at: Mono,
     /// The time of the next connection attempt. `NEVER` while connected or connecting.
     next_connect_at: Mono,
-    close_by: Mono,
+    close_deadline: Mono,
     has_sent_disconnect: bool,
-    /// Local copies of the values published in `ConnectionStatus`.
+    /// A local copy of `ConnectionStatus::stale_overwrite`.
     stale_overwrite: Option<u64>,
+    /// A local copy of `ConnectionStatus::is_slow`.
     is_slow: bool,
     _lifetime_guard: Box<dyn Send>,
 }
@@ -94,9 +95,9 @@ impl ConnectionDriver {
         let (ring, inbox) = (Rc::clone(context.ring()), Rc::<DeviceInbox>::default());
         ring.set_busy_polling(false);
         let mut driver = ConnectionDriver {
-            me: context.handler_ref(token_range),
+            self_ref: context.handler_ref(token_range),
             token_range,
-            port: LocalChannel::open(served, 0, &inbox, &ring),
+            channel: LocalChannel::open(served, 0, &inbox, &ring),
             client: NbdClient::new(export, shared.address.timeout, ring.completions().clone()),
             shared,
             ring,
@@ -106,7 +107,7 @@ impl ConnectionDriver {
             batch: None,
             tick_at: Mono::ZERO,
             next_connect_at: Mono::NEVER,
-            close_by: Mono::NEVER,
+            close_deadline: Mono::NEVER,
             has_sent_disconnect: false,
             stale_overwrite: None,
             is_slow: false,
@@ -157,20 +158,20 @@ impl ConnectionDriver {
 
     fn start_connect(&mut self, now: Mono) {
         self.next_connect_at = Mono::NEVER;
-        let (me, shared) = (self.me.clone(), Arc::clone(&self.shared));
+        let (self_ref, shared) = (self.self_ref.clone(), Arc::clone(&self.shared));
         let body = move || {
-            let called = handshake::connect(&shared.address);
+            let result = handshake::connect(&shared.address);
             // The message is not delivered if the device has been closed in the meantime.
-            let _ = me.post(|driver| driver.on_connect_result(called));
+            let _ = self_ref.post(|driver| driver.on_connect_result(result));
         };
         if let Err(e) = task::detach("nbd-call", body) {
             self.schedule_reconnect(now, &e.into());
         }
     }
 
-    fn on_connect_result(&mut self, called: io::Result<(OwnedFd, Export)>) {
+    fn on_connect_result(&mut self, result: io::Result<(OwnedFd, Export)>) {
         let now = clock::now();
-        let accepted = called.map_err(ConnectionError::Io).and_then(|(socket, export)| {
+        let accepted = result.map_err(ConnectionError::Io).and_then(|(socket, export)| {
             self.client.connected(now, &export)?;
             Ok(socket)
         });
@@ -195,13 +196,13 @@ impl ConnectionDriver {
             // `WriteLossTracker` learns of a loss through a failed flush.
             let _ = self.shared.loss_tracker.flush(|| Err(reason), || Some(reason));
         }
-        let overtaken = self.client.stale_overwrite();
-        if overtaken != self.stale_overwrite {
-            if let (None, Some(at)) = (self.stale_overwrite, overtaken) {
+        let stale_overwrite = self.client.stale_overwrite();
+        if stale_overwrite != self.stale_overwrite {
+            if let (None, Some(at)) = (self.stale_overwrite, stale_overwrite) {
                 tracing::error!(device = %name, offset = at, "the NBD server applied a stale write from a broken connection over a newer write");
             }
-            self.stale_overwrite = overtaken;
-            self.shared.status().stale_overwrite = overtaken;
+            self.stale_overwrite = stale_overwrite;
+            self.shared.status().stale_overwrite = stale_overwrite;
         }
     }
 
@@ -212,19 +213,19 @@ impl ConnectionDriver {
 
     /// Flushes, disconnects gracefully and stops the thread.
     pub fn close(&mut self) {
-        self.port.close();
-        self.close_by = self.close_by.min(clock::now() + FINAL_FLUSH_TIMEOUT);
+        self.channel.close();
+        self.close_deadline = self.close_deadline.min(clock::now() + FINAL_FLUSH_TIMEOUT);
     }
 
     fn send(&mut self, now: Mono) {
-        let is_closing = self.close_by != Mono::NEVER;
-        let is_settled = is_closing && self.client.flush_all();
+        let is_closing = self.close_deadline != Mono::NEVER;
+        let is_flushed = is_closing && self.client.flush_all();
         let token = self.token();
         let (Some(socket), Some(batch)) = (&self.socket, &mut self.batch) else { return };
         if self.has_sent_disconnect {
             return;
         }
-        if is_settled {
+        if is_flushed {
             self.has_sent_disconnect = true;
             batch.put(&wire::request(RequestHeader {
                 cookie: u64::MAX,
@@ -292,9 +293,9 @@ impl reactor::Handler for ConnectionDriver {
             self.publish();
         }
         self.send(now);
-        if self.close_by != Mono::NEVER && (now >= self.close_by || self.socket.is_none()) {
-            (self.close_by, self.next_connect_at) = (Mono::NEVER, Mono::NEVER);
-            self.me.reactor().stop();
+        if self.close_deadline != Mono::NEVER && (now >= self.close_deadline || self.socket.is_none()) {
+            (self.close_deadline, self.next_connect_at) = (Mono::NEVER, Mono::NEVER);
+            self.self_ref.reactor().stop();
         } else if now >= self.next_connect_at {
             self.start_connect(now);
         }
@@ -303,14 +304,14 @@ impl reactor::Handler for ConnectionDriver {
 
     fn deadline(&self) -> Mono {
         let is_idle = self.socket.is_some() && !self.client.is_busy() && !self.is_slow;
-        if is_idle { self.close_by } else { self.tick_at }
+        if is_idle { self.close_deadline } else { self.tick_at }
     }
 }
 
 impl Drop for ConnectionDriver {
     fn drop(&mut self) {
         let now = clock::now();
-        self.port.close();
+        self.channel.close();
         self.disconnect();
         self.inbox.requests.borrow_mut().drain(..).for_each(|(_, request)| self.client.submit(now, request));
         self.client.shut_down(now);

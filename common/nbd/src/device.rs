@@ -26,12 +26,12 @@ pub struct Device {
 }
 
 impl Device {
-    /// Connects synchronously. `losses` tracks the export's lost writes, including those from earlier opens. `lifetime_guard` is dropped
-    /// once the export is closed.
+    /// Connects synchronously. `loss_tracker` tracks the export's lost writes, including those from earlier opens.
+    /// `lifetime_guard` is dropped once the export is closed.
     pub fn connect(
         name: &str,
         address: ExportAddress,
-        losses: Arc<WriteLossTracker>,
+        loss_tracker: Arc<WriteLossTracker>,
         lifetime_guard: Box<dyn Send>,
     ) -> io::Result<Device> {
         let (socket, export) = handshake::connect(&address)?;
@@ -40,7 +40,7 @@ impl Device {
         let shared = Arc::new(ConnectionShared {
             name: name.to_owned(),
             address,
-            loss_tracker: losses,
+            loss_tracker,
             status: Mutex::default(),
         });
         let (driver_shared, driver_served) = (Arc::clone(&shared), Arc::clone(&served));
@@ -96,7 +96,8 @@ impl BlockDevice for Device {
     }
 
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
-        // The driver reports losses itself. A flush that failed for lack of a server has lost nothing.
+        // The driver reports losses itself. A flush that fails because the server is unreachable does not necessarily mean that
+        // data was lost.
         let no_writeback_error = Box::new(|| None);
         Ok(self.shared.loss_tracker.guard(
             self.served.open(context)?,
@@ -106,8 +107,8 @@ impl BlockDevice for Device {
     }
 
     fn write_loss(&self) -> Option<IoError> {
-        let overtaken = self.shared.status().stale_overwrite;
-        overtaken
+        let stale_overwrite = self.shared.status().stale_overwrite;
+        stale_overwrite
             .map(|at| IoError::at(IoErrorKind::Medium, at))
             .or_else(|| self.shared.loss_tracker.pending())
     }

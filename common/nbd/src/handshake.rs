@@ -13,8 +13,9 @@ use crate::{ClientError, ExportAddress, ServerAddress};
 
 /// The timeout for connecting to each of a host's addresses, and for the negotiation.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(4);
-/// The maximum size and number of replies to an option.
+/// The maximum size of a reply to an option.
 const REPLY_BYTES_MAX: u32 = 8192;
+/// The maximum number of replies to an option.
 const REPLIES_MAX: usize = 64;
 /// The maximum size of a read or write command. Larger commands would delay other requests.
 const PAYLOAD_BYTES_MAX: u32 = 1 << 20;
@@ -89,16 +90,16 @@ impl Export {
         }
     }
 
-    /// Explains why `now` cannot replace this export, if it cannot.
-    pub(crate) fn incompatibility(&self, now: &Export) -> Option<ClientError> {
+    /// Explains why `new` cannot replace this export, if it cannot.
+    pub(crate) fn incompatibility(&self, new: &Export) -> Option<ClientError> {
         let used = self.flags & (Export::FUA | Export::TRIM | Export::WRITE_ZEROES);
-        if now.bytes != self.bytes {
-            Some(ClientError::SizeChanged { old: self.bytes, new: now.bytes })
-        } else if (now.flags ^ self.flags) & (Export::READ_ONLY | Export::FLUSH) != 0
-            || now.flags & used != used
+        if new.bytes != self.bytes {
+            Some(ClientError::SizeChanged { old: self.bytes, new: new.bytes })
+        } else if (new.flags ^ self.flags) & (Export::READ_ONLY | Export::FLUSH) != 0
+            || new.flags & used != used
         {
-            Some(ClientError::FlagsChanged { old: self.flags, new: now.flags })
-        } else if now.block > self.block || now.payload < self.payload {
+            Some(ClientError::FlagsChanged { old: self.flags, new: new.flags })
+        } else if new.block > self.block || new.payload < self.payload {
             Some(ClientError::BlockSizesChanged)
         } else {
             None
@@ -106,7 +107,7 @@ impl Export {
     }
 
     /// Applies the server's block sizes (proto.md, "Size constraints").
-    fn constrained(self, [minimum, preferred, maximum]: [u32; 3]) -> io::Result<Export> {
+    fn with_block_sizes(self, [minimum, preferred, maximum]: [u32; 3]) -> io::Result<Export> {
         let block = minimum.max(512);
         let violation = if !minimum.is_power_of_two() || minimum > 4096 {
             Some("the minimum must be a power of two up to 4096")
@@ -142,7 +143,7 @@ fn send_option(stream: &mut impl Write, option: u32, data: &[u8]) -> io::Result<
     )
 }
 
-fn size_and_flags(stream: &mut impl Read) -> io::Result<Export> {
+fn read_size_and_flags(stream: &mut impl Read) -> io::Result<Export> {
     let (bytes, flags) = (u64::from_be_bytes(read_array(stream)?), u16::from_be_bytes(read_array(stream)?));
     if i64::try_from(bytes).is_err() {
         return Err(protocol_error(format!("the server reports an invalid export size of {bytes} bytes")));
@@ -165,7 +166,7 @@ pub fn handshake(stream: &mut (impl Read + Write), name: &str) -> io::Result<Exp
         return Ok(export);
     }
     send_option(stream, OPT_EXPORT_NAME, name.as_bytes())?;
-    let export = size_and_flags(stream)?;
+    let export = read_size_and_flags(stream)?;
     if offered & NO_ZEROES == 0 {
         read_array::<124>(stream)?;
     }
@@ -193,13 +194,13 @@ fn negotiate_opt_go(stream: &mut (impl Read + Write), name: &str) -> io::Result<
             (REP_ACK, _) => {
                 let export: Export =
                     export.ok_or_else(|| protocol_error("the server did not report the export's size"))?;
-                return sizes.map_or(Ok(export), |sizes| export.constrained(sizes)).map(Some);
+                return sizes.map_or(Ok(export), |sizes| export.with_block_sizes(sizes)).map(Some);
             }
-            (REP_INFO, Some((INFO_EXPORT, mut rest))) => export = Some(size_and_flags(&mut rest)?),
+            (REP_INFO, Some((INFO_EXPORT, mut rest))) => export = Some(read_size_and_flags(&mut rest)?),
             (REP_INFO, Some((INFO_BLOCK_SIZE, mut rest))) => sizes = Some(read_three_u32s(&mut rest)?),
             (REP_INFO, Some(_)) => {}
             (error, _) if error == REP_ERROR | 1 => return Ok(None),
-            (error, _) => return Err(refusal(error, name, &data)),
+            (error, _) => return Err(option_error(error, name, &data)),
         }
     }
     Err(protocol_error("the server sent too many replies to NBD_OPT_GO"))
@@ -209,7 +210,7 @@ fn read_three_u32s(stream: &mut impl Read) -> io::Result<[u32; 3]> {
     Ok([read_array(stream)?, read_array(stream)?, read_array(stream)?].map(u32::from_be_bytes))
 }
 
-fn refusal(kind: u32, name: &str, message: &[u8]) -> io::Error {
+fn option_error(kind: u32, name: &str, message: &[u8]) -> io::Error {
     let reason = match kind ^ REP_ERROR {
         2 => "the server denies access to this export".to_owned(),
         5 => "the server requires TLS, which is not supported".to_owned(),
@@ -275,21 +276,21 @@ pub(crate) fn connect(address: &ExportAddress) -> io::Result<(OwnedFd, Export)> 
     let socket: OwnedFd = match &address.server {
         ServerAddress::Unix(path) => UnixStream::connect(path)?.into(),
         ServerAddress::Tcp(host, port) => {
-            let none = Err(io::Error::other("the host name resolves to no address"));
-            let call = |before: io::Result<_>, at| {
-                before.or_else(|_| TcpStream::connect_timeout(&at, HANDSHAKE_TIMEOUT))
+            let no_address = Err(io::Error::other("the host name resolves to no address"));
+            let try_address = |previous: io::Result<_>, at| {
+                previous.or_else(|_| TcpStream::connect_timeout(&at, HANDSHAKE_TIMEOUT))
             };
-            let stream = (host.as_str(), *port).to_socket_addrs()?.fold(none, call)?;
+            let stream = (host.as_str(), *port).to_socket_addrs()?.fold(no_address, try_address)?;
             reactor::net::tune(&stream)?;
             // Without this, the kernel would keep sending a dead process's data, which could overwrite the next process's writes.
             sockopt::set_socket_linger(&stream, Some(Duration::ZERO))?;
             stream.into()
         }
     };
-    let mut timed = DeadlineSocket(socket, Instant::now() + HANDSHAKE_TIMEOUT);
-    let export = handshake(&mut timed, &address.export)?;
+    let mut deadline_socket = DeadlineSocket(socket, Instant::now() + HANDSHAKE_TIMEOUT);
+    let export = handshake(&mut deadline_socket, &address.export)?;
     for direction in [Timeout::Recv, Timeout::Send] {
-        sockopt::set_socket_timeout(&timed.0, direction, None)?;
+        sockopt::set_socket_timeout(&deadline_socket.0, direction, None)?;
     }
-    Ok((timed.0, export))
+    Ok((deadline_socket.0, export))
 }

@@ -1,7 +1,7 @@
 //! In-doubt writes: those that were in flight when a connection broke. The server may still execute them after newer writes from
 //! the next connection, and the protocol cannot cancel them. The client therefore monitors the sectors that have since received
-//! different data. If such a sector contains the old write's data again, it was overtaken, and returns errors until it is
-//! rewritten.
+//! different data. If such a sector contains the old write's data again, a stale write has overwritten it, and reading it fails
+//! until it is rewritten.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -20,7 +20,7 @@ struct InDoubtWrite {
 
 #[derive(Default)]
 pub(crate) struct InDoubtWrites {
-    all: VecDeque<InDoubtWrite>,
+    writes: VecDeque<InDoubtWrite>,
     /// The offsets of the sectors that a stale write has overwritten.
     stale_overwrites: BTreeSet<u64>,
 }
@@ -32,27 +32,28 @@ fn sector(content: &ChangeContent, at: u64) -> &[u8] {
 
 impl InDoubtWrites {
     pub fn add(&mut self, old: DataChange) {
-        self.all.push_back(InDoubtWrite { change: old, newer: BTreeMap::new() });
-        let cost =
-            |all: &VecDeque<InDoubtWrite>| all.iter().map(|d| d.change.end - d.change.start).sum::<u64>();
-        while self.all.len() > IN_DOUBT_WRITES_MAX || cost(&self.all) > IN_DOUBT_BYTES_MAX {
-            self.all.pop_front();
+        self.writes.push_back(InDoubtWrite { change: old, newer: BTreeMap::new() });
+        let cost = |writes: &VecDeque<InDoubtWrite>| {
+            writes.iter().map(|d| d.change.end - d.change.start).sum::<u64>()
+        };
+        while self.writes.len() > IN_DOUBT_WRITES_MAX || cost(&self.writes) > IN_DOUBT_BYTES_MAX {
+            self.writes.pop_front();
         }
     }
 
     /// Stops monitoring a range, because its content is undefined while a change is in flight.
     pub fn on_change_sent(&mut self, start: u64, end: u64) {
-        for write in &mut self.all {
+        for write in &mut self.writes {
             while let Some((&at, _)) = write.newer.range(start..end).next() {
                 write.newer.remove(&at);
             }
         }
     }
 
-    /// Records a completed change, which reads from `cookie` on must see.
+    /// Records a completed change. Every read whose cookie is `cookie` or higher must see it.
     pub fn on_change_completed(&mut self, change: &DataChange, cookie: u64) {
         self.stale_overwrites.retain(|at| !(change.start..change.end).contains(at));
-        for InDoubtWrite { change: old, newer } in &mut self.all {
+        for InDoubtWrite { change: old, newer } in &mut self.writes {
             for at in (old.start.max(change.start)..old.end.min(change.end)).step_by(SECTOR as usize) {
                 if matches!(change.content, ChangeContent::Trim)
                     || sector(&change.content, at) == sector(&old.content, at)
@@ -66,15 +67,15 @@ impl InDoubtWrites {
     }
 
     /// Whether data read from this range must be checked.
-    pub fn watches(&self, start: u64, end: u64) -> bool {
+    pub fn is_monitored(&self, start: u64, end: u64) -> bool {
         self.stale_overwrites.range(start..end).next().is_some()
-            || self.all.iter().any(|write| write.newer.range(start..end).next().is_some())
+            || self.writes.iter().any(|write| write.newer.range(start..end).next().is_some())
     }
 
-    /// Checks the data that the read with `cookie` returned at `start`. Returns the offset of the first overtaken sector.
+    /// Checks the data that the read with `cookie` returned at `start`. Returns the offset of the first overwritten sector.
     pub fn check_read(&mut self, start: u64, bytes: &[u8], cookie: u64) -> Option<u64> {
         let end = start + bytes.len() as u64;
-        for InDoubtWrite { change: old, newer } in &self.all {
+        for InDoubtWrite { change: old, newer } in &self.writes {
             let is_old = |at: u64| bytes[(at - start) as usize..].starts_with(sector(&old.content, at));
             let found = newer.range(start..end).filter(|(at, since)| cookie >= **since && is_old(**at));
             self.stale_overwrites.extend(found.map(|(at, _)| *at));
@@ -84,28 +85,29 @@ impl InDoubtWrites {
 
     /// Returns the first monitored range at or after `from`, at most `bytes` long.
     pub fn next_monitored_range(&self, from: u64, bytes: u64) -> Option<(u64, u64)> {
-        let firsts = self.all.iter().filter_map(|write| write.newer.range(from..).next());
+        let firsts = self.writes.iter().filter_map(|write| write.newer.range(from..).next());
         let start = *firsts.min()?.0;
-        let lasts = self.all.iter().filter_map(|write| write.newer.range(start..start + bytes).next_back());
+        let lasts =
+            self.writes.iter().filter_map(|write| write.newer.range(start..start + bytes).next_back());
         Some((start, lasts.max()?.0 + SECTOR))
     }
 
     pub fn is_empty(&self) -> bool {
-        self.all.is_empty()
+        self.writes.is_empty()
     }
 
     /// Stops monitoring, because no more writes from old connections are expected.
     pub fn stop_monitoring(&mut self) {
-        self.all.clear();
+        self.writes.clear();
     }
 
     pub fn first_stale_overwrite(&self) -> Option<u64> {
         self.stale_overwrites.first().copied()
     }
 
-    /// Accepts the current content of the overtaken sectors.
+    /// Accepts the current content of the overwritten sectors.
     pub fn accept(&mut self) {
-        let overtaken = std::mem::take(&mut self.stale_overwrites);
-        self.all.iter_mut().for_each(|write| write.newer.retain(|at, _| !overtaken.contains(at)));
+        let overwritten = std::mem::take(&mut self.stale_overwrites);
+        self.writes.iter_mut().for_each(|write| write.newer.retain(|at, _| !overwritten.contains(at)));
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   users ══relay══▶ connection (dedicated reactor: socket, timers) ─▶ NbdClient (sans-IO) ─▶ commands, replies
-//!                      ▲ connection                                      ├─ unflushed: replayed after a disconnect
+//!                      ▲ new socket                                      ├─ unflushed: replayed after a disconnect
 //!                      └─ handshake, on a thread that may block          └─ in_doubt: writes that an old connection may still execute
 //! ```
 //!

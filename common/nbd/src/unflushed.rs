@@ -13,10 +13,12 @@ const UNFLUSHED_BYTES_MAX: u64 = 48 << 20;
 
 #[derive(Default)]
 pub(crate) struct UnflushedWrites {
-    /// The retained writes by start offset, each with the minimum mark of a flush that covers it.
+    /// The retained writes by start offset, each with its mark. A flush with that mark or a higher one covers the write.
     pieces: BTreeMap<u64, (DataChange, u64)>,
-    /// The total cost of all writes ever recorded, which also serves as the mark.
+    /// The total memory cost of all writes ever recorded. It only grows, so its values also serve as marks that order writes and
+    /// flushes.
     recorded: u64,
+    /// The highest mark whose writes have been discarded.
     flushed: u64,
 }
 
@@ -52,7 +54,7 @@ impl UnflushedWrites {
     pub fn discard_flushed(&mut self, mark: u64) {
         if mark > self.flushed {
             self.flushed = mark;
-            self.pieces.retain(|_, (_, own)| *own > mark);
+            self.pieces.retain(|_, (_, piece_mark)| *piece_mark > mark);
         }
     }
 

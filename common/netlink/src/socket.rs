@@ -17,7 +17,7 @@ use crate::Message;
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The kernel returns up to this much per receive, if the buffer is large enough.
 const BUFFER_BYTES: usize = 32 * 1024;
-/// How often a dump is attempted if concurrent changes keep interrupting it.
+/// How many times a dump is attempted if concurrent changes keep interrupting it.
 const DUMP_ATTEMPTS_MAX: u32 = 10;
 
 const NLMSG_ERROR: u16 = 2;

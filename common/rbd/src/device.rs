@@ -126,7 +126,7 @@ impl BlockDevice for Device {
         self.served.open(context)
     }
 
-    /// Queries the size asynchronously and returns the last known geometry. The watchers receive the result.
+    /// Queries the size asynchronously and returns the last known geometry. The watchers are notified if the size has changed.
     fn refresh(&self) -> Result<Geometry, IoError> {
         let _ = self.control_waker.try_send(());
         Ok(self.geometry())

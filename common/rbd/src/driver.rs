@@ -11,8 +11,9 @@ use reactor::{DeviceInbox, Event, Handler, LocalChannel, Mailbox, Ring, ServedDe
 
 use crate::sys::{Image, ImageOp};
 
-/// The maximum number of requests in flight in librbd (`IN_FLIGHT_MAX`), and queued for it (`WAITING_MAX`).
+/// The maximum number of requests in flight in librbd.
 const IN_FLIGHT_MAX: usize = 256;
+/// The maximum number of requests that wait to be passed to librbd.
 const WAITING_MAX: usize = 65536;
 /// The maximum size of a discard or write-zeroes call, because librbd issues a request for every object in the range
 /// concurrently.
@@ -43,7 +44,7 @@ struct PendingRequest {
     lengths: Vec<usize>,
     write_buffers: Option<Arc<Vec<DetachedBuf>>>,
     /// The completed bytes of a discard or write-zeroes range.
-    done: u64,
+    done_bytes: u64,
 }
 
 pub(crate) struct RbdDriver {
@@ -52,12 +53,12 @@ pub(crate) struct RbdDriver {
     timeout: Duration,
     ring: Rc<Ring>,
     inbox: Rc<DeviceInbox>,
-    port: Rc<LocalChannel>,
+    channel: Rc<LocalChannel>,
     completions: Mailbox<(u64, ImageOp, isize)>,
     waiting: VecDeque<(Request, Mono)>,
-    /// The jobs by sequence number, and therefore oldest first.
-    jobs: BTreeMap<u64, PendingRequest>,
-    number: u64,
+    /// The requests in flight in librbd, by sequence number and therefore oldest first.
+    in_flight: BTreeMap<u64, PendingRequest>,
+    sequence: u64,
     /// The number of calls in flight in librbd whose requests have already failed.
     abandoned: usize,
     health: ImageHealth,
@@ -65,7 +66,7 @@ pub(crate) struct RbdDriver {
     tick_at: Mono,
 }
 
-fn error(errno: i32, offset: u64) -> IoError {
+fn io_error(errno: i32, offset: u64) -> IoError {
     let kind = match errno {
         EBLOCKLISTED => IoErrorKind::Fenced,
         libc::ENOSPC | libc::EDQUOT => IoErrorKind::NoSpace,
@@ -87,7 +88,7 @@ impl RbdDriver {
         let inbox = Rc::<DeviceInbox>::default();
         ring.set_busy_polling(false);
         RbdDriver {
-            port: LocalChannel::open(&served, 0, &inbox, ring),
+            channel: LocalChannel::open(&served, 0, &inbox, ring),
             completions: Mailbox::new(ring, IN_FLIGHT_MAX),
             ring: Rc::clone(ring),
             image,
@@ -95,8 +96,8 @@ impl RbdDriver {
             timeout,
             inbox,
             waiting: VecDeque::new(),
-            jobs: BTreeMap::new(),
-            number: 0,
+            in_flight: BTreeMap::new(),
+            sequence: 0,
             abandoned: 0,
             health: ImageHealth::Healthy,
             published_health,
@@ -104,7 +105,7 @@ impl RbdDriver {
         }
     }
 
-    fn set(&mut self, health: ImageHealth) {
+    fn set_health(&mut self, health: ImageHealth) {
         if health == self.health || self.health == ImageHealth::Blocklisted {
             return;
         }
@@ -134,49 +135,49 @@ impl RbdDriver {
         self.ring.completions().push(request, result);
     }
 
-    fn start(&mut self, number: u64, mut job: PendingRequest) {
-        let bufs: Vec<DetachedBuf> = job.request.bufs.drain(..).map(Buf::detach).collect();
-        job.lengths = bufs.iter().map(|buf| buf.len()).collect();
-        let len = (job.request.len - job.done).min(RANGE_BYTES_MAX);
-        let call = match job.request.op {
+    fn start(&mut self, sequence: u64, mut pending: PendingRequest) {
+        let bufs: Vec<DetachedBuf> = pending.request.bufs.drain(..).map(Buf::detach).collect();
+        pending.lengths = bufs.iter().map(|buf| buf.len()).collect();
+        let len = (pending.request.len - pending.done_bytes).min(RANGE_BYTES_MAX);
+        let call = match pending.request.op {
             Op::Read => ImageOp::Read(bufs),
             // Without a cache, every write has FUA semantics.
-            Op::Write { .. } => ImageOp::Write(Arc::clone(job.write_buffers.insert(Arc::new(bufs)))),
+            Op::Write { .. } => ImageOp::Write(Arc::clone(pending.write_buffers.insert(Arc::new(bufs)))),
             Op::Discard => ImageOp::Discard(len),
             Op::WriteZeroes { unmap } => ImageOp::Zeroes { len, unmap },
             Op::Flush | Op::Map => ImageOp::Flush,
         };
-        let (sender, offset) = (self.completions.sender(), job.request.offset + job.done);
-        self.jobs.insert(number, job);
+        let (sender, offset) = (self.completions.sender(), pending.request.offset + pending.done_bytes);
+        self.in_flight.insert(sequence, pending);
         // The mailbox has space for all calls. Sending fails only after the device is closed.
         self.image.start(
             offset,
             call,
-            Box::new(move |call, result| drop(sender.send((number, call, result)))),
+            Box::new(move |call, result| drop(sender.send((sequence, call, result)))),
         );
     }
 
-    fn ended(&mut self, number: u64, call: ImageOp, code: isize) {
+    fn on_completion(&mut self, sequence: u64, call: ImageOp, code: isize) {
         if code == -(EBLOCKLISTED as isize) {
-            self.set(ImageHealth::Blocklisted);
+            self.set_health(ImageHealth::Blocklisted);
         }
-        let Some(mut job) = self.jobs.remove(&number) else {
+        let Some(mut pending) = self.in_flight.remove(&sequence) else {
             self.abandoned -= 1;
             return;
         };
-        let Request { offset, len, op, .. } = job.request;
+        let Request { offset, len, op, .. } = pending.request;
         let result = match code {
-            ..0 => Err(error(i32::try_from(code.unsigned_abs()).unwrap_or(libc::EIO), offset)),
+            ..0 => Err(io_error(i32::try_from(code.unsigned_abs()).unwrap_or(libc::EIO), offset)),
             // The image has shrunk.
             read if op == Op::Read && read as u64 != len => Err(IoError::at(IoErrorKind::OutOfRange, offset)),
             _ => Ok(()),
         };
-        let read = match call {
+        let read_buffers = match call {
             ImageOp::Discard(part) | ImageOp::Zeroes { len: part, .. }
-                if result.is_ok() && job.done + part < len =>
+                if result.is_ok() && pending.done_bytes + part < len =>
             {
-                job.done += part;
-                return self.start(number, job);
+                pending.done_bytes += part;
+                return self.start(sequence, pending);
             }
             ImageOp::Read(bufs) => Some(bufs),
             ImageOp::Write(bufs) => {
@@ -185,14 +186,18 @@ impl RbdDriver {
             }
             _ => None,
         };
-        self.finish(job, read, result);
+        self.finish(pending, read_buffers, result);
     }
 
     /// Completes a request with its buffers, or with replacements if librbd still holds them.
-    fn finish(&self, job: PendingRequest, read: Option<Vec<DetachedBuf>>, result: Result<(), IoError>) {
-        let (PendingRequest { mut request, lengths, write_buffers: written, .. }, pool) =
-            (job, self.ring.pool());
-        request.bufs = match (read, written.map(Arc::try_unwrap)) {
+    fn finish(
+        &self,
+        pending: PendingRequest,
+        read_buffers: Option<Vec<DetachedBuf>>,
+        result: Result<(), IoError>,
+    ) {
+        let (PendingRequest { mut request, lengths, write_buffers, .. }, pool) = (pending, self.ring.pool());
+        request.bufs = match (read_buffers, write_buffers.map(Arc::try_unwrap)) {
             (Some(bufs), _) | (_, Some(Ok(bufs))) => bufs.into_iter().map(|buf| buf.attach(pool)).collect(),
             (_, Some(Err(bufs))) => bufs.iter().map(|buf| Buf::copy_of(buf)).collect(),
             (None, None) => lengths.into_iter().map(Buf::zeroed).collect(),
@@ -201,8 +206,10 @@ impl RbdDriver {
     }
 
     fn fail_all(&mut self, kind: IoErrorKind) {
-        self.abandoned += self.jobs.len();
-        std::mem::take(&mut self.jobs).into_values().for_each(|job| self.finish(job, None, Err(kind.into())));
+        self.abandoned += self.in_flight.len();
+        std::mem::take(&mut self.in_flight)
+            .into_values()
+            .for_each(|pending| self.finish(pending, None, Err(kind.into())));
         self.waiting
             .drain(..)
             .for_each(|(request, _)| self.ring.completions().push(request, Err(kind.into())));
@@ -230,16 +237,17 @@ impl Handler for RbdDriver {
     fn event(&mut self, _: Mono, _: Event) {}
 
     fn poll(&mut self, now: Mono) -> bool {
-        while let Some((number, call, code)) = self.completions.try_recv() {
-            self.ended(number, call, code);
+        while let Some((sequence, call, code)) = self.completions.try_recv() {
+            self.on_completion(sequence, call, code);
         }
-        let waited = self.jobs.first_key_value().map_or(Duration::ZERO, |(_, job)| now.since(job.since));
+        let waited =
+            self.in_flight.first_key_value().map_or(Duration::ZERO, |(_, pending)| now.since(pending.since));
         if self.health == ImageHealth::Blocklisted {
             self.fail_all(IoErrorKind::Fenced);
         } else if waited >= self.timeout {
             self.fail_all(IoErrorKind::TimedOut);
         }
-        self.set(match (self.abandoned, waited >= SLOW_REPLY_THRESHOLD) {
+        self.set_health(match (self.abandoned, waited >= SLOW_REPLY_THRESHOLD) {
             (0, false) => ImageHealth::Healthy,
             (0, true) => ImageHealth::Slow,
             _ => ImageHealth::Stalled,
@@ -247,16 +255,16 @@ impl Handler for RbdDriver {
         for (_, request) in self.inbox.requests.take() {
             self.enqueue(now, request);
         }
-        while self.jobs.len() < IN_FLIGHT_MAX
+        while self.in_flight.len() < IN_FLIGHT_MAX
             && let Some((request, since)) = self.waiting.pop_front()
         {
-            self.number += 1;
+            self.sequence += 1;
             self.start(
-                self.number,
-                PendingRequest { request, since, lengths: Vec::new(), write_buffers: None, done: 0 },
+                self.sequence,
+                PendingRequest { request, since, lengths: Vec::new(), write_buffers: None, done_bytes: 0 },
             );
         }
-        self.tick_at = if self.jobs.is_empty() { Mono::NEVER } else { now + TICK_INTERVAL };
+        self.tick_at = if self.in_flight.is_empty() { Mono::NEVER } else { now + TICK_INTERVAL };
         !self.ring.completions().is_empty()
     }
 
@@ -267,7 +275,7 @@ impl Handler for RbdDriver {
 
 impl Drop for RbdDriver {
     fn drop(&mut self) {
-        self.port.close();
+        self.channel.close();
         self.waiting.extend(self.inbox.requests.take().into_iter().map(|(_, request)| (request, Mono::ZERO)));
         self.fail_all(IoErrorKind::Gone);
     }

@@ -36,7 +36,7 @@ macro_rules! functions {
         }
 
         impl Functions {
-            fn of(library: &'static Library) -> Result<Functions, libloading::Error> {
+            fn load(library: &'static Library) -> Result<Functions, libloading::Error> {
                 // SAFETY: each function has the type that the headers declare, and the library is never unloaded.
                 Ok(unsafe { Functions { $($name: *library.get(stringify!($name).as_bytes())?,)* } })
             }
@@ -86,16 +86,16 @@ fn functions() -> io::Result<&'static Functions> {
     };
     // SAFETY: loading runs the library's constructors, as in any program that links it.
     let library = unsafe { Library::new("librbd.so.1") }.map_err(load_error)?;
-    let functions = Functions::of(LIBRARY.get_or_init(|| library)).map_err(load_error)?;
+    let functions = Functions::load(LIBRARY.get_or_init(|| library)).map_err(load_error)?;
     Ok(FUNCTIONS.get_or_init(|| functions))
 }
 
-fn check(code: c_int, what: impl FnOnce() -> String) -> io::Result<()> {
+fn check(code: c_int, context: impl FnOnce() -> String) -> io::Result<()> {
     if code >= 0 {
         return Ok(());
     }
     let error = io::Error::from_raw_os_error(code.saturating_neg());
-    Err(io::Error::new(error.kind(), format!("{}: {error}", what())))
+    Err(io::Error::new(error.kind(), format!("{}: {error}", context())))
 }
 
 type UpdateCallback = Box<dyn Fn() + Send + Sync>;
@@ -123,7 +123,7 @@ pub(crate) enum ImageOp {
     Flush,
 }
 
-/// A callback that receives the call and librbd's result, on any thread.
+/// A callback that receives the operation and librbd's result, on any thread.
 pub(crate) type CompletionCallback = Box<dyn FnOnce(ImageOp, isize) + Send>;
 
 /// Everything that librbd may access until the call completes.
@@ -134,16 +134,16 @@ struct InFlightOp {
     done: CompletionCallback,
 }
 
-extern "C" fn completed(completion: Handle, in_flight: *mut c_void) {
+extern "C" fn on_completion(completion: Handle, in_flight: *mut c_void) {
     // SAFETY: this is the box that `start` leaked, and librbd invokes the callback only once.
-    let InFlightOp { f, op: call, done, .. } = *unsafe { Box::from_raw(in_flight.cast::<InFlightOp>()) };
+    let InFlightOp { f, op, done, .. } = *unsafe { Box::from_raw(in_flight.cast::<InFlightOp>()) };
     // SAFETY: the completion is valid until it is released, which its callback is allowed to do.
     let result = unsafe {
         let result = (f.rbd_aio_get_return_value)(completion);
         (f.rbd_aio_release)(completion);
         result
     };
-    done(call, result);
+    done(op, result);
 }
 
 extern "C" fn on_image_update(watcher: *mut c_void) {
@@ -155,8 +155,8 @@ impl Image {
     /// Opens the image. `watcher` is called when its size may have changed.
     pub fn open(address: &ImageAddress, watcher: UpdateCallback) -> io::Result<Image> {
         let f = functions()?;
-        let mut it = Image { f, cluster: null_mut(), pool: null_mut(), image: null_mut(), watch: None };
-        it.connect(address)?;
+        let mut this = Image { f, cluster: null_mut(), pool: null_mut(), image: null_mut(), watch: None };
+        this.connect(address)?;
         let ImageAddress { pool, namespace, image, snapshot, .. } = address;
         let names = [CString::new(&**pool)?, CString::new(&**namespace)?, CString::new(&**image)?];
         let snap = snapshot.as_deref().map(CString::new).transpose()?;
@@ -164,23 +164,26 @@ impl Image {
         let (mut watcher, mut watch) = (Box::new(watcher), 0);
         // SAFETY: each handle comes from the preceding call, the strings outlive the calls, and the watcher outlives the watch.
         unsafe {
-            check((f.rados_ioctx_create)(it.cluster, names[0].as_ptr(), &raw mut it.pool), || {
+            check((f.rados_ioctx_create)(this.cluster, names[0].as_ptr(), &raw mut this.pool), || {
                 format!("cannot open pool {pool}")
             })?;
-            (f.rados_ioctx_set_namespace)(it.pool, names[1].as_ptr());
+            (f.rados_ioctx_set_namespace)(this.pool, names[1].as_ptr());
             let mut opened = null_mut();
-            check((f.rbd_open)(it.pool, names[2].as_ptr(), &raw mut opened, snap_name), || match snapshot {
-                Some(snapshot) => format!("cannot open snapshot {snapshot} of image {image}"),
-                None => format!("cannot open image {image}"),
-            })?;
-            it.image = opened;
+            check(
+                (f.rbd_open)(this.pool, names[2].as_ptr(), &raw mut opened, snap_name),
+                || match snapshot {
+                    Some(snapshot) => format!("cannot open snapshot {snapshot} of image {image}"),
+                    None => format!("cannot open image {image}"),
+                },
+            )?;
+            this.image = opened;
             let code =
-                (f.rbd_update_watch)(it.image, &raw mut watch, on_image_update, (&raw mut *watcher).cast());
+                (f.rbd_update_watch)(this.image, &raw mut watch, on_image_update, (&raw mut *watcher).cast());
             check(code, || "cannot watch the image".into())?;
         }
-        it.watch = Some((watch, watcher));
-        it.require_cache_disabled()?;
-        Ok(it)
+        this.watch = Some((watch, watcher));
+        this.require_cache_disabled()?;
+        Ok(this)
     }
 
     fn connect(&mut self, ImageAddress { conf, id, cluster, .. }: &ImageAddress) -> io::Result<()> {
@@ -254,10 +257,10 @@ impl Image {
         Ok(bytes)
     }
 
-    /// Starts `call` at `offset` asynchronously.
-    pub fn start(&self, offset: u64, mut call: ImageOp, done: CompletionCallback) {
+    /// Starts `op` at `offset` asynchronously.
+    pub fn start(&self, offset: u64, mut op: ImageOp, done: CompletionCallback) {
         let vector = |base: *mut u8, iov_len| libc::iovec { iov_base: base.cast(), iov_len };
-        let vectors: Vec<libc::iovec> = match &mut call {
+        let vectors: Vec<libc::iovec> = match &mut op {
             ImageOp::Read(bufs) => bufs.iter_mut().map(|buf| vector(buf.as_mut_ptr(), buf.len())).collect(),
             ImageOp::Write(bufs) => {
                 bufs.iter().map(|buf| vector(buf.as_ptr().cast_mut(), buf.len())).collect()
@@ -265,17 +268,18 @@ impl Image {
             _ => Vec::new(),
         };
         let (f, image, mut completion) = (self.f, self.image, null_mut());
-        let in_flight = Box::into_raw(Box::new(InFlightOp { f, op: call, vectors, done }));
-        // SAFETY: the box owns the iovecs and their buffers until `completed` takes it, and is not accessed here once a call has
+        let in_flight = Box::into_raw(Box::new(InFlightOp { f, op, vectors, done }));
+        // SAFETY: the box owns the iovecs and their buffers until `on_completion` takes it, and is not accessed here once a call has
         // started. librbd only reads the buffers of a write. A rejected call has no callback, so this function still owns the
         // box.
         unsafe {
-            let mut code = (f.rbd_aio_create_completion)(in_flight.cast(), completed, &raw mut completion);
+            let mut code =
+                (f.rbd_aio_create_completion)(in_flight.cast(), on_completion, &raw mut completion);
             if code >= 0 {
-                let (all, count) = ((*in_flight).vectors.as_ptr(), (*in_flight).vectors.len() as c_int);
+                let (iovecs, count) = ((*in_flight).vectors.as_ptr(), (*in_flight).vectors.len() as c_int);
                 code = match (*in_flight).op {
-                    ImageOp::Read(_) => (f.rbd_aio_readv)(image, all, count, offset, completion),
-                    ImageOp::Write(_) => (f.rbd_aio_writev)(image, all, count, offset, completion),
+                    ImageOp::Read(_) => (f.rbd_aio_readv)(image, iovecs, count, offset, completion),
+                    ImageOp::Write(_) => (f.rbd_aio_writev)(image, iovecs, count, offset, completion),
                     ImageOp::Discard(len) => (f.rbd_aio_discard)(image, offset, len, completion),
                     ImageOp::Zeroes { len, unmap } => {
                         let flags = if unmap { 0 } else { THICK_PROVISION };
@@ -288,8 +292,8 @@ impl Image {
                 }
             }
             if code < 0 {
-                let InFlightOp { op: call, done, .. } = *Box::from_raw(in_flight);
-                done(call, code as isize);
+                let InFlightOp { op, done, .. } = *Box::from_raw(in_flight);
+                done(op, code as isize);
             }
         }
     }

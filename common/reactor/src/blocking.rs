@@ -79,9 +79,9 @@ impl BlockingDevice {
             if let Some(done) = self.sink.0.borrow_mut().take() {
                 return done.result.map(|()| done);
             }
-            let later = clock::now() + std::time::Duration::from_secs(1);
+            let deadline = clock::now() + std::time::Duration::from_secs(1);
             self.ring
-                .submit_and_wait(later)
+                .submit_and_wait(deadline)
                 .map_err(|e| IoError { errno: e.raw_os_error(), ..IoError::new(IoErrorKind::Other) })?;
             while self.ring.next_event().is_some() {}
         }
@@ -103,16 +103,16 @@ mod tests {
         let (used, unused) =
             (BlockingDevice::open(device.clone()).unwrap(), BlockingDevice::open(device).unwrap());
         used.write(0, &[1; 512], true).unwrap();
-        let is_settled = || {
-            let settled: Arc<AtomicBool> = Arc::default();
-            let flag = Arc::clone(&settled);
+        let is_drained = || {
+            let drained: Arc<AtomicBool> = Arc::default();
+            let flag = Arc::clone(&drained);
             gate.when_drained(move || flag.store(true, Ordering::Relaxed));
-            settled.load(Ordering::Relaxed)
+            drained.load(Ordering::Relaxed)
         };
-        assert!(gate.set(GateState::Frozen { epoch: 1 }) && is_settled());
-        assert!(gate.set(GateState::Open { epoch: 1 }) && is_settled());
+        assert!(gate.set(GateState::Frozen { epoch: 1 }) && is_drained());
+        assert!(gate.set(GateState::Open { epoch: 1 }) && is_drained());
         used.write(0, &[2; 512], true).unwrap();
-        assert!(gate.set(GateState::Fenced { epoch: 2 }) && is_settled());
+        assert!(gate.set(GateState::Fenced { epoch: 2 }) && is_drained());
         for device in [used, unused] {
             assert_eq!(device.write(0, &[3; 512], true).unwrap_err().kind, IoErrorKind::Fenced);
         }

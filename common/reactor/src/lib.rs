@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!            ┌────────────────────────────── one thread ───────────────────────────────┐
-//!  sockets ──┤ Ring::submit_and_wait: submit queued operations, spin or sleep, reap completions   │
+//!  sockets ──┤ Ring::submit_and_wait: submit operations, spin or sleep, reap results   │
 //!  files   ──┤   ├─ sockets, mailboxes ──▶ Ring::next_event  ──▶ the engine            │
 //!  timers  ──┤   └─ files ──▶ block::CompletionQueue ──▶ the requests' frames          │
 //!  messages ─┤                                                                         │

@@ -69,12 +69,12 @@ impl<T> Clone for MailboxSender<T> {
 impl<T> Drop for Mailbox<T> {
     fn drop(&mut self) {
         // Drop the messages outside the lock, because dropping one may send another.
-        let left = self.0.lock().take();
-        drop(left);
+        let undelivered = self.0.lock().take();
+        drop(undelivered);
     }
 }
 
-/// Returns a message that was not sent because the mailbox is full or its receiver is gone.
+/// The error for a mailbox that is full or has no receiver. It holds the message that was not sent.
 pub struct MailboxFull<T>(pub T);
 
 impl<T> fmt::Debug for MailboxFull<T> {

@@ -4,12 +4,12 @@
 //!            ┌─────────────────────── ReactorThread: one thread, one ring ──────────────┐
 //!   sockets ─┤ event in token range n ──▶ handler n                                     │
 //!   files   ─┤ completed block requests ──▶ their frames                                │
-//!   jobs    ─┤ ReactorThread::run, HandlerRef::post/ask ──▶ run on this thread          │
+//!   jobs    ─┤ ReactorThread::run, HandlerRef::post/call ──▶ run on this thread         │
 //!            │ then each handler's `poll`, in installation order, until all are idle    │
 //!            └──────────────────────────────────────────────────────────────────────────┘
 //! ```
 //!
-//! Each engine installs a handler (a `Handler`), which tags its ring operations with its own token range (see
+//! Each engine installs a [`Handler`], which tags its ring operations with its own token range (see
 //! [`ReactorContext::token`]). Its events come back with that tag removed. Handlers communicate only through block channels and
 //! shared inboxes, so no handler is borrowed while another one runs.
 
@@ -118,8 +118,8 @@ impl ReactorThread {
         self.jobs.send(Box::new(job)).is_ok()
     }
 
-    /// Queues `job` even if the mailbox is full. Use this only to release or resume something on the reactor, which limits the
-    /// number of such jobs.
+    /// Queues `job` even if the mailbox is full. Use this only to release or resume an existing resource of the reactor, so that
+    /// the number of such jobs stays bounded.
     pub fn run_cleanup(&self, job: impl FnOnce(&Rc<ReactorContext>) + Send + 'static) {
         // This fails only if the thread has exited, and then nothing is left to clean up.
         let _ = self.jobs.send_with_capacity(usize::MAX, Box::new(job));
@@ -166,7 +166,7 @@ impl ReactorThread {
             io::Result::Ok(token_range)
         });
         let token_range = installed.map_err(io::Error::other)??;
-        Ok(HandlerRef { reactor, token_range, of: PhantomData })
+        Ok(HandlerRef { reactor, token_range, handler_type: PhantomData })
     }
 
     /// Whether the caller is running on the reactor's thread.
@@ -235,9 +235,10 @@ impl ReactorContext {
         u64::from(token_range) << TOKEN_RANGE_SHIFT | token
     }
 
-    /// Returns a reference to the handler of `token_range`, which must be an `R`. A handler passes this to the threads that it starts.
+    /// Returns a reference to the handler of `token_range`, which must be an `R`. A handler passes this to the threads that it
+    /// starts.
     pub fn handler_ref<R: Handler>(&self, token_range: u8) -> HandlerRef<R> {
-        HandlerRef { reactor: self.reactor.clone(), token_range, of: PhantomData }
+        HandlerRef { reactor: self.reactor.clone(), token_range, handler_type: PhantomData }
     }
 
     fn alloc_token_range(&self) -> io::Result<u8> {
@@ -266,7 +267,7 @@ impl ReactorContext {
             now = clock::now();
             while self.progress(now, jobs, relay_mailbox) {}
         }
-        // The ring may still have requests of these channels in flight. It waits for them when it is dropped.
+        // The ring may still have requests of the relayed channels in flight. It waits for them when it is dropped.
         self.relay_table.clear();
         self.handler_slots.borrow_mut().clear();
         // Complete the requests that the handlers failed while being dropped.
@@ -285,24 +286,24 @@ impl ReactorContext {
         jobs: &Mailbox<ReactorJob>,
         relay_mailbox: &Mailbox<RelayMessage>,
     ) -> bool {
-        let mut any = false;
+        let mut made_progress = false;
         while let Some(event) = self.ring.next_event() {
-            any = true;
+            made_progress = true;
             self.event(now, event);
         }
         if self.has_messages.take() {
             while let Some(job) = jobs.try_recv() {
-                any = true;
+                made_progress = true;
                 job(self);
             }
             while let Some(message) = relay_mailbox.try_recv() {
-                any = true;
+                made_progress = true;
                 self.relay_table.handle_message(self, message);
             }
         }
-        any |= self.ring.complete() > 0;
-        self.for_each_handler(|handler| any |= handler.poll(now));
-        any
+        made_progress |= self.ring.complete() > 0;
+        self.for_each_handler(|handler| made_progress |= handler.poll(now));
+        made_progress
     }
 
     fn for_each_handler(&self, mut visit: impl FnMut(&mut dyn Handler)) {
@@ -340,12 +341,12 @@ impl ReactorContext {
 pub struct HandlerRef<R> {
     reactor: ReactorThread,
     token_range: u8,
-    of: PhantomData<fn(R)>,
+    handler_type: PhantomData<fn(R)>,
 }
 
 impl<R> Clone for HandlerRef<R> {
     fn clone(&self) -> Self {
-        HandlerRef { reactor: self.reactor.clone(), token_range: self.token_range, of: PhantomData }
+        HandlerRef { reactor: self.reactor.clone(), token_range: self.token_range, handler_type: PhantomData }
     }
 }
 
@@ -366,7 +367,7 @@ impl<R: Handler> HandlerRef<R> {
     pub fn post(&self, job: impl FnOnce(&mut R) + Send + 'static) -> bool {
         let token_range = self.token_range;
         self.reactor.run(move |context| {
-            with(context, token_range, job);
+            with_handler(context, token_range, job);
         })
     }
 
@@ -378,7 +379,7 @@ impl<R: Handler> HandlerRef<R> {
     ) -> Result<T, ReactorCallError> {
         let token_range = self.token_range;
         self.reactor
-            .call(timeout, move |context| with(context, token_range, job))?
+            .call(timeout, move |context| with_handler(context, token_range, job))?
             .ok_or(ReactorCallError::Gone)
     }
 
@@ -392,7 +393,7 @@ impl<R: Handler> HandlerRef<R> {
     }
 }
 
-fn with<R: Handler, T>(
+fn with_handler<R: Handler, T>(
     context: &ReactorContext,
     token_range: u8,
     job: impl FnOnce(&mut R) -> T,

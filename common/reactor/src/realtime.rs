@@ -13,8 +13,8 @@ const NICE: i32 = -20;
 /// How much of a thread's stack is faulted in ahead of time.
 const STACK_BYTES: usize = 256 << 10;
 
-/// Gives the calling thread real-time priority. Threads and programs that it starts get ordinary priority. If that is refused,
-/// returns the error and falls back to the highest ordinary priority, if permitted.
+/// Gives the calling thread real-time priority. Threads and programs that it starts get ordinary priority. If the kernel refuses
+/// real-time priority, this tries the highest ordinary priority instead, and still returns the error.
 pub fn set_realtime_priority() -> io::Result<()> {
     prefault_stack();
     let Err(refused) = schedule(libc::SCHED_RR, PRIORITY) else { return Ok(()) };
@@ -53,7 +53,7 @@ pub fn lock_memory() -> io::Result<()> {
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, reason));
     }
     mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT)?;
-    for (start, bytes) in program(&fs::read_to_string("/proc/self/maps")?) {
+    for (start, bytes) in read_only_file_mappings(&fs::read_to_string("/proc/self/maps")?) {
         // SAFETY: locking does not modify memory, and a range that is no longer mapped only causes an error.
         unsafe { mlock(start as *mut c_void, bytes) }?;
     }
@@ -61,14 +61,15 @@ pub fn lock_memory() -> io::Result<()> {
 }
 
 /// Returns the start and length of each read-only file mapping, which hold the code and constants.
-fn program(maps: &str) -> Vec<(usize, usize)> {
+fn read_only_file_mappings(maps: &str) -> Vec<(usize, usize)> {
     let range = |line: &str| {
         let mut fields = line.split_ascii_whitespace();
-        let (range, rights, file) = (fields.next()?, fields.next()?, fields.nth(3)?);
+        let (range, permissions, file) = (fields.next()?, fields.next()?, fields.nth(3)?);
         let (start, end) = range.split_once('-')?;
         let (start, end) = (usize::from_str_radix(start, 16).ok()?, usize::from_str_radix(end, 16).ok()?);
-        let fixed = rights.starts_with('r') && !rights.contains('w') && file.starts_with('/');
-        fixed.then(|| (start, end.saturating_sub(start)))
+        let is_read_only_file =
+            permissions.starts_with('r') && !permissions.contains('w') && file.starts_with('/');
+        is_read_only_file.then(|| (start, end.saturating_sub(start)))
     };
     maps.lines().filter_map(range).collect()
 }
@@ -101,9 +102,13 @@ mod tests {
                     55d10000-55d11000 rw-p 00004000 08:01 131 /usr/sbin/plinth\n\
                     7ffc0000-7ffc2000 r-xp 00000000 00:00 0 [vdso]\n\
                     7f000000-7f001000 r--p 00000000 00:00 0\n";
-        assert_eq!(program(maps), [(0x55d0_c000, 0x2000), (0x55d0_e000, 0x2000)]);
-        let own = fs::read_to_string("/proc/self/maps").unwrap();
-        let here = program as *const () as usize;
-        assert!(program(&own).iter().any(|(start, bytes)| (*start..start + bytes).contains(&here)));
+        assert_eq!(read_only_file_mappings(maps), [(0x55d0_c000, 0x2000), (0x55d0_e000, 0x2000)]);
+        let own_maps = fs::read_to_string("/proc/self/maps").unwrap();
+        let code_address = read_only_file_mappings as *const () as usize;
+        assert!(
+            read_only_file_mappings(&own_maps)
+                .iter()
+                .any(|(start, bytes)| (*start..start + bytes).contains(&code_address))
+        );
     }
 }

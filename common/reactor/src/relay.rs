@@ -47,9 +47,9 @@ impl ReturnPath {
     }
 
     fn send_result(&mut self, bufs: DetachedBufs, extents: Vec<Extent>, result: Result<(), IoError>) {
-        if let Some(post) = self.sender.take() {
+        if let Some(sender) = self.sender.take() {
             // Sending fails only if the other thread is gone, and then no completion handler is left to run.
-            let _ = post.send(OffloadResult { key: self.key, bufs, extents, result });
+            let _ = sender.send(OffloadResult { key: self.key, bufs, extents, result });
         }
     }
 }
@@ -67,7 +67,7 @@ type RelayedChannel = Result<Rc<dyn Channel>, IoError>;
 #[derive(Default)]
 pub(crate) struct RelayTable {
     open: RefCell<HashMap<u64, RelayedChannel>>,
-    out: Rc<RelayedRequests>,
+    in_flight: Rc<RelayedRequests>,
 }
 
 /// Other threads' requests that are in flight on the device.
@@ -76,8 +76,8 @@ struct RelayedRequests(RefCell<slab::Slab<ReturnPath>>);
 
 impl CompletionHandler for RelayedRequests {
     fn complete(&self, token: u64, request: Request) {
-        if let Some(back) = self.0.borrow_mut().try_remove(token as usize) {
-            back.send(request);
+        if let Some(return_path) = self.0.borrow_mut().try_remove(token as usize) {
+            return_path.send(request);
         }
     }
 }
@@ -92,20 +92,20 @@ impl RelayTable {
             RelayMessage::Close { channel_id } => {
                 self.open.borrow_mut().remove(&channel_id);
             }
-            RelayMessage::Request { channel_id, op, offset, len, bufs, return_path: back } => {
+            RelayMessage::Request { channel_id, op, offset, len, bufs, return_path } => {
                 let mut request = Request::new(op, offset, len);
                 let pool = context.ring().pool();
                 request.bufs.extend(bufs.into_iter().map(|b| b.attach(pool)));
                 let channel = self.open.borrow().get(&channel_id).cloned();
                 match channel.unwrap_or(Err(IoErrorKind::Gone.into())) {
                     Ok(channel) => {
-                        let key = self.out.0.borrow_mut().insert(back) as u64;
-                        request.push_frame(Rc::clone(&self.out) as Rc<dyn CompletionHandler>, key);
+                        let key = self.in_flight.0.borrow_mut().insert(return_path) as u64;
+                        request.push_frame(Rc::clone(&self.in_flight) as Rc<dyn CompletionHandler>, key);
                         channel.submit(request);
                     }
                     Err(e) => {
                         request.result = Err(e);
-                        back.send(request);
+                        return_path.send(request);
                     }
                 }
             }
@@ -123,7 +123,7 @@ struct RelayChannel {
     ring: Weak<Ring>,
 }
 
-/// Opens a channel on the calling thread to `device`, which can itself open channels only on `reactor`. Such a device's
+/// Opens a channel on the calling thread to `device`, which otherwise works only on the thread of `reactor`. Such a device's
 /// [`BlockDevice::open`] calls this if [`ReactorThread::is_current`] is false. The context's host must be a [`Ring`].
 pub fn relay(
     device: Arc<dyn BlockDevice>,
@@ -146,14 +146,14 @@ impl Channel for RelayChannel {
         };
         let (op, offset, len) = (request.op, request.offset, request.len);
         let bufs: DetachedBufs = request.bufs.drain(..).map(block::Buf::detach).collect();
-        let (key, post) = (ring.park(request), ring.offloaded());
+        let (key, sender) = (ring.park(request), ring.offloaded());
         let message = RelayMessage::Request {
             channel_id: self.channel_id,
             op,
             offset,
             len,
             bufs,
-            return_path: ReturnPath { key, sender: post },
+            return_path: ReturnPath { key, sender },
         };
         // An undelivered message is dropped, and dropping its `ReturnPath` fails the request.
         let _ = self.reactor.relay_mailbox().send(message);

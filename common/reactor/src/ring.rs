@@ -27,14 +27,14 @@ pub const SPIN_NS_MAX: u64 = 50_000;
 
 const SQ_ENTRIES: u32 = 1024;
 const CQ_ENTRIES: u32 = 8192;
-/// Message headers kept for reuse.
+/// The maximum number of message headers kept for reuse.
 const SPARE_MESSAGES_MAX: usize = 1024;
 /// A writer thread that is blocked for this long is abandoned and replaced.
 const WRITER_STALL_TIMEOUT: Duration = Duration::from_millis(100);
 /// The number of completion queue polls per clock read while spinning.
 const POLLS_PER_CLOCK_READ: u32 = 32;
-/// An idle period that ends in sleep includes the wakeup latency. If idle periods appear slightly too long for spinning, one in
-/// this many waits therefore spins anyway.
+/// If idle periods appear slightly too long for spinning, one in this many waits spins anyway, because sleeping inflates the
+/// measured periods by the wakeup latency.
 const SPIN_RETRY_PERIOD: u32 = 16;
 
 /// A completed socket operation, or a wakeup for messages.
@@ -149,13 +149,13 @@ pub struct Ring {
     offloaded: RefCell<Option<Mailbox<OffloadResult>>>,
     parked: RefCell<Slab<block::Request>>,
     /// The plain writes of this loop iteration.
-    queued: RefCell<VecDeque<FileJob>>,
+    queued_writes: RefCell<VecDeque<FileJob>>,
     /// Whether a send is queued but not yet submitted to the kernel.
-    sends: Cell<bool>,
+    has_unsubmitted_send: Cell<bool>,
     writer: RefCell<Option<WriterThread>>,
     /// The time at which the writer thread was first found blocked.
     writer_blocked_since: Cell<Option<Mono>>,
-    returned: RefCell<Vec<OffloadResult>>,
+    writer_results: RefCell<Vec<OffloadResult>>,
     pub(crate) pipes: Rc<PipePool>,
     /// The total idle time in nanoseconds.
     total_idle_ns: Cell<u64>,
@@ -172,11 +172,11 @@ impl Ring {
         };
         let files = Rc::new(FileTable { ring: Rc::clone(&ring), free: RefCell::new(free) });
         let wake = Arc::new(WakeFd::new()?);
-        let called = Arc::clone(&wake);
+        let waker = Arc::clone(&wake);
         let context = ChannelContext {
             completions: CompletionQueue::default(),
             pool: Pool::default(),
-            notifications: NotifyReceiver::new(move || called.notify()),
+            notifications: NotifyReceiver::new(move || waker.notify()),
             host: None,
         };
         let this = Rc::new(Ring {
@@ -193,11 +193,11 @@ impl Ring {
             may_spin: Cell::new(true),
             offloaded: RefCell::default(),
             parked: RefCell::default(),
-            queued: RefCell::default(),
-            sends: Cell::default(),
+            queued_writes: RefCell::default(),
+            has_unsubmitted_send: Cell::default(),
             writer: RefCell::default(),
             writer_blocked_since: Cell::default(),
-            returned: RefCell::default(),
+            writer_results: RefCell::default(),
             pipes: Rc::default(),
             total_idle_ns: Cell::default(),
         });
@@ -226,14 +226,15 @@ impl Ring {
     /// no work is left: plain writes are batched, and executed only when nothing else is pending.
     pub fn complete(&self) -> usize {
         let n = self.context.completions.run();
-        if n > 0 || self.queued.borrow().is_empty() {
+        if n > 0 || self.queued_writes.borrow().is_empty() {
             return n;
         }
         self.dispatch_queued_writes();
         self.context.completions.run()
     }
 
-    /// Declares that the thread's loop will not run until its next request, so that others need not wait for its channels.
+    /// Declares that the thread's loop will not run until its next request, so that other threads do not wait for its channels to
+    /// handle notifications.
     pub(crate) fn pause_notifications(&self) {
         self.context.notifications.pause();
     }
@@ -322,7 +323,7 @@ impl Ring {
         let (fd, flags) = target(handle);
         let entry = opcode::SendMsg::new(fd, header).flags(libc::MSG_NOSIGNAL as u32).build().flags(flags);
         self.push(entry, Slot::Send { token, batch, message, _handle: Rc::clone(handle) });
-        self.sends.set(true);
+        self.has_unsubmitted_send.set(true);
     }
 
     /// Sends a zero-copy batch with plain system calls, because io_uring would pass each splice to a kernel thread.
@@ -341,7 +342,7 @@ impl Ring {
     /// nothing.
     pub fn send_now(&self, handle: &Handle, batch: &TxBatch) -> io::Result<usize> {
         let mut message = self.message();
-        let sent = crate::send::now(handle, batch, &mut message);
+        let sent = crate::send::send_nonblocking(handle, batch, &mut message);
         self.recycle(Some(message));
         sent
     }
@@ -361,7 +362,7 @@ impl Ring {
         self.parked.borrow_mut().insert(request) as u64
     }
 
-    /// Returns the sender for [`OffloadResult`] results.
+    /// Returns the sender through which other threads deliver an [`OffloadResult`].
     pub(crate) fn offloaded(&self) -> Option<crate::MailboxSender<OffloadResult>> {
         self.offloaded.borrow().as_ref().map(Mailbox::sender)
     }
@@ -377,43 +378,44 @@ impl Ring {
 
     /// Defers a plain write to the end of the loop iteration.
     pub(crate) fn queue(&self, job: FileJob) {
-        self.queued.borrow_mut().push_back(job);
+        self.queued_writes.borrow_mut().push_back(job);
     }
 
     /// Runs the queued writes on the writer thread, or on the workers if the writer is blocked or unavailable.
     fn dispatch_queued_writes(&self) {
-        if self.sends.get() {
+        if self.has_unsubmitted_send.get() {
             // Submit sends first, so that the peer can work while this thread writes. Any error recurs in the next iteration.
             let _ = self.enter();
         }
-        let (mut queued, mut returned) = (self.queued.take(), self.returned.take());
-        for _ in 0..queued.len() {
-            match queued.pop_front() {
+        let (mut queued_writes, mut writer_results) = (self.queued_writes.take(), self.writer_results.take());
+        for _ in 0..queued_writes.len() {
+            match queued_writes.pop_front() {
                 Some(job) if job.file.is_memory() => self.complete_parked(job.run()),
-                job => queued.extend(job),
+                job => queued_writes.extend(job),
             }
         }
-        if !queued.is_empty()
+        if !queued_writes.is_empty()
             && self.ensure_idle_writer()
             && let Some(writer) = self.writer.borrow().as_ref()
         {
-            writer.run(&mut queued, &mut returned);
-            returned.drain(..).for_each(|done| self.complete_parked(done));
+            writer.run(&mut queued_writes, &mut writer_results);
+            writer_results.drain(..).for_each(|done| self.complete_parked(done));
         }
-        queued.drain(..).for_each(|job| workers::submit_job(job, self.offloaded()));
-        self.queued.replace(queued);
-        self.returned.replace(returned);
+        queued_writes.drain(..).for_each(|job| workers::submit_job(job, self.offloaded()));
+        self.queued_writes.replace(queued_writes);
+        self.writer_results.replace(writer_results);
     }
 
     /// Whether a writer thread is idle. Starts a new one if necessary.
     fn ensure_idle_writer(&self) -> bool {
-        let free = self.writer.borrow().as_ref().map(WriterThread::is_free);
-        if free == Some(true) {
+        let is_idle = self.writer.borrow().as_ref().map(WriterThread::is_idle);
+        if is_idle == Some(true) {
             self.writer_blocked_since.set(None);
             return true;
         }
         let now = clock::now();
-        if free.is_some() && now.since(self.writer_blocked_since.get().unwrap_or(now)) < WRITER_STALL_TIMEOUT
+        if is_idle.is_some()
+            && now.since(self.writer_blocked_since.get().unwrap_or(now)) < WRITER_STALL_TIMEOUT
         {
             self.writer_blocked_since.set(self.writer_blocked_since.get().or(Some(now)));
             return false;
@@ -439,7 +441,7 @@ impl Ring {
     /// Submits queued operations, waits for a completion or until `until`, and reaps the completions. Does not wait if completed
     /// block requests or events are already pending.
     pub fn submit_and_wait(&self, until: Mono) -> io::Result<()> {
-        if !self.queued.borrow().is_empty() {
+        if !self.queued_writes.borrow().is_empty() {
             self.dispatch_queued_writes();
         }
         let busy = !self.context.completions.is_empty() || !self.events.borrow().is_empty();
@@ -459,9 +461,12 @@ impl Ring {
     fn wait(&self, until: Mono) -> io::Result<()> {
         let began = clock::now();
         self.wait_count.set(self.wait_count.get().wrapping_add(1));
-        let tries = self.average_idle_ns.get() < SPIN_NS_MAX * 3
+        let retries_spin = self.average_idle_ns.get() < SPIN_NS_MAX * 3
             && self.wait_count.get().is_multiple_of(SPIN_RETRY_PERIOD);
-        if self.may_spin.get() && (self.average_idle_ns.get() < SPIN_NS_MAX || tries) && self.spin(began)? {
+        if self.may_spin.get()
+            && (self.average_idle_ns.get() < SPIN_NS_MAX || retries_spin)
+            && self.spin(began)?
+        {
             self.average_idle_ns.set(self.average_idle_ns.get().min(SPIN_NS_MAX - 1));
             self.record_idle_period(clock::now().since(began));
             return Ok(());
@@ -475,12 +480,12 @@ impl Ring {
     }
 
     /// Updates the moving average of idle periods. Spinning pays off only if they are short.
-    fn record_idle_period(&self, gap: Duration) {
-        let gap = u64::try_from(gap.as_nanos()).unwrap_or(u64::MAX);
-        self.total_idle_ns.set(self.total_idle_ns.get().saturating_add(gap));
-        let gap = gap.min(SPIN_NS_MAX * 8);
+    fn record_idle_period(&self, idle: Duration) {
+        let idle = u64::try_from(idle.as_nanos()).unwrap_or(u64::MAX);
+        self.total_idle_ns.set(self.total_idle_ns.get().saturating_add(idle));
+        let idle = idle.min(SPIN_NS_MAX * 8);
         let old = self.average_idle_ns.get().min(SPIN_NS_MAX * 8);
-        self.average_idle_ns.set((old * 7 + gap) / 8);
+        self.average_idle_ns.set((old * 7 + idle) / 8);
     }
 
     fn spin(&self, began: Mono) -> io::Result<bool> {
@@ -522,7 +527,7 @@ impl Ring {
 
     /// Submits without waiting. Skips the system call if there is nothing to submit and no task work to run.
     fn enter(&self) -> io::Result<()> {
-        self.sends.set(false);
+        self.has_unsubmitted_send.set(false);
         let mut ring = self.ring.borrow_mut();
         let (queued, taskrun) = {
             let submission = ring.submission();
@@ -663,7 +668,7 @@ impl Drop for Ring {
             Slot::Cancel { _handle: None },
         );
         let mut last = self.slots.borrow().len();
-        let mut idle = 0;
+        let mut waits_without_progress = 0;
         while !self.slots.borrow().is_empty() {
             let _ = self.submit(1, Some(Duration::from_millis(100)));
             loop {
@@ -673,10 +678,10 @@ impl Drop for Ring {
                     op.request.abandon();
                 }
             }
-            let now = self.slots.borrow().len();
-            idle = if now == last { idle + 1 } else { 0 };
-            last = now;
-            if idle > 50 {
+            let remaining = self.slots.borrow().len();
+            waits_without_progress = if remaining == last { waits_without_progress + 1 } else { 0 };
+            last = remaining;
+            if waits_without_progress > 50 {
                 // Leak the memory of operations that the kernel neither finishes nor cancels.
                 for slot in self.slots.borrow_mut().drain() {
                     let _ = std::mem::ManuallyDrop::new(slot);

@@ -11,27 +11,35 @@ use crate::slot::{Message, vector};
 use crate::zero_copy::LoanedPipe;
 
 /// Sends as much as fits in the socket's buffer, and returns the number of bytes sent.
-pub(crate) fn now(socket: &Handle, batch: &TxBatch, message: &mut Message) -> io::Result<usize> {
-    let is_plain = |segment: &Segment| !matches!(segment, Segment::ZeroCopy { .. });
-    let mut all = 0;
-    for run in batch.segments.chunk_by(|one, next| is_plain(one) && is_plain(next)) {
+pub(crate) fn send_nonblocking(socket: &Handle, batch: &TxBatch, message: &mut Message) -> io::Result<usize> {
+    let is_copied = |segment: &Segment| !matches!(segment, Segment::ZeroCopy { .. });
+    let mut total_sent = 0;
+    for run in batch.segments.chunk_by(|one, next| is_copied(one) && is_copied(next)) {
         message.vectors.clear();
         let (len, sent) = if let [Segment::ZeroCopy { index, len }] = *run {
             let len = len as usize;
-            (len, send_zero_copy(socket, batch.loans[index as usize].holder(), len, all + len < batch.total))
+            (
+                len,
+                send_zero_copy(
+                    socket,
+                    batch.loans[index as usize].holder(),
+                    len,
+                    total_sent + len < batch.total,
+                ),
+            )
         } else {
             message.vectors.extend(run.iter().map(|&segment| vector(batch.bytes(segment))));
             let len = message.vectors.iter().map(|vector| vector.iov_len).sum();
-            (len, send_copied(socket, message, all + len < batch.total))
+            (len, send_copied(socket, message, total_sent + len < batch.total))
         };
         match sent {
-            Ok(n) if n == len => all += n,
-            Ok(n) => return Ok(all + n),
+            Ok(n) if n == len => total_sent += n,
+            Ok(n) => return Ok(total_sent + n),
             Err(Errno::AGAIN | Errno::INTR) => break,
             Err(e) => return Err(e.into()),
         }
     }
-    Ok(all)
+    Ok(total_sent)
 }
 
 fn send_copied(socket: &Handle, message: &mut Message, more: bool) -> Result<usize, Errno> {

@@ -1,12 +1,13 @@
 //! A [`BlockDevice`] whose requests a handler on a reactor serves.
 //!
 //! ```text
-//!   on the reactor's thread  LocalChannel::submit ───────────────────────▶ DeviceInbox ─▶ the handler's `turn`
+//!   on the reactor's thread  LocalChannel::submit ───────────────────────▶ DeviceInbox ─▶ the handler's `poll`
 //!   on any other thread      relay ══message══▶ LocalChannel::submit ────▶   │                   │
 //!                                             CompletionQueue ◀──────────────┴───────────────────┘
 //! ```
 //!
-//! The device is shared between threads. Its [`LocalChannel`] belongs to the reactor's thread, which looks it up by the device's number.
+//! The device is shared between threads. Its [`LocalChannel`] belongs to the reactor's thread, which looks it up by the device's
+//! number.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, VecDeque};
@@ -36,39 +37,39 @@ pub struct LocalChannel {
     key: u32,
     inbox: Rc<DeviceInbox>,
     completions: CompletionQueue,
-    is_gone: Cell<bool>,
+    is_closed: Cell<bool>,
 }
 
 thread_local! {
-    /// The ports of this thread's handlers, by device number.
-    static PORTS: RefCell<HashMap<u64, Rc<LocalChannel>>> = RefCell::default();
+    /// The local channels of this thread's handlers, by device number.
+    static LOCAL_CHANNELS: RefCell<HashMap<u64, Rc<LocalChannel>>> = RefCell::default();
 }
 
 impl LocalChannel {
-    /// Opens the port of `device`, which queues its requests in `inbox` under `key`.
+    /// Opens the local channel of `device`, which queues requests in `inbox` under `key`.
     pub fn open(device: &ServedDevice, key: u32, inbox: &Rc<DeviceInbox>, ring: &Ring) -> Rc<LocalChannel> {
-        let port = Rc::new(LocalChannel {
+        let channel = Rc::new(LocalChannel {
             number: device.number,
             key,
             inbox: Rc::clone(inbox),
             completions: ring.completions().clone(),
-            is_gone: Cell::new(false),
+            is_closed: Cell::new(false),
         });
-        PORTS.with_borrow_mut(|ports| ports.insert(device.number, Rc::clone(&port)));
-        port
+        LOCAL_CHANNELS.with_borrow_mut(|channels| channels.insert(device.number, Rc::clone(&channel)));
+        channel
     }
 
-    /// Closes the port, so that later requests fail.
+    /// Closes the channel, so that later requests fail.
     pub fn close(&self) {
-        self.is_gone.set(true);
-        // An exiting thread may already have dropped its ports.
-        let _ = PORTS.try_with(|ports| ports.borrow_mut().remove(&self.number));
+        self.is_closed.set(true);
+        // An exiting thread may already have dropped its table of channels.
+        let _ = LOCAL_CHANNELS.try_with(|channels| channels.borrow_mut().remove(&self.number));
     }
 }
 
 impl Channel for LocalChannel {
     fn submit(&self, request: Request) {
-        if self.is_gone.get() {
+        if self.is_closed.get() {
             self.completions.push(request, Err(IoErrorKind::Gone.into()));
         } else {
             self.inbox.requests.borrow_mut().push_back((self.key, request));
@@ -78,7 +79,7 @@ impl Channel for LocalChannel {
 
 /// A block device that queues its requests for a reactor's handler, from any thread.
 pub struct ServedDevice {
-    me: Weak<ServedDevice>,
+    self_ref: Weak<ServedDevice>,
     number: u64,
     name: String,
     reactor: ReactorThread,
@@ -101,8 +102,8 @@ impl ServedDevice {
         features: Features,
     ) -> Arc<ServedDevice> {
         static NEXT_DEVICE_ID: AtomicU64 = AtomicU64::new(1);
-        Arc::new_cyclic(|me| ServedDevice {
-            me: Weak::clone(me),
+        Arc::new_cyclic(|self_ref| ServedDevice {
+            self_ref: Weak::clone(self_ref),
             number: NEXT_DEVICE_ID.fetch_add(1, Ordering::Relaxed),
             name: name.to_owned(),
             reactor: reactor.clone(),
@@ -131,8 +132,8 @@ impl ServedDevice {
         *self.properties.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn port(number: u64) -> Option<Rc<LocalChannel>> {
-        PORTS.with_borrow(|ports| ports.get(&number).cloned())
+    fn local_channel(number: u64) -> Option<Rc<LocalChannel>> {
+        LOCAL_CHANNELS.with_borrow(|channels| channels.get(&number).cloned())
     }
 }
 
@@ -147,19 +148,19 @@ impl BlockDevice for ServedDevice {
 
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
         if !self.reactor.is_current() {
-            let me = self.me.upgrade().ok_or(IoErrorKind::Gone)?;
-            return relay(me, &self.reactor, context);
+            let self_ref = self.self_ref.upgrade().ok_or(IoErrorKind::Gone)?;
+            return relay(self_ref, &self.reactor, context);
         }
-        let port = ServedDevice::port(self.number).ok_or(IoErrorKind::Gone)?;
-        Ok(port)
+        let channel = ServedDevice::local_channel(self.number).ok_or(IoErrorKind::Gone)?;
+        Ok(channel)
     }
 
-    /// Asks the handler to reread the size, and returns the last known geometry. The watchers receive the result.
+    /// Asks the handler to reread the size, and returns the last known geometry. The watchers are notified if the size has changed.
     fn refresh(&self) -> Result<Geometry, IoError> {
         let number = self.number;
         let queued = self.reactor.run(move |_| {
-            if let Some(port) = ServedDevice::port(number) {
-                port.inbox.refresh.borrow_mut().push(port.key);
+            if let Some(channel) = ServedDevice::local_channel(number) {
+                channel.inbox.refresh.borrow_mut().push(channel.key);
             }
         });
         if queued { Ok(self.geometry()) } else { Err(IoErrorKind::Gone.into()) }

@@ -1,4 +1,5 @@
-//! Zero-copy sends from the page cache to a socket. A pipe holds the pages, whatever happens to their file.
+//! Zero-copy sends from the page cache to a socket. A pipe holds references to the pages, so they stay valid even if their file
+//! is truncated.
 
 use std::cell::{Cell, RefCell};
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
@@ -20,15 +21,15 @@ const LOANS_MAX: usize = 32;
 const SPARE_PIPES_MAX: usize = 8;
 
 struct Pipe {
-    from: OwnedFd,
-    to: OwnedFd,
+    read_end: OwnedFd,
+    write_end: OwnedFd,
 }
 
 /// One thread's pool of pipes.
 #[derive(Default)]
 pub(crate) struct PipePool {
     spare: RefCell<Vec<Pipe>>,
-    out: Cell<usize>,
+    outstanding_loans: Cell<usize>,
 }
 
 /// The pipe that holds the pages of a [`PageLoan`].
@@ -65,23 +66,23 @@ impl PipePool {
         len: usize,
         fill: impl FnOnce(&OwnedFd) -> Result<usize, Errno>,
     ) -> Option<PageLoan> {
-        if self.out.get() >= LOANS_MAX {
+        if self.outstanding_loans.get() >= LOANS_MAX {
             return None;
         }
         let pipe = self.spare.borrow_mut().pop().or_else(|| {
-            let (from, to) = pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK).ok()?;
+            let (read_end, write_end) = pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK).ok()?;
             // If descriptors are scarce, leave them for connections.
             getrlimit(Resource::Nofile)
                 .current
-                .is_none_or(|most| to.as_raw_fd() as u64 <= most / 2)
+                .is_none_or(|limit| write_end.as_raw_fd() as u64 <= limit / 2)
                 .then_some(())?;
-            fcntl_setpipe_size(&to, PIPE_BYTES).ok()?;
-            Some(Pipe { from, to })
+            fcntl_setpipe_size(&write_end, PIPE_BYTES).ok()?;
+            Some(Pipe { read_end, write_end })
         })?;
-        if fill(&pipe.to) != Ok(len) {
+        if fill(&pipe.write_end) != Ok(len) {
             return None;
         }
-        self.out.set(self.out.get() + 1);
+        self.outstanding_loans.set(self.outstanding_loans.get() + 1);
         Some(PageLoan::new(LoanedPipe { pipe: Some(pipe), remaining: Cell::new(len), pool: Rc::clone(self) }))
     }
 }
@@ -91,7 +92,7 @@ impl LoanedPipe {
     pub fn send(&self, socket: BorrowedFd<'_>, len: usize, more: bool) -> Result<usize, Errno> {
         let pipe = self.pipe.as_ref().filter(|_| len <= self.remaining.get()).ok_or(Errno::INVAL)?;
         let flags = SpliceFlags::NONBLOCK | if more { SpliceFlags::MORE } else { SpliceFlags::empty() };
-        let sent = splice(&pipe.from, None, socket, None, len, flags)?;
+        let sent = splice(&pipe.read_end, None, socket, None, len, flags)?;
         self.remaining.set(self.remaining.get() - sent);
         Ok(sent)
     }
@@ -99,7 +100,7 @@ impl LoanedPipe {
 
 impl Drop for LoanedPipe {
     fn drop(&mut self) {
-        self.pool.out.set(self.pool.out.get() - 1);
+        self.pool.outstanding_loans.set(self.pool.outstanding_loans.get() - 1);
         let mut spare = self.pool.spare.borrow_mut();
         // A pipe that still contains data must not be reused, or the data would leak to another user.
         if self.remaining.get() == 0 && spare.len() < SPARE_PIPES_MAX {

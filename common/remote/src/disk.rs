@@ -28,7 +28,7 @@ enum Backend {
 /// An open NBD export or Ceph image, as a block device.
 #[derive(Debug)]
 pub struct RemoteDisk {
-    me: Weak<RemoteDisk>,
+    self_ref: Weak<RemoteDisk>,
     backend: Backend,
     description: String,
     names: Mutex<Vec<String>>,
@@ -65,18 +65,18 @@ impl RemoteDisk {
     pub(crate) fn connect(
         name: &str,
         address: &RemoteAddress,
-        losses: Arc<WriteLossTracker>,
+        loss_tracker: Arc<WriteLossTracker>,
         lifetime_guard: Box<dyn Send>,
     ) -> io::Result<Arc<RemoteDisk>> {
         let backend = match address {
             RemoteAddress::Nbd(address) => {
-                Backend::Nbd(nbd::Device::connect(name, address.clone(), losses, lifetime_guard)?)
+                Backend::Nbd(nbd::Device::connect(name, address.clone(), loss_tracker, lifetime_guard)?)
             }
             RemoteAddress::Rbd(address) => Backend::Rbd(rbd::Device::connect(name, address, lifetime_guard)?),
         };
         let names = Mutex::new(vec![name.to_owned()]);
-        Ok(Arc::new_cyclic(|me| RemoteDisk {
-            me: Weak::clone(me),
+        Ok(Arc::new_cyclic(|self_ref| RemoteDisk {
+            self_ref: Weak::clone(self_ref),
             backend,
             description: address.description(),
             names,
@@ -140,7 +140,7 @@ impl BlockDevice for RemoteDisk {
     }
 
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
-        let disk = self.me.upgrade().ok_or(IoErrorKind::Gone)?;
+        let disk = self.self_ref.upgrade().ok_or(IoErrorKind::Gone)?;
         Ok(Rc::new(OwningChannel { channel: self.device().open(context)?, _disk: disk }))
     }
 
@@ -157,19 +157,21 @@ impl BlockDevice for RemoteDisk {
     }
 
     fn flush_and_release(&self, limit: Duration) {
-        let Some(disk) = self.me.upgrade().filter(|disk| disk.features().volatile_cache) else { return };
+        let Some(disk) = self.self_ref.upgrade().filter(|disk| disk.features().volatile_cache) else {
+            return;
+        };
         if disk.view().problem.is_some() {
             // A flush would keep the disk open while its server is unreachable. Closing it records any loss.
             return;
         }
-        let (ends, ended) = sync_channel::<()>(0);
+        let (done_sender, done) = sync_channel::<()>(0);
         let body = move || {
             // A failure here is recorded as a loss.
             drop(BlockingDevice::open(disk).map(|disk| disk.flush()));
-            drop(ends);
+            drop(done_sender);
         };
         match task::detach("flush", body) {
-            Ok(()) => _ = ended.recv_timeout(limit),
+            Ok(()) => _ = done.recv_timeout(limit),
             Err(e) => tracing::warn!(device = %self.name(), error = %e, "cannot start a flush thread"),
         }
     }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{name}: {reason}")]
 pub struct RemoteError {
-    /// The disk's name. An invalid image name lacks its options, because a user may have put a secret key there.
+    /// The disk's name. The options of an invalid image name are omitted, because a user may have put a secret key there.
     pub name: String,
     /// What went wrong.
     pub reason: RemoteErrorReason,
@@ -45,7 +45,7 @@ impl RemoteErrorReason {
     }
 }
 
-/// Several nodes must not write to the disk with this name concurrently.
+/// The error for a disk that only one node at a time may write to. It holds the disk's name.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error(
     "{0} is an NBD export, which is safe only for one node at a time: after a reconnect, a node would replay writes that another node \

@@ -11,14 +11,14 @@
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
-mod added;
+mod added_disks;
 pub mod api;
 mod disk;
 mod error;
 mod name;
 mod table;
 
-pub use added::{AddedDisks, DiskHost, StartError};
+pub use added_disks::{AddedDisks, DiskHost, StartError};
 pub use disk::{RemoteDisk, RemoteDiskStatus};
 pub use error::{NotShareable, RemoteError, RemoteErrorReason};
 #[cfg(feature = "fuzzing")]

@@ -16,7 +16,7 @@ pub fn is_name(name: &str) -> bool {
         && name.contains(':')
 }
 
-/// Fails if several nodes must not write to this disk concurrently.
+/// Checks that several nodes may write to this disk concurrently.
 pub fn check_shared(name: &str) -> Result<(), NotShareable> {
     match RemoteAddress::of(name) {
         Ok(RemoteAddress::Nbd(_)) => Err(NotShareable(name.to_owned())),
@@ -25,7 +25,7 @@ pub fn check_shared(name: &str) -> Result<(), NotShareable> {
 }
 
 /// Returns a name for the disk that is the same on all nodes, whichever address and client identity they use. Disks on different
-/// servers may have the same name.
+/// servers may have the same common name.
 pub fn common_name(name: &str) -> Option<String> {
     Some(match RemoteAddress::of(name).ok()? {
         RemoteAddress::Nbd(nbd::ExportAddress { export, .. }) => format!("nbd:{export}"),
@@ -97,8 +97,8 @@ impl RemoteAddress {
         match self {
             RemoteAddress::Nbd(address) => format!("an export of the NBD server at {}", address.server),
             RemoteAddress::Rbd(rbd::ImageAddress { snapshot, pool, cluster, id, .. }) => {
-                let what = if snapshot.is_some() { "a snapshot" } else { "an image" };
-                format!("{what} in pool {pool} of Ceph cluster {cluster}, opened as client.{id}")
+                let kind = if snapshot.is_some() { "a snapshot" } else { "an image" };
+                format!("{kind} in pool {pool} of Ceph cluster {cluster}, opened as client.{id}")
             }
         }
     }

@@ -21,7 +21,7 @@ pub const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long opens fail immediately after a server has timed out. A daemon with many disks on that server thus waits only once at
 /// startup.
 const FAIL_FAST_WINDOW: Duration = Duration::from_secs(3);
-/// The grace period after [`close_unhealthy_disks`], in which sessions are closed and a server may still return.
+/// How long [`close_unhealthy_disks`] waits before it closes a disk. Meanwhile, sessions are closed and a server may still recover.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
 /// The maximum number of remote disks, each of which has its own threads.
 const DISKS_MAX: usize = 256;
@@ -37,7 +37,8 @@ struct ThreadExitGuard(Arc<WaitCell<()>>);
 struct DiskEntry {
     disk: RemoteAddress,
     open: Weak<RemoteDisk>,
-    /// Kept alive by the waiters and the opening thread. A disk that opens after all waiters have timed out is closed again.
+    /// The current attempt to open the disk, which its waiters and the opening thread keep alive. A disk that opens after all
+    /// waiters have timed out is closed again.
     attempt: Weak<OpenOutcome>,
     closed: Arc<WaitCell<()>>,
     loss_tracker: Arc<WriteLossTracker>,
@@ -85,15 +86,15 @@ impl DiskEntry {
     }
 
     fn start_open(&mut self, name: &str, address: RemoteAddress) -> io::Result<Arc<OpenOutcome>> {
-        let (outcome, end) = (WaitCell::new(None), WaitCell::new(None));
+        let (outcome, closed) = (WaitCell::new(None), WaitCell::new(None));
         // A previous instance that is still open has been blocklisted by its cluster, so there is no need to wait for it.
         let previous = (self.open.strong_count() == 0).then(|| Arc::clone(&self.closed));
-        let (name, losses, shared_outcome) =
+        let (name, loss_tracker, shared_outcome) =
             (name.to_owned(), Arc::clone(&self.loss_tracker), Arc::clone(&outcome));
-        let lifetime_guard = Box::new(ThreadExitGuard(Arc::clone(&end)));
+        let lifetime_guard = Box::new(ThreadExitGuard(Arc::clone(&closed)));
         task::detach("remote-open", move || {
             while previous.as_ref().is_some_and(|previous| previous.wait(OPEN_TIMEOUT).is_none()) {}
-            let opened = RemoteDisk::connect(&name, &address, losses, lifetime_guard);
+            let opened = RemoteDisk::connect(&name, &address, loss_tracker, lifetime_guard);
             if let Ok(disk) = &opened {
                 tracing::info!(device = %name, "remote disk opened");
                 let key = address.disk();
@@ -101,7 +102,7 @@ impl DiskEntry {
             }
             shared_outcome.set(opened.map_err(|e| RemoteErrorReason::Io(e.into())));
         })?;
-        (self.open, self.attempt, self.closed) = (Weak::new(), Arc::downgrade(&outcome), end);
+        (self.open, self.attempt, self.closed) = (Weak::new(), Arc::downgrade(&outcome), closed);
         Ok(outcome)
     }
 }
@@ -112,9 +113,9 @@ pub fn open(name: &str) -> Result<Arc<RemoteDisk>, RemoteError> {
     let (key, failed) = (address.disk(), |reason| RemoteError { name: name.to_owned(), reason });
     let mut table = lock(&TABLE);
     table.retain(DiskEntry::is_needed);
-    let known = table.iter().position(|entry| entry.disk == key);
+    let existing = table.iter().position(|entry| entry.disk == key);
     if let Some(disk) =
-        known.and_then(|at| table[at].open.upgrade()).filter(|disk| !disk.is_permanently_rejected())
+        existing.and_then(|at| table[at].open.upgrade()).filter(|disk| !disk.is_permanently_rejected())
     {
         disk.add_name(name);
         return Ok(disk);
@@ -122,17 +123,17 @@ pub fn open(name: &str) -> Result<Arc<RemoteDisk>, RemoteError> {
     if table.iter().any(|entry| entry.disk.shares_server_with(&key) && entry.recently_unresponsive()) {
         return Err(failed(RemoteErrorReason::RecentlyUnresponsive));
     }
-    if known.is_none() && table.len() >= DISKS_MAX {
+    if existing.is_none() && table.len() >= DISKS_MAX {
         return Err(failed(RemoteErrorReason::TooManyDisks(DISKS_MAX)));
     }
-    let at = known.unwrap_or(table.len());
-    if known.is_none() {
-        let (open, attempt, end) = (Weak::new(), Weak::new(), WaitCell::new(Some(())));
+    let at = existing.unwrap_or(table.len());
+    if existing.is_none() {
+        let (open, attempt, closed) = (Weak::new(), Weak::new(), WaitCell::new(Some(())));
         table.push(DiskEntry {
             disk: key.clone(),
             open,
             attempt,
-            closed: end,
+            closed,
             loss_tracker: Arc::default(),
             timed_out_at: None,
         });
@@ -162,7 +163,7 @@ pub fn find(name: &str) -> Option<Arc<RemoteDisk>> {
     lock(&TABLE).iter().find(|entry| entry.disk == key)?.open.upgrade()
 }
 
-/// `name`, and all other names by which the same remote disk was opened.
+/// Returns `name` and all other names by which the same remote disk was opened.
 pub fn aliases(name: String) -> Vec<String> {
     let mut all = find(&name).map(|disk| disk.view().names).unwrap_or_default();
     all.retain(|other| *other != name);
@@ -192,8 +193,8 @@ pub fn close_unhealthy_disks() {
     }
 }
 
-/// Flushes all disks and releases their locks before the process exits, waiting at most `limit`. Otherwise an image's next client
-/// would have to wait until the cluster times out this one.
+/// Flushes all disks and releases their locks before the process exits, waiting at most `limit`. Otherwise the next client of a
+/// Ceph image would have to wait until this client's lock times out.
 pub fn close_all(limit: Duration) {
     all().iter().for_each(|disk| disk.close());
     wait_for(limit, |_| true);
@@ -209,9 +210,12 @@ fn wait_for(limit: Duration, is_closing: fn(&DiskEntry) -> bool) {
     let is_awaited = |entry: &&DiskEntry| {
         is_closing(entry) && entry.attempt.upgrade().is_none_or(|outcome| outcome.is_set())
     };
-    let ends: Vec<_> =
+    let close_signals: Vec<_> =
         lock(&TABLE).iter().filter(is_awaited).map(|entry| Arc::clone(&entry.closed)).collect();
-    if ends.iter().any(|end| end.wait(until.saturating_duration_since(Instant::now())).is_none()) {
+    if close_signals
+        .iter()
+        .any(|closed| closed.wait(until.saturating_duration_since(Instant::now())).is_none())
+    {
         tracing::warn!(timeout_s = limit.as_secs(), "timed out waiting for a remote disk to close");
     }
 }

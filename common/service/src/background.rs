@@ -106,7 +106,7 @@ fn tighten_umask() {
 #[allow(unsafe_code)]
 fn cloexec_inherited_fds() {
     // SAFETY: this only marks descriptors close-on-exec, and closes none. Kernels before Linux 5.11 do not support the call, so
-    // there the descriptors are inherited.
+    // the daemon inherits the descriptors on them.
     unsafe { libc::syscall(libc::SYS_close_range, 3, u32::MAX, libc::CLOSE_RANGE_CLOEXEC) };
 }
 

@@ -11,8 +11,9 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, sync_channel};
 use std::time::{Duration, Instant};
 
-/// The maximum number and total size of queued lines.
+/// The maximum number of queued lines.
 const LINES_MAX: usize = 4096;
+/// The maximum total size of queued lines.
 const BYTES_MAX: usize = 1 << 20;
 
 /// A destination for log lines. Only one thread calls it, and it may block.
@@ -24,7 +25,7 @@ pub(crate) trait LogSink: Send + 'static {
 #[derive(Debug, Default)]
 struct QueueCounts {
     /// The number of bytes that are not written yet.
-    waiting: AtomicUsize,
+    queued_bytes: AtomicUsize,
     /// The number of lines dropped since the last line that was queued.
     dropped: AtomicU64,
 }
@@ -43,23 +44,23 @@ pub(crate) struct LogQueue {
 }
 
 impl LogQueue {
-    /// Starts the thread that writes to `out`.
-    pub fn start(out: impl LogSink) -> io::Result<LogQueue> {
+    /// Starts the thread that writes to `sink`.
+    pub fn start(sink: impl LogSink) -> io::Result<LogQueue> {
         let (queue, lines) = sync_channel(LINES_MAX);
         let counts = Arc::<QueueCounts>::default();
         let writer_counts = Arc::clone(&counts);
-        task::detach("log", move || write_all(&lines, &writer_counts, out))?;
+        task::detach("log", move || write_all(&lines, &writer_counts, sink))?;
         Ok(LogQueue { counts, queue })
     }
 
     /// Queues a line. If the queue is full, drops and counts the line.
     pub fn push(&self, text: Vec<u8>) {
-        let QueueCounts { waiting, dropped } = &*self.counts;
+        let QueueCounts { queued_bytes, dropped } = &*self.counts;
         let bytes = text.len();
-        let fits = waiting.fetch_add(bytes, Ordering::AcqRel) + bytes <= BYTES_MAX;
+        let fits = queued_bytes.fetch_add(bytes, Ordering::AcqRel) + bytes <= BYTES_MAX;
         let before = dropped.swap(0, Ordering::AcqRel);
         if !fits || self.queue.try_send(LogLine { text, dropped: before }).is_err() {
-            waiting.fetch_sub(bytes, Ordering::AcqRel);
+            queued_bytes.fetch_sub(bytes, Ordering::AcqRel);
             dropped.fetch_add(before + 1, Ordering::AcqRel);
         }
     }
@@ -67,14 +68,14 @@ impl LogQueue {
     /// Waits until all lines are written, but not longer than `limit`.
     pub fn flush(&self, limit: Duration) {
         let until = Instant::now() + limit;
-        while self.counts.waiting.load(Ordering::Acquire) > 0 && Instant::now() < until {
+        while self.counts.queued_bytes.load(Ordering::Acquire) > 0 && Instant::now() < until {
             std::thread::sleep(Duration::from_millis(1));
         }
     }
 }
 
-fn write_all(lines: &Receiver<LogLine>, counts: &QueueCounts, mut out: impl LogSink) {
-    let missing = |n: u64| {
+fn write_all(lines: &Receiver<LogLine>, counts: &QueueCounts, mut sink: impl LogSink) {
+    let drop_notice = |n: u64| {
         format!("{n} log lines were dropped here because the log's reader did not keep up\n").into_bytes()
     };
     loop {
@@ -82,7 +83,7 @@ fn write_all(lines: &Receiver<LogLine>, counts: &QueueCounts, mut out: impl LogS
             Err(TryRecvError::Empty) => {
                 let dropped = counts.dropped.swap(0, Ordering::AcqRel);
                 if dropped > 0 {
-                    out.write(&missing(dropped));
+                    sink.write(&drop_notice(dropped));
                 }
                 lines.recv().ok()
             }
@@ -90,10 +91,10 @@ fn write_all(lines: &Receiver<LogLine>, counts: &QueueCounts, mut out: impl LogS
         };
         let Some(LogLine { text, dropped }) = next else { return };
         if dropped > 0 {
-            out.write(&missing(dropped));
+            sink.write(&drop_notice(dropped));
         }
-        out.write(&text);
-        counts.waiting.fetch_sub(text.len(), Ordering::AcqRel);
+        sink.write(&text);
+        counts.queued_bytes.fetch_sub(text.len(), Ordering::AcqRel);
     }
 }
 
@@ -102,9 +103,9 @@ mod tests {
     use super::*;
 
     /// Writes one line per permit.
-    struct Slow(Receiver<()>, SyncSender<String>);
+    struct SlowSink(Receiver<()>, SyncSender<String>);
 
-    impl LogSink for Slow {
+    impl LogSink for SlowSink {
         fn write(&mut self, line: &[u8]) {
             let _ = self.0.recv();
             let _ = self.1.send(String::from_utf8_lossy(line).into_owned());
@@ -115,7 +116,7 @@ mod tests {
     fn stalled_reader_does_not_block_and_dropped_lines_are_counted() {
         let (permit, permits) = sync_channel(2 * LINES_MAX);
         let (sender, receiver) = sync_channel(2 * LINES_MAX);
-        let lines = LogQueue::start(Slow(permits, sender)).unwrap();
+        let lines = LogQueue::start(SlowSink(permits, sender)).unwrap();
         // The first line is either with the writer thread or still in the queue.
         let all = LINES_MAX + 100;
         (0..all).for_each(|n| lines.push(format!("{n}\n").into_bytes()));
@@ -128,10 +129,10 @@ mod tests {
         let written: Vec<String> = receiver.try_iter().collect();
         let queued = written.iter().take_while(|line| line.trim_end().parse::<usize>().is_ok()).count();
         assert!((LINES_MAX..=LINES_MAX + 1).contains(&queued), "{queued}");
-        let missing = format!(
+        let drop_notice = format!(
             "{} log lines were dropped here because the log's reader did not keep up\n",
             all + 1 - queued
         );
-        assert_eq!(written[queued..], [missing, "last\n".into()]);
+        assert_eq!(written[queued..], [drop_notice, "last\n".into()]);
     }
 }

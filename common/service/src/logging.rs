@@ -45,48 +45,49 @@ pub fn start(debug: bool) {
 /// Starts logging for a command, which logs only errors.
 pub fn init_command_logging() {
     let terminal = io::stderr().is_terminal();
-    let lines =
+    let layer =
         tracing_subscriber::fmt::layer().with_writer(io::stderr).with_target(false).with_ansi(terminal);
     let (filter, handle) = reload::Layer::new(LevelFilter::ERROR);
-    if tracing_subscriber::registry().with(filter).with(lines).try_init().is_ok() {
+    if tracing_subscriber::registry().with(filter).with(layer).try_init().is_ok() {
         let _ = LEVEL.set(handle);
     }
 }
 
-/// For standard error, `terminal` says whether it is a terminal, and each line gets a timestamp. `None` means a log that adds its
-/// own timestamps.
-fn init_log_output(level: LevelFilter, out: impl LogSink, terminal: Option<bool>) {
+/// Starts logging to `sink`. If the sink is standard error, `terminal` says whether that is a terminal, and each line gets a
+/// timestamp. `terminal` is `None` for a sink that adds its own timestamps.
+fn init_log_output(level: LevelFilter, sink: impl LogSink, terminal: Option<bool>) {
     if LEVEL.get().is_some() {
         return;
     }
-    let lines = match LogQueue::start(out) {
-        Ok(lines) => lines,
+    let queue = match LogQueue::start(sink) {
+        Ok(queue) => queue,
         Err(e) => return print_stderr(&format!("logging is disabled: cannot start the log thread: {e}")),
     };
     let (filter, handle) = reload::Layer::new(level);
     let layer = tracing_subscriber::fmt::layer()
-        .with_writer(QueueWriter(lines.clone()))
+        .with_writer(QueueWriter(queue.clone()))
         .with_timer(LogTimestamp(terminal.is_some()))
         .with_target(false)
         .with_ansi(terminal.unwrap_or(false));
     if tracing_subscriber::registry().with(filter).with(layer).try_init().is_err() {
         return;
     }
-    let _ = (LEVEL.set(handle), LOG_QUEUE.set(lines));
+    let _ = (LEVEL.set(handle), LOG_QUEUE.set(queue));
     IN_FOREGROUND.store(terminal.is_some(), Ordering::Release);
 }
 
 /// Waits briefly for queued lines to be written. Call it before the process exits.
 pub fn flush() {
-    if let Some(lines) = LOG_QUEUE.get() {
-        lines.flush(EXIT_FLUSH_TIMEOUT);
+    if let Some(queue) = LOG_QUEUE.get() {
+        queue.flush(EXIT_FLUSH_TIMEOUT);
     }
 }
 
-/// Prints `text` on standard error, after any lines logged there. It waits no longer for the reader than flushing the log does.
+/// Prints `text` on standard error, after any lines logged there. In a foreground daemon, a stalled reader delays this no longer
+/// than it delays [`flush`].
 pub fn print_stderr(text: &str) {
     match LOG_QUEUE.get() {
-        Some(lines) if IN_FOREGROUND.load(Ordering::Acquire) => lines.push(format!("{text}\n").into_bytes()),
+        Some(queue) if IN_FOREGROUND.load(Ordering::Acquire) => queue.push(format!("{text}\n").into_bytes()),
         // If the message cannot be written, the exit code is enough.
         _ => drop(writeln!(io::stderr(), "{text}")),
     }
@@ -127,14 +128,14 @@ struct StandardError;
 
 impl LogSink for StandardError {
     fn write(&mut self, mut line: &[u8]) {
-        let error = rustix::stdio::stderr();
+        let stderr = rustix::stdio::stderr();
         while !line.is_empty() {
-            match rustix::io::write(error, line) {
+            match rustix::io::write(stderr, line) {
                 Ok(n) => line = &line[n..],
                 Err(rustix::io::Errno::INTR) => {}
                 // Another process that shares the terminal has made it non-blocking.
                 Err(rustix::io::Errno::AGAIN) => {
-                    let _ = poll(&mut [PollFd::new(&error, PollFlags::OUT)], None);
+                    let _ = poll(&mut [PollFd::new(&stderr, PollFlags::OUT)], None);
                 }
                 Err(_) => return,
             }
@@ -142,7 +143,7 @@ impl LogSink for StandardError {
     }
 }
 
-/// Prints the timestamp, or leaves that to the log's receiver.
+/// Prints a timestamp if its flag is set. Otherwise the log's receiver adds one.
 struct LogTimestamp(bool);
 
 impl FormatTime for LogTimestamp {

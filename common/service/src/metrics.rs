@@ -19,14 +19,15 @@ use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 
-/// One more connection closes the oldest, so idle clients lock out neither initiators nor Prometheus.
+/// The maximum number of connections. A further connection closes the oldest, so that idle clients can neither use up the
+/// descriptors that initiators need nor lock out Prometheus.
 const CONNECTIONS_MAX: usize = 64;
-/// Scrapes that gather metrics at the same time. Others wait.
+/// The maximum number of scrapes that gather metrics concurrently. Further scrapes wait.
 const SCRAPES_MAX: usize = 2;
 const HEAD_BYTES_MAX: usize = 32 << 10;
 /// How long a connection may be idle. Longer than Prometheus's default interval, so that it can reuse its connection.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
-/// The delay after accept(2) has failed, for example without free descriptors.
+/// The delay after accept(2) has failed, for example because no descriptor is free.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Serves `registry` at `address` on a thread of its own.
@@ -34,7 +35,7 @@ pub fn serve(address: SocketAddr, registry: Registry) -> Result<()> {
     serve_at(address, registry).map(drop)
 }
 
-/// Returns the address that it listens on.
+/// Like [`serve`], but returns the address that the server listens on.
 fn serve_at(address: SocketAddr, registry: Registry) -> Result<SocketAddr> {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     let runtime = builder.enable_all().on_thread_start(crate::panics::isolate_thread).build()?;

@@ -38,14 +38,14 @@ pub fn parse_mountinfo(mountinfo: &[u8]) -> Vec<MountEntry> {
     let parse_line = |line: &[u8]| {
         let fields: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
         let (major, minor) = std::str::from_utf8(fields.get(2)?).ok()?.split_once(':')?;
-        let more = &fields[fields.iter().position(|field| field == b"-")?..];
+        let after_separator = &fields[fields.iter().position(|field| field == b"-")?..];
         Some(MountEntry {
             id: std::str::from_utf8(fields.first()?).ok()?.parse().ok()?,
             number: (major.parse().ok()?, minor.parse().ok()?),
             root: unescaped(fields.get(3)?),
             at: unescaped(fields.get(4)?),
-            kind: String::from_utf8_lossy(more.get(1)?).into_owned(),
-            source: unescaped(more.get(2)?),
+            kind: String::from_utf8_lossy(after_separator.get(1)?).into_owned(),
+            source: unescaped(after_separator.get(2)?),
         })
     };
     mountinfo.split(|byte| *byte == b'\n').filter_map(parse_line).collect()

@@ -1,8 +1,9 @@
 //! What a panic does to a daemon.
 //!
-//! A thread that has panicked may have left shared state half changed, and its requests are never answered. So the daemon aborts:
-//! everything that it acknowledged survives a crash, its supervisor restarts it, and its cluster takes over. A thread that holds no
-//! such state calls [`isolate_thread`]; its panic is then a problem in the health verdict until the daemon restarts.
+//! A thread that has panicked may have left shared state half changed, and its requests are never answered. The daemon therefore
+//! aborts. Everything that it acknowledged survives a crash, its supervisor restarts it, and its cluster takes over. A thread
+//! that holds no such state calls [`isolate_thread`]; its panic is then only reported in the health verdict, until the daemon
+//! restarts.
 
 use std::cell::Cell;
 use std::panic::PanicHookInfo;
@@ -29,7 +30,7 @@ fn on_panic(panic: &PanicHookInfo<'_>) {
     static PANICKED: OnceLock<Probe> = OnceLock::new();
     let thread = std::thread::current();
     let name = thread.name().unwrap_or("<unnamed>");
-    // To the log, because standard error may have no reader.
+    // Report the panic in the log, because standard error may have no reader.
     tracing::error!("thread {name}: {panic}\n{}", std::backtrace::Backtrace::capture());
     if !IS_ISOLATED.get() {
         tracing::error!("aborting after the panic");

@@ -15,8 +15,9 @@ use rustix::fs::{MemfdFlags, OFlags, fcntl_setfl, memfd_create};
 use rustix::pipe::{PipeFlags, fcntl_setpipe_size, pipe_with};
 use rustix::process::{Pid, Signal, WaitOptions, kill_process_group, waitpid};
 
-/// The bounds of the interval for polling a program's exit. The interval starts short and grows.
+/// The longest interval between two checks for a program's exit.
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(20);
+/// The first interval between such checks. It doubles after each check.
 const POLL_INTERVAL_MIN: Duration = Duration::from_micros(200);
 /// The pipe size, which buffers a program's output between polls.
 const PIPE_BYTES: usize = 1 << 20;
@@ -192,14 +193,14 @@ fn pid(child: &Child) -> Option<Pid> {
     i32::try_from(child.id()).ok().and_then(Pid::from_raw)
 }
 
-/// Stops waiting for a child, which may be stuck in the kernel. The first call after its exit reaps it.
+/// Stops waiting for a child, which may be stuck in the kernel. Once that child has exited, the next call to this function reaps it.
 pub fn abandon_child(mut child: Child) {
     static ABANDONED_CHILDREN: Mutex<Vec<Pid>> = Mutex::new(Vec::new());
 
     let has_exited = matches!(child.try_wait(), Ok(Some(_)));
-    let mut left = ABANDONED_CHILDREN.lock().unwrap_or_else(PoisonError::into_inner);
-    left.extend(pid(&child).filter(|_| !has_exited));
-    left.retain(|&pid| matches!(waitpid(Some(pid), WaitOptions::NOHANG), Ok(None)));
+    let mut abandoned = ABANDONED_CHILDREN.lock().unwrap_or_else(PoisonError::into_inner);
+    abandoned.extend(pid(&child).filter(|_| !has_exited));
+    abandoned.retain(|&pid| matches!(waitpid(Some(pid), WaitOptions::NOHANG), Ok(None)));
 }
 
 #[cfg(test)]
@@ -228,8 +229,8 @@ mod tests {
         let reopens_stderr = "echo one; echo two >/dev/stderr; sleep 1 & echo three";
         assert_eq!(sh(reopens_stderr, long), Ok((Some(0), "one\ntwo\nthree\n".into())));
         let begin = Instant::now();
-        let late = sh("sleep 600 & sleep 600", Duration::from_millis(50));
-        assert_eq!(late, Err("/bin/sh: timed out after 0 s".into()));
+        let timed_out = sh("sleep 600 & sleep 600", Duration::from_millis(50));
+        assert_eq!(timed_out, Err("/bin/sh: timed out after 0 s".into()));
         let error = sh("exec cat /dev/zero", long).unwrap_err();
         assert!(error.contains("its output exceeded 1048576 bytes") && begin.elapsed() < long, "{error}");
     }

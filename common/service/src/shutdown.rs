@@ -62,16 +62,16 @@ impl ShutdownReceiver {
     }
 
     /// Handles signals on a new thread. SIGTERM and SIGINT shut the daemon down, and a second one exits immediately. SIGHUP calls
-    /// `reread`. The signals that make keepalived dump its state are logged and ignored.
-    pub fn serve_signals(&self, mut reread: impl FnMut() + Send + 'static) -> io::Result<()> {
+    /// `reload`. The signals that make keepalived dump its state are logged and ignored.
+    pub fn serve_signals(&self, mut reload: impl FnMut() + Send + 'static) -> io::Result<()> {
         let ignored = [SIGUSR1, SIGUSR2].into_iter().chain(libc::SIGRTMIN()..=libc::SIGRTMIN() + 4);
         let mut signals = Signals::new(ignored.chain([SIGTERM, SIGINT, SIGHUP]))?;
-        let teller = self.sender();
+        let sender = self.sender();
         let body = move || {
             let mut is_shutting_down = false;
             for number in signals.forever() {
                 if number == SIGHUP {
-                    reread();
+                    reload();
                     continue;
                 }
                 if ![SIGTERM, SIGINT].contains(&number) {
@@ -87,7 +87,7 @@ impl ShutdownReceiver {
                     std::process::exit(128 + number);
                 }
                 is_shutting_down = true;
-                teller.request_shutdown(ShutdownReason::Signal(number));
+                sender.request_shutdown(ShutdownReason::Signal(number));
             }
         };
         task::detach("signals", body)

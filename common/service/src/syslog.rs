@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::log_queue::LogSink;
 
 const SOCKET: &str = "/dev/log";
-/// Facility daemon, severity info (RFC 5424 6.2.1): the level is in the text.
+/// The priority of every message: facility daemon, severity info (RFC 5424 6.2.1). The actual log level is part of the text.
 const PRIORITY: &str = "<30>";
 /// The message size that every syslog daemon accepts (RFC 5424 6.1 recommends 2048).
 const MESSAGE_BYTES_MAX: usize = 8192;

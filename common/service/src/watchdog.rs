@@ -20,15 +20,15 @@ pub struct Watchdog {
 }
 
 impl Watchdog {
-    /// Arms the device, with the timeout that it offers for `seconds`.
+    /// Arms the device with a timeout of `seconds`. The driver may round that to a value that it supports.
     pub fn arm(path: &Path, seconds: u16) -> io::Result<Watchdog> {
-        let no_watchdog = || io::Error::new(io::ErrorKind::InvalidInput, "not a watchdog device");
+        let not_a_watchdog = || io::Error::new(io::ErrorKind::InvalidInput, "not a watchdog device");
         if !path.metadata()?.file_type().is_char_device() {
-            return Err(no_watchdog());
+            return Err(not_a_watchdog());
         }
         let mut watchdog =
             Watchdog { file: OpenOptions::new().write(true).open(path)?, timeout: Duration::ZERO };
-        watchdog.ioctl(WDIOC_GETTIMEOUT, 0).map_err(|_| no_watchdog())?;
+        watchdog.ioctl(WDIOC_GETTIMEOUT, 0).map_err(|_| not_a_watchdog())?;
         match watchdog.ioctl(WDIOC_SETTIMEOUT, seconds.into()) {
             Ok(actual) => watchdog.timeout = Duration::from_secs(actual.unsigned_abs().into()),
             Err(error) => {

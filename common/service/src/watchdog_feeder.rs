@@ -1,4 +1,4 @@
-//! `plinthd --watchdog`: resets the host if the daemon freezes, dies without being restarted, or has an unhealthy verdict.
+//! `plinthd --watchdog`: resets the host if the daemon freezes, dies without being restarted, or judges its own node unhealthy.
 //!
 //! Without it, a node whose daemon is frozen keeps its addresses and programs running after the cluster has moved them.
 
@@ -12,7 +12,7 @@ use task::Task;
 
 use crate::watchdog::Watchdog;
 
-/// How often the watchdog is fed within its timeout.
+/// How many times the watchdog is fed within its timeout.
 const FEEDS_PER_TIMEOUT: u32 = 4;
 /// How long the daemon may take to start. Services of a crashed predecessor may be running meanwhile.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
@@ -50,7 +50,8 @@ impl WatchdogFeeder {
         self.startup = None;
     }
 
-    /// Disarms the watchdog. Call this only if the daemon exits and leaves nothing running that the cluster will start elsewhere.
+    /// Disarms the watchdog. Call this only if the daemon is exiting and has stopped every service that the cluster will start
+    /// elsewhere.
     pub fn disarm(self) {
         if self.disarm.send(()).is_err() || self.task.join().is_none() {
             tracing::error!("cannot disarm the watchdog; it will reset this host");

@@ -5,7 +5,8 @@
 //! crc32c 5b9a1c0e
 //! ```
 //!
-//! A persisted type declares its version, and how to upgrade from earlier ones ([`Stored`]). A file without a version has version 0. A file without a checksum is accepted, because it may have been written by hand.
+//! A persisted type declares its version, and how to upgrade from earlier ones ([`Stored`]). A file without a version has version
+//! 0. A file without a checksum is accepted, because it may have been written by hand.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -65,7 +66,7 @@ impl From<StateError> for io::Error {
 
 /// Reads a file of this or an earlier version. Returns `None` if the file does not exist.
 pub fn read<T: Stored>(path: &Path) -> Result<Option<T>, StateError> {
-    let io = |what, source| StateError::Io { path: path.to_owned(), operation: what, source };
+    let io = |operation, source| StateError::Io { path: path.to_owned(), operation, source };
     let file = match File::open(path) {
         Ok(file) => file,
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -78,15 +79,15 @@ pub fn read<T: Stored>(path: &Path) -> Result<Option<T>, StateError> {
 
 /// Durably replaces the file's content with `value`. Creates its directory if necessary.
 pub fn write<T: Stored>(path: &Path, value: &T, mode: u32) -> Result<(), StateError> {
-    write_by(path, value, |bytes| write_durably(path, bytes, mode))
+    encode_and_replace(path, value, |bytes| write_durably(path, bytes, mode))
 }
 
 /// Like `write`, but also works on a full disk ([`write_with_reserve`]). Use it for state that a failover waits for.
 pub fn write_reserved<T: Stored>(path: &Path, value: &T, mode: u32) -> Result<(), StateError> {
-    write_by(path, value, |bytes| write_with_reserve(path, bytes, mode))
+    encode_and_replace(path, value, |bytes| write_with_reserve(path, bytes, mode))
 }
 
-fn write_by<T: Stored>(
+fn encode_and_replace<T: Stored>(
     path: &Path,
     value: &T,
     replace: impl FnOnce(&[u8]) -> io::Result<()>,

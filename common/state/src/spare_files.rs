@@ -1,8 +1,8 @@
 //! Files that can be replaced even on a full disk, because a node must write its state to take over from another node.
 //!
 //! Two spare files, `<name>.spare` and `<name>.spare2`, reserve blocks for each file. If no new file can be created, the first
-//! spare is overwritten and exchanged with the file. The old file may be too small for the next write, so the second spare
-//! replaces it. This does not help on a copy-on-write file system.
+//! spare is overwritten and exchanged with the file. The old file may be too small for the next write, so the second spare then
+//! becomes the first. This does not help on a copy-on-write file system.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -14,7 +14,7 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 use crate::durable::{sync_parent_dir, with_suffix, write_durably};
 
 const SPARES: [&str; 2] = [".spare", ".spare2"];
-/// The minimum amount by which a file can grow on a full disk.
+/// A file can grow by at least this many bytes on a full disk.
 const GROWTH_BYTES: usize = 16 << 10;
 
 /// Like [`write_durably`], but falls back to a spare file on a full disk. Trailing spaces must not change the meaning of `text`.
@@ -60,7 +60,7 @@ fn write_via_spare(path: &Path, text: &[u8]) -> io::Result<()> {
         exchanged => exchanged?,
     }
     sync_parent_dir(path)?;
-    // After the first use, there is no second spare, but both files are then large.
+    // The second spare exists only the first time. After that, the file and the first spare are both large enough.
     let _ = fs::rename(second, spare);
     Ok(())
 }

@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | a job, or a loop that reads a channel or socket | [`spawn`], or [`detach`] if nobody waits for it | when its body returns |
 //! | a loop that runs until it is stopped | [`Worker::start`] | on [`Worker::stop`], or when the `Worker` is dropped |
-//! | a periodic check | [`Worker::every`] | likewise, or when the check breaks |
+//! | a periodic check | [`Worker::every`] | likewise, or when the check returns `Break` |
 //!
 //! Each task has its own named thread, and not a slot in an asynchronous runtime, because control-plane work blocks on disks, locks
 //! and child processes. One task that hangs must not delay fencing or membership.

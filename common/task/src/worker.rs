@@ -22,7 +22,7 @@ impl Worker {
         Ok(Worker { signal, task: Some(spawn(name, move || body(&received))?) })
     }
 
-    /// Runs `check` immediately, and again `interval` after each return, until it breaks or the worker is stopped.
+    /// Runs `check` immediately, and again `interval` after each return, until it returns `Break` or the worker is stopped.
     pub fn every(
         name: &str,
         interval: Duration,

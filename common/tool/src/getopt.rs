@@ -45,13 +45,13 @@ pub struct OptionSpec {
     pub short: &'static str,
     /// Long options.
     pub long: &'static [LongOption],
-    /// Long options that cannot be abbreviated. These are the options that the stock tool lacks, so that its abbreviations keep
-    /// their meaning.
+    /// Long options that cannot be abbreviated. Options that the stock tool lacks belong here, so that they do not make the stock
+    /// tool's abbreviations ambiguous.
     pub exact_only: &'static [LongOption],
 }
 
 impl OptionSpec {
-    /// Creates a grammar with short options and `--json`, which the stock tools lack.
+    /// Creates a specification with short options and `--json`, which the stock tools lack.
     pub const fn short(short: &'static str) -> OptionSpec {
         const EXACT_ONLY: &[LongOption] = &[LongOption::flag("json", JSON)];
         OptionSpec { short, long: &[], exact_only: EXACT_ONLY }
@@ -67,7 +67,7 @@ pub enum ParsedOption {
     Invalid(String),
 }
 
-/// Options in their order, then operands.
+/// The options and operands of a command line.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GetoptResult {
     /// The options, in order.
@@ -79,7 +79,7 @@ pub struct GetoptResult {
 }
 
 /// Parses `args`. The first is the program's name, which prefixes the error messages.
-pub fn parse(args: &[String], grammar: &OptionSpec) -> GetoptResult {
+pub fn parse(args: &[String], spec: &OptionSpec) -> GetoptResult {
     let program = args.first().map_or("", String::as_str);
     let mut parsed = GetoptResult::default();
     let mut rest = args.iter().skip(1);
@@ -87,9 +87,9 @@ pub fn parse(args: &[String], grammar: &OptionSpec) -> GetoptResult {
         if arg == "--" {
             parsed.operands.extend(rest.by_ref().cloned());
         } else if let Some(long) = arg.strip_prefix("--") {
-            parsed.items.push(long_option(program, long, &mut || rest.next().cloned(), grammar));
+            parsed.items.push(long_option(program, long, &mut || rest.next().cloned(), spec));
         } else if let Some(cluster) = arg.strip_prefix('-').filter(|c| !c.is_empty()) {
-            cluster_options(program, cluster, &mut || rest.next().cloned(), grammar, &mut parsed);
+            cluster_options(program, cluster, &mut || rest.next().cloned(), spec, &mut parsed);
         } else {
             parsed.operands.push(arg.clone());
         }
@@ -101,14 +101,14 @@ fn long_option(
     program: &str,
     text: &str,
     next: &mut dyn FnMut() -> Option<String>,
-    grammar: &OptionSpec,
+    spec: &OptionSpec,
 ) -> ParsedOption {
     let (name, value) = match text.split_once('=') {
         Some((name, value)) => (name, Some(value.to_owned())),
         None => (text, None),
     };
-    let candidates: Vec<_> = grammar.long.iter().filter(|l| l.name.starts_with(name)).collect();
-    let found = match candidates.iter().copied().chain(grammar.exact_only).find(|l| l.name == name) {
+    let candidates: Vec<_> = spec.long.iter().filter(|l| l.name.starts_with(name)).collect();
+    let found = match candidates.iter().copied().chain(spec.exact_only).find(|l| l.name == name) {
         Some(exact) => exact,
         None => match candidates.as_slice() {
             [one] => one,
@@ -140,18 +140,18 @@ fn cluster_options(
     program: &str,
     cluster: &str,
     next: &mut dyn FnMut() -> Option<String>,
-    grammar: &OptionSpec,
+    spec: &OptionSpec,
     parsed: &mut GetoptResult,
 ) {
     let GetoptResult { items, bad_short_option, .. } = parsed;
     let mut chars = cluster.chars();
     while let Some(c) = chars.next() {
-        let Some(at) = grammar.short.find(c).filter(|_| c != ':') else {
+        let Some(at) = spec.short.find(c).filter(|_| c != ':') else {
             *bad_short_option = Some(c);
             items.push(ParsedOption::Invalid(format!("{program}: invalid option -- '{c}'")));
             continue;
         };
-        let after = grammar.short.get(at + c.len_utf8()..).unwrap_or_default();
+        let after = spec.short.get(at + c.len_utf8()..).unwrap_or_default();
         if !after.starts_with(':') {
             items.push(ParsedOption::Option(c, None));
             continue;
@@ -177,7 +177,7 @@ fn cluster_options(
 mod tests {
     use super::*;
 
-    const GRAMMAR: OptionSpec = OptionSpec {
+    const SPEC: OptionSpec = OptionSpec {
         short: "dt:F:o::",
         long: &[
             LongOption { name: "debug", has_arg: HasArg::NoArgument, code: 'd' },
@@ -191,7 +191,7 @@ mod tests {
 
     fn read(line: &str) -> GetoptResult {
         let args: Vec<String> = line.split(' ').map(str::to_owned).collect();
-        parse(&args, &GRAMMAR)
+        parse(&args, &SPEC)
     }
 
     fn option(c: char, value: &str) -> ParsedOption {

@@ -18,23 +18,23 @@
 //!     ListVolumes = "volumes": () => Vec<Volume>;
 //! }
 //!
-//! const GRAMMAR: OptionSpec = OptionSpec { long: &[LongOption::flag("noheadings", 'n')], ..OptionSpec::short("h") };
+//! const SPEC: OptionSpec = OptionSpec { long: &[LongOption::flag("noheadings", 'n')], ..OptionSpec::short("h") };
 //!
 //! fn volumes(args: &[String], t: &mut Terminal<'_>) -> i32 {
-//!     let Some(given) = ParsedArgs::read(args, &GRAMMAR, t) else { return 2 };
-//!     let done = show(&given, t);
-//!     t.end("volumes", done.map(|()| 0))
+//!     let Some(parsed) = ParsedArgs::read(args, &SPEC, t) else { return 2 };
+//!     let result = show(&parsed, t);
+//!     t.finish("volumes", result.map(|()| 0))
 //! }
 //!
-//! fn show(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+//! fn show(parsed: &ParsedArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
 //!     // If no daemon is running, `?` ends the command with the corresponding exit code.
 //!     let all = query::<ListVolumes>(&t.root)?;
-//!     if given.has(JSON) {
+//!     if parsed.has(JSON) {
 //!         return Ok(t.json(&all)?);
 //!     }
-//!     let mut table = if given.has('n') { Table::default() } else { Table::new(["VOLUME", "SIZE"]) };
+//!     let mut table = if parsed.has('n') { Table::default() } else { Table::new(["VOLUME", "SIZE"]) };
 //!     all.into_iter().for_each(|v| table.row([v.name, size::text(v.size_bytes)]));
-//!     t.print(&table.right(1).to_string());
+//!     t.print(&table.align_right(1).to_string());
 //!     Ok(())
 //! }
 //!

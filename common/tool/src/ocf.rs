@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use crate::Terminal;
 
-/// The action timeout if Pacemaker gives none (`DEFAULT_TIMEOUT_MS`), and the part of it that is reserved for finishing (`RESERVE_MS`).
+/// The action timeout if Pacemaker gives none.
 const DEFAULT_TIMEOUT_MS: u64 = 90_000;
+/// The part of the timeout that is reserved for the agent to finish and exit.
 const RESERVE_MS: u64 = 2_000;
 
 /// An OCF return code.
@@ -45,26 +46,34 @@ pub struct AgentParameter {
 
 impl AgentParameter {
     /// Creates a string parameter.
-    pub const fn text(name: &'static str, default: &'static str, about: &'static str) -> AgentParameter {
-        AgentParameter { name, kind: "string", default: Some(default), is_unique: false, description: about }
+    pub const fn text(
+        name: &'static str,
+        default: &'static str,
+        description: &'static str,
+    ) -> AgentParameter {
+        AgentParameter { name, kind: "string", default: Some(default), is_unique: false, description }
     }
 
     /// Creates a required string parameter.
-    pub const fn required(name: &'static str, about: &'static str) -> AgentParameter {
-        AgentParameter { default: None, ..AgentParameter::text(name, "", about) }
+    pub const fn required(name: &'static str, description: &'static str) -> AgentParameter {
+        AgentParameter { default: None, ..AgentParameter::text(name, "", description) }
     }
 
     /// Creates a boolean parameter.
-    pub const fn flag(name: &'static str, default: bool, about: &'static str) -> AgentParameter {
+    pub const fn flag(name: &'static str, default: bool, description: &'static str) -> AgentParameter {
         AgentParameter {
             kind: "boolean",
-            ..AgentParameter::text(name, if default { "true" } else { "false" }, about)
+            ..AgentParameter::text(name, if default { "true" } else { "false" }, description)
         }
     }
 
     /// Creates an integer parameter.
-    pub const fn number(name: &'static str, default: &'static str, about: &'static str) -> AgentParameter {
-        AgentParameter { kind: "integer", ..AgentParameter::text(name, default, about) }
+    pub const fn number(
+        name: &'static str,
+        default: &'static str,
+        description: &'static str,
+    ) -> AgentParameter {
+        AgentParameter { kind: "integer", ..AgentParameter::text(name, default, description) }
     }
 
     /// Marks the parameter as unique: no two resources may have the same value.
@@ -118,12 +127,12 @@ impl AgentMetadata {
         t.variable(&format!("OCF_RESKEY_{name}")).or(default).unwrap_or_default().to_owned()
     }
 
-    /// Handles the metadata and help actions, and passes all other actions to `act`. Returns the OCF return code.
+    /// Handles the metadata and help actions, and passes all other actions to `handle_action`. Returns the OCF return code.
     pub fn run(
         &self,
         args: &[String],
         t: &mut Terminal<'_>,
-        act: impl FnOnce(&str, &mut Terminal<'_>) -> Result<OcfCode, OcfError>,
+        handle_action: impl FnOnce(&str, &mut Terminal<'_>) -> Result<OcfCode, OcfError>,
     ) -> i32 {
         let wants_help = args.iter().any(|arg| matches!(arg.as_str(), "--help" | "-h"));
         let result = match if wants_help { "usage" } else { args.get(1).map_or("", String::as_str) } {
@@ -139,7 +148,7 @@ impl AgentMetadata {
                 t.print_stderr(self.usage);
                 Ok(OcfCode::Arguments)
             }
-            action => act(action, t),
+            action => handle_action(action, t),
         };
         result.unwrap_or_else(|OcfError(code, reason)| {
             // Pacemaker shows the text after this prefix with the failed action.
@@ -159,15 +168,15 @@ impl AgentMetadata {
             escaped(self.long),
             escaped(self.short)
         );
-        for AgentParameter { name, kind, default, is_unique, description: about } in self.parameters {
+        for AgentParameter { name, kind, default, is_unique, description } in self.parameters {
             let unique = if *is_unique { " unique=\"1\"" } else { "" };
             let required = if default.is_none() { " required=\"1\"" } else { "" };
-            let about = escaped(about);
-            let short = about.split(['.', ':']).next().unwrap_or_default();
+            let description = escaped(description);
+            let short = description.split(['.', ':']).next().unwrap_or_default();
             let default = default.map(|default| format!(" default=\"{default}\"")).unwrap_or_default();
             let _ = write!(
                 out,
-                "<parameter name=\"{name}\"{unique}{required}>\n<longdesc lang=\"en\">{about}</longdesc>\n<shortdesc lang=\"en\">{short}</shortdesc>\n\
+                "<parameter name=\"{name}\"{unique}{required}>\n<longdesc lang=\"en\">{description}</longdesc>\n<shortdesc lang=\"en\">{short}</shortdesc>\n\
                  <content type=\"{kind}\"{default}/>\n</parameter>\n"
             );
         }

@@ -15,13 +15,13 @@ pub struct ParsedArgs {
 impl ParsedArgs {
     /// Parses `args`, the first of which is the command's name. At the first invalid option, prints the C library's message and
     /// returns `None`.
-    pub fn read(args: &[String], grammar: &OptionSpec, t: &mut Terminal<'_>) -> Option<ParsedArgs> {
-        let parsed = parse(args, grammar);
-        let mut given = ParsedArgs { operands: parsed.operands, ..ParsedArgs::default() };
+    pub fn read(args: &[String], spec: &OptionSpec, t: &mut Terminal<'_>) -> Option<ParsedArgs> {
+        let parsed = parse(args, spec);
+        let mut parsed_args = ParsedArgs { operands: parsed.operands, ..ParsedArgs::default() };
         for item in parsed.items {
             match item {
                 ParsedOption::Option(letter, value) => {
-                    given.options.push((letter, value.unwrap_or_default()));
+                    parsed_args.options.push((letter, value.unwrap_or_default()));
                 }
                 ParsedOption::Invalid(message) => {
                     t.print_stderr(&format!("{message}\n"));
@@ -29,7 +29,7 @@ impl ParsedArgs {
                 }
             }
         }
-        Some(given)
+        Some(parsed_args)
     }
 
     /// Returns the argument of the option's last occurrence, which is empty if it takes none. Returns `None` if the option was

@@ -24,9 +24,9 @@ impl Progress {
         Progress::new(total, template, quiet)
     }
 
-    /// Creates a bar for steps described by `what`, as in `3 of 7 devices queried`. [`Progress::of`] sets their number.
-    pub fn steps(what: &str, quiet: bool) -> Progress {
-        Progress::new(None, &format!("{{bar:30}} {{pos}} of {{len}} {what}, {{elapsed}}"), quiet)
+    /// Creates a bar for steps described by `label`, as in `3 of 7 devices queried`. [`Progress::of`] sets their number.
+    pub fn steps(label: &str, quiet: bool) -> Progress {
+        Progress::new(None, &format!("{{bar:30}} {{pos}} of {{len}} {label}, {{elapsed}}"), quiet)
     }
 
     fn new(total: Option<u64>, template: &str, quiet: bool) -> Progress {

@@ -42,7 +42,7 @@ impl OpenFiles {
         let mut table = Mounts::new();
         for process in Process::all().filter(|process| !except.contains(&process.0)) {
             let (pid, dir) = (process.0, process.live_thread().proc_directory());
-            let mut is_known = false;
+            let mut has_read_mounts = false;
             for file in process.files() {
                 // Sockets, pipes and similar files have no path.
                 if !fs::read_link(&file).is_ok_and(|link| link.is_absolute()) {
@@ -50,7 +50,7 @@ impl OpenFiles {
                 }
                 let info = dir.join("fdinfo").join(file.file_name().unwrap_or_default());
                 let mut found = identity(&file, &info, &table);
-                if found.is_none() && !std::mem::replace(&mut is_known, true) {
+                if found.is_none() && !std::mem::replace(&mut has_read_mounts, true) {
                     table.extend(mounts(&dir));
                     found = identity(&file, &info, &table);
                 }
@@ -64,7 +64,7 @@ impl OpenFiles {
 
     /// Describes a process that has the file or device at `path` open.
     pub fn of(&self, path: &str) -> Option<String> {
-        let identity = of_path(path)?;
+        let identity = path_identity(path)?;
         self.open.get(&identity)?;
         // Scan again, because a new file may have reused the inode number of a file that was open during the first scan.
         let users = OpenFiles::scan(&self.except);
@@ -73,13 +73,13 @@ impl OpenFiles {
     }
 }
 
-fn of_path(path: &str) -> Option<FileIdentity> {
+fn path_identity(path: &str) -> Option<FileIdentity> {
     let file = rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok()?;
-    let own = |dir: &str| PathBuf::from(format!("/proc/self/{dir}/{}", file.as_raw_fd()));
+    let self_proc_path = |dir: &str| PathBuf::from(format!("/proc/self/{dir}/{}", file.as_raw_fd()));
     let device = fs::metadata(path).ok().filter(|m| m.file_type().is_block_device());
     match device {
         Some(device) => Some(FileIdentity::Device(device.rdev())),
-        None => identity(&own("fd"), &own("fdinfo"), &mounts(Path::new("/proc/self"))),
+        None => identity(&self_proc_path("fd"), &self_proc_path("fdinfo"), &mounts(Path::new("/proc/self"))),
     }
 }
 

@@ -20,12 +20,12 @@ fn entries(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
 }
 
 impl Process {
-    /// Returns all processes that are visible to this one.
+    /// Returns all processes that are visible to the calling process.
     pub fn all() -> impl Iterator<Item = Process> {
         entries(Path::new("/proc")).filter_map(|dir| dir.file_name()?.to_str()?.parse().ok().map(Process))
     }
 
-    /// Returns this process and its ancestors, up to init.
+    /// Returns the calling process and its ancestors, up to init.
     pub fn ancestry() -> impl Iterator<Item = Process> {
         std::iter::successors(Some(Process(std::process::id())), |child| {
             let stat = fs::read(child.proc_directory().join("stat")).ok()?;

@@ -1,5 +1,5 @@
-//! Finds Unix sockets that are bound to a path in a file system, through sock_diag(7). They keep it busy, and /proc does not show
-//! that.
+//! Finds Unix sockets that are bound to a path in a file system, through sock_diag(7). Such a socket keeps the file system busy,
+//! but /proc does not show which file system it is on.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -22,10 +22,10 @@ pub fn sockets_bound_in((major, minor): (u32, u32)) -> BTreeSet<PathBuf> {
     let request =
         [&[AF_UNIX, 0, 0, 0][..], &[0xff; 4], &[0; 4], &UDIAG_SHOW_VFS.to_ne_bytes(), &[0; 8]].concat();
     let all = Socket::open(Protocol::Sockets).and_then(|socket| socket.dump(SOCK_DIAG_BY_FAMILY, &request));
-    let second = |bytes: &[u8]| Some(u32::from_ne_bytes(bytes.get(4..8)?.try_into().ok()?));
+    let second_u32 = |bytes: &[u8]| Some(u32::from_ne_bytes(bytes.get(4..8)?.try_into().ok()?));
     let link = |socket: &Message| {
         let (inode, device) =
-            (second(&socket.body)?, second(socket.attributes(HEADER_BYTES).get(UNIX_DIAG_VFS)?)?);
+            (second_u32(&socket.body)?, second_u32(socket.attributes(HEADER_BYTES).get(UNIX_DIAG_VFS)?)?);
         (device == major << MINOR_BITS | minor).then(|| format!("socket:[{inode}]").into())
     };
     all.unwrap_or_default().iter().filter_map(link).collect()

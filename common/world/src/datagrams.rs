@@ -86,7 +86,8 @@ impl DatagramNetwork {
         }
     }
 
-    /// Returns the delays after which a datagram that is sent now arrives. There may be zero, one or two.
+    /// Returns the delays after which a datagram that is sent now arrives. There is no delay for a lost datagram, and there are
+    /// two for a duplicated one.
     pub fn delivery_delays(
         &self,
         now: Mono,
@@ -96,12 +97,12 @@ impl DatagramNetwork {
         random: &mut impl Entropy,
     ) -> Vec<Duration> {
         let NetworkConditions {
-            min_latency: least,
-            max_latency: most,
+            min_latency,
+            max_latency,
             lateness,
-            loss_per_mille: lost,
-            delay_per_mille: late,
-            duplicate_per_mille: twice,
+            loss_per_mille,
+            delay_per_mille,
+            duplicate_per_mille,
         } = self.weather;
         let flap = self.flaps.get(&(from.min(to), from.max(to)));
         let is_down = |&(since, every): &(Mono, Duration)| {
@@ -110,12 +111,16 @@ impl DatagramNetwork {
         if self.cuts.contains_key(&(from, to, path)) || flap.is_some_and(is_down) {
             return Vec::new();
         }
-        let usual = random.time(least, most);
+        let latency = random.time(min_latency, max_latency);
         match random.below(1000) {
-            d if d < lost => Vec::new(),
-            d if d < lost + late => vec![usual + random.time(Duration::ZERO, lateness)],
-            d if d < lost + late + twice => vec![usual, usual + random.time(Duration::ZERO, lateness)],
-            _ => vec![usual],
+            d if d < loss_per_mille => Vec::new(),
+            d if d < loss_per_mille + delay_per_mille => {
+                vec![latency + random.time(Duration::ZERO, lateness)]
+            }
+            d if d < loss_per_mille + delay_per_mille + duplicate_per_mille => {
+                vec![latency, latency + random.time(Duration::ZERO, lateness)]
+            }
+            _ => vec![latency],
         }
     }
 

@@ -37,12 +37,12 @@
 //!         match time.next(client.retry_at, Mono::ZERO + Duration::from_secs(1)) {
 //!             TimelineStep::Deadline => {
 //!                 client.retry_at = time.now() + Duration::from_millis(10);
-//!                 for delay in net.carry(time.now(), one, two, 0, &mut random) {
+//!                 for delay in net.delivery_delays(time.now(), one, two, 0, &mut random) {
 //!                     time.after(delay, two);
 //!                 }
 //!             }
 //!             TimelineStep::Event(to) if to == two => {
-//!                 for delay in net.carry(time.now(), two, one, 0, &mut random) {
+//!                 for delay in net.delivery_delays(time.now(), two, one, 0, &mut random) {
 //!                     time.after(delay, one);
 //!                 }
 //!             }

@@ -1,9 +1,9 @@
-//! Checks that all users of a block saw a single disk: each block is a register whose history must be linearizable.
+//! Checks that all users of a block saw consistent data. Each block is modeled as a register whose history must be linearizable.
 //!
 //! All written values are distinct, so it is enough to check zones (Gibbons and Korach, "Testing shared memories"). A value's
-//! zone extends from the earliest end to the latest start of the operations that wrote or read it. Two forward zones must not
-//! overlap, and no backward zone may lie within a forward zone. All discards produce the same zeroes, so a read of zeroes is
-//! rejected only if it is certainly wrong.
+//! zone extends from the earliest end to the latest start of the operations that wrote or read it. The zone is *forward* if that
+//! end precedes that start, and otherwise *backward*. Two forward zones must not overlap, and no backward zone may lie within a
+//! forward zone. All discards produce the same zeroes, so a read of zeroes is rejected only if it is certainly wrong.
 
 use std::collections::BTreeMap;
 
@@ -52,10 +52,11 @@ impl BlockRegister {
         BlockRegister { values: BTreeMap::from([(content, INITIAL_VALUE)]) }
     }
 
-    /// Records the start of a write of `value`. With `is_hole`, it is a discard, which `value` identifies but which reads as 0.
+    /// Records the start of a write of `value`. With `is_hole`, the write is a discard: `value` only identifies it, and the block
+    /// then reads as 0.
     pub fn record_write_start(&mut self, value: u64, now: u64, is_hole: bool) {
         let (first_end, acknowledged_at) = (u64::MAX, u64::MAX);
-        let value_of = RegisterValue {
+        let started = RegisterValue {
             write_started_at: now,
             last_begin: now,
             first_end,
@@ -63,7 +64,7 @@ impl BlockRegister {
             is_hole,
             ..INITIAL_VALUE
         };
-        self.values.insert(value, RegisterValue { is_observed: false, is_durable: false, ..value_of });
+        self.values.insert(value, RegisterValue { is_observed: false, is_durable: false, ..started });
     }
 
     /// Records that the write of `value` succeeded, and whether it is already durable.
@@ -83,31 +84,32 @@ impl BlockRegister {
 
     /// Returns the writes that may have produced `content`.
     fn origins(&self, content: u64) -> impl Iterator<Item = &RegisterValue> {
-        let is_it =
-            move |name: u64, of: &RegisterValue| if of.is_hole { content == 0 } else { name == content };
-        self.values.iter().filter(move |(name, of)| is_it(**name, of)).map(|(_, of)| of)
+        let produces = move |name: u64, origin: &RegisterValue| {
+            if origin.is_hole { content == 0 } else { name == content }
+        };
+        self.values.iter().filter(move |(name, origin)| produces(**name, origin)).map(|(_, origin)| origin)
     }
 
     /// Records and checks a read that ran from `begin` to `now` and returned `content`.
     pub fn read(&mut self, content: u64, begin: u64, now: u64) -> Result<(), String> {
-        let later = |of: &RegisterValue| {
-            self.values.values().any(|w| of.first_end < w.write_started_at && w.acknowledged_at < begin)
+        let is_superseded = |origin: &RegisterValue| {
+            self.values.values().any(|w| origin.first_end < w.write_started_at && w.acknowledged_at < begin)
         };
-        let Some(from) = self.origins(content).map(|of| of.write_started_at).min() else {
+        let Some(from) = self.origins(content).map(|origin| origin.write_started_at).min() else {
             return Err(format!("value {content} was never written"));
         };
         if now < from {
             return Err(format!("value {content} was read before it was written"));
         }
-        if self.origins(content).all(later) {
+        if self.origins(content).all(is_superseded) {
             return Err(format!("value {content} was read after a newer value was written"));
         }
         if self.origins(content).count() == 1
-            && let Some(of) = self.values.get_mut(&content)
+            && let Some(origin) = self.values.get_mut(&content)
         {
-            of.first_end = of.first_end.min(now);
-            of.last_begin = of.last_begin.max(begin);
-            of.is_observed = true;
+            origin.first_end = origin.first_end.min(now);
+            origin.last_begin = origin.last_begin.max(begin);
+            origin.is_observed = true;
         }
         Ok(())
     }
@@ -131,13 +133,13 @@ impl BlockRegister {
     /// Whether a disk that contains `content` has certainly not received the write of `value`.
     pub fn is_older(&self, content: u64, value: u64) -> bool {
         let Some(new) = self.values.get(&value) else { return false };
-        self.origins(content).all(|of| of.first_end < new.write_started_at)
+        self.origins(content).all(|origin| origin.first_end < new.write_started_at)
     }
 
     /// Checks that `content` is legal after all disks have lost power: it must be the last flushed write, or a newer one.
     pub fn survives(&self, content: u64) -> Result<(), String> {
-        let lost = |of: &RegisterValue| {
-            self.values.values().any(|w| w.is_durable && of.first_end < w.write_started_at)
+        let lost = |origin: &RegisterValue| {
+            self.values.values().any(|w| w.is_durable && origin.first_end < w.write_started_at)
         };
         match self.origins(content).all(lost) {
             true => Err(format!(
@@ -150,11 +152,11 @@ impl BlockRegister {
 
     /// Returns the start of the write that produced `content`, and the first acknowledgment of a write that is certainly newer.
     pub fn span(&self, content: u64) -> (u64, u64) {
-        let newer = |of: &RegisterValue| {
-            let after = self.values.values().filter(|w| of.first_end < w.write_started_at);
+        let newer = |origin: &RegisterValue| {
+            let after = self.values.values().filter(|w| origin.first_end < w.write_started_at);
             after.map(|w| w.acknowledged_at).min().unwrap_or(u64::MAX)
         };
-        let begin = self.origins(content).map(|of| of.write_started_at).min().unwrap_or(u64::MAX);
+        let begin = self.origins(content).map(|origin| origin.write_started_at).min().unwrap_or(u64::MAX);
         (begin, self.origins(content).map(newer).max().unwrap_or(0))
     }
 }

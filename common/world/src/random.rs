@@ -17,14 +17,14 @@ pub trait RandomExt: Entropy {
     }
 
     /// Picks a random element. The slice must not be empty.
-    fn pick<T: Copy>(&mut self, of: &[T]) -> T {
-        of[self.below(of.len() as u64) as usize]
+    fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
+        choices[self.below(choices.len() as u64) as usize]
     }
 
-    /// Returns a random duration from `least` to `most`, inclusive.
-    fn time(&mut self, least: Duration, most: Duration) -> Duration {
-        let spread = most.saturating_sub(least).as_nanos() as u64;
-        least + Duration::from_nanos(self.below(spread + 1))
+    /// Returns a random duration from `min` to `max`, inclusive.
+    fn time(&mut self, min: Duration, max: Duration) -> Duration {
+        let spread = max.saturating_sub(min).as_nanos() as u64;
+        min + Duration::from_nanos(self.below(spread + 1))
     }
 }
 

@@ -65,7 +65,7 @@ impl<A: Clone, F, R: FnMut(&Schedule<A>) -> Option<F>> Shrinker<A, F, R> {
         }
     }
 
-    /// Halves a number of each fault for as long as the failure persists.
+    /// Halves the numeric field `number` in each fault, for as long as the failure persists.
     fn halve(&mut self, number: ShrinkableField<A>) {
         for n in 0..self.best.len() {
             loop {
@@ -84,9 +84,10 @@ impl<A: Clone, F, R: FnMut(&Schedule<A>) -> Option<F>> Shrinker<A, F, R> {
 }
 
 impl<A: Clone> Schedule<A> {
-    /// Shrinks a schedule that failed with `failure`. It first removes unnecessary faults, and then halves the `numbers` of the
-    /// remaining ones, in that order. `run` is called at most `tries` times. It simulates a candidate schedule, and returns the
-    /// failure if it fails in the same way. Returns the smallest failing schedule found, and its failure.
+    /// Shrinks a schedule that failed with `failure`. It first removes unnecessary faults, and then halves each of the fields in
+    /// `numbers`, in the given order, in the remaining faults. `run` is called at most `tries` times. It simulates a candidate
+    /// schedule, and returns the failure if it fails in the same way. Returns the smallest failing schedule found, and its
+    /// failure.
     pub fn shrink<F>(
         self,
         failure: F,

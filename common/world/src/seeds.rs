@@ -3,15 +3,15 @@
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-fn variable(name: &str) -> Option<u64> {
+fn env_number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
-/// Returns a test's seeds: the first `usual` ones, unless the environment overrides that.
-pub fn seeds(usual: u64) -> Range<u64> {
-    match variable("SEED") {
+/// Returns a test's seeds: `0..default_count`, unless the environment overrides that range.
+pub fn seeds(default_count: u64) -> Range<u64> {
+    match env_number("SEED") {
         Some(seed) => seed..seed + 1,
-        None => variable("FIRST_SEED").unwrap_or(0)..variable("SEEDS").unwrap_or(usual),
+        None => env_number("FIRST_SEED").unwrap_or(0)..env_number("SEEDS").unwrap_or(default_count),
     }
 }
 
@@ -27,16 +27,16 @@ impl Drop for SeedGuard {
 }
 
 /// Runs a simulation for each of the [`seeds`].
-pub fn each_seed(usual: u64, run: impl FnMut(u64)) {
-    each_seed_and(usual, &[], run);
+pub fn each_seed(default_count: u64, run: impl FnMut(u64)) {
+    each_seed_and(default_count, &[], run);
 }
 
-/// Like `each_seed`, but a default run also includes `more`: seeds that once exposed a bug.
-pub fn each_seed_and(usual: u64, more: &[u64], mut run: impl FnMut(u64)) {
-    let selected = seeds(usual);
-    let more = if selected == (0..usual) { more } else { &[] };
-    for seed in selected.chain(more.iter().copied()) {
-        let _named = SeedGuard(seed);
+/// Like `each_seed`, but a default run also includes `regression_seeds`, which once exposed bugs.
+pub fn each_seed_and(default_count: u64, regression_seeds: &[u64], mut run: impl FnMut(u64)) {
+    let selected = seeds(default_count);
+    let regression_seeds = if selected == (0..default_count) { regression_seeds } else { &[] };
+    for seed in selected.chain(regression_seeds.iter().copied()) {
+        let _guard = SeedGuard(seed);
         run(seed);
     }
 }

@@ -79,7 +79,7 @@ struct Pipe {
     /// Whether the pipe accepts no more data.
     is_closed: bool,
     /// Whether delivery is stalled. Sent data is queued, up to the window size.
-    stopped: bool,
+    is_stalled: bool,
 }
 
 #[derive(Debug, Default)]
@@ -174,14 +174,14 @@ impl StreamNetwork {
     /// Stalls delivery to `towards` until [`StreamNetwork::resume`]. Neither side is notified.
     pub fn stop(&mut self, link: LinkId, towards: LinkSide) {
         if let Some(l) = self.links.get_mut(&link) {
-            l.to[towards.index()].stopped = true;
+            l.to[towards.index()].is_stalled = true;
         }
     }
 
     /// Resumes delivery on a stalled link.
     pub fn resume(&mut self, link: LinkId) {
         if let Some(l) = self.links.get_mut(&link) {
-            l.to.iter_mut().for_each(|p| p.stopped = false);
+            l.to.iter_mut().for_each(|p| p.is_stalled = false);
         }
     }
 
@@ -193,15 +193,15 @@ impl StreamNetwork {
         let pipe = &mut l.to[side.other().index()];
         if !pipe.is_closed {
             pipe.is_closed = true;
-            if pipe.stopped {
+            if pipe.is_stalled {
                 pipe.pieces.clear();
             }
             let at = pipe.last.max(at);
             pipe.pieces.push_back((at, Arrival::Closed));
         }
-        let back = &mut l.to[side.index()];
-        back.is_closed = true;
-        back.pieces.clear();
+        let own_pipe = &mut l.to[side.index()];
+        own_pipe.is_closed = true;
+        own_pipe.pieces.clear();
         self.remove_if_closed(link);
     }
 
@@ -230,7 +230,7 @@ impl StreamNetwork {
 
     /// Returns the time at which the next fragment arrives.
     pub fn next_due(&self) -> Mono {
-        let pipes = self.links.values().flat_map(|l| &l.to).filter(|p| !p.stopped);
+        let pipes = self.links.values().flat_map(|l| &l.to).filter(|p| !p.is_stalled);
         pipes.filter_map(|p| p.pieces.front()).map(|p| p.0).min().unwrap_or(Mono::NEVER)
     }
 
@@ -240,7 +240,7 @@ impl StreamNetwork {
         let mut visited = Vec::new();
         for (&id, link) in &mut self.links {
             for (pipe, side) in link.to.iter_mut().zip([LinkSide::Caller, LinkSide::Callee]) {
-                while !pipe.stopped && pipe.pieces.front().is_some_and(|p| p.0 <= now) {
+                while !pipe.is_stalled && pipe.pieces.front().is_some_and(|p| p.0 <= now) {
                     let Some((_, arrival)) = pipe.pieces.pop_front() else { break };
                     if let Arrival::Bytes(b) = &arrival {
                         pipe.bytes -= b.len();
@@ -262,9 +262,9 @@ impl StreamNetwork {
 }
 
 fn delay(config: &StreamConfig, random: &mut SeededRandom) -> Duration {
-    let usual = random.time(config.min, config.max);
-    let late = config.slow_one_in > 0 && random.one_in(config.slow_one_in);
-    if late { usual + random.time(Duration::ZERO, config.slow) } else { usual }
+    let latency = random.time(config.min, config.max);
+    let is_late = config.slow_one_in > 0 && random.one_in(config.slow_one_in);
+    if is_late { latency + random.time(Duration::ZERO, config.slow) } else { latency }
 }
 
 #[cfg(test)]
@@ -318,15 +318,15 @@ mod tests {
             net.stop(link, LinkSide::Callee);
             net.send(Mono::ZERO, link, LinkSide::Caller, &[1, 2, 3]);
             net.send(Mono::ZERO, link, LinkSide::Callee, &[4]);
-            let late = Mono::from_nanos(u64::MAX - 1);
-            assert_eq!(net.arrivals(late), [(link, LinkSide::Caller, Arrival::Bytes(vec![4]))]);
+            let far_future = Mono::from_nanos(u64::MAX - 1);
+            assert_eq!(net.arrivals(far_future), [(link, LinkSide::Caller, Arrival::Bytes(vec![4]))]);
             assert_eq!(net.next_due(), Mono::NEVER);
             if reset {
                 net.close(Mono::ZERO, link, LinkSide::Caller);
             }
             net.resume(link);
             let expected = if reset { Arrival::Closed } else { Arrival::Bytes(vec![1, 2, 3]) };
-            assert_eq!(net.arrivals(late), [(link, LinkSide::Callee, expected)]);
+            assert_eq!(net.arrivals(far_future), [(link, LinkSide::Callee, expected)]);
         }
     }
 

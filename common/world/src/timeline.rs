@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use base::Mono;
 
-/// The number of steps without time advancing after which the simulation counts as stuck.
+/// The simulation counts as stuck after this many steps in which time has not advanced.
 const STEPS_PER_INSTANT_MAX: u32 = 100_000;
 
 /// Identifies a scheduled event.
@@ -71,9 +71,9 @@ impl<E> Timeline<E> {
         self.planned.remove(&timer)
     }
 
-    /// Cancels the events that match `which`, and returns them in order.
-    pub fn cancel_all(&mut self, mut which: impl FnMut(&E) -> bool) -> Vec<E> {
-        let timers: Vec<Timer> = self.planned.iter().filter(|p| which(p.1)).map(|p| *p.0).collect();
+    /// Cancels the events that match `predicate`, and returns them in order.
+    pub fn cancel_all(&mut self, mut predicate: impl FnMut(&E) -> bool) -> Vec<E> {
+        let timers: Vec<Timer> = self.planned.iter().filter(|p| predicate(p.1)).map(|p| *p.0).collect();
         timers.into_iter().filter_map(|timer| self.cancel(timer)).collect()
     }
 

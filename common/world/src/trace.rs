@@ -43,13 +43,13 @@ impl Trace {
         Trace::new(std::env::var_os("TRACE").is_some().into())
     }
 
-    /// Records an event. `what` is its name, and `numbers` distinguish it from other events with that name.
-    pub fn record(&mut self, now: Mono, what: &'static str, numbers: &[u64]) {
+    /// Records an event. `name` is its name, and `numbers` distinguish it from other events with that name.
+    pub fn record(&mut self, now: Mono, name: &'static str, numbers: &[u64]) {
         self.events += 1;
         self.mix(now.as_nanos());
-        what.bytes().for_each(|b| self.mix(u64::from(b)));
+        name.bytes().for_each(|b| self.mix(u64::from(b)));
         numbers.iter().for_each(|&n| self.mix(n));
-        self.log(now, format_args!("{what} {numbers:?}"));
+        self.log(now, format_args!("{name} {numbers:?}"));
     }
 
     /// Adds a line of text, which does not affect the hash.

@@ -44,75 +44,75 @@ impl AllocationMap {
         let first = files.block(index.addr)?;
         let header = Group::read(&first);
         let mut faults = header.check(&first, &index, next);
-        let mut found = Vec::with_capacity(index.bitmap_bytes as usize);
-        for part in 0..index.length {
-            let (_, count) = index.bitmap_range(files.geometry, part);
-            let more;
+        let mut on_disk = Vec::with_capacity(index.bitmap_bytes as usize);
+        for block_index in 0..index.length {
+            let (_, count) = index.bitmap_range(files.geometry, block_index);
+            let bitmap_block;
             let mut block = &first;
-            if part > 0 {
-                let at = index.addr + u64::from(part);
-                more = files.block(at)?;
-                block = &more;
+            if block_index > 0 {
+                let at = index.addr + u64::from(block_index);
+                bitmap_block = files.block(at)?;
+                block = &bitmap_block;
                 faults.join(MetaType::Bitmap.check(at, block));
             }
-            found.extend(resource_group::bitmap(block, part == 0).iter().take(count.div_ceil(4) as usize));
+            on_disk.extend(
+                resource_group::bitmap(block, block_index == 0).iter().take(count.div_ceil(4) as usize),
+            );
         }
-        let [free, _, unlinked, dinodes] = resource_group::count(&found, index.data);
+        let [free, _, unlinked, dinodes] = resource_group::count(&on_disk, index.data);
         if MetaType::Group.is(&first) {
             faults.expect_equal("rg_free", header.free, free);
             faults.expect_equal("rg_dinodes", header.dinodes, dinodes + unlinked);
         }
-        let (all, free) = (i64::from(index.data), i64::from(free));
+        let (total, free) = (i64::from(index.data), i64::from(free));
         let inodes = i64::from(dinodes + unlinked);
-        self.totals = (self.totals.0 + all, self.totals.1 + free, self.totals.2 + inodes);
-        let reached = vec![0; found.len()];
-        self.groups.push(GroupBitmaps {
-            index,
-            generation: header.generation,
-            on_disk: found,
-            rebuilt: reached,
-        });
+        self.totals = (self.totals.0 + total, self.totals.1 + free, self.totals.2 + inodes);
+        let rebuilt = vec![0; on_disk.len()];
+        self.groups.push(GroupBitmaps { index, generation: header.generation, on_disk, rebuilt });
         Ok(faults.list())
     }
 
     fn locate(&self, at: u64) -> Option<(usize, u32)> {
-        let number = self.groups.partition_point(|part| part.index.data0 <= at).checked_sub(1)?;
+        let number = self.groups.partition_point(|group| group.index.data0 <= at).checked_sub(1)?;
         let index = &self.groups[number].index;
         (at < index.end()).then(|| (number, (at - index.data0) as u32))
     }
 
     /// The on-disk state of a data block.
     pub fn state(&self, at: u64) -> Option<BlockState> {
-        self.locate(at).map(|(part, slot)| resource_group::state(&self.groups[part].on_disk, slot))
+        self.locate(at)
+            .map(|(group_index, slot)| resource_group::state(&self.groups[group_index].on_disk, slot))
     }
 
     /// The next inode generation of the group that contains the block.
     pub fn generation(&self, at: u64) -> u64 {
-        self.locate(at).map_or(0, |(part, _)| self.groups[part].generation)
+        self.locate(at).map_or(0, |(group_index, _)| self.groups[group_index].generation)
     }
 
     /// Marks a block as owned.
     pub fn mark(&mut self, at: u64, state: BlockState) -> MarkResult {
-        let Some((part, slot)) = self.locate(at) else { return MarkResult::Outside };
-        let reached = &mut self.groups[part].rebuilt;
-        if resource_group::state(reached, slot) != BlockState::Free {
+        let Some((group_index, slot)) = self.locate(at) else { return MarkResult::Outside };
+        let rebuilt = &mut self.groups[group_index].rebuilt;
+        if resource_group::state(rebuilt, slot) != BlockState::Free {
             return MarkResult::Duplicate;
         }
-        resource_group::set_state(reached, slot, state);
+        resource_group::set_state(rebuilt, slot, state);
         MarkResult::New
     }
 
     /// Blocks that the bitmaps mark as inodes, but that the walk did not reach.
     pub fn unreached(&self) -> Vec<u64> {
         let mut all = Vec::new();
-        for part in &self.groups {
-            let bytes = part.on_disk.iter().zip(&part.rebuilt).enumerate();
-            for (byte, _) in bytes.filter(|(_, (found, reached))| **found & 0xaa != 0 && found != reached) {
-                for slot in byte as u32 * 4..(byte as u32 * 4 + 4).min(part.index.data) {
-                    let found = resource_group::state(&part.on_disk, slot);
-                    let is_inode = matches!(found, BlockState::Dinode | BlockState::Unlinked);
-                    if is_inode && resource_group::state(&part.rebuilt, slot) == BlockState::Free {
-                        all.push(part.index.data0 + u64::from(slot));
+        for group in &self.groups {
+            let bytes = group.on_disk.iter().zip(&group.rebuilt).enumerate();
+            for (byte, _) in
+                bytes.filter(|(_, (on_disk, rebuilt))| **on_disk & 0xaa != 0 && on_disk != rebuilt)
+            {
+                for slot in byte as u32 * 4..(byte as u32 * 4 + 4).min(group.index.data) {
+                    let on_disk = resource_group::state(&group.on_disk, slot);
+                    let is_inode = matches!(on_disk, BlockState::Dinode | BlockState::Unlinked);
+                    if is_inode && resource_group::state(&group.rebuilt, slot) == BlockState::Free {
+                        all.push(group.index.data0 + u64::from(slot));
                     }
                 }
             }
@@ -122,27 +122,27 @@ impl AllocationMap {
 
     /// The differences between the on-disk and rebuilt bitmaps.
     pub fn differences(&self) -> impl Iterator<Item = FieldFault> {
-        let differing = |part: &'_ GroupBitmaps, slot: u32| {
-            let (found, reached) =
-                (resource_group::state(&part.on_disk, slot), resource_group::state(&part.rebuilt, slot));
-            let mut faults = BlockFaults::of(part.index.data0 + u64::from(slot));
-            faults.rule("the state in the bitmap", found as u64, found == reached, || {
-                let reason = match reached {
+        let differing = |group: &'_ GroupBitmaps, slot: u32| {
+            let (on_disk, rebuilt) =
+                (resource_group::state(&group.on_disk, slot), resource_group::state(&group.rebuilt, slot));
+            let mut faults = BlockFaults::of(group.index.data0 + u64::from(slot));
+            faults.rule("the state in the bitmap", on_disk as u64, on_disk == rebuilt, || {
+                let reason = match rebuilt {
                     BlockState::Free => "the block is unreferenced",
                     BlockState::Used => "the block is in use",
                     BlockState::Unlinked => "the block is an unlinked inode",
                     BlockState::Dinode => "the block is an inode",
                 };
-                format!("must be {} because {reason}", reached as u64)
+                format!("must be {} because {reason}", rebuilt as u64)
             });
             faults.list()
         };
-        self.groups.iter().flat_map(move |part| {
-            let bytes = part.on_disk.iter().zip(&part.rebuilt).enumerate();
+        self.groups.iter().flat_map(move |group| {
+            let bytes = group.on_disk.iter().zip(&group.rebuilt).enumerate();
             let bytes =
-                bytes.filter(|(_, (found, reached))| found != reached).map(|(byte, _)| byte as u32 * 4);
+                bytes.filter(|(_, (on_disk, rebuilt))| on_disk != rebuilt).map(|(byte, _)| byte as u32 * 4);
             bytes.flat_map(move |first| {
-                (first..(first + 4).min(part.index.data)).flat_map(move |slot| differing(part, slot))
+                (first..(first + 4).min(group.index.data)).flat_map(move |slot| differing(group, slot))
             })
         })
     }

@@ -26,7 +26,7 @@ struct FoundEntries {
 
 impl Checker<'_> {
     /// Lists the leaves in a hashed directory's table, each with its first slot and its number of slots.
-    fn table(&mut self, at: u64) -> Result<Vec<(u64, u32, u32)>, FsReadError> {
+    fn hash_table_leaves(&mut self, at: u64) -> Result<Vec<(u64, u32, u32)>, FsReadError> {
         let table = self.files.read_all(at);
         let table = self.record_corruption(table)?.unwrap_or_default();
         let mut leaves: Vec<(u64, u32, u32)> = Vec::new();
@@ -45,7 +45,7 @@ impl Checker<'_> {
             return Ok(0);
         }
         let mut count = 0;
-        for (leaf, slot, pointers) in self.table(at)? {
+        for (leaf, slot, pointers) in self.hash_table_leaves(at)? {
             let mut next = leaf;
             while next != 0 || next == leaf {
                 if !self.claim(at, "a pointer to a leaf", next, BlockState::Used) {
@@ -71,7 +71,7 @@ impl Checker<'_> {
     }
 
     /// Checks the entries of all queued directories. Subdirectories join the queue as they are found.
-    pub fn directories(&mut self) -> Result<(), FsReadError> {
+    pub fn check_directories(&mut self) -> Result<(), FsReadError> {
         while let Some((at, parent)) = self.directories.pop() {
             let block = self.files.block(at)?;
             let dinode = Dinode::read(&block);
@@ -79,7 +79,7 @@ impl Checker<'_> {
             if dinode.has(DinodeFlags::EXHASH) {
                 self.check_hashed_directory(at, parent, &dinode, &mut found)?;
             } else {
-                self.names(
+                self.check_entries(
                     at,
                     parent,
                     &DirentBlock { at, prefix: (0, 0) },
@@ -113,10 +113,10 @@ impl Checker<'_> {
         dinode: &Dinode,
         found: &mut FoundEntries,
     ) -> Result<(), FsReadError> {
-        let mut done = HashSet::new();
-        for (leaf, slot, _) in self.table(at)? {
+        let mut visited_leaves = HashSet::new();
+        for (leaf, slot, _) in self.hash_table_leaves(at)? {
             let mut next = leaf;
-            while next != 0 && next < self.blocks && done.insert(next) {
+            while next != 0 && next < self.blocks && visited_leaves.insert(next) {
                 let block = self.files.block(next)?;
                 if !MetaType::Leaf.is(&block) {
                     break;
@@ -125,10 +125,22 @@ impl Checker<'_> {
                 let depth = head.depth.min(dinode.depth);
                 let prefix = (slot >> (dinode.depth - depth), depth);
                 let before = found.entries;
-                self.names(at, parent, &DirentBlock { at: next, prefix }, &block, Leaf::BYTES, found)?;
-                let here = found.entries - before;
-                if here != u32::from(head.entries) {
-                    self.report_fault(next, "lf_entries", head.entries.into(), format!("must be {here}"));
+                self.check_entries(
+                    at,
+                    parent,
+                    &DirentBlock { at: next, prefix },
+                    &block,
+                    Leaf::BYTES,
+                    found,
+                )?;
+                let leaf_entries = found.entries - before;
+                if leaf_entries != u32::from(head.entries) {
+                    self.report_fault(
+                        next,
+                        "lf_entries",
+                        head.entries.into(),
+                        format!("must be {leaf_entries}"),
+                    );
                 }
                 next = head.next;
             }
@@ -136,7 +148,7 @@ impl Checker<'_> {
         Ok(())
     }
 
-    fn names(
+    fn check_entries(
         &mut self,
         directory: u64,
         parent: u64,
@@ -149,7 +161,7 @@ impl Checker<'_> {
             match entry {
                 Ok(entry) if entry.is_used() => {
                     found.entries += 1;
-                    self.name(directory, parent, dirent_block, &entry)?;
+                    self.check_entry(directory, parent, dirent_block, &entry)?;
                     if !found.names.insert(entry.name.to_vec()) {
                         let name = String::from_utf8_lossy(entry.name);
                         let expected =
@@ -172,7 +184,7 @@ impl Checker<'_> {
         Ok(())
     }
 
-    fn name(
+    fn check_entry(
         &mut self,
         directory: u64,
         parent: u64,

@@ -37,7 +37,7 @@ impl Checker<'_> {
         parent: u64,
     ) -> Result<(), FsReadError> {
         if !self.inodes.contains_key(&inum.addr) {
-            self.inode(inum.addr, inum, BlockState::Dinode, parent)?;
+            self.check_inode(inum.addr, inum, BlockState::Dinode, parent)?;
         }
         let Some(visited) = self.inodes.get(&inum.addr).copied() else { return Ok(()) };
         if visited.formal != inum.formal {
@@ -53,7 +53,13 @@ impl Checker<'_> {
     }
 
     /// Checks an inode that has not been visited yet.
-    pub fn inode(&mut self, at: u64, inum: Inum, state: BlockState, parent: u64) -> Result<(), FsReadError> {
+    pub fn check_inode(
+        &mut self,
+        at: u64,
+        inum: Inum,
+        state: BlockState,
+        parent: u64,
+    ) -> Result<(), FsReadError> {
         if at == 0 || at >= self.blocks {
             self.report_fault(parent, "de_inum.no_addr", at, "must point to a block within the file system");
             return Ok(());
@@ -74,11 +80,12 @@ impl Checker<'_> {
             names: 0,
         };
         self.inodes.insert(at, visited);
-        self.fields(at, inum, &dinode);
+        self.check_fields(at, inum, &dinode);
         if !is_usable {
             return Ok(());
         }
-        let mut blocks = 1 + self.claim_file_blocks(at, &dinode, &block)? + self.attributes(at, &dinode)?;
+        let mut blocks =
+            1 + self.claim_file_blocks(at, &dinode, &block)? + self.claim_xattr_blocks(at, &dinode)?;
         if dinode.is_directory() {
             self.directories.push((at, parent));
             blocks += self.claim_leaves(at, &dinode)?;
@@ -94,7 +101,7 @@ impl Checker<'_> {
     }
 
     /// Checks the inode's fields against the rest of the file system.
-    fn fields(&mut self, at: u64, inum: Inum, dinode: &Dinode) {
+    fn check_fields(&mut self, at: u64, inum: Inum, dinode: &Dinode) {
         for (field, goal) in [("di_goal_meta", dinode.goal_meta), ("di_goal_data", dinode.goal_data)] {
             if goal == 0 || goal >= self.blocks {
                 self.report_fault(at, field, goal, format!("must be 1 to {}", self.blocks - 1));
@@ -133,7 +140,7 @@ impl Checker<'_> {
         let mut level: Vec<(u64, u64)> =
             pointers(&block[Dinode::BYTES..]).filter(|to| *to != 0).map(|to| (at, to)).collect();
         for height in (0..dinode.height).rev() {
-            let mut below = Vec::new();
+            let mut next_level = Vec::new();
             for (from, to) in level {
                 if !self.claim(from, "a pointer", to, BlockState::Used) {
                     continue;
@@ -149,12 +156,12 @@ impl Checker<'_> {
                 let is_kind = kind.is(&block);
                 self.report.add(faults.list());
                 if height > 0 && is_kind {
-                    below.extend(
+                    next_level.extend(
                         pointers(&block[HEADER_BYTES..]).filter(|next| *next != 0).map(|next| (to, next)),
                     );
                 }
             }
-            level = below;
+            level = next_level;
         }
         Ok(count)
     }

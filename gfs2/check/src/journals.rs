@@ -10,21 +10,21 @@ use crate::walk::Checker;
 const SECTOR: usize = 512;
 
 impl Checker<'_> {
-    pub fn journals(&mut self) -> Result<(), FsReadError> {
+    pub fn check_journals(&mut self) -> Result<(), FsReadError> {
         let Some(jindex) = self.system_inodes.jindex else { return Ok(()) };
         let names = self.files.names(jindex.addr);
         for (name, inum) in self.record_corruption(names)?.unwrap_or_default() {
             let jid =
                 std::str::from_utf8(&name).ok().and_then(|name| name.strip_prefix("journal")?.parse().ok());
             if let Some(jid) = jid {
-                self.journal(jid, inum.addr)?;
+                self.check_journal(jid, inum.addr)?;
             }
         }
         self.report.dirty.sort_unstable();
         Ok(())
     }
 
-    fn journal(&mut self, jid: usize, addr: u64) -> Result<(), FsReadError> {
+    fn check_journal(&mut self, jid: usize, addr: u64) -> Result<(), FsReadError> {
         let journal = JournalLocation::open(self.files.disk, self.files.geometry, addr);
         let Some(journal) = self.record_corruption(journal)? else { return Ok(()) };
         let checked = check_journal_headers(self.files.disk, self.files.geometry, &journal, jid);
@@ -48,7 +48,7 @@ pub fn check_journal_headers(
     let mut headers = Vec::new();
     let mut journal_faults = Vec::new();
     journal.scan(disk, geometry, |blkno, block| {
-        // Other blocks are obsolete and may be partly overwritten.
+        // Check only log headers. Other blocks may be obsolete and partly overwritten.
         if MetaType::of(block) != Some(MetaType::LogHeader) {
             return;
         }

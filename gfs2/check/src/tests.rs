@@ -22,11 +22,11 @@ fn new_file_systems_pass_check() {
     }
 }
 
-/// The fields of an on-disk structure to corrupt. `free` lists those for which any value is valid.
+/// The fields of an on-disk structure to corrupt. `unchecked` lists those for which any value is valid.
 struct CorruptionTarget {
     at: u64,
     fields: &'static [Field],
-    free: &'static [&'static str],
+    unchecked: &'static [&'static str],
 }
 
 /// The checker covers every field of a new file system: changing a field produces a fault, unless the user is free to choose its
@@ -55,17 +55,17 @@ fn every_corrupted_field_is_detected() {
     let inode = |inum: Inum| CorruptionTarget {
         at: inum.addr * 4096,
         fields: Dinode::FIELDS,
-        free: unchecked_fields,
+        unchecked: unchecked_fields,
     };
     let inside = |inum: Inum, fields| CorruptionTarget {
         at: inum.addr * 4096 + Dinode::BYTES as u64,
         fields,
-        free: &[],
+        unchecked: &[],
     };
     let targets = [
-        CorruptionTarget { at: 65536, fields: Superblock::FIELDS, free: &["sb_uuid", "sb_locktable"] },
-        CorruptionTarget { at: group, fields: Group::FIELDS, free: &[] },
-        CorruptionTarget { at: journal.blocks[7] * 4096, fields: LogHeader::FIELDS, free: &[] },
+        CorruptionTarget { at: 65536, fields: Superblock::FIELDS, unchecked: &["sb_uuid", "sb_locktable"] },
+        CorruptionTarget { at: group, fields: Group::FIELDS, unchecked: &[] },
+        CorruptionTarget { at: journal.blocks[7] * 4096, fields: LogHeader::FIELDS, unchecked: &[] },
         inode(system.superblock.root),
         inode(system.superblock.master),
         inode(system.journals[0]),
@@ -76,8 +76,8 @@ fn every_corrupted_field_is_detected() {
         inside(system.superblock.root, &Dirent::FIELDS[..5]),
     ];
     let mut missed = Vec::new();
-    for CorruptionTarget { at, fields, free } in targets {
-        for field in fields.iter().filter(|field| !free.contains(&field.name)) {
+    for CorruptionTarget { at, fields, unchecked } in targets {
+        for field in fields.iter().filter(|field| !unchecked.contains(&field.name)) {
             let mut changed = Overlay::new(&mut disk);
             let offset = at + field.at as u64 + field.bytes as u64 - 1;
             let mut byte = [0];

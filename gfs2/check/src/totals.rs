@@ -22,7 +22,7 @@ impl Checker<'_> {
         Ok(Some(content))
     }
 
-    fn per_node(&mut self) -> Result<Vec<(String, Inum)>, FsReadError> {
+    fn list_per_node_files(&mut self) -> Result<Vec<(String, Inum)>, FsReadError> {
         let Some(per_node) = self.system_inodes.per_node else { return Ok(Vec::new()) };
         let names = self.files.names(per_node.addr);
         let names = self.record_corruption(names)?.unwrap_or_default();
@@ -38,7 +38,7 @@ impl Checker<'_> {
             None => return Ok(()),
         };
         let mut ranges = Vec::new();
-        for (name, inum) in self.per_node()? {
+        for (name, inum) in self.list_per_node_files()? {
             if name.starts_with("statfs_change")
                 && let Some(content) = self.read_fixed_size_file(Some(inum), StatfsChange::BYTES)?
             {
@@ -48,7 +48,7 @@ impl Checker<'_> {
             {
                 ranges.push((inum.addr, InumRange::read(&content)));
             } else if name.starts_with("quota_change") {
-                self.quota_changes(inum)?;
+                self.check_quota_change_file(inum)?;
             }
         }
         let (total, free, dinodes) = self.map.totals;
@@ -120,7 +120,7 @@ impl Checker<'_> {
         Ok(())
     }
 
-    fn quota_changes(&mut self, inum: Inum) -> Result<(), FsReadError> {
+    fn check_quota_change_file(&mut self, inum: Inum) -> Result<(), FsReadError> {
         let geometry = self.files.geometry;
         let found = self.files.dinode(inum.addr);
         let Some((dinode, block)) = self.record_corruption(found)? else { return Ok(()) };

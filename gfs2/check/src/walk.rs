@@ -14,7 +14,8 @@ use crate::bitmaps::AllocationMap;
 pub struct VisitedInode {
     pub formal: u64,
     pub kind: Option<InodeType>,
-    /// Kernels since 2.6.34 also use this as `formal`. Older kernels and mkfs take `formal` from the `inum` file.
+    /// The inode's generation. Kernels since 2.6.34 also use it as the formal inode number, `formal`. Older kernels and mkfs take
+    /// `formal` from the `inum` file.
     pub generation: u64,
     /// The link count in the dinode.
     pub links: u32,
@@ -101,18 +102,18 @@ impl<'a> Checker<'a> {
 
     pub fn run(mut self) -> Result<CheckReport, FsReadError> {
         self.find_system_inodes()?;
-        self.groups()?;
+        self.read_groups()?;
         let (master, root) = (self.superblock.master, self.superblock.root);
         for inum in [master, root] {
             self.visit_entry(self.superblock.block(), inum, Some(InodeType::Directory), inum.addr)?;
         }
-        self.directories()?;
+        self.check_directories()?;
         self.visit_unreferenced()?;
-        self.links();
+        self.check_link_counts_and_inums();
         let differences: Vec<FieldFault> = self.map.differences().take(crate::FAULTS_MAX).collect();
         self.report.add(differences);
         self.check_totals()?;
-        self.journals()?;
+        self.check_journals()?;
         self.report.inodes = self.inodes.len() as u64;
         Ok(self.report)
     }
@@ -139,7 +140,7 @@ impl<'a> Checker<'a> {
         Ok(())
     }
 
-    fn groups(&mut self) -> Result<(), FsReadError> {
+    fn read_groups(&mut self) -> Result<(), FsReadError> {
         let Some(rindex) = self.system_inodes.rindex else { return Ok(()) };
         let content = self.files.read_all(rindex.addr);
         let content = self.record_corruption(content)?.unwrap_or_default();
@@ -184,7 +185,7 @@ impl<'a> Checker<'a> {
                 self.report.add(faults.list());
                 continue;
             }
-            self.inode(
+            self.check_inode(
                 at,
                 dinode.inum,
                 if is_unlinked { BlockState::Unlinked } else { BlockState::Dinode },
@@ -196,12 +197,12 @@ impl<'a> Checker<'a> {
             }
             // An unlinked directory contains only "." and "..".
             self.directories.retain(|(directory, _)| !is_unlinked || *directory != at);
-            self.directories()?;
+            self.check_directories()?;
         }
         Ok(())
     }
 
-    fn links(&mut self) {
+    fn check_link_counts_and_inums(&mut self) {
         let mut link_faults: Vec<FieldFault> = Vec::new();
         let mut formal: Vec<(u64, u64)> = Vec::with_capacity(self.inodes.len());
         for (at, visited) in &self.inodes {

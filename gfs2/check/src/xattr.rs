@@ -9,7 +9,7 @@ use crate::walk::Checker;
 
 impl Checker<'_> {
     /// Claims the blocks of an inode's extended attributes, and returns their number.
-    pub fn attributes(&mut self, at: u64, dinode: &Dinode) -> Result<u64, FsReadError> {
+    pub fn claim_xattr_blocks(&mut self, at: u64, dinode: &Dinode) -> Result<u64, FsReadError> {
         let first = dinode.attributes;
         if first == 0 {
             if dinode.has(DinodeFlags::EA_INDIRECT) {
@@ -26,7 +26,7 @@ impl Checker<'_> {
             return Ok(0);
         }
         if !dinode.has(DinodeFlags::EA_INDIRECT) {
-            return Ok(1 + self.attribute_block(first)?);
+            return Ok(1 + self.check_xattr_block(first)?);
         }
         let block = self.files.block(first)?;
         self.report.add(MetaType::Indirect.check(first, &block).list());
@@ -34,7 +34,7 @@ impl Checker<'_> {
         if MetaType::Indirect.is(&block) {
             for to in pointers(&block[HEADER_BYTES..]).filter(|to| *to != 0) {
                 if self.claim(first, "a pointer", to, BlockState::Used) {
-                    count += 1 + self.attribute_block(to)?;
+                    count += 1 + self.check_xattr_block(to)?;
                 }
             }
         }
@@ -42,7 +42,7 @@ impl Checker<'_> {
     }
 
     /// Checks a block of attributes, and returns the number of blocks that hold their values.
-    fn attribute_block(&mut self, at: u64) -> Result<u64, FsReadError> {
+    fn check_xattr_block(&mut self, at: u64) -> Result<u64, FsReadError> {
         let block = self.files.block(at)?;
         self.report.add(MetaType::Attributes.check(at, &block).list());
         if !MetaType::Attributes.is(&block) {

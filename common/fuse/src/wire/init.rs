@@ -4,11 +4,12 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use super::TRANSFER_BYTES_MAX;
 
-/// The protocol version. The major number has never changed, and minor versions append fields to structs.
+/// The major protocol version, which has never changed.
 const MAJOR: u32 = 7;
+/// The newest supported minor version. Minor versions append fields to structs.
 pub(super) const MINOR: u32 = 40;
-/// The oldest supported minor version (Linux 4.20). Older versions lack FUSE_INIT's `max_pages`, and 32 pages per request are too
-/// few.
+/// The oldest supported minor version (Linux 4.20). Older versions lack FUSE_INIT's `max_pages`, and their fixed limit of 32
+/// pages per request is too low.
 const MINOR_MIN: u32 = 28;
 
 /// Optional features that a file system can request, in addition to those that this server always requests.

@@ -181,7 +181,7 @@ pub enum Operation<'a> {
     Ioctl { command: u32, input: &'a [u8], size: u32 },
     /// Drops `lookups` references to the node. No reply is expected.
     Forget { lookups: u64 },
-    /// Like `Forget`, for many nodes.
+    /// Like `Forget`, for several nodes.
     BatchForget(ForgetList<'a>),
     /// Interrupts the request `unique`, which must be answered soon. The interrupt itself gets no reply.
     Interrupt { unique: u64 },
@@ -296,9 +296,9 @@ impl<'a> Arguments<'a> {
     }
 
     fn range(&mut self) -> Option<Range> {
-        let (handle, offset, len, how) = (self.u64()?, self.u64()?, self.u32()?, self.u32()?);
+        let (handle, offset, len, io_flags) = (self.u64()?, self.u64()?, self.u32()?, self.u32()?);
         self.skip(8)?;
-        let range = Range { handle, offset, len, io_flags: how, flags: self.u32()? };
+        let range = Range { handle, offset, len, io_flags, flags: self.u32()? };
         (range.len as usize <= TRANSFER_BYTES_MAX).then_some(range)
     }
 
@@ -411,8 +411,8 @@ fn parse_handle_op(opcode: u32, mut a: Arguments<'_>, total: usize) -> Option<Op
         READDIR | READDIRPLUS => Operation::Readdir { range: a.range()?, plus: opcode == READDIRPLUS },
         RELEASE => {
             const FLOCK_UNLOCK: u32 = 1 << 1;
-            let (handle, flags, how, owner) = (a.u64()?, a.u32()?, a.u32()?, a.u64()?);
-            Operation::Release { handle, flags, unlock: (how & FLOCK_UNLOCK != 0).then_some(owner) }
+            let (handle, flags, release_flags, owner) = (a.u64()?, a.u32()?, a.u32()?, a.u64()?);
+            Operation::Release { handle, flags, unlock: (release_flags & FLOCK_UNLOCK != 0).then_some(owner) }
         }
         RELEASEDIR => Operation::Releasedir { handle: a.u64()? },
         FLUSH => {

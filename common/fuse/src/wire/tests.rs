@@ -42,15 +42,15 @@ fn write_payload_follows_header() {
 
 #[test]
 fn names_are_parsed_after_fixed_arguments() {
-    let new = request(MKNOD, 1, &[&encode_u32s(&[0o100_644, 3, 0o22, 0])[..], b"file\0"].concat());
+    let mknod = request(MKNOD, 1, &[&encode_u32s(&[0o100_644, 3, 0o22, 0])[..], b"file\0"].concat());
     let expected = Operation::Mknod { name: b"file", mode: 0o100_644, rdev: 3, umask: 0o22 };
-    assert_eq!(operation(&new), expected);
-    let moved = request(RENAME2, 1, &[&encode_u32s(&[9, 0, 1, 0])[..], b"a\0b\0"].concat());
-    assert_eq!(operation(&moved), Operation::Rename { name: b"a", to: 9, new_name: b"b", flags: 1 });
-    let endless = request(MKNOD, 1, &[&encode_u32s(&[0; 4])[..], b"file"].concat());
-    assert!(parse(&endless, endless.len()).is_err());
-    let forgotten = request(BATCH_FORGET, 1, &encode_u32s(&[2, 0, 5, 0, 1, 0, 6, 0, 3, 0]));
-    let Operation::BatchForget(nodes) = operation(&forgotten) else { panic!("expected a batch forget") };
+    assert_eq!(operation(&mknod), expected);
+    let rename = request(RENAME2, 1, &[&encode_u32s(&[9, 0, 1, 0])[..], b"a\0b\0"].concat());
+    assert_eq!(operation(&rename), Operation::Rename { name: b"a", to: 9, new_name: b"b", flags: 1 });
+    let unterminated = request(MKNOD, 1, &[&encode_u32s(&[0; 4])[..], b"file"].concat());
+    assert!(parse(&unterminated, unterminated.len()).is_err());
+    let batch_forget = request(BATCH_FORGET, 1, &encode_u32s(&[2, 0, 5, 0, 1, 0, 6, 0, 3, 0]));
+    let Operation::BatchForget(nodes) = operation(&batch_forget) else { panic!("expected a batch forget") };
     assert_eq!(nodes.collect::<Vec<_>>(), [(5, 1), (6, 3)]);
 }
 

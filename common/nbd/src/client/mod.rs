@@ -23,17 +23,19 @@ const REQUESTS_MAX: usize = 65536;
 const COMMANDS_MAX: usize = 128;
 /// The maximum size of a trim or write-zeroes command. With this limit, [`InDoubtWrites`] can track all commands in flight.
 const RANGE_BYTES_MAX: u64 = 1 << 20;
-/// The size at which a send accepts no further commands.
+/// Once a send batch has reached this size, no further commands are added to it.
 const SEND_BYTES_MAX: usize = 1 << 20;
 /// How long a write may stay unflushed. During this time it may be replayed, which could overwrite another client's write.
 const FLUSH_DELAY: Duration = Duration::from_secs(1);
-/// How long in-doubt writes are monitored after a reconnect (`IN_DOUBT_WINDOW`), and how often their sectors are read back (`READ_BACK_INTERVAL`).
+/// How long in-doubt writes are monitored after a reconnect.
 const IN_DOUBT_WINDOW: Duration = Duration::from_secs(300);
+/// How often the sectors of in-doubt writes are read back.
 const READ_BACK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The originator of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CommandOrigin {
+    /// The block request with this key in `user_requests`.
     User(usize),
     /// A replay of a write that the server may have lost.
     Replay,
@@ -44,7 +46,7 @@ enum CommandOrigin {
 #[derive(Clone, Debug)]
 enum CommandKind {
     Read,
-    /// Once the flush is sent, the value is the mark of the writes that it covers.
+    /// A flush. Once it is sent, it holds the [`UnflushedWrites::mark`] that identifies the writes it covers.
     Flush(u64),
     Change {
         content: ChangeContent,
@@ -54,7 +56,7 @@ enum CommandKind {
 
 #[derive(Clone, Debug)]
 struct Command {
-    owner: CommandOrigin,
+    origin: CommandOrigin,
     kind: CommandKind,
     start: u64,
     end: u64,
@@ -62,7 +64,7 @@ struct Command {
 
 struct UserRequest {
     request: Request,
-    since: Mono,
+    submitted_at: Mono,
     /// The number of bytes that have no reply yet.
     remaining_bytes: u64,
     result: Result<(), IoError>,
@@ -75,16 +77,16 @@ pub struct NbdClient {
     export: Export,
     timeout: Duration,
     completions: CompletionQueue,
-    users: Slab<UserRequest>,
+    user_requests: Slab<UserRequest>,
     queue: VecDeque<Command>,
     sent: BTreeMap<u64, (Command, Mono)>,
-    cookie: u64,
+    next_cookie: u64,
     incoming: PartialReply,
     is_connected: bool,
     /// The time of the disconnect. It is cleared once all unflushed writes have been replayed.
     disconnected_at: Option<Mono>,
     /// The number of replayed bytes that have no reply yet.
-    replaying: u64,
+    replaying_bytes: u64,
     unflushed: UnflushedWrites,
     flush_at: Mono,
     is_flushing: bool,
@@ -101,14 +103,14 @@ impl NbdClient {
             export,
             timeout,
             completions,
-            users: Slab::new(),
+            user_requests: Slab::new(),
             queue: VecDeque::new(),
             sent: BTreeMap::new(),
-            cookie: 0,
+            next_cookie: 0,
             incoming: PartialReply::default(),
             is_connected: true,
             disconnected_at: None,
-            replaying: 0,
+            replaying_bytes: 0,
             unflushed: UnflushedWrites::default(),
             flush_at: Mono::NEVER,
             is_flushing: false,
@@ -124,12 +126,12 @@ impl NbdClient {
         if let Err(e) = block::check(&request, &self.export.geometry(), self.export.features()) {
             return self.completions.push(request, Err(e));
         }
-        if self.has_timed_out(now) || self.users.len() >= REQUESTS_MAX {
+        if self.has_timed_out(now) || self.user_requests.len() >= REQUESTS_MAX {
             return self.completions.push(request, Err(IoErrorKind::TimedOut.into()));
         }
         let (has_cache, has_fua) = (self.export.has(Export::FLUSH), self.export.has(Export::FUA));
         let (start, len) = if request.op == Op::Flush { (0, 0) } else { (request.offset, request.len) };
-        let what = match request.op {
+        let kind = match request.op {
             Op::Flush => has_cache.then_some(CommandKind::Flush(0)),
             _ if len == 0 => None,
             Op::Read => Some(CommandKind::Read),
@@ -154,27 +156,22 @@ impl NbdClient {
                 None
             }
         };
-        let Some(what) = what else { return self.completions.push(request, Ok(())) };
+        let Some(kind) = kind else { return self.completions.push(request, Ok(())) };
         let needs_flush = request.op == Op::Write { fua: true } && has_cache && !has_fua;
-        let key = self.users.insert(UserRequest {
+        let key = self.user_requests.insert(UserRequest {
             request,
-            since: now,
+            submitted_at: now,
             remaining_bytes: len,
             result: Ok(()),
             needs_flush,
         });
-        self.queue.push_back(Command {
-            owner: CommandOrigin::User(key),
-            kind: what,
-            start,
-            end: start + len,
-        });
+        self.queue.push_back(Command { origin: CommandOrigin::User(key), kind, start, end: start + len });
     }
 
     /// Appends the commands that are ready to send to `batch`.
     pub fn fill(&mut self, now: Mono, batch: &mut TxBatch) {
         while batch.total < SEND_BYTES_MAX
-            && let Some(mut command) = self.next(now)
+            && let Some(mut command) = self.next_command(now)
         {
             let (start, end) = (command.start, command.end);
             let kind = match &mut command.kind {
@@ -192,7 +189,7 @@ impl NbdClient {
                 },
             };
             batch.put(&wire::request(RequestHeader {
-                cookie: self.cookie,
+                cookie: self.next_cookie,
                 kind,
                 offset: start,
                 len: (end - start) as u32,
@@ -203,35 +200,35 @@ impl NbdClient {
                     (NbdCommand::Write { .. }, None) => batch.put(&vec![0; (end - start) as usize]),
                     _ => {}
                 }
-                if command.owner != CommandOrigin::Replay {
+                if command.origin != CommandOrigin::Replay {
                     self.in_doubt_writes.on_change_sent(start, end);
                 }
             }
-            self.sent.insert(self.cookie, (command, now));
-            self.cookie += 1;
+            self.sent.insert(self.next_cookie, (command, now));
+            self.next_cookie += 1;
         }
     }
 
     /// Returns the next command that may be sent, split to the server's size limit.
-    fn next(&mut self, now: Mono) -> Option<Command> {
+    fn next_command(&mut self, now: Mono) -> Option<Command> {
         if !self.is_connected || self.sent.len() >= COMMANDS_MAX {
             return None;
         }
         let wants_flush =
             self.unflushed.exceeds_flush_threshold() || (now >= self.flush_at && !self.unflushed.is_empty());
-        if wants_flush && !self.is_flushing && self.replaying == 0 {
+        if wants_flush && !self.is_flushing && self.replaying_bytes == 0 {
             (self.is_flushing, self.flush_at) = (true, Mono::NEVER);
             return Some(Command {
-                owner: CommandOrigin::Internal,
+                origin: CommandOrigin::Internal,
                 kind: CommandKind::Flush(0),
                 start: 0,
                 end: 0,
             });
         }
         let first = self.queue.front_mut()?;
-        let must_wait = self.replaying > 0
+        let must_wait = self.replaying_bytes > 0
             || (self.unflushed.is_full() && matches!(first.kind, CommandKind::Change { .. }));
-        if must_wait && first.owner != CommandOrigin::Replay {
+        if must_wait && first.origin != CommandOrigin::Replay {
             return None;
         }
         let max_len = match first.kind {
@@ -247,7 +244,7 @@ impl NbdClient {
 
     /// Handles a lost connection. No more data may arrive from it.
     pub fn on_connection_lost(&mut self, now: Mono) {
-        (self.is_connected, self.is_flushing, self.replaying) = (false, false, 0);
+        (self.is_connected, self.is_flushing, self.replaying_bytes) = (false, false, 0);
         self.disconnected_at.get_or_insert(now);
         self.incoming = PartialReply::default();
         for (command, _) in std::mem::take(&mut self.sent).into_values().rev() {
@@ -260,7 +257,7 @@ impl NbdClient {
             }
             self.queue.push_front(command);
         }
-        self.queue.retain(|command| matches!(command.owner, CommandOrigin::User(_)));
+        self.queue.retain(|command| matches!(command.origin, CommandOrigin::User(_)));
         self.expire(now);
     }
 
@@ -273,11 +270,11 @@ impl NbdClient {
         self.expire(now);
         self.is_connected = true;
         for DataChange { start, end, content } in self.unflushed.all().cloned() {
-            self.replaying += end - start;
-            let what = CommandKind::Change { content, fua: false };
-            self.queue.push_front(Command { owner: CommandOrigin::Replay, kind: what, start, end });
+            self.replaying_bytes += end - start;
+            let kind = CommandKind::Change { content, fua: false };
+            self.queue.push_front(Command { origin: CommandOrigin::Replay, kind, start, end });
         }
-        self.disconnected_at = self.disconnected_at.filter(|_| self.replaying > 0);
+        self.disconnected_at = self.disconnected_at.filter(|_| self.replaying_bytes > 0);
         self.flush_at = if self.unflushed.is_empty() { Mono::NEVER } else { now };
         (self.next_read_back_at, self.in_doubt_deadline) = (now + READ_BACK_INTERVAL, now + IN_DOUBT_WINDOW);
         Ok(())
@@ -307,7 +304,7 @@ impl NbdClient {
             self.in_doubt_writes.next_monitored_range(from, u64::from(self.export.payload))
         {
             return self.queue.push_back(Command {
-                owner: CommandOrigin::Internal,
+                origin: CommandOrigin::Internal,
                 kind: CommandKind::Read,
                 start,
                 end,
@@ -322,26 +319,27 @@ impl NbdClient {
 
     /// Whether the server has been unreachable for so long that requests fail immediately.
     pub fn has_timed_out(&self, now: Mono) -> bool {
-        !self.is_connected && self.disconnected_at.is_some_and(|since| now.since(since) >= self.timeout)
+        !self.is_connected && self.disconnected_at.is_some_and(|at| now.since(at) >= self.timeout)
     }
 
     /// Fails the requests that have timed out while there is no connection.
     fn expire(&mut self, now: Mono) {
-        let (all, timeout) = (self.has_timed_out(now), self.timeout);
-        if all {
+        let (fail_all, timeout) = (self.has_timed_out(now), self.timeout);
+        if fail_all {
             self.record_loss(IoErrorKind::TimedOut.into());
         }
-        self.fail(IoErrorKind::TimedOut, |user| all || now.since(user.since) >= timeout);
+        self.fail_requests(IoErrorKind::TimedOut, |user| fail_all || now.since(user.submitted_at) >= timeout);
     }
 
-    fn fail(&mut self, kind: IoErrorKind, is_expired: impl Fn(&UserRequest) -> bool) {
+    fn fail_requests(&mut self, kind: IoErrorKind, is_expired: impl Fn(&UserRequest) -> bool) {
         let expired: Vec<usize> =
-            self.users.iter().filter(|(_, user)| is_expired(user)).map(|(key, _)| key).collect();
+            self.user_requests.iter().filter(|(_, user)| is_expired(user)).map(|(key, _)| key).collect();
         expired
             .into_iter()
-            .for_each(|key| self.completions.push(self.users.remove(key).request, Err(kind.into())));
-        self.queue
-            .retain(|command| matches!(command.owner, CommandOrigin::User(key) if self.users.contains(key)));
+            .for_each(|key| self.completions.push(self.user_requests.remove(key).request, Err(kind.into())));
+        self.queue.retain(
+            |command| matches!(command.origin, CommandOrigin::User(key) if self.user_requests.contains(key)),
+        );
     }
 
     /// Records that the unflushed writes may be permanently lost.
@@ -371,12 +369,12 @@ impl NbdClient {
     /// Schedules a flush of everything. Returns whether everything is flushed and no request is pending.
     pub fn flush_all(&mut self) -> bool {
         self.flush_at = Mono::ZERO;
-        self.unflushed.is_empty() && self.users.is_empty() && self.sent.is_empty()
+        self.unflushed.is_empty() && self.user_requests.is_empty() && self.sent.is_empty()
     }
 
     /// Whether the client has any state that needs its timers.
     pub fn is_busy(&self) -> bool {
-        !(self.users.is_empty()
+        !(self.user_requests.is_empty()
             && self.sent.is_empty()
             && self.unflushed.is_empty()
             && self.in_doubt_writes.is_empty())
@@ -386,6 +384,6 @@ impl NbdClient {
     pub fn shut_down(&mut self, now: Mono) {
         self.on_connection_lost(now);
         self.record_loss(IoErrorKind::Gone.into());
-        self.fail(IoErrorKind::Gone, |_| true);
+        self.fail_requests(IoErrorKind::Gone, |_| true);
     }
 }

@@ -26,8 +26,8 @@ pub(super) struct PartialReply {
     copy: Option<Vec<u8>>,
 }
 
-fn error(number: u32, offset: u64) -> IoError {
-    let kind = match number {
+fn io_error(errno: u32, offset: u64) -> IoError {
+    let kind = match errno {
         EPERM => IoErrorKind::ReadOnly,
         EIO => IoErrorKind::Medium,
         ENOSPC => IoErrorKind::NoSpace,
@@ -41,9 +41,9 @@ fn error(number: u32, offset: u64) -> IoError {
 fn scatter(request: &mut Request, mut at: usize, mut bytes: &[u8]) {
     for buf in &mut request.bufs {
         let skipped = at.min(buf.len());
-        let (here, later) = bytes.split_at(bytes.len().min(buf.len() - skipped));
-        buf[skipped..skipped + here.len()].copy_from_slice(here);
-        (at, bytes) = (at - skipped, later);
+        let (part, rest) = bytes.split_at(bytes.len().min(buf.len() - skipped));
+        buf[skipped..skipped + part.len()].copy_from_slice(part);
+        (at, bytes) = (at - skipped, rest);
     }
 }
 
@@ -52,14 +52,14 @@ impl NbdClient {
     pub fn received(&mut self, now: Mono, mut bytes: &[u8]) -> Result<(), ClientError> {
         while !bytes.is_empty() {
             bytes = match self.incoming.data {
-                Some((cookie, received)) => self.data(now, (cookie, received), bytes)?,
-                None => self.head(now, bytes)?,
+                Some((cookie, received)) => self.receive_data(now, (cookie, received), bytes)?,
+                None => self.receive_header(now, bytes)?,
             };
         }
         Ok(())
     }
 
-    fn head<'b>(&mut self, now: Mono, bytes: &'b [u8]) -> Result<&'b [u8], ClientError> {
+    fn receive_header<'b>(&mut self, now: Mono, bytes: &'b [u8]) -> Result<&'b [u8], ClientError> {
         let PartialReply { head, head_len, .. } = &mut self.incoming;
         let (consumed, rest) = bytes.split_at(bytes.len().min(REPLY_BYTES - *head_len));
         head[*head_len..*head_len + consumed.len()].copy_from_slice(consumed);
@@ -67,21 +67,22 @@ impl NbdClient {
         if *head_len > 0 {
             return Ok(rest);
         }
-        let (cookie, number) = parse_reply(head)?;
+        let (cookie, errno) = parse_reply(head)?;
         let (command, _) = self.sent.get(&cookie).ok_or(ClientError::UnexpectedReply)?;
-        match (number, &command.kind) {
+        match (errno, &command.kind) {
             (ESHUTDOWN, _) => return Err(ClientError::ShuttingDown),
             (0, CommandKind::Read) => {
                 self.incoming.data = Some((cookie, 0));
-                self.incoming.copy = self.in_doubt_writes.watches(command.start, command.end).then(Vec::new);
+                self.incoming.copy =
+                    self.in_doubt_writes.is_monitored(command.start, command.end).then(Vec::new);
             }
             (0, _) => self.on_reply(now, cookie, Ok(())),
-            _ => self.on_reply(now, cookie, Err(error(number, command.start))),
+            _ => self.on_reply(now, cookie, Err(io_error(errno, command.start))),
         }
         Ok(rest)
     }
 
-    fn data<'b>(
+    fn receive_data<'b>(
         &mut self,
         now: Mono,
         (cookie, received): (u64, usize),
@@ -90,15 +91,15 @@ impl NbdClient {
         let (command, _) = self.sent.get(&cookie).ok_or(ClientError::UnexpectedData)?;
         let (start, len) = (command.start, (command.end - command.start) as usize);
         let (consumed, rest) = bytes.split_at(bytes.len().min(len - received));
-        if let CommandOrigin::User(key) = command.owner {
-            let request = &mut self.users[key].request;
+        if let CommandOrigin::User(key) = command.origin {
+            let request = &mut self.user_requests[key].request;
             scatter(request, (start - request.offset) as usize + received, consumed);
         }
         self.incoming.copy.iter_mut().for_each(|copy| copy.extend_from_slice(consumed));
         self.incoming.data =
             Some((cookie, received + consumed.len())).filter(|(_, received)| *received < len);
         if self.incoming.data.is_none() {
-            let overtaken = self
+            let stale_overwrite = self
                 .incoming
                 .copy
                 .take()
@@ -106,19 +107,21 @@ impl NbdClient {
             self.on_reply(
                 now,
                 cookie,
-                overtaken.map_or(Ok(()), |at| Err(IoError::at(IoErrorKind::Medium, at))),
+                stale_overwrite.map_or(Ok(()), |at| Err(IoError::at(IoErrorKind::Medium, at))),
             );
         }
         Ok(rest)
     }
 
     fn on_reply(&mut self, now: Mono, cookie: u64, mut result: Result<(), IoError>) {
-        let Some((Command { owner, kind: what, start, end }, _)) = self.sent.remove(&cookie) else { return };
-        match (what, result) {
-            (CommandKind::Read, _) if owner == CommandOrigin::Internal => self.scrub_in_doubt_range(now, end),
+        let Some((Command { origin, kind, start, end }, _)) = self.sent.remove(&cookie) else { return };
+        match (kind, result) {
+            (CommandKind::Read, _) if origin == CommandOrigin::Internal => {
+                self.scrub_in_doubt_range(now, end);
+            }
             (CommandKind::Read, _) => {}
             (CommandKind::Flush(mark), _) => {
-                self.is_flushing &= owner != CommandOrigin::Internal;
+                self.is_flushing &= origin != CommandOrigin::Internal;
                 if let Err(e) = result {
                     self.record_loss(e);
                 }
@@ -126,32 +129,32 @@ impl NbdClient {
                 if self.unflushed.is_empty() {
                     self.flush_at = Mono::NEVER;
                 }
-                let overtaken = self.stale_overwrite().map(|at| IoError::at(IoErrorKind::Medium, at));
-                result = overtaken.map_or(result, Err);
+                let stale_overwrite = self.stale_overwrite().map(|at| IoError::at(IoErrorKind::Medium, at));
+                result = stale_overwrite.map_or(result, Err);
             }
             // A server that implements FUA with a flush may have reported other writes' failures on this write, and will not
             // report them again.
-            (CommandKind::Change { fua, .. }, Err(e)) if fua || owner == CommandOrigin::Replay => {
+            (CommandKind::Change { fua, .. }, Err(e)) if fua || origin == CommandOrigin::Replay => {
                 self.record_loss(e);
             }
             (CommandKind::Change { .. }, Err(_)) => {}
-            (CommandKind::Change { .. }, Ok(())) if owner == CommandOrigin::Replay => {}
+            (CommandKind::Change { .. }, Ok(())) if origin == CommandOrigin::Replay => {}
             (CommandKind::Change { content, fua }, Ok(())) => {
                 self.on_change_completed(now, DataChange { start, end, content }, fua);
             }
         }
-        match owner {
+        match origin {
             CommandOrigin::User(key) => self.record_result(key, end - start, result),
             CommandOrigin::Replay => {
-                self.replaying -= end - start;
-                self.disconnected_at = self.disconnected_at.filter(|_| self.replaying > 0);
+                self.replaying_bytes -= end - start;
+                self.disconnected_at = self.disconnected_at.filter(|_| self.replaying_bytes > 0);
             }
             CommandOrigin::Internal => {}
         }
     }
 
     fn on_change_completed(&mut self, now: Mono, change: DataChange, fua: bool) {
-        self.in_doubt_writes.on_change_completed(&change, self.cookie);
+        self.in_doubt_writes.on_change_completed(&change, self.next_cookie);
         // A trimmed range may keep its old content, so its unflushed writes are retained.
         if self.export.has(Export::FLUSH) && !matches!(change.content, ChangeContent::Trim) {
             self.unflushed.record(change, fua);
@@ -163,20 +166,20 @@ impl NbdClient {
 
     /// Records the result for `bytes` bytes of a request, and completes the request after its last reply.
     fn record_result(&mut self, key: usize, bytes: u64, result: Result<(), IoError>) {
-        let user = &mut self.users[key];
+        let user = &mut self.user_requests[key];
         (user.remaining_bytes, user.result) = (user.remaining_bytes - bytes, user.result.and(result));
         if user.remaining_bytes > 0 {
             return;
         }
         if std::mem::take(&mut user.needs_flush) && user.result.is_ok() {
             return self.queue.push_back(Command {
-                owner: CommandOrigin::User(key),
+                origin: CommandOrigin::User(key),
                 kind: CommandKind::Flush(0),
                 start: 0,
                 end: 0,
             });
         }
-        let UserRequest { request, result, .. } = self.users.remove(key);
+        let UserRequest { request, result, .. } = self.user_requests.remove(key);
         self.completions.push(request, result);
     }
 }

@@ -56,7 +56,7 @@ fn requests_time_out_and_unflushed_writes_are_reported_lost() {
 fn failed_background_flush_is_reported_as_loss() {
     let mut w = World::new(ALL_FLAGS);
     w.write(0, 1, 1, false).unwrap();
-    w.fails = Some(NbdCommand::Flush);
+    w.failing_command = Some(NbdCommand::Flush);
     w.advance_time(Duration::from_secs(1));
     assert_eq!(w.client.take_write_loss().unwrap().kind, IoErrorKind::Medium);
 }
@@ -65,12 +65,12 @@ fn failed_background_flush_is_reported_as_loss() {
 fn reconnect_to_changed_export_is_refused() {
     let mut w = World::new(ALL_FLAGS);
     w.crash();
-    let same = w.export;
+    let original = w.export;
     let others = [
-        Export { bytes: same.bytes + 512, ..same },
-        Export { flags: ALL_FLAGS | Export::READ_ONLY, ..same },
-        Export { flags: ALL_FLAGS & !Export::FUA, ..same },
-        Export { block: 4096, ..same },
+        Export { bytes: original.bytes + 512, ..original },
+        Export { flags: ALL_FLAGS | Export::READ_ONLY, ..original },
+        Export { flags: ALL_FLAGS & !Export::FUA, ..original },
+        Export { block: 4096, ..original },
     ];
     for other in others {
         assert!(w.client.connected(w.now, &other).is_err(), "{other:?}");
@@ -83,14 +83,14 @@ fn stale_overwrite_world() -> World {
     let mut w = World::new(ALL_FLAGS);
     let old = w.submit(simulation::write(2, 2, 1, false));
     w.receive_commands();
-    let straggler = w.received.remove(0);
+    let stale_write = w.received.remove(0);
     w.disconnect();
     w.connect();
     w.serve();
     assert_eq!(w.outcome(old).unwrap().result, Ok(()));
     w.write(3, 1, 2, true).unwrap();
     assert_eq!(w.read(2, 2).unwrap(), [1, 2]);
-    w.make(&straggler);
+    w.execute(&stale_write);
     w
 }
 
@@ -150,19 +150,19 @@ fn read_only_export_rejects_writes() {
 
 #[test]
 fn uris_parse_and_invalid_ones_are_rejected() {
-    let read = |uri: &str| uri.parse::<ExportAddress>().map(|a| (a.server, a.export, a.timeout.as_secs()));
-    assert_eq!(read("nbd://Far"), Ok((ServerAddress::Tcp("far".into(), 10809), String::new(), 120)));
+    let parse = |uri: &str| uri.parse::<ExportAddress>().map(|a| (a.server, a.export, a.timeout.as_secs()));
+    assert_eq!(parse("nbd://Far"), Ok((ServerAddress::Tcp("far".into(), 10809), String::new(), 120)));
     assert_eq!(
-        read("nbd://[::1]:7//a%20b?x-timeout=5"),
+        parse("nbd://[::1]:7//a%20b?x-timeout=5"),
         Ok((ServerAddress::Tcp("::1".into(), 7), "/a b".into(), 5))
     );
     assert_eq!(
-        read("nbd+unix:///d?socket=/run/s"),
+        parse("nbd+unix:///d?socket=/run/s"),
         Ok((ServerAddress::Unix("/run/s".into()), "d".into(), 120))
     );
-    let wrong = "nbd:far:1 nbd:///d nbd://far:0 nbd://u@far nbds://far nbd+unix:///d nbd+unix:///?socket=s nbd://far/%0 \
+    let invalid_uris = "nbd:far:1 nbd:///d nbd://far:0 nbd://u@far nbds://far nbd+unix:///d nbd+unix:///?socket=s nbd://far/%0 \
                  nbd://far/%00 nbd://far?socket=/s nbd://far?tls=1 nbd://far?x-timeout=0";
-    wrong.split(' ').for_each(|uri| assert!(read(uri).is_err(), "{uri}"));
+    invalid_uris.split(' ').for_each(|uri| assert!(parse(uri).is_err(), "{uri}"));
 }
 
 proptest! {
@@ -174,10 +174,10 @@ proptest! {
         steps in prop::collection::vec((0..6u8, 0..SECTORS - 9, 1..10u64, 0..8usize, any::<bool>()), 1..40),
     ) {
         let (mut w, mut disk) = (World::new(flags), vec![0; SECTORS as usize]);
-        for (number, (what, at, len, reply_count, crashes)) in (1..).zip(steps) {
+        for (number, (operation, at, len, reply_count, crashes)) in (1..).zip(steps) {
             let range = at as usize..(at + len) as usize;
-            let request = w.submit(match what {
-                0..=2 => simulation::write(at, len, number, what == 2),
+            let request = w.submit(match operation {
+                0..=2 => simulation::write(at, len, number, operation == 2),
                 3 => Request::new(Op::WriteZeroes { unmap: crashes }, at * 512, len * 512),
                 4 => Request::flush(),
                 _ => simulation::read(at, len),
@@ -190,12 +190,12 @@ proptest! {
             w.serve();
             let done = w.outcome(request).unwrap();
             prop_assert_eq!(done.result, Ok(()));
-            match what {
-                0..=3 => disk[range.clone()].fill(if what == 3 { 0 } else { number }),
+            match operation {
+                0..=3 => disk[range.clone()].fill(if operation == 3 { 0 } else { number }),
                 4 => prop_assert_eq!(&w.durable(0, SECTORS), &disk),
                 _ => prop_assert_eq!(&simulation::sectors(&done), &disk[range.clone()]),
             }
-            prop_assert!(what != 2 || w.durable(at, len) == disk[range]);
+            prop_assert!(operation != 2 || w.durable(at, len) == disk[range]);
         }
         prop_assert_eq!((w.read(0, SECTORS), w.client.take_write_loss()), (Ok(disk), None));
     }

@@ -29,9 +29,9 @@ pub struct World {
     pub now: Mono,
     /// The commands that the server has received, with their data.
     pub received: Vec<(RequestHeader, Vec<u8>)>,
-    pub fails: Option<NbdCommand>,
+    pub failing_command: Option<NbdCommand>,
     cache: Vec<u8>,
-    medium: Vec<u8>,
+    stable_storage: Vec<u8>,
     completions: CompletionQueue,
     outcomes: Rc<Outcomes>,
     submitted: u64,
@@ -61,9 +61,9 @@ impl World {
             export,
             now: Mono::ZERO,
             received: Vec::new(),
-            fails: None,
+            failing_command: None,
             cache: vec![0; export.bytes as usize],
-            medium: vec![0; export.bytes as usize],
+            stable_storage: vec![0; export.bytes as usize],
             completions,
             outcomes: Rc::default(),
             submitted: 0,
@@ -98,7 +98,7 @@ impl World {
     }
 
     pub fn durable(&self, at: u64, len: u64) -> Vec<u8> {
-        (at..at + len).map(|sector| self.medium[sector as usize * 512]).collect()
+        (at..at + len).map(|sector| self.stable_storage[sector as usize * 512]).collect()
     }
 
     pub fn receive_commands(&mut self) {
@@ -107,13 +107,16 @@ impl World {
         let mut bytes = &batch.headers[..];
         while let Some((head, rest)) = bytes.split_first_chunk::<REQUEST_BYTES>() {
             let header = parse(head).expect("the client must send a valid request");
-            let needs = match header.kind {
+            let required_flags = match header.kind {
                 NbdCommand::Flush => Export::FLUSH,
                 NbdCommand::Write { fua: true } => Export::FUA,
                 NbdCommand::WriteZeroes { .. } => Export::WRITE_ZEROES,
                 _ => 0,
             };
-            assert!(self.export.flags & needs == needs && header.len <= self.export.payload, "{header:?}");
+            assert!(
+                self.export.flags & required_flags == required_flags && header.len <= self.export.payload,
+                "{header:?}"
+            );
             let data;
             (data, bytes) = rest.split_at(if matches!(header.kind, NbdCommand::Write { .. }) {
                 header.len as usize
@@ -125,18 +128,18 @@ impl World {
     }
 
     /// Executes a command, and returns the data if it is a read.
-    pub fn make(&mut self, (header, data): &(RequestHeader, Vec<u8>)) -> Vec<u8> {
+    pub fn execute(&mut self, (header, data): &(RequestHeader, Vec<u8>)) -> Vec<u8> {
         let range = header.offset as usize..header.offset as usize + header.len as usize;
         match header.kind {
             NbdCommand::Read => return self.cache[range].to_vec(),
-            NbdCommand::Flush => self.medium.clone_from(&self.cache),
+            NbdCommand::Flush => self.stable_storage.clone_from(&self.cache),
             NbdCommand::Write { .. } => self.cache[range.clone()].copy_from_slice(data),
             _ => self.cache[range.clone()].fill(0),
         }
         if header.kind == (NbdCommand::Write { fua: true })
             || self.export.flags & (Export::FLUSH | Export::FUA) == 0
         {
-            self.medium[range.clone()].copy_from_slice(&self.cache[range]);
+            self.stable_storage[range.clone()].copy_from_slice(&self.cache[range]);
         }
         Vec::new()
     }
@@ -145,9 +148,9 @@ impl World {
     pub fn reply_to_one(&mut self) -> bool {
         self.receive_commands();
         let Some(command) = self.received.pop() else { return false };
-        let bytes = match self.fails == Some(command.0.kind) {
+        let bytes = match self.failing_command == Some(command.0.kind) {
             true => reply(command.0.cookie, 5).to_vec(),
-            false => [&reply(command.0.cookie, 0)[..], &self.make(&command)].concat(),
+            false => [&reply(command.0.cookie, 0)[..], &self.execute(&command)].concat(),
         };
         for piece in bytes.chunks(if bytes.len() > 16 { 333 } else { 7 }) {
             assert_eq!(self.client.received(self.now, piece), Ok(()));
@@ -171,7 +174,7 @@ impl World {
     }
 
     pub fn crash(&mut self) {
-        self.cache.clone_from(&self.medium);
+        self.cache.clone_from(&self.stable_storage);
         self.disconnect();
     }
 

@@ -1,9 +1,9 @@
 //! One thread's channel to a [`crate::FileDevice`].
 //!
 //! The reactor thread never blocks on a disk. Operations that the kernel can perform without blocking go through the ring. The
-//! workers ([`super::workers`]) handle those that the kernel then rejects, and everything that must block: flushes, FUA writes
-//! and allocation changes. If the file system has no non-blocking buffered writes, the ring's writer thread ([`super::writer`])
-//! performs plain writes.
+//! workers ([`super::workers`]) take over if the kernel reports that an operation would block. They also handle everything that
+//! always blocks: flushes, FUA writes and allocation changes. If the file system has no non-blocking buffered writes, the ring's
+//! writer thread ([`super::writer`]) performs plain writes.
 
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use std::sync::Arc;
 use block::{Buf, Channel, Extent, ExtentState, FastRead, IoError, IoErrorKind, Op, Request, check};
 use io_uring::{opcode, squeue, types};
 
-use super::job::{FileJob, failure};
+use super::job::{FileJob, io_error};
 use super::residency::ResidencyWindow;
 use super::{FileShared, IoPath, fast_path, workers};
 use crate::handle::Handle;
@@ -113,11 +113,11 @@ fn start(ring: &Ring, mut op: Box<FileOp>) {
         }
         op.bounce = Some(bounce);
     }
-    ring.submit_file(prepared(op));
+    ring.submit_file(prepare_iovecs(op));
 }
 
 /// Points the iovecs at the remaining bytes.
-fn prepared(mut op: Box<FileOp>) -> Box<FileOp> {
+fn prepare_iovecs(mut op: Box<FileOp>) -> Box<FileOp> {
     let mut vectors = std::mem::take(&mut op.vectors);
     vectors.clear();
     let bufs: &[Buf] = match &op.bounce {
@@ -141,8 +141,8 @@ fn prepared(mut op: Box<FileOp>) -> Box<FileOp> {
 
 /// Builds the submission entry for the rest of `op`, a read or a write.
 pub(crate) fn entry(op: &FileOp) -> squeue::Entry {
-    let (fd, by_slot) = target(&op.file.handle);
-    build(fd, op).flags(by_slot)
+    let (fd, fixed_file_flag) = target(&op.file.handle);
+    build(fd, op).flags(fixed_file_flag)
 }
 
 fn build(fd: types::Fd, op: &FileOp) -> squeue::Entry {
@@ -175,18 +175,18 @@ pub(crate) fn completed(ring: &Ring, mut op: Box<FileOp>, result: i32) {
     let shared = &file.shared;
     let at = op.request.offset + op.done;
     match result {
-        n if n == -libc::EINTR => ring.submit_file(prepared(op)),
+        n if n == -libc::EINTR => ring.submit_file(prepare_iovecs(op)),
         n if n == -libc::EAGAIN || n == -libc::EOPNOTSUPP => {
             let FileOp { mut request, done, bounce, .. } = *op;
             copy_from_bounce(&mut request, bounce.as_ref(), done as usize);
             workers::submit_job(job(ring, shared, request, done), ring.offloaded());
         }
         n if n < 0 => {
-            let error = failure(-n, Some(at));
-            let forced = matches!(op.request.op, Op::Write { fua } if fua || shared.options.sync);
-            if forced && error.kind != IoErrorKind::NoSpace {
-                let write_back = &shared.disk.writeback_monitor;
-                write_back.failed(write_back.count(), error);
+            let error = io_error(-n, Some(at));
+            let is_forced_write = matches!(op.request.op, Op::Write { fua } if fua || shared.options.sync);
+            if is_forced_write && error.kind != IoErrorKind::NoSpace {
+                let monitor = &shared.disk.writeback_monitor;
+                monitor.record_failure(monitor.error_count(), error);
             }
             ring.completions().push(op.request, Err(error));
         }
@@ -195,7 +195,7 @@ pub(crate) fn completed(ring: &Ring, mut op: Box<FileOp>, result: i32) {
         n => {
             op.done += n as u64;
             if op.done < op.request.len {
-                return ring.submit_file(prepared(op));
+                return ring.submit_file(prepare_iovecs(op));
             }
             let FileOp { mut request, done, bounce, .. } = *op;
             copy_from_bounce(&mut request, bounce.as_ref(), done as usize);
@@ -207,10 +207,10 @@ pub(crate) fn completed(ring: &Ring, mut op: Box<FileOp>, result: i32) {
 /// Copies the first `done` bytes of a read from the bounce buffer to the request's buffers.
 fn copy_from_bounce(request: &mut Request, bounce: Option<&Buf>, done: usize) {
     let (Some(bounce), Op::Read) = (bounce, request.op) else { return };
-    let mut left = &bounce[..done];
+    let mut remaining = &bounce[..done];
     for b in &mut request.bufs {
-        let (now, rest) = left.split_at(b.len().min(left.len()));
-        b[..now.len()].copy_from_slice(now);
-        left = rest;
+        let (part, rest) = remaining.split_at(b.len().min(remaining.len()));
+        b[..part.len()].copy_from_slice(part);
+        remaining = rest;
     }
 }

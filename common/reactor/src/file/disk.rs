@@ -1,8 +1,9 @@
 //! The state that all open files of one disk share. Two LUNs on one file are the same disk, so a data loss affects both.
 //!
-//! A disk is remembered while it is open, and afterwards for as long as it has lost data, because reopening it neither restores
-//! the data nor reports the loss. Unflushed writes are flushed on the final close ([`DiskRef::flush_on_close`]), because no caller would see
-//! a later writeback error. Process exit skips that flush, and discards all of this state.
+//! A disk's state is kept while the disk is open. If the disk has lost data, its state is also kept after the close, because the
+//! kernel neither restores the data nor reports the loss when the disk is reopened. Unflushed writes are flushed on the final
+//! close ([`DiskRef::flush_on_close`]), because no caller would see a later writeback error. Process exit skips that flush, and
+//! discards all of this state.
 
 use std::collections::HashMap;
 use std::fs::{File, Metadata};
@@ -15,7 +16,7 @@ use std::time::{Duration, SystemTime};
 
 use block::WriteLossTracker;
 
-use super::write_back::WritebackMonitor;
+use super::writeback::WritebackMonitor;
 
 /// The maximum number of closed disks that are remembered because they have lost data.
 const LOST_DISKS_MAX: usize = 64;
@@ -28,10 +29,10 @@ pub(super) enum DiskId {
         inode: u64,
         created_at: Option<SystemTime>,
     },
-    /// A block device. `count` is the kernel's disk sequence number.
+    /// A block device. `diskseq` is the kernel's disk sequence number.
     Device {
         number: u64,
-        count: Option<String>,
+        diskseq: Option<String>,
     },
 }
 
@@ -42,10 +43,10 @@ impl DiskId {
         }
         let (major, minor) = (rustix::fs::major(meta.rdev()), rustix::fs::minor(meta.rdev()));
         // A partition uses its disk's sequence number, one level up.
-        let count = ["", "../"].iter().find_map(|up| {
+        let diskseq = ["", "../"].iter().find_map(|up| {
             std::fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/{up}diskseq")).ok()
         });
-        DiskId::Device { number: meta.rdev(), count }
+        DiskId::Device { number: meta.rdev(), diskseq }
     }
 }
 
@@ -74,23 +75,25 @@ impl DiskRef {
     pub fn of(file: &File, path: &Path) -> io::Result<DiskRef> {
         let id = DiskId::of(&file.metadata()?);
         // Do this before taking the lock, so that a hung disk does not block other disks.
-        let own = WritebackMonitor::of(file, path)?;
+        let new_monitor = WritebackMonitor::of(file, path)?;
         let mut all = disk_states();
-        if let Some(known) = all.get(&id)
-            && let Some(write_back) = known.writeback_monitor.upgrade()
+        if let Some(state) = all.get(&id)
+            && let Some(writeback_monitor) = state.writeback_monitor.upgrade()
         {
             return Ok(DiskRef {
                 id: Some(id),
-                loss_tracker: Arc::clone(&known.loss_tracker),
-                writeback_monitor: write_back,
+                loss_tracker: Arc::clone(&state.loss_tracker),
+                writeback_monitor,
             });
         }
-        let write_back = Arc::new(own);
-        let losses = all.get(&id).map(|known| Arc::clone(&known.loss_tracker)).unwrap_or_default();
-        let known =
-            DiskState { loss_tracker: Arc::clone(&losses), writeback_monitor: Arc::downgrade(&write_back) };
-        all.insert(id.clone(), known);
-        Ok(DiskRef { id: Some(id), loss_tracker: losses, writeback_monitor: write_back })
+        let writeback_monitor = Arc::new(new_monitor);
+        let loss_tracker = all.get(&id).map(|state| Arc::clone(&state.loss_tracker)).unwrap_or_default();
+        let state = DiskState {
+            loss_tracker: Arc::clone(&loss_tracker),
+            writeback_monitor: Arc::downgrade(&writeback_monitor),
+        };
+        all.insert(id.clone(), state);
+        Ok(DiskRef { id: Some(id), loss_tracker, writeback_monitor })
     }
 
     /// Flushes any unflushed writes, waiting at most `limit`. The flush runs on its own thread, which does not keep the file
@@ -100,15 +103,15 @@ impl DiskRef {
             return;
         }
         let (sender, receiver) = sync_channel(1);
-        let (own, path) = (self.clone(), path.to_owned());
+        let (disk, path) = (self.clone(), path.to_owned());
         let body = move || {
-            if let Err(e) = own
+            if let Err(e) = disk
                 .loss_tracker
-                .flush(|| own.writeback_monitor.sync(), || own.writeback_monitor.writeback_error())
+                .flush(|| disk.writeback_monitor.sync(), || disk.writeback_monitor.writeback_error())
             {
                 tracing::error!(path = %path.display(), error = %e, "the final flush failed; writes made before the close may be lost, and flushes fail until the data is rewritten");
             }
-            drop(own);
+            drop(disk);
             // The waiter may have timed out.
             let _ = sender.send(());
         };
@@ -119,7 +122,7 @@ impl DiskRef {
     }
 
     /// Returns the state for a read-only file.
-    pub fn unwritten() -> DiskRef {
+    pub fn read_only() -> DiskRef {
         DiskRef { id: None, loss_tracker: Arc::default(), writeback_monitor: Arc::default() }
     }
 }
@@ -127,11 +130,11 @@ impl DiskRef {
 impl Drop for DiskRef {
     fn drop(&mut self) {
         let Some(id) = &self.id else { return };
-        let own = std::mem::take(&mut self.writeback_monitor);
+        let monitor = std::mem::take(&mut self.writeback_monitor);
         let mut all = disk_states();
         // New references are created under this lock, and exactly one of several concurrent drops is the last.
-        let Some(last) = Arc::into_inner(own) else { return };
-        let closed = |known: &&DiskState| known.writeback_monitor.strong_count() == 0;
+        let Some(last) = Arc::into_inner(monitor) else { return };
+        let closed = |state: &&DiskState| state.writeback_monitor.strong_count() == 0;
         if self.loss_tracker.pending().is_none() {
             all.remove(id);
         } else if all.values().filter(closed).count() > LOST_DISKS_MAX {
@@ -164,15 +167,15 @@ mod tests {
             writer.write(4096, &[1; 4096], false).unwrap();
             assert!(!device.0.disk.loss_tracker.is_flushed());
             if lost {
-                device.0.disk.writeback_monitor.failed(0, IoErrorKind::Medium.into());
+                device.0.disk.writeback_monitor.record_failure(0, IoErrorKind::Medium.into());
             }
             drop(writer);
             device.flush_and_release(Duration::from_secs(60));
             assert!(device.0.disk.loss_tracker.is_flushed());
             drop(device);
-            let again = open();
-            assert_eq!(again.write_loss().is_some(), lost);
-            assert_eq!(BlockingDevice::open(again).unwrap().flush().is_err(), lost);
+            let reopened = open();
+            assert_eq!(reopened.write_loss().is_some(), lost);
+            assert_eq!(BlockingDevice::open(reopened).unwrap().flush().is_err(), lost);
         }
     }
 
@@ -185,7 +188,7 @@ mod tests {
             std::fs::write(dir.path().join(n.to_string()), [0; 4096]).unwrap();
             let device = std::sync::Arc::new(open(n).unwrap());
             BlockingDevice::open(device.clone() as _).unwrap().write(0, &[1; 512], false).unwrap();
-            device.0.disk.writeback_monitor.failed(0, IoErrorKind::Medium.into());
+            device.0.disk.writeback_monitor.record_failure(0, IoErrorKind::Medium.into());
             device.flush_and_release(Duration::from_secs(60));
         }
         let lost = all.filter(|&n| open(n).unwrap().write_loss().is_some()).count();
@@ -202,33 +205,33 @@ mod tests {
             std::sync::Arc::new(FileDevice::open(file.path(), options).unwrap())
         };
         let (one, other) = (open(), open());
-        let (by_one, by_other) = (
+        let (first_user, second_user) = (
             BlockingDevice::open(one.clone() as _).unwrap(),
             BlockingDevice::open(other.clone() as _).unwrap(),
         );
-        by_one.write(4096, &[1; 4096], false).unwrap();
-        one.0.disk.writeback_monitor.failed(0, IoErrorKind::Medium.into());
+        first_user.write(4096, &[1; 4096], false).unwrap();
+        one.0.disk.writeback_monitor.record_failure(0, IoErrorKind::Medium.into());
         assert!(
-            by_other.flush().is_err() && by_other.flush().is_err(),
+            second_user.flush().is_err() && second_user.flush().is_err(),
             "a loss must affect every open file of the disk"
         );
-        drop((by_one, by_other, one, other));
-        let again = open();
-        let by_again = BlockingDevice::open(again.clone() as _).unwrap();
+        drop((first_user, second_user, one, other));
+        let reopened = open();
+        let reopened_user = BlockingDevice::open(reopened.clone() as _).unwrap();
         assert!(
-            again.write_loss().is_some() && by_again.flush().is_err(),
+            reopened.write_loss().is_some() && reopened_user.flush().is_err(),
             "reopening must not clear the loss"
         );
-        by_again.write(4096, &[1; 4096], false).unwrap();
-        by_again.flush().unwrap();
-        by_again.write(0, &[1; 4096], false).unwrap();
-        again
+        reopened_user.write(4096, &[1; 4096], false).unwrap();
+        reopened_user.flush().unwrap();
+        reopened_user.write(0, &[1; 4096], false).unwrap();
+        reopened
             .0
             .disk
             .writeback_monitor
-            .failed(again.0.disk.writeback_monitor.count(), IoErrorKind::Medium.into());
-        assert!(by_again.flush().is_err());
-        again.accept_loss();
-        by_again.flush().unwrap();
+            .record_failure(reopened.0.disk.writeback_monitor.error_count(), IoErrorKind::Medium.into());
+        assert!(reopened_user.flush().is_err());
+        reopened.accept_loss();
+        reopened_user.flush().unwrap();
     }
 }

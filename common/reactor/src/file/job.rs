@@ -38,9 +38,9 @@ impl FileJob {
     /// Runs the operation.
     pub fn run(mut self) -> OffloadResult {
         let mut extents = Vec::new();
-        let forces = matches!(self.op, Op::Flush | Op::Write { fua: true })
+        let is_flush_or_fua = matches!(self.op, Op::Flush | Op::Write { fua: true })
             || (self.file.options.sync && matches!(self.op, Op::Write { .. }));
-        let errors = if forces { self.file.disk.writeback_monitor.count() } else { 0 };
+        let errors_before = if is_flush_or_fua { self.file.disk.writeback_monitor.error_count() } else { 0 };
         let result = match self.op {
             Op::Read | Op::Write { .. } => self.transfer(),
             Op::Flush => retry_on_eintr(|| rustix::fs::fdatasync(self.fd())).map_err(|e| self.error(e)),
@@ -48,11 +48,11 @@ impl FileJob {
             Op::WriteZeroes { unmap } => self.zero(unmap),
             Op::Map => query_extents(self.fd(), self.offset, self.len).map(|found| extents = found),
         };
-        if let (true, Err(error)) = (forces, &result)
+        if let (true, Err(error)) = (is_flush_or_fua, &result)
             // A write that runs out of space is simply rejected. No other data is lost.
             && !(error.kind == IoErrorKind::NoSpace && self.op != Op::Flush)
         {
-            self.file.disk.writeback_monitor.failed(errors, *error);
+            self.file.disk.writeback_monitor.record_failure(errors_before, *error);
         }
         OffloadResult { key: self.key, bufs: self.bufs, extents, result }
     }
@@ -62,14 +62,14 @@ impl FileJob {
     }
 
     fn error(&self, errno: Errno) -> IoError {
-        failure(errno.raw_os_error(), Some(self.offset + self.done))
+        io_error(errno.raw_os_error(), Some(self.offset + self.done))
     }
 
     fn transfer(&mut self) -> Result<(), IoError> {
         let alignment = self.file.alignment as usize;
-        let fits =
+        let is_aligned =
             |b: &[u8]| (b.as_ptr() as usize).is_multiple_of(alignment) && b.len().is_multiple_of(alignment);
-        if alignment > 1 && !self.bufs.iter().all(|b| fits(b)) {
+        if alignment > 1 && !self.bufs.iter().all(|b| is_aligned(b)) {
             return self.transfer_via_bounce();
         }
         while self.done < self.len {
@@ -85,17 +85,17 @@ impl FileJob {
 
     /// Transfers through a bounce buffer that is aligned for O_DIRECT.
     fn transfer_via_bounce(&mut self) -> Result<(), IoError> {
-        let mut whole = Buf::zeroed(self.len as usize);
+        let mut bounce = Buf::zeroed(self.len as usize);
         if self.op != Op::Read {
             let bytes = self.bufs.iter().flat_map(|b| b.iter());
-            whole.iter_mut().zip(bytes).for_each(|(to, from)| *to = *from);
+            bounce.iter_mut().zip(bytes).for_each(|(to, from)| *to = *from);
         }
-        let original = std::mem::replace(&mut self.bufs, std::iter::once(whole.detach()).collect());
+        let original = std::mem::replace(&mut self.bufs, std::iter::once(bounce.detach()).collect());
         let already_done = self.done as usize;
         let result = self.transfer();
-        let whole = std::mem::replace(&mut self.bufs, original);
+        let bounce = std::mem::replace(&mut self.bufs, original);
         if self.op == Op::Read {
-            let bytes = whole.iter().flat_map(|b| b.iter());
+            let bytes = bounce.iter().flat_map(|b| b.iter());
             let pairs = self.bufs.iter_mut().flat_map(|b| b.iter_mut()).zip(bytes);
             pairs.skip(already_done).for_each(|(to, from)| *to = *from);
         }
@@ -180,7 +180,8 @@ impl FileJob {
         self.zero_by_writing()
     }
 
-    /// Discards the range, then overwrites what still has data: a device ignores partial chunks, and may ignore all of it.
+    /// Discards the range, then writes zeroes to the blocks that still hold data. A device ignores the discard of a partial
+    /// chunk, and may ignore the whole discard.
     fn zero_by_discard(&mut self) -> Result<(), IoError> {
         self.discard()?;
         let mut buffer = Buf::zeroed(ZEROES_BYTES.min(self.len as usize));
@@ -232,7 +233,7 @@ fn retry_on_eintr<T>(mut call: impl FnMut() -> Result<T, Errno>) -> Result<T, Er
 }
 
 /// Converts an errno and an offset to an `IoError`.
-pub(crate) fn failure(errno: i32, offset: Option<u64>) -> IoError {
+pub(crate) fn io_error(errno: i32, offset: Option<u64>) -> IoError {
     let kind = match errno {
         libc::EIO | libc::EREMOTEIO | libc::EILSEQ | libc::ENODATA => IoErrorKind::Medium,
         libc::ENOSPC | libc::EDQUOT | libc::EFBIG => IoErrorKind::NoSpace,
@@ -262,7 +263,7 @@ fn query_extents(fd: BorrowedFd<'_>, offset: u64, len: u64) -> Result<Vec<Extent
             Ok(d) => d.min(end),
             // No data from here to the end of the file.
             Err(Errno::NXIO) => end,
-            Err(e) => return Err(failure(e.raw_os_error(), Some(at))),
+            Err(e) => return Err(io_error(e.raw_os_error(), Some(at))),
         };
         if data > at {
             found.push(Extent { offset: at, len: data - at, state: ExtentState::Hole });

@@ -11,7 +11,7 @@ mod properties;
 mod region;
 mod residency;
 pub(crate) mod workers;
-mod write_back;
+mod writeback;
 pub(crate) mod writer;
 
 use std::fmt;
@@ -175,8 +175,8 @@ impl FileDevice {
         FileDevice::open_locking(path, options, None)
     }
 
-    /// Opens `path` for the exclusive use of `bytes`. Others may open other regions in the same way, but not the whole disk. Offsets
-    /// remain those of the whole disk, and the caller must stay within its region.
+    /// Opens `path` for the exclusive use of the range `bytes`. Others may open other regions in the same way, but not the whole
+    /// disk. Offsets remain those of the whole disk, and the caller must stay within its region.
     pub fn open_region(
         path: &Path,
         options: &FileOptions,
@@ -185,14 +185,15 @@ impl FileDevice {
         FileDevice::open_locking(path, FileOptions { exclusive: false, ..*options }, Some(bytes))
     }
 
-    /// Lets a block device without WRITE ZEROES free the space of ranges that are zeroed with `unmap`. The range is discarded and read
-    /// back, and only blocks that do not read as zeroes are written. This requires that discarded blocks keep reading the same.
+    /// Lets a block device without WRITE ZEROES free the space of ranges that are zeroed with `unmap`. The range is discarded and
+    /// read back, and only blocks that do not read as zeroes are written. This is safe only if a discarded block returns the same
+    /// data on every read.
     pub fn set_zeroing_by_discard(&self, enabled: bool) {
         let applies = self.0.is_block_device && self.0.features.discard;
         self.0.zeroes_by_discard.store(enabled && applies, Ordering::Relaxed);
     }
 
-    /// Drops the file's clean pages from the page cache. After a failed write-back they hold data that the disk does not have.
+    /// Drops the file's clean pages from the page cache. After a failed writeback, they hold data that the disk does not have.
     pub fn drop_cache(&self) -> io::Result<()> {
         Ok(rustix::fs::fadvise(&*self.0.fd, 0, None, rustix::fs::Advice::DontNeed)?)
     }
@@ -236,7 +237,7 @@ impl FileDevice {
         let io_paths =
             if options.direct { IoPaths::direct(&meta) } else { IoPaths::of(&file, &meta).map_err(fail)? };
         let disk =
-            if options.read_only { DiskRef::unwritten() } else { DiskRef::of(&file, path).map_err(fail)? };
+            if options.read_only { DiskRef::read_only() } else { DiskRef::of(&file, path).map_err(fail)? };
         Ok(FileDevice(Arc::new(FileShared {
             path: path.to_owned(),
             fd: Arc::new(file.into()),

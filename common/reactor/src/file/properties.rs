@@ -46,11 +46,15 @@ impl IoPaths {
         } else {
             IoPath::Workers
         };
-        // Only these two file systems support non-blocking buffered writes.
+        // Only XFS and btrfs support non-blocking buffered writes.
         let writes = if matches!(kind, XFS | BTRFS) { IoPath::Ring } else { IoPath::Writer };
         // The kernel reports page residency only to users who may use O_NOATIME. To others, it reports every page as cached.
-        let owns = rustix::fs::fcntl_getfl(file)?.contains(rustix::fs::OFlags::NOATIME);
-        Ok(IoPaths { reads, writes, splices: owns && reads == IoPath::Ring && matches!(kind, 0 | EXT4) })
+        let reports_residency = rustix::fs::fcntl_getfl(file)?.contains(rustix::fs::OFlags::NOATIME);
+        Ok(IoPaths {
+            reads,
+            writes,
+            splices: reports_residency && reads == IoPath::Ring && matches!(kind, 0 | EXT4),
+        })
     }
 }
 
@@ -64,24 +68,33 @@ const EXT4_IOC_PRECACHE_EXTENTS: libc::Ioctl = 0x6612;
 
 /// Whether the file supports non-blocking reads (RWF_NOWAIT).
 fn supports_nowait_reads(file: &File) -> bool {
-    let (mut byte, now) = ([0], ReadWriteFlags::NOWAIT);
-    matches!(rustix::io::preadv2(file, &mut [IoSliceMut::new(&mut byte)], 0, now), Ok(_) | Err(Errno::AGAIN))
+    let (mut byte, nowait) = ([0], ReadWriteFlags::NOWAIT);
+    matches!(
+        rustix::io::preadv2(file, &mut [IoSliceMut::new(&mut byte)], 0, nowait),
+        Ok(_) | Err(Errno::AGAIN)
+    )
 }
 
-/// Whether a user-space process serves the block device, or a device below it. That may be this process, in which case even
-/// submitting a request could block forever.
+/// Whether a user-space process serves the block device, or a device below it. The server may be this very process, in which case
+/// even submitting a request could block forever.
 fn is_userspace_backed(device: u64) -> bool {
-    fn any(name: &str, below: u8) -> bool {
+    fn is_or_stacks_on_userspace(name: &str, depth_left: u8) -> bool {
         if ["loop", "nbd", "ublkb"].iter().any(|kind| name.starts_with(kind)) {
             return true;
         }
-        let Some(below) = below.checked_sub(1) else { return false };
-        let parts = std::fs::read_dir(format!("/sys/class/block/{name}/slaves"));
-        parts.is_ok_and(|parts| parts.flatten().any(|p| any(&p.file_name().to_string_lossy(), below)))
+        let Some(depth_left) = depth_left.checked_sub(1) else { return false };
+        let lower_devices = std::fs::read_dir(format!("/sys/class/block/{name}/slaves"));
+        lower_devices.is_ok_and(|lower_devices| {
+            lower_devices
+                .flatten()
+                .any(|p| is_or_stacks_on_userspace(&p.file_name().to_string_lossy(), depth_left))
+        })
     }
     let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
     let link = std::fs::read_link(format!("/sys/dev/block/{major}:{minor}"));
-    link.is_ok_and(|l| l.file_name().is_some_and(|name| any(&name.to_string_lossy(), 8)))
+    link.is_ok_and(|l| {
+        l.file_name().is_some_and(|name| is_or_stacks_on_userspace(&name.to_string_lossy(), 8))
+    })
 }
 
 pub(super) struct QueueLimits {

@@ -1,7 +1,7 @@
 //! Exclusive use of one region of a disk whose other regions belong to other users, in this process or another one.
 //!
 //! Each user locks its byte range. One user per process also claims the whole disk, as an exclusive open does, so that nobody mounts
-//! or formats it. If that claim fails, the disk is usable only if its holder is another user of a region.
+//! or formats it. If another process already holds that claim, the open succeeds only if the disk has another region user.
 
 use std::collections::HashMap;
 use std::fs::File;

@@ -32,17 +32,18 @@ impl ResidencyWindow {
     pub fn has_all(&self, file: BorrowedFd<'_>, offset: u64, len: usize) -> Option<bool> {
         let page = rustix::param::page_size();
         let mut states = [0u8; QUERY_BYTES_MAX / block::PAGE_BYTES + 1];
-        let (within, before) = ((offset % STRIDE) as usize, offset as usize % page);
-        let states = states.get_mut(..(before + len).div_ceil(page)).filter(|_| len <= QUERY_BYTES_MAX)?;
+        let (window_offset, page_offset) = ((offset % STRIDE) as usize, offset as usize % page);
+        let states =
+            states.get_mut(..(page_offset + len).div_ceil(page)).filter(|_| len <= QUERY_BYTES_MAX)?;
         let mut mapping = self.0.borrow_mut();
-        mapping.take_if(|mapping| mapping.offset != offset - within as u64);
+        mapping.take_if(|mapping| mapping.offset != offset - window_offset as u64);
         if mapping.is_none() {
-            *mapping = Mapping::new(file, offset - within as u64);
+            *mapping = Mapping::new(file, offset - window_offset as u64);
         }
-        let first = mapping.as_ref()?.at.wrapping_byte_add(within - before);
+        let first = mapping.as_ref()?.at.wrapping_byte_add(window_offset - page_offset);
         // SAFETY: the kernel writes one byte per page of the range, and `states` has that length. The range itself is not
         // accessed.
-        let result = unsafe { libc::mincore(first, before + len, states.as_mut_ptr()) };
+        let result = unsafe { libc::mincore(first, page_offset + len, states.as_mut_ptr()) };
         (result == 0).then(|| states.iter().all(|state| state & 1 == 1))
     }
 }

@@ -1,7 +1,7 @@
 //! A process-wide pool of worker threads for system calls that may block on a disk.
 //!
 //! ```text
-//!   hand ─▶ the file's queue ─ at its thread limit? ─ no ─▶ ready ─▶ an idle or new thread ─▶ message to the ring
+//!   job  ─▶ the file's queue ─ at its thread limit? ─ no ─▶ ready ─▶ an idle or new thread ─▶ message to the ring
 //!                 ▲                     └─ yes: wait                             │
 //!                 └───────────────── the queue's next job ◀──────────────────────┘
 //! ```
@@ -38,7 +38,7 @@ const SLOW_WRITE_COOLDOWN: Duration = Duration::from_millis(100);
 pub(crate) struct FileQueue {
     queue: Mutex<FileQueueState>,
     /// The time until which plain writes count as slow.
-    slow: AtomicU64,
+    slow_until: AtomicU64,
 }
 
 #[derive(Default)]
@@ -54,18 +54,18 @@ impl FileQueue {
 
     /// Whether a plain write may be slow.
     pub fn is_slow(&self) -> bool {
-        let slow = self.slow.load(Ordering::Relaxed);
-        slow > 0 && clock::now() < Mono::from_nanos(slow)
+        let slow_until = self.slow_until.load(Ordering::Relaxed);
+        slow_until > 0 && clock::now() < Mono::from_nanos(slow_until)
     }
 
     /// Records that a write is blocked.
     pub fn mark_write_blocked(&self) {
-        self.slow.store(u64::MAX, Ordering::Relaxed);
+        self.slow_until.store(u64::MAX, Ordering::Relaxed);
     }
 
     /// Records that the blocked write has finished.
     pub fn mark_write_finished(&self) {
-        self.slow.store((clock::now() + SLOW_WRITE_COOLDOWN).as_nanos(), Ordering::Relaxed);
+        self.slow_until.store((clock::now() + SLOW_WRITE_COOLDOWN).as_nanos(), Ordering::Relaxed);
     }
 }
 
@@ -83,18 +83,18 @@ fn state() -> MutexGuard<'static, PoolState> {
     POOL_STATE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Queues `job` for a worker. The result goes to `back`.
-pub(crate) fn submit_job(job: FileJob, back: Option<MailboxSender<OffloadResult>>) {
+/// Queues `job` for a worker. The result goes to `result_sender`.
+pub(crate) fn submit_job(job: FileJob, result_sender: Option<MailboxSender<OffloadResult>>) {
     let file_queue = Arc::clone(&job.file.queue);
     let mut queue = file_queue.queue();
     // If many disks hang at the same time, each gets only one thread.
     let max_threads = if state().threads < FILE_THREADS_MAX / 2 { THREADS_PER_FILE_MAX } else { 1 };
     if queue.running >= max_threads {
-        return queue.waiting.push_back((job, back));
+        return queue.waiting.push_back((job, result_sender));
     }
     queue.running += 1;
     drop(queue);
-    start((job, back));
+    start((job, result_sender));
 }
 
 fn start(queued: QueuedJob) {
@@ -110,11 +110,11 @@ fn start(queued: QueuedJob) {
                 tracing::error!(%error, "cannot start a worker thread for disk I/O");
                 let failed = std::mem::take(&mut state.ready);
                 drop(state);
-                for (job, back) in failed {
+                for (job, result_sender) in failed {
                     let result = Err(IoErrorKind::Other.into());
                     job.file.queue.queue().running -= 1;
                     send_result(
-                        back,
+                        result_sender,
                         OffloadResult { key: job.key, bufs: job.bufs, extents: Vec::new(), result },
                     );
                 }
@@ -125,15 +125,15 @@ fn start(queued: QueuedJob) {
     }
 }
 
-fn send_result(back: Option<MailboxSender<OffloadResult>>, done: OffloadResult) {
+fn send_result(result_sender: Option<MailboxSender<OffloadResult>>, done: OffloadResult) {
     // Sending fails only if the ring is gone, and then no completion handler is left to run.
-    let _ = back.map(|sender| sender.send(done));
+    let _ = result_sender.map(|sender| sender.send(done));
 }
 
 fn worker_loop() {
-    while let Some((job, back)) = next() {
+    while let Some((job, result_sender)) = wait_for_job() {
         let file_queue = Arc::clone(&job.file.queue);
-        send_result(back, job.run());
+        send_result(result_sender, job.run());
         let mut queue = file_queue.queue();
         match queue.waiting.pop_front() {
             Some(queued) => {
@@ -147,16 +147,16 @@ fn worker_loop() {
 }
 
 /// Waits for the next job. Returns `None` after the idle timeout, and the thread must then exit.
-fn next() -> Option<QueuedJob> {
+fn wait_for_job() -> Option<QueuedJob> {
     let mut state = state();
     loop {
         if let Some(queued) = state.ready.pop_front() {
             return Some(queued);
         }
         state.idle_threads += 1;
-        let (back, waited) =
+        let (guard, waited) =
             JOB_READY.wait_timeout(state, WORKER_IDLE_TIMEOUT).unwrap_or_else(PoisonError::into_inner);
-        state = back;
+        state = guard;
         state.idle_threads -= 1;
         if waited.timed_out() && state.ready.is_empty() {
             state.threads -= 1;

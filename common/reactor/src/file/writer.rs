@@ -3,8 +3,8 @@
 //!
 //! Most file systems have no non-blocking buffered write. io_uring passes such a write to a kernel thread, at several times the
 //! cost of the copy. A plain system call costs only the copy, but blocks if the disk hangs. The reactor therefore collects the
-//! writes of one loop iteration, and lets the writer thread make the calls. After [`WRITE_WAIT_TIMEOUT`] without progress, the reactor
-//! continues: writes that have not started go to the workers, and the blocked write completes through the mailbox.
+//! writes of one loop iteration, and lets the writer thread make the calls. After [`WRITE_WAIT_TIMEOUT`] without progress, the
+//! reactor continues: writes that have not started go to the workers, and the blocked write completes through the mailbox.
 
 use std::collections::VecDeque;
 use std::io;
@@ -29,7 +29,7 @@ pub(crate) struct WriterThread {
 struct WriterShared {
     state: Mutex<WriterState>,
     /// Whether the writer is idle. It changes together with the state, but is read without the lock.
-    free: AtomicBool,
+    is_idle: AtomicBool,
     result_sender: Option<MailboxSender<OffloadResult>>,
     owner: Thread,
 }
@@ -39,7 +39,7 @@ struct WriterState {
     jobs: VecDeque<FileJob>,
     done: Vec<OffloadResult>,
     /// The file whose write is in progress.
-    at: Option<Arc<FileQueue>>,
+    current_file: Option<Arc<FileQueue>>,
     /// Whether the reactor has stopped waiting, so that the current write completes through the mailbox.
     is_unattended: bool,
     is_stopping: bool,
@@ -54,23 +54,23 @@ impl WriterShared {
         loop {
             let mut state = self.lock();
             while let Some(job) = state.jobs.pop_front() {
-                state.at = Some(Arc::clone(&job.file.queue));
+                state.current_file = Some(Arc::clone(&job.file.queue));
                 drop(state);
                 let done = job.run();
                 state = self.lock();
-                let file_queue = state.at.take();
+                let file_queue = state.current_file.take();
                 if !std::mem::take(&mut state.is_unattended) {
                     state.done.push(done);
                     continue;
                 }
                 file_queue.iter().for_each(|file_queue| file_queue.mark_write_finished());
                 // Sending fails only if the ring is gone, and then no completion handler is left to run.
-                let _ = self.result_sender.as_ref().map(|back| back.send(done));
+                let _ = self.result_sender.as_ref().map(|sender| sender.send(done));
             }
             if state.is_stopping {
                 return;
             }
-            self.free.store(true, Ordering::Release);
+            self.is_idle.store(true, Ordering::Release);
             drop(state);
             self.owner.unpark();
             std::thread::park();
@@ -80,11 +80,11 @@ impl WriterShared {
 
 impl WriterThread {
     /// Starts the writer thread for the calling thread's ring.
-    pub fn start(back: Option<MailboxSender<OffloadResult>>) -> io::Result<WriterThread> {
+    pub fn start(result_sender: Option<MailboxSender<OffloadResult>>) -> io::Result<WriterThread> {
         let shared = Arc::new(WriterShared {
             state: Mutex::default(),
-            free: AtomicBool::new(true),
-            result_sender: back,
+            is_idle: AtomicBool::new(true),
+            result_sender,
             owner: std::thread::current(),
         });
         let name = format!("{}-writer", shared.owner.name().unwrap_or("ring"));
@@ -93,22 +93,22 @@ impl WriterThread {
         Ok(WriterThread { shared, thread: thread.thread().clone() })
     }
 
-    /// Whether the writer is idle. It is not idle while a write is blocked.
-    pub fn is_free(&self) -> bool {
-        self.shared.free.load(Ordering::Acquire)
+    /// Whether the writer is idle. A writer that is blocked in a write is not idle.
+    pub fn is_idle(&self) -> bool {
+        self.shared.is_idle.load(Ordering::Acquire)
     }
 
     /// Runs `jobs`. Only the owning thread may call this, while the writer is idle. Jobs that remain in `jobs` were not started.
     pub fn run(&self, jobs: &mut VecDeque<FileJob>, done: &mut Vec<OffloadResult>) {
         let mut state = self.shared.lock();
         std::mem::swap(&mut state.jobs, jobs);
-        self.shared.free.store(false, Ordering::Release);
+        self.shared.is_idle.store(false, Ordering::Release);
         drop(state);
         self.thread.unpark();
-        let mut before = 0;
+        let mut last_progress = 0;
         loop {
             let until = crate::clock::now() + WRITE_WAIT_TIMEOUT;
-            while !self.is_free() {
+            while !self.is_idle() {
                 let left = until.since(crate::clock::now());
                 if left.is_zero() {
                     break;
@@ -116,14 +116,15 @@ impl WriterThread {
                 std::thread::park_timeout(left);
             }
             let mut state = self.shared.lock();
-            let (free, progress) = (state.at.is_none() && state.jobs.is_empty(), state.done.len());
-            if !free && progress > before {
-                before = progress;
+            let (is_idle, progress) =
+                (state.current_file.is_none() && state.jobs.is_empty(), state.done.len());
+            if !is_idle && progress > last_progress {
+                last_progress = progress;
                 continue;
             }
             std::mem::swap(&mut state.done, done);
             std::mem::swap(&mut state.jobs, jobs);
-            if let Some(file_queue) = &state.at {
+            if let Some(file_queue) = &state.current_file {
                 file_queue.mark_write_blocked();
                 state.is_unattended = true;
             }

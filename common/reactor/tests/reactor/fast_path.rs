@@ -22,8 +22,8 @@ fn file_in(dir: &str) -> NamedTempFile {
     file
 }
 
-fn open(ring: &Rc<Ring>, file: &NamedTempFile, lends: bool) -> Rc<dyn Channel> {
-    let options = FileOptions { zero_copy: lends, exclusive: false, ..FileOptions::default() };
+fn open(ring: &Rc<Ring>, file: &NamedTempFile, zero_copy: bool) -> Rc<dyn Channel> {
+    let options = FileOptions { zero_copy, exclusive: false, ..FileOptions::default() };
     FileDevice::open(file.path(), options).unwrap().open(&ring.channel_context()).unwrap()
 }
 
@@ -35,7 +35,7 @@ fn loan(channel: &dyn Channel, offset: usize) -> PageLoan {
 }
 
 /// Returns a connected socket pair. The first socket has a small send buffer.
-fn connected(ring: &Ring) -> (Rc<Handle>, TcpStream) {
+fn socket_pair(ring: &Ring) -> (Rc<Handle>, TcpStream) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     rustix::net::sockopt::set_socket_recv_buffer_size(&listener, 32 << 10).unwrap();
     let socket = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
@@ -62,7 +62,7 @@ fn send(ring: &Ring, socket: &Rc<Handle>, mut batch: TxBatch) -> std::io::Result
 #[test]
 fn lent_pages_arrive_in_order_despite_short_sends_and_truncation() {
     let (ring, file, all) = (Ring::new().unwrap(), file_in("/dev/shm"), pattern());
-    let (channel, (socket, mut peer)) = (open(&ring, &file, true), connected(&ring));
+    let (channel, (socket, mut peer)) = (open(&ring, &file, true), socket_pair(&ring));
     let (mut batch, mut expected) = (TxBatch::default(), Vec::new());
     for offset in [0, 512, 1 << 20, all.len() - LEN] {
         batch.loans.push(loan(&*channel, offset));
@@ -95,14 +95,14 @@ fn peer_close_fails_send_and_leaks_no_data_to_next_socket() {
         batch.append_borrowed(LEN);
         batch
     };
-    let ((socket, peer), mut batch) = (connected(&ring), batch_at(0));
+    let ((socket, peer), mut batch) = (socket_pair(&ring), batch_at(0));
     while let sent @ 1.. = ring.send_now(&socket, &batch).unwrap() {
         batch.advance(sent);
     }
     assert!(batch.total > 0);
     drop(peer);
     assert!(send(&ring, &socket, batch).is_err());
-    let (socket, mut peer) = connected(&ring);
+    let (socket, mut peer) = socket_pair(&ring);
     let reader = std::thread::spawn(move || {
         let mut got = vec![0; LEN];
         peer.read_exact(&mut got).map(|()| got)

@@ -89,19 +89,19 @@ impl Handler for Counter {
 
 #[test]
 fn handlers_receive_calls_messages_and_timer_wakeups() {
-    let limit = Duration::from_secs(10);
+    let timeout = Duration::from_secs(10);
     let reactor = ReactorThread::start("reactor").unwrap();
     let make = |_: &Rc<_>, _| Ok(Counter { last_event: Mono::ZERO, wakeups: 0, deadline: Mono::NEVER });
-    let counter = reactor.install(limit, make).unwrap();
+    let counter = reactor.install(timeout, make).unwrap();
     assert!(counter.post(|c| c.deadline = plinth_reactor::clock::now() + Duration::from_millis(20)));
-    let woken = || counter.call(limit, |c| c.wakeups);
+    let woken = || counter.call(timeout, |c| c.wakeups);
     wait_for("the wakeup", || woken() != Ok(0));
     assert_eq!(woken(), Ok(1));
     // An event after a sleep must not get a timestamp from before the sleep.
     std::thread::sleep(Duration::from_millis(50));
     let now = plinth_reactor::clock::now();
-    assert!(counter.call(limit, |c| c.last_event).unwrap() >= now);
-    counter.remove(limit).unwrap();
+    assert!(counter.call(timeout, |c| c.last_event).unwrap() >= now);
+    counter.remove(timeout).unwrap();
     assert_eq!(woken(), Err(ReactorCallError::Gone));
     reactor.stop();
 }

@@ -14,7 +14,7 @@ use plinth_reactor::{
     BlockingDevice, Event, FileDevice, FileError, FileOptions, Handle, Mailbox, Ring, clock, net,
 };
 
-fn next(ring: &Ring) -> Event {
+fn wait_for_event(ring: &Ring) -> Event {
     let deadline = clock::now() + Duration::from_secs(10);
     loop {
         if let Some(e) = ring.next_event() {
@@ -39,7 +39,7 @@ fn ring_accepts_and_does_scatter_gather_io() {
     let listener = Handle::new(&ring, listener);
     ring.accept(&listener, 1);
     let mut client = TcpStream::connect(address).unwrap();
-    let Event::Accepted { token: 1, result } = next(&ring) else { panic!("no connection") };
+    let Event::Accepted { token: 1, result } = wait_for_event(&ring) else { panic!("no connection") };
     let socket = result.unwrap();
     net::tune(&socket).unwrap();
     assert_eq!(net::peer(&socket).unwrap(), client.local_addr().unwrap());
@@ -49,7 +49,9 @@ fn ring_accepts_and_does_scatter_gather_io() {
     let mut first = ring.pool().get(5);
     first.truncate(5);
     ring.receive(&socket, 2, RxBatch { direct: Some(first), staging: ring.pool().get(100) });
-    let Event::Received { token: 2, batch, result } = next(&ring) else { panic!("nothing received") };
+    let Event::Received { token: 2, batch, result } = wait_for_event(&ring) else {
+        panic!("nothing received")
+    };
     assert_eq!(result.unwrap(), 11);
     assert_eq!((&*batch.direct.unwrap(), &batch.staging[..6]), (&b"hello"[..], &b" world"[..]));
 
@@ -58,7 +60,7 @@ fn ring_accepts_and_does_scatter_gather_io() {
     batch.append_buf_range(0, 1, 4);
     batch.put(b">");
     ring.send(&socket, 3, batch);
-    let Event::Sent { token: 3, result, .. } = next(&ring) else { panic!("nothing sent") };
+    let Event::Sent { token: 3, result, .. } = wait_for_event(&ring) else { panic!("nothing sent") };
     assert_eq!(result.unwrap(), 6);
     let mut got = [0; 6];
     client.read_exact(&mut got).unwrap();
@@ -66,7 +68,7 @@ fn ring_accepts_and_does_scatter_gather_io() {
 
     ring.receive(&socket, 4, RxBatch { direct: None, staging: ring.pool().get(10) });
     drop(client);
-    let Event::Received { token: 4, result, .. } = next(&ring) else {
+    let Event::Received { token: 4, result, .. } = wait_for_event(&ring) else {
         panic!("expected the end of the stream")
     };
     assert_eq!(result.unwrap(), 0);
@@ -80,7 +82,7 @@ fn dropping_ring_with_operations_in_flight_does_not_hang() {
     let listener = Handle::new(&ring, listener);
     ring.accept(&listener, 1);
     let _client = TcpStream::connect(address).unwrap();
-    let Event::Accepted { result, .. } = next(&ring) else { panic!("no connection") };
+    let Event::Accepted { result, .. } = wait_for_event(&ring) else { panic!("no connection") };
     let socket = Handle::new(&ring, result.unwrap());
     ring.receive(&socket, 2, RxBatch { direct: None, staging: ring.pool().get(4096) });
     ring.accept(&listener, 3);
@@ -93,18 +95,18 @@ fn dropping_ring_with_operations_in_flight_does_not_hang() {
 fn message_wakes_ring_and_full_queue_rejects_send() {
     let ring = Ring::new().unwrap();
     let mailbox = Mailbox::new(&ring, 2);
-    let post = mailbox.sender();
-    let sender = std::thread::spawn(move || {
+    let sender = mailbox.sender();
+    let thread = std::thread::spawn(move || {
         std::thread::sleep(Duration::from_millis(50));
-        post.send(1).unwrap();
-        post.send(2).unwrap();
-        assert_eq!(post.send(3).unwrap_err().0, 3);
+        sender.send(1).unwrap();
+        sender.send(2).unwrap();
+        assert_eq!(sender.send(3).unwrap_err().0, 3);
     });
-    sender.join().unwrap();
-    assert!(matches!(next(&ring), Event::Woken));
+    thread.join().unwrap();
+    assert!(matches!(wait_for_event(&ring), Event::Woken));
     assert_eq!((mailbox.try_recv(), mailbox.try_recv(), mailbox.try_recv()), (Some(1), Some(2), None));
     mailbox.sender().send(4).unwrap();
-    assert!(matches!(next(&ring), Event::Woken));
+    assert!(matches!(wait_for_event(&ring), Event::Woken));
     assert_eq!(mailbox.try_recv(), Some(4));
 }
 
@@ -113,14 +115,14 @@ fn idle_ring_uses_no_cpu() {
     let ring = Ring::new().unwrap();
     let before = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
     let end = clock::now() + Duration::from_secs(1);
-    let mut turns = 0;
+    let mut iterations = 0;
     while clock::now() < end {
         ring.submit_and_wait(end).unwrap();
-        turns += 1;
+        iterations += 1;
     }
     let after = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
     let used = (after.tv_sec - before.tv_sec) * 1_000_000_000 + (after.tv_nsec - before.tv_nsec);
-    assert!(turns < 10, "{turns} loop iterations while idle");
+    assert!(iterations < 10, "{iterations} loop iterations while idle");
     assert!(used < 20_000_000, "{used} ns of CPU time while idle");
 }
 
@@ -129,7 +131,7 @@ fn compare_with_memory(options: FileOptions, seed: u64) {
     const SIZE: u64 = 1 << 20;
     let block = u64::from(options.block_bytes);
     let file = sparse_file(SIZE);
-    let ours =
+    let device =
         BlockingDevice::open(Arc::new(FileDevice::open(file.path(), options.clone()).unwrap())).unwrap();
     let model = BlockingDevice::open(Arc::new(MemoryDevice::new(SIZE, options.block_bytes))).unwrap();
     let mut random = SeededRandom::new(seed);
@@ -141,17 +143,17 @@ fn compare_with_memory(options: FileOptions, seed: u64) {
                 let mut data = vec![0; len as usize];
                 random.fill(&mut data);
                 let fua = random.below(2) == 0;
-                assert_eq!(ours.write(offset, &data, fua), Ok(()));
+                assert_eq!(device.write(offset, &data, fua), Ok(()));
                 assert_eq!(model.write(offset, &data, fua), Ok(()));
             }
             2 => {
                 let op = Op::WriteZeroes { unmap: random.below(2) == 0 };
-                assert!(ours.apply(op, offset, len).is_ok() && model.apply(op, offset, len).is_ok());
+                assert!(device.apply(op, offset, len).is_ok() && model.apply(op, offset, len).is_ok());
             }
-            3 => assert_eq!(ours.flush(), Ok(())),
+            3 => assert_eq!(device.flush(), Ok(())),
             _ => {
                 let (a, b) =
-                    (ours.read(offset, len as usize).unwrap(), model.read(offset, len as usize).unwrap());
+                    (device.read(offset, len as usize).unwrap(), model.read(offset, len as usize).unwrap());
                 assert!(*a == *b, "seed {seed}: {len} bytes at {offset} differ");
             }
         }
@@ -207,10 +209,10 @@ fn unaligned_memory_is_bounced_for_a_direct_file() {
     odd.fill(7);
     odd.narrow(100..100 + 4096);
     run(block::Request::write(4096, std::iter::once(odd).collect(), true));
-    let mut back = Buf::zeroed(8192);
-    back.narrow(33..33 + 4096);
-    let back = run(block::Request::read(4096, std::iter::once(back).collect()));
-    assert!(back.bufs[0].iter().all(|&b| b == 7));
+    let mut read_back = Buf::zeroed(8192);
+    read_back.narrow(33..33 + 4096);
+    let read_back = run(block::Request::read(4096, std::iter::once(read_back).collect()));
+    assert!(read_back.bufs[0].iter().all(|&b| b == 7));
 }
 
 #[test]
@@ -301,73 +303,73 @@ fn pending_connect_can_be_cancelled() {
     rustix::net::bind(&listener, &any).unwrap();
     rustix::net::listen(&listener, 0).unwrap();
     let address = net::local(&listener).unwrap();
-    let call = |token| {
+    let start_connect = |token| {
         let handle = Handle::new(&ring, net::client_socket(address, None, None).unwrap());
         ring.connect(&handle, token, address);
         handle
     };
     // One or two connections succeed, and the rest hang.
-    let callers: Vec<_> = (0..8).map(call).collect();
-    let mut connected = 0;
+    let clients: Vec<_> = (0..8).map(start_connect).collect();
+    let mut completed = 0;
     let mut until = clock::now() + Duration::from_millis(300);
     while clock::now() < until {
         ring.submit_and_wait(until).unwrap();
         while let Some(event) = ring.next_event() {
             assert!(matches!(event, Event::Connected { result: Ok(()), .. }), "{event:?}");
-            connected += 1;
+            completed += 1;
         }
     }
-    assert!(connected < callers.len(), "the listener accepted every connection");
-    callers.iter().for_each(|handle| ring.cancel(handle));
+    assert!(completed < clients.len(), "the listener accepted every connection");
+    clients.iter().for_each(|handle| ring.cancel(handle));
     until = clock::now() + Duration::from_secs(30);
-    while connected < callers.len() {
+    while completed < clients.len() {
         assert!(clock::now() < until, "canceled connection attempts did not complete");
         ring.submit_and_wait(until).unwrap();
         while let Some(event) = ring.next_event() {
             assert!(matches!(event, Event::Connected { result: Err(_), .. }), "{event:?}");
-            connected += 1;
+            completed += 1;
         }
     }
 }
 
-/// Cutting a connection discards the data that the peer has not received. A connection without unsent data closes gracefully.
+/// Aborting a connection discards the data that the peer has not received. A connection without unsent data closes gracefully.
 #[test]
 fn aborted_connection_discards_unsent_data() {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let pair = || (TcpStream::connect(listener.local_addr().unwrap()).unwrap(), listener.accept().unwrap().0);
 
-    let (mut caller, mut peer) = pair();
-    caller.write_all(b"question").unwrap();
+    let (mut client, mut peer) = pair();
+    client.write_all(b"question").unwrap();
     peer.read_exact(&mut [0; 8]).unwrap();
     peer.write_all(b"answer").unwrap();
-    caller.read_exact(&mut [0; 6]).unwrap();
-    net::abort_connection(&caller);
+    client.read_exact(&mut [0; 6]).unwrap();
+    net::abort_connection(&client);
     assert_eq!(peer.read(&mut [0; 8]).unwrap(), 0);
 
-    let (mut caller, mut peer) = pair();
-    caller.set_nonblocking(true).unwrap();
+    let (mut client, mut peer) = pair();
+    client.set_nonblocking(true).unwrap();
     let mut sent = 0;
     let full = loop {
-        match caller.write(&[7; 8192]) {
+        match client.write(&[7; 8192]) {
             Ok(n) => sent += n,
             Err(e) => break e,
         }
     };
     assert_eq!(full.kind(), std::io::ErrorKind::WouldBlock);
-    net::abort_connection(&caller);
+    net::abort_connection(&client);
     let mut got = Vec::new();
     assert_eq!(peer.read_to_end(&mut got).unwrap_err().kind(), std::io::ErrorKind::ConnectionReset);
     assert!(got.len() < sent, "all {sent} bytes arrived");
 }
 
-/// If a connection is cut while its peer is not reading, its pending operations complete.
+/// If a connection is aborted while its peer is not reading, its pending operations complete.
 #[test]
 fn aborted_connection_completes_pending_operations() {
     let ring = Ring::new().unwrap();
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let caller = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+    let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
     let peer = listener.accept().unwrap().0;
-    let handle = Handle::new(&ring, std::os::fd::OwnedFd::from(caller));
+    let handle = Handle::new(&ring, std::os::fd::OwnedFd::from(client));
     ring.receive(&handle, 1, RxBatch { direct: None, staging: Buf::zeroed(4096) });
     // More data than the socket buffers at both ends can hold.
     let mut batch = TxBatch { bufs: vec![Buf::zeroed(64 << 20)], ..TxBatch::default() };
@@ -381,7 +383,7 @@ fn aborted_connection_completes_pending_operations() {
     }
     net::abort_connection(&*handle);
     let left = if sent { 1 } else { 2 };
-    let tokens: Vec<_> = (0..left).map(|_| next(&ring).token()).collect();
+    let tokens: Vec<_> = (0..left).map(|_| wait_for_event(&ring).token()).collect();
     assert!(tokens.contains(&Some(1)), "{tokens:?}");
     drop(peer);
 }

@@ -18,7 +18,7 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Default)]
 struct ServerState {
     cache: Vec<u8>,
-    medium: Vec<u8>,
+    stable_storage: Vec<u8>,
     is_down: bool,
     /// If set, the server crashes at the next flush. The value says whether it stays down afterwards.
     dies_at_flush: Option<bool>,
@@ -39,11 +39,19 @@ fn serve(mut client: UnixStream, state: &Mutex<ServerState>) -> io::Result<()> {
     }
     client.write_all(b"NBDMAGICIHAVEOPT\0\x03")?;
     client.read_exact(&mut [0; 4 + 16 + 8])?;
-    let start = b"\0\x03\xe8\x89\x04\x55\x65\xa9\0\0\0\x07";
+    let reply_prefix = b"\0\x03\xe8\x89\x04\x55\x65\xa9\0\0\0\x07";
     let size = (BYTES as u64).to_be_bytes();
     state.lock().unwrap().connections += 1;
     client.write_all(
-        &[&start[..], b"\0\0\0\x03\0\0\0\x0c\0\0", &size, b"\0\x05", start, b"\0\0\0\x01\0\0\0\0"].concat(),
+        &[
+            &reply_prefix[..],
+            b"\0\0\0\x03\0\0\0\x0c\0\0",
+            &size,
+            b"\0\x05",
+            reply_prefix,
+            b"\0\0\0\x01\0\0\0\0",
+        ]
+        .concat(),
     )?;
     loop {
         let mut head = [0; wire::REQUEST_BYTES];
@@ -52,10 +60,11 @@ fn serve(mut client: UnixStream, state: &Mutex<ServerState>) -> io::Result<()> {
         let range = request.offset as usize..request.offset as usize + request.len as usize;
         match (request.kind, state.dies_at_flush) {
             (NbdCommand::Flush, Some(stays_down)) => {
-                (state.cache, state.is_down, state.dies_at_flush) = (state.medium.clone(), stays_down, None);
+                (state.cache, state.is_down, state.dies_at_flush) =
+                    (state.stable_storage.clone(), stays_down, None);
                 return Ok(());
             }
-            (NbdCommand::Flush, None) => state.medium = state.cache.clone(),
+            (NbdCommand::Flush, None) => state.stable_storage = state.cache.clone(),
             (NbdCommand::Write { .. }, _) => client.read_exact(&mut state.cache[range.clone()])?,
             (NbdCommand::Disconnect, _) => {
                 state.disconnects += 1;
@@ -75,7 +84,7 @@ impl Server {
         let listener = UnixListener::bind(&socket).unwrap();
         let state = ServerState {
             cache: vec![0; BYTES],
-            medium: vec![0; BYTES],
+            stable_storage: vec![0; BYTES],
             dies_at_flush,
             ..ServerState::default()
         };
@@ -102,7 +111,7 @@ fn disk_is_opened_once_and_closed_with_last_channel() {
     assert_eq!(again.read(512, 512).unwrap()[..], [7; 512]);
     let state = server.state.lock().unwrap();
     assert_eq!(
-        (state.connections, state.disconnects, state.medium[512]),
+        (state.connections, state.disconnects, state.stable_storage[512]),
         (2, 1, 7),
         "closing the disk must flush it"
     );
@@ -115,7 +124,7 @@ fn flush_survives_server_cache_loss() {
     user.write(0, &vec![3; BYTES], false).unwrap();
     user.flush().unwrap();
     let state = server.state.lock().unwrap();
-    assert!(state.connections == 2 && state.medium == vec![3; BYTES]);
+    assert!(state.connections == 2 && state.stable_storage == vec![3; BYTES]);
 }
 
 #[test]
@@ -151,10 +160,10 @@ fn remote_names_are_normalized_and_validated() {
             && !remote::is_same("rbd:a", "rbd:a@s")
     );
     assert!(!remote::is_name("/dev/rbd0") && !remote::is_name("nbd+1.img") && remote::is_name("nbds://far"));
-    for wrong in
+    for invalid in
         ["rbd:", "rbd:a/", "rbd:a@", "rbd:a/b/c/d", "rbd:a:conf=here", "rbd:a:id=", "rbd:a:timeout=0"]
     {
-        assert!(remote::check(wrong).unwrap_err().to_string().contains("expected "), "{wrong}");
+        assert!(remote::check(invalid).unwrap_err().to_string().contains("expected "), "{invalid}");
     }
     let error = remote::open("rbd:pool/a:cephx_key=secret").unwrap_err().to_string();
     assert!(

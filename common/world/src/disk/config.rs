@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use block::{Geometry, IoErrorKind, Op};
 
-/// When requests complete.
+/// Controls when requests complete.
 #[derive(Clone, Copy, Debug)]
 pub enum Timing {
     /// Inside `submit`, like [`block::MemoryDevice`]. The completion still waits in the thread's queue.
@@ -120,7 +120,7 @@ impl FaultConfig {
         }
     }
 
-    /// A disk for simulations, which shows every behaviour that a real disk is allowed to.
+    /// A disk for simulations, which shows every behaviour that is permitted for a real disk.
     pub fn harsh(size_bytes: u64, block_bytes: u32, seed: u64) -> Self {
         FaultConfig {
             seed,

@@ -66,8 +66,9 @@ struct ChannelRequests {
 }
 
 thread_local! {
-    /// This thread's ports, by device and channel. The disk is shared, but requests never leave their thread.
-    static PORTS: RefCell<BTreeMap<(u64, u64), RcWeak<ChannelRequests>>> = const { RefCell::new(BTreeMap::new()) };
+    /// The requests in flight on this thread's channels, by device and channel. The disk is shared, but requests never leave
+    /// their thread.
+    static THREAD_CHANNELS: RefCell<BTreeMap<(u64, u64), RcWeak<ChannelRequests>>> = const { RefCell::new(BTreeMap::new()) };
 }
 
 impl FaultDevice {
@@ -96,17 +97,19 @@ impl FaultDevice {
 
     /// Moves the calling thread's finished requests to its completion queues.
     pub fn poll(&self) {
-        for (id, port) in self.ports() {
+        for (id, channel_requests) in self.thread_channels() {
             let outcomes = self.0.lock().outbox.get_mut(&id).map(std::mem::take).unwrap_or_default();
-            outcomes.into_iter().for_each(|o| port.finish(o));
+            outcomes.into_iter().for_each(|o| channel_requests.finish(o));
         }
     }
 
-    /// The calling thread's ports.
-    fn ports(&self) -> Vec<(u64, Rc<ChannelRequests>)> {
-        PORTS.with_borrow(|ports| {
-            let own_ports = ports.range((self.0.serial, 0)..=(self.0.serial, u64::MAX));
-            own_ports.filter_map(|(&(_, id), port)| Some((id, port.upgrade()?))).collect()
+    /// Returns the calling thread's channels to this disk, each as its ID and its requests in flight.
+    fn thread_channels(&self) -> Vec<(u64, Rc<ChannelRequests>)> {
+        THREAD_CHANNELS.with_borrow(|channels| {
+            let device_channels = channels.range((self.0.serial, 0)..=(self.0.serial, u64::MAX));
+            device_channels
+                .filter_map(|(&(_, id), channel_requests)| Some((id, channel_requests.upgrade()?)))
+                .collect()
         })
     }
 
@@ -140,7 +143,8 @@ impl FaultDevice {
         self.0.lock().inject(fault)
     }
 
-    /// Clears a fault. The requests that it stalled complete at the next [`Self::advance`], or on release if requests are held.
+    /// Clears a fault. The requests that it stalled complete at the next [`Self::advance`], or with [`Timing::Manual`] when the
+    /// test releases them.
     pub fn clear(&self, fault: FaultId) {
         self.0.lock().clear(fault);
     }
@@ -162,11 +166,11 @@ impl FaultDevice {
 
     /// Removes or restores the disk. While it is removed, requests in flight and new requests fail with `Gone`, but its cache
     /// stays powered.
-    pub fn set_unplugged(&self, gone: bool) {
+    pub fn set_unplugged(&self, unplugged: bool) {
         {
             let mut disk = self.0.lock();
-            disk.is_gone = gone;
-            if gone {
+            disk.is_unplugged = unplugged;
+            if unplugged {
                 disk.fail_all(IoError::new(IoErrorKind::Gone));
             }
         }
@@ -184,7 +188,9 @@ impl FaultDevice {
         self.poll();
         let report = self.0.lock().crash(policy);
         // A dropped request may have held the last reference to its channel.
-        self.ports().iter().for_each(|(_, port)| port.abort_requests(in_flight));
+        self.thread_channels()
+            .iter()
+            .for_each(|(_, channel_requests)| channel_requests.abort_requests(in_flight));
         report
     }
 
@@ -230,17 +236,19 @@ impl BlockDevice for FaultDevice {
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
         let id = {
             let mut disk = self.0.lock();
-            if disk.is_gone {
+            if disk.is_unplugged {
                 return Err(IoError::new(IoErrorKind::Gone));
             }
             disk.open()
         };
-        let port = Rc::new(ChannelRequests {
+        let channel_requests = Rc::new(ChannelRequests {
             requests: RefCell::default(),
             completions: context.completions.clone(),
         });
-        PORTS.with_borrow_mut(|ports| ports.insert((self.0.serial, id), Rc::downgrade(&port)));
-        Ok(Rc::new(FaultChannel { device: self.clone(), id, port }))
+        THREAD_CHANNELS.with_borrow_mut(|channels| {
+            channels.insert((self.0.serial, id), Rc::downgrade(&channel_requests))
+        });
+        Ok(Rc::new(FaultChannel { device: self.clone(), id, channel_requests }))
     }
 
     fn watch_size(&self, watcher: Weak<dyn ResizeWatcher>) {
@@ -278,7 +286,7 @@ impl ChannelRequests {
 struct FaultChannel {
     device: FaultDevice,
     id: u64,
-    port: Rc<ChannelRequests>,
+    channel_requests: Rc<ChannelRequests>,
 }
 
 impl Channel for FaultChannel {
@@ -287,9 +295,9 @@ impl Channel for FaultChannel {
         let shared = &self.device.0;
         let mut disk = shared.lock();
         let checked = check(&request, &disk.config.geometry, features);
-        if let Err(e) = if disk.is_gone { Err(IoError::new(IoErrorKind::Gone)) } else { checked } {
+        if let Err(e) = if disk.is_unplugged { Err(IoError::new(IoErrorKind::Gone)) } else { checked } {
             drop(disk);
-            self.port.completions.push(request, Err(e));
+            self.channel_requests.completions.push(request, Err(e));
             return;
         }
         let data = match request.op {
@@ -298,7 +306,7 @@ impl Channel for FaultChannel {
         };
         let op = disk.start(self.id, request.op, request.offset, request.len, data);
         let immediate = matches!(disk.config.timing, Timing::Immediate);
-        self.port.requests.borrow_mut().insert(op, request);
+        self.channel_requests.requests.borrow_mut().insert(op, request);
         if immediate {
             let now = disk.now();
             disk.advance(now);
@@ -314,7 +322,8 @@ impl Drop for FaultChannel {
     fn drop(&mut self) {
         self.device.0.lock().outbox.remove(&self.id);
         // At thread exit, the table may already have been dropped, along with the entry.
-        let _ = PORTS.try_with(|ports| ports.borrow_mut().remove(&(self.device.0.serial, self.id)));
-        self.port.abort_requests(InFlightPolicy::Drop);
+        let _ = THREAD_CHANNELS
+            .try_with(|channels| channels.borrow_mut().remove(&(self.device.0.serial, self.id)));
+        self.channel_requests.abort_requests(InFlightPolicy::Drop);
     }
 }

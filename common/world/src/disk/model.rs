@@ -10,7 +10,7 @@
 //!
 //! Invariants: `visible` is the medium overlaid with the newest version of each block. A completed flush or FUA write moves a
 //! version to the medium and discards the older ones. A block's versions have increasing sequence numbers, and if one is an
-//! orphan, all of them are.
+//! orphan (a version that a flush failed to write), all of them are.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -48,7 +48,7 @@ enum PlannedOutcome {
     /// Fail. A write is executed up to this offset.
     Fail(IoError, u64),
     /// Execute a FUA write, but fail to persist it.
-    FailForce(IoError),
+    FailFua(IoError),
     /// Fail to persist the data, and report the error to any one flush or FUA write.
     FailWriteback(IoError),
     SilentDrop,
@@ -65,7 +65,7 @@ struct PendingOp {
     plan: PlannedOutcome,
     /// The number of bytes that took effect early, and the sequence number of their versions.
     applied_early: Option<(u64, u64)>,
-    /// For a flush: the newest version that it covers.
+    /// For a flush: the sequence number of the newest version that it covers.
     covers: u64,
     due: Option<Mono>,
     stalled: Option<FaultId>,
@@ -101,7 +101,7 @@ pub(super) struct DiskModel {
     pending: BTreeMap<OpId, PendingOp>,
     due: BTreeSet<(Mono, OpId)>,
     faults: BTreeMap<FaultId, Fault>,
-    pub(super) is_gone: bool,
+    pub(super) is_unplugged: bool,
     pub(super) lie_on_flush: bool,
     /// The last failure to persist data, until it is queried.
     pub(super) writeback_error: Option<IoError>,
@@ -124,7 +124,7 @@ impl DiskModel {
             pending: BTreeMap::new(),
             due: BTreeSet::new(),
             faults: BTreeMap::new(),
-            is_gone: false,
+            is_unplugged: false,
             lie_on_flush: false,
             writeback_error: None,
             outbox: BTreeMap::new(),
@@ -136,7 +136,7 @@ impl DiskModel {
         self.now
     }
 
-    fn block(&self) -> u64 {
+    fn block_bytes(&self) -> u64 {
         u64::from(self.config.geometry.logical_block_bytes)
     }
 
@@ -189,7 +189,7 @@ impl DiskModel {
     /// Applies the faults that affect the request.
     fn plan(&mut self, op: Op, offset: u64, len: u64) -> (PlannedOutcome, Option<FaultId>, Duration) {
         let (mut plan, mut stalled, mut extra) = (PlannedOutcome::Execute, None, Duration::ZERO);
-        let mut spent = Vec::new();
+        let mut exhausted = Vec::new();
         for (&id, fault) in &mut self.faults {
             if !fault.affects(op, offset, len) {
                 continue;
@@ -200,7 +200,7 @@ impl DiskModel {
                 }
                 *n -= 1;
                 if *n == 0 && fault.effect != FaultEffect::Stall {
-                    spent.push(id);
+                    exhausted.push(id);
                 }
             }
             let at = fault.range.start.max(offset);
@@ -209,7 +209,7 @@ impl DiskModel {
                     plan = PlannedOutcome::FailWriteback(IoError::new(kind));
                 }
                 FaultEffect::Fail(kind) if fault.on == FaultScope::Flushes && op != Op::Flush => {
-                    plan = PlannedOutcome::FailForce(IoError::at(kind, at));
+                    plan = PlannedOutcome::FailFua(IoError::at(kind, at));
                 }
                 FaultEffect::Fail(kind) if op == Op::Flush => {
                     plan = PlannedOutcome::Fail(IoError::new(kind), 0);
@@ -223,7 +223,7 @@ impl DiskModel {
                 }
             }
         }
-        for id in spent {
+        for id in exhausted {
             self.faults.remove(&id);
         }
         (plan, stalled, extra)
@@ -233,7 +233,7 @@ impl DiskModel {
     fn apply_early(&mut self, id: OpId, p: &mut PendingOp) {
         if !matches!(p.op, Op::Write { .. })
             || p.plan != PlannedOutcome::Execute
-            || self.is_gone
+            || self.is_unplugged
             || p.due.is_none()
             || self.random.below(100) >= u64::from(self.config.early_visibility_percent)
         {
@@ -277,7 +277,7 @@ impl DiskModel {
             p.plan = PlannedOutcome::Fail(error, p.offset);
         }
         let mut out = OpOutcome { op: id, result: Ok(()), data: Vec::new(), extents: Vec::new() };
-        if self.is_gone {
+        if self.is_unplugged {
             out.result = Err(IoError::new(IoErrorKind::Gone));
         } else {
             match p.op {
@@ -303,7 +303,7 @@ impl DiskModel {
 
     fn finish_read(&mut self, p: &PendingOp, out: &mut OpOutcome) {
         match p.plan {
-            PlannedOutcome::Fail(e, _) | PlannedOutcome::FailForce(e) | PlannedOutcome::FailWriteback(e) => {
+            PlannedOutcome::Fail(e, _) | PlannedOutcome::FailFua(e) | PlannedOutcome::FailWriteback(e) => {
                 out.result = Err(e);
                 return;
             }
@@ -322,7 +322,7 @@ impl DiskModel {
 
     fn finish_flush(&mut self, p: &PendingOp) -> Result<(), IoError> {
         match p.plan {
-            PlannedOutcome::Fail(e, _) | PlannedOutcome::FailForce(e) | PlannedOutcome::FailWriteback(e) => {
+            PlannedOutcome::Fail(e, _) | PlannedOutcome::FailFua(e) | PlannedOutcome::FailWriteback(e) => {
                 let all = self.cache.keys().copied().collect::<Vec<_>>();
                 self.simulate_failed_flush(&all, e);
                 self.report_writeback_error(p.plan, e)
@@ -343,10 +343,10 @@ impl DiskModel {
         let (mut to, mut result) = (p.offset + p.len, Ok(()));
         let mut corrupted = None;
         match p.plan {
-            PlannedOutcome::Execute | PlannedOutcome::FailForce(_) | PlannedOutcome::FailWriteback(_) => {}
+            PlannedOutcome::Execute | PlannedOutcome::FailFua(_) | PlannedOutcome::FailWriteback(_) => {}
             PlannedOutcome::SilentDrop => return Ok(()),
             PlannedOutcome::Fail(e, at) => {
-                let unit = self.block();
+                let unit = self.block_bytes();
                 to = at.clamp(p.offset, to) / unit * unit;
                 result = Err(e);
             }
@@ -369,12 +369,12 @@ impl DiskModel {
             }
         }
         if result.is_ok() && (fua || !self.config.volatile_cache) && !self.lie_on_flush {
-            let blocks: Vec<u64> = (p.offset / self.block()..to.div_ceil(self.block())).collect();
-            if let PlannedOutcome::FailForce(e) | PlannedOutcome::FailWriteback(e) = p.plan {
+            let blocks: Vec<u64> = (p.offset / self.block_bytes()..to.div_ceil(self.block_bytes())).collect();
+            if let PlannedOutcome::FailFua(e) | PlannedOutcome::FailWriteback(e) = p.plan {
                 self.simulate_failed_flush(&blocks, e);
                 return self.report_writeback_error(p.plan, e);
             }
-            let early_end = (p.offset + early) / self.block();
+            let early_end = (p.offset + early) / self.block_bytes();
             for b in blocks {
                 self.destage_block(b, if b < early_end { early_seq } else { seq.max(early_seq) });
             }
@@ -402,7 +402,7 @@ impl DiskModel {
     /// Writes to the cache, and returns the sequence number of the new versions.
     fn write_to_cache(&mut self, op: OpId, offset: u64, len: u64, data: Option<(&Arc<[u8]>, usize)>) -> u64 {
         self.seq += 1;
-        let (seq, block) = (self.seq, self.block());
+        let (seq, block) = (self.seq, self.block_bytes());
         match data {
             Some((bytes, at)) => self.visible.write(offset, &bytes[at..at + len as usize]),
             None => self.visible.zero(offset, len),
@@ -429,19 +429,19 @@ impl DiskModel {
         seq
     }
 
-    /// Moves a block's newest version up to `seq` to the medium, and discards the older ones.
+    /// Writes a block's newest version whose sequence number is at most `seq` to the medium, and discards the older ones.
     fn destage_block(&mut self, block: u64, seq: u64) {
-        let size = self.block();
+        let size = self.block_bytes();
         let Some(versions) = self.cache.get_mut(&block) else { return };
         let n = versions.partition_point(|v| v.seq <= seq);
-        let gone: Vec<CachedVersion> = versions.drain(..n).collect();
+        let destaged: Vec<CachedVersion> = versions.drain(..n).collect();
         if versions.is_empty() {
             self.cache.remove(&block);
         }
-        match gone.last() {
+        match destaged.last() {
             Some(last) if !last.orphan => write_block(&mut self.medium, block, size, last),
             // Reads keep returning orphans until a crash, like clean pages in a page cache.
-            Some(_) => self.cache.entry(block).or_default().extend(gone),
+            Some(_) => self.cache.entry(block).or_default().extend(destaged),
             None => {}
         }
     }
@@ -492,14 +492,14 @@ impl DiskModel {
 
     /// Makes a block read as its content on the medium.
     fn revert_to_medium(&mut self, block: u64) {
-        let size = self.block();
+        let size = self.block_bytes();
         let mut bytes = vec![0; size as usize];
         self.medium.read(block * size, &mut bytes);
         self.visible.write(block * size, &bytes);
     }
 
     fn flip_bits(&mut self, data: &mut [u8], offset: u64, from: u64, to: u64) {
-        let block = self.block() as usize;
+        let block = self.block_bytes() as usize;
         let at = |b: u64| (b.saturating_sub(offset) as usize).min(data.len());
         let (from, to) = (at(from), at(to));
         for chunk in data[from..to].chunks_mut(block) {
@@ -514,7 +514,7 @@ impl DiskModel {
         self.medium.read(offset, &mut data);
         self.flip_bits(&mut data, offset, offset, offset + len);
         self.medium.write(offset, &data);
-        let block = self.block();
+        let block = self.block_bytes();
         for b in offset / block..(offset + len) / block {
             if !self.cache.contains_key(&b) {
                 self.revert_to_medium(b);
@@ -584,7 +584,7 @@ impl DiskModel {
                     *fua = false;
                 }
                 let volatile = std::mem::replace(&mut self.config.volatile_cache, true);
-                if p.plan == PlannedOutcome::Execute && !self.is_gone {
+                if p.plan == PlannedOutcome::Execute && !self.is_unplugged {
                     let _ = self.finish_write(id, &p);
                 }
                 self.config.volatile_cache = volatile;
@@ -606,17 +606,17 @@ impl DiskModel {
             },
             p => p,
         };
-        let size = self.block();
+        let size = self.block_bytes();
         let geometry = self.config.geometry;
         let cache = std::mem::take(&mut self.cache);
         let oldest = cache.values().flatten().map(|v| v.seq).min().unwrap_or(0);
         let cut = oldest + self.random.below(self.seq.saturating_sub(oldest) + 2);
-        let odds = 1 + self.random.below(99);
+        let survival_percent = 1 + self.random.below(99);
         let mut survivors: BTreeMap<(u64, u64), bool> = BTreeMap::new();
         for (block, versions) in cache {
             let mut last_survivor = None;
-            let real: Vec<&CachedVersion> = versions.iter().filter(|v| !v.orphan).collect();
-            for (i, v) in real.iter().enumerate() {
+            let non_orphans: Vec<&CachedVersion> = versions.iter().filter(|v| !v.orphan).collect();
+            for (i, v) in non_orphans.iter().enumerate() {
                 let unit = |tear| match tear {
                     TearGranularity::Never => 0,
                     TearGranularity::Physical => block * size / u64::from(geometry.physical_block_bytes),
@@ -630,9 +630,9 @@ impl DiskModel {
                         *survivors.entry((v.op.0, unit(tear))).or_insert_with(|| random.below(2) == 0)
                     }
                     CrashPolicy::InOrder(_) => v.seq < cut,
-                    CrashPolicy::AnyOrder(tear) | CrashPolicy::Any(tear) => {
-                        *survivors.entry((v.op.0, unit(tear))).or_insert_with(|| random.below(100) < odds)
-                    }
+                    CrashPolicy::AnyOrder(tear) | CrashPolicy::Any(tear) => *survivors
+                        .entry((v.op.0, unit(tear)))
+                        .or_insert_with(|| random.below(100) < survival_percent),
                 };
                 if keep {
                     last_survivor = Some(i);
@@ -640,7 +640,7 @@ impl DiskModel {
             }
             report.unflushed += 1;
             if let Some(i) = last_survivor {
-                write_block(&mut self.medium, block, size, real[i]);
+                write_block(&mut self.medium, block, size, non_orphans[i]);
                 if i + 1 == versions.len() {
                     report.persisted += 1;
                 } else {
@@ -655,7 +655,7 @@ impl DiskModel {
         if size_bytes < old {
             self.medium.zero(size_bytes, old - size_bytes);
             self.visible.zero(size_bytes, old - size_bytes);
-            self.cache.split_off(&size_bytes.div_ceil(self.block()));
+            self.cache.split_off(&size_bytes.div_ceil(self.block_bytes()));
         }
         self.config.geometry.size_bytes = size_bytes;
     }

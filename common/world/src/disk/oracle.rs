@@ -5,7 +5,7 @@
 //!
 //! - Write `w` *supersedes* `v` if `v` completed before `w` was submitted.
 //! - A read may return `v` unless `v` is superseded by a write that succeeded before the read was submitted.
-//! - After a crash, a block may contain `v` unless a *durable* (`hard`) write supersedes it.
+//! - After a crash, a block may contain `v` unless a *durable* write supersedes it.
 //! - A write is durable once it has completed with FUA, or once a flush that was submitted after its completion has completed.
 //! - A failed write may or may not have happened.
 //! - After a failed flush, the same applies to all non-durable writes that were submitted before the flush completed, and no
@@ -65,17 +65,17 @@ struct WriteRecord {
     /// Whether the write is certain to have happened.
     is_certain: bool,
     /// The time since which the write is durable: the flush's completion, or 0 for a FUA write.
-    hard: Option<u64>,
+    durable_since: Option<u64>,
     /// Whether a flush has failed since the write was submitted.
     in_doubt: bool,
 }
 
 impl WriteRecord {
-    /// Records that a flush of this write's block, submitted at `submitted_at`, has failed. A flush that succeeded in the meantime
-    /// may have found nothing left to write.
+    /// Records that a flush of this write's block, submitted at `submitted_at`, has failed. Unless the oracle is `strict`, this
+    /// also overrides a flush that succeeded in the meantime, because that flush may have found nothing left to write.
     fn mark_in_doubt(&mut self, submitted_at: u64, strict: bool) {
-        if self.hard.is_none_or(|since| since > submitted_at && !strict) {
-            self.hard = None;
+        if self.durable_since.is_none_or(|since| since > submitted_at && !strict) {
+            self.durable_since = None;
             self.in_doubt = true;
             self.is_certain = false;
         }
@@ -96,23 +96,23 @@ impl Default for BlockHistory {
 }
 
 impl BlockHistory {
-    /// Whether write `i` is superseded by a write that `by` selects. `None` refers to the base content.
-    fn superseded(&self, i: Option<usize>, by: impl Fn(&WriteRecord) -> bool) -> bool {
+    /// Whether write `i` is superseded by a write that `selects` selects. `None` refers to the base content.
+    fn superseded(&self, i: Option<usize>, selects: impl Fn(&WriteRecord) -> bool) -> bool {
         let until = match i {
             None => Some(0),
             Some(i) => self.writes[i].completed_at,
         };
         let Some(until) = until else { return false };
-        self.writes.iter().any(|w| w.is_certain && w.submitted_at > until && by(w))
+        self.writes.iter().any(|w| w.is_certain && w.submitted_at > until && selects(w))
     }
 
-    fn candidates(&self, by: impl Fn(&WriteRecord) -> bool + Copy) -> Vec<Stamp> {
+    fn candidates(&self, selects: impl Fn(&WriteRecord) -> bool + Copy) -> Vec<Stamp> {
         let mut out = Vec::new();
-        if !self.superseded(None, by) {
+        if !self.superseded(None, selects) {
             out.extend_from_slice(&self.base);
         }
         for (i, w) in self.writes.iter().enumerate() {
-            if !self.superseded(Some(i), by) {
+            if !self.superseded(Some(i), selects) {
                 out.push(w.stamp);
             }
         }
@@ -121,16 +121,16 @@ impl BlockHistory {
         out
     }
 
-    /// Discards the versions that can no longer reappear, through a read or through a crash after a failure, for any request
-    /// submitted at `oldest` or later.
+    /// Discards the versions that can never be seen again, either by a read or after a failed flush and a crash. `oldest` is the
+    /// submission time of the oldest read, flush or FUA write in flight.
     fn prune(&mut self, oldest: u64) {
-        let gone = |w: &WriteRecord| {
-            w.hard.is_some_and(|t| t < oldest) && w.completed_at.is_some_and(|t| t < oldest)
+        let is_settled = |w: &WriteRecord| {
+            w.durable_since.is_some_and(|t| t < oldest) && w.completed_at.is_some_and(|t| t < oldest)
         };
-        if self.superseded(None, gone) {
+        if self.superseded(None, is_settled) {
             self.base.clear();
         }
-        let keep: Vec<bool> = (0..self.writes.len()).map(|i| !self.superseded(Some(i), gone)).collect();
+        let keep: Vec<bool> = (0..self.writes.len()).map(|i| !self.superseded(Some(i), is_settled)).collect();
         let mut keep = keep.iter();
         self.writes.retain(|_| keep.next().copied().unwrap_or(true));
     }
@@ -217,7 +217,7 @@ impl Oracle {
                 completed_at: None,
                 succeeded: false,
                 is_certain: false,
-                hard: None,
+                durable_since: None,
                 in_doubt: false,
             };
             self.blocks.entry(b).or_default().writes.push(w);
@@ -238,8 +238,8 @@ impl Oracle {
                 if w.token == token.0 {
                     w.completed_at = Some(now);
                     w.succeeded = ok;
-                    w.hard = (ok && fua).then_some(0);
-                    w.is_certain = w.hard.is_some() || (ok && !w.in_doubt);
+                    w.durable_since = (ok && fua).then_some(0);
+                    w.is_certain = w.durable_since.is_some() || (ok && !w.in_doubt);
                 } else if !ok && fua {
                     w.mark_in_doubt(submitted_at, self.strict);
                 }
@@ -276,7 +276,7 @@ impl Oracle {
         for h in self.blocks.values_mut() {
             for w in &mut h.writes {
                 w.mark_in_doubt(now, false);
-                w.succeeded &= w.hard.is_some();
+                w.succeeded &= w.durable_since.is_some();
             }
         }
     }
@@ -297,16 +297,16 @@ impl Oracle {
             for w in &mut h.writes {
                 if ok
                     && (w.is_certain || (strict && w.succeeded))
-                    && w.hard.is_none()
+                    && w.durable_since.is_none()
                     && w.completed_at.is_some_and(|t| t < submitted_at)
                 {
-                    (w.hard, w.is_certain, w.in_doubt) = (Some(now), true, false);
+                    (w.durable_since, w.is_certain, w.in_doubt) = (Some(now), true, false);
                 } else if !ok {
                     w.mark_in_doubt(submitted_at, strict);
                 }
             }
             h.prune(oldest);
-            h.writes.iter().any(|w| w.hard.is_none_or(|t| t >= oldest))
+            h.writes.iter().any(|w| w.durable_since.is_none_or(|t| t >= oldest))
         });
     }
 
@@ -348,14 +348,16 @@ impl Oracle {
         self.flushes.clear();
         self.unsettled_blocks.clear();
         for h in self.blocks.values_mut() {
-            h.base = h.candidates(|w| w.hard.is_some());
+            h.base = h.candidates(|w| w.durable_since.is_some());
             h.writes.clear();
         }
     }
 
     /// Returns what `block` may contain after a power failure at this moment.
     pub fn after_crash(&self, block: u64) -> Vec<Stamp> {
-        self.blocks.get(&block).map_or_else(|| vec![Stamp(0)], |h| h.candidates(|w| w.hard.is_some()))
+        self.blocks
+            .get(&block)
+            .map_or_else(|| vec![Stamp(0)], |h| h.candidates(|w| w.durable_since.is_some()))
     }
 
     /// Checks the content of `block` after a crash.

@@ -330,7 +330,8 @@ fn writes_tear_only_at_configured_granularity() {
 /// A seeded random workload. Its methods return `Err` if the oracle finds a violation.
 struct Workload {
     device: FaultDevice,
-    /// If set, the nodes access the disk through [`WriteLossTracker`]. The value says whether the disk reports writeback errors to it.
+    /// If set, the nodes access the disk through [`WriteLossTracker`]. The value says whether the disk reports writeback errors
+    /// to it.
     loss_tracking: Option<bool>,
     nodes: Vec<Node>,
     oracle: Oracle,
@@ -366,7 +367,7 @@ impl Workload {
         }
     }
 
-    /// Creates a workload whose nodes must get accurate results, whatever the disk loses.
+    /// Creates a workload that uses a loss tracker, so every successful flush must be durable, whatever the disk loses.
     fn guarded(config: FaultConfig, reports_errors: bool) -> Self {
         let mut w = Workload::new(config);
         w.oracle = w.oracle.strict();
@@ -378,13 +379,13 @@ impl Workload {
     /// Reopens the device through a new loss tracker.
     fn guard(&mut self) {
         let Some(reports_errors) = self.loss_tracking else { return };
-        let losses = Arc::new(WriteLossTracker::default());
+        let loss_tracker = Arc::new(WriteLossTracker::default());
         for node in &mut self.nodes {
             let device = self.device.clone();
             let error_check: Option<WritebackErrorCheck> =
                 if reports_errors { Some(Box::new(move || device.take_writeback_error())) } else { None };
-            let below = self.device.open(&node.context).unwrap();
-            node.channel = losses.guard(below, self.device.features().volatile_cache, error_check);
+            let lower = self.device.open(&node.context).unwrap();
+            node.channel = loss_tracker.guard(lower, self.device.features().volatile_cache, error_check);
         }
     }
 

@@ -35,7 +35,7 @@ pub trait DiskHost: Send + Sync + 'static {
     fn awaited_devices(&self) -> Vec<String>;
     /// Keeps the disk `name` in the registry even after its attachment ends.
     fn keep_registered(&self, name: &str);
-    /// Reports that the missing disk `name` is open again.
+    /// Called when the missing disk `name` is open again.
     fn disk_opened(&self, name: &str);
 }
 
@@ -59,12 +59,13 @@ impl state::Stored for PersistedRemotes {
     const VERSION: u32 = 1;
 }
 
-/// The added disks, and the wanted disks that cannot be opened.
+/// The added disks, and the errors of missing disks. A disk is *missing* if it was added or an attachment waits for it, but it
+/// cannot be opened.
 #[derive(Debug, Default)]
 pub struct AddedDisks {
     /// `None` until [`AddedDisks::start`] has succeeded.
     persisted: Mutex<Option<PersistedRemotes>>,
-    /// The last error of each wanted disk that could not be opened.
+    /// The last error of each missing disk.
     missing: Mutex<BTreeMap<String, String>>,
     stop: StopSignal,
 }
@@ -93,7 +94,7 @@ impl AddedDisks {
         self.stop.stop();
     }
 
-    /// The wanted disks that could not be opened, each with its last error.
+    /// The missing disks, each with its last error.
     pub fn missing(&self) -> BTreeMap<String, String> {
         lock(&self.missing).clone()
     }
@@ -154,26 +155,26 @@ impl AddedDisks {
         lock(&self.persisted).clone().unwrap_or_default().added
     }
 
-    /// Applies `change` and persists the result, and then calls `then` under the same lock.
+    /// Applies `change` and persists the result, and then calls `on_persisted` under the same lock.
     fn update(
         &self,
         host: &impl DiskHost,
         change: impl FnOnce(&mut BTreeSet<String>),
-        then: impl FnOnce(),
+        on_persisted: impl FnOnce(),
     ) -> Result<(), Failure> {
         let mut persisted = lock(&self.persisted);
-        let unread = || {
+        let not_loaded = || {
             Failure::new(
                 LIST_UNREADABLE,
                 format!("{REMOTES_FILE} has not been loaded; see `plinth status` for the reason"),
             )
         };
-        let mut next = persisted.clone().ok_or_else(unread)?;
+        let mut next = persisted.clone().ok_or_else(not_loaded)?;
         change(&mut next.added);
         state::write(&host.root().join(REMOTES_FILE), &next, 0o600)
             .map_err(|e| Failure::new(Failure::SYSTEM, e))?;
         *persisted = Some(next);
-        then();
+        on_persisted();
         Ok(())
     }
 
@@ -218,7 +219,7 @@ impl AddedDisks {
     }
 }
 
-/// Registers an added disk, replacing an earlier instance that its cluster rejects.
+/// Registers an added disk, replacing an earlier instance that its Ceph cluster has blocklisted.
 fn register(host: &impl DiskHost, name: &str, disk: &Arc<RemoteDisk>) {
     host.keep_registered(name);
     let registry = host.registry();

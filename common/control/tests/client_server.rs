@@ -46,21 +46,21 @@ fn control_socket_handles_replies_progress_errors_and_limits() {
         ControlServer::bind(&path, Arc::new(Echo)).is_err(),
         "a second daemon must not bind the same socket"
     );
-    let limit = Duration::from_secs(20);
+    let timeout = Duration::from_secs(20);
     let mut client = ControlClient::connect_to(&path).unwrap();
     let mut steps = Vec::new();
-    let reply: Value = client.call_with("echo", &json!({"a": [1]}), limit, |p| steps.push(p)).unwrap();
+    let reply: Value = client.call_with("echo", &json!({"a": [1]}), timeout, |p| steps.push(p)).unwrap();
     assert_eq!((reply, steps), (json!({"a": [1]}), vec![json!(1), json!(2)]));
-    let refused = client.call::<Value>("nothing", &(), limit).unwrap_err();
+    let refused = client.call::<Value>("nothing", &(), timeout).unwrap_err();
     assert!(matches!(refused, CallError::Refused(f) if f.kind == Failure::UNKNOWN_OP));
     let stall = STALL.lock().unwrap();
-    let late = client.call::<Value>("sleep", &(), Duration::from_millis(50)).unwrap_err();
-    assert!(matches!(late, CallError::TimedOut { .. }), "{late}");
+    let timed_out = client.call::<Value>("sleep", &(), Duration::from_millis(50)).unwrap_err();
+    assert!(matches!(timed_out, CallError::TimedOut { .. }), "{timed_out}");
     drop(stall);
-    let mut other = UnixStream::connect(&path).unwrap();
-    other.write_all(b"{\"version\":99,\"op\":\"echo\"}\n").unwrap();
+    let mut raw_client = UnixStream::connect(&path).unwrap();
+    raw_client.write_all(b"{\"version\":99,\"op\":\"echo\"}\n").unwrap();
     let mut response = String::new();
-    other.read_to_string(&mut response).unwrap();
+    raw_client.read_to_string(&mut response).unwrap();
     assert!(response.contains("version 99"), "{response}");
     drop(server);
     assert!(!path.exists());

@@ -1,8 +1,9 @@
 //! Detects writeback errors.
 //!
 //! The kernel remembers each file's last writeback error, and reports it once per open file, to the next call that waits for
-//! writeback. A second open file that is used for nothing else therefore sees every error, whichever caller received it through
-//! the first. The check waits on a range that cannot contain pages, so it costs one system call and never blocks.
+//! writeback. This module opens the file a second time and uses that descriptor for nothing else, so it sees every error, even
+//! one that another caller has already received through the main descriptor. The check waits on a range that cannot contain
+//! pages, so it costs one system call and never blocks.
 
 use std::fs::File;
 use std::io;
@@ -12,7 +13,7 @@ use std::sync::{Mutex, PoisonError};
 
 use block::IoError;
 
-use super::job::failure;
+use super::job::io_error;
 
 /// An offset beyond any page that a file can have.
 const OFFSET_PAST_END: i64 = i64::MAX - 0x1fff;
@@ -34,22 +35,22 @@ struct WritebackErrors {
 impl WritebackMonitor {
     /// Starts monitoring `file`, which was opened as `path`.
     pub fn of(file: &File, path: &Path) -> io::Result<Self> {
-        let same = format!("/proc/self/fd/{}", file.as_raw_fd());
+        let proc_path = format!("/proc/self/fd/{}", file.as_raw_fd());
         // Without /proc, reopen the file by its path.
-        let second = File::open(same).or_else(|_| File::open(path))?;
+        let second = File::open(proc_path).or_else(|_| File::open(path))?;
         Ok(WritebackMonitor { second_fd: Some(second.into()), errors: Mutex::default() })
     }
 
     /// Writes back all data synchronously.
     pub fn sync(&self) -> Result<(), IoError> {
         let Some(second) = &self.second_fd else { return Ok(()) };
-        let errors = self.count();
-        let done = rustix::fs::fdatasync(second).map_err(|e| failure(e.raw_os_error(), None));
-        done.inspect_err(|error| self.failed(errors, *error))
+        let errors = self.error_count();
+        let done = rustix::fs::fdatasync(second).map_err(|e| io_error(e.raw_os_error(), None));
+        done.inspect_err(|error| self.record_failure(errors, *error))
     }
 
     /// Returns the number of errors so far.
-    pub fn count(&self) -> u64 {
+    pub fn error_count(&self) -> u64 {
         self.poll_errors(|state| state.errors)
     }
 
@@ -58,25 +59,25 @@ impl WritebackMonitor {
         self.poll_errors(|state| state.writeback_error.take())
     }
 
-    /// Records the failure of a flush or FUA write that started after `count` errors. If the kernel has recorded no error since,
-    /// the failure did not come from writeback, and only the caller knows about it. Examples are a failed disk cache flush and an
-    /// aborted journal.
-    pub fn failed(&self, count: u64, error: IoError) {
+    /// Records the failure of a flush or FUA write that started when the error count was `error_count`. If the kernel has
+    /// recorded no error since, the failure did not come from writeback, and only the caller knows about it. Examples are a
+    /// failed disk cache flush and an aborted journal.
+    pub fn record_failure(&self, error_count: u64, error: IoError) {
         self.poll_errors(|state| {
-            if state.errors == count {
+            if state.errors == error_count {
                 state.errors += 1;
                 state.writeback_error = Some(error);
             }
         });
     }
 
-    fn poll_errors<T>(&self, then: impl FnOnce(&mut WritebackErrors) -> T) -> T {
+    fn poll_errors<T>(&self, access: impl FnOnce(&mut WritebackErrors) -> T) -> T {
         let mut state = self.errors.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(error) = self.second_fd.as_ref().and_then(take_writeback_error) {
             state.errors += 1;
             state.writeback_error = Some(error);
         }
-        then(&mut state)
+        access(&mut state)
     }
 }
 
@@ -90,7 +91,7 @@ fn take_writeback_error(file: &OwnedFd) -> Option<IoError> {
     }
     let errno = io::Error::last_os_error().raw_os_error().unwrap_or(libc::EIO);
     // These errors mean that this type of file does not support the check.
-    (!matches!(errno, libc::ESPIPE | libc::EINVAL | libc::ENOSYS)).then(|| failure(errno, None))
+    (!matches!(errno, libc::ESPIPE | libc::EINVAL | libc::ENOSYS)).then(|| io_error(errno, None))
 }
 
 #[cfg(test)]
@@ -102,16 +103,16 @@ mod tests {
     #[test]
     fn writeback_error_not_retained_by_kernel_is_reported_once() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let of = WritebackMonitor::of(file.as_file(), file.path()).unwrap();
-        assert_eq!((of.count(), of.writeback_error()), (0, None));
+        let monitor = WritebackMonitor::of(file.as_file(), file.path()).unwrap();
+        assert_eq!((monitor.error_count(), monitor.writeback_error()), (0, None));
         // Two calls that ran at the same time, and failed together.
-        of.failed(0, IoErrorKind::Medium.into());
-        of.failed(0, IoErrorKind::Medium.into());
+        monitor.record_failure(0, IoErrorKind::Medium.into());
+        monitor.record_failure(0, IoErrorKind::Medium.into());
         assert_eq!(
-            (of.count(), of.writeback_error(), of.writeback_error()),
+            (monitor.error_count(), monitor.writeback_error(), monitor.writeback_error()),
             (1, Some(IoErrorKind::Medium.into()), None)
         );
-        of.failed(1, IoErrorKind::NoSpace.into());
-        assert_eq!(of.writeback_error(), Some(IoErrorKind::NoSpace.into()));
+        monitor.record_failure(1, IoErrorKind::NoSpace.into());
+        assert_eq!(monitor.writeback_error(), Some(IoErrorKind::NoSpace.into()));
     }
 }
