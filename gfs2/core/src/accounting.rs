@@ -26,29 +26,31 @@ pub struct LocalAccounting {
     local: StatfsChange,
     /// The value recorded in the node's `statfs_change` file.
     persisted_local: StatfsChange,
-    /// The address and content of that file's dinode block.
+    /// The address and content of the dinode block of `statfs_change`.
     statfs: (u64, Arc<[u8]>),
     /// Each owner's slot in `quota_change`, and its change in blocks.
     quotas: HashMap<Owner, (usize, i64)>,
-    /// Free slots. All slots from `unused` on are free too.
-    free: BTreeSet<usize>,
-    unused: usize,
-    blocks: Vec<u64>,
-    each: usize,
+    /// Free slots. All slots from `first_unused_slot` on are free too.
+    free_slots: BTreeSet<usize>,
+    first_unused_slot: usize,
+    /// The addresses of the blocks of `quota_change`.
+    quota_change_blocks: Vec<u64>,
+    slots_per_block: usize,
     /// Blocks of `quota_change` that are out of date.
-    touched: BTreeSet<usize>,
+    dirty_blocks: BTreeSet<usize>,
     /// Owners that had no limit when the quota file was last read for them.
     pub unlimited: BTreeSet<Owner>,
-    /// The glock of the quota file is overdue, so [`LocalAccounting::unlimited`] is used instead of the file.
+    /// The wait for the quota file's glock has timed out. Until the glock is granted, owners in [`LocalAccounting::unlimited`]
+    /// allocate blocks without reading the file.
     pub is_quota_file_overdue: bool,
 }
 
 /// The changes recorded in one block of a node's `quota_change` file, with their slots in the block.
 pub fn recorded_quota_changes(block: &[u8]) -> impl Iterator<Item = (usize, QuotaChange)> {
-    let all = &block[HEADER_BYTES..];
+    let body = &block[HEADER_BYTES..];
     // Nearly all blocks contain only zeroes.
-    let is_empty = all[0] == 0 && all[1..] == all[..all.len() - 1];
-    let records = if is_empty { &[] } else { all }.chunks_exact(QuotaChange::BYTES);
+    let is_empty = body[0] == 0 && body[1..] == body[..body.len() - 1];
+    let records = if is_empty { &[] } else { body }.chunks_exact(QuotaChange::BYTES);
     records.map(QuotaChange::read).enumerate().filter(|(_, record)| record.change != 0)
 }
 
@@ -57,39 +59,39 @@ impl LocalAccounting {
     pub fn new(geometry: Geometry, statfs: (u64, Arc<[u8]>), changes: &[(u64, Vec<u8>)]) -> Self {
         let local = StatfsChange::read(&statfs.1[Dinode::BYTES..]);
         let slots_per_block = (geometry.block_bytes - HEADER_BYTES) / QuotaChange::BYTES;
-        let mut accounts = LocalAccounting {
+        let mut accounting = LocalAccounting {
             local,
             persisted_local: local,
             statfs,
             quotas: HashMap::new(),
-            free: BTreeSet::new(),
-            unused: 0,
-            blocks: changes.iter().map(|(at, _)| *at).collect(),
-            each: slots_per_block,
-            touched: BTreeSet::new(),
+            free_slots: BTreeSet::new(),
+            first_unused_slot: 0,
+            quota_change_blocks: changes.iter().map(|(at, _)| *at).collect(),
+            slots_per_block,
+            dirty_blocks: BTreeSet::new(),
             unlimited: BTreeSet::new(),
             is_quota_file_overdue: false,
         };
-        let all = changes.iter().enumerate().flat_map(|(number, (_, block))| {
+        let records = changes.iter().enumerate().flat_map(|(number, (_, block))| {
             recorded_quota_changes(block).map(move |(slot, record)| (number * slots_per_block + slot, record))
         });
-        for (slot, record) in all {
-            accounts.free.extend(accounts.unused..slot);
-            accounts.unused = slot + 1;
+        for (slot, record) in records {
+            accounting.free_slots.extend(accounting.first_unused_slot..slot);
+            accounting.first_unused_slot = slot + 1;
             // If an owner has two records, merge them into the first.
-            match accounts.quotas.get_mut(&record.owner()) {
+            match accounting.quotas.get_mut(&record.owner()) {
                 Some((first, change)) => {
                     *change = change.saturating_add(record.change);
-                    accounts.touched.extend([*first / slots_per_block, slot / slots_per_block]);
+                    accounting.dirty_blocks.extend([*first / slots_per_block, slot / slots_per_block]);
                 }
                 None => {
-                    accounts.quotas.insert(record.owner(), (slot, record.change));
+                    accounting.quotas.insert(record.owner(), (slot, record.change));
                     continue;
                 }
             }
-            accounts.free.insert(slot);
+            accounting.free_slots.insert(slot);
         }
-        accounts
+        accounting
     }
 
     pub fn local(&self) -> StatfsChange {
@@ -101,7 +103,7 @@ impl LocalAccounting {
     }
 
     /// Remembers whether the quota file has a limit for `owner`.
-    pub fn cache_has_limit(&mut self, owner: Owner, limit: u64) {
+    pub fn record_limit(&mut self, owner: Owner, limit: u64) {
         if limit > 0 {
             self.unlimited.remove(&owner);
         } else if self.unlimited.insert(owner) && self.unlimited.len() > UNLIMITED_MAX {
@@ -122,40 +124,41 @@ impl LocalAccounting {
 
     /// Whether `quota_change` has a slot for each of these owners.
     pub fn has_quota_change_slots(&self, quotas: &BTreeMap<Owner, i64>) -> bool {
-        let free = self.free.len() + (self.blocks.len() * self.each).saturating_sub(self.unused);
+        let free = self.free_slots.len()
+            + (self.quota_change_blocks.len() * self.slots_per_block).saturating_sub(self.first_unused_slot);
         quotas.keys().filter(|owner| !self.quotas.contains_key(owner)).count() <= free
     }
 
     /// Adds the changes of one operation.
-    pub fn count(&mut self, totals: StatfsChange, quotas: BTreeMap<Owner, i64>) {
+    pub fn add_changes(&mut self, totals: StatfsChange, quotas: BTreeMap<Owner, i64>) {
         self.local = self.local.plus(totals);
         for (owner, blocks) in quotas {
             let slot = match self.quotas.get(&owner) {
                 Some((slot, _)) => *slot,
                 None if blocks == 0 => continue,
-                None => self.free.pop_first().unwrap_or_else(|| {
-                    self.unused += 1;
-                    self.unused - 1
+                None => self.free_slots.pop_first().unwrap_or_else(|| {
+                    self.first_unused_slot += 1;
+                    self.first_unused_slot - 1
                 }),
             };
             let change = self.quota(owner).saturating_add(blocks);
-            self.touched.insert(slot / self.each);
+            self.dirty_blocks.insert(slot / self.slots_per_block);
             if change == 0 {
                 self.quotas.remove(&owner);
-                self.free.insert(slot);
+                self.free_slots.insert(slot);
             } else {
                 self.quotas.insert(owner, (slot, change));
             }
         }
     }
 
-    /// The number of blocks that [`LocalAccounting::blocks`] will return.
-    pub fn unwritten(&self) -> usize {
-        self.touched.len() + usize::from(self.persisted_local != self.local)
+    /// The number of blocks that [`LocalAccounting::take_dirty_blocks`] will return.
+    pub fn dirty_block_count(&self) -> usize {
+        self.dirty_blocks.len() + usize::from(self.persisted_local != self.local)
     }
 
     /// Returns new content for the blocks that are out of date.
-    pub fn blocks(&mut self, geometry: Geometry) -> Vec<(u64, Arc<[u8]>)> {
+    pub fn take_dirty_blocks(&mut self, geometry: Geometry) -> Vec<(u64, Arc<[u8]>)> {
         let mut out = Vec::new();
         if self.persisted_local != self.local {
             self.persisted_local = self.local;
@@ -163,20 +166,22 @@ impl LocalAccounting {
             self.local.write(&mut Arc::make_mut(block)[Dinode::BYTES..]);
             out.push((*at, Arc::clone(block)));
         }
-        let touched = std::mem::take(&mut self.touched);
+        let dirty_blocks = std::mem::take(&mut self.dirty_blocks);
         let mut blocks: BTreeMap<usize, Vec<u8>> = BTreeMap::new();
-        for number in &touched {
+        for number in &dirty_blocks {
             let mut block = vec![0; geometry.block_bytes];
             MetaType::QuotaChange.write_header(&mut block);
             blocks.insert(*number, block);
         }
         for (owner, (slot, change)) in &self.quotas {
-            if let Some(block) = blocks.get_mut(&(slot / self.each)) {
-                let at = HEADER_BYTES + slot % self.each * QuotaChange::BYTES;
+            if let Some(block) = blocks.get_mut(&(slot / self.slots_per_block)) {
+                let at = HEADER_BYTES + slot % self.slots_per_block * QuotaChange::BYTES;
                 QuotaChange::of(*owner, *change).write(&mut block[at..]);
             }
         }
-        out.extend(blocks.into_iter().map(|(number, block)| (self.blocks[number], block.into())));
+        out.extend(
+            blocks.into_iter().map(|(number, block)| (self.quota_change_blocks[number], block.into())),
+        );
         out
     }
 }

@@ -1,4 +1,4 @@
-//! POSIX ACLs: extended attributes that stay in step with an inode's mode, and that new inodes inherit from their directory.
+//! POSIX ACLs: extended attributes that are kept consistent with an inode's mode, and that new inodes inherit from their directory.
 
 use gfs2_ondisk::{Dinode, InodeType};
 
@@ -55,7 +55,7 @@ impl Acl {
             .fold(0, |all, position| all << 3 | u32::from(self.0[position] & 7))
     }
 
-    fn permit(&mut self, mode: u32) {
+    fn set_permissions(&mut self, mode: u32) {
         for (position, shift) in self.mode_permission_offsets().into_iter().flatten().zip([6, 3, 0]) {
             self.0[position] = (mode >> shift & 7) as u8;
         }
@@ -70,27 +70,29 @@ impl Acl {
 /// Creates an inode like [`namespace::create`], and applies the directory's default ACL. If there is none, applies `umask` instead.
 pub fn create(
     change: &mut FsChange<'_>,
-    at: u64,
+    directory: u64,
     name: &[u8],
     new: &NewInode,
     umask: u32,
 ) -> OpResult<Dinode> {
     let kind = InodeType::of(new.mode);
-    let default = if kind == Some(InodeType::Link) { None } else { Acl::of(change, at, DEFAULT_ACL)? };
-    let denied = default.as_ref().map_or(umask, |acl| !acl.permissions()) & 0o777;
-    let inode = namespace::create(change, at, name, &NewInode { mode: new.mode & !denied, ..new.clone() })?;
-    let Some(mut acl) = default else { return Ok(inode) };
+    let default_acl =
+        if kind == Some(InodeType::Link) { None } else { Acl::of(change, directory, DEFAULT_ACL)? };
+    let denied = default_acl.as_ref().map_or(umask, |acl| !acl.permissions()) & 0o777;
+    let inode =
+        namespace::create(change, directory, name, &NewInode { mode: new.mode & !denied, ..new.clone() })?;
+    let Some(mut acl) = default_acl else { return Ok(inode) };
     if kind == Some(InodeType::Directory) {
         xattr::set(change, inode.inum.addr, DEFAULT_ACL, &acl.0, XattrPrecondition::Any)?;
     }
-    acl.permit(inode.mode);
+    acl.set_permissions(inode.mode);
     if !acl.is_mode_equivalent() {
         xattr::set(change, inode.inum.addr, ACCESS_ACL, &acl.0, XattrPrecondition::Any)?;
     }
     change.inode(inode.inum.addr)
 }
 
-/// Sets an inode's [`ACCESS_ACL`] ACL and updates the mode to match. Clears the mode bits in `cleared_bits`.
+/// Sets an inode's [`ACCESS_ACL`] and updates the mode to match. Clears the mode bits in `cleared_bits`.
 pub fn set_access_acl(change: &mut FsChange<'_>, at: u64, value: &[u8], cleared_bits: u32) -> OpResult<()> {
     let acl = Acl::new(value)?;
     if !acl.is_mode_equivalent() {
@@ -107,9 +109,9 @@ pub fn set_access_acl(change: &mut FsChange<'_>, at: u64, value: &[u8], cleared_
     .map(drop)
 }
 
-/// Updates an inode's [`ACCESS_ACL`] ACL to match its mode.
+/// Updates an inode's [`ACCESS_ACL`] to match its mode.
 pub fn update_acl_from_mode(change: &mut FsChange<'_>, at: u64) -> OpResult<()> {
     let Some(mut acl) = Acl::of(change, at, ACCESS_ACL)? else { return Ok(()) };
-    acl.permit(change.inode(at)?.mode);
+    acl.set_permissions(change.inode(at)?.mode);
     xattr::set(change, at, ACCESS_ACL, &acl.0, XattrPrecondition::Any)
 }

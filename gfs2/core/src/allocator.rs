@@ -1,9 +1,9 @@
 //! The block allocator.
 //!
 //! Files stay near their directory, and data stays near its inode. Subdirectories of the root, and of directories marked as top
-//! directories, go to groups with free space. To avoid contention, each node has its own share of the resource groups. Beyond
-//! that share, a node prefers groups whose glock it already holds, then groups that no other node has taken from it, and finally
-//! the group that it lost longest ago.
+//! directories, go to groups with free space. To avoid contention, each node has its own share of the resource groups. Outside its
+//! share, a node prefers groups whose glock it already holds, then groups that no other node has taken from it, and finally the
+//! group that it lost longest ago.
 //!
 //! A few free blocks of a group are *spare*: they are reserved for the next inodes, and hold data only if no other space is left.
 //! This allows their glocks to be prefetched in batches, and inodes that are listed together to be read in one request.
@@ -28,8 +28,9 @@ struct GroupSummary {
     free: Option<u32>,
     /// How many of the free blocks become usable only after the next commit.
     pending_free: u32,
-    /// The value of the loss counter when another node took the group. 0 if no node has taken it since this node acquired it.
+    /// The value of `steal_count` when another node took the group. 0 if no node has taken the group since this node acquired it.
     stolen_at: u64,
+    /// Free blocks that are reserved for the next inodes.
     spare: BTreeSet<u64>,
     /// The size of the last batch of spare blocks.
     spare_batch_size: u32,
@@ -60,10 +61,11 @@ enum AllocationKind {
 #[derive(Clone, Debug)]
 pub struct ResourceGroups {
     list: Vec<GroupSummary>,
-    /// The group at which the search starts for the next directory that may be placed anywhere.
-    next: usize,
+    /// The group at which the search starts for the next subdirectory of the root or of a top directory.
+    next_directory_group: usize,
     /// This node's share of the groups.
     preferred: Range<usize>,
+    /// How often other nodes have taken a group from this node.
     steal_count: u64,
     /// New spare blocks whose glocks have not been requested yet.
     pub glocks_to_prefetch: Vec<u64>,
@@ -73,7 +75,7 @@ pub struct ResourceGroups {
 const SPARE_BATCH_MIN: u32 = 4;
 const SPARE_BATCH_MAX: u32 = 128;
 /// The maximum number of free runs that one trim step discards.
-const TRIMMED_MAX: usize = 64;
+const TRIM_RUNS_MAX: usize = 64;
 
 impl ResourceGroups {
     pub fn new(groups: &[Index], jid: usize, journals: usize) -> Self {
@@ -81,10 +83,10 @@ impl ResourceGroups {
         // The first groups hold the journals and are full.
         let first = if list.len() >= 2 * journals { journals } else { 0 };
         let begin = |jid: usize| first + (list.len() - first) * jid / journals.max(1);
-        let own = begin(jid)..begin(jid + 1).max(begin(jid) + 1);
+        let preferred = begin(jid)..begin(jid + 1).max(begin(jid) + 1);
         ResourceGroups {
-            next: own.start,
-            preferred: own,
+            next_directory_group: preferred.start,
+            preferred,
             steal_count: 0,
             list,
             glocks_to_prefetch: Vec::new(),
@@ -104,51 +106,51 @@ impl ResourceGroups {
         self.list.get(number).map(|summary| &summary.index)
     }
 
-    /// The group that contains a block, or else the group before the block.
-    fn number(&self, at: u64) -> usize {
+    /// The number of the group that contains a block. For a block between two groups, the number of the earlier group.
+    fn group_number(&self, at: u64) -> usize {
         self.list.partition_point(|summary| summary.index.addr <= at).saturating_sub(1)
     }
 
-    fn of(&mut self, at: u64) -> Option<&mut GroupSummary> {
-        let number = self.number(at);
+    fn summary_mut(&mut self, at: u64) -> Option<&mut GroupSummary> {
+        let number = self.group_number(at);
         self.list.get_mut(number).filter(|summary| at < summary.index.end())
     }
 
     pub fn add_pending_free(&mut self, at: u64) {
-        if let Some(summary) = self.of(at) {
+        if let Some(summary) = self.summary_mut(at) {
             summary.pending_free += 1;
         }
     }
 
-    pub fn release(&mut self, at: u64) {
-        if let Some(summary) = self.of(at) {
+    pub fn remove_pending_free(&mut self, at: u64) {
+        if let Some(summary) = self.summary_mut(at) {
             summary.pending_free = summary.pending_free.saturating_sub(1);
         }
     }
 
     /// Records the free count from a modified group header.
     pub fn update_free_count(&mut self, at: u64, block: &Arc<[u8]>) {
-        if let Some(summary) = self.of(at).filter(|summary| summary.index.addr == at) {
+        if let Some(summary) = self.summary_mut(at).filter(|summary| summary.index.addr == at) {
             summary.free = Some(Group::read(block).free);
         }
     }
 
     /// The group whose data area contains the block.
     pub fn containing(&self, at: u64) -> Option<Index> {
-        self.index(self.number(at)).filter(|index| (index.data0..index.end()).contains(&at)).copied()
+        self.index(self.group_number(at)).filter(|index| (index.data0..index.end()).contains(&at)).copied()
     }
 
     /// Records that this node has been granted a group's glock.
     pub fn granted(&mut self, at: u64) {
-        self.of(at).into_iter().for_each(|summary| (summary.free, summary.stolen_at) = (None, 0));
+        self.summary_mut(at).into_iter().for_each(|summary| (summary.free, summary.stolen_at) = (None, 0));
     }
 
     /// Records that another node wants a group's glock.
     pub fn mark_contended(&mut self, at: u64) {
         self.steal_count += 1;
-        let losses = self.steal_count;
-        self.of(at).into_iter().for_each(|summary| {
-            (summary.stolen_at, summary.spare_batch_size) = (losses, 0);
+        let steal_count = self.steal_count;
+        self.summary_mut(at).into_iter().for_each(|summary| {
+            (summary.stolen_at, summary.spare_batch_size) = (steal_count, 0);
             summary.spare.clear();
         });
     }
@@ -168,11 +170,11 @@ impl FsChange<'_> {
     }
 
     fn is_pending_free(&self, at: u64) -> bool {
-        self.freed.contains(&at) || self.fs.store.pending_free.contains_key(&at)
+        self.freed.contains(&at) || self.fs.cache.pending_free.contains_key(&at)
     }
 
     /// The order in which groups are tried if the goal's group has no space.
-    fn order(&self, first: usize) -> Vec<usize> {
+    fn search_order(&self, first: usize) -> Vec<usize> {
         let (groups, count) = (&self.fs.groups, self.fs.groups.len());
         let is_shared = self.fs.options.is_shared;
         let from =
@@ -194,45 +196,45 @@ impl FsChange<'_> {
     }
 
     /// Finds free blocks as close after `goal` as possible.
-    fn find(&mut self, goal: u64, want: AllocationKind) -> OpResult<(Index, u64, u32)> {
-        let first = self.fs.groups.number(goal);
-        let mut is_waiting = false;
+    fn find_free_blocks(&mut self, goal: u64, kind: AllocationKind) -> OpResult<(Index, u64, u32)> {
+        let first = self.fs.groups.group_number(goal);
+        let mut needs_commit = false;
         if self.is_available(first)
-            && let Some(found) = self.find_in(first, goal, want, &mut is_waiting)?
+            && let Some(found) = self.find_in_group(first, goal, kind, &mut needs_commit)?
         {
             return Ok(found);
         }
-        for number in self.order(first) {
-            if let Some(found) = self.find_in(number, goal, want, &mut is_waiting)? {
+        for number in self.search_order(first) {
+            if let Some(found) = self.find_in_group(number, goal, kind, &mut needs_commit)? {
                 return Ok(found);
             }
         }
-        Err(if is_waiting { OpError::Commit } else { UserError::NoSpace.into() })
+        Err(if needs_commit { OpError::Commit } else { UserError::NoSpace.into() })
     }
 
-    fn find_in(
+    fn find_in_group(
         &mut self,
         number: usize,
         goal: u64,
-        want: AllocationKind,
-        is_waiting: &mut bool,
+        kind: AllocationKind,
+        needs_commit: &mut bool,
     ) -> OpResult<Option<(Index, u64, u32)>> {
-        let GroupSummary { index, free, pending_free: held, .. } = self.fs.groups.list[number];
+        let GroupSummary { index, free, pending_free, .. } = self.fs.groups.list[number];
         if free == Some(0) {
             return Ok(None);
         }
         let header = Group::read(self.metadata(index.addr, index.addr, MetaType::Group)?);
         let is_noalloc = header.flags & resource_group::NO_ALLOCATION != 0;
-        if (header.free == 0 || is_noalloc) && !self.has(index.addr) {
+        if (header.free == 0 || is_noalloc) && !self.has_modified(index.addr) {
             self.fs.groups.list[number].free = Some(0);
         }
-        let held = held + self.freed.range(index.data0..index.end()).count() as u32;
-        *is_waiting |= held > 0;
-        if header.free <= held || is_noalloc {
+        let pending_free = pending_free + self.freed.range(index.data0..index.end()).count() as u32;
+        *needs_commit |= pending_free > 0;
+        if header.free <= pending_free || is_noalloc {
             return Ok(None);
         }
         let from = if (index.data0..index.end()).contains(&goal) { goal } else { index.data0 };
-        let found = match want {
+        let found = match kind {
             AllocationKind::Inode => {
                 self.refill_spare_blocks(number, from)?;
                 None
@@ -290,7 +292,7 @@ impl FsChange<'_> {
 
     /// Allocates up to `want` contiguous blocks.
     pub(crate) fn allocate(&mut self, goal: u64, want: u32, state: BlockState) -> OpResult<(u64, u32)> {
-        let (index, at, count) = self.find(goal, AllocationKind::Blocks(want))?;
+        let (index, at, count) = self.find_free_blocks(goal, AllocationKind::Blocks(want))?;
         self.claim_blocks(&index, at, count, state)?;
         Ok((at, count))
     }
@@ -331,7 +333,7 @@ impl FsChange<'_> {
     }
 
     /// Sets the state of contiguous blocks within one group, and returns the previous state from the bitmap.
-    fn mark(
+    fn set_bitmap_state(
         &mut self,
         index: &Index,
         at: u64,
@@ -355,7 +357,7 @@ impl FsChange<'_> {
     }
 
     fn claim_blocks(&mut self, index: &Index, at: u64, count: u32, state: BlockState) -> OpResult<()> {
-        self.mark(index, at, count, state)?;
+        self.set_bitmap_state(index, at, count, state)?;
         let is_inode = state == BlockState::Dinode;
         let block = self.edit_metadata(index.addr, index.addr, MetaType::Group)?;
         let mut header = Group::read(block);
@@ -370,7 +372,7 @@ impl FsChange<'_> {
     /// Frees a block. It is not reused until this change has been committed to the journal.
     pub(crate) fn free(&mut self, at: u64) -> OpResult<()> {
         let index = self.group(at)?;
-        let before = self.mark(&index, at, 1, BlockState::Free)?;
+        let before = self.set_bitmap_state(&index, at, 1, BlockState::Free)?;
         let is_inode = matches!(before, Some(BlockState::Dinode | BlockState::Unlinked));
         if before == Some(BlockState::Free) {
             return Err(corruption_error(
@@ -395,12 +397,12 @@ impl FsChange<'_> {
     /// Discards runs of at least `min_blocks` free blocks between `from` and `end`, within one group. Returns the number of blocks
     /// discarded and the block at which to continue.
     pub fn trim(&mut self, from: u64, end: u64, min_blocks: u64) -> OpResult<(u64, Option<u64>)> {
-        let number = self.fs.groups.number(from);
+        let number = self.fs.groups.group_number(from);
         let Some(index) = self.fs.groups.index(number).copied() else { return Ok((0, None)) };
         self.require_exclusive(Glock::Group(index.addr))?;
         let (mut at, last, bytes) = (from.max(index.data0), end.min(index.end()), self.geometry().bytes());
         let mut runs: Vec<Range<u64>> = Vec::new();
-        while runs.len() < TRIMMED_MAX
+        while runs.len() < TRIM_RUNS_MAX
             && let Some((first, count)) = self.search(&index, at..last, u32::MAX, &BTreeSet::new())?
         {
             at = first + u64::from(count);
@@ -410,7 +412,7 @@ impl FsChange<'_> {
             }
         }
         let next = match runs.len() {
-            TRIMMED_MAX => runs.pop().map(|run| run.start),
+            TRIM_RUNS_MAX => runs.pop().map(|run| run.start),
             _ => self.fs.groups.index(number + 1).map(|next| next.addr).filter(|next| *next < end),
         };
         runs.retain(|run| run.end - run.start >= min_blocks);
@@ -423,7 +425,7 @@ impl FsChange<'_> {
     /// Marks an inode as unlinked in the bitmap.
     pub(crate) fn mark_unlinked(&mut self, at: u64) -> OpResult<()> {
         let index = self.group(at)?;
-        self.mark(&index, at, 1, BlockState::Unlinked).map(drop)
+        self.set_bitmap_state(&index, at, 1, BlockState::Unlinked).map(drop)
     }
 
     /// Allocates a block for a new inode in `parent`. Returns the block and the inode's generation.
@@ -435,7 +437,7 @@ impl FsChange<'_> {
         } else {
             parent.goal_data.max(parent.inum.addr)
         };
-        let (index, at, _) = self.find(goal, AllocationKind::Inode)?;
+        let (index, at, _) = self.find_free_blocks(goal, AllocationKind::Inode)?;
         self.fs.require(Glock::Inode(at), GlockMode::Exclusive, GlockMode::Exclusive)?;
         self.claim_blocks(&index, at, 1, BlockState::Dinode)?;
         let block = self.edit_metadata(index.addr, index.addr, MetaType::Group)?;
@@ -452,17 +454,17 @@ impl FsChange<'_> {
         let count = self.fs.groups.len();
         if self.fs.options.is_shared {
             // Comparing groups would require their glocks. The choice must also stay the same when the operation is retried.
-            let own = self.fs.groups.preferred.clone();
-            let number = own.start + parent.entries as usize % own.len();
+            let preferred = self.fs.groups.preferred.clone();
+            let number = preferred.start + parent.entries as usize % preferred.len();
             return Ok(self.fs.groups.index(number % count.max(1)).map_or(0, |index| index.data0));
         }
-        let (mut best, next) = ((0, 0), self.fs.groups.next);
+        let (mut best, next) = ((0, 0), self.fs.groups.next_directory_group);
         for number in (next..next + GROUPS_SAMPLED.min(count)).map(|number| number % count) {
             let Some(index) = self.fs.groups.index(number).copied() else { continue };
             let header = Group::read(self.metadata(index.addr, index.addr, MetaType::Group)?);
             if header.free > best.0 {
                 best = (header.free, index.data0);
-                self.fs.groups.next = (number + 1) % count;
+                self.fs.groups.next_directory_group = (number + 1) % count;
             }
         }
         Ok(best.1)

@@ -86,7 +86,7 @@ pub fn find(view: &dyn BlockView, inode: &Dinode, index: u64) -> OpResult<Extent
         let block = view.metadata(inode.inum.addr, at, kind)?;
         let offset = pointer_offset(geometry, inode, level, index);
         at = pointer(block, offset);
-        let run = |next: &dyn Fn(u64) -> u64| {
+        let run_length = |next: &dyn Fn(u64) -> u64| {
             let more = (offset..block.len() - 7).step_by(8).zip(0..);
             more.take_while(|(offset, number)| pointer(block, *offset) == next(*number)).count() as u64
         };
@@ -94,7 +94,7 @@ pub fn find(view: &dyn BlockView, inode: &Dinode, index: u64) -> OpResult<Extent
         if at == 0 {
             return Ok(Extent {
                 block: None,
-                count: (run(&|_| 0) * span).saturating_sub(index % span).max(1),
+                count: (run_length(&|_| 0) * span).saturating_sub(index % span).max(1),
             });
         }
         let blocks = view.file_system().system.blocks;
@@ -109,7 +109,7 @@ pub fn find(view: &dyn BlockView, inode: &Dinode, index: u64) -> OpResult<Extent
         if level == 0 {
             return Ok(Extent {
                 block: Some(at),
-                count: run(&|number| at.wrapping_add(number)).min(blocks - at),
+                count: run_length(&|number| at.wrapping_add(number)).min(blocks - at),
             });
         }
     }
@@ -171,7 +171,7 @@ impl FsChange<'_> {
     }
 
     /// Adds one level to the pointer tree.
-    fn grow(&mut self, inode: &mut Dinode) -> OpResult<()> {
+    fn increase_height(&mut self, inode: &mut Dinode) -> OpResult<()> {
         if inode.height >= HEIGHT_MAX {
             return Err(UserError::TooLarge.into());
         }
@@ -189,7 +189,7 @@ impl FsChange<'_> {
         Ok(())
     }
 
-    /// Maps up to `want` data blocks from `index` on, and allocates blocks if they are a hole. The inode must not be stuffed.
+    /// Maps up to `want` data blocks from `index` on, and allocates them if `index` is in a hole. The inode must not be stuffed.
     pub(crate) fn map_or_allocate(
         &mut self,
         inode: &mut Dinode,
@@ -198,7 +198,7 @@ impl FsChange<'_> {
     ) -> OpResult<MappedRun> {
         let geometry = self.geometry();
         while index >= geometry.blocks_at_height(inode.height) {
-            self.grow(inode)?;
+            self.increase_height(inode)?;
         }
         let mut at = inode.inum.addr;
         for level in (1..inode.height).rev() {
@@ -227,13 +227,18 @@ impl FsChange<'_> {
         Ok(MappedRun { block, count: count.into(), is_new: true })
     }
 
-    /// Frees the data blocks in `range` and any indirect blocks that become empty, at most `left` blocks in all. Returns true
-    /// when finished.
-    pub(crate) fn prune(&mut self, inode: &mut Dinode, range: &Range<u64>, left: &mut u32) -> OpResult<bool> {
+    /// Frees the data blocks in `range` and any indirect blocks that become empty, but at most `budget` blocks in total. Returns
+    /// true when finished.
+    pub(crate) fn prune(
+        &mut self,
+        inode: &mut Dinode,
+        range: &Range<u64>,
+        budget: &mut u32,
+    ) -> OpResult<bool> {
         if inode.height > 0 && !range.is_empty() {
-            self.prune_below(inode, (inode.inum.addr, inode.height - 1, 0), range, left)?;
+            self.prune_below(inode, (inode.inum.addr, inode.height - 1, 0), range, budget)?;
         }
-        Ok(*left > 0)
+        Ok(*budget > 0)
     }
 
     /// Prunes below one block of pointers, whose first pointer leads to data block `first`. Returns true if the block is now
@@ -243,7 +248,7 @@ impl FsChange<'_> {
         inode: &mut Dinode,
         (at, level, first): (u64, u16, u64),
         range: &Range<u64>,
-        left: &mut u32,
+        budget: &mut u32,
     ) -> OpResult<bool> {
         let geometry = self.geometry();
         let is_top_level = level + 1 == inode.height;
@@ -260,22 +265,22 @@ impl FsChange<'_> {
             let mapped = pointers[from..to.max(from)].iter().copied().filter(|to| *to != 0);
             require_blocks(self, inode.inum.addr, &mapped.take(INDIRECT_READ_BATCH).collect::<Vec<_>>())?;
         }
-        let mut rest = pointers.iter().filter(|to| **to != 0).count();
+        let mut remaining_pointers = pointers.iter().filter(|to| **to != 0).count();
         for (slot, below) in pointers.iter().enumerate().take(to).skip(from).filter(|(_, below)| **below != 0)
         {
-            if *left == 0 || self.is_large() {
-                *left = 0;
+            if *budget == 0 || self.is_large() {
+                *budget = 0;
                 return Ok(false);
             }
             let next = first.saturating_add(span.saturating_mul(slot as u64));
-            if level > 0 && !self.prune_below(inode, (*below, level - 1, next), range, left)? {
+            if level > 0 && !self.prune_below(inode, (*below, level - 1, next), range, budget)? {
                 continue;
             }
             self.free_inode_block(inode, *below)?;
             set_pointer(self.edit(inode.inum.addr, at, BlockClass::Metadata)?, start + slot * 8, 0);
-            *left = left.saturating_sub(1);
-            rest -= 1;
+            *budget = budget.saturating_sub(1);
+            remaining_pointers -= 1;
         }
-        Ok(rest == 0)
+        Ok(remaining_pointers == 0)
     }
 }

@@ -1,4 +1,4 @@
-//! Runs operations synchronously on one disk, for tools and tests. An engine performs the same steps concurrently.
+//! Runs operations synchronously on one disk, for tools and tests. gfs2/node performs the same steps concurrently.
 
 use block::IoError;
 use gfs2_ondisk::{Disk, FieldFault};
@@ -106,13 +106,13 @@ impl<D: Disk> BlockingMount<D> {
         let mut has_committed = false;
         loop {
             let is_privileged = self.is_privileged;
-            let done = self.fs.change(self.now, |change| {
+            let result = self.fs.change(self.now, |change| {
                 change.is_privileged = is_privileged;
                 operation(change)
             });
-            match done {
-                Ok((value, puts)) => {
-                    puts.into_iter().try_for_each(|put| self.write_data(put, buffer))?;
+            match result {
+                Ok((value, writes)) => {
+                    writes.into_iter().try_for_each(|write| self.write_data(write, buffer))?;
                     self.fs.shrink_cache();
                     if self.fs.is_commit_due() {
                         self.sync()?;
@@ -141,7 +141,7 @@ impl<D: Disk> BlockingMount<D> {
             OpError::Truncating(at) => self.until_done(|change| file_data::continue_truncate(change, at)),
             OpError::ZeroGap(at, until) => self.until_done(|change| file_data::zero_gap(change, at, until)),
             OpError::Quotas => self.until_done(quota::merge_changes),
-            OpError::Refused(refused) => Err(refused.into()),
+            OpError::Refused(user_error) => Err(user_error.into()),
             OpError::Corrupt(fault) => Err(BlockingOpError::Corrupt(fault)),
         }
     }
@@ -155,19 +155,19 @@ impl<D: Disk> BlockingMount<D> {
         Ok(())
     }
 
-    fn write_data(&mut self, put: DataWrite, buffer: &[u8]) -> Result<(), BlockingOpError> {
-        match put.source {
-            WriteSource::CallerBuffer(range) => self.disk.write(put.at, &buffer[range])?,
-            WriteSource::Bytes(bytes) => self.disk.write(put.at, &bytes)?,
+    fn write_data(&mut self, write: DataWrite, buffer: &[u8]) -> Result<(), BlockingOpError> {
+        match write.source {
+            WriteSource::CallerBuffer(range) => self.disk.write(write.at, &buffer[range])?,
+            WriteSource::Bytes(bytes) => self.disk.write(write.at, &bytes)?,
             // `Disk` has no discard operation.
             WriteSource::Discard(_) => {}
             WriteSource::Zeroes(len) => {
                 let zeroes = vec![0; ZERO_WRITE_BYTES.min(len as usize)];
                 let mut done = 0;
                 while done < len {
-                    let now = (len - done).min(ZERO_WRITE_BYTES as u64);
-                    self.disk.write(put.at + done, &zeroes[..now as usize])?;
-                    done += now;
+                    let chunk_len = (len - done).min(ZERO_WRITE_BYTES as u64);
+                    self.disk.write(write.at + done, &zeroes[..chunk_len as usize])?;
+                    done += chunk_len;
                 }
             }
         }
@@ -184,17 +184,17 @@ impl<D: Disk> BlockingMount<D> {
         let Some(JournalCommit { blocks, header, .. }) = self.fs.commit(self.now, reason) else {
             return Ok(());
         };
-        let done = self.write_all(&blocks).and_then(|()| {
+        let result = self.write_all(&blocks).and_then(|()| {
             self.disk.flush()?;
             self.write_all(std::slice::from_ref(&header))?;
             Ok(self.disk.flush()?)
         });
-        match done {
+        match result {
             Ok(()) => self.fs.committed(),
             // The state of the journal is now unknown.
             Err(_) => self.fs.withdraw(),
         }
-        done
+        result
     }
 
     fn checkpoint(&mut self) -> Result<(), BlockingOpError> {
@@ -202,12 +202,12 @@ impl<D: Disk> BlockingMount<D> {
         if writes.is_empty() {
             return Ok(());
         }
-        let done = self.write_all(&writes).and_then(|()| Ok(self.disk.flush()?));
-        match done {
+        let result = self.write_all(&writes).and_then(|()| Ok(self.disk.flush()?));
+        match result {
             Ok(()) => self.fs.checkpointed(),
             Err(_) => self.fs.withdraw(),
         }
-        done
+        result
     }
 
     fn free_journal_space(&mut self) -> Result<(), BlockingOpError> {
@@ -271,7 +271,7 @@ impl<D: Disk> BlockingMount<D> {
     fn checkpoint_and_mark_clean(&mut self) -> Result<(), BlockingOpError> {
         self.until_done(quota::merge_changes)?;
         self.change(&[], quota::merge_statfs_changes)?;
-        // Both merges modify blocks of their own.
+        // The two merges have modified blocks, which must be checkpointed too.
         self.free_journal_space()?;
         self.commit(CommitReason::Unmount)
     }

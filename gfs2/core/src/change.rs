@@ -1,4 +1,5 @@
-//! One atomic update of the file system. Only its own operation sees it until it is applied as a whole or discarded.
+//! One atomic update of the file system. It is applied as a whole or discarded, and until then only the operation that builds it
+//! can see it.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,7 +17,7 @@ use crate::view::{BlockView, SharedModeView, Timestamp, owner};
 
 /// How much an owner with a quota limit can allocate on one node before the node must update the shared quota file.
 const UNMERGED_QUOTA_BYTES_MAX: u64 = 16 << 20;
-/// The maximum number of files for which the zeroed range past the end of file is remembered.
+/// The maximum number of entries in [`FileSystem::zeroed`].
 const ZEROED_MAX: usize = 4096;
 
 /// The source of data that is written to the disk.
@@ -28,7 +29,7 @@ pub enum WriteSource {
     Zeroes(u64),
     /// Bytes that the operation produced itself.
     Bytes(Vec<u8>),
-    /// This many unused bytes, which are discarded.
+    /// No data: this many bytes are discarded on the device.
     Discard(u64),
 }
 
@@ -55,7 +56,7 @@ pub struct FsChange<'a> {
     pub(crate) freed: BTreeSet<u64>,
     pub(crate) statfs_change: StatfsChange,
     pub(crate) quotas: BTreeMap<Owner, i64>,
-    puts: Vec<DataWrite>,
+    data_writes: Vec<DataWrite>,
     /// A new entry for [`FileSystem::zeroed`].
     pub(crate) zeroed: Option<(u64, u64)>,
 }
@@ -69,7 +70,7 @@ impl BlockView for FsChange<'_> {
         self.fs.require(owner, GlockMode::Shared, wanted)?;
         match self.modified.get(&at) {
             Some((block, ..)) => Ok(block),
-            None => self.fs.store.block(owner, at),
+            None => self.fs.cache.block(owner, at),
         }
     }
 
@@ -89,58 +90,48 @@ impl<'a> FsChange<'a> {
             freed: BTreeSet::new(),
             statfs_change: StatfsChange::default(),
             quotas: BTreeMap::new(),
-            puts: Vec::new(),
+            data_writes: Vec::new(),
             zeroed: None,
         }
     }
 
     /// Applies the change if the journal has space for it. Returns the data writes to perform.
     pub(crate) fn finish(self) -> OpResult<Vec<DataWrite>> {
-        let FsChange {
-            fs,
-            modified: made,
-            glocks: owners,
-            freed,
-            statfs_change: totals,
-            quotas,
-            puts,
-            zeroed,
-            ..
-        } = self;
-        let (mut metadata, mut content) = fs.pending_blocks();
-        for (at, (_, class, _)) in &made {
-            if !fs.store.pending.contains_key(at) {
-                *(if *class == BlockClass::Metadata { &mut metadata } else { &mut content }) += 1;
+        let FsChange { fs, modified, glocks, freed, statfs_change, quotas, data_writes, zeroed, .. } = self;
+        let (mut metadata, mut data_blocks) = fs.pending_blocks();
+        for (at, (_, class, _)) in &modified {
+            if !fs.cache.pending.contains_key(at) {
+                *(if *class == BlockClass::Metadata { &mut metadata } else { &mut data_blocks }) += 1;
             }
         }
-        let revokes = fs.store.revokes.len() + freed.len();
+        let revokes = fs.cache.revokes.len() + freed.len();
         // In the worst case, each changed quota is in a separate block.
-        if !fs.accounts.has_quota_change_slots(&quotas) {
+        if !fs.accounting.has_quota_change_slots(&quotas) {
             return Err(OpError::Quotas);
         }
-        if !fs.has_journal_space(metadata + quotas.len(), content, revokes) {
+        if !fs.has_journal_space(metadata + quotas.len(), data_blocks, revokes) {
             return Err(OpError::Commit);
         }
-        fs.accounts.count(totals, quotas);
+        fs.accounting.add_changes(statfs_change, quotas);
         if zeroed.is_some() && fs.zeroed.len() >= ZEROED_MAX {
             fs.zeroed.clear();
         }
         fs.zeroed.extend(zeroed);
-        let number = fs.log.next();
+        let commit = fs.log.next();
         for at in freed {
-            fs.store.free(at, number);
+            fs.cache.free(at, commit);
             fs.groups.add_pending_free(at);
         }
-        for (at, (bytes, class, owner)) in made {
+        for (at, (bytes, class, owner)) in modified {
             if owner == Glock::Group(at) {
                 fs.groups.update_free_count(at, &bytes);
             }
-            fs.store.insert_dirty(owner, at, bytes, class);
+            fs.cache.insert_dirty(owner, at, bytes, class);
         }
         // Do not use the next transaction's number: if nothing has changed, that commit may never happen.
         let newest = fs.newest();
-        owners.into_iter().for_each(|owner| fs.dirty(owner, newest));
-        Ok(puts)
+        glocks.into_iter().for_each(|owner| fs.dirty(owner, newest));
+        Ok(data_writes)
     }
 
     /// Whether the change has reached its recommended size. An operation that can continue in another change should do so.
@@ -154,7 +145,7 @@ impl<'a> FsChange<'a> {
     }
 
     /// Whether the change has modified the block.
-    pub(crate) fn has(&self, at: u64) -> bool {
+    pub(crate) fn has_modified(&self, at: u64) -> bool {
         self.modified.contains_key(&at)
     }
 
@@ -169,11 +160,11 @@ impl<'a> FsChange<'a> {
 
     fn edit_owned(&mut self, owner: Glock, at: u64, class: BlockClass) -> OpResult<&mut [u8]> {
         self.require_exclusive(owner)?;
-        let made = match self.modified.entry(at) {
-            Entry::Occupied(made) => made.into_mut(),
-            Entry::Vacant(vacant) => vacant.insert((self.fs.store.copy(owner, at)?, class, owner)),
+        let modified = match self.modified.entry(at) {
+            Entry::Occupied(modified) => modified.into_mut(),
+            Entry::Vacant(vacant) => vacant.insert((self.fs.cache.copy(owner, at)?, class, owner)),
         };
-        Ok(Arc::make_mut(&mut made.0))
+        Ok(Arc::make_mut(&mut modified.0))
     }
 
     /// Returns a block of an inode for modification.
@@ -182,16 +173,16 @@ impl<'a> FsChange<'a> {
     }
 
     /// Returns a metadata block for modification.
-    pub(crate) fn edit_metadata(&mut self, of: u64, at: u64, kind: MetaType) -> OpResult<&mut [u8]> {
-        self.metadata(of, at, kind)?;
-        self.edit_owned(owner(of, kind), at, BlockClass::Metadata)
+    pub(crate) fn edit_metadata(&mut self, owner_addr: u64, at: u64, kind: MetaType) -> OpResult<&mut [u8]> {
+        self.metadata(owner_addr, at, kind)?;
+        self.edit_owned(owner(owner_addr, kind), at, BlockClass::Metadata)
     }
 
     /// Initializes a metadata block at a newly allocated address.
-    pub(crate) fn init_metadata(&mut self, of: u64, at: u64, kind: MetaType) -> OpResult<&mut [u8]> {
+    pub(crate) fn init_metadata(&mut self, owner_addr: u64, at: u64, kind: MetaType) -> OpResult<&mut [u8]> {
         let block = std::iter::repeat_n(0, self.geometry().block_bytes).collect();
-        self.modified.insert(at, (block, BlockClass::Metadata, owner(of, kind)));
-        let block = self.edit_owned(owner(of, kind), at, BlockClass::Metadata)?;
+        self.modified.insert(at, (block, BlockClass::Metadata, owner(owner_addr, kind)));
+        let block = self.edit_owned(owner(owner_addr, kind), at, BlockClass::Metadata)?;
         kind.write_header(block);
         Ok(block)
     }
@@ -222,7 +213,7 @@ impl<'a> FsChange<'a> {
             WriteSource::Bytes(bytes) => bytes.is_empty(),
         };
         if !is_empty {
-            self.puts.push(DataWrite { at, source });
+            self.data_writes.push(DataWrite { at, source });
         }
     }
 
@@ -237,8 +228,8 @@ impl<'a> FsChange<'a> {
 
     /// Charges blocks to the quotas of the inode's user and group. A negative number refunds them.
     pub(crate) fn charge(&mut self, inode: &Dinode, blocks: i64) -> OpResult<()> {
-        let quotas = self.fs.options.quotas;
-        if inode.has(DinodeFlags::SYSTEM) || quotas == QuotaMode::Off {
+        let mode = self.fs.options.quotas;
+        if inode.has(DinodeFlags::SYSTEM) || mode == QuotaMode::Off {
             return Ok(());
         }
         for owner in [Owner::User(inode.uid), Owner::Group(inode.gid)] {
@@ -249,10 +240,10 @@ impl<'a> FsChange<'a> {
 
     pub(crate) fn charge_owner(&mut self, owner: Owner, blocks: i64) -> OpResult<()> {
         let is_exempt = self.is_privileged
-            || self.fs.accounts.is_quota_file_overdue && self.fs.accounts.unlimited.contains(&owner);
+            || self.fs.accounting.is_quota_file_overdue && self.fs.accounting.unlimited.contains(&owner);
         if blocks > 0 && self.fs.options.quotas == QuotaMode::On && !is_exempt {
             let quota = crate::quota::of(&SharedModeView(self), owner)?;
-            self.fs.accounts.cache_has_limit(owner, quota.limit);
+            self.fs.accounting.record_limit(owner, quota.limit);
             let pending = self.quotas.get(&owner).copied().unwrap_or(0);
             let value = quota.value.saturating_add(pending).saturating_add(blocks);
             let exceeds = |level: u64| level > 0 && value > level.min(i64::MAX as u64) as i64;
@@ -262,8 +253,9 @@ impl<'a> FsChange<'a> {
             if exceeds(quota.limit) {
                 return Err(UserError::Quota.into());
             }
-            // Other nodes must see the usage in time, so the unmerged amount shrinks as the limit gets closer.
-            let unmerged = self.fs.accounts.quota(owner);
+            // Other nodes must see the usage before the limit is exceeded, so the amount that may stay unmerged shrinks as the
+            // usage approaches the limit.
+            let unmerged = self.fs.accounting.quota(owner);
             if quota.limit > 0 && self.fs.options.is_shared && unmerged > 0 {
                 let left = quota.limit.saturating_sub(value.max(0) as u64);
                 let share = left / (2 * self.fs.system.journals.len() as u64);
@@ -278,7 +270,12 @@ impl<'a> FsChange<'a> {
     }
 
     /// Returns the part of a block after its header for modification.
-    pub(crate) fn edit_after_header(&mut self, of: u64, at: u64, kind: MetaType) -> OpResult<&mut [u8]> {
-        Ok(&mut self.edit_metadata(of, at, kind)?[HEADER_BYTES..])
+    pub(crate) fn edit_after_header(
+        &mut self,
+        owner_addr: u64,
+        at: u64,
+        kind: MetaType,
+    ) -> OpResult<&mut [u8]> {
+        Ok(&mut self.edit_metadata(owner_addr, at, kind)?[HEADER_BYTES..])
     }
 }

@@ -25,7 +25,8 @@ pub struct DirEntry {
     pub cookie: u64,
 }
 
-/// The location of an entry: its block, the offset of the block's first record, and the offset of its own record.
+/// The location of an entry: its block, the offset of the block's first record (`start`), and the offset of the entry's record
+/// (`at`).
 #[derive(Clone, Copy, Debug)]
 struct DirentLocation {
     block: u64,
@@ -78,7 +79,7 @@ fn kind(entry: &ParsedDirent<'_>, block: u64) -> OpResult<InodeType> {
 }
 
 /// The blocks that may hold an entry with this hash, and the offset of the first record in each.
-fn blocks(view: &dyn BlockView, inode: &Dinode, hash: u32) -> OpResult<(Vec<u64>, usize)> {
+fn candidate_blocks(view: &dyn BlockView, inode: &Dinode, hash: u32) -> OpResult<(Vec<u64>, usize)> {
     if !inode.has(DinodeFlags::EXHASH) {
         return Ok((vec![inode.inum.addr], Dinode::BYTES));
     }
@@ -87,7 +88,7 @@ fn blocks(view: &dyn BlockView, inode: &Dinode, hash: u32) -> OpResult<(Vec<u64>
 
 fn locate_dirent(view: &dyn BlockView, inode: &Dinode, name: &[u8]) -> OpResult<Option<DirentLocation>> {
     let hash = dirents::hash(name);
-    let (blocks, start) = blocks(view, inode, hash)?;
+    let (blocks, start) = candidate_blocks(view, inode, hash)?;
     for block in blocks {
         for entry in dirents::entries(block, view.block(inode.inum.addr, block)?, start) {
             let entry = entry?;
@@ -105,39 +106,38 @@ pub fn lookup(view: &dyn BlockView, at: u64, name: &[u8]) -> OpResult<Option<(In
     if name.len() > dirents::NAME_BYTES_MAX {
         return Err(UserError::NameTooLong.into());
     }
-    Ok(locate_dirent(view, &directory(view, at)?, name)?
-        .map(|locate_dirent| (locate_dirent.inum, locate_dirent.kind)))
+    Ok(locate_dirent(view, &directory(view, at)?, name)?.map(|location| (location.inum, location.kind)))
 }
 
 /// Reads the entries after `cookie`, which is 0 for the first call. Returns `wanted` entries or a few more, and fewer at the end
 /// of the directory.
 pub fn read(view: &dyn BlockView, at: u64, cookie: u64, wanted: usize) -> OpResult<Vec<DirEntry>> {
     let inode = directory(view, at)?;
-    let mut names = Vec::new();
+    let mut entries = Vec::new();
     if !inode.has(DinodeFlags::EXHASH) {
-        collect(view, at, &[at], Dinode::BYTES, cookie, &mut names)?;
-        return Ok(names);
+        append_entries(view, at, &[at], Dinode::BYTES, cookie, &mut entries)?;
+        return Ok(entries);
     }
     let mut next = index(&inode, (cookie.saturating_sub(1) >> 16).min(u32::MAX.into()) as u32);
-    while next < 1 << inode.depth && names.len() < wanted {
+    while next < 1 << inode.depth && entries.len() < wanted {
         let first = leaf(view, &inode, next)?;
         let leaves = chain(view, at, first)?;
-        collect(view, at, &leaves, Leaf::BYTES, cookie, &mut names)?;
+        append_entries(view, at, &leaves, Leaf::BYTES, cookie, &mut entries)?;
         let depth = Leaf::read(view.block(at, first)?).depth.min(inode.depth);
         let slots = 1u64 << (inode.depth - depth);
         next = next / slots * slots + slots;
     }
-    Ok(names)
+    Ok(entries)
 }
 
 /// Appends the entries of `blocks` in hash order.
-fn collect(
+fn append_entries(
     view: &dyn BlockView,
     at: u64,
     blocks: &[u64],
     start: usize,
     cookie: u64,
-    names: &mut Vec<DirEntry>,
+    out: &mut Vec<DirEntry>,
 ) -> OpResult<()> {
     let mut entries = Vec::new();
     for block in blocks {
@@ -156,13 +156,13 @@ fn collect(
         }
     }
     entries.sort_by(|a, b| (a.cookie, &a.name).cmp(&(b.cookie, &b.name)));
-    let (mut last, mut same) = (u64::MAX, 0);
-    for listed in &mut entries {
-        same = if listed.cookie == last { same + 1 } else { 1 };
-        last = listed.cookie;
-        listed.cookie += same;
+    let (mut last_hash, mut collision_index) = (u64::MAX, 0);
+    for entry in &mut entries {
+        collision_index = if entry.cookie == last_hash { collision_index + 1 } else { 1 };
+        last_hash = entry.cookie;
+        entry.cookie += collision_index;
     }
-    names.extend(entries.into_iter().filter(|listed| listed.cookie > cookie));
+    out.extend(entries.into_iter().filter(|entry| entry.cookie > cookie));
     Ok(())
 }
 
@@ -187,25 +187,25 @@ pub(crate) fn add(
     let now = change.now;
     let leaf = change.edit_metadata(addr, block, MetaType::Leaf)?;
     dirents::insert(leaf, Leaf::BYTES, inum, kind, name);
-    let mut head = Leaf::read(leaf);
-    head.entries = head.entries.saturating_add(1);
-    (head.changed, head.changed_ns) = (now.0, now.1);
-    head.write(leaf);
+    let mut header = Leaf::read(leaf);
+    header.entries = header.entries.saturating_add(1);
+    (header.changed, header.changed_ns) = (now.0, now.1);
+    header.write(leaf);
     inode.entries = inode.entries.saturating_add(1);
     Ok(())
 }
 
 /// Removes an entry.
 pub(crate) fn remove(change: &mut FsChange<'_>, inode: &mut Dinode, name: &[u8]) -> OpResult<()> {
-    let locate_dirent = locate_dirent(change, inode, name)?.ok_or(UserError::NotFound)?;
+    let location = locate_dirent(change, inode, name)?.ok_or(UserError::NotFound)?;
     let now = change.now;
-    let block = change.edit(inode.inum.addr, locate_dirent.block, BlockClass::Metadata)?;
-    dirents::remove(block, locate_dirent.start, locate_dirent.at);
-    if locate_dirent.start == Leaf::BYTES {
-        let mut head = Leaf::read(block);
-        head.entries = head.entries.saturating_sub(1);
-        (head.changed, head.changed_ns) = (now.0, now.1);
-        head.write(block);
+    let block = change.edit(inode.inum.addr, location.block, BlockClass::Metadata)?;
+    dirents::remove(block, location.start, location.at);
+    if location.start == Leaf::BYTES {
+        let mut header = Leaf::read(block);
+        header.entries = header.entries.saturating_sub(1);
+        (header.changed, header.changed_ns) = (now.0, now.1);
+        header.write(block);
     }
     inode.entries = inode.entries.saturating_sub(1);
     Ok(())
@@ -219,10 +219,10 @@ pub(crate) fn replace(
     inum: Inum,
     kind: InodeType,
 ) -> OpResult<()> {
-    let locate_dirent = locate_dirent(change, inode, name)?.ok_or(UserError::NotFound)?;
+    let location = locate_dirent(change, inode, name)?.ok_or(UserError::NotFound)?;
     dirents::replace(
-        change.edit(inode.inum.addr, locate_dirent.block, BlockClass::Metadata)?,
-        locate_dirent.at,
+        change.edit(inode.inum.addr, location.block, BlockClass::Metadata)?,
+        location.at,
         inum,
         kind,
     );

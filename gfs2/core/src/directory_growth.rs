@@ -1,5 +1,5 @@
-//! Directory growth. Entries start in the dinode and move to a hash table of leaves. Then leaves split and the table doubles, and
-//! finally leaves are chained.
+//! Directory growth. Entries start in the dinode. When it is full, they move to leaves that a hash table points to. A full leaf is
+//! split, which may double the table. Once the table has its maximum size, full leaves are chained instead.
 
 use gfs2_ondisk::dirents;
 use gfs2_ondisk::{Dinode, DinodeFlags, InodeType, Inum, Leaf, MetaType};
@@ -18,27 +18,27 @@ const LEAVES_MAX: usize = 1024;
 /// The directory entries of one block.
 type BlockEntries = Vec<(Inum, InodeType, Vec<u8>)>;
 
-fn names(view: &dyn BlockView, inode: u64, block: u64, start: usize) -> OpResult<BlockEntries> {
-    let mut names = Vec::new();
+fn used_entries(view: &dyn BlockView, inode: u64, block: u64, start: usize) -> OpResult<BlockEntries> {
+    let mut entries = Vec::new();
     for entry in dirents::entries(block, view.block(inode, block)?, start) {
         let entry = entry?;
         let kind = InodeType::ALL.into_iter().find(|kind| *kind as u16 == entry.dirent.kind);
         if let (true, Some(kind)) = (entry.is_used(), kind) {
-            names.push((entry.dirent.inum, kind, entry.name.to_vec()));
+            entries.push((entry.dirent.inum, kind, entry.name.to_vec()));
         }
     }
-    Ok(names)
+    Ok(entries)
 }
 
 impl FsChange<'_> {
     /// Replaces the entries of a leaf.
-    fn fill_leaf(&mut self, inode: u64, at: u64, head: Leaf, names: &BlockEntries) -> OpResult<()> {
+    fn fill_leaf(&mut self, inode: u64, at: u64, header: Leaf, entries: &BlockEntries) -> OpResult<()> {
         let block = self.edit_metadata(inode, at, MetaType::Leaf)?;
         dirents::clear(block, Leaf::BYTES);
-        for (inum, kind, name) in names {
+        for (inum, kind, name) in entries {
             dirents::insert(block, Leaf::BYTES, *inum, *kind, name);
         }
-        Leaf { entries: names.len() as u16, ..head }.write(block);
+        Leaf { entries: entries.len() as u16, ..header }.write(block);
         Ok(())
     }
 
@@ -47,22 +47,22 @@ impl FsChange<'_> {
         inode: &mut Dinode,
         depth: u16,
         distance: u32,
-        names: &BlockEntries,
+        entries: &BlockEntries,
     ) -> OpResult<u64> {
         let at = self.allocate_metadata_block(inode, MetaType::Leaf)?;
         let (changed, changed_ns) = (self.now.0, self.now.1);
         let inode = inode.inum.addr;
-        let head =
+        let header =
             Leaf { depth, dirent_format: 1200, inode, distance, changed, changed_ns, ..Leaf::default() };
-        self.fill_leaf(inode, at, head, names)?;
+        self.fill_leaf(inode, at, header, entries)?;
         Ok(at)
     }
 
     /// Moves the entries from the dinode to a leaf, and creates a hash table whose slots all point to that leaf.
     pub(crate) fn convert_to_exhash(&mut self, inode: &mut Dinode) -> OpResult<()> {
         let addr = inode.inum.addr;
-        let names = names(self, addr, addr, Dinode::BYTES)?;
-        let leaf = self.new_leaf(inode, 0, 1, &names)?;
+        let entries = used_entries(self, addr, addr, Dinode::BYTES)?;
+        let leaf = self.new_leaf(inode, 0, 1, &entries)?;
         let pointers = self.geometry().table_pointers();
         let block = self.edit_metadata(addr, addr, MetaType::Dinode)?;
         block[Dinode::BYTES..].fill(0);
@@ -93,9 +93,9 @@ impl FsChange<'_> {
             }
             let depth = Leaf::read(self.block(inode.inum.addr, first)?).depth;
             if depth < inode.depth {
-                self.split(inode, index(inode, hash), first)?;
+                self.split_leaf(inode, index(inode, hash), first)?;
             } else if inode.depth < DEPTH_MAX {
-                self.double(inode)?;
+                self.double_table(inode)?;
             } else {
                 let last = leaves.last().copied().unwrap_or(first);
                 let next = self.new_leaf(inode, depth, leaves.len() as u32 + 1, &BlockEntries::new())?;
@@ -106,23 +106,23 @@ impl FsChange<'_> {
     }
 
     /// Moves the lower half of a leaf's slots, and their entries, to a new leaf.
-    fn split(&mut self, inode: &mut Dinode, index: u64, old: u64) -> OpResult<()> {
-        let head = Leaf::read(self.metadata(inode.inum.addr, old, MetaType::Leaf)?);
-        let slots = 1u64 << (inode.depth - head.depth);
+    fn split_leaf(&mut self, inode: &mut Dinode, index: u64, old: u64) -> OpResult<()> {
+        let header = Leaf::read(self.metadata(inode.inum.addr, old, MetaType::Leaf)?);
+        let slots = 1u64 << (inode.depth - header.depth);
         let start = index / slots * slots;
         let middle = start + slots / 2;
-        let all = names(self, inode.inum.addr, old, Leaf::BYTES)?;
+        let entries = used_entries(self, inode.inum.addr, old, Leaf::BYTES)?;
         let is_low = |name: &[u8]| crate::directory::index(inode, dirents::hash(name)) < middle;
         let (low, high): (BlockEntries, BlockEntries) =
-            all.into_iter().partition(|(_, _, name)| is_low(name));
-        let new = self.new_leaf(inode, head.depth + 1, 1, &low)?;
-        self.fill_leaf(inode.inum.addr, old, Leaf { depth: head.depth + 1, ..head }, &high)?;
+            entries.into_iter().partition(|(_, _, name)| is_low(name));
+        let new = self.new_leaf(inode, header.depth + 1, 1, &low)?;
+        self.fill_leaf(inode.inum.addr, old, Leaf { depth: header.depth + 1, ..header }, &high)?;
         let pointers = new.to_be_bytes().repeat((slots / 2) as usize);
         write_bytes(self, inode, start * 8, &pointers)
     }
 
     /// Doubles the hash table, so that it uses one more bit of the hash.
-    fn double(&mut self, inode: &mut Dinode) -> OpResult<()> {
+    fn double_table(&mut self, inode: &mut Dinode) -> OpResult<()> {
         let old = read_bytes(self, inode, 0, inode.size as usize)?;
         let new: Vec<u8> = old.chunks_exact(8).flat_map(|pointer| [pointer, pointer].concat()).collect();
         write_bytes(self, inode, 0, &new)?;

@@ -79,13 +79,15 @@ pub enum OpError {
     Missing(Vec<(Glock, u64)>),
     /// Acquire this glock and pass it to [`crate::FileSystem::grant`].
     Lock(Glock, GlockMode),
-    /// Commit and checkpoint, because the journal is full or because freed blocks become usable only afterwards.
+    /// Commit and checkpoint, because the journal is full or because the operation needs freed blocks that become usable only after
+    /// a commit.
     Commit,
-    /// Call [`crate::file_data::go_on`] until this file's truncation has finished. It still has blocks past its end.
+    /// This file still has blocks past its end. Call [`crate::file_data::continue_truncate`] until the truncation has finished.
     Truncating(u64),
-    /// Call [`crate::file_data::zero_gap`] for this file and offset until it finishes. The file has many blocks past its end.
+    /// This file has more blocks past its end than one change can zero. Call [`crate::file_data::zero_gap`] with the file and the
+    /// offset until it returns true.
     ZeroGap(u64, u64),
-    /// Call [`crate::quota::fold`] until it finishes. The node cannot hold any more unmerged quota changes.
+    /// The node cannot hold any more unmerged quota changes. Call [`crate::quota::merge_changes`] until it returns true.
     Quotas,
     /// The operation is not possible.
     Refused(UserError),
@@ -97,8 +99,8 @@ pub enum OpError {
 pub type OpResult<T> = Result<T, OpError>;
 
 impl From<UserError> for OpError {
-    fn from(refused: UserError) -> Self {
-        OpError::Refused(refused)
+    fn from(user_error: UserError) -> Self {
+        OpError::Refused(user_error)
     }
 }
 

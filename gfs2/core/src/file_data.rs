@@ -37,11 +37,11 @@ pub struct DataRange {
     pub from: DataLocation,
 }
 
-/// Reads the inode in block `at`. Fails as stale if `formal` is given and differs from the inode's formal number.
+/// Reads the inode in block `at`. Fails with `Stale` if `formal` is given and differs from the inode's formal number.
 pub fn stat(view: &dyn BlockView, at: u64, formal: Option<u64>) -> OpResult<Dinode> {
     let inode = view.inode(at)?;
-    let is_other = formal.is_some_and(|formal| formal != inode.inum.formal);
-    if is_other { Err(UserError::Stale.into()) } else { Ok(inode) }
+    let is_stale = formal.is_some_and(|formal| formal != inode.inum.formal);
+    if is_stale { Err(UserError::Stale.into()) } else { Ok(inode) }
 }
 
 /// The target of a symbolic link.
@@ -69,24 +69,24 @@ pub fn read(view: &dyn BlockView, at: u64, offset: u64, len: u64) -> OpResult<Ve
         let from = DataLocation::Memory(Arc::clone(view.block(at, at)?), Dinode::BYTES + offset as usize);
         return Ok(vec![DataRange { len: end - offset, from }]);
     }
-    let mut pieces = Vec::new();
+    let mut ranges = Vec::new();
     let bytes = view.geometry().bytes();
     while next < end {
-        let (index, within) = (next / bytes, next % bytes);
+        let (index, block_offset) = (next / bytes, next % bytes);
         let extent = block_map::find(view, &inode, index)?;
-        let len = extent.count.saturating_mul(bytes).saturating_sub(within).min(end - next);
+        let len = extent.count.saturating_mul(bytes).saturating_sub(block_offset).min(end - next);
         let (len, from) = match extent.block {
             None => (len, DataLocation::Zeroes),
             Some(block) if inode.has(DinodeFlags::JDATA) => {
-                let from = DataLocation::Memory(Arc::clone(view.block(at, block)?), within as usize);
-                (len.min(bytes - within), from)
+                let from = DataLocation::Memory(Arc::clone(view.block(at, block)?), block_offset as usize);
+                (len.min(bytes - block_offset), from)
             }
-            Some(block) => (len, DataLocation::Disk(block * bytes + within)),
+            Some(block) => (len, DataLocation::Disk(block * bytes + block_offset)),
         };
-        pieces.push(DataRange { len, from });
+        ranges.push(DataRange { len, from });
         next += len;
     }
-    Ok(pieces)
+    Ok(ranges)
 }
 
 /// Finds the next data or the next hole at or after `offset`. The end of the file counts as a hole.
@@ -120,23 +120,24 @@ pub(crate) fn read_bytes(view: &dyn BlockView, inode: &Dinode, offset: u64, len:
         out[..len].copy_from_slice(&available[..len]);
         return Ok(out);
     }
-    let payload = JournalingMode::of(inode);
-    let bytes_per_block = payload.bytes(view.geometry());
+    let journaling = JournalingMode::of(inode);
+    let bytes_per_block = journaling.bytes(view.geometry());
     let header = view.geometry().block_bytes - bytes_per_block as usize;
     let mut done = 0;
     while done < len {
         let at = offset + done as u64;
-        let within = (at % bytes_per_block) as usize;
-        let now = (bytes_per_block as usize - within).min(len - done);
+        let block_offset = (at % bytes_per_block) as usize;
+        let chunk_len = (bytes_per_block as usize - block_offset).min(len - done);
         if let Some(block) = block_map::find(view, inode, at / bytes_per_block)?.block {
-            let block = if payload == JournalingMode::Table {
+            let block = if journaling == JournalingMode::Table {
                 view.metadata(inode.inum.addr, block, MetaType::Table)?
             } else {
                 view.block(inode.inum.addr, block)?
             };
-            out[done..done + now].copy_from_slice(&block[header + within..header + within + now]);
+            out[done..done + chunk_len]
+                .copy_from_slice(&block[header + block_offset..header + block_offset + chunk_len]);
         }
-        done += now;
+        done += chunk_len;
     }
     Ok(out)
 }
@@ -158,16 +159,16 @@ pub(crate) fn write_bytes(
         let block = change.edit(inode.inum.addr, inode.inum.addr, BlockClass::Metadata)?;
         block[start..start + bytes.len()].copy_from_slice(bytes);
     }
-    let payload = JournalingMode::of(inode);
-    let bytes_per_block = payload.bytes(geometry);
+    let journaling = JournalingMode::of(inode);
+    let bytes_per_block = journaling.bytes(geometry);
     let header = geometry.block_bytes - bytes_per_block as usize;
     let mut done = if inode.is_stuffed() { bytes.len() } else { 0 };
     while done < bytes.len() {
         let at = offset + done as u64;
-        let within = (at % bytes_per_block) as usize;
-        let now = (bytes_per_block as usize - within).min(bytes.len() - done);
+        let block_offset = (at % bytes_per_block) as usize;
+        let chunk_len = (bytes_per_block as usize - block_offset).min(bytes.len() - done);
         let run = change.map_or_allocate(inode, at / bytes_per_block, 1)?;
-        let block = match (payload, run.is_new) {
+        let block = match (journaling, run.is_new) {
             (JournalingMode::Table, true) => {
                 change.init_metadata(inode.inum.addr, run.block, MetaType::Table)?
             }
@@ -185,24 +186,25 @@ pub(crate) fn write_bytes(
             }
             (_, false) => change.edit(inode.inum.addr, run.block, BlockClass::JournaledData)?,
         };
-        block[header + within..header + within + now].copy_from_slice(&bytes[done..done + now]);
-        done += now;
+        block[header + block_offset..header + block_offset + chunk_len]
+            .copy_from_slice(&bytes[done..done + chunk_len]);
+        done += chunk_len;
     }
     inode.size = inode.size.max(end);
     Ok(())
 }
 
 /// Reads an inode and checks that its data may be changed.
-fn writable(view: &dyn BlockView, at: u64, modified_from: Option<u64>) -> OpResult<Dinode> {
+fn writable_inode(view: &dyn BlockView, at: u64, modified_from: Option<u64>) -> OpResult<Dinode> {
     let inode = view.inode(at)?;
     match inode.kind() {
         Some(InodeType::File) => {}
         Some(InodeType::Directory) => return Err(UserError::IsDirectory.into()),
         _ => return Err(UserError::Invalid.into()),
     }
-    let only_grows =
+    let violates_append_only =
         inode.has(DinodeFlags::APPEND_ONLY) && modified_from.is_none_or(|from| from < inode.size);
-    if inode.has(DinodeFlags::IMMUTABLE) || only_grows {
+    if inode.has(DinodeFlags::IMMUTABLE) || violates_append_only {
         return Err(UserError::Immutable.into());
     }
     // Finish a pending truncation first, or old data past the end would reappear when the file grows.
@@ -220,16 +222,16 @@ pub fn write(change: &mut FsChange<'_>, at: u64, offset: u64, bytes: &[u8]) -> O
     write_from(change, at, offset, bytes.len(), |len| bytes[..len].to_vec())
 }
 
-/// Like `write`, for `len` bytes that are not contiguous. If the data goes through the journal, `first` is called to supply its
-/// first n bytes.
+/// Like `write`, for `len` bytes that are not contiguous. If the data goes through the journal, `copy_prefix` is called with a
+/// length, and returns that many bytes from the start of the data.
 pub fn write_from(
     change: &mut FsChange<'_>,
     at: u64,
     offset: u64,
     len: usize,
-    first: impl FnOnce(usize) -> Vec<u8>,
+    copy_prefix: impl FnOnce(usize) -> Vec<u8>,
 ) -> OpResult<usize> {
-    let mut inode = writable(change, at, Some(offset))?;
+    let mut inode = writable_inode(change, at, Some(offset))?;
     let geometry = change.geometry();
     let max_bytes = BLOCKS_MAX as usize / 4 * geometry.block_bytes;
     // One change may use only a fraction of the journal.
@@ -246,7 +248,7 @@ pub fn write_from(
         change.unstuff(&mut inode)?;
     }
     if inode.is_stuffed() || inode.has(DinodeFlags::JDATA) {
-        write_bytes(change, &mut inode, offset, &first(len))?;
+        write_bytes(change, &mut inode, offset, &copy_prefix(len))?;
     } else {
         len = write_unjournaled(change, &mut inode, offset, len as u64)? as usize;
         inode.size = inode.size.max(offset + len as u64);
@@ -262,7 +264,7 @@ fn fill_gap(change: &mut FsChange<'_>, inode: &mut Dinode, offset: u64) -> OpRes
     if offset > inode.size {
         let end_of_block = inode.size.next_multiple_of(change.geometry().bytes());
         let until = if inode.is_stuffed() { offset } else { offset.min(end_of_block) };
-        zero(change, inode, inode.size, until)?;
+        zero_range(change, inode, inode.size, until)?;
         if !zero_gap(change, inode.inum.addr, offset)? {
             return Err(OpError::ZeroGap(inode.inum.addr, offset));
         }
@@ -276,12 +278,12 @@ pub fn zero_gap(change: &mut FsChange<'_>, at: u64, until: u64) -> OpResult<bool
     let zeroed_until = change.fs.zeroed.get(&at).copied().unwrap_or(0);
     let mut next = zeroed_until.max(inode.size.next_multiple_of(bytes));
     // Journaled data is committed together with the size, so it leaves no stale bytes.
-    let is_plain = !inode.is_stuffed() && JournalingMode::of(&inode) == JournalingMode::Unjournaled;
+    let is_unjournaled = !inode.is_stuffed() && JournalingMode::of(&inode) == JournalingMode::Unjournaled;
     for _ in 0..EXTENTS_MAX {
         if next >= until {
             break;
         }
-        let extent = if is_plain {
+        let extent = if is_unjournaled {
             block_map::find(change, &inode, next / bytes)?
         } else {
             block_map::Extent::ENDLESS
@@ -298,7 +300,7 @@ pub fn zero_gap(change: &mut FsChange<'_>, at: u64, until: u64) -> OpResult<bool
 }
 
 /// Zeroes a byte range, unless it is a hole. The range must lie within one block or within the dinode.
-fn zero(change: &mut FsChange<'_>, inode: &Dinode, from: u64, to: u64) -> OpResult<()> {
+fn zero_range(change: &mut FsChange<'_>, inode: &Dinode, from: u64, to: u64) -> OpResult<()> {
     let bytes = change.geometry().bytes();
     if from >= to {
         return Ok(());
@@ -329,17 +331,23 @@ fn write_unjournaled(change: &mut FsChange<'_>, inode: &mut Dinode, offset: u64,
     let (mut done, end) = (0, offset + len);
     while done < len && (done == 0 || !change.is_large()) {
         let at = offset + done;
-        let (index, within) = (at / bytes, at % bytes);
+        let (index, block_offset) = (at / bytes, at % bytes);
         let want = end.div_ceil(bytes) - index;
         let run = change.map_or_allocate(inode, index, want.min(BLOCKS_MAX.into()) as u32)?;
-        let now = (run.count * bytes - within).min(len - done);
+        let chunk_len = (run.count * bytes - block_offset).min(len - done);
         let start = run.block * bytes;
         if run.is_new {
-            change.queue_write(start, WriteSource::Zeroes(within));
-            change.queue_write(start + within + now, WriteSource::Zeroes(run.count * bytes - within - now));
+            change.queue_write(start, WriteSource::Zeroes(block_offset));
+            change.queue_write(
+                start + block_offset + chunk_len,
+                WriteSource::Zeroes(run.count * bytes - block_offset - chunk_len),
+            );
         }
-        change.queue_write(start + within, WriteSource::CallerBuffer(done as usize..(done + now) as usize));
-        done += now;
+        change.queue_write(
+            start + block_offset,
+            WriteSource::CallerBuffer(done as usize..(done + chunk_len) as usize),
+        );
+        done += chunk_len;
     }
     Ok(done)
 }
@@ -353,7 +361,7 @@ pub fn allocate(
     len: u64,
     keeps_size: bool,
 ) -> OpResult<Option<u64>> {
-    let mut inode = writable(change, at, Some(u64::MAX))?;
+    let mut inode = writable_inode(change, at, Some(u64::MAX))?;
     let end = offset.checked_add(len).filter(|end| *end <= i64::MAX as u64).ok_or(UserError::TooLarge)?;
     let (geometry, bytes) = (change.geometry(), change.geometry().bytes());
     fill_gap(change, &mut inode, end)?;
@@ -385,16 +393,16 @@ pub fn allocate(
 
 /// Punches a hole in a file. Returns false if it must be called again.
 pub fn punch(change: &mut FsChange<'_>, at: u64, offset: u64, len: u64) -> OpResult<bool> {
-    let mut inode = writable(change, at, None)?;
+    let mut inode = writable_inode(change, at, None)?;
     let bytes = change.geometry().bytes();
     let end = offset.saturating_add(len);
     let (first, last) = (offset.div_ceil(bytes), end / bytes);
     let mut is_done = true;
     if inode.is_stuffed() || first > last {
-        zero(change, &inode, offset, end.min(inode.size))?;
+        zero_range(change, &inode, offset, end.min(inode.size))?;
     } else {
-        zero(change, &inode, offset, first * bytes)?;
-        zero(change, &inode, last * bytes, end)?;
+        zero_range(change, &inode, offset, first * bytes)?;
+        zero_range(change, &inode, last * bytes, end)?;
         is_done = change.prune(&mut inode, &(first..last), &mut { BLOCKS_MAX })?;
     }
     touch(&mut inode, change.now);
@@ -404,7 +412,7 @@ pub fn punch(change: &mut FsChange<'_>, at: u64, offset: u64, len: u64) -> OpRes
 
 /// Sets the size of a file. If it returns false, call [`continue_truncate`] until that returns true.
 pub fn truncate(change: &mut FsChange<'_>, at: u64, size: u64) -> OpResult<bool> {
-    let mut inode = writable(change, at, Some(size))?;
+    let mut inode = writable_inode(change, at, Some(size))?;
     let geometry = change.geometry();
     if size > i64::MAX as u64 {
         return Err(UserError::TooLarge.into());
@@ -413,7 +421,7 @@ pub fn truncate(change: &mut FsChange<'_>, at: u64, size: u64) -> OpResult<bool>
     if is_shrinking {
         let end = size.next_multiple_of(geometry.bytes()).min(inode.size);
         let end = if inode.is_stuffed() { inode.size } else { end };
-        zero(change, &inode, size, end)?;
+        zero_range(change, &inode, size, end)?;
     } else {
         fill_gap(change, &mut inode, size)?;
         if inode.is_stuffed() && size > geometry.stuffed_bytes() {
@@ -451,7 +459,7 @@ pub fn continue_truncate(change: &mut FsChange<'_>, at: u64) -> OpResult<bool> {
 }
 
 /// Frees an inode's data blocks. Returns true when none remain.
-pub(crate) fn empty(change: &mut FsChange<'_>, inode: &mut Dinode) -> OpResult<bool> {
+pub(crate) fn free_data_blocks(change: &mut FsChange<'_>, inode: &mut Dinode) -> OpResult<bool> {
     change.prune(inode, &(0..u64::MAX), &mut { BLOCKS_MAX })
 }
 
@@ -471,12 +479,12 @@ pub struct InodeAttributes {
 }
 
 /// Changes an inode's attributes. If the owner changes, the inode's blocks move to the new owner's quota.
-pub fn set(change: &mut FsChange<'_>, at: u64, settings: &InodeAttributes) -> OpResult<Dinode> {
+pub fn set(change: &mut FsChange<'_>, at: u64, attributes: &InodeAttributes) -> OpResult<Dinode> {
     let mut inode = change.inode(at)?;
     if inode.has(DinodeFlags::IMMUTABLE) {
         return Err(UserError::Immutable.into());
     }
-    let (uid, gid) = (settings.uid.unwrap_or(inode.uid), settings.gid.unwrap_or(inode.gid));
+    let (uid, gid) = (attributes.uid.unwrap_or(inode.uid), attributes.gid.unwrap_or(inode.gid));
     if (uid, gid) != (inode.uid, inode.gid) {
         let blocks = i64::try_from(inode.blocks)
             .map_err(|_| corruption_error(at, "di_blocks", inode.blocks, "is too large"))?;
@@ -484,13 +492,13 @@ pub fn set(change: &mut FsChange<'_>, at: u64, settings: &InodeAttributes) -> Op
         (inode.uid, inode.gid) = (uid, gid);
         change.charge(&inode, blocks)?;
     }
-    if let Some(mode) = settings.mode {
+    if let Some(mode) = attributes.mode {
         inode.mode = inode.mode & 0o170_000 | mode & 0o7777;
     }
-    if let Some(Timestamp(seconds, nanoseconds)) = settings.atime {
+    if let Some(Timestamp(seconds, nanoseconds)) = attributes.atime {
         (inode.atime, inode.atime_ns) = (seconds, nanoseconds);
     }
-    if let Some(Timestamp(seconds, nanoseconds)) = settings.mtime {
+    if let Some(Timestamp(seconds, nanoseconds)) = attributes.mtime {
         (inode.mtime, inode.mtime_ns) = (seconds, nanoseconds);
     }
     (inode.ctime, inode.ctime_ns) = (change.now.0, change.now.1);
@@ -510,16 +518,16 @@ const SETTABLE_FLAGS: u32 = DinodeFlags::IMMUTABLE
 /// Changes the flags of an inode. Data journaling can be switched only while the file has no data blocks.
 pub fn set_flags(change: &mut FsChange<'_>, at: u64, flags: u32) -> OpResult<()> {
     let mut inode = change.inode(at)?;
-    let other = (inode.flags ^ flags) & SETTABLE_FLAGS;
+    let toggled = (inode.flags ^ flags) & SETTABLE_FLAGS;
     let is_directory = inode.is_directory();
-    let is_invalid = is_directory && other & DinodeFlags::JDATA != 0
+    let is_invalid = is_directory && toggled & DinodeFlags::JDATA != 0
         || !is_directory && flags & (DinodeFlags::INHERIT_JDATA | DinodeFlags::TOP_DIRECTORY) != 0
-        || other & DinodeFlags::JDATA != 0 && !inode.is_stuffed()
+        || toggled & DinodeFlags::JDATA != 0 && !inode.is_stuffed()
         || flags & !SETTABLE_FLAGS != 0;
     if is_invalid {
         return Err(UserError::Invalid.into());
     }
-    inode.flags ^= other;
+    inode.flags ^= toggled;
     (inode.ctime, inode.ctime_ns) = (change.now.0, change.now.1);
     change.write_inode(&inode)
 }

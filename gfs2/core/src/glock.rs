@@ -17,8 +17,8 @@ pub enum Glock {
     Live,
     /// Shared by every node that changes anything.
     Freeze,
-    /// Shared by nodes whose kernel may cache file ownership for a while. An exclusive holder can change a file's owner without
-    /// waiting.
+    /// Shared by nodes whose kernel may cache file ownership for a limited time. A node that holds it exclusively can change a
+    /// file's owner without waiting for those caches to expire.
     Owners,
     /// Shared by all nodes that have mounted a file system with this UUID. 0 stands for any UUID.
     Mounted(u64),
@@ -30,7 +30,7 @@ pub enum Glock {
     Group(u64),
     /// Shared by nodes that have this file open but do not hold its inode glock.
     Open(u64),
-    /// The holder decides the fcntl(2) and flock(2) locks of this file.
+    /// The node that holds it grants the fcntl(2) and flock(2) locks of this file.
     Ranges(u64),
 }
 
@@ -47,7 +47,7 @@ impl Glock {
             Glock::Open(file) => (5, file),
             Glock::Ranges(file) => (7, file),
             Glock::Journal(jid) => (9, jid.into()),
-            Glock::Mounted(which) => (0x10, which),
+            Glock::Mounted(uuid) => (0x10, uuid),
         }
     }
 
@@ -79,6 +79,7 @@ pub enum GlockMode {
 pub(crate) struct GlockGrant {
     /// `None` while the glock is being released.
     mode: Option<GlockMode>,
+    /// Changes whenever the glock's inode may have been freed.
     era: u64,
     /// The last commit that contains changes made under the glock.
     dirtied: u64,
@@ -167,7 +168,7 @@ impl FileSystem {
     /// Forgets a glock and drops its cached blocks, because other nodes may now change them.
     pub fn release_glock(&mut self, glock: Glock) {
         self.grants.remove(&glock);
-        self.store.invalidate(glock);
+        self.cache.invalidate(glock);
     }
 
     pub(crate) fn dirty(&mut self, glock: Glock, commit: u64) {

@@ -14,14 +14,14 @@ use crate::namespace::{self, NewInode, RenameMode};
 use crate::view::{BlockView, Timestamp};
 use crate::{directory, file_data, orphans};
 
-/// The smallest group that is worth a header.
+/// The minimum size of a new resource group. Less space than this at the end of the device stays unused.
 const GROUP_BLOCKS_MIN: u64 = 256;
 /// The name of a journal while it is being created. Stock gfs2_jadd uses the same name.
 const NEW_JOURNAL_NAME: &[u8] = b"new_inode";
 /// The maximum number of journal blocks that one change allocates.
 const BLOCKS_MAX: u32 = 1024;
 const QUOTA_CHANGE_BYTES: u64 = 1 << 20;
-const SYSTEM_FILE: u32 = 0o100_600;
+const SYSTEM_FILE_MODE: u32 = 0o100_600;
 
 impl FileSystem {
     /// Appends one resource group on a device that now has `blocks` blocks. Returns true if there is no space for another group.
@@ -29,13 +29,13 @@ impl FileSystem {
         let (geometry, groups) = (self.system.geometry, &self.system.groups);
         let Some(last) = groups.last().copied() else { return Ok(true) };
         let largest = groups.iter().map(|index| index.end() - index.addr).max().unwrap_or(0);
-        // Blocks left over before the new group stay unused, as between all groups.
+        // Any blocks between the previous group's data and the new group stay unused, as they do between all groups.
         let group_blocks = blocks.saturating_sub(last.end()).min(largest.max(GROUP_BLOCKS_MIN));
         let index = u32::try_from(group_blocks)
             .ok()
             .and_then(|group_blocks| Index::plan(geometry, last.end(), group_blocks));
         let Some(index) = index.filter(|_| group_blocks >= GROUP_BLOCKS_MIN) else { return Ok(true) };
-        self.store.grow(blocks);
+        self.cache.grow(blocks);
         self.system.blocks = self.system.blocks.max(blocks);
         self.change(now, |change| add_group(change, &last, &index))?;
         self.system.groups.push(index);
@@ -43,9 +43,9 @@ impl FileSystem {
         Ok(false)
     }
 
-    /// Adopts the groups and journals in `system` that are not yet known.
+    /// Adds the resource groups and journals in `system` that this mount does not know yet.
     pub fn adopt(&mut self, system: &SystemFiles) {
-        self.store.grow(system.blocks);
+        self.cache.grow(system.blocks);
         self.system.blocks = self.system.blocks.max(system.blocks);
         for index in system.groups.iter().skip(self.system.groups.len()) {
             self.system.groups.push(*index);
@@ -70,9 +70,9 @@ fn add_group(change: &mut FsChange<'_>, last: &Index, index: &Index) -> OpResult
         ..Group::default()
     };
     header.write_with_checksum(change.init_metadata(index.addr, index.addr, MetaType::Group)?);
-    let before = change.edit_metadata(last.addr, last.addr, MetaType::Group)?;
+    let previous_block = change.edit_metadata(last.addr, last.addr, MetaType::Group)?;
     let skip = (index.addr - last.addr) as u32;
-    Group { skip, ..Group::read(before) }.write_with_checksum(before);
+    Group { skip, ..Group::read(previous_block) }.write_with_checksum(previous_block);
     let mut rindex = change.inode(change.file_system().system.rindex.addr)?;
     let mut entry = [0; Index::BYTES];
     index.write(&mut entry);
@@ -85,7 +85,7 @@ fn add_group(change: &mut FsChange<'_>, last: &Index, index: &Index) -> OpResult
 }
 
 /// The `jindex` and `per_node` directories.
-fn directories(view: &dyn BlockView) -> OpResult<(u64, u64)> {
+fn system_directories(view: &dyn BlockView) -> OpResult<(u64, u64)> {
     let master = view.file_system().system.superblock.master.addr;
     let find = |name: &[u8]| {
         Ok::<_, crate::OpError>(directory::lookup(view, master, name)?.ok_or(UserError::NotFound)?.0.addr)
@@ -95,13 +95,13 @@ fn directories(view: &dyn BlockView) -> OpResult<(u64, u64)> {
 
 /// Frees a partly created journal. Returns true when finished.
 pub fn free_partial_journal(change: &mut FsChange<'_>) -> OpResult<bool> {
-    let (jindex, _) = directories(change)?;
+    let (jindex, _) = system_directories(change)?;
     match directory::lookup(change, jindex, NEW_JOURNAL_NAME)? {
         None => Ok(true),
         Some((inum, _)) => {
             // Remove the name last, because the inode could not be found again without it.
             let mut inode = change.inode(inum.addr)?;
-            let is_empty = file_data::empty(change, &mut inode)?;
+            let is_empty = file_data::free_data_blocks(change, &mut inode)?;
             change.write_inode(&inode)?;
             if !is_empty {
                 return Ok(false);
@@ -114,14 +114,14 @@ pub fn free_partial_journal(change: &mut FsChange<'_>) -> OpResult<bool> {
 
 /// Starts a new journal under a temporary name, so that no node treats it as a journal yet.
 pub fn begin_journal(change: &mut FsChange<'_>) -> OpResult<()> {
-    let (jindex, _) = directories(change)?;
-    let new = NewInode { mode: SYSTEM_FILE, ..NewInode::default() };
+    let (jindex, _) = system_directories(change)?;
+    let new = NewInode { mode: SYSTEM_FILE_MODE, ..NewInode::default() };
     namespace::create_with(change, jindex, NEW_JOURNAL_NAME, &new, DinodeFlags::SYSTEM).map(drop)
 }
 
 /// Extends the new journal with blocks that hold clean log headers. Returns true once the journal has reached its size.
 pub fn fill_journal(change: &mut FsChange<'_>, bytes: u64) -> OpResult<bool> {
-    let (jindex, _) = directories(change)?;
+    let (jindex, _) = system_directories(change)?;
     let (inum, _) = directory::lookup(change, jindex, NEW_JOURNAL_NAME)?.ok_or(UserError::NotFound)?;
     let mut inode = change.inode(inum.addr)?;
     if inode.is_stuffed() {
@@ -154,7 +154,7 @@ pub fn fill_journal(change: &mut FsChange<'_>, bytes: u64) -> OpResult<bool> {
 }
 
 fn create_system_file(change: &mut FsChange<'_>, directory: u64, name: &str, size: usize) -> OpResult<()> {
-    let new = NewInode { mode: SYSTEM_FILE, ..NewInode::default() };
+    let new = NewInode { mode: SYSTEM_FILE_MODE, ..NewInode::default() };
     let flags = DinodeFlags::SYSTEM | DinodeFlags::JDATA;
     let inode = namespace::create_with(change, directory, name.as_bytes(), &new, flags)?;
     change.write_inode(&Dinode { size: size as u64, ..inode })
@@ -162,14 +162,14 @@ fn create_system_file(change: &mut FsChange<'_>, directory: u64, name: &str, siz
 
 /// Creates the per-node files for the new journal and gives the journal its final name. Returns its ID.
 pub fn finish_journal(change: &mut FsChange<'_>) -> OpResult<usize> {
-    let (jindex, per_node) = directories(change)?;
+    let (jindex, per_node) = system_directories(change)?;
     let mut jid = 0;
     while directory::lookup(change, jindex, format!("journal{jid}").as_bytes())?.is_some() {
         jid += 1;
     }
     create_system_file(change, per_node, &format!("inum_range{jid}"), InumRange::BYTES)?;
     create_system_file(change, per_node, &format!("statfs_change{jid}"), StatfsChange::BYTES)?;
-    let new = NewInode { mode: SYSTEM_FILE, ..NewInode::default() };
+    let new = NewInode { mode: SYSTEM_FILE_MODE, ..NewInode::default() };
     let name = format!("quota_change{jid}");
     let mut quota = namespace::create_with(change, per_node, name.as_bytes(), &new, DinodeFlags::SYSTEM)?;
     change.unstuff(&mut quota)?;

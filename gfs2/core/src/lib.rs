@@ -8,7 +8,7 @@
 //!   FileSystem::commit ─▶ journal ─▶ FileSystem::checkpoint ─▶ in-place writes
 //! ```
 //!
-//! # How an engine uses this
+//! # Usage
 //! 1. [`BlockingMount::open`] finds the file system, replays its journals and takes one of them. [`BlockingMount`] performs the steps below
 //!    synchronously on one [`Disk`]. gfs2/node performs the same steps with a [`FileSystem`].
 //! 2. [`FileSystem::with_view`] and [`FileSystem::change`] run an operation: a function from [`file_data`], [`namespace`], [`directory`] or
@@ -16,12 +16,12 @@
 //! 3. A change returns its data writes ([`DataWrite`]). They must complete before the next commit starts, and before those blocks are
 //!    read.
 //! 4. [`FileSystem::commit`] returns the journal writes: the blocks, a flush, the header and another flush. All pending fsync
-//!    calls wait for the same commit, the next one.
+//!    calls wait for the next commit.
 //! 5. [`FileSystem::checkpoint`] returns the in-place writes that free space in the journal.
 //!
 //! The tests check these invariants on disks that lose unflushed writes:
 //! 1. A journaled block is written in place only after its transaction has been committed completely.
-//! 2. A freed block is not reused until the free is in the journal, because a crash would return the block to its old owner.
+//! 2. A freed block is not reused until the journal records it as free, because a crash would return the block to its old owner.
 //! 3. A freed metadata block has a revoke for as long as the journal holds a copy of the block.
 //! 4. File data reaches the disk before the transaction that references its blocks, so stale data is never exposed.
 //!

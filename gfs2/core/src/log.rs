@@ -53,7 +53,7 @@ struct InFlightCommit {
     number: u64,
     first: u32,
     tail: u32,
-    /// The last commit that a replay from `tail` would not include.
+    /// The last commit that lies before `tail`, and that a replay therefore skips.
     checkpointed: u64,
     revokes: Vec<u64>,
 }
@@ -71,8 +71,8 @@ pub struct JournalLog {
     /// The last commit that was started.
     number: u64,
     /// The last commit that is on stable storage.
-    done: u64,
-    /// The last commit that has been written in place and that no replay would include.
+    last_durable: u64,
+    /// The last commit that has been written in place and lies before the tail, so that a replay skips it.
     checkpointed: u64,
     in_flight: Option<InFlightCommit>,
     /// For each commit that is not fully checkpointed: its first journal block, and the number of blocks still to write in place.
@@ -91,7 +91,7 @@ impl JournalLog {
             head,
             tail: last.blkno,
             number: 0,
-            done: 0,
+            last_durable: 0,
             checkpointed: 0,
             in_flight: None,
             commits: BTreeMap::new(),
@@ -127,19 +127,19 @@ impl JournalLog {
 impl FileSystem {
     /// The numbers of metadata blocks and data blocks in the next commit so far.
     pub(crate) fn pending_blocks(&self) -> (usize, usize) {
-        let content = self.store.pending_data_blocks;
-        (self.store.pending.len() - content + self.accounts.unwritten(), content)
+        let data_blocks = self.cache.pending_data_blocks;
+        (self.cache.pending.len() - data_blocks + self.accounting.dirty_block_count(), data_blocks)
     }
 
     /// Whether the journal has space for a commit of this size.
-    pub(crate) fn has_journal_space(&self, metadata: usize, content: usize, revokes: usize) -> bool {
-        let needed = needed(self.system.geometry, metadata + 1, content, revokes);
+    pub(crate) fn has_journal_space(&self, metadata: usize, data_blocks: usize, revokes: usize) -> bool {
+        let needed = needed(self.system.geometry, metadata + 1, data_blocks, revokes);
         self.log.used() + needed + RESERVED_BLOCKS <= self.log.journal.len() as usize
     }
 
-    /// Whether enough has changed to start a commit without a request.
+    /// Whether so many blocks are pending that a commit should start even though no caller has asked for one.
     pub fn is_commit_due(&self) -> bool {
-        self.store.pending.len() > self.log.journal.len() as usize / 8
+        self.cache.pending.len() > self.log.journal.len() as usize / 8
     }
 
     /// Whether a checkpoint is due.
@@ -149,7 +149,9 @@ impl FileSystem {
 
     /// Whether any change has yet to be committed.
     pub fn is_changed(&self) -> bool {
-        !self.store.pending.is_empty() || !self.store.revokes.is_empty() || self.accounts.unwritten() > 0
+        !self.cache.pending.is_empty()
+            || !self.cache.revokes.is_empty()
+            || self.accounting.dirty_block_count() > 0
     }
 
     /// The commit that contains, or will contain, all changes so far.
@@ -159,10 +161,10 @@ impl FileSystem {
 
     /// The last commit that is on stable storage.
     pub fn done(&self) -> u64 {
-        self.log.done
+        self.log.last_durable
     }
 
-    /// The last commit up to which the journal has nothing to replay.
+    /// The last commit that has been written in place and no longer needs replay.
     pub fn last_checkpointed(&self) -> u64 {
         self.log.checkpointed
     }
@@ -188,20 +190,20 @@ impl FileSystem {
             return None;
         }
         let geometry = self.system.geometry;
-        for (at, bytes) in self.accounts.blocks(geometry) {
-            self.store.insert_dirty(Glock::Journal(self.options.jid as u32), at, bytes, BlockClass::Metadata);
+        for (at, bytes) in self.accounting.take_dirty_blocks(geometry) {
+            self.cache.insert_dirty(Glock::Journal(self.options.jid as u32), at, bytes, BlockClass::Metadata);
         }
         let mut transaction = Transaction::default();
-        self.store.pending_data_blocks = 0;
-        for (at, class) in std::mem::take(&mut self.store.pending) {
-            let Some(bytes) = self.store.changed(at) else { continue };
-            self.store.committing.insert(at, Arc::clone(&bytes));
+        self.cache.pending_data_blocks = 0;
+        for (at, class) in std::mem::take(&mut self.cache.pending) {
+            let Some(bytes) = self.cache.changed(at) else { continue };
+            self.cache.committing.insert(at, Arc::clone(&bytes));
             match class {
                 BlockClass::Metadata => transaction.metadata.push((at, bytes)),
                 BlockClass::JournaledData => transaction.data_blocks.push((at, bytes)),
             }
         }
-        transaction.revokes = std::mem::take(&mut self.store.revokes).into_iter().collect();
+        transaction.revokes = std::mem::take(&mut self.cache.revokes).into_iter().collect();
         let log = &mut self.log;
         let first = log.head;
         let blocks = transaction.encode(geometry).into_iter().map(|bytes| {
@@ -213,7 +215,7 @@ impl FileSystem {
         let tail = log.commits.values().next().map_or(first, |(first, _)| *first);
         log.number += 1;
         let is_empty = log.head == first;
-        let settled =
+        let checkpointed =
             log.commits.keys().next().map_or(log.number - u64::from(!is_empty), |oldest| oldest - 1);
         // A clean header would prevent the replay of blocks that are still live.
         let commit_reason = if commit_reason == CommitReason::Unmount && !(is_empty && log.commits.is_empty())
@@ -223,30 +225,29 @@ impl FileSystem {
             commit_reason
         };
         let revokes = transaction.revokes;
-        log.in_flight =
-            Some(InFlightCommit { number: log.number, first, tail, checkpointed: settled, revokes });
+        log.in_flight = Some(InFlightCommit { number: log.number, first, tail, checkpointed, revokes });
         let mut freed: Vec<Range<u64>> = Vec::new();
-        for (at, _) in self.store.pending_free.iter().filter(|(_, number)| **number == log.number) {
+        for (at, _) in self.cache.pending_free.iter().filter(|(_, number)| **number == log.number) {
             match freed.last_mut().filter(|run| run.end == *at) {
                 Some(run) => run.end += 1,
                 None => freed.push(*at..at + 1),
             }
         }
-        Some(JournalCommit { blocks, header: self.header(now, commit_reason, tail), freed })
+        Some(JournalCommit { blocks, header: self.next_header(now, commit_reason, tail), freed })
     }
 
-    fn header(&mut self, now: Timestamp, commit_reason: CommitReason, tail: u32) -> BlockWrite {
-        let local = self.accounts.local();
+    fn next_header(&mut self, now: Timestamp, commit_reason: CommitReason, tail: u32) -> BlockWrite {
+        let local = self.accounting.local();
         let log = &mut self.log;
         let (node, block) = (self.system.nodes[self.options.jid], log.journal.blocks[log.head as usize]);
-        let reason = match commit_reason {
+        let reason_flags = match commit_reason {
             CommitReason::Changes => log::NORMAL | log::SYNC,
             CommitReason::FreeSpace => log::NORMAL,
             CommitReason::Unmount => log::CLEAN | log::SHUTDOWN,
         };
         log.last = LogHeader {
             sequence: log.last.sequence.wrapping_add(1),
-            flags: log::USERSPACE | reason,
+            flags: log::USERSPACE | reason_flags,
             tail,
             blkno: log.head,
             seconds: now.0,
@@ -268,27 +269,26 @@ impl FileSystem {
 
     /// Records that the commit in flight has reached stable storage.
     pub fn committed(&mut self) {
-        let Some(InFlightCommit { number, first, tail, checkpointed: settled, revokes }) =
-            self.log.in_flight.take()
+        let Some(InFlightCommit { number, first, tail, checkpointed, revokes }) = self.log.in_flight.take()
         else {
             return;
         };
-        let committing = std::mem::take(&mut self.store.committing);
+        let committing = std::mem::take(&mut self.cache.committing);
         if !committing.is_empty() {
             self.log.commits.insert(number, (first, committing.len()));
         }
         for (at, bytes) in committing {
-            if let Some(old) = self.store.live.insert(at, CommittedBlock { bytes, commit: number }) {
+            if let Some(old) = self.cache.live.insert(at, CommittedBlock { bytes, commit: number }) {
                 self.log.mark_block_checkpointed(old.commit);
             }
         }
         for at in revokes {
-            if let Some(old) = self.store.live.remove(&at) {
+            if let Some(old) = self.cache.live.remove(&at) {
                 self.log.mark_block_checkpointed(old.commit);
             }
         }
-        (self.log.tail, self.log.done, self.log.checkpointed) = (tail, number, settled);
-        self.release();
+        (self.log.tail, self.log.last_durable, self.log.checkpointed) = (tail, number, checkpointed);
+        self.release_freed_blocks();
     }
 
     /// Starts a checkpoint of all committed blocks and returns the in-place writes. Flush after them, then call
@@ -297,7 +297,7 @@ impl FileSystem {
         if !self.log.checkpoint.is_empty() {
             return Vec::new();
         }
-        let live = &self.store.live;
+        let live = &self.cache.live;
         self.log.checkpoint = live.iter().map(|(at, live)| (*at, live.commit)).collect();
         live.iter().map(|(at, live)| BlockWrite { block: *at, bytes: Arc::clone(&live.bytes) }).collect()
     }
@@ -305,26 +305,26 @@ impl FileSystem {
     /// Records that the checkpoint's writes have reached stable storage.
     pub fn checkpointed(&mut self) {
         for (at, commit) in std::mem::take(&mut self.log.checkpoint) {
-            if self.store.live.get(&at).is_some_and(|live| live.commit == commit) {
-                self.store.live.remove(&at);
+            if self.cache.live.get(&at).is_some_and(|live| live.commit == commit) {
+                self.cache.live.remove(&at);
                 self.log.mark_block_checkpointed(commit);
             }
         }
-        self.release();
+        self.release_freed_blocks();
     }
 
     /// Makes blocks freed by durable commits allocatable, unless a checkpoint in flight could still overwrite them with an older
     /// copy.
-    fn release(&mut self) {
+    fn release_freed_blocks(&mut self) {
         if self.log.checkpoint.is_empty() {
-            let done = self.log.done;
+            let done = self.log.last_durable;
             let groups = &mut self.groups;
-            self.store.pending_free.retain(|at, number| {
-                let stays = *number > done;
-                if !stays {
-                    groups.release(*at);
+            self.cache.pending_free.retain(|at, number| {
+                let is_pending = *number > done;
+                if !is_pending {
+                    groups.remove_pending_free(*at);
                 }
-                stays
+                is_pending
             });
         }
     }

@@ -82,14 +82,14 @@ pub type Replays = Vec<(usize, ReplayStats)>;
 pub struct FileSystem {
     pub(crate) system: SystemFiles,
     pub(crate) options: FsOptions,
-    pub(crate) store: BlockCache,
+    pub(crate) cache: BlockCache,
     pub(crate) groups: ResourceGroups,
     pub(crate) log: JournalLog,
-    pub(crate) accounts: LocalAccounting,
+    pub(crate) accounting: LocalAccounting,
     pub(crate) grants: IntMap<Glock, GlockGrant>,
     /// For each file, by dinode block: the offset up to which its blocks past the end of file are known to be zeroed.
     pub(crate) zeroed: IntMap<u64, u64>,
-    /// An owner that has exceeded its warning level, and whether it would also have exceeded its limit.
+    /// The last owner that exceeded its warning level or limit. The flag is true if the owner exceeded its limit.
     pub(crate) quota_excess: Option<(Owner, bool)>,
     is_withdrawn: bool,
     is_frozen: bool,
@@ -102,17 +102,17 @@ impl FileSystem {
         options: FsOptions,
         now: Timestamp,
     ) -> Result<(FileSystem, Replays), MountError> {
-        let before = FileSystem::find(disk)?;
-        let journals = before.journals.len();
+        let system = FileSystem::find(disk)?;
+        let journals = system.journals.len();
         if options.jid >= journals {
             return Err(MountError::NoJournal { jid: options.jid, journals });
         }
         let mut replayed = Vec::new();
-        for (jid, inum) in before.journals.iter().enumerate() {
+        for (jid, inum) in system.journals.iter().enumerate() {
             if options.is_first || jid == options.jid {
-                let journal = JournalLocation::open(disk, before.geometry, inum.addr)?;
-                let done = replay_without_statfs(disk, &before, &journal, (now.0, now.1))?;
-                replayed.extend(done.map(|done| (jid, done)));
+                let journal = JournalLocation::open(disk, system.geometry, inum.addr)?;
+                let stats = replay_without_statfs(disk, &system, &journal, (now.0, now.1))?;
+                replayed.extend(stats.map(|stats| (jid, stats)));
             }
         }
         Ok((FileSystem::with_clean_journal(disk, options)?, replayed))
@@ -145,10 +145,11 @@ impl FileSystem {
         for at in files.blocks(&dinode, &block, geometry.bytes())? {
             changes.push((at, files.block(at).map_err(FsReadError::from)?));
         }
-        let accounts = LocalAccounting::new(geometry, (node.statfs_change.addr, Arc::from(statfs)), &changes);
+        let accounting =
+            LocalAccounting::new(geometry, (node.statfs_change.addr, Arc::from(statfs)), &changes);
         Ok(FileSystem {
             log: JournalLog::new(journal, last),
-            accounts,
+            accounting,
             options,
             ..FileSystem::spectator(system, options)
         })
@@ -158,12 +159,12 @@ impl FileSystem {
     pub fn spectator(system: SystemFiles, options: FsOptions) -> FileSystem {
         let geometry = system.geometry;
         let last = LogHeader { flags: log::CLEAN, ..LogHeader::default() };
-        let cached = (options.cached_bytes / geometry.block_bytes).max(CACHED_MIN);
+        let cached_max = (options.cached_bytes / geometry.block_bytes).max(CACHED_MIN);
         FileSystem {
-            store: BlockCache::new(system.blocks, cached, options.is_shared),
+            cache: BlockCache::new(system.blocks, cached_max, options.is_shared),
             groups: ResourceGroups::new(&system.groups, options.jid, system.journals.len()),
             log: JournalLog::new(JournalLocation { addr: 0, blocks: Vec::new() }, last),
-            accounts: LocalAccounting::new(geometry, (0, vec![0; geometry.block_bytes].into()), &[]),
+            accounting: LocalAccounting::new(geometry, (0, vec![0; geometry.block_bytes].into()), &[]),
             options: FsOptions { is_read_only: true, ..options },
             system,
             grants: IntMap::default(),
@@ -184,19 +185,20 @@ impl FileSystem {
         Glock::Inode(self.system.quota.addr)
     }
 
-    /// Whether owners that had no limit allocate blocks without reading the quota file.
+    /// Whether the wait for the quota file's glock has timed out. If so, owners that had no limit allocate blocks without reading
+    /// the file.
     pub fn is_quota_file_overdue(&self) -> bool {
-        self.accounts.is_quota_file_overdue
+        self.accounting.is_quota_file_overdue
     }
 
     /// Sets [`FileSystem::is_quota_file_overdue`].
     pub fn set_quota_file_overdue(&mut self, is_overdue: bool) {
-        self.accounts.is_quota_file_overdue = is_overdue;
+        self.accounting.is_quota_file_overdue = is_overdue;
     }
 
-    /// Whether this node has statfs changes, and quota changes, that it has not merged into the shared files.
+    /// Returns two flags: whether this node has unmerged statfs changes, and whether it has unmerged quota changes.
     pub fn has_unmerged_changes(&self) -> (bool, bool) {
-        (self.accounts.local() != StatfsChange::default(), self.accounts.has_quotas())
+        (self.accounting.local() != StatfsChange::default(), self.accounting.has_quotas())
     }
 
     /// The superblock, geometry, resource groups and system files.
@@ -241,27 +243,27 @@ impl FileSystem {
     /// Shrinks the cache to [`FsOptions::cached_bytes`]. Call it only between operations, because a retried operation needs all of
     /// its missing blocks at once.
     pub fn shrink_cache(&mut self) {
-        self.store.evict();
+        self.cache.evict();
     }
 
     /// Records that a missing block is about to be read. Returns false if a read of it is already in flight.
     pub fn expect(&mut self, owner: Glock, at: u64) -> bool {
-        self.store.expect(owner, at)
+        self.cache.expect(owner, at)
     }
 
     /// Whether a read of the block is in flight.
     pub fn is_read_in_flight(&self, at: u64) -> bool {
-        self.store.is_read_in_flight(at)
+        self.cache.is_read_in_flight(at)
     }
 
     /// Caches a block that was read, unless it has changed in the meantime. `None` means that the read failed.
     pub fn load(&mut self, at: u64, bytes: Option<Arc<[u8]>>) {
-        self.store.load(at, bytes);
+        self.cache.load(at, bytes);
     }
 
     /// The number of cached blocks.
     pub fn cached(&self) -> usize {
-        self.store.cached()
+        self.cache.cached()
     }
 
     /// Makes the allocator recheck full groups before it reports ENOSPC, because other nodes may have freed blocks.
@@ -274,7 +276,8 @@ impl FileSystem {
         self.zeroed.clear();
     }
 
-    /// Takes the owner that an operation found above its warning level, and whether it was also above its limit.
+    /// Returns and clears the last owner that exceeded its warning level or limit. The flag is true if the owner exceeded its
+    /// limit.
     pub fn take_quota_excess(&mut self) -> Option<(Owner, bool)> {
         self.quota_excess.take()
     }

@@ -31,7 +31,7 @@ pub struct NewInode {
 }
 
 /// Reads a directory and checks that `name` may be added to it or, if `is_removal` is set, removed from it.
-fn open(view: &dyn BlockView, at: u64, name: &[u8], is_removal: bool) -> OpResult<Dinode> {
+fn writable_directory(view: &dyn BlockView, at: u64, name: &[u8], is_removal: bool) -> OpResult<Dinode> {
     let parent = directory(view, at)?;
     if name.len() > NAME_BYTES_MAX {
         return Err(UserError::NameTooLong.into());
@@ -39,9 +39,10 @@ fn open(view: &dyn BlockView, at: u64, name: &[u8], is_removal: bool) -> OpResul
     if name.is_empty() || name == b"." || name == b".." || name.contains(&b'/') || name.contains(&0) {
         return Err(UserError::Invalid.into());
     }
-    let is_fixed = parent.has(DinodeFlags::IMMUTABLE) || is_removal && parent.has(DinodeFlags::APPEND_ONLY);
+    let is_immutable =
+        parent.has(DinodeFlags::IMMUTABLE) || is_removal && parent.has(DinodeFlags::APPEND_ONLY);
     match parent.links {
-        _ if is_fixed => Err(UserError::Immutable.into()),
+        _ if is_immutable => Err(UserError::Immutable.into()),
         // The directory was removed while it was open.
         0 => Err(UserError::NotFound.into()),
         _ => Ok(parent),
@@ -66,7 +67,7 @@ pub(crate) fn create_with(
     new: &NewInode,
     flags: u32,
 ) -> OpResult<Dinode> {
-    let mut parent = open(change, at, name, false)?;
+    let mut parent = writable_directory(change, at, name, false)?;
     if directory::lookup(change, at, name)?.is_some() {
         return Err(UserError::Exists.into());
     }
@@ -79,7 +80,7 @@ pub(crate) fn create_with(
     let (addr, generation) = change.allocate_inode(&parent, is_directory)?;
     let inum = Inum { formal: generation, addr };
     let inherits_group = parent.mode & SETGID != 0;
-    let inherits = parent.has(DinodeFlags::INHERIT_JDATA);
+    let inherits_jdata = parent.has(DinodeFlags::INHERIT_JDATA);
     let mut inode = Dinode {
         inum,
         mode: new.mode | if inherits_group && is_directory { SETGID } else { 0 },
@@ -96,9 +97,9 @@ pub(crate) fn create_with(
         flags: flags
             | match kind {
                 InodeType::Directory => {
-                    DinodeFlags::JDATA | if inherits { DinodeFlags::INHERIT_JDATA } else { 0 }
+                    DinodeFlags::JDATA | if inherits_jdata { DinodeFlags::INHERIT_JDATA } else { 0 }
                 }
-                InodeType::File if inherits => DinodeFlags::JDATA,
+                InodeType::File if inherits_jdata => DinodeFlags::JDATA,
                 _ => 0,
             },
         payload_format: if is_directory { 1200 } else { 0 },
@@ -126,7 +127,7 @@ pub(crate) fn create_with(
 
 /// Creates a hard link.
 pub fn link(change: &mut FsChange<'_>, at: u64, name: &[u8], inode: u64) -> OpResult<Dinode> {
-    let mut parent = open(change, at, name, false)?;
+    let mut parent = writable_directory(change, at, name, false)?;
     let mut inode = change.inode(inode)?;
     let kind = inode.kind().ok_or(UserError::Invalid)?;
     match (directory::lookup(change, at, name)?, kind) {
@@ -175,7 +176,7 @@ fn lookup_inode(view: &dyn BlockView, at: u64, name: &[u8]) -> OpResult<Dinode> 
 
 /// Removes a non-directory or, if `is_directory` is set, an empty directory. Returns the inode if that was its last link.
 pub fn remove(change: &mut FsChange<'_>, at: u64, name: &[u8], is_directory: bool) -> OpResult<Option<u64>> {
-    let mut parent = open(change, at, name, true)?;
+    let mut parent = writable_directory(change, at, name, true)?;
     let mut inode = lookup_inode(change, at, name)?;
     match (inode.is_directory(), is_directory) {
         (true, false) => return Err(UserError::IsDirectory.into()),
@@ -240,8 +241,8 @@ pub fn rename(
     (to, new): (u64, &[u8]),
     mode: RenameMode,
 ) -> OpResult<Option<u64>> {
-    open(change, from, old, true)?;
-    open(change, to, new, false)?;
+    writable_directory(change, from, old, true)?;
+    writable_directory(change, to, new, false)?;
     let inode = lookup_inode(change, from, old)?;
     let kind = inode.kind().ok_or(UserError::Invalid)?;
     if inode.has(DinodeFlags::IMMUTABLE | DinodeFlags::APPEND_ONLY) {
@@ -257,7 +258,7 @@ pub fn rename(
         None => None,
     };
     if existing.is_some() {
-        open(change, to, new, true)?;
+        writable_directory(change, to, new, true)?;
     }
     let mut unlinked = None;
     match existing {
@@ -294,13 +295,13 @@ pub fn rename(
 
 /// Updates link counts and times in both directories and in the inode after a move.
 fn account_move(change: &mut FsChange<'_>, inode: &Dinode, from: u64, to: u64) -> OpResult<()> {
-    let moves = u32::from(inode.is_directory() && from != to);
+    let moved_links = u32::from(inode.is_directory() && from != to);
     let mut parent = change.inode(from)?;
-    parent.links = parent.links.saturating_sub(moves);
+    parent.links = parent.links.saturating_sub(moved_links);
     touch(&mut parent, change.now);
     change.write_inode(&parent)?;
     let mut parent = change.inode(to)?;
-    parent.links = parent.links.saturating_add(moves);
+    parent.links = parent.links.saturating_add(moved_links);
     touch(&mut parent, change.now);
     change.write_inode(&parent)?;
     update_moved_inode(change, inode, &parent)

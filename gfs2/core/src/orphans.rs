@@ -21,7 +21,7 @@ pub fn reap(change: &mut FsChange<'_>, at: u64) -> OpResult<bool> {
         is_done = change.free_leaves(&mut inode)?;
     }
     if is_done && inode.height > 0 {
-        is_done = file_data::empty(change, &mut inode)?;
+        is_done = file_data::free_data_blocks(change, &mut inode)?;
     }
     match is_done {
         true if inode.blocks != 1 => {

@@ -19,7 +19,7 @@ const QUOTA_READ_BATCH: usize = 4096;
 /// Owners with their usage and limits.
 pub type QuotaRecords = Vec<(Owner, Quota)>;
 
-fn record(view: &dyn BlockView, owner: Owner) -> OpResult<Quota> {
+fn read_record(view: &dyn BlockView, owner: Owner) -> OpResult<Quota> {
     let file = view.inode(view.file_system().system.quota.addr)?;
     let end = owner.record_offset() + Quota::BYTES as u64;
     if end > file.size {
@@ -28,7 +28,7 @@ fn record(view: &dyn BlockView, owner: Owner) -> OpResult<Quota> {
     Ok(Quota::read(&read_bytes(view, &file, owner.record_offset(), Quota::BYTES)?))
 }
 
-fn write(change: &mut FsChange<'_>, owner: Owner, quota: &Quota) -> OpResult<()> {
+fn write_record(change: &mut FsChange<'_>, owner: Owner, quota: &Quota) -> OpResult<()> {
     let mut file = change.inode(change.file_system().system.quota.addr)?;
     let mut bytes = [0; Quota::BYTES];
     quota.write(&mut bytes);
@@ -38,25 +38,25 @@ fn write(change: &mut FsChange<'_>, owner: Owner, quota: &Quota) -> OpResult<()>
 
 /// An owner's limits and usage, including this node's unmerged changes.
 pub fn of(view: &dyn BlockView, owner: Owner) -> OpResult<Quota> {
-    let quota = record(view, owner)?;
-    Ok(Quota { value: quota.value.saturating_add(view.file_system().accounts.quota(owner)), ..quota })
+    let quota = read_record(view, owner)?;
+    Ok(Quota { value: quota.value.saturating_add(view.file_system().accounting.quota(owner)), ..quota })
 }
 
 /// Sets an owner's limits, in blocks. 0 means no limit.
 pub fn set(change: &mut FsChange<'_>, owner: Owner, limit: u64, warn: u64) -> OpResult<()> {
-    let quota = record(change, owner)?;
-    write(change, owner, &Quota { limit, warn, ..quota })
+    let quota = read_record(change, owner)?;
+    write_record(change, owner, &Quota { limit, warn, ..quota })
 }
 
 /// Corrects an owner's usage in the quota file.
 pub fn set_value(change: &mut FsChange<'_>, owner: Owner, value: i64) -> OpResult<()> {
-    let quota = record(change, owner)?;
-    let value = value.saturating_sub(change.fs.accounts.quota(owner));
-    write(change, owner, &Quota { value, ..quota })
+    let quota = read_record(change, owner)?;
+    let value = value.saturating_sub(change.fs.accounting.quota(owner));
+    write_record(change, owner, &Quota { value, ..quota })
 }
 
-/// Lists the owners with usage or limits in the quota file's next block from byte `from` on. Also returns the offset at which to
-/// continue.
+/// Reads the first allocated block of the quota file at or after byte `from`, and lists its owners that have usage or limits. Also
+/// returns the offset at which to continue.
 pub fn list(view: &dyn BlockView, from: u64) -> OpResult<(QuotaRecords, Option<u64>)> {
     let at = view.file_system().system.quota.addr;
     let Some(data) = crate::file_data::seek(view, at, from, true)? else { return Ok((Vec::new(), None)) };
@@ -73,10 +73,10 @@ pub fn list(view: &dyn BlockView, from: u64) -> OpResult<(QuotaRecords, Option<u
 
 /// Merges this node's quota changes into the shared quota file. Returns true when finished.
 pub fn merge_changes(change: &mut FsChange<'_>) -> OpResult<bool> {
-    let changes = change.fs.accounts.quotas();
+    let changes = change.fs.accounting.quotas();
     for (owner, blocks) in changes.iter().take(OWNERS_MAX) {
-        let quota = record(change, *owner)?;
-        write(change, *owner, &Quota { value: quota.value.saturating_add(*blocks), ..quota })?;
+        let quota = read_record(change, *owner)?;
+        write_record(change, *owner, &Quota { value: quota.value.saturating_add(*blocks), ..quota })?;
         let pending = change.quotas.entry(*owner).or_default();
         *pending = pending.saturating_sub(*blocks);
     }
@@ -90,22 +90,22 @@ fn read_statfs(view: &dyn BlockView) -> OpResult<StatfsChange> {
 
 /// The numbers of data blocks, free blocks and inodes, as far as this node knows.
 pub fn statfs(view: &dyn BlockView) -> OpResult<StatfsChange> {
-    Ok(read_statfs(view)?.plus(view.file_system().accounts.local()))
+    Ok(read_statfs(view)?.plus(view.file_system().accounting.local()))
 }
 
 /// Merges this node's statfs changes into the shared statfs file.
 pub fn merge_statfs_changes(change: &mut FsChange<'_>) -> OpResult<()> {
-    let local = change.file_system().accounts.local();
-    let all = read_statfs(change)?.plus(local);
+    let local = change.file_system().accounting.local();
+    let totals = read_statfs(change)?.plus(local);
     let at = change.file_system().system.statfs.addr;
-    all.write(&mut change.edit_metadata(at, at, MetaType::Dinode)?[Dinode::BYTES..]);
+    totals.write(&mut change.edit_metadata(at, at, MetaType::Dinode)?[Dinode::BYTES..]);
     let [total, free, dinodes] = [local.total, local.free, local.dinodes].map(i64::wrapping_neg);
     change.statfs_change = change.statfs_change.plus(StatfsChange { total, free, dinodes });
     Ok(())
 }
 
-/// Merges the quota and statfs changes of a departed node, whose journal must be unowned and replayed. Returns true when
-/// finished.
+/// Merges the quota and statfs changes of a node that no longer has the file system mounted. Its journal must have been replayed,
+/// and no node may be using it. Returns true when finished.
 pub fn merge_departed_node(change: &mut FsChange<'_>, jid: usize) -> OpResult<bool> {
     let system = &change.fs.system;
     let (node, master) = (*system.nodes.get(jid).ok_or(UserError::NotFound)?, system.statfs.addr);
@@ -116,7 +116,7 @@ pub fn merge_departed_node(change: &mut FsChange<'_>, jid: usize) -> OpResult<bo
     {
         blocks.extend(block_map::find(change, &file, index)?.block);
     }
-    let mut left = OWNERS_MAX;
+    let mut budget = OWNERS_MAX;
     for batch in blocks.chunks(QUOTA_READ_BATCH) {
         require_blocks(change, file.inum.addr, batch)?;
     }
@@ -124,12 +124,12 @@ pub fn merge_departed_node(change: &mut FsChange<'_>, jid: usize) -> OpResult<bo
         let records =
             recorded_quota_changes(change.metadata(file.inum.addr, block, MetaType::QuotaChange)?);
         for (slot, recorded) in records.collect::<Vec<_>>() {
-            if left == 0 {
+            if budget == 0 {
                 return Ok(false);
             }
-            left -= 1;
-            let quota = record(change, recorded.owner())?;
-            write(
+            budget -= 1;
+            let quota = read_record(change, recorded.owner())?;
+            write_record(
                 change,
                 recorded.owner(),
                 &Quota { value: quota.value.saturating_add(recorded.change), ..quota },
@@ -140,8 +140,8 @@ pub fn merge_departed_node(change: &mut FsChange<'_>, jid: usize) -> OpResult<bo
     }
     let local = StatfsChange::read(&change.metadata(at, at, MetaType::Dinode)?[Dinode::BYTES..]);
     if local != StatfsChange::default() {
-        let all = read_statfs(change)?.plus(local);
-        all.write(&mut change.edit_metadata(master, master, MetaType::Dinode)?[Dinode::BYTES..]);
+        let totals = read_statfs(change)?.plus(local);
+        totals.write(&mut change.edit_metadata(master, master, MetaType::Dinode)?[Dinode::BYTES..]);
         StatfsChange::default().write(&mut change.edit_metadata(at, at, MetaType::Dinode)?[Dinode::BYTES..]);
     }
     Ok(true)

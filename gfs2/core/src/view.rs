@@ -35,9 +35,9 @@ pub trait BlockView {
         self.file_system().system.geometry
     }
 
-    /// Returns a block of the inode or resource group at `of`, and checks that it is of this kind.
-    fn metadata(&self, of: u64, at: u64, kind: MetaType) -> OpResult<&[u8]> {
-        let block = self.owned(owner(of, kind), at, self.requested_mode())?;
+    /// Returns a block of the inode or resource group at `owner_addr`, and checks that it is of this kind.
+    fn metadata(&self, owner_addr: u64, at: u64, kind: MetaType) -> OpResult<&[u8]> {
+        let block = self.owned(owner(owner_addr, kind), at, self.requested_mode())?;
         if kind.is(block) { Ok(block) } else { Err(wrong_metatype_error(at, kind, block)) }
     }
 
@@ -50,8 +50,12 @@ pub trait BlockView {
     }
 }
 
-pub(crate) fn owner(of: u64, kind: MetaType) -> Glock {
-    if matches!(kind, MetaType::Group | MetaType::Bitmap) { Glock::Group(of) } else { Glock::Inode(of) }
+pub(crate) fn owner(owner_addr: u64, kind: MetaType) -> Glock {
+    if matches!(kind, MetaType::Group | MetaType::Bitmap) {
+        Glock::Group(owner_addr)
+    } else {
+        Glock::Inode(owner_addr)
+    }
 }
 
 fn wrong_metatype_error(at: u64, kind: MetaType, block: &[u8]) -> OpError {
@@ -88,7 +92,7 @@ impl BlockView for ReadOnlyView<'_> {
 
     fn owned(&self, owner: Glock, at: u64, wanted: GlockMode) -> OpResult<&Arc<[u8]>> {
         self.0.require(owner, GlockMode::Shared, wanted)?;
-        self.0.store.block(owner, at)
+        self.0.cache.block(owner, at)
     }
 }
 

@@ -19,25 +19,25 @@ pub enum XattrPrecondition {
     Present,
 }
 
-fn format(view: &dyn BlockView) -> u32 {
+fn fs_format(view: &dyn BlockView) -> u32 {
     view.file_system().system.superblock.format
 }
 
 /// Splits a name into its namespace and the rest.
-fn split<'n>(view: &dyn BlockView, name: &'n [u8]) -> OpResult<(XattrNamespace, &'n [u8])> {
+fn split_name<'n>(view: &dyn BlockView, name: &'n [u8]) -> OpResult<(XattrNamespace, &'n [u8])> {
     let found = XattrNamespace::ALL
         .into_iter()
-        .find_map(|space| name.strip_prefix(space.prefix().as_bytes()).map(|rest| (space, rest)));
+        .find_map(|namespace| name.strip_prefix(namespace.prefix().as_bytes()).map(|rest| (namespace, rest)));
     match found {
         Some((_, rest)) if rest.len() > NAME_BYTES_MAX => Err(UserError::NameTooLong.into()),
         Some((_, [])) => Err(UserError::Invalid.into()),
-        Some((space, rest)) if space.is_in(format(view)) => Ok((space, rest)),
+        Some((namespace, rest)) if namespace.is_in(fs_format(view)) => Ok((namespace, rest)),
         _ => Err(UserError::Unsupported.into()),
     }
 }
 
 /// The blocks that hold an inode's attributes.
-fn blocks(view: &dyn BlockView, inode: &Dinode) -> OpResult<Vec<u64>> {
+fn xattr_blocks(view: &dyn BlockView, inode: &Dinode) -> OpResult<Vec<u64>> {
     match inode.attributes {
         0 => Ok(Vec::new()),
         first if !inode.has(DinodeFlags::EA_INDIRECT) => Ok(vec![first]),
@@ -55,13 +55,15 @@ fn search<T>(
     inode: &Dinode,
     mut visit: impl FnMut(u64, XattrNamespace, &XattrEntry<'_>) -> OpResult<Option<T>>,
 ) -> OpResult<Option<T>> {
-    for block in blocks(view, inode)? {
-        for entry in
-            xattr::entries(block, view.metadata(inode.inum.addr, block, MetaType::Attributes)?, format(view))
-        {
+    for block in xattr_blocks(view, inode)? {
+        for entry in xattr::entries(
+            block,
+            view.metadata(inode.inum.addr, block, MetaType::Attributes)?,
+            fs_format(view),
+        ) {
             let entry = entry?;
-            let Some(space) = entry.space else { continue };
-            let found = visit(block, space, &entry)?;
+            let Some(namespace) = entry.space else { continue };
+            let found = visit(block, namespace, &entry)?;
             if found.is_some() {
                 return Ok(found);
             }
@@ -70,7 +72,7 @@ fn search<T>(
     Ok(None)
 }
 
-fn value(view: &dyn BlockView, inode: u64, block: u64, entry: &XattrEntry<'_>) -> OpResult<Vec<u8>> {
+fn read_value(view: &dyn BlockView, inode: u64, block: u64, entry: &XattrEntry<'_>) -> OpResult<Vec<u8>> {
     if let Some(value) = entry.value() {
         return Ok(value.to_vec());
     }
@@ -97,10 +99,10 @@ fn value(view: &dyn BlockView, inode: u64, block: u64, entry: &XattrEntry<'_>) -
 
 /// The value of an attribute.
 pub fn get(view: &dyn BlockView, at: u64, name: &[u8]) -> OpResult<Vec<u8>> {
-    let (space, name) = split(view, name)?;
+    let (namespace, name) = split_name(view, name)?;
     let found = search(view, &view.inode(at)?, |block, found, entry| {
-        let is_match = found == space && entry.name == name;
-        if is_match { value(view, at, block, entry).map(Some) } else { Ok(None) }
+        let is_match = found == namespace && entry.name == name;
+        if is_match { read_value(view, at, block, entry).map(Some) } else { Ok(None) }
     })?;
     found.ok_or_else(|| UserError::NoAttribute.into())
 }
@@ -108,8 +110,8 @@ pub fn get(view: &dyn BlockView, at: u64, name: &[u8]) -> OpResult<Vec<u8>> {
 /// The names of all attributes.
 pub fn list(view: &dyn BlockView, at: u64) -> OpResult<Vec<Vec<u8>>> {
     let mut names = Vec::new();
-    search(view, &view.inode(at)?, |_, space, entry| {
-        names.push([space.prefix().as_bytes(), entry.name].concat());
+    search(view, &view.inode(at)?, |_, namespace, entry| {
+        names.push([namespace.prefix().as_bytes(), entry.name].concat());
         Ok(None::<()>)
     })?;
     Ok(names)
@@ -119,18 +121,18 @@ pub fn list(view: &dyn BlockView, at: u64) -> OpResult<Vec<Vec<u8>>> {
 fn remove_entry(
     change: &mut FsChange<'_>,
     inode: &mut Dinode,
-    space: XattrNamespace,
+    namespace: XattrNamespace,
     name: &[u8],
 ) -> OpResult<bool> {
     let found = search(change, inode, |block, found, entry| {
-        let is_match = found == space && entry.name == name;
+        let is_match = found == namespace && entry.name == name;
         Ok(is_match.then(|| (block, entry.at, entry.blocks().collect::<Vec<u64>>())))
     })?;
-    let Some((block, at, values)) = found else { return Ok(false) };
-    for value in values.into_iter().filter(|value| *value != 0) {
+    let Some((block, at, value_blocks)) = found else { return Ok(false) };
+    for value in value_blocks.into_iter().filter(|value| *value != 0) {
         change.free_inode_block(inode, value)?;
     }
-    let format = format(change);
+    let format = fs_format(change);
     xattr::remove(change.edit_metadata(inode.inum.addr, block, MetaType::Attributes)?, format, at);
     Ok(true)
 }
@@ -142,9 +144,9 @@ fn update_ctime(change: &mut FsChange<'_>, inode: &mut Dinode) -> OpResult<()> {
 
 /// Removes an attribute.
 pub fn remove(change: &mut FsChange<'_>, at: u64, name: &[u8]) -> OpResult<()> {
-    let (space, name) = split(change, name)?;
+    let (namespace, name) = split_name(change, name)?;
     let mut inode = mutable_inode(change, at)?;
-    if !remove_entry(change, &mut inode, space, name)? {
+    if !remove_entry(change, &mut inode, namespace, name)? {
         return Err(UserError::NoAttribute.into());
     }
     update_ctime(change, &mut inode)
@@ -152,8 +154,8 @@ pub fn remove(change: &mut FsChange<'_>, at: u64, name: &[u8]) -> OpResult<()> {
 
 fn mutable_inode(view: &dyn BlockView, at: u64) -> OpResult<Dinode> {
     let inode = view.inode(at)?;
-    let is_fixed = inode.has(DinodeFlags::IMMUTABLE | DinodeFlags::APPEND_ONLY);
-    if is_fixed { Err(UserError::Immutable.into()) } else { Ok(inode) }
+    let is_immutable = inode.has(DinodeFlags::IMMUTABLE | DinodeFlags::APPEND_ONLY);
+    if is_immutable { Err(UserError::Immutable.into()) } else { Ok(inode) }
 }
 
 /// Sets the value of an attribute.
@@ -162,34 +164,34 @@ pub fn set(
     at: u64,
     name: &[u8],
     value: &[u8],
-    expect: XattrPrecondition,
+    precondition: XattrPrecondition,
 ) -> OpResult<()> {
-    let (space, name) = split(change, name)?;
+    let (namespace, name) = split_name(change, name)?;
     if value.len() > VALUE_BYTES_MAX {
         return Err(UserError::ValueTooLarge.into());
     }
     let mut inode = mutable_inode(change, at)?;
-    match (remove_entry(change, &mut inode, space, name)?, expect) {
+    match (remove_entry(change, &mut inode, namespace, name)?, precondition) {
         (true, XattrPrecondition::Absent) => return Err(UserError::Exists.into()),
         (false, XattrPrecondition::Present) => return Err(UserError::NoAttribute.into()),
         _ => {}
     }
     let geometry = change.geometry();
-    let visit = geometry.bytes_after_header() as usize;
-    let mut values = Vec::new();
+    let bytes_per_block = geometry.bytes_after_header() as usize;
+    let mut value_blocks = Vec::new();
     if xattr::value_blocks(geometry, name.len(), value.len()) > 0 {
-        for part in value.chunks(visit) {
+        for part in value.chunks(bytes_per_block) {
             let block = change.allocate_metadata_block(&mut inode, MetaType::AttributeData)?;
             change.edit_after_header(inode.inum.addr, block, MetaType::AttributeData)?[..part.len()]
                 .copy_from_slice(part);
-            values.push(block);
+            value_blocks.push(block);
         }
     }
-    let content = match values.is_empty() {
+    let storage = match value_blocks.is_empty() {
         true => XattrStorage::Stuffed(value),
-        false => XattrStorage::Blocks(value.len() as u32, &values),
+        false => XattrStorage::Blocks(value.len() as u32, &value_blocks),
     };
-    insert_entry(change, &mut inode, space, name, content)?;
+    insert_entry(change, &mut inode, namespace, name, storage)?;
     update_ctime(change, &mut inode)
 }
 
@@ -197,14 +199,14 @@ pub fn set(
 fn insert_entry(
     change: &mut FsChange<'_>,
     inode: &mut Dinode,
-    space: XattrNamespace,
+    namespace: XattrNamespace,
     name: &[u8],
-    content: XattrStorage<'_>,
+    storage: XattrStorage<'_>,
 ) -> OpResult<()> {
-    let format = format(change);
-    for block in blocks(change, inode)? {
+    let format = fs_format(change);
+    for block in xattr_blocks(change, inode)? {
         let mut bytes = change.metadata(inode.inum.addr, block, MetaType::Attributes)?.to_vec();
-        if xattr::insert(&mut bytes, format, space, name, content) {
+        if xattr::insert(&mut bytes, format, namespace, name, storage) {
             change.edit(inode.inum.addr, block, BlockClass::Metadata)?.copy_from_slice(&bytes);
             return Ok(());
         }
@@ -213,7 +215,7 @@ fn insert_entry(
     let bytes = change.edit_metadata(inode.inum.addr, block, MetaType::Attributes)?;
     xattr::clear(bytes);
     // The pointers to a value must fit in one block.
-    if !xattr::insert(bytes, format, space, name, content) {
+    if !xattr::insert(bytes, format, namespace, name, storage) {
         return Err(UserError::ValueTooLarge.into());
     }
     if inode.attributes == 0 {
@@ -235,16 +237,16 @@ fn insert_entry(
 
 /// Frees the last attribute block of an unlinked inode, and the values in it. Returns true if no attribute blocks remain.
 pub(crate) fn free_last_xattr_block(change: &mut FsChange<'_>, inode: &mut Dinode) -> OpResult<bool> {
-    let blocks = blocks(change, inode)?;
+    let blocks = xattr_blocks(change, inode)?;
     if let Some(last) = blocks.last().copied() {
-        let format = format(change);
-        let mut values = Vec::new();
+        let format = fs_format(change);
+        let mut value_blocks = Vec::new();
         for entry in
             xattr::entries(last, change.metadata(inode.inum.addr, last, MetaType::Attributes)?, format)
         {
-            values.extend(entry?.blocks().filter(|value| *value != 0));
+            value_blocks.extend(entry?.blocks().filter(|value| *value != 0));
         }
-        for value in values {
+        for value in value_blocks {
             change.free_inode_block(inode, value)?;
         }
         change.free_inode_block(inode, last)?;

@@ -8,7 +8,8 @@ use gfs2_ondisk::{Superblock, text};
 
 const CLUSTER_CONF: &str = "/etc/cluster/cluster.conf";
 
-/// Claims `device`, whose superblock is `superblock`. Returns `None` if this node is not in a cluster that could be asked.
+/// Claims `device`, whose superblock is `superblock`. Returns `None` if no claim is taken, for example because this node is not in
+/// a cluster or its daemon is not running.
 pub fn acquire(root: &Root, device: String, superblock: &Superblock) -> anyhow::Result<Option<ToolClaim>> {
     let (request, mut claim) = (ClaimRequest { device }, None);
     let progress = |step| {

@@ -16,8 +16,8 @@ pub fn version(name: &str) -> String {
 
 pub fn uuid_text(uuid: &[u8; 16]) -> String {
     let mut text = String::new();
-    for (slot, byte) in uuid.iter().enumerate() {
-        let dash = if [4, 6, 8, 10].contains(&slot) { "-" } else { "" };
+    for (index, byte) in uuid.iter().enumerate() {
+        let dash = if [4, 6, 8, 10].contains(&index) { "-" } else { "" };
         _ = write!(text, "{dash}{byte:02x}");
     }
     text
@@ -92,14 +92,14 @@ pub fn with_short_options(args: &[String]) -> Vec<String> {
     args.iter().map(letter).collect()
 }
 
-/// Returns a conversion of an error to the exit code `code`.
+/// Returns a function that converts an error into an `ExitError` with the exit code `code`.
 pub fn exit_with(code: i32) -> impl Fn(anyhow::Error) -> tool::ExitError {
     move |error| tool::ExitError::new(code, format!("{error:#}"))
 }
 
 /// Ends a command like gfs2-utils does: prints the error message without the command's name in front.
-pub fn finish_command(t: &mut tool::Terminal<'_>, done: Result<i32, tool::ExitError>) -> i32 {
-    done.unwrap_or_else(|error| {
+pub fn finish_command(t: &mut tool::Terminal<'_>, result: Result<i32, tool::ExitError>) -> i32 {
+    result.unwrap_or_else(|error| {
         if !error.message.is_empty() {
             t.print_stderr(&format!("{}\n", error.message));
         }

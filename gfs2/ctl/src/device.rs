@@ -70,11 +70,11 @@ impl From<io::Error> for DeviceOpenError {
 
 /// Whether `name` refers to `device`.
 fn matches_name(device: &DeviceView, name: &str) -> bool {
-    let real = fs::canonicalize(name).ok();
+    let canonical = fs::canonicalize(name).ok();
     device.name == name
         || device.aliases.iter().any(|alias| alias == name)
         || device.links.iter().any(|link| link == Path::new(name))
-        || device.attached.is_some() && device.attached == real
+        || device.attached.is_some() && device.attached == canonical
 }
 
 enum DeviceBackend {
@@ -96,14 +96,15 @@ pub struct ToolDevice {
 }
 
 impl ToolDevice {
-    /// Opens the device `name`. Asks the daemon of `root` first, if one is running.
+    /// Opens the device `name`. If a node daemon is running under `root`, looks the name up in its registry first.
     pub fn open(root: &Root, name: &str, access: DeviceAccess) -> Result<ToolDevice, DeviceOpenError> {
         let mut device = ToolDevice::open_local(root, name, access)?;
         let mut bytes = [0; 512];
         if access != DeviceAccess::Change || device.size_bytes < SUPERBLOCK_AT + 512 {
             return Ok(device);
         }
-        // No node can have mounted a device without a readable superblock, and fsck.gfs2 may have to rebuild it.
+        // Claim the device only if its superblock is readable. Otherwise no node can have it mounted, and fsck.gfs2 may have to
+        // rebuild the superblock.
         if device.read(SUPERBLOCK_AT, &mut bytes).is_ok() && MetaType::Superblock.is(&bytes) {
             let name = match &device.backend {
                 DeviceBackend::Daemon(_, name) => name.clone(),
@@ -120,10 +121,10 @@ impl ToolDevice {
         Ok(device)
     }
 
-    /// Checks only the users on this node.
+    /// Opens the device after checking its users on this node. Does not check other nodes.
     fn open_local(root: &Root, name: &str, access: DeviceAccess) -> Result<ToolDevice, DeviceOpenError> {
-        let known = match tool::query::<ListDevices>(root) {
-            Ok(all) => all.into_iter().find(|known| matches_name(known, name)),
+        let registered = match tool::query::<ListDevices>(root) {
+            Ok(all) => all.into_iter().find(|registered| matches_name(registered, name)),
             Err(CallError::NoDaemon { .. } | CallError::Refused(_)) => None,
             Err(call_error) => {
                 return Err(DeviceOpenError::other(format!(
@@ -136,37 +137,37 @@ impl ToolDevice {
         {
             return Err(DeviceOpenError::busy(&format!("it is mounted at {}", mount_point.display())));
         }
-        let Some(known) = known else { return ToolDevice::of_path(Path::new(name), access) };
-        if access != DeviceAccess::Inspect && !known.users.is_empty() {
-            return Err(DeviceOpenError::busy(&format!("it is in use by {}", known.users.join(", "))));
+        let Some(registered) = registered else { return ToolDevice::of_path(Path::new(name), access) };
+        if access != DeviceAccess::Inspect && !registered.users.is_empty() {
+            return Err(DeviceOpenError::busy(&format!("it is in use by {}", registered.users.join(", "))));
         }
-        if access == DeviceAccess::Change && known.read_only {
+        if access == DeviceAccess::Change && registered.read_only {
             return Err(DeviceOpenError::other(
                 "the device is read-only on this node, for example because it is a secondary replica",
             ));
         }
-        if let Some(path) = &known.attached {
+        if let Some(path) = &registered.attached {
             return ToolDevice::of_path(path, access);
         }
         let client =
             ControlClient::connect(root).map_err(|error| DeviceOpenError::other(error.to_string()))?;
-        let backend = DeviceBackend::Daemon(client, known.name);
+        let backend = DeviceBackend::Daemon(client, registered.name);
         Ok(ToolDevice {
             backend,
-            size_bytes: known.size_bytes,
-            sector_bytes: known.block_bytes,
+            size_bytes: registered.size_bytes,
+            sector_bytes: registered.block_bytes,
             last_daemon_error: None,
             claim: None,
         })
     }
 
     fn of_path(path: &Path, access: DeviceAccess) -> Result<ToolDevice, DeviceOpenError> {
-        let known = fs::metadata(path)?;
-        let is_block = known.file_type().is_block_device();
-        if known.is_dir() {
+        let metadata = fs::metadata(path)?;
+        let is_block = metadata.file_type().is_block_device();
+        if metadata.is_dir() {
             return Err(io::Error::from(Errno::ISDIR).into());
         }
-        if !is_block && !known.is_file() {
+        if !is_block && !metadata.is_file() {
             return Err(DeviceOpenError::other("not a block device or a regular file"));
         }
         let is_exclusive = access != DeviceAccess::Inspect;
@@ -193,7 +194,7 @@ impl ToolDevice {
         }
         if is_exclusive
             && !is_block
-            && let Some(device) = used_loop(&known)
+            && let Some(device) = busy_loop_device(&metadata)
         {
             return Err(DeviceOpenError::busy(&format!(
                 "it backs the loop device {}, which is in use",
@@ -211,9 +212,9 @@ impl ToolDevice {
             });
         }
         let sector_bytes = rustix::fs::ioctl_blksszget(&file).map_err(io::Error::from)?;
-        let (major, minor) = (rustix::fs::major(known.rdev()), rustix::fs::minor(known.rdev()));
-        let own = PathBuf::from(format!("/sys/dev/block/{major}:{minor}"));
-        let queue = own.join(if own.join("partition").exists() { "../queue" } else { "queue" });
+        let (major, minor) = (rustix::fs::major(metadata.rdev()), rustix::fs::minor(metadata.rdev()));
+        let sysfs_dir = PathBuf::from(format!("/sys/dev/block/{major}:{minor}"));
+        let queue = sysfs_dir.join(if sysfs_dir.join("partition").exists() { "../queue" } else { "queue" });
         Ok(ToolDevice {
             backend: DeviceBackend::Direct(file, queue),
             size_bytes,
@@ -228,20 +229,21 @@ impl ToolDevice {
         self.sector_bytes
     }
 
-    fn queue(&self, name: &str) -> Option<u64> {
+    fn queue_attribute(&self, name: &str) -> Option<u64> {
         let DeviceBackend::Direct(_, queue) = &self.backend else { return None };
         fs::read_to_string(queue.join(name)).ok()?.trim().parse().ok()
     }
 
     /// The stripe unit and stripe width in bytes, if the kernel reports them.
     pub fn stripe(&self) -> Option<(u64, u64)> {
-        let (unit, width) = (self.queue("minimum_io_size")?, self.queue("optimal_io_size")?);
-        (unit > self.queue("physical_block_size")? && width >= unit).then_some((unit, width))
+        let (unit, width) =
+            (self.queue_attribute("minimum_io_size")?, self.queue_attribute("optimal_io_size")?);
+        (unit > self.queue_attribute("physical_block_size")? && width >= unit).then_some((unit, width))
     }
 
     /// Whether the device supports [`ToolDevice::discard`].
     pub fn discards(&self) -> bool {
-        self.queue("discard_max_bytes").is_some_and(|max| max > 0)
+        self.queue_attribute("discard_max_bytes").is_some_and(|max| max > 0)
     }
 
     /// Discards the first `bytes` bytes.
@@ -269,11 +271,11 @@ impl ToolDevice {
     }
 
     fn check_bounds(&self, at: u64, bytes: usize) -> Result<(), IoError> {
-        let is_covered_by = at.checked_add(bytes as u64).is_some_and(|end| end <= self.size_bytes);
-        if is_covered_by { Ok(()) } else { Err(IoError::at(IoErrorKind::OutOfRange, at)) }
+        let is_in_bounds = at.checked_add(bytes as u64).is_some_and(|end| end <= self.size_bytes);
+        if is_in_bounds { Ok(()) } else { Err(IoError::at(IoErrorKind::OutOfRange, at)) }
     }
 
-    fn refused(&mut self, at: u64, daemon_error: String) -> IoError {
+    fn record_daemon_error(&mut self, at: u64, daemon_error: String) -> IoError {
         self.last_daemon_error = Some(daemon_error);
         IoError::at(IoErrorKind::Other, at)
     }
@@ -315,17 +317,17 @@ fn retry_exclusive_lock(file: &File) -> bool {
 }
 
 /// A loop device that is backed by this file and is in use.
-fn used_loop(file: &fs::Metadata) -> Option<PathBuf> {
+fn busy_loop_device(file: &fs::Metadata) -> Option<PathBuf> {
     fs::read_dir("/sys/block").ok()?.flatten().find_map(|entry| {
-        let below = fs::read_to_string(entry.path().join("loop/backing_file")).ok()?;
-        let below = fs::metadata(below.trim_end_matches('\n')).ok()?;
+        let backing_file = fs::read_to_string(entry.path().join("loop/backing_file")).ok()?;
+        let backing_file = fs::metadata(backing_file.trim_end_matches('\n')).ok()?;
         let device = Path::new("/dev").join(entry.file_name());
-        let is_match = (below.dev(), below.ino()) == (file.dev(), file.ino());
+        let is_match = (backing_file.dev(), backing_file.ino()) == (file.dev(), file.ino());
         (is_match && clvm_store::is_used(&device).ok()?).then_some(device)
     })
 }
 
-fn failed(at: u64) -> impl FnOnce(io::Error) -> IoError {
+fn io_error_at(at: u64) -> impl FnOnce(io::Error) -> IoError {
     move |error| {
         let kind = match error.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => IoErrorKind::NoSpace,
@@ -359,7 +361,7 @@ impl Disk for ToolDevice {
     fn read(&mut self, mut at: u64, bytes: &mut [u8]) -> Result<(), IoError> {
         self.check_bounds(at, bytes.len())?;
         let daemon_error = match &mut self.backend {
-            DeviceBackend::File(file) => return file.read_exact_at(bytes, at).map_err(failed(at)),
+            DeviceBackend::File(file) => return file.read_exact_at(bytes, at).map_err(io_error_at(at)),
             DeviceBackend::Direct(file, _) => {
                 let read =
                     with_aligned_sectors(self.sector_bytes, at, bytes.len(), |start, sectors, skip| {
@@ -367,27 +369,27 @@ impl Disk for ToolDevice {
                         bytes.copy_from_slice(&sectors[skip..skip + bytes.len()]);
                         Ok(())
                     });
-                return read.map_err(failed(at));
+                return read.map_err(io_error_at(at));
             }
             DeviceBackend::Daemon(client, name) => {
                 bytes.chunks_mut(DEVICE_IO_BYTES_MAX as usize).try_for_each(|part| {
-                    let wanted = DeviceRange {
+                    let request = DeviceRange {
                         device: name.clone(),
                         offset: at,
                         bytes: part.len() as u64,
                         data: String::new(),
                     };
                     let piece: DeviceRange = client
-                        .request::<api::ReadDevice>(&wanted, DAEMON_IO_TIMEOUT)
+                        .request::<api::ReadDevice>(&request, DAEMON_IO_TIMEOUT)
                         .map_err(|e| e.to_string())?;
                     hex_encoding::decode(&piece.data, part)
                         .ok_or("the node daemon's reply does not contain the requested data")?;
-                    at += wanted.bytes;
+                    at += request.bytes;
                     Ok(())
                 })
             }
         };
-        daemon_error.map_err(|daemon_error| self.refused(at, daemon_error))
+        daemon_error.map_err(|daemon_error| self.record_daemon_error(at, daemon_error))
     }
 
     fn write(&mut self, mut at: u64, bytes: &[u8]) -> Result<(), IoError> {
@@ -395,10 +397,10 @@ impl Disk for ToolDevice {
         if self.claim.as_ref().is_some_and(|claim| !claim.is_held()) {
             let reason =
                 "this node has left its cluster, so other nodes may use the device; run the command again";
-            return Err(self.refused(at, reason.into()));
+            return Err(self.record_daemon_error(at, reason.into()));
         }
         let daemon_error = match &mut self.backend {
-            DeviceBackend::File(file) => return file.write_all_at(bytes, at).map_err(failed(at)),
+            DeviceBackend::File(file) => return file.write_all_at(bytes, at).map_err(io_error_at(at)),
             DeviceBackend::Direct(file, _) => {
                 let written =
                     with_aligned_sectors(self.sector_bytes, at, bytes.len(), |start, sectors, skip| {
@@ -408,7 +410,7 @@ impl Disk for ToolDevice {
                         sectors[skip..skip + bytes.len()].copy_from_slice(bytes);
                         file.write_all_at(sectors, start)
                     });
-                return written.map_err(failed(at));
+                return written.map_err(io_error_at(at));
             }
             DeviceBackend::Daemon(client, name) => {
                 bytes.chunks(DEVICE_IO_BYTES_MAX as usize).try_for_each(|part| {
@@ -426,12 +428,14 @@ impl Disk for ToolDevice {
                 })
             }
         };
-        daemon_error.map_err(|daemon_error| self.refused(at, daemon_error))
+        daemon_error.map_err(|daemon_error| self.record_daemon_error(at, daemon_error))
     }
 
     fn flush(&mut self) -> Result<(), IoError> {
         match &self.backend {
-            DeviceBackend::File(file) | DeviceBackend::Direct(file, _) => file.sync_data().map_err(failed(0)),
+            DeviceBackend::File(file) | DeviceBackend::Direct(file, _) => {
+                file.sync_data().map_err(io_error_at(0))
+            }
             // The daemon's writes are already durable.
             DeviceBackend::Daemon(..) => Ok(()),
         }

@@ -15,7 +15,8 @@ use crate::cli_common;
 use crate::device::{DeviceAccess, ToolDevice};
 
 const GRAMMAR: OptionSpec = OptionSpec::short("afhnpqvVy");
-/// Exit codes of fsck(8).
+
+// Exit codes of fsck(8).
 const CORRECTED: i32 = 1;
 const UNCORRECTED: i32 = 4;
 const ERROR: i32 = 8;
@@ -58,14 +59,14 @@ struct TerminalPrompter<'a, 't> {
     repair_mode: RepairMode,
     is_quiet: bool,
     is_verbose: bool,
-    listed: Vec<Value>,
+    json_findings: Vec<Value>,
     /// The current pass and its number of items.
     pass: Option<(RepairPass, u64)>,
     bar: Option<Progress>,
     has_declined: bool,
 }
 
-fn name_of(pass: RepairPass) -> (&'static str, &'static str) {
+fn title_and_unit(pass: RepairPass) -> (&'static str, &'static str) {
     match pass {
         RepairPass::Replay => ("Checking journals", "journals"),
         RepairPass::Groups => ("Validating resource group index", "resource groups"),
@@ -88,8 +89,8 @@ impl TerminalPrompter<'_, '_> {
 
     fn record_finding(&mut self, finding: &Finding, is_repaired: bool) {
         let Finding { fault, remedy, is_risky } = finding;
-        if self.listed.len() < JSON_FINDINGS_MAX {
-            self.listed.push(json!({
+        if self.json_findings.len() < JSON_FINDINGS_MAX {
+            self.json_findings.push(json!({
                 "block": fault.block, "field": fault.field, "found": fault.found, "right": fault.expected,
                 "remedy": remedy, "risky": is_risky, "repaired": is_repaired,
             }));
@@ -97,12 +98,12 @@ impl TerminalPrompter<'_, '_> {
     }
 
     fn end_pass(&mut self) {
-        if let Some((pass, all)) = self
+        if let Some((pass, total)) = self
             .pass
             .take()
             .filter(|(pass, _)| self.is_verbose && !matches!(pass, RepairPass::System | RepairPass::Verify))
         {
-            self.print(&format!("  {all} {}\n", name_of(pass).1));
+            self.print(&format!("  {total} {}\n", title_and_unit(pass).1));
         }
         self.bar.take().map(Progress::done);
     }
@@ -145,32 +146,32 @@ impl RepairPrompter for TerminalPrompter<'_, '_> {
         self.record_finding(finding, false);
     }
 
-    fn progress(&mut self, pass: RepairPass, done: u64, all: u64) {
-        let (title, unit) = name_of(pass);
+    fn progress(&mut self, pass: RepairPass, done: u64, total: u64) {
+        let (title, unit) = title_and_unit(pass);
         if self.pass.is_none_or(|(before, _)| before != pass) {
             self.end_pass();
             self.print(&format!("{title}.\n"));
         }
-        self.pass = Some((pass, all));
+        self.pass = Some((pass, total));
         if done.is_multiple_of(64) {
             let bar = self.bar.get_or_insert_with(|| Progress::steps(unit, self.is_quiet));
-            bar.of(all.max(done));
+            bar.of(total.max(done));
             bar.at(done);
         }
     }
 }
 
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
-    let done = match ParsedArgs::read(&cli_common::with_short_options(args), &GRAMMAR, t) {
-        Some(given) => check(&args[0], &given, t),
+    let result = match ParsedArgs::read(&cli_common::with_short_options(args), &GRAMMAR, t) {
+        Some(parsed) => check(&args[0], &parsed, t),
         None => Err(ExitError::new(USAGE, "Please use '-h' for help.")),
     };
-    cli_common::finish_command(t, done)
+    cli_common::finish_command(t, result)
 }
 
-fn repair_mode(given: &ParsedArgs) -> Result<RepairMode, ExitError> {
-    match (given.has('p') || given.has('a'), given.has('y'), given.has('n')) {
-        (false, false, false) if given.has(JSON) => {
+fn repair_mode(parsed: &ParsedArgs) -> Result<RepairMode, ExitError> {
+    match (parsed.has('p') || parsed.has('a'), parsed.has('y'), parsed.has('n')) {
+        (false, false, false) if parsed.has(JSON) => {
             Err(ExitError::new(USAGE, "--json cannot prompt for repairs; use it with -n, -p or -y"))
         }
         (false, false, false) => Ok(RepairMode::Ask),
@@ -229,28 +230,28 @@ fn open(root: &base::Root, name: &str, access: DeviceAccess) -> Result<ToolDevic
     Ok(device)
 }
 
-fn check(command: &str, given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
-    if given.has('h') || given.has('V') {
-        t.print(&if given.has('h') {
+fn check(command: &str, parsed: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
+    if parsed.has('h') || parsed.has('V') {
+        t.print(&if parsed.has('h') {
             format!("Usage: {command}{HELP}")
         } else {
             cli_common::version(command)
         });
         return Ok(0);
     }
-    let repair_mode = repair_mode(given)?;
-    let name = match given.operands.as_slice() {
+    let repair_mode = repair_mode(parsed)?;
+    let name = match parsed.operands.as_slice() {
         [name] => name,
         [] => return Err(ExitError::new(USAGE, "No device specified (Please use '-h' for help)")),
         _ => return Err(ExitError::new(USAGE, "More than one device specified (Please use '-h' for help)")),
     };
-    let (is_quiet, is_verbose) = (given.has('q') || given.has(JSON), given.has('v'));
+    let (is_quiet, is_verbose) = (parsed.has('q') || parsed.has(JSON), parsed.has('v'));
     let mut prompter = TerminalPrompter {
         t,
         repair_mode,
         is_quiet,
         is_verbose,
-        listed: Vec::new(),
+        json_findings: Vec::new(),
         pass: None,
         bar: None,
         has_declined: false,
@@ -258,10 +259,10 @@ fn check(command: &str, given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32,
     prompter.print("Initializing fsck\n");
     let root = prompter.t.root.clone();
     if repair_mode == RepairMode::Preen
-        && !given.has('f')
+        && !parsed.has('f')
         && can_skip_preen(&mut open(&root, name, DeviceAccess::Check)?, name)?
     {
-        if given.has(JSON) {
+        if parsed.has(JSON) {
             prompter.t.json(&json!({ "device": name, "exit_code": 0, "checked": false, "findings": [] }))?;
         }
         return Err(ExitError::new(0, if is_quiet { String::new() } else { format!("{name}: clean.") }));
@@ -277,7 +278,7 @@ fn check(command: &str, given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32,
         uuid: [0; 16],
     };
     SystemEntropy.fill(&mut options.uuid);
-    let done = gfs2_repair::repair(&mut device, options, &mut prompter);
+    let repair_result = gfs2_repair::repair(&mut device, options, &mut prompter);
     prompter.end_pass();
     let protocol = SystemFiles::superblock(&mut device).map(|(superblock, ..)| superblock.lock_protocol);
     if repair_mode != RepairMode::No && protocol.is_ok_and(|protocol| protocol.starts_with(b"fsck_")) {
@@ -285,7 +286,7 @@ fn check(command: &str, given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32,
             "{name} is only partly repaired, and cannot be mounted until fsck.gfs2 has completed all repairs.\n"
         ));
     }
-    let result = match &done {
+    let result = match &repair_result {
         Ok(outcome) => Ok(print_summary(&mut prompter, name, outcome)),
         Err(RepairError::Stopped) if repair_mode == RepairMode::Preen => {
             Err(ExitError::new(UNCORRECTED, format!("{name}: run fsck.gfs2 without -a or -p")))
@@ -293,26 +294,26 @@ fn check(command: &str, given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32,
         Err(failure @ RepairError::Stopped) => Err(ExitError::new(CANCELLED, format!("{name}: {failure}"))),
         Err(failure) => Err(ExitError::new(ERROR, format!("{name}: {}", device.explain(failure)))),
     };
-    if given.has(JSON) {
-        let outcome = done.ok();
+    if parsed.has(JSON) {
+        let outcome = repair_result.ok();
         prompter.t.json(&json!({
             "device": name, "exit_code": result.as_ref().map_or_else(|error| error.code, |code| *code), "checked": outcome.is_some(),
             "repaired": outcome.map(|outcome| outcome.repaired), "left": outcome.map(|outcome| outcome.unrepaired),
             "blocks": outcome.map(|outcome| outcome.totals.total), "free_blocks": outcome.map(|outcome| outcome.totals.free),
-            "inodes": outcome.map(|outcome| outcome.totals.dinodes), "findings": prompter.listed,
+            "inodes": outcome.map(|outcome| outcome.totals.dinodes), "findings": prompter.json_findings,
         }))?;
     }
     result
 }
 
 fn print_summary(prompter: &mut TerminalPrompter<'_, '_>, name: &str, outcome: &RepairOutcome) -> i32 {
-    let RepairOutcome { repaired, unrepaired: left, totals, .. } = *outcome;
+    let RepairOutcome { repaired, unrepaired, totals, .. } = *outcome;
     let (inodes, used, total) = (totals.dinodes, totals.total - totals.free, totals.total);
     prompter.print(&format!(
-        "{name}: {inodes} inodes, {used} of {total} blocks in use; {repaired} repaired, {left} left\n"
+        "{name}: {inodes} inodes, {used} of {total} blocks in use; {repaired} repaired, {unrepaired} left\n"
     ));
     prompter.print("fsck.gfs2 complete\n");
-    match (left, repaired) {
+    match (unrepaired, repaired) {
         (0, 0) => 0,
         (0, _) => CORRECTED,
         _ => UNCORRECTED,

@@ -61,20 +61,20 @@ struct MkfsArgs {
 }
 
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
-    let done = match ParsedArgs::read(&cli_common::with_short_options(args), &GRAMMAR, t) {
-        Some(given) => run_mkfs(&given, t),
+    let result = match ParsedArgs::read(&cli_common::with_short_options(args), &GRAMMAR, t) {
+        Some(parsed) => run_mkfs(&parsed, t),
         None => fail_with("Please use '-h' for help."),
     };
-    cli_common::finish_command(t, done)
+    cli_common::finish_command(t, result)
 }
 
-fn number(
-    given: &ParsedArgs,
+fn number_option(
+    parsed: &ParsedArgs,
     letter: char,
     range: (u64, u64),
     heading: &str,
 ) -> Result<Option<u64>, ExitError> {
-    let Some(text) = given.option(letter) else { return Ok(None) };
+    let Some(text) = parsed.option(letter) else { return Ok(None) };
     let number = if letter == 'j' { text.parse().ok() } else { cli_common::megabytes(text) };
     match number.filter(|number| (range.0..=range.1).contains(number)) {
         None => fail_with(format!(
@@ -85,9 +85,9 @@ fn number(
     }
 }
 
-fn extended(given: &ParsedArgs, args: &mut MkfsArgs) -> Result<(), ExitError> {
+fn parse_extended_options(parsed: &ParsedArgs, args: &mut MkfsArgs) -> Result<(), ExitError> {
     let (mut unit, mut width) = (None, None);
-    let lists = given.options.iter().filter(|(letter, _)| *letter == 'o');
+    let lists = parsed.options.iter().filter(|(letter, _)| *letter == 'o');
     for option in lists.flat_map(|(_, list)| list.split(',')) {
         let (key, value) = option.split_once('=').unwrap_or((option, ""));
         let bytes = || {
@@ -125,21 +125,21 @@ fn extended(given: &ParsedArgs, args: &mut MkfsArgs) -> Result<(), ExitError> {
     Ok(())
 }
 
-fn parse_args(given: &ParsedArgs) -> Result<MkfsArgs, ExitError> {
+fn parse_args(parsed: &ParsedArgs) -> Result<MkfsArgs, ExitError> {
     let mut args = MkfsArgs { options: MkfsOptions::default(), stripe_bytes: None, is_aligned: true };
-    extended(given, &mut args)?;
+    parse_extended_options(parsed, &mut args)?;
     let options = &mut args.options;
-    let blocks = given.operands.get(1).map(|blocks| blocks.parse());
-    if given.operands.len() > 2 || blocks.as_ref().is_some_and(Result::is_err) {
+    let blocks = parsed.operands.get(1).map(|blocks| blocks.parse());
+    if parsed.operands.len() > 2 || blocks.as_ref().is_some_and(Result::is_err) {
         return fail_with("More than one device specified (try -h for help)");
     }
-    if given.operands.is_empty() {
+    if parsed.operands.is_empty() {
         return fail_with("No device specified. Use -h for help");
     }
     options.blocks = blocks.and_then(Result::ok);
-    options.lock_protocol = given.option('p').unwrap_or("lock_dlm").into();
+    options.lock_protocol = parsed.option('p').unwrap_or("lock_dlm").into();
     cli_common::check_protocol(&options.lock_protocol).map_err(cli_common::exit_with(FAILED))?;
-    options.lock_table = given.option('t').unwrap_or_default().into();
+    options.lock_table = parsed.option('t').unwrap_or_default().into();
     match (options.lock_table.as_str(), options.lock_protocol.as_str()) {
         ("", "lock_dlm") => {
             return fail_with(
@@ -149,20 +149,20 @@ fn parse_args(given: &ParsedArgs) -> Result<MkfsArgs, ExitError> {
         ("", _) => {}
         (table, _) => cli_common::check_table(table).map_err(cli_common::exit_with(FAILED))?,
     }
-    options.group_mib = number(given, 'r', (32, 2048), "Bad resource group size")?;
-    let journals = number(given, 'j', (1, gfs2_make::JOURNALS_MAX.into()), "No journals specified")?;
+    options.group_mib = number_option(parsed, 'r', (32, 2048), "Bad resource group size")?;
+    let journals = number_option(parsed, 'j', (1, gfs2_make::JOURNALS_MAX.into()), "No journals specified")?;
     options.journals = journals.unwrap_or(1) as u32;
-    options.journal_mib = number(given, 'J', (8, 1024), "Bad journal size")?;
-    options.quota_change_mib = number(given, 'c', (1, 64), "Bad quota change size")?.unwrap_or(1);
-    number(given, 'u', (1, 1024), "Bad unlinked size")?;
+    options.journal_mib = number_option(parsed, 'J', (8, 1024), "Bad journal size")?;
+    options.quota_change_mib = number_option(parsed, 'c', (1, 64), "Bad quota change size")?.unwrap_or(1);
+    number_option(parsed, 'u', (1, 1024), "Bad unlinked size")?;
     Ok(args)
 }
 
 /// Resolves the options that depend on the device, and plans the layout.
-fn plan(given: &ParsedArgs, args: MkfsArgs, device: &ToolDevice) -> Result<MkfsPlan, ExitError> {
+fn plan(parsed: &ParsedArgs, args: MkfsArgs, device: &ToolDevice) -> Result<MkfsPlan, ExitError> {
     let MkfsArgs { mut options, stripe_bytes, is_aligned } = args;
     let page = rustix::param::page_size() as u32;
-    let block = given.option('b').map_or(Some(4096), |bytes| bytes.parse().ok());
+    let block = parsed.option('b').map_or(Some(4096), |bytes| bytes.parse().ok());
     let Some(geometry) = block.filter(|bytes| *bytes <= page).and_then(Geometry::new) else {
         return fail_with(format!("Block size must be a power of two between 512 and {page}"));
     };
@@ -173,7 +173,7 @@ fn plan(given: &ParsedArgs, args: MkfsArgs, device: &ToolDevice) -> Result<MkfsP
         ));
     }
     options.block_bytes = block as u32;
-    options.uuid = match given.option('U') {
+    options.uuid = match parsed.option('U') {
         Some(text) => cli_common::uuid(text)
             .or_else(|cause| fail_with(format!("Failed to parse UUID option.\n{cause:#}")))?,
         None => {
@@ -189,7 +189,7 @@ fn plan(given: &ParsedArgs, args: MkfsArgs, device: &ToolDevice) -> Result<MkfsP
     if blocks > device_blocks {
         return fail_with(format!(
             "Specified size is bigger than the device.Device size: {}",
-            size(device_blocks, block)
+            format_size(device_blocks, block)
         ));
     }
     let blocks_per_journal = blocks / u64::from(options.journals);
@@ -232,7 +232,7 @@ fn plan(given: &ParsedArgs, args: MkfsArgs, device: &ToolDevice) -> Result<MkfsP
         .or_else(|cause| fail_with(format!("gfs2 will not fit on this device.\n{cause}")))
 }
 
-fn size(blocks: u64, block_bytes: u64) -> String {
+fn format_size(blocks: u64, block_bytes: u64) -> String {
     format!("{:.2} GB ({blocks} blocks)", (blocks * block_bytes) as f64 / f64::from(1 << 30))
 }
 
@@ -245,47 +245,48 @@ fn describe_content(device: &mut ToolDevice) -> anyhow::Result<String> {
     })
 }
 
-fn run_mkfs(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
-    let info_texts = [(given.has('h'), HELP.into()), (given.has('V'), cli_common::version("mkfs.gfs2"))];
+fn run_mkfs(parsed: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
+    let info_texts = [(parsed.has('h'), HELP.into()), (parsed.has('V'), cli_common::version("mkfs.gfs2"))];
     let mut info_texts =
-        info_texts.into_iter().chain([(given.option('o') == Some("help"), EXTENDED_HELP.into())]);
+        info_texts.into_iter().chain([(parsed.option('o') == Some("help"), EXTENDED_HELP.into())]);
     if let Some((_, text)) = info_texts.find(|(is_requested, _)| *is_requested) {
         t.print(&text);
         return Ok(0);
     }
-    let args = parse_args(given)?;
-    let name = &given.operands[0];
+    let args = parse_args(parsed)?;
+    let name = &parsed.operands[0];
     let opened = ToolDevice::open(&t.root, name, DeviceAccess::Change);
     let mut device =
         opened.map_err(|open_error| ExitError::new(1, format!("{name}: {}", open_error.reason)))?;
     // With `--json`, standard output carries only the summary.
-    let warn =
-        |t: &mut Terminal<'_>, text: &str| if given.has(JSON) { t.print_stderr(text) } else { t.print(text) };
+    let warn = |t: &mut Terminal<'_>, text: &str| {
+        if parsed.has(JSON) { t.print_stderr(text) } else { t.print(text) }
+    };
     warn(t, &describe_content(&mut device).or_else(|cause| fail_with(format!("{name}: {cause:#}")))?);
-    let plan = plan(given, args, &device)?;
-    if given.has('D') {
-        warn(t, &planned(&plan));
+    let plan = plan(parsed, args, &device)?;
+    if parsed.has('D') {
+        warn(t, &format_plan(&plan));
     }
-    let real = std::fs::read_link(name).and_then(|_| std::fs::canonicalize(name)).ok();
-    let real = real.map(|real| real.display().to_string());
-    if let Some(real) = &real {
-        warn(t, &format!("{name} is a symbolic link to {real}\n"));
+    let link_target = std::fs::read_link(name).and_then(|_| std::fs::canonicalize(name)).ok();
+    let link_target = link_target.map(|link_target| link_target.display().to_string());
+    if let Some(link_target) = &link_target {
+        warn(t, &format!("{name} is a symbolic link to {link_target}\n"));
     }
-    warn(t, &format!("This will destroy any data on {}\n", real.as_ref().unwrap_or(name)));
-    if !given.has('O') && cli_common::confirm(t, "Are you sure you want to proceed? [y/n] ") != Some(true) {
+    warn(t, &format!("This will destroy any data on {}\n", link_target.as_ref().unwrap_or(name)));
+    if !parsed.has('O') && cli_common::confirm(t, "Are you sure you want to proceed? [y/n] ") != Some(true) {
         return Err(ExitError::already_reported(FAILED));
     }
-    let is_quiet = given.has('q') || given.has(JSON);
-    let say = |t: &mut Terminal<'_>, text: &str| t.print(if is_quiet { "" } else { text });
-    if !given.has('K') && device.discards() {
-        say(t, "Discarding device contents (may take a while on large devices): ");
+    let is_quiet = parsed.has('q') || parsed.has(JSON);
+    let print_step = |t: &mut Terminal<'_>, text: &str| t.print(if is_quiet { "" } else { text });
+    if !parsed.has('K') && device.discards() {
+        print_step(t, "Discarding device contents (may take a while on large devices): ");
         let done = device.discard(plan.blocks * plan.geometry.bytes());
-        say(t, &done.map_or_else(|error| format!("skipped: {error}\n"), |()| "Done\n".into()));
+        print_step(t, &done.map_or_else(|error| format!("skipped: {error}\n"), |()| "Done\n".into()));
     }
     let bar = Progress::steps("writes", is_quiet);
     let written = plan.write(&mut device, &mut |step| {
-        let (MkfsProgress::Files(done, all) | MkfsProgress::Groups(done, all)) = step;
-        bar.of(all as u64);
+        let (MkfsProgress::Files(done, total) | MkfsProgress::Groups(done, total)) = step;
+        bar.of(total as u64);
         bar.at(done as u64);
     });
     bar.done();
@@ -301,13 +302,13 @@ fn run_mkfs(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> 
         "Creating quota file",
         "Writing superblock and syncing",
     ] {
-        say(t, &format!("{step}: Done\n"));
+        print_step(t, &format!("{step}: Done\n"));
     }
-    summary(t, given, &plan, device.size_bytes() / plan.geometry.bytes())?;
+    print_summary(t, parsed, &plan, device.size_bytes() / plan.geometry.bytes())?;
     Ok(0)
 }
 
-fn planned(plan: &MkfsPlan) -> String {
+fn format_plan(plan: &MkfsPlan) -> String {
     let MkfsOptions { block_bytes, quota_change_mib, journals, lock_protocol, lock_table, format, .. } =
         &plan.options;
     let align =
@@ -326,15 +327,15 @@ fn planned(plan: &MkfsPlan) -> String {
     text
 }
 
-fn summary(
+fn print_summary(
     t: &mut Terminal<'_>,
-    given: &ParsedArgs,
+    parsed: &ParsedArgs,
     plan: &MkfsPlan,
     device_blocks: u64,
 ) -> Result<(), ExitError> {
-    let (options, name, block) = (&plan.options, &given.operands[0], plan.geometry.bytes());
+    let (options, name, block) = (&plan.options, &parsed.operands[0], plan.geometry.bytes());
     let uuid = cli_common::uuid_text(&options.uuid);
-    if given.has(JSON) {
+    if parsed.has(JSON) {
         return Ok(t.json(&serde_json::json!({
             "device": name, "block_bytes": block, "device_blocks": device_blocks, "blocks": plan.blocks,
             "journals": options.journals, "journal_mib": plan.journal_mib, "resource_groups": plan.groups().len(),
@@ -344,8 +345,8 @@ fn summary(
     let lines = [
         ("Device:", name.clone()),
         ("Block size:", block.to_string()),
-        ("Device size:", size(device_blocks, block)),
-        ("Filesystem size:", size(plan.blocks, block)),
+        ("Device size:", format_size(device_blocks, block)),
+        ("Filesystem size:", format_size(plan.blocks, block)),
         ("Journals:", options.journals.to_string()),
         ("Journal size:", format!("{}MB", plan.journal_mib)),
         ("Resource groups:", plan.groups().len().to_string()),
@@ -355,7 +356,7 @@ fn summary(
     ];
     lines
         .iter()
-        .filter(|_| !given.has('q'))
+        .filter(|_| !parsed.has('q'))
         .for_each(|(label, value)| t.print(&format!("{label:<27}{value}\n")));
     Ok(())
 }

@@ -51,8 +51,8 @@ pub fn version() -> String {
 }
 
 /// Runs `gfs2_tool sb`. `operands` are the arguments after `sb`: a device, a field and optionally a new value. Asks before a
-/// change unless `is_sure` (`-O`) is set.
-pub fn run(operands: &[String], is_sure: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+/// change unless `skips_prompt` (`-O`) is set.
+pub fn run(operands: &[String], skips_prompt: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     let (name, field, value) = match operands {
         [name, field] => (name, field.as_str(), None),
         [name, field, value] if field != "all" => (name, field.as_str(), Some(value.as_str())),
@@ -68,17 +68,17 @@ pub fn run(operands: &[String], is_sure: bool, t: &mut Terminal<'_>) -> Result<(
     )
     .map_err(cli_common::exit_with(1))?;
     let Some(before) = format_field(&opened.superblock, field) else {
-        t.print(&all(&opened.superblock));
+        t.print(&format_all_fields(&opened.superblock));
         return Ok(());
     };
     let Some(value) = value else {
         t.print(&format!("current {before}\n"));
         return Ok(());
     };
-    change(&mut opened.superblock, field, value).map_err(cli_common::exit_with(1))?;
+    set_field(&mut opened.superblock, field, value).map_err(cli_common::exit_with(1))?;
     let prompt =
         "You shouldn't change any of these values if the filesystem is mounted.\n\nAre you sure? [y/n] ";
-    if !is_sure {
+    if !skips_prompt {
         if cli_common::confirm(t, prompt) != Some(true) {
             return Err("aborted".into());
         }
@@ -101,7 +101,7 @@ fn format_field(superblock: &Superblock, field: &str) -> Option<String> {
     })
 }
 
-fn change(superblock: &mut Superblock, field: &str, value: &str) -> anyhow::Result<()> {
+fn set_field(superblock: &mut Superblock, field: &str, value: &str) -> anyhow::Result<()> {
     match (field, value.parse().ok()) {
         ("proto", _) => {
             cli_common::check_protocol(value)?;
@@ -131,7 +131,7 @@ fn change(superblock: &mut Superblock, field: &str, value: &str) -> anyhow::Resu
     Ok(())
 }
 
-fn all(superblock: &Superblock) -> String {
+fn format_all_fields(superblock: &Superblock) -> String {
     let lines = [
         ("mh_magic", format!("{MAGIC:#010X}")),
         ("mh_type", (MetaType::Superblock as u32).to_string()),

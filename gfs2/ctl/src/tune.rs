@@ -9,7 +9,8 @@ use crate::device::DeviceAccess;
 use crate::superblock::OpenSuperblock;
 
 const GRAMMAR: OptionSpec = OptionSpec::short("hL:U:lo:Vr:");
-/// Exit codes of sysexits.h.
+
+// Exit codes of sysexits.h.
 const USAGE: i32 = 64;
 const DATA: i32 = 65;
 const IO: i32 = 74;
@@ -31,30 +32,30 @@ Options:
 ";
 
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
-    let done = match ParsedArgs::read(&cli_common::with_short_options(args), &GRAMMAR, t) {
-        Some(given) => tune(&given, t),
+    let result = match ParsedArgs::read(&cli_common::with_short_options(args), &GRAMMAR, t) {
+        Some(parsed) => tune(&parsed, t),
         None => Err(ExitError::already_reported(USAGE)),
     };
-    if done.as_ref().is_err_and(|error| error.code == USAGE) {
+    if result.as_ref().is_err_and(|error| error.code == USAGE) {
         t.print(SYNOPSIS);
     }
-    cli_common::finish_command(t, done)
+    cli_common::finish_command(t, result)
 }
 
-fn tune(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
-    if given.has('h') || given.has('V') {
-        t.print(&if given.has('h') { format!("{SYNOPSIS}{HELP}") } else { cli_common::version("tunegfs2") });
+fn tune(parsed: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
+    if parsed.has('h') || parsed.has('V') {
+        t.print(&if parsed.has('h') { format!("{SYNOPSIS}{HELP}") } else { cli_common::version("tunegfs2") });
         return Ok(0);
     }
-    let [name] = given.operands.as_slice() else {
+    let [name] = parsed.operands.as_slice() else {
         return Err(ExitError::new(USAGE, "Incorrect number of arguments"));
     };
-    let (mut protocol, mut table) = (None, given.option('L'));
-    let lists = given.options.iter().filter(|(letter, _)| *letter == 'o');
+    let (mut protocol, mut table) = (None, parsed.option('L'));
+    let lists = parsed.options.iter().filter(|(letter, _)| *letter == 'o');
     for option in lists.flat_map(|(_, list)| list.split(',')) {
         match option.split_once('=') {
             Some(("lockproto", value)) => protocol = Some(value),
-            Some(("locktable", _)) if given.has('L') => {
+            Some(("locktable", _)) if parsed.has('L') => {
                 return Err(ExitError::new(
                     USAGE,
                     "The -L argument cannot be used with the 'locktable' option",
@@ -71,11 +72,11 @@ fn tune(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
             }
         }
     }
-    let is_change = protocol.is_some() || table.is_some() || given.has('U') || given.has('r');
+    let is_change = protocol.is_some() || table.is_some() || parsed.has('U') || parsed.has('r');
     let access = if is_change { DeviceAccess::Change } else { DeviceAccess::Inspect };
     let mut opened = OpenSuperblock::open(t, name, access).map_err(cli_common::exit_with(IO))?;
     let superblock = &mut opened.superblock;
-    if let Some(uuid) = given.option('U') {
+    if let Some(uuid) = parsed.option('U') {
         superblock.uuid = cli_common::uuid(uuid).map_err(cli_common::exit_with(255))?;
     }
     if let Some(protocol) = protocol {
@@ -88,7 +89,7 @@ fn tune(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
         }
         superblock.lock_table = cli_common::field(table);
     }
-    if let Some(requested) = given.option('r') {
+    if let Some(requested) = parsed.option('r') {
         superblock.format = match requested.parse() {
             Ok(FORMAT_OLD) if superblock.format == FORMAT_XATTR => {
                 return Err(ExitError::new(DATA, "Regressing the filesystem format is not supported"));
@@ -105,8 +106,8 @@ fn tune(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
     if is_change {
         opened.write().map_err(cli_common::exit_with(IO))?;
     }
-    if given.has('l') || given.has(JSON) {
-        list(t, &opened.superblock, given.has(JSON))?;
+    if parsed.has('l') || parsed.has(JSON) {
+        list(t, &opened.superblock, parsed.has(JSON))?;
     }
     Ok(0)
 }

@@ -1,4 +1,4 @@
-//! Carries out administrative requests on a mount.
+//! Runs administrative requests on a mount.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -15,7 +15,7 @@ use crate::lifecycle::{MountHandle, MountPhase, NodeCallError, atime, quotas};
 const GLOCKS_MAX: usize = 50_000;
 /// How long to resolve a path before reporting the component at which resolution is blocked.
 const PATH_WALK_TIMEOUT: Duration = Duration::from_secs(1);
-/// The time within which the FUSE connection ends after an unmount, unless the file system is also mounted elsewhere.
+/// How long the FUSE connection may take to end after an unmount. It stays open if the file system is also mounted elsewhere.
 const FUSE_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a freeze lasts if its command does not confirm it.
 const FREEZE_CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
@@ -71,7 +71,7 @@ fn glock(view: &GlockView) -> api::GlockInfo {
 }
 
 /// Resolves a path from the root without taking the last component's glock. Records its progress in `position`.
-async fn walk(
+async fn resolve_path(
     node: &Node,
     names: Vec<String>,
     position: Arc<Mutex<(usize, FileId)>>,
@@ -87,20 +87,21 @@ async fn walk(
     Ok(())
 }
 
-fn path_lock_info(mounted: &MountHandle, names: &[String]) -> Result<api::PathLockInfo, AdminError> {
-    let position = Arc::new(Mutex::new((0, mounted.with_node(Node::root)?)));
+fn path_lock_info(mount: &MountHandle, names: &[String]) -> Result<api::PathLockInfo, AdminError> {
+    let position = Arc::new(Mutex::new((0, mount.with_node(Node::root)?)));
     let (shared, components) = (Arc::clone(&position), names.to_vec());
-    if let Ok(Err(e)) =
-        mounted.spawn(async move |node| walk(node, components, shared).await).recv_timeout(PATH_WALK_TIMEOUT)
+    if let Ok(Err(e)) = mount
+        .spawn(async move |node| resolve_path(node, components, shared).await)
+        .recv_timeout(PATH_WALK_TIMEOUT)
     {
         return Err(AdminError::PathLookup(names.join("/"), e));
     }
     let (count, file) = *position.lock().unwrap_or_else(PoisonError::into_inner);
-    let (local_glocks, waits_for) =
-        mounted.with_node(move |node| (node.glocks(|view| view.glock == file.glock()), node.blocked_by()))?;
+    let (local_glocks, blocked_by) =
+        mount.with_node(move |node| (node.glocks(|view| view.glock == file.glock()), node.blocked_by()))?;
     let unknown =
         || api::GlockInfo { name: file.glock().to_string(), state: "UN".into(), ..api::GlockInfo::default() };
-    let cluster = mounted
+    let cluster = mount
         .lockspace
         .as_ref()
         .map(|space| space.locks.explain_contention(&space.name, &file.glock().name()));
@@ -108,29 +109,29 @@ fn path_lock_info(mounted: &MountHandle, names: &[String]) -> Result<api::PathLo
         path: format!("/{}", names[..count].join("/")),
         glock: local_glocks.first().map_or_else(unknown, glock),
         cluster: cluster.transpose()?,
-        blocked_by: waits_for,
+        blocked_by,
     })
 }
 
-fn grow(mounted: &MountHandle, report: &mut dyn FnMut(u64)) -> Result<(u64, u64), AdminError> {
-    let device = mounted.device().ok_or(NodeCallError::Unmounted)?;
+fn grow(mount: &MountHandle, report: &mut dyn FnMut(u64)) -> Result<(u64, u64), AdminError> {
+    let device = mount.device().ok_or(NodeCallError::Unmounted)?;
     let size = device.refresh()?.size_bytes;
-    let bytes = mounted.with_node(|node| node.system(|system| system.geometry.bytes()))?;
-    let done = Arc::new(AtomicU64::new(0));
-    let shared = Arc::clone(&done);
-    let mut report_progress = || report(done.load(Ordering::Relaxed) * bytes);
-    Ok(mounted.run(&mut report_progress, async move |node| {
+    let bytes = mount.with_node(|node| node.system(|system| system.geometry.bytes()))?;
+    let end_block = Arc::new(AtomicU64::new(0));
+    let shared = Arc::clone(&end_block);
+    let mut report_progress = || report(end_block.load(Ordering::Relaxed) * bytes);
+    Ok(mount.run(&mut report_progress, async move |node| {
         node.grow(size / bytes, |end| shared.store(end, Ordering::Relaxed)).await
     })?)
 }
 
-fn wait_until_closed(mounted: &MountHandle, report_progress: &mut dyn FnMut()) -> Result<(), NodeCallError> {
+fn wait_until_closed(mount: &MountHandle, report_progress: &mut dyn FnMut()) -> Result<(), NodeCallError> {
     loop {
-        match mounted.wait_until_closed(FUSE_CLOSE_TIMEOUT) {
-            Some(ended) => return ended,
+        match mount.wait_until_closed(FUSE_CLOSE_TIMEOUT) {
+            Some(result) => return result,
             // The file system is also mounted at another path or in another namespace.
-            None if mounted.state().phase == MountPhase::Mounted => {
-                return mounted.run(report_progress, async |node| node.commit().await);
+            None if mount.state().phase == MountPhase::Mounted => {
+                return mount.run(report_progress, async |node| node.commit().await);
             }
             None => report_progress(),
         }
@@ -141,57 +142,57 @@ async fn write_back_unless_frozen(node: &Node) -> Result<(), NodeError> {
     if node.status().is_frozen { Ok(()) } else { node.write_back_mappings().await }
 }
 
-fn freeze(mounted: &Arc<MountHandle>, report_progress: &mut dyn FnMut()) -> Result<(), AdminError> {
-    mounted.run(report_progress, async |node| {
+fn freeze(mount: &Arc<MountHandle>, report_progress: &mut dyn FnMut()) -> Result<(), AdminError> {
+    mount.run(report_progress, async |node| {
         write_back_unless_frozen(node).await?;
         node.freeze().await
     })?;
-    mounted.state().freezes += 1;
-    let (count, mounted) = (mounted.state().freezes, Arc::clone(mounted));
+    mount.state().freezes += 1;
+    let (count, mount) = (mount.state().freezes, Arc::clone(mount));
     let body = move || {
         std::thread::sleep(FREEZE_CONFIRM_TIMEOUT);
-        let is_unconfirmed = mounted.state().freezes == count;
-        if is_unconfirmed && mounted.with_node(Node::thaw) == Ok(true) {
-            tracing::warn!(path = %mounted.options.path, "GFS2: thawed the file system because its freeze was not confirmed in time");
+        let is_unconfirmed = mount.state().freezes == count;
+        if is_unconfirmed && mount.with_node(Node::thaw) == Ok(true) {
+            tracing::warn!(path = %mount.options.path, "GFS2: thawed the file system because its freeze was not confirmed in time");
         }
     };
     Ok(task::detach("gfs2-freeze", body)?)
 }
 
 pub fn run(
-    mounted: &Arc<MountHandle>,
+    mount: &Arc<MountHandle>,
     command: AdminCommand,
     report: &mut dyn FnMut(u64),
 ) -> Result<Value, AdminError> {
     if command == AdminCommand::Grow {
-        return grow(mounted, report).map(|ends| json!(ends));
+        return grow(mount, report).map(|ends| json!(ends));
     }
     let report_progress = &mut || report(0);
     match command {
-        AdminCommand::Freeze => freeze(mounted, report_progress).map(|()| Value::Null),
+        AdminCommand::Freeze => freeze(mount, report_progress).map(|()| Value::Null),
         AdminCommand::ConfirmFreeze => {
-            mounted.state().freezes += 1;
-            let is_frozen = mounted.with_node(|node| node.status().is_frozen)?;
+            mount.state().freezes += 1;
+            let is_frozen = mount.with_node(|node| node.status().is_frozen)?;
             if is_frozen { Ok(Value::Null) } else { Err(AdminError::Thawed) }
         }
         AdminCommand::Measure => {
-            let device = mounted.device().ok_or(NodeCallError::Unmounted)?;
+            let device = mount.device().ok_or(NodeCallError::Unmounted)?;
             device.refresh()?;
             Ok(Value::Null)
         }
         AdminCommand::SetAccessTimes { times, is_read_only } => {
             let atime = if is_read_only { Atime::Never } else { atime(times.noatime, times.strictatime) };
-            mounted.with_node(move |node| node.set_atime(atime, times.nodiratime))?;
-            mounted.state().access_times = Some(times);
+            mount.with_node(move |node| node.set_atime(atime, times.nodiratime))?;
+            mount.state().access_times = Some(times);
             Ok(Value::Null)
         }
-        AdminCommand::Await => Ok(wait_until_closed(mounted, report_progress).map(|()| Value::Null)?),
-        AdminCommand::ExplainPath(names) => path_lock_info(mounted, &names).map(|info| json!(info)),
-        command => Ok(mounted.run(report_progress, async move |node| on_node(node, command).await)?),
+        AdminCommand::Await => Ok(wait_until_closed(mount, report_progress).map(|()| Value::Null)?),
+        AdminCommand::ExplainPath(names) => path_lock_info(mount, &names).map(|info| json!(info)),
+        command => Ok(mount.run(report_progress, async move |node| run_on_node(node, command).await)?),
     }
 }
 
-async fn on_node(node: &Node, command: AdminCommand) -> Result<Value, NodeError> {
+async fn run_on_node(node: &Node, command: AdminCommand) -> Result<Value, NodeError> {
     match command {
         AdminCommand::Thaw => return Ok(json!(node.thaw())),
         AdminCommand::Withdraw => {
@@ -221,7 +222,7 @@ async fn on_node(node: &Node, command: AdminCommand) -> Result<Value, NodeError>
         AdminCommand::Quota(quota_owner) => {
             return Ok(json!(quota((owner(quota_owner), node.quota(owner(quota_owner)).await?))));
         }
-        AdminCommand::SetQuota(quota_owner, numbers) => node.set_quota(owner(quota_owner), numbers).await?,
+        AdminCommand::SetQuota(quota_owner, values) => node.set_quota(owner(quota_owner), values).await?,
         AdminCommand::Usage => {
             return Ok(json!(
                 node.usage()

@@ -24,7 +24,7 @@ control::operations! {
 /// The failure kind of all GFS2 operations.
 pub const GFS2_FAILED: FailureKind = FailureKind::new("gfs2");
 
-/// A tool is about to write to a device, which no other node may use meanwhile.
+/// A request to keep all other nodes off a device while a tool writes to it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClaimRequest {
     /// An absolute path, or a name in the registry.
@@ -130,10 +130,10 @@ pub struct MountStatus {
     /// The reason for a withdraw.
     #[serde(rename = "why")]
     pub withdraw_reason: Option<String>,
-    /// What blocks new glock grants, if anything.
+    /// What is blocking new glock grants, if anything.
     #[serde(rename = "waits_for")]
     pub blocked_by: Option<String>,
-    /// The first corruption that did not withdraw the mount.
+    /// The first corruption that was found without causing a withdraw.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub corruption: Option<String>,
     /// The values in the superblock.
@@ -290,7 +290,7 @@ pub struct PathLockInfo {
     pub glock: GlockInfo,
     /// The lock manager's view. `None` if the mount does not use one.
     pub cluster: Option<ha_locks::api::ResourceContention>,
-    /// What blocks new glock grants, as in [`MountStatus::blocked_by`].
+    /// What is blocking new glock grants, as in [`MountStatus::blocked_by`].
     #[serde(rename = "waits_for")]
     pub blocked_by: Option<String>,
 }
@@ -299,8 +299,8 @@ pub struct PathLockInfo {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AdminCommand {
-    /// Freezes the file system, and replies when all nodes have stopped. They thaw automatically unless [`AdminCommand::ConfirmFreeze`]
-    /// follows, because the caller may have gone.
+    /// Freezes the file system, and replies when all nodes have stopped. The file system thaws automatically unless
+    /// [`AdminCommand::ConfirmFreeze`] follows, because the caller may have exited.
     Freeze,
     /// Confirms a freeze, so that it lasts until a thaw.
     #[serde(rename = "stay_frozen")]
@@ -337,7 +337,7 @@ pub enum AdminCommand {
     SetAccessTimes {
         /// The new options.
         times: AccessTimes,
-        /// No access time is updated until the next request of this kind.
+        /// The mount is read-only, so no access time is updated until the next `SetAccessTimes`.
         is_read_only: bool,
     },
     /// Returns the [`GlockInfo`]s, starting with those that have waiters.

@@ -12,7 +12,7 @@ use gfs2_ondisk::Dinode;
 
 use crate::caller::CallingProcess;
 use crate::convert::{self, LONG_CACHE_TIMEOUT};
-use crate::dispatch::{Dispatcher, done, send_result};
+use crate::dispatch::{Dispatcher, send_result, send_status};
 
 /// Replies to getxattr or listxattr. A `size` of 0 asks only for the length.
 fn reply_sized(reply: Reply, size: u32, bytes: &[u8]) {
@@ -24,7 +24,7 @@ fn reply_sized(reply: Reply, size: u32, bytes: &[u8]) {
 }
 
 impl Dispatcher {
-    async fn set(
+    async fn setattr(
         &self,
         file: FileId,
         changes: &fuse::wire::AttributeChanges,
@@ -35,49 +35,45 @@ impl Dispatcher {
         let [atime, mtime] = times.map(|when| convert::time(when, now));
         let settings =
             InodeAttributes { mode: changes.mode, uid: changes.uid, gid: changes.gid, atime, mtime };
-        let (size, takes_privileges) = (changes.size, changes.kill_suidgid);
+        let (size, clears_set_id) = (changes.size, changes.kill_suidgid);
         self.node
-            .set(
-                file,
-                &SetattrRequest { settings, size, has_explicit_times, clears_set_id: takes_privileges },
-                &caller,
-            )
+            .set(file, &SetattrRequest { settings, size, has_explicit_times, clears_set_id }, &caller)
             .await
     }
 
     pub fn dispatch_attribute_op(self: &Rc<Self>, request: &Request<'_>, reply: Reply) {
         let (file, uid) = (self.attr_converter.file(request.node), request.uid);
-        let (numbers, caller) = (self.attr_converter, CallingProcess::of(request));
+        let (converter, caller) = (self.attr_converter, CallingProcess::of(request));
         match request.operation {
-            Operation::Getattr => self.task(async move |c| {
-                send_result(reply, c.getattr(file, caller.pid).await, |reply, (inode, may_cache)| {
-                    let valid = if may_cache { c.host.attribute_timeout() } else { Duration::ZERO };
-                    reply.attributes(&numbers.attributes(&inode), valid);
+            Operation::Getattr => self.spawn(async move |this| {
+                send_result(reply, this.getattr(file, caller.pid).await, |reply, (inode, may_cache)| {
+                    let valid = if may_cache { this.host.attribute_timeout() } else { Duration::ZERO };
+                    reply.attributes(&converter.attributes(&inode), valid);
                 });
             }),
-            Operation::Setattr(changes) => self.task(async move |c| {
+            Operation::Setattr(changes) => self.spawn(async move |this| {
                 // The kernel applies this reply even if an invalidation overtakes it.
-                let valid = if c.is_shared() { Duration::ZERO } else { LONG_CACHE_TIMEOUT };
-                send_result(reply, c.set(file, &changes, caller).await, |r, inode| {
-                    r.attributes(&numbers.attributes(&inode), valid);
+                let valid = if this.is_shared() { Duration::ZERO } else { LONG_CACHE_TIMEOUT };
+                send_result(reply, this.setattr(file, &changes, caller).await, |r, inode| {
+                    r.attributes(&converter.attributes(&inode), valid);
                 });
             }),
             Operation::Readlink => {
-                self.task(async move |c| {
-                    send_result(reply, c.node.read_link(file).await, |r, to| r.bytes(&to));
+                self.spawn(async move |this| {
+                    send_result(reply, this.node.read_link(file).await, |r, to| r.bytes(&to));
                 });
             }
-            Operation::Statfs => self.task(async move |c| c.statfs(reply).await),
+            Operation::Statfs => self.spawn(async move |this| this.statfs(reply).await),
             Operation::Getxattr { name, size } => {
                 let name = name.to_vec();
-                self.task(async move |c| {
-                    send_result(reply, c.node.attribute(file, &name).await, |r, value| {
+                self.spawn(async move |this| {
+                    send_result(reply, this.node.attribute(file, &name).await, |r, value| {
                         reply_sized(r, size, &value);
                     });
                 });
             }
-            Operation::Listxattr { size } => self.task(async move |c| {
-                send_result(reply, c.node.attributes(file).await, |reply, names| {
+            Operation::Listxattr { size } => self.spawn(async move |this| {
+                send_result(reply, this.node.attributes(file).await, |reply, names| {
                     let visible = names.into_iter().filter(|name| uid == 0 || !name.starts_with(b"trusted."));
                     reply_sized(
                         reply,
@@ -87,23 +83,28 @@ impl Dispatcher {
                 });
             }),
             Operation::Setxattr { name, value, flags } => {
-                let expect = match flags as i32 {
+                let precondition = match flags as i32 {
                     libc::XATTR_CREATE => XattrPrecondition::Absent,
                     libc::XATTR_REPLACE => XattrPrecondition::Present,
                     _ => XattrPrecondition::Any,
                 };
                 let (name, value) = (name.to_vec(), value.to_vec());
-                self.task(async move |c| {
-                    done(reply, c.node.set_attribute(file, (&name, &value), expect, &caller).await);
+                self.spawn(async move |this| {
+                    send_status(
+                        reply,
+                        this.node.set_attribute(file, (&name, &value), precondition, &caller).await,
+                    );
                 });
             }
             Operation::Removexattr { name } => {
                 let name = name.to_vec();
-                self.task(async move |c| done(reply, c.node.remove_attribute(file, &name, &caller).await));
+                self.spawn(async move |this| {
+                    send_status(reply, this.node.remove_attribute(file, &name, &caller).await);
+                });
             }
             Operation::Ioctl { command, input, size } => {
                 let input = input.to_vec();
-                self.task(async move |c| c.ioctl(file, command, (&input, size), caller, reply).await);
+                self.spawn(async move |this| this.ioctl(file, command, (&input, size), caller, reply).await);
             }
             _ => self.dispatch_file_op(request, reply),
         }
@@ -129,7 +130,8 @@ impl Dispatcher {
         const GET_FLAGS: u32 = 0x6601;
         const GET_XFLAGS: u32 = 0x581f;
         const TRIM: u32 = 0x5879;
-        // The kernel checks the caller and the mount for exactly these two numbers, and passes on any other size unchecked.
+        // The kernel checks the caller's permissions and the mount's flags only for these two exact command numbers. It passes on
+        // the same commands with any other argument size unchecked.
         const SET_FLAGS: u32 = libc::FS_IOC_SETFLAGS as u32;
         const SET_XFLAGS: u32 = 0x401c_5820;
         let flags_set = |reply: Reply, ()| {
@@ -160,9 +162,11 @@ impl Dispatcher {
             }
             (_, Some(xflags)) if command == SET_XFLAGS => {
                 // GFS2 has no extent size hints and no project IDs. The third field is read-only.
-                let is_plain = [1, 3, 4].iter().all(|field| input.as_chunks().0.get(*field) == Some(&[0; 4]));
-                let flags =
-                    |inode: &Dinode| convert::dinode_flags_from_xflags(inode, xflags).filter(|_| is_plain);
+                let has_no_extras =
+                    [1, 3, 4].iter().all(|field| input.as_chunks().0.get(*field) == Some(&[0; 4]));
+                let flags = |inode: &Dinode| {
+                    convert::dinode_flags_from_xflags(inode, xflags).filter(|_| has_no_extras)
+                };
                 send_result(reply, self.node.update_flags(file, flags, &caller).await, flags_set);
             }
             _ => reply.error(libc::ENOTTY),

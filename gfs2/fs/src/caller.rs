@@ -4,7 +4,7 @@ use fuse::wire::Request;
 use gfs2_node::{Caller, Capability};
 use gfs2_ondisk::Dinode;
 
-/// CAP_SYS_ADMIN
+/// The capability's number in linux/capability.h.
 const CAP_SYS_ADMIN: u32 = 21;
 /// The signals that terminate a process with a core dump unless it handles them.
 const CORE_DUMP_SIGNALS: [i32; 10] = {
@@ -24,7 +24,7 @@ fn field<'a>(status: &'a str, key: &str) -> &'a str {
     status.lines().find_map(|line| line.strip_prefix(key)).unwrap_or_default().trim()
 }
 
-fn bits(status: &str, key: &str) -> u64 {
+fn hex_field(status: &str, key: &str) -> u64 {
     u64::from_str_radix(field(status, key), 16).unwrap_or(0)
 }
 
@@ -37,8 +37,9 @@ fn is_mapped(map: &str, id: u32) -> bool {
 
 /// Whether a fatal signal is pending. Fatal signals that do not dump core all appear as SIGKILL.
 fn has_fatal_signal(status: &str) -> bool {
-    let of = |key| bits(status, key);
-    let unhandled = (of("SigPnd:") | of("ShdPnd:")) & !(of("SigBlk:") | of("SigIgn:") | of("SigCgt:"));
+    let mask = |key| hex_field(status, key);
+    let unhandled =
+        (mask("SigPnd:") | mask("ShdPnd:")) & !(mask("SigBlk:") | mask("SigIgn:") | mask("SigCgt:"));
     CORE_DUMP_SIGNALS.into_iter().chain([libc::SIGKILL]).any(|signal| unhandled >> (signal - 1) & 1 == 1)
 }
 
@@ -60,8 +61,8 @@ impl CallingProcess {
     }
 
     /// Whether the thread has a capability over `uid` and `gid`, both of which must be mapped in its user namespace.
-    fn has(&self, capability: u32, uid: u32, gid: u32) -> bool {
-        bits(&self.read("status"), "CapEff:") >> capability & 1 == 1
+    fn has_capability(&self, capability: u32, uid: u32, gid: u32) -> bool {
+        hex_field(&self.read("status"), "CapEff:") >> capability & 1 == 1
             && is_mapped(&self.read("uid_map"), uid)
             && is_mapped(&self.read("gid_map"), gid)
     }
@@ -71,14 +72,14 @@ impl CallingProcess {
         match self.read("status").as_str() {
             "" => self.uid == 0,
             status => {
-                bits(status, "CapEff:") >> capability & 1 == 1
+                hex_field(status, "CapEff:") >> capability & 1 == 1
                     && self.read("uid_map").split_whitespace().eq(["0", "0", "4294967295"])
             }
         }
     }
 
     pub fn is_admin(&self) -> bool {
-        self.has(CAP_SYS_ADMIN, 0, 0)
+        self.has_capability(CAP_SYS_ADMIN, 0, 0)
     }
 }
 
@@ -92,11 +93,12 @@ impl Caller for CallingProcess {
             let status = self.read("status");
             // The kernel's NFS server uses its clients' credentials, which /proc does not show. In that case, trust the kernel's
             // own check.
-            let is_borrowed = field(&status, "Uid:")
+            let has_foreign_credentials = field(&status, "Uid:")
                 .split_whitespace()
                 .nth(3)
                 .is_some_and(|fsuid| fsuid.parse() != Ok(self.uid));
-            is_borrowed || field(&status, "Groups:").split_whitespace().any(|group| group.parse() == Ok(gid))
+            has_foreign_credentials
+                || field(&status, "Groups:").split_whitespace().any(|group| group.parse() == Ok(gid))
         }
     }
 
@@ -106,7 +108,7 @@ impl Caller for CallingProcess {
         }
         // For CAP_FOWNER, the kernel ignores the inode's group.
         let gid = if capability == Capability::Fowner { self.gid } else { inode.gid };
-        self.has(capability as u32, inode.uid, gid)
+        self.has_capability(capability as u32, inode.uid, gid)
     }
 }
 
@@ -140,8 +142,8 @@ mod tests {
     #[test]
     fn non_utf8_thread_name_is_tolerated() {
         rustix::thread::set_name(c"\xd1\x80\xd0").unwrap();
-        let me =
+        let process =
             CallingProcess { uid: 0, gid: 0, pid: rustix::thread::gettid().as_raw_nonzero().get() as u32 };
-        assert_eq!(field(&me.read("status"), "Pid:"), me.pid.to_string());
+        assert_eq!(field(&process.read("status"), "Pid:"), process.pid.to_string());
     }
 }

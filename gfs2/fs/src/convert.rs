@@ -78,36 +78,39 @@ pub fn time(when: Option<TimeOrNow>, now: Timestamp) -> Option<Timestamp> {
     })
 }
 
-fn journals_data(inode: &Dinode) -> u32 {
+fn jdata_flag(inode: &Dinode) -> u32 {
     if inode.is_directory() { DinodeFlags::INHERIT_JDATA } else { DinodeFlags::JDATA }
 }
 
 /// An inode's flags as FS_IOC_GETFLAGS (lsattr(1)) and FS_IOC_FSGETXATTR report them.
 pub fn flags(inode: &Dinode) -> (u32, u32) {
-    let more = [(journals_data(inode), FS_JOURNAL_DATA_FL, 0), (DinodeFlags::EXHASH, FS_INDEX_FL, 0)];
-    let set = FLAGS.into_iter().chain(more).filter(|(own, ..)| inode.has(*own));
-    set.fold((0, 0), |all, (_, flag, other)| (all.0 | flag, all.1 | other))
+    let more = [(jdata_flag(inode), FS_JOURNAL_DATA_FL, 0), (DinodeFlags::EXHASH, FS_INDEX_FL, 0)];
+    let set = FLAGS.into_iter().chain(more).filter(|(dinode_flags, ..)| inode.has(*dinode_flags));
+    set.fold((0, 0), |all, (_, flag, xflag)| (all.0 | flag, all.1 | xflag))
 }
 
 /// Converts FS_IOC_SETFLAGS flags to dinode flags. Returns `None` if a flag is unknown.
 pub fn to_dinode_flags(inode: &Dinode, flags: u32) -> Option<u32> {
-    let all =
-        || FLAGS.into_iter().chain([(journals_data(inode), FS_JOURNAL_DATA_FL, 0), (0, FS_INDEX_FL, 0)]);
-    let unknown = all().fold(flags, |left, (_, flag, _)| left & !flag);
+    let all = || FLAGS.into_iter().chain([(jdata_flag(inode), FS_JOURNAL_DATA_FL, 0), (0, FS_INDEX_FL, 0)]);
+    let unknown = all().fold(flags, |remaining, (_, flag, _)| remaining & !flag);
     // A directory's own content is always journaled.
     let retained = if inode.is_directory() { inode.flags & DinodeFlags::JDATA } else { 0 };
-    (unknown == 0)
-        .then(|| all().filter(|(_, flag, _)| flags & flag != 0).fold(retained, |own, (flag, ..)| own | flag))
+    (unknown == 0).then(|| {
+        all()
+            .filter(|(_, flag, _)| flags & flag != 0)
+            .fold(retained, |dinode_flags, (flag, ..)| dinode_flags | flag)
+    })
 }
 
-/// The inode's flags after FS_IOC_FSSETXATTR with these. Flags that this call cannot express stay.
+/// Returns the dinode flags that result from FS_IOC_FSSETXATTR with `xflags`. Flags that this ioctl cannot express are preserved.
+/// Returns `None` if a flag is unknown.
 pub fn dinode_flags_from_xflags(inode: &Dinode, xflags: u32) -> Option<u32> {
-    let expressed = || FLAGS.into_iter().filter(|(.., xflag)| *xflag != 0);
-    let unknown = expressed().fold(xflags, |left, (.., xflag)| left & !xflag);
+    let supported = || FLAGS.into_iter().filter(|(.., xflag)| *xflag != 0);
+    let unknown = supported().fold(xflags, |remaining, (.., xflag)| remaining & !xflag);
     let apply = |all: u32, (_, flag, xflag): (u32, u32, u32)| {
         if xflags & xflag != 0 { all | flag } else { all & !flag }
     };
-    to_dinode_flags(inode, expressed().fold(flags(inode).0, apply)).filter(|_| unknown == 0)
+    to_dinode_flags(inode, supported().fold(flags(inode).0, apply)).filter(|_| unknown == 0)
 }
 
 pub fn errno(error: &NodeError) -> i32 {

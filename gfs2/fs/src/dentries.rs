@@ -1,8 +1,8 @@
 //! Tracks the kernel's cached location of directories that another node may move.
 //!
-//! The kernel keeps one dentry per directory, and cannot move it to another parent while any rename is in progress. A lookup of
-//! the new name then fails with ESTALE, and does so every time if the lookup belongs to that rename. The old dentry is therefore
-//! invalidated before the kernel learns the new name.
+//! The kernel keeps one dentry per directory, and cannot move it to another parent while any rename is in progress. A lookup of the
+//! new name then fails with ESTALE, and every retry fails too if the lookup is part of the rename in progress. The old dentry is
+//! therefore invalidated before the kernel learns the new name.
 //!
 //! The invalidation needs the old parent's lock. A rename that holds this lock fails once, and the kernel retries it. During the
 //! retry, the kernel sends a request about that parent without holding the lock, and the reply is delayed until the old dentry is
@@ -17,29 +17,29 @@ pub type DentryLocation = (FileId, Vec<u8>);
 
 #[derive(Debug, Default)]
 pub struct DentryTracker {
-    of: BTreeMap<FileId, DentryLocation>,
-    at: BTreeMap<DentryLocation, FileId>,
-    /// Directories whose old dentry is being invalidated, each with the number of that call and its old parent.
-    leaving: BTreeMap<FileId, (u64, FileId)>,
+    locations: BTreeMap<FileId, DentryLocation>,
+    directories: BTreeMap<DentryLocation, FileId>,
+    /// Directories whose old dentry is being invalidated, each with the number of the invalidation call and the old parent.
+    invalidations: BTreeMap<FileId, (u64, FileId)>,
 }
 
 impl DentryTracker {
     /// Records where the kernel now has a directory.
     pub fn record_location(&mut self, file: FileId, location: DentryLocation) {
         self.remove(file);
-        if let Some(other) = self.at.insert(location.clone(), file) {
-            self.of.remove(&other);
+        if let Some(other) = self.directories.insert(location.clone(), file) {
+            self.locations.remove(&other);
         }
-        self.of.insert(file, location);
+        self.locations.insert(file, location);
     }
 
     pub fn remove(&mut self, file: FileId) -> Option<DentryLocation> {
-        self.of.remove(&file).inspect(|location| _ = self.at.remove(location))
+        self.locations.remove(&file).inspect(|location| _ = self.directories.remove(location))
     }
 
     /// Records a rename that this node's kernel performed.
     pub fn renamed(&mut self, from: DentryLocation, to: DentryLocation, is_exchange: bool) {
-        let [moved, other] = [&from, &to].map(|location| self.at.get(location).copied());
+        let [moved, other] = [&from, &to].map(|location| self.directories.get(location).copied());
         for (file, location) in [(other, is_exchange.then_some(from)), (moved, Some(to))] {
             match (file, location) {
                 (Some(file), Some(location)) => self.record_location(file, location),
@@ -51,28 +51,28 @@ impl DentryTracker {
 
     /// Whether the kernel may have the directory under a parent other than `parent`.
     pub fn has_other_parent(&self, file: FileId, parent: FileId) -> bool {
-        self.of.get(&file).is_some_and(|location| location.0 != parent)
+        self.locations.get(&file).is_some_and(|location| location.0 != parent)
             || self.invalidating_parent(file).is_some()
     }
 
     /// Starts invalidation call `number`, and returns the dentry to invalidate. Returns `None` if an invalidation is already in
     /// flight.
     pub fn start_invalidation(&mut self, file: FileId, number: u64) -> Option<DentryLocation> {
-        self.remove(file).inspect(|location| _ = self.leaving.insert(file, (number, location.0)))
+        self.remove(file).inspect(|location| _ = self.invalidations.insert(file, (number, location.0)))
     }
 
     /// The old parent of a directory whose dentry is being invalidated.
     pub fn invalidating_parent(&self, file: FileId) -> Option<FileId> {
-        self.leaving.get(&file).map(|(_, parent)| *parent)
+        self.invalidations.get(&file).map(|(_, parent)| *parent)
     }
 
     /// Whether a dentry in directory `parent` is being invalidated.
     pub fn is_invalidating_dentry(&self, parent: FileId) -> bool {
-        self.leaving.values().any(|(_, old_parent)| *old_parent == parent)
+        self.invalidations.values().any(|(_, old_parent)| *old_parent == parent)
     }
 
     pub fn finish_invalidation(&mut self, number: u64) {
-        self.leaving.retain(|_, (call, _)| *call != number);
+        self.invalidations.retain(|_, (call, _)| *call != number);
     }
 }
 

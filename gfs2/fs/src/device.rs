@@ -46,9 +46,9 @@ impl DeviceError {
 /// Who else may use a device path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DeviceSharing {
-    /// Anyone. The caller only inspects the device.
+    /// Any other user, because the caller only inspects the device.
     Unknown,
-    /// Nobody.
+    /// No other user.
     Exclusive,
     /// Other nodes.
     Nodes,
@@ -84,10 +84,10 @@ pub fn autoclear_backing_file(path: &Path) -> Option<PathBuf> {
 }
 
 /// Whether the path is write-protected.
-pub fn is_protected(path: &str) -> bool {
+pub fn is_write_protected(path: &str) -> bool {
     let is_on_read_only_fs =
         || rustix::fs::access(path, rustix::fs::Access::WRITE_OK) == Err(rustix::io::Errno::ROFS);
-    sysfs_attribute(Path::new(path), "ro").map_or_else(is_on_read_only_fs, |is_protected| is_protected == "1")
+    sysfs_attribute(Path::new(path), "ro").map_or_else(is_on_read_only_fs, |value| value == "1")
 }
 
 /// Opens a file or a kernel block device. The returned `File` holds a lock that keeps out mkfs.gfs2 and fsck.gfs2.
@@ -96,21 +96,21 @@ pub fn open(
     sharing: DeviceSharing,
     is_read_only: bool,
 ) -> Result<(Arc<dyn BlockDevice>, Option<File>), DeviceError> {
-    let failed = |e| DeviceError::Io(path.to_owned(), e);
+    let io_error = |e| DeviceError::Io(path.to_owned(), e);
     let metadata = std::fs::metadata(path).map_err(|e| DeviceError::Missing(path.to_owned(), e))?;
     let is_block = metadata.file_type().is_block_device();
     if !is_block && !metadata.is_file() {
         return Err(DeviceError::WrongType(path.to_owned()));
     }
-    let file = File::open(path).map_err(failed)?;
+    let file = File::open(path).map_err(io_error)?;
     let sector =
-        if is_block { rustix::fs::ioctl_blksszget(&file).map_err(|e| failed(e.into()))? } else { 512 };
+        if is_block { rustix::fs::ioctl_blksszget(&file).map_err(|e| io_error(e.into()))? } else { 512 };
     // Other users of a loop device's backing file lock that file.
     let backing_file = loop_backing_file(Path::new(path))
         .filter(|_| sharing != DeviceSharing::Unknown)
         .map(File::open)
         .transpose()
-        .map_err(failed)?;
+        .map_err(io_error)?;
     let locked = backing_file.or(Some(file).filter(|_| sharing == DeviceSharing::Nodes));
     let operation = match sharing {
         DeviceSharing::Exclusive if !is_read_only => FlockOperation::NonBlockingLockExclusive,
@@ -132,8 +132,8 @@ pub fn open(
     Ok((Arc::new(device), locked))
 }
 
-/// A blocking disk for jobs. `may_write` says whether a write is allowed now, or returns `Exclusive` if writes will never be allowed
-/// again.
+/// A blocking disk for jobs. `may_write` returns `Some(true)` if a write is allowed now, `Some(false)` if it must wait, and `None`
+/// if writes will never be allowed again.
 pub struct BlockingDisk<F> {
     device: BlockingDevice,
     may_write: F,

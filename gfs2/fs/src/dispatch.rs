@@ -21,13 +21,14 @@ use crate::convert::{self, AttrConverter, LONG_CACHE_TIMEOUT, errno};
 use crate::dentries::DentryTracker;
 use crate::host::ReactorHost;
 
-/// The maximum number of requests in flight. It is high because each is a blocked process, and some depend on later requests.
+/// The maximum number of requests in flight. The limit is high because each request is a blocked process, and some requests cannot
+/// finish until a later one has been served.
 const IN_FLIGHT_MAX: u32 = 1 << 16;
 /// The size of a readdir entry with a short name, without and with attributes.
 const ENTRY_BYTES: [u32; 2] = [32, 160];
-/// How long a request waits for the kernel to forget a moved directory's old name. `NEW_NAME_TIMEOUT` applies to a lookup of the new
-/// name, and `OLD_PARENT_TIMEOUT` to a request about the old parent. `DENTRY_POLL_INTERVAL` is the poll interval.
+/// How long a lookup of a moved directory's new name waits for the kernel to forget the old name.
 const NEW_NAME_TIMEOUT: Duration = Duration::from_millis(200);
+/// How long a request about a moved directory's old parent waits for the kernel to forget the old name.
 const OLD_PARENT_TIMEOUT: Duration = Duration::from_secs(2);
 const DENTRY_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// How often to check whether a signalled process has been killed. The kernel reports only the first signal.
@@ -39,15 +40,17 @@ pub struct Dispatcher {
     pub host: Rc<ReactorHost>,
     pub attr_converter: AttrConverter,
     /// The cluster handles fcntl(2) and flock(2) locks, instead of the kernel.
-    pub has_locks: bool,
+    pub has_cluster_locks: bool,
     pub can_discard: bool,
-    /// The ID and thread of the request being dispatched, if it may be cancelled when that thread is killed.
+    /// The ID and calling thread of the request being dispatched. `None` if the request must not be cancelled when its caller is
+    /// killed.
     pub current_request: Cell<Option<(u64, CallingProcess)>>,
     /// The cancellable requests that are waiting, each with its task and thread.
     pub waiting: RefCell<IntMap<u64, (u64, CallingProcess)>>,
     /// A counter for file handles.
     pub handles: Cell<u64>,
-    pub times: RefCell<Histogram>,
+    /// The latencies of requests.
+    pub latencies: RefCell<Histogram>,
 }
 
 /// The file system as the FUSE server sees it, with a callback that runs when the server drops it.
@@ -55,7 +58,7 @@ pub struct FuseAdapter(pub Rc<Dispatcher>, pub Option<Box<dyn FnOnce()>>);
 
 impl Drop for FuseAdapter {
     fn drop(&mut self) {
-        self.1.take().into_iter().for_each(|end| end());
+        self.1.take().into_iter().for_each(|on_drop| on_drop());
     }
 }
 
@@ -67,7 +70,7 @@ pub fn send_result<T>(reply: Reply, result: Result<T, NodeError>, on_success: im
     }
 }
 
-pub fn done<T>(reply: Reply, result: Result<T, NodeError>) {
+pub fn send_status<T>(reply: Reply, result: Result<T, NodeError>) {
     send_result(reply, result, |reply, _| reply.done());
 }
 
@@ -77,14 +80,14 @@ impl Dispatcher {
     }
 
     /// Spawns a task for a request, and runs it until it blocks.
-    pub fn task(self: &Rc<Self>, task: impl AsyncFnOnce(&Dispatcher) + 'static) {
+    pub fn spawn(self: &Rc<Self>, task: impl AsyncFnOnce(&Dispatcher) + 'static) {
         let (dispatcher, started_at, current_request) =
             (Rc::clone(self), clock::now(), self.current_request.take());
         let number = self.node.spawn(async move {
             let _counted = dispatcher.host.requests.enter();
             task(&dispatcher).await;
             current_request.map(|(unique, _)| dispatcher.waiting.borrow_mut().remove(&unique));
-            dispatcher.times.borrow_mut().record(clock::now().since(started_at));
+            dispatcher.latencies.borrow_mut().record(clock::now().since(started_at));
         });
         self.node.run();
         if let Some((unique, process)) = current_request.filter(|_| self.node.has_task(number)) {
@@ -114,9 +117,9 @@ impl Dispatcher {
         let (directory, name) = (self.attr_converter.file(request.node), name.to_vec());
         let create_request =
             CreateRequest { new: NewInode { uid: request.uid, gid: request.gid, ..new }, umask };
-        self.task(async move |c| {
-            send_result(reply, c.node.create(directory, &name, &create_request).await, |r, found| {
-                r.entry(&c.entry(directory, &name, &found));
+        self.spawn(async move |this| {
+            send_result(reply, this.node.create(directory, &name, &create_request).await, |r, found| {
+                r.entry(&this.entry(directory, &name, &found));
             });
         });
     }
@@ -263,7 +266,7 @@ impl Dispatcher {
                     _ => AccessMask::READ_WRITE,
                 }
             }
-            // The kernel looks these two up only to resolve file handles.
+            // The kernel looks up `.` and `..` only to resolve file handles.
             Operation::Lookup { name } if name != b"." && name != b".." => AccessMask::EXECUTE,
             Operation::Rename { to, .. } => {
                 check(to, AccessMask::MODIFY_DIRECTORY).map(|()| AccessMask::MODIFY_DIRECTORY)?
@@ -294,7 +297,7 @@ impl Dispatcher {
         match request.operation {
             Operation::Lookup { name } => {
                 let name = name.to_vec();
-                self.task(async move |c| c.lookup(file, &name, reply).await);
+                self.spawn(async move |this| this.lookup(file, &name, reply).await);
             }
             Operation::Symlink { name, target } => {
                 let new =
@@ -320,7 +323,9 @@ impl Dispatcher {
             Operation::Unlink { name } | Operation::Rmdir { name } => {
                 let (name, is_directory) =
                     (name.to_vec(), matches!(request.operation, Operation::Rmdir { .. }));
-                self.task(async move |c| done(reply, c.node.remove(file, &name, is_directory).await));
+                self.spawn(async move |this| {
+                    send_status(reply, this.node.remove(file, &name, is_directory).await);
+                });
             }
             Operation::Rename { name, to, new_name, flags } => {
                 let rename_mode = match flags {
@@ -330,28 +335,28 @@ impl Dispatcher {
                     _ => return reply.error(libc::EINVAL),
                 };
                 let (old, to, new) = (name.to_vec(), self.attr_converter.file(to), new_name.to_vec());
-                self.task(async move |c| {
-                    let renamed = c.node.rename((file, &old), (to, &new), rename_mode, uid).await;
+                self.spawn(async move |this| {
+                    let renamed = this.node.rename((file, &old), (to, &new), rename_mode, uid).await;
                     if renamed.is_ok() {
-                        c.host.dentries.borrow_mut().renamed(
+                        this.host.dentries.borrow_mut().renamed(
                             (file, old),
                             (to, new),
                             flags == libc::RENAME_EXCHANGE,
                         );
                     }
-                    done(reply, renamed);
+                    send_status(reply, renamed);
                 });
             }
             Operation::Link { of, name } => {
                 let (of, name) = (self.attr_converter.file(of), name.to_vec());
-                self.task(async move |c| {
-                    send_result(reply, c.node.link(file, &name, of, uid).await, |r, found| {
-                        r.entry(&c.plain_entry(&found));
+                self.spawn(async move |this| {
+                    send_result(reply, this.node.link(file, &name, of, uid).await, |r, found| {
+                        r.entry(&this.plain_entry(&found));
                     });
                 });
             }
             Operation::Readdir { range, plus } => {
-                self.task(async move |c| c.list(file, range, plus, reply).await);
+                self.spawn(async move |this| this.list(file, range, plus, reply).await);
             }
             _ => self.dispatch_attribute_op(request, reply),
         }
@@ -366,7 +371,7 @@ impl fuse::FileSystem for FuseAdapter {
         let more = [
             (true, HANDLE_KILLPRIV_V2),
             (self.0.is_shared(), AUTO_INVAL_DATA | DIRECT_IO_ALLOW_MMAP),
-            (self.0.has_locks, POSIX_LOCKS | FLOCK_LOCKS),
+            (self.0.has_cluster_locks, POSIX_LOCKS | FLOCK_LOCKS),
             (self.0.node.settings().has_acls, POSIX_ACL),
         ];
         more.into_iter().filter(|(is_wanted, _)| *is_wanted).fold(always, |all, (_, more)| all | more)
@@ -398,7 +403,9 @@ impl fuse::FileSystem for FuseAdapter {
     fn write(&self, request: &Request<'_>, range: Range, data: Bufs, reply: Reply) {
         let (node, thread) = (request.node, request.pid);
         self.0.current_request.set(Some((request.unique, CallingProcess::of(request))));
-        self.0.task(async move |c| c.write(c.attr_converter.file(node), range, data, thread, reply).await);
+        self.0.spawn(async move |this| {
+            this.write(this.attr_converter.file(node), range, data, thread, reply).await;
+        });
     }
 
     fn forget(&self, node: u64, lookups: u64) {

@@ -22,7 +22,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// resource group thus share a master.
 pub const MASTER_IGNORED_DIGITS: u8 = 4;
 
-fn mode(mode: Option<GlockMode>) -> ha_dlm::Mode {
+fn dlm_mode(mode: Option<GlockMode>) -> ha_dlm::Mode {
     match mode {
         None => ha_dlm::Mode::Nl,
         Some(GlockMode::Shared) => ha_dlm::Mode::Pr,
@@ -45,9 +45,9 @@ pub struct DlmGlocks {
     /// The reverse of `locks`.
     glocks: IntMap<LockId, Glock>,
     /// Requests that have not completed, by token.
-    open: IntMap<u64, (LockSessionRequest, OnCompletion)>,
+    in_flight: IntMap<u64, (LockSessionRequest, OnCompletion)>,
     /// Locks with a request in flight, each with the requests queued behind it.
-    busy: IntMap<LockId, VecDeque<LockSessionRequest>>,
+    queued: IntMap<LockId, VecDeque<LockSessionRequest>>,
     /// Locks that are being upgraded, and whether each has blocked another node since the upgrade began.
     upgrades: IntMap<LockId, bool>,
     token: u64,
@@ -68,13 +68,13 @@ fn lock_of(request: &LockSessionRequest) -> Option<LockId> {
 }
 
 impl DlmGlocks {
-    fn submit(&mut self, on_completion: OnCompletion, make: impl FnOnce(u64) -> LockSessionRequest) {
+    fn submit(&mut self, on_completion: OnCompletion, make_request: impl FnOnce(u64) -> LockSessionRequest) {
         self.token = self.token % TOKEN_MAX + 1;
-        let request = make(self.token);
-        self.open.insert(self.token, (request, on_completion));
-        match lock_of(&request).map(|lock| (lock, self.busy.get_mut(&lock))) {
+        let request = make_request(self.token);
+        self.in_flight.insert(self.token, (request, on_completion));
+        match lock_of(&request).map(|lock| (lock, self.queued.get_mut(&lock))) {
             Some((_, Some(waiting))) => return waiting.push_back(request),
-            Some((lock, None)) => _ = self.busy.insert(lock, VecDeque::new()),
+            Some((lock, None)) => _ = self.queued.insert(lock, VecDeque::new()),
             None => {}
         }
         self.outgoing.push(request);
@@ -99,7 +99,7 @@ impl DlmGlocks {
                 } else {
                     Flags::VALBLK
                 };
-                let (on_completion, mode) = (OnCompletion::Granted(glock, wanted), mode(Some(wanted)));
+                let (on_completion, mode) = (OnCompletion::Granted(glock, wanted), dlm_mode(Some(wanted)));
                 if let Some(&(lock, true)) = self.locks.get(&glock) {
                     let flags = if has_value_block(glock) { Flags::VALBLK } else { flags };
                     self.upgrades.insert(lock, false);
@@ -121,7 +121,7 @@ impl DlmGlocks {
                 let (lock, flags) = (*lock, Flags::VALBLK);
                 self.submit(OnCompletion::Ignore, |token| LockSessionRequest::Convert {
                     lock,
-                    mode: mode(to),
+                    mode: dlm_mode(to),
                     flags,
                     token,
                     value,
@@ -143,9 +143,9 @@ impl DlmGlocks {
                 Some(NodeEvent::GlocksLost)
             }
             LockSessionEvent::Done(
-                done @ Completion { status: LockStatus::Deadlock | LockStatus::Cancelled, lock, .. },
+                completion @ Completion { status: LockStatus::Deadlock | LockStatus::Cancelled, lock, .. },
             ) if self.upgrades.contains_key(&lock) => {
-                self.handle_completion(&Completion { status: LockStatus::WouldBlock, ..done })
+                self.handle_completion(&Completion { status: LockStatus::WouldBlock, ..completion })
             }
             LockSessionEvent::Refused { token, reason: LockRefusal::NoQuorum | LockRefusal::Full }
             | LockSessionEvent::Done(Completion {
@@ -153,7 +153,7 @@ impl DlmGlocks {
                 status: LockStatus::Full | LockStatus::Deadlock | LockStatus::Cancelled,
                 ..
             }) => {
-                self.retries.extend(self.open.get(&token).map(|(request, _)| *request));
+                self.retries.extend(self.in_flight.get(&token).map(|(request, _)| *request));
                 self.lock_retry_at = now + RETRY_DELAY;
                 None
             }
@@ -163,7 +163,7 @@ impl DlmGlocks {
                 }
                 Some(NodeEvent::GlocksLost)
             }
-            LockSessionEvent::Done(done) => self.handle_completion(&done),
+            LockSessionEvent::Done(completion) => self.handle_completion(&completion),
             LockSessionEvent::Blocks { lock, mode, .. } => {
                 let glock = *self.glocks.get(&lock)?;
                 if let Some(is_blocking) = self.upgrades.get_mut(&lock).filter(|_| mode == ha_dlm::Mode::Ex) {
@@ -181,29 +181,33 @@ impl DlmGlocks {
         }
     }
 
-    fn handle_completion(&mut self, done: &Completion) -> Option<NodeEvent> {
-        let (request, on_completion) = self.open.remove(&done.token)?;
+    fn handle_completion(&mut self, completion: &Completion) -> Option<NodeEvent> {
+        let (request, on_completion) = self.in_flight.remove(&completion.token)?;
         if let Some(lock) = lock_of(&request) {
-            match self.busy.get_mut(&lock).and_then(VecDeque::pop_front) {
+            match self.queued.get_mut(&lock).and_then(VecDeque::pop_front) {
                 Some(next) => self.outgoing.push(next),
-                None => _ = self.busy.remove(&lock),
+                None => _ = self.queued.remove(&lock),
             }
         }
         if matches!(on_completion, OnCompletion::Granted(..)) {
-            self.upgrades.remove(&done.lock);
+            self.upgrades.remove(&completion.lock);
         }
         match on_completion {
-            OnCompletion::Granted(glock, _) if done.status == LockStatus::WouldBlock => {
+            OnCompletion::Granted(glock, _) if completion.status == LockStatus::WouldBlock => {
                 Some(NodeEvent::Busy(glock))
             }
             OnCompletion::Granted(glock, mode) => {
-                self.glocks.insert(done.lock, glock);
+                self.glocks.insert(completion.lock, glock);
                 if let Some((old, _)) =
-                    self.locks.insert(glock, (done.lock, true)).filter(|old| old.0 != done.lock)
+                    self.locks.insert(glock, (completion.lock, true)).filter(|old| old.0 != completion.lock)
                 {
                     self.unlock(old, OnCompletion::Ignore);
                 }
-                Some(NodeEvent::Granted(glock, mode, done.value.filter(|_| !done.is_value_invalid)))
+                Some(NodeEvent::Granted(
+                    glock,
+                    mode,
+                    completion.value.filter(|_| !completion.is_value_invalid),
+                ))
             }
             OnCompletion::Dropped(glock) => Some(NodeEvent::Dropped(glock)),
             OnCompletion::Ignore => None,
@@ -253,21 +257,21 @@ mod tests {
             panic!()
         };
         let (lock, value) = (LockId(id), Some([7; 32]));
-        let [is_demoted, is_alternate_mode, is_value_lost] = [false; 3];
-        let done = Completion {
+        let [is_demoted, is_alternate_mode, is_value_invalid] = [false; 3];
+        let completion = Completion {
             lock,
             token,
             status,
             mode: None,
             is_demoted,
             is_alternate_mode,
-            is_value_invalid: is_value_lost,
+            is_value_invalid,
             value,
         };
-        locks.handle_event(NOW, LockSessionEvent::Done(done))
+        locks.handle_event(NOW, LockSessionEvent::Done(completion))
     }
 
-    fn only(locks: &mut DlmGlocks, now: Mono) -> LockSessionRequest {
+    fn single_request(locks: &mut DlmGlocks, now: Mono) -> LockSessionRequest {
         let requests = locks.take_requests(now);
         assert_eq!(requests.len(), 1, "{requests:?}");
         requests[0]
@@ -277,7 +281,7 @@ mod tests {
     fn waiting_conversion_uses_new_lock_and_retains_value_block() {
         let mut locks = DlmGlocks::default();
         locks.handle_request(GlockRequest::Acquire(GLOCK, GlockMode::Exclusive));
-        let first = only(&mut locks, NOW);
+        let first = single_request(&mut locks, NOW);
         assert!(
             matches!(first, LockSessionRequest::Lock { name, .. } if name.as_bytes() == b"       2            8117")
         );
@@ -291,31 +295,34 @@ mod tests {
             Some(NodeEvent::DemoteRequested(GLOCK, GlockMode::Exclusive))
         );
         locks.handle_request(GlockRequest::Lower(GLOCK, None, None));
-        let lower = only(&mut locks, NOW);
+        let lower = single_request(&mut locks, NOW);
         assert_eq!(locks.handle_event(NOW, blocks()), None, "the lock is already being released");
         locks.handle_request(GlockRequest::Acquire(GLOCK, GlockMode::Shared));
-        let second = only(&mut locks, NOW);
+        let second = single_request(&mut locks, NOW);
         assert!(matches!(second, LockSessionRequest::Lock { .. }));
         complete_request(&mut locks, second, 2, LockStatus::Granted);
         assert!(locks.take_requests(NOW).is_empty(), "the old lock still has a request in flight");
         assert_eq!(complete_request(&mut locks, lower, 1, LockStatus::Granted), None);
-        assert!(matches!(only(&mut locks, NOW), LockSessionRequest::Unlock { lock: LockId(1), .. }));
+        assert!(matches!(
+            single_request(&mut locks, NOW),
+            LockSessionRequest::Unlock { lock: LockId(1), .. }
+        ));
     }
 
     #[test]
     fn try_upgrade_is_cancelled_when_it_blocks_another_lock() {
         let mut locks = DlmGlocks::default();
         locks.handle_request(GlockRequest::Acquire(GLOCK, GlockMode::Shared));
-        let first = only(&mut locks, NOW);
+        let first = single_request(&mut locks, NOW);
         complete_request(&mut locks, first, 1, LockStatus::Granted);
         locks.handle_request(GlockRequest::Try(GLOCK, GlockMode::Exclusive));
-        let upgrade = only(&mut locks, NOW);
+        let upgrade = single_request(&mut locks, NOW);
         assert!(matches!(upgrade, LockSessionRequest::Convert { flags: Flags::VALBLK, .. }));
         locks.handle_event(
             NOW,
             LockSessionEvent::Blocks { lock: LockId(1), token: 0, mode: ha_dlm::Mode::Ex },
         );
-        assert!(matches!(only(&mut locks, NOW), LockSessionRequest::Cancel { lock: LockId(1) }));
+        assert!(matches!(single_request(&mut locks, NOW), LockSessionRequest::Cancel { lock: LockId(1) }));
         assert_eq!(
             complete_request(&mut locks, upgrade, 1, LockStatus::Cancelled),
             Some(NodeEvent::Busy(GLOCK))
@@ -326,13 +333,13 @@ mod tests {
     fn request_refused_without_quorum_is_retried() {
         let mut locks = DlmGlocks::default();
         locks.handle_request(GlockRequest::Try(GLOCK, GlockMode::Shared));
-        only(&mut locks, NOW);
+        single_request(&mut locks, NOW);
         assert_eq!(
             locks.handle_event(NOW, LockSessionEvent::Refused { token: 1, reason: LockRefusal::NoQuorum }),
             None
         );
         assert!(locks.take_requests(NOW).is_empty());
-        let retry = only(&mut locks, NOW + RETRY_DELAY);
+        let retry = single_request(&mut locks, NOW + RETRY_DELAY);
         assert_eq!(
             complete_request(&mut locks, retry, 1, LockStatus::WouldBlock),
             Some(NodeEvent::Busy(GLOCK))

@@ -25,7 +25,7 @@ use crate::invalidator::{FAILED_BIT, GROW_BIT, INVALIDATE_ENTRY_BIT, Invalidator
 use crate::syscall_inspect;
 use crate::writeback::{self, WritebackMonitor};
 
-/// Write calls that are checked concurrently.
+/// The maximum number of write calls that are checked concurrently.
 const CALL_CHECKS_MAX: usize = 64;
 
 /// A message from another thread to the node.
@@ -64,7 +64,7 @@ impl Inbox {
         self.push(
             events
                 .iter()
-                .filter(|one| !matches!(one, LockSessionEvent::Pending { .. }))
+                .filter(|event| !matches!(event, LockSessionEvent::Pending { .. }))
                 .cloned()
                 .map(NodeMessage::FromLockManager),
         );
@@ -93,16 +93,16 @@ pub struct ReactorHost {
     local_events: RefCell<VecDeque<NodeEvent>>,
     pub kernel: RefCell<Option<KernelHandles>>,
     pub dentries: RefCell<DentryTracker>,
-    /// Numbers the requests to invalidate a directory entry.
-    names: Cell<u64>,
+    /// The number of the next call that invalidates a directory entry.
+    next_dentry_call: Cell<u64>,
     /// The kernel can map files that bypass its page cache.
     pub can_map_uncached: Cell<bool>,
     pub writeback: RefCell<WritebackMonitor>,
     pub requests: InFlight,
     pub read_inspections: InFlight,
-    /// Checks in flight whether a write call has returned.
+    /// The write calls that are being checked, each with the channel that reports whether the call has returned.
     call_checks: RefCell<VecDeque<(WriteCall, Receiver<bool>)>>,
-    /// The end of the lease as of the last loop iteration, while the lease is valid.
+    /// The lease's expiry time as of the last loop iteration. `None` if the lease was not valid then.
     lease_expiry: Cell<Option<Mono>>,
 }
 
@@ -110,7 +110,7 @@ impl ReactorHost {
     pub fn new(
         name: String,
         device: Arc<dyn BlockDevice>,
-        numbers: AttrConverter,
+        attr_converter: AttrConverter,
         inbox: Inbox,
         session: Option<Session>,
     ) -> ReactorHost {
@@ -119,14 +119,14 @@ impl ReactorHost {
         ReactorHost {
             name,
             device,
-            attr_converter: numbers,
+            attr_converter,
             inbox,
             session,
             locks,
             local_events,
             kernel,
             dentries: RefCell::default(),
-            names: Cell::default(),
+            next_dentry_call: Cell::default(),
             can_map_uncached: Cell::default(),
             writeback: RefCell::default(),
             requests: InFlight::default(),
@@ -136,7 +136,8 @@ impl ReactorHost {
         }
     }
 
-    /// For how long the kernel may cache attributes. A node can be fenced once its lease has expired, even while its daemon is frozen.
+    /// How long the kernel may cache attributes. The cache must expire with the lease, because the node then counts as fenced, even
+    /// if its daemon is frozen and cannot invalidate anything.
     pub fn attribute_timeout(&self) -> Duration {
         self.session.borrow().as_ref().map_or(LONG_CACHE_TIMEOUT, |session| {
             session.lease_expiry().since(clock::now()).min(LONG_CACHE_TIMEOUT)
@@ -151,7 +152,7 @@ impl ReactorHost {
     }
 
     pub fn report_lost_writeback(&self, file: FileId, error: &NodeError) {
-        self.writeback.borrow_mut().fail(&self.name, file, error, clock::now());
+        self.writeback.borrow_mut().report_failure(&self.name, file, error, clock::now());
     }
 
     fn resize(&self, number: u64, send: impl FnOnce(&Invalidator) -> std::io::Result<()>) {
@@ -162,8 +163,10 @@ impl ReactorHost {
 
     /// Invalidates the kernel's cached entry for a directory.
     pub fn invalidate_dir_entry(&self, file: FileId) {
-        let (number, kernel) =
-            (self.names.replace(self.names.get() + 1) | INVALIDATE_ENTRY_BIT, self.kernel.borrow());
+        let (number, kernel) = (
+            self.next_dentry_call.replace(self.next_dentry_call.get() + 1) | INVALIDATE_ENTRY_BIT,
+            self.kernel.borrow(),
+        );
         if let Some(invalidator) = kernel.as_ref().map(|kernel| &kernel.invalidator)
             && let Some((parent, name)) = self.dentries.borrow_mut().start_invalidation(file, number)
         {
@@ -248,11 +251,11 @@ impl gfs2_node::NodeHost for ReactorHost {
     }
 
     fn invalidate_attributes(&self, file: FileId) -> bool {
-        let forget = |kernel: &KernelHandles| {
+        let invalidate = |kernel: &KernelHandles| {
             fuse::notify::invalidate_attributes(&kernel.fuse, self.attr_converter.node(file))
         };
         // A connection that has ended has nothing to invalidate.
-        self.kernel.borrow().as_ref().is_none_or(|kernel| forget(kernel).unwrap_or(true))
+        self.kernel.borrow().as_ref().is_none_or(|kernel| invalidate(kernel).unwrap_or(true))
     }
 
     fn invalidate_pages(&self, number: u64, file: FileId, ranges: Vec<Range<u64>>) {
@@ -308,7 +311,7 @@ impl Handler for NodeRunner {
 
     fn poll(&mut self, now: Mono) -> bool {
         let messages = self.host.inbox.take_all();
-        let mut any = !messages.is_empty();
+        let mut made_progress = !messages.is_empty();
         for message in messages {
             let event = match message {
                 NodeMessage::FromLockManager(lock_event) => {
@@ -343,9 +346,9 @@ impl Handler for NodeRunner {
             self.node.lease_expired();
         }
         self.host.writeback.borrow_mut().expire(now);
-        any |= self.node.run();
+        made_progress |= self.node.run();
         self.host.submit(now);
-        any || !self.host.local_events.borrow().is_empty()
+        made_progress || !self.host.local_events.borrow().is_empty()
     }
 
     fn deadline(&self) -> Mono {

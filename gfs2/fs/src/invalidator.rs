@@ -1,9 +1,9 @@
 //! The helper process that invalidates the kernel's cached pages. It is the daemon's own binary, run as [`COMMAND`].
 //!
-//! The invalidation call waits for FUSE requests, and no signal interrupts it. Inside the daemon it would survive kill -9, and
-//! would keep open the very connection whose end it waits for. The helper aborts the connection when the daemon dies, even if a
-//! daemon thread is still blocked on a file of its own mount. Both processes are the same build, so their protocol has no
-//! version.
+//! An invalidation call waits for FUSE requests, and no signal can interrupt it. If the daemon made the call, the thread would
+//! survive kill -9. It would keep the FUSE connection open while waiting for that connection to end. The helper aborts the
+//! connection when the daemon dies, even if a daemon thread is still blocked on a file of its own mount. Both processes are the
+//! same build, so their protocol has no version.
 
 use std::collections::VecDeque;
 use std::ffi::OsString;
@@ -27,13 +27,14 @@ pub const COMMAND: &str = "gfs2-helper";
 const THREADS_MAX: usize = 1024;
 /// How often the helper checks whether the daemon was killed.
 const DAEMON_CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_millis(500);
-/// The maximum number of words in a packet: its number, the node ID, and two per range.
+/// The maximum number of 64-bit words in a packet. A packet holds a call number, a FUSE node ID, and two words per range.
 const WORDS_MAX: usize = 8192;
-/// A packet whose number has this bit invalidates a directory entry of the node, and carries one word per byte of the name.
+/// Set in the call number to invalidate an entry of a directory. The payload is the entry's name, with one word per byte.
 pub(crate) const INVALIDATE_ENTRY_BIT: u64 = 1 << 63;
-/// A packet whose number has this bit raises the node's size to its next word.
+/// Set in the call number to raise the kernel's size of a file. The payload is the new size.
 pub(crate) const GROW_BIT: u64 = 1 << 62;
-/// A packet whose number has this bit names an inode instead of a node, and a thread through which its size is reloaded.
+/// Set in the call number to reload the kernel's size of a file. The packet holds an inode number instead of a FUSE node ID, and
+/// the payload is the ID of a thread that has the file open.
 pub(crate) const RELOAD_BIT: u64 = 1 << 61;
 /// Set in the reply to a `GROW_BIT` or `RELOAD_BIT` packet that had no effect.
 pub(crate) const FAILED_BIT: u64 = 1 << 60;
@@ -53,8 +54,8 @@ fn send_packet(socket: impl AsFd, words: &[u64]) -> io::Result<()> {
 pub(crate) struct Invalidator(Arc<OwnedFd>);
 
 impl Invalidator {
-    /// Starts the helper. A separate thread calls `on_reply` with the number of each finished call, and with `None` when the process
-    /// has gone.
+    /// Starts the helper. A separate thread calls `on_reply` with the number of each finished call, and with `None` when the helper
+    /// has exited.
     pub fn start(
         fuse: &OwnedFd,
         number: DeviceNumber,
@@ -76,7 +77,7 @@ impl Invalidator {
             }
             drop(registration);
             on_reply(None);
-            // Reap the process. Its exit status adds nothing.
+            // Reap the process. Its exit status is not needed.
             let _ = child.wait();
         })?;
         Ok(Invalidator(daemon_end))
@@ -111,7 +112,7 @@ impl Invalidator {
 
 impl Drop for Invalidator {
     fn drop(&mut self) {
-        // This can fail only if the process has already gone.
+        // This can fail only if the helper has already exited.
         let _ = rustix::net::shutdown(&self.0, Shutdown::Write);
     }
 }
@@ -131,14 +132,14 @@ fn invalidate_pages(node: u64, bytes: &Range<u64>) {
         Ok(_) | Err(Errno::NODEV | Errno::INVAL | Errno::PERM) => {}
         Err(e) => {
             eprintln!("{COMMAND}: cannot invalidate the kernel's cached pages: {e}");
-            // This reaches the daemon even if a thread here is still waiting for one of its replies.
+            // The daemon sees the shutdown even if another helper thread is still blocked on a FUSE request.
             let _ = rustix::net::shutdown(stdin(), Shutdown::Write);
         }
     }
 }
 
-fn perform(device: DeviceNumber, number: u64, node: u64, payload: &[u64]) {
-    // If the daemon has gone, the main thread ends the process.
+fn run_call(device: DeviceNumber, number: u64, node: u64, payload: &[u64]) {
+    // If the daemon has exited, the main thread ends the process.
     let reply =
         |is_done: bool| _ = send_packet(stdin(), &[if is_done { number } else { number | FAILED_BIT }]);
     match *payload {
@@ -161,15 +162,15 @@ fn perform(device: DeviceNumber, number: u64, node: u64, payload: &[u64]) {
 
 fn run_worker((pending, work_available): &(Mutex<InvalidationQueue>, Condvar), device: DeviceNumber) {
     loop {
-        let all = pending.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut all = work_available
-            .wait_while(all, |all| all.waiting.is_empty())
+        let queue = pending.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut queue = work_available
+            .wait_while(queue, |queue| queue.waiting.is_empty())
             .unwrap_or_else(PoisonError::into_inner);
-        let words = all.waiting.pop_front().unwrap_or_default();
-        all.busy += 1;
-        drop(all);
+        let words = queue.waiting.pop_front().unwrap_or_default();
+        queue.busy += 1;
+        drop(queue);
         if let [number, node, payload @ ..] = &words[..] {
-            perform(device, *number, *node, payload);
+            run_call(device, *number, *node, payload);
         }
         pending.lock().unwrap_or_else(PoisonError::into_inner).busy -= 1;
     }
@@ -229,6 +230,6 @@ pub fn main(arguments: &[OsString]) -> i32 {
     }
     let mut pending = shared.0.lock().unwrap_or_else(PoisonError::into_inner);
     pending.waiting.clear();
-    // A call in flight keeps the file system alive, so the device number is still its own.
+    // A call in flight keeps the file system alive, so its device number cannot have been reused.
     i32::from(pending.busy > 0 && fuse::abort((major, minor)).is_err())
 }

@@ -3,7 +3,7 @@
 //! ```text
 //!   kernel ─ /dev/fuse ─▶ ┌─ one ReactorThread per mount: fuse::FuseServer ─▶ dispatch ─▶ gfs2_node::Node ─▶ block::Channel ─┐
 //!      ▲                  └──────────── dlm_locks ◀─▶ ha_locks::Session ──── jobs: one thread each ──────────────────────────┘
-//!      └─ a helper process, which may block on this one, invalidates cached pages
+//!      └─ a helper process, which may block on the daemon, invalidates cached pages
 //! ```
 //!
 //! mount.gfs2 creates the kernel mount in its own namespace, and hands the FUSE connection to the daemon. The file system is

@@ -32,7 +32,7 @@ const REACTOR_CALL_TIMEOUT: Duration = Duration::from_secs(10);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a status request waits for the number of free blocks, which needs a glock.
 const STATFS_TIMEOUT: Duration = Duration::from_millis(50);
-/// Only one in this many health checks examines all glocks.
+/// The number of health checks per scan of all glocks.
 const GLOCK_SCAN_PERIOD: u64 = 5;
 
 /// The reason why work on the mount's thread failed.
@@ -74,7 +74,7 @@ pub struct LifecycleState {
 }
 
 impl LifecycleState {
-    /// Whether the mount relies on its node's membership in the cluster, although it may have no glocks.
+    /// Whether the mount must stop writing if this node leaves the cluster. This can be true even for a mount without glocks.
     pub fn has_mandatory_claim(&self) -> bool {
         self.claim.as_ref().is_some_and(|claim| claim.is_mandatory)
     }
@@ -87,7 +87,7 @@ pub struct MountHandle {
     pub lockspace: Option<Lockspace>,
     runner: HandlerRef<NodeRunner>,
     state: Mutex<LifecycleState>,
-    ended: Condvar,
+    closed: Condvar,
 }
 
 pub fn quotas(quotas: api::QuotaOption) -> gfs2_node::QuotaMode {
@@ -107,14 +107,15 @@ pub fn atime(noatime: bool, strictatime: bool) -> Atime {
 }
 
 fn settings(options: &MountRequest, node: Option<base::NodeId>) -> NodeOptions {
-    // No `..`: a new option does not compile until it is read. The first five have selected the device and the kind of locks.
+    // This pattern has no `..`, so that a new option does not compile until it is handled here. The first five options have already
+    // been used to select the device and the locking mode.
     let MountRequest {
         device: _,
         path: _,
         lockproto: _,
         locktable: _,
         localflocks: _,
-        // The kernel applies these.
+        // The kernel applies the SELinux labels.
         selinux: _,
         // Checked before the mount starts.
         pid_namespace: _,
@@ -135,9 +136,9 @@ fn settings(options: &MountRequest, node: Option<base::NodeId>) -> NodeOptions {
         statfs_quantum,
         quota_quantum,
     } = *options;
-    let usual = NodeOptions::default();
-    let seconds = |configured: Option<u32>, usual| {
-        configured.map_or(usual, |configured| Duration::from_secs(configured.into()))
+    let defaults = NodeOptions::default();
+    let seconds = |configured: Option<u32>, default| {
+        configured.map_or(default, |configured| Duration::from_secs(configured.into()))
     };
     NodeOptions {
         node,
@@ -152,10 +153,10 @@ fn settings(options: &MountRequest, node: Option<base::NodeId>) -> NodeOptions {
         quotas: quotas(quota),
         atime: atime(noatime, strictatime),
         skips_directory_atime: nodiratime,
-        commit: seconds(commit.filter(|seconds| *seconds > 0), usual.commit),
-        statfs_quantum: seconds(statfs_quantum, usual.statfs_quantum),
-        quota_quantum: seconds(quota_quantum, usual.quota_quantum),
-        ..usual
+        commit: seconds(commit.filter(|seconds| *seconds > 0), defaults.commit),
+        statfs_quantum: seconds(statfs_quantum, defaults.statfs_quantum),
+        quota_quantum: seconds(quota_quantum, defaults.quota_quantum),
+        ..defaults
     }
 }
 
@@ -174,7 +175,7 @@ impl MountHandle {
             return Err(MountSetupError::SectorSize { block_bytes, sector_bytes: sector });
         }
         let reactor_thread = ReactorThread::start("gfs2").map_err(MountSetupError::Thread)?;
-        let (inbox, own) = (Inbox::new(reactor_thread.clone()), Arc::clone(&device));
+        let (inbox, channel_device) = (Inbox::new(reactor_thread.clone()), Arc::clone(&device));
         let open = |Lockspace { locks, name }: &Lockspace| {
             let inbox = inbox.clone();
             locks
@@ -190,25 +191,25 @@ impl MountHandle {
             tracing::warn!("{name}: ignoring the discard option because the device does not support discard");
             settings.discards = false;
         }
-        let has_locks = session.is_some() && !options.localflocks;
+        let has_cluster_locks = session.is_some() && !options.localflocks;
         let probes = MountProbes::new(&options);
         let disk_probe = probes.disk.clone();
         let runner = reactor_thread.install(REACTOR_CALL_TIMEOUT, move |context, _| {
-            let numbers = AttrConverter { root: FileId::of(system.superblock.root), block_bytes };
-            let channel = own.open(&context.ring().channel_context()).map_err(io::Error::other)?;
+            let attr_converter = AttrConverter { root: FileId::of(system.superblock.root), block_bytes };
+            let channel = channel_device.open(&context.ring().channel_context()).map_err(io::Error::other)?;
             let channel: Rc<dyn block::Channel> = Rc::new(health::ProbedChannel(channel, disk_probe));
-            let host = Rc::new(ReactorHost::new(name, own, numbers, inbox, session));
+            let host = Rc::new(ReactorHost::new(name, channel_device, attr_converter, inbox, session));
             let node =
                 Node::new(host.clone(), (channel, context.ring().pool().clone(), sector), system, settings);
-            let (handles, times, current_request, waiting) = Default::default();
+            let (handles, latencies, current_request, waiting) = Default::default();
             let dispatcher = Rc::new(Dispatcher {
                 node: Rc::clone(&node),
                 host: Rc::clone(&host),
-                attr_converter: numbers,
-                has_locks,
+                attr_converter,
+                has_cluster_locks,
                 can_discard,
                 handles,
-                times,
+                latencies,
                 current_request,
                 waiting,
             });
@@ -220,16 +221,16 @@ impl MountHandle {
             lockspace_user,
             ..LifecycleState::default()
         });
-        let mounted = Arc::new(MountHandle { options, lockspace, runner, state, ended: Condvar::new() });
-        if let Err(e) = mounted.supervise(claim, probes, is_same_device) {
-            mounted.close();
-            mounted.wait_until_closed(REACTOR_CALL_TIMEOUT);
+        let mount = Arc::new(MountHandle { options, lockspace, runner, state, closed: Condvar::new() });
+        if let Err(e) = mount.supervise(claim, probes, is_same_device) {
+            mount.close();
+            mount.wait_until_closed(REACTOR_CALL_TIMEOUT);
             return Err(e.into());
         }
-        Ok(mounted)
+        Ok(mount)
     }
 
-    /// Ties the mount to its claim, and starts its health checks.
+    /// Makes the mount withdraw if its claim is lost, releases the claim after a withdraw, and starts the health checks.
     fn supervise(
         self: &Arc<Self>,
         claim: Claim,
@@ -242,27 +243,28 @@ impl MountHandle {
                 node.withdraw("this node was evicted from its cluster, so other nodes may use the device");
                 node.wait_until_left().await;
             };
-            // If the thread has gone, it cannot write either.
-            let _ = weak.upgrade().map(|mounted| mounted.spawn(withdraw).recv());
+            // If the mount's thread has exited, it cannot write either.
+            let _ = weak.upgrade().map(|mount| mount.spawn(withdraw).recv());
         });
         // A mount with glocks learns of the loss from its own session.
         if self.lockspace.is_none() {
             claim.on_loss(&on_loss).map_err(io::Error::other)?;
         }
         self.state().claim = Some(claim);
-        // A withdrawn mount may be unable to answer challenges, which would keep all other nodes from mounting.
-        let (me, left) = (Arc::clone(self), self.spawn(async |node| node.wait_until_left().await));
+        // Release the claim after a withdraw. The mount may no longer be able to reply to challenges, which would keep all other
+        // nodes from mounting.
+        let (this, left) = (Arc::clone(self), self.spawn(async |node| node.wait_until_left().await));
         task::detach("gfs2-release", move || {
             let has_left = left.recv().is_ok();
-            let mut state = me.state();
+            let mut state = this.state();
             let claim = (has_left && state.phase == MountPhase::Mounted).then(|| state.claim.take());
             drop(state);
             drop(claim);
         })?;
-        let me = Arc::clone(self);
+        let this = Arc::clone(self);
         let body = move || {
-            for round in (0..).take_while(|_| me.wait_until_closed(PROGRESS_INTERVAL).is_none()) {
-                me.check_health(&probes, &is_same_device, round % GLOCK_SCAN_PERIOD == 0);
+            for round in (0..).take_while(|_| this.wait_until_closed(PROGRESS_INTERVAL).is_none()) {
+                this.check_health(&probes, &is_same_device, round % GLOCK_SCAN_PERIOD == 0);
             }
         };
         task::detach("gfs2-health", body)
@@ -275,14 +277,14 @@ impl MountHandle {
         }
         let check =
             async move |node: &Node| (node.withdrawn(), scans_glocks.then(|| node.longest_glock_wait()));
-        let unanswered = probes.mount.track_request();
+        let pending_request = probes.mount.track_request();
         let Ok((withdrawn, longest_wait)) = self.spawn(check).recv() else {
             let is_mounted = self.state().phase == MountPhase::Mounted;
             let failure =
                 is_mounted.then(|| probes::withdrawn(&self.options, "the mount's thread has exited"));
             return probes.mount.set_failure(failure);
         };
-        drop(unanswered);
+        drop(pending_request);
         if let Some(wait) = longest_wait {
             probes.glocks.set_oldest(wait.and_then(|wait| Instant::now().checked_sub(wait)));
         }
@@ -335,7 +337,7 @@ impl MountHandle {
         work: impl AsyncFnOnce(&Node) -> T + Send + 'static,
     ) -> Receiver<T> {
         let (sender, receiver) = sync_channel(1);
-        // If the thread has gone, the sender is dropped, which the receiver sees.
+        // If the mount's thread has exited, the sender is dropped, which the receiver sees.
         let _ = self.runner.post(move |runner| {
             let node = Rc::clone(&runner.node);
             // The caller may have stopped waiting.
@@ -360,30 +362,30 @@ impl MountHandle {
         }
     }
 
-    /// Runs `look` on the node's thread, and returns its result.
+    /// Runs `inspect` on the node's thread, and returns its result.
     pub fn with_node<T: Send + 'static>(
         &self,
-        look: impl FnOnce(&Node) -> T + Send + 'static,
+        inspect: impl FnOnce(&Node) -> T + Send + 'static,
     ) -> Result<T, NodeCallError> {
         self.runner
-            .call(REACTOR_CALL_TIMEOUT, move |runner| look(&runner.node))
+            .call(REACTOR_CALL_TIMEOUT, move |runner| inspect(&runner.node))
             .map_err(NodeCallError::Reactor)
     }
 
     /// Serves FUSE requests until the kernel ends the connection.
     pub fn serve(self: &Arc<Self>, fuse: OwnedFd, number: DeviceNumber) -> io::Result<()> {
-        let (fuse, me) = (Arc::new(fuse), Arc::clone(self));
+        let (fuse, this) = (Arc::new(fuse), Arc::clone(self));
         let inbox = self
             .runner
             .call(REACTOR_CALL_TIMEOUT, |runner| runner.host.inbox.clone())
             .map_err(io::Error::other)?;
         let on_reply = move |number: Option<u64>| {
-            let gone = || {
+            let helper_exited = || {
                 NodeMessage::Withdraw("the helper process that invalidates cached pages has exited".into())
             };
-            inbox
-                .push([number
-                    .map_or_else(gone, |number| NodeMessage::Event(NodeEvent::PagesInvalidated(number)))]);
+            inbox.push([number.map_or_else(helper_exited, |number| {
+                NodeMessage::Event(NodeEvent::PagesInvalidated(number))
+            })]);
         };
         let invalidator = Invalidator::start(&fuse, number, on_reply)?;
         let server = self
@@ -397,7 +399,7 @@ impl MountHandle {
         let add = move |runner: &mut NodeRunner| {
             runner.host.kernel.replace(Some(KernelHandles { fuse: Arc::clone(&fuse), invalidator }));
             PENDING_ADAPTER
-                .set(Some(FuseAdapter(Rc::clone(&runner.dispatcher), Some(Box::new(move || me.close())))));
+                .set(Some(FuseAdapter(Rc::clone(&runner.dispatcher), Some(Box::new(move || this.close())))));
             server.post(move |server| {
                 if let Some(adapter) = PENDING_ADAPTER.take() {
                     let Ok(()) =
@@ -416,16 +418,16 @@ impl MountHandle {
             return;
         }
         state.phase = MountPhase::Unmounting;
-        let (fuse, me) = (state.fuse.take(), Arc::clone(self));
+        let (fuse, this) = (state.fuse.take(), Arc::clone(self));
         drop(state);
-        if let Err(e) = task::detach("gfs2-unmount", move || me.tear_down(fuse)) {
+        if let Err(e) = task::detach("gfs2-unmount", move || this.tear_down(fuse)) {
             tracing::error!(device = %self.options.device, error = %e, "GFS2: cannot start a thread to close the file system");
         }
     }
 
     fn tear_down(&self, fuse: Option<(Arc<OwnedFd>, HandlerRef<fuse::FuseServer>)>) {
         if let Some((fuse, server)) = fuse {
-            // If the thread has gone, it no longer reads requests anyway.
+            // If the mount's thread has exited, it no longer reads requests anyway.
             let _ = server.call(REACTOR_CALL_TIMEOUT, move |server| server.retire(&fuse));
         }
         let was_withdrawn = self.with_node(|node| node.status().withdrawn.is_some()).unwrap_or(true);
@@ -433,47 +435,47 @@ impl MountHandle {
         self.runner.reactor().stop();
         self.runner.reactor().join();
         let mut state = self.state();
-        let memberships = (state.claim.take(), state.lockspace_user.take());
+        let claim_and_lockspace = (state.claim.take(), state.lockspace_user.take());
         drop(state);
-        drop(memberships);
-        let (device, failed) = (self.state().device.take(), closed.err().filter(|_| !was_withdrawn));
+        drop(claim_and_lockspace);
+        let (device, error) = (self.state().device.take(), closed.err().filter(|_| !was_withdrawn));
         drop(device);
         tracing::info!(device = %self.options.device, "GFS2: unmounted");
-        self.state().phase = MountPhase::Closed(failed);
-        self.ended.notify_all();
+        self.state().phase = MountPhase::Closed(error);
+        self.closed.notify_all();
     }
 
     /// Waits until the file system is closed, and returns the result of closing it. Returns `None` if `limit` expires first.
     pub fn wait_until_closed(&self, limit: Duration) -> Option<Result<(), NodeCallError>> {
         let is_open = |state: &mut LifecycleState| !matches!(state.phase, MountPhase::Closed(_));
         let (state, _) = self
-            .ended
+            .closed
             .wait_timeout_while(self.state(), limit, is_open)
             .unwrap_or_else(PoisonError::into_inner);
-        let MountPhase::Closed(failed) = &state.phase else { return None };
-        Some(failed.clone().map_or(Ok(()), Err))
+        let MountPhase::Closed(error) = &state.phase else { return None };
+        Some(error.clone().map_or(Ok(()), Err))
     }
 
     /// The mount's current status.
-    pub fn view(&self) -> api::MountStatus {
+    pub fn status(&self) -> api::MountStatus {
         let reported =
-            self.runner.call(REACTOR_CALL_TIMEOUT, |runner| view(&runner.node, &runner.dispatcher));
+            self.runner.call(REACTOR_CALL_TIMEOUT, |runner| node_status(&runner.node, &runner.dispatcher));
         let free_blocks = self.free_blocks();
-        let (state, mut view) =
+        let (state, mut status) =
             (self.state(), api::MountStatus { free_blocks, ..reported.unwrap_or_default() });
         let size = state.device.as_ref().map_or(0, |(device, _)| device.geometry().size_bytes);
-        view.device_blocks = size / u64::from(view.superblock.block_bytes.max(1));
-        (view.options, view.number) =
-            (MountRequest { quota: view.options.quota, ..self.options.clone() }, state.number);
+        status.device_blocks = size / u64::from(status.superblock.block_bytes.max(1));
+        (status.options, status.number) =
+            (MountRequest { quota: status.options.quota, ..self.options.clone() }, state.number);
         if let Some(api::AccessTimes { noatime, strictatime, nodiratime }) = state.access_times {
-            view.options = MountRequest { noatime, strictatime, nodiratime, ..view.options };
+            status.options = MountRequest { noatime, strictatime, nodiratime, ..status.options };
         }
         match state.phase {
-            MountPhase::Mounting => view.state = api::MountState::Mounting.name().into(),
+            MountPhase::Mounting => status.state = api::MountState::Mounting.name().into(),
             MountPhase::Mounted => {}
-            _ => view.state = api::MountState::Unmounting.name().into(),
+            _ => status.state = api::MountState::Unmounting.name().into(),
         }
-        view
+        status
     }
 }
 
@@ -482,21 +484,22 @@ thread_local! {
     static PENDING_ADAPTER: std::cell::RefCell<Option<FuseAdapter>> = const { std::cell::RefCell::new(None) };
 }
 
-fn view(node: &Node, dispatcher: &Dispatcher) -> api::MountStatus {
-    let (status, times) = (node.status(), dispatcher.times.borrow());
-    let (own, usual) =
-        (&status.counts, |times: &base::Histogram| (times.quantile_us(0.5), times.quantile_us(0.99)));
+fn node_status(node: &Node, dispatcher: &Dispatcher) -> api::MountStatus {
+    let (status, latencies) = (node.status(), dispatcher.latencies.borrow());
+    let (node_counts, percentiles) = (&status.counts, |latencies: &base::Histogram| {
+        (latencies.quantile_us(0.5), latencies.quantile_us(0.99))
+    });
     let counts = api::MountStatistics {
-        requests: times.count(),
-        request_us: usual(&times),
-        blocks_read: own.blocks_read,
-        commits: own.commits,
-        checkpoints: own.checkpoints,
-        lock_requests: own.requests,
-        lock_waits: own.wait_times.count(),
-        lock_wait_us: usual(&own.wait_times),
-        lock_releases: own.releases,
-        replays: own.replays,
+        requests: latencies.count(),
+        request_us: percentiles(&latencies),
+        blocks_read: node_counts.blocks_read,
+        commits: node_counts.commits,
+        checkpoints: node_counts.checkpoints,
+        lock_requests: node_counts.requests,
+        lock_waits: node_counts.wait_times.count(),
+        lock_wait_us: percentiles(&node_counts.wait_times),
+        lock_releases: node_counts.releases,
+        replays: node_counts.replays,
     };
     let state = match (&status.withdrawn, status.is_frozen) {
         (Some(_), _) => api::MountState::Withdrawn,
@@ -511,7 +514,7 @@ fn view(node: &Node, dispatcher: &Dispatcher) -> api::MountStatus {
         state: state.name().into(),
         withdraw_reason: status.withdrawn.clone(),
         blocked_by: status.blocked_by.clone(),
-        corruption: own.corruption.clone(),
+        corruption: node_counts.corruption.clone(),
         superblock: api::SuperblockInfo {
             lockproto: text(&system.superblock.lock_protocol),
             locktable: text(&system.superblock.lock_table),

@@ -10,14 +10,16 @@ use gfs2_node::{
 };
 use gfs2_ondisk::DinodeFlags;
 
-use crate::dispatch::{Dispatcher, done, send_result};
+use crate::dispatch::{Dispatcher, send_result, send_status};
 
-/// Bits in a file handle. `HANDLE_MAPPABLE`: the file can be mapped for writing. `HANDLE_PRIVILEGED`: root opened it.
+/// Set in a file handle if the file can be mapped for writing.
 pub const HANDLE_MAPPABLE: u64 = 1;
+/// Set in a file handle if root opened the file.
 pub const HANDLE_PRIVILEGED: u64 = 1 << 1;
+/// The number of low bits of a file handle that are reserved for flags.
 const HANDLE_BITS: u32 = 2;
 
-pub fn has(flags: u32, flag: i32) -> bool {
+pub fn has_flag(flags: u32, flag: i32) -> bool {
     flags & flag as u32 != 0
 }
 
@@ -35,29 +37,29 @@ fn range(lock: &Lock) -> gfs2_node::RangeLock {
 impl Dispatcher {
     /// Whether a file that is opened with these flags bypasses the page cache.
     ///
-    /// On a cluster mount, files bypass it by default. A cached read takes the page first and the size afterwards, so it can
-    /// return zeros if another node has just appended or truncated, and splice does not ask for the size at all.
+    /// On a cluster mount, files bypass it by default. A cached read gets the page first and the file size afterwards, so it can
+    /// return zeros if another node has just appended or truncated. splice(2) does not request the size at all.
     fn is_uncached(&self, flags: u32) -> bool {
-        let wants_pages = match flags as i32 & libc::O_ACCMODE {
+        let uses_page_cache = match flags as i32 & libc::O_ACCMODE {
             libc::O_RDONLY => self.node.settings().uses_page_cache || !self.host.can_map_uncached.get(),
-            libc::O_RDWR => !self.host.can_map_uncached.get() && !has(flags, libc::O_APPEND),
+            libc::O_RDWR => !self.host.can_map_uncached.get() && !has_flag(flags, libc::O_APPEND),
             _ => false,
         };
-        has(flags, libc::O_DIRECT) || self.is_shared() && !wants_pages
+        has_flag(flags, libc::O_DIRECT) || self.is_shared() && !uses_page_cache
     }
 
     fn open_reply(&self, flags: u32, uid: u32) -> OpenOut {
         let is_uncached = self.is_uncached(flags);
-        let maps = flags as i32 & libc::O_ACCMODE == libc::O_RDWR
+        let is_mappable = flags as i32 & libc::O_ACCMODE == libc::O_RDWR
             && (!is_uncached || self.host.can_map_uncached.get());
         self.handles.set(self.handles.get() + 1);
-        let bits = [(maps, HANDLE_MAPPABLE), (uid == 0, HANDLE_PRIVILEGED)];
+        let bits = [(is_mappable, HANDLE_MAPPABLE), (uid == 0, HANDLE_PRIVILEGED)];
         let handle =
             bits.iter().filter(|bit| bit.0).fold(self.handles.get() << HANDLE_BITS, |all, bit| all | bit.1);
         // Without a flush, close(2) does not report a failed writeback.
         let more = [
             (is_uncached, OpenOut::DIRECT_IO | OpenOut::PARALLEL_DIRECT_WRITES),
-            (!self.has_locks && !maps, OpenOut::NOFLUSH),
+            (!self.has_cluster_locks && !is_mappable, OpenOut::NOFLUSH),
         ];
         let flags = more.iter().filter(|more| more.0).fold(OpenOut::KEEP_CACHE, |all, more| all | more.1);
         OpenOut { handle, flags, backing: 0 }
@@ -70,18 +72,18 @@ impl Dispatcher {
         opened: OpenOut,
         thread: u32,
     ) -> Result<OpenOut, NodeError> {
-        let maps = opened.handle & HANDLE_MAPPABLE != 0;
-        let inode = self.node.open(file, maps).await?;
-        let writes = flags as i32 & libc::O_ACCMODE != libc::O_RDONLY;
-        if writes
+        let is_mappable = opened.handle & HANDLE_MAPPABLE != 0;
+        let inode = self.node.open(file, is_mappable).await?;
+        let is_writable = flags as i32 & libc::O_ACCMODE != libc::O_RDONLY;
+        if is_writable
             && (inode.has(DinodeFlags::IMMUTABLE)
-                || inode.has(DinodeFlags::APPEND_ONLY) && !has(flags, libc::O_APPEND))
+                || inode.has(DinodeFlags::APPEND_ONLY) && !has_flag(flags, libc::O_APPEND))
         {
-            self.node.release(file, maps);
+            self.node.release(file, is_mappable);
             return Err(UserError::Immutable.into());
         }
         self.node.record_opener_thread(file, thread);
-        self.node.catch_up_size(file).await.inspect_err(|_| self.node.release(file, maps))?;
+        self.node.catch_up_size(file).await.inspect_err(|_| self.node.release(file, is_mappable))?;
         Ok(opened)
     }
 
@@ -95,7 +97,9 @@ impl Dispatcher {
     ) {
         let created = self.node.create(directory, name, request).await.map_err(|e| match e {
             // Another node created the file first. ESTALE makes the kernel repeat the lookup and check permissions on that file.
-            NodeError::Refused(UserError::Exists) if !has(flags, libc::O_EXCL) => UserError::Stale.into(),
+            NodeError::Refused(UserError::Exists) if !has_flag(flags, libc::O_EXCL) => {
+                UserError::Stale.into()
+            }
             e => e,
         });
         send_result(reply, created, |reply, found| {
@@ -113,7 +117,7 @@ impl Dispatcher {
         mode: u32,
         uid: u32,
     ) -> Result<(), NodeError> {
-        let keeps_size = has(mode, libc::FALLOC_FL_KEEP_SIZE);
+        let keeps_size = has_flag(mode, libc::FALLOC_FL_KEEP_SIZE);
         // The kernel leaves clearing setuid and setgid to the file system, and does not flag the request as it does for a write.
         if uid != 0 && self.node.stat(file).await?.mode & (libc::S_ISUID | libc::S_ISGID) != 0 {
             self.node
@@ -130,12 +134,18 @@ impl Dispatcher {
         self.node.allocate(file, (offset, len), keeps_size, uid).await
     }
 
-    async fn lock(&self, file: FileId, lock: Lock, waits: Option<u64>, thread: u32) -> Result<(), NodeError> {
+    async fn lock(
+        &self,
+        file: FileId,
+        lock: Lock,
+        wait_id: Option<u64>,
+        thread: u32,
+    ) -> Result<(), NodeError> {
         if lock.kind as i32 == libc::F_UNLCK {
             return self.node.unlock(file, &range(&lock)).await;
         }
-        self.node.lock(file, &range(&lock), waits).await?;
-        // The new holder must see the size that the previous one left, also in calls that never ask for it.
+        self.node.lock(file, &range(&lock), wait_id).await?;
+        // The new holder must see the file size that the previous holder left, even in system calls that do not request the size.
         self.node.sync_size(file, thread).await
     }
 
@@ -143,10 +153,10 @@ impl Dispatcher {
         let (file, Request { uid, gid, pid, unique, .. }) =
             (self.attr_converter.file(request.node), *request);
         match request.operation {
-            Operation::Open { flags } => self.task(async move |c| {
+            Operation::Open { flags } => self.spawn(async move |this| {
                 send_result(
                     reply,
-                    c.open(file, flags, c.open_reply(flags, uid), pid).await,
+                    this.open(file, flags, this.open_reply(flags, uid), pid).await,
                     |reply, opened| {
                         reply.opened(&opened);
                     },
@@ -157,52 +167,56 @@ impl Dispatcher {
                     name.to_vec(),
                     CreateRequest { new: NewInode { mode, uid, gid, ..NewInode::default() }, umask },
                 );
-                self.task(async move |c| c.create(file, &name, &create_request, (flags, pid), reply).await);
+                self.spawn(async move |this| {
+                    this.create(file, &name, &create_request, (flags, pid), reply).await;
+                });
             }
-            // A single-node mount replies ENOSYS instead. The kernel then opens directories without a request, and caches their
-            // listings.
+            // A single-node mount replies to OPENDIR with ENOSYS. The kernel then opens directories without a request, and caches
+            // their listings.
             Operation::Opendir { .. } if self.is_shared() => reply.opened(&OpenOut::default()),
             Operation::Releasedir { .. } => reply.done(),
-            Operation::Read(range) => self.task(async move |c| c.read(file, range, pid, reply).await),
-            Operation::Flush { owner, .. } if self.has_locks => self.task(async move |c| {
+            Operation::Read(range) => self.spawn(async move |this| this.read(file, range, pid, reply).await),
+            Operation::Flush { owner, .. } if self.has_cluster_locks => self.spawn(async move |this| {
                 let all = gfs2_node::RangeLock {
                     holder: FileLockHolder { owner, ..FileLockHolder::default() },
                     start: 0,
                     end: u64::MAX,
                     is_exclusive: false,
                 };
-                done(reply, c.node.unlock(file, &all).await);
+                send_status(reply, this.node.unlock(file, &all).await);
             }),
-            Operation::Release { handle, .. } => self.task(async move |c| {
-                c.node.release(file, handle & HANDLE_MAPPABLE != 0);
-                done(reply, c.node.unlock_handle(file, handle).await);
+            Operation::Release { handle, .. } => self.spawn(async move |this| {
+                this.node.release(file, handle & HANDLE_MAPPABLE != 0);
+                send_status(reply, this.node.unlock_handle(file, handle).await);
             }),
             Operation::Fsync { data, .. } => {
-                self.task(async move |c| done(reply, c.node.sync(file, data).await));
+                self.spawn(async move |this| send_status(reply, this.node.sync(file, data).await));
             }
-            Operation::Fsyncdir { .. } => self.task(async move |c| done(reply, c.node.commit().await)),
+            Operation::Fsyncdir { .. } => {
+                self.spawn(async move |this| send_status(reply, this.node.commit().await));
+            }
             Operation::Fallocate { offset, len, mode, .. } => {
-                self.task(async move |c| {
-                    let allocated = c.fallocate(file, (offset, len), mode, uid).await;
+                self.spawn(async move |this| {
+                    let allocated = this.fallocate(file, (offset, len), mode, uid).await;
                     // The kernel assumes that a failed call has changed nothing.
                     if allocated.is_err() {
-                        c.host.invalidate_attributes(file);
+                        this.host.invalidate_attributes(file);
                     }
-                    done(reply, allocated);
+                    send_status(reply, allocated);
                 });
             }
-            Operation::Lseek { offset, whence, .. } => self.task(async move |c| {
+            Operation::Lseek { offset, whence, .. } => self.spawn(async move |this| {
                 send_result(
                     reply,
-                    c.node.seek(file, offset, whence as i32 == libc::SEEK_DATA).await,
+                    this.node.seek(file, offset, whence as i32 == libc::SEEK_DATA).await,
                     |reply, found| match found {
                         Some(offset) => reply.offset(offset),
                         None => reply.error(libc::ENXIO),
                     },
                 );
             }),
-            Operation::Getlk(lock) => self.task(async move |c| {
-                send_result(reply, c.node.test_lock(file, &range(&lock)).await, |reply, found| {
+            Operation::Getlk(lock) => self.spawn(async move |this| {
+                send_result(reply, this.node.test_lock(file, &range(&lock)).await, |reply, found| {
                     let kind = found.map_or(libc::F_UNLCK, |found| {
                         if found.is_exclusive { libc::F_WRLCK } else { libc::F_RDLCK }
                     });
@@ -217,7 +231,9 @@ impl Dispatcher {
                 });
             }),
             Operation::Setlk { lock, wait } => {
-                self.task(async move |c| done(reply, c.lock(file, lock, wait.then_some(unique), pid).await));
+                self.spawn(async move |this| {
+                    send_status(reply, this.lock(file, lock, wait.then_some(unique), pid).await);
+                });
             }
             _ => reply.error(libc::ENOSYS),
         }

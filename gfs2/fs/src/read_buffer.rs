@@ -16,17 +16,17 @@ const IOVEC_SIZE: usize = 16;
 pub struct UncachedRead {
     pub thread: u32,
     pub inode: u64,
-    /// The bytes of the file that it returns.
+    /// The byte range of the file that the request returns.
     pub bytes: Range<u64>,
     /// The file is open with `O_DIRECT`.
     pub is_direct: bool,
 }
 
-/// Where the data of a read go.
+/// Where a read stores its data.
 pub enum ReadDestination {
-    /// Not into a mapping that may have lost pages.
+    /// The buffer is not in a mapping that may have lost pages.
     Safe,
-    /// Partly or entirely into shared mappings.
+    /// The buffer is partly or entirely in shared mappings.
     Mapped(MappedBuffer),
     /// The buffer belongs to io_uring or AIO and cannot be found. It may be in a mapping of one of these inodes.
     Unknown { mapped_inodes: Vec<u64> },
@@ -34,9 +34,10 @@ pub enum ReadDestination {
 
 /// The parts of a read's buffer that are in shared mappings.
 pub struct MappedBuffer {
-    /// Opened before the inspection, so it cannot belong to a program that the caller has executed since.
+    /// The caller's /proc/PID/mem. It is opened before the inspection, so it cannot refer to a program that the caller has executed
+    /// since then.
     memory: File,
-    pieces: Vec<BufferSegment>,
+    segments: Vec<BufferSegment>,
 }
 
 /// A part of a read's data, and its address.
@@ -57,9 +58,9 @@ struct Mapping {
 impl MappedBuffer {
     /// Stores the read's data through the caller's page tables.
     pub fn store(&self, data: &[u8]) -> io::Result<()> {
-        self.pieces.iter().try_for_each(|piece| {
-            let bytes = data.get(piece.data.clone()).ok_or(io::ErrorKind::InvalidInput)?;
-            self.memory.write_all_at(bytes, piece.address)
+        self.segments.iter().try_for_each(|segment| {
+            let bytes = data.get(segment.data.clone()).ok_or(io::ErrorKind::InvalidInput)?;
+            self.memory.write_all_at(bytes, segment.address)
         })
     }
 }
@@ -109,9 +110,10 @@ fn position(call: &Syscall, fdinfo: &str) -> Option<u64> {
     }
 }
 
-/// The parts of `buffers` that lie in `mappings` and receive the bytes `wanted` of the call.
-fn mapped_pieces(buffers: &[Range<u64>], wanted: Range<u64>, mappings: &[Mapping]) -> Vec<BufferSegment> {
-    let (mut pieces, mut filled) = (Vec::new(), 0u64);
+/// The parts of `buffers` that lie in `mappings` and receive the byte range `wanted`, which is relative to the start of the call's
+/// data.
+fn mapped_segments(buffers: &[Range<u64>], wanted: Range<u64>, mappings: &[Mapping]) -> Vec<BufferSegment> {
+    let (mut segments, mut filled) = (Vec::new(), 0u64);
     for buffer in buffers {
         let len = buffer.end - buffer.start;
         let address = |in_call: u64| buffer.start + in_call.saturating_sub(filled).min(len);
@@ -120,16 +122,16 @@ fn mapped_pieces(buffers: &[Range<u64>], wanted: Range<u64>, mappings: &[Mapping
             let end = address(wanted.end).min(mapping.addresses.end);
             if start < end {
                 let first = (filled + (start - buffer.start) - wanted.start) as usize;
-                pieces.push(BufferSegment { data: first..first + (end - start) as usize, address: start });
+                segments.push(BufferSegment { data: first..first + (end - start) as usize, address: start });
             }
         }
         filled = filled.saturating_add(len);
     }
-    pieces
+    segments
 }
 
-/// Inspects the caller of `read`. `devices` are those of all mounts.
-/// Returns `None` if the caller cannot be inspected, as with a kernel thread.
+/// Inspects the caller of `read`. `devices` holds the device numbers of all GFS2 mounts. Returns `None` if the caller cannot be
+/// inspected, as with a kernel thread.
 pub fn destination(read: &UncachedRead, devices: &[DeviceNumber]) -> Option<ReadDestination> {
     let thread = read.thread;
     let memory = File::options().read(true).write(true).open(format!("/proc/{thread}/mem")).ok()?;
@@ -141,9 +143,10 @@ pub fn destination(read: &UncachedRead, devices: &[DeviceNumber]) -> Option<Read
     }
     let is_worker = syscall_inspect::is_io_uring_thread(thread);
     let may_be_asynchronous = is_worker || maps.contains("[aio]") || maps.contains("[io_uring]");
-    // A thread continues after it has submitted an O_DIRECT read, so its present call may be another one.
-    let is_detached = is_worker || may_be_asynchronous && read.is_direct;
-    let call = if is_detached { None } else { Syscall::of(thread, SYNC_BLOCK_TIMEOUT) };
+    // A thread keeps running after it has submitted an asynchronous O_DIRECT read, so its current system call may be an unrelated
+    // one.
+    let may_have_returned = is_worker || may_be_asynchronous && read.is_direct;
+    let call = if may_have_returned { None } else { Syscall::of(thread, SYNC_BLOCK_TIMEOUT) };
     let synchronous = call.and_then(|call| {
         let fdinfo = syscall_inspect::read(thread, &format!("fdinfo/{}", call.source()?))?;
         let inode = syscall_inspect::field(&fdinfo, "ino:");
@@ -159,11 +162,11 @@ pub fn destination(read: &UncachedRead, devices: &[DeviceNumber]) -> Option<Read
     };
     let start = position(&call, &fdinfo)?;
     let wanted = read.bytes.start.checked_sub(start)?..read.bytes.end - start;
-    let pieces = mapped_pieces(&buffers(&call, &memory)?, wanted, &mappings);
-    Some(if pieces.is_empty() {
+    let segments = mapped_segments(&buffers(&call, &memory)?, wanted, &mappings);
+    Some(if segments.is_empty() {
         ReadDestination::Safe
     } else {
-        ReadDestination::Mapped(MappedBuffer { memory, pieces })
+        ReadDestination::Mapped(MappedBuffer { memory, segments })
     })
 }
 
@@ -183,11 +186,11 @@ mod tests {
     fn request_is_scattered_over_mapped_parts_of_buffers() {
         let mappings = [Mapping { addresses: 1000..2000, device: (0, 1), inode: 1 }];
         let buffers = [1000..1010, 5000..5010, 995..1005, 1990..2100];
-        let piece = |data, address| BufferSegment { data, address };
+        let segment = |data, address| BufferSegment { data, address };
         assert_eq!(
-            mapped_pieces(&buffers, 4..100, &mappings),
-            [piece(0..6, 1004), piece(21..26, 1000), piece(26..36, 1990)]
+            mapped_segments(&buffers, 4..100, &mappings),
+            [segment(0..6, 1004), segment(21..26, 1000), segment(26..36, 1990)]
         );
-        assert_eq!(mapped_pieces(&buffers, 10..25, &mappings), []);
+        assert_eq!(mapped_segments(&buffers, 10..25, &mappings), []);
     }
 }

@@ -8,7 +8,7 @@ use gfs2_node::{FileId, NodeError, PageFault, Placement, ReadChunk, UserError, W
 use reactor::clock;
 
 use crate::dispatch::{Dispatcher, send_result};
-use crate::open_files::{HANDLE_MAPPABLE, HANDLE_PRIVILEGED, has};
+use crate::open_files::{HANDLE_MAPPABLE, HANDLE_PRIVILEGED, has_flag};
 use crate::read_buffer::{self, ReadDestination, UncachedRead};
 use crate::syscall_inspect::{self, ASYNC_BLOCK_TIMEOUT, SYNC_BLOCK_TIMEOUT, in_background};
 use crate::writeback;
@@ -28,7 +28,7 @@ impl Dispatcher {
             _ => self.read_direct(file, range, thread).await,
         };
         self.record_completion(arrival);
-        if read.is_ok() && !has(range.flags, libc::O_NOATIME) {
+        if read.is_ok() && !has_flag(range.flags, libc::O_NOATIME) {
             self.node.touch_atime(file);
         }
         send_result(reply, read, |reply, chunks| match chunks.len() {
@@ -70,14 +70,15 @@ impl Dispatcher {
         let is_at_risk = self.host.writeback.borrow_mut().may_have_lost_buffer(thread, arrival, clock::now());
         if is_at_risk || !writeback::evicted_inodes(queued).is_empty() {
             let len: u64 = chunks.iter().map(|chunk| chunk.len() as u64).sum();
-            let (bytes, is_direct) = (range.offset..range.offset + len, has(range.flags, libc::O_DIRECT));
+            let (bytes, is_direct) =
+                (range.offset..range.offset + len, has_flag(range.flags, libc::O_DIRECT));
             let read = UncachedRead { thread, inode: file.block(), bytes, is_direct };
             self.protect_buffer(read, queued, &chunks).await?;
         }
         Ok(chunks)
     }
 
-    /// Keeps the data of a read from being lost if its buffer is a shared mapping. See [`writeback`].
+    /// Prevents the loss of a read's data if the read's buffer is in a shared mapping. See [`writeback`].
     async fn protect_buffer(
         &self,
         read: UncachedRead,
@@ -126,7 +127,8 @@ impl Dispatcher {
 
     pub async fn write(&self, file: FileId, range: Range, data: Bufs, thread: u32, reply: Reply) {
         let arrival = clock::now();
-        let (is_mapped, appends) = (range.io_flags & Range::MAPPED != 0, has(range.flags, libc::O_APPEND));
+        let (is_mapped, appends) =
+            (range.io_flags & Range::MAPPED != 0, has_flag(range.flags, libc::O_APPEND));
         let mut options = WriteOptions {
             appends: appends && !is_mapped && self.is_shared(),
             is_cached: range.io_flags & Range::DIRECT == 0,
@@ -143,7 +145,7 @@ impl Dispatcher {
         } else {
             self.node.record_opener_thread(file, thread);
         }
-        let may_be_asynchronous = has(range.flags, libc::O_DIRECT) && !options.is_cached;
+        let may_be_asynchronous = has_flag(range.flags, libc::O_DIRECT) && !options.is_cached;
         if self.node.needs_write_call(file, (range.offset, range.len.into()), &options) {
             options.call = self.write_call(thread, may_be_asynchronous).await;
         }
@@ -157,7 +159,7 @@ impl Dispatcher {
             let written =
                 self.node.write_with_placement(file, range.offset, data, options, placement).await?;
             // The kernel sends FSYNC itself only after a write through the page cache.
-            if !options.is_cached && has(range.flags, libc::O_DSYNC) {
+            if !options.is_cached && has_flag(range.flags, libc::O_DSYNC) {
                 self.node.sync(file, range.flags as i32 & libc::O_SYNC != libc::O_SYNC).await?;
             }
             Ok(written)

@@ -11,16 +11,16 @@ use crate::api::DeviceNumber;
 use crate::syscall_inspect::{self, ASYNC_BLOCK_TIMEOUT, Syscall};
 
 const POLL_INTERVAL: Duration = Duration::from_micros(500);
-/// Descriptors of a thread that are searched for the file.
+/// The maximum number of a thread's descriptors that are searched for the file.
 const DESCRIPTORS_MAX: usize = 4096;
 /// The number of replies that the kernel may discard before the helper stops trying.
 const RELOADS_MAX: usize = 32;
 
-/// Raises the size of `node`, and passes the outcome to `done` as soon as it is known.
+/// Raises the size of `node`, and passes the outcome to `on_done` as soon as it is known.
 ///
 /// The kernel sets the size first and then locks the last page. A request that waits for this outcome may hold that page, so the call
 /// counts as done once its thread sleeps uninterruptibly.
-pub fn grow(node: u64, size: u64, done: impl FnOnce(bool)) {
+pub fn grow(node: u64, size: u64, on_done: impl FnOnce(bool)) {
     let ((id_sender, id), (sender, result)) = (sync_channel(1), sync_channel(1));
     std::thread::scope(|scope| {
         // Both receivers outlive the thread.
@@ -29,9 +29,9 @@ pub fn grow(node: u64, size: u64, done: impl FnOnce(bool)) {
             _ = sender.send(fuse::notify::grow(stdout(), node, size) == Ok(true));
         };
         let started = std::thread::Builder::new().stack_size(64 << 10).spawn_scoped(scope, body);
-        let Some(thread) = started.ok().and_then(|_| id.recv().ok()) else { return done(false) };
+        let Some(thread) = started.ok().and_then(|_| id.recv().ok()) else { return on_done(false) };
         let mut was_blocked = false;
-        done(loop {
+        on_done(loop {
             match result.recv_timeout(POLL_INTERVAL) {
                 Err(RecvTimeoutError::Timeout) => {}
                 result => break result == Ok(true),
@@ -44,9 +44,10 @@ pub fn grow(node: u64, size: u64, done: impl FnOnce(bool)) {
     });
 }
 
-/// Makes the kernel apply a fresh GETATTR reply for the inode, through a descriptor of `thread`. Returns whether it did.
+/// Makes the kernel apply a fresh GETATTR reply for the inode, through a descriptor of `thread`. Returns whether the kernel applied
+/// the reply.
 pub fn reload(device: DeviceNumber, inode: u64, thread: u32) -> bool {
-    // The helper's own GETATTR requests lead here too.
+    // The helper's own GETATTR requests can also trigger a reload. Ignore those.
     if Path::new(&format!("/proc/self/task/{thread}")).exists() {
         return false;
     }
@@ -55,15 +56,15 @@ pub fn reload(device: DeviceNumber, inode: u64, thread: u32) -> bool {
         ((found.stx_dev_major, found.stx_dev_minor) == device && found.stx_ino == inode)
             .then_some(found.stx_size)
     };
-    let is_the_file = |path: &PathBuf| size(path, AtFlags::STATX_DONT_SYNC).is_some();
+    let is_target_file = |path: &PathBuf| size(path, AtFlags::STATX_DONT_SYNC).is_some();
     let directory = PathBuf::from(format!("/proc/{thread}/fd"));
     let search = || {
         let entries = std::fs::read_dir(&directory).ok()?.take(DESCRIPTORS_MAX);
-        entries.filter_map(|entry| Some(entry.ok()?.path())).find(is_the_file)
+        entries.filter_map(|entry| Some(entry.ok()?.path())).find(is_target_file)
     };
     let argument =
         || Some(directory.join(Syscall::of(thread, ASYNC_BLOCK_TIMEOUT)?.arguments[0].to_string()));
-    let Some(path) = search().or_else(|| argument().filter(is_the_file)) else { return false };
+    let Some(path) = search().or_else(|| argument().filter(is_target_file)) else { return false };
     for _ in 0..RELOADS_MAX {
         let Some(replied) = size(&path, AtFlags::STATX_FORCE_SYNC) else { return false };
         if size(&path, AtFlags::STATX_DONT_SYNC) == Some(replied) {

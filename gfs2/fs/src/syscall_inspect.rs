@@ -1,7 +1,7 @@
 //! Reads from /proc what FUSE requests do not say about the system call that caused them.
 //!
-//! Most of these files take a lock of the inspected process, which may itself be waiting for this mount. So they are read on a thread of
-//! their own, through [`in_background`].
+//! Reading most of these files takes a lock of the inspected process, which may itself be waiting for this mount. They are
+//! therefore read on a separate thread, through [`in_background`].
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, TryRecvError, sync_channel};
@@ -13,21 +13,23 @@ use reactor::clock;
 
 use crate::in_flight::InFlight;
 
-/// Inspections in flight, for all mounts.
+/// The maximum number of inspections in flight across all mounts.
 const THREADS_MAX: usize = 256;
-/// The share of those that the reads of one mount may take. A deep AIO queue must leave threads for appends.
+/// The maximum number of inspections in flight for the reads of one mount. A deep AIO queue must leave threads free for appends.
 const READ_INSPECTIONS_MAX: usize = 16;
 const QUEUE_INTERVAL: Duration = Duration::from_millis(1);
 const POLL_INTERVAL: Duration = Duration::from_micros(100);
 /// How long a request waits for an inspection.
 const INSPECTION_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a thread may take to block after it has queued a request that it waits for, or one that it may not wait for.
+/// How long to wait for a thread to block after it has queued a synchronous request.
 pub const SYNC_BLOCK_TIMEOUT: Duration = Duration::from_secs(8);
+/// How long to wait for a thread to block after it has queued a request that may be asynchronous.
 pub const ASYNC_BLOCK_TIMEOUT: Duration = Duration::from_millis(20);
 /// RWF_NOAPPEND
 const NO_APPEND: u64 = 0x20;
 
-/// The system call numbers of pwritev2, including those of 32-bit x86 and Arm programs, which no 64-bit call uses.
+/// The system call numbers of pwritev2, including those of 32-bit x86 and Arm programs. No 64-bit system call uses those two
+/// numbers.
 const PWRITEV2: [libc::c_long; 3] = [libc::SYS_pwritev2, 379, 393];
 
 static THREADS: AtomicUsize = AtomicUsize::new(0);
@@ -60,7 +62,7 @@ pub async fn in_background<T: Send + 'static>(
     finish(node, &start(work), clock::now() + INSPECTION_TIMEOUT).await
 }
 
-/// Like [`in_background`], once `inspections` counts fewer than [`READ_INSPECTIONS_MAX`].
+/// Like [`in_background`], but first waits until fewer than [`READ_INSPECTIONS_MAX`] of the mount's read inspections are in flight.
 pub async fn inspect_read<T: Send + 'static>(
     node: &Node,
     inspections: &InFlight,
@@ -88,13 +90,13 @@ pub async fn finish<T>(node: &Node, result: &Receiver<T>, deadline: Mono) -> Opt
 #[error("plinthd cannot inspect system calls through /proc, which GFS2 needs for correct appends: {0}")]
 pub struct InspectionDenied(&'static str);
 
-/// Checks that this process may inspect the callers of all users. Otherwise it would misplace their appends.
+/// Checks that the daemon may inspect the processes of all users. Otherwise it would write their appends at the wrong offset.
 pub fn check_access() -> Result<(), InspectionDenied> {
     use rustix::thread::{CapabilitySet, capabilities};
-    let own =
-        std::fs::read_link("/proc/self").is_ok_and(|own| own.as_os_str() == &*std::process::id().to_string());
+    let has_own_proc =
+        std::fs::read_link("/proc/self").is_ok_and(|pid| pid.as_os_str() == &*std::process::id().to_string());
     let scope = std::fs::read_to_string("/proc/sys/kernel/yama/ptrace_scope").unwrap_or_default();
-    let remedy = if !own {
+    let remedy = if !has_own_proc {
         "mount the /proc of its PID namespace"
     } else if !capabilities(None).is_ok_and(|sets| sets.effective.contains(CapabilitySet::SYS_PTRACE)) {
         "give it CAP_SYS_PTRACE"
@@ -123,7 +125,7 @@ pub fn state(thread: u32) -> Option<char> {
 /// The system call in which a thread is blocked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Syscall {
-    /// -1 in a page fault.
+    /// The system call number, or -1 if the thread is blocked in a page fault.
     pub number: libc::c_long,
     pub arguments: [u64; 6],
 }
@@ -149,7 +151,7 @@ impl Syscall {
         }
     }
 
-    /// The descriptor from which it copies file content.
+    /// The descriptor from which the call reads file data.
     pub fn source(&self) -> Option<u64> {
         use libc::*;
         let readers =
@@ -199,15 +201,16 @@ pub fn placement(thread: u32, has_append_flag: bool, timeout: Duration) -> Place
     Syscall::of(thread, timeout).map_or(Placement::Unknown, |call| call.placement(has_append_flag))
 }
 
-/// The write call that `thread` is in. This takes no lock that a thread in a synchronous write can be waiting for.
+/// Identifies the write call that `thread` is in. Reading it takes no lock that a thread in a synchronous write could be waiting
+/// for.
 pub fn write_call(thread: u32) -> Option<WriteCall> {
     Some(WriteCall { thread, serial: field(&read(thread, "io")?, "syscw:")?.parse().ok()? })
 }
 
-/// Whether a write call has returned, provided that the mount has no request of it.
+/// Whether a write call has returned. The result is valid only if the mount has no request from that call in flight.
 ///
-/// The kernel does not count the calls of io_uring and AIO. Between two requests such a thread does not sleep, except for a request
-/// that the mount is about to read.
+/// The kernel's `syscw` counter omits io_uring and AIO calls, so an idle thread also counts as returned. Within a call, the thread
+/// sleeps only while it waits for a FUSE request that the mount is about to read.
 pub fn has_returned(call: WriteCall) -> bool {
     write_call(call.thread) != Some(call) || is_idle(call.thread)
 }

@@ -1,10 +1,11 @@
 //! Watches the writeback of shared mappings for two ways in which data could be lost without an error.
 //!
-//! - Writeback fails after the program has closed the file, so no system call reports it. The log and the health verdict do.
-//! - A program reads a file into a shared mapping. An uncached read pins the destination page. If the kernel writes and drops that page
-//!   meanwhile, the data land in a page that no longer belongs to the file. So after any writeback, the next read of each thread is
-//!   inspected, and stored through the thread's page tables too if it goes into a mapping. The buffer of an io_uring or AIO read
-//!   cannot be found. Such a read fails if its process maps a file whose modified pages were just evicted.
+//! - Writeback fails after the program has closed the file, so no system call reports it. The log and the health status report it.
+//! - A program reads a file into a shared mapping. An uncached read pins the destination page. If the kernel writes back and
+//!   evicts that page meanwhile, the data lands in a page that no longer belongs to the file. After any writeback, the mount
+//!   therefore inspects the next read of each thread. If the read's buffer is in a mapping, the mount also stores the data through
+//!   the thread's page tables. The buffer of an io_uring or AIO read cannot be found, so such a read fails if its process maps a
+//!   file whose modified pages were just evicted.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
@@ -19,21 +20,24 @@ use crate::api::DeviceNumber;
 
 /// How long a thread may take from pinning its buffer to sending the request.
 const PIN_TIME_MAX: Duration = Duration::from_secs(10);
-/// The same for asynchronous reads, which are refused instead of repaired.
+/// Like `PIN_TIME_MAX`, for asynchronous reads. If such a read is at risk, it fails, because its data cannot be stored again.
 const ASYNC_PIN_TIME_MAX: Duration = Duration::from_secs(1);
-/// A READ or WRITE that takes this long can have kept the kernel from sending asynchronous reads, whose buffers were pinned already.
+/// A READ or WRITE that takes this long counts as a stall if the kernel's queue is full. A stall can delay asynchronous reads whose
+/// buffers are already pinned.
 const STALL_MIN: Duration = Duration::from_millis(500);
-/// That only happens if the kernel's queue is full. The mount may not have read all of its requests yet.
+/// The number of requests in flight at which the kernel's queue counts as full. It is below the real limit, because the mount may
+/// not have read all queued requests yet.
 const QUEUE_FULL: usize = fuse::IN_FLIGHT_MAX as usize / 2;
 /// How long writebacks and evictions are remembered for reads that waited behind a stall.
 const HISTORY_RETENTION: Duration = Duration::from_secs(600);
-/// Threads whose last read is remembered.
+/// The maximum number of threads whose last read is remembered.
 const READERS_MAX: usize = 4096;
-/// How long a failed writeback stays in the health verdict, and the shortest time between two log lines.
-const REPORT_TIME: Duration = Duration::from_secs(600);
+/// How long the health status reports a failed writeback.
+const FAILURE_REPORT_TIME: Duration = Duration::from_secs(600);
+/// The minimum time between two log lines of the same kind.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A destination can belong to another mount than the file that is read, so all mounts share this.
+/// Shared by all mounts, because a read's buffer can be a mapping of a file on another mount.
 static MAPPINGS: Mutex<Mappings> =
     Mutex::new(Mappings { devices: Vec::new(), last_writeback: None, pages: RecentPages::new() });
 
@@ -84,11 +88,12 @@ pub fn evicted_inodes(queued: Mono) -> Vec<u64> {
     lock(&MAPPINGS).pages.evicted_inodes(queued)
 }
 
-/// Pinning a buffer dirties its pages, so they are only lost if they are written back and then evicted.
+/// Recent writebacks and evictions, by inode. Pinning a buffer dirties its pages, so a page is lost only if it is written back and
+/// then evicted.
 struct RecentPages {
     /// When each inode was last written back.
     writebacks: BTreeMap<u64, Mono>,
-    /// The last writeback of each inode that an eviction followed.
+    /// For each inode whose pages were evicted after a writeback: the time of that writeback.
     evictions: BTreeMap<u64, Mono>,
     /// The latest time in `evictions`.
     last_eviction: Mono,
@@ -131,7 +136,7 @@ impl RecentPages {
     }
 }
 
-/// The state of one mount.
+/// Tracks the reads, stalls and writeback failures of one mount.
 #[derive(Default)]
 pub struct WritebackMonitor {
     /// When the previous read of each thread was answered.
@@ -139,7 +144,7 @@ pub struct WritebackMonitor {
     /// The probe that reports a failure, and when that was last logged.
     failure: Option<(Probe, Mono)>,
     /// When a refused read was last logged.
-    refusal: Option<Mono>,
+    refusal_logged_at: Option<Mono>,
     /// When the kernel's queue was last seen full.
     last_full: Option<Mono>,
     /// The latest period in which slow requests filled the kernel's queue.
@@ -175,8 +180,8 @@ impl WritebackMonitor {
 
     /// Explains in the log why an asynchronous read has failed.
     pub fn log_refusal(&mut self, mount: &str, thread: u32, inode: u64, now: Mono) {
-        if self.refusal.is_none_or(|logged| now.since(logged) >= LOG_INTERVAL) {
-            self.refusal = Some(now);
+        if self.refusal_logged_at.is_none_or(|logged| now.since(logged) >= LOG_INTERVAL) {
+            self.refusal_logged_at = Some(now);
             tracing::warn!(
                 thread,
                 inode,
@@ -187,7 +192,7 @@ impl WritebackMonitor {
     }
 
     /// Reports that pages of a mapping could not be written.
-    pub fn fail(&mut self, mount: &str, file: FileId, error: &NodeError, now: Mono) {
+    pub fn report_failure(&mut self, mount: &str, file: FileId, error: &NodeError, now: Mono) {
         if self.failure.as_ref().is_some_and(|(_, logged)| now.since(*logged) < LOG_INTERVAL) {
             return;
         }
@@ -208,9 +213,9 @@ impl WritebackMonitor {
         self.failure = Some((probe, now));
     }
 
-    /// When the reported failure leaves the health verdict.
+    /// When the health status stops reporting the failure.
     pub fn deadline(&self) -> Mono {
-        self.failure.as_ref().map_or(Mono::NEVER, |(_, at)| *at + REPORT_TIME)
+        self.failure.as_ref().map_or(Mono::NEVER, |(_, at)| *at + FAILURE_REPORT_TIME)
     }
 
     pub fn expire(&mut self, now: Mono) {

@@ -17,11 +17,12 @@ pub struct Transaction {
 }
 
 /// The number of journal blocks that a transaction of this size needs, including its header.
-pub fn needed(geometry: Geometry, metadata: usize, content: usize, revokes: usize) -> usize {
-    let described = |count: usize, kind| count + count.div_ceil(Descriptor::entries_max(kind, geometry));
+pub fn needed(geometry: Geometry, metadata: usize, data_blocks: usize, revokes: usize) -> usize {
+    let with_descriptors =
+        |count: usize, kind| count + count.div_ceil(Descriptor::entries_max(kind, geometry));
     let more = revokes.saturating_sub(Descriptor::entries_max(REVOKES, geometry));
-    described(metadata, METADATA)
-        + described(content, JDATA)
+    with_descriptors(metadata, METADATA)
+        + with_descriptors(data_blocks, JDATA)
         + usize::from(revokes > 0)
         + more.div_ceil(Descriptor::revokes_per_continuation(geometry))
         + 1
@@ -33,7 +34,7 @@ impl Transaction {
         let mut out = Vec::new();
         for (kind, copies) in [(JDATA, &self.data_blocks), (METADATA, &self.metadata)] {
             for copies in copies.chunks(Descriptor::entries_max(kind, geometry)) {
-                describe(geometry, kind, copies, &mut out);
+                encode_logged_blocks(geometry, kind, copies, &mut out);
             }
         }
         if !self.revokes.is_empty() {
@@ -44,35 +45,40 @@ impl Transaction {
 
     fn encode_revokes(&self, geometry: Geometry, out: &mut Vec<Arc<[u8]>>) {
         let first = Descriptor::entries_max(REVOKES, geometry).min(self.revokes.len());
-        let (now, more) = self.revokes.split_at(first);
+        let (in_descriptor, more) = self.revokes.split_at(first);
         let more = more.chunks(Descriptor::revokes_per_continuation(geometry));
         let length = 1 + more.len() as u32;
         let mut block = vec![0; geometry.block_bytes];
         MetaType::LogDescriptor.write_header(&mut block);
         Descriptor { kind: REVOKES, length, count: self.revokes.len() as u32 }.write(&mut block);
-        list(&mut block[Descriptor::BYTES..], now);
+        write_entries(&mut block[Descriptor::BYTES..], in_descriptor);
         out.push(block.into());
         for revokes in more {
             let mut block = vec![0; geometry.block_bytes];
             MetaType::LogBlock.write_header(&mut block);
-            list(&mut block[HEADER_BYTES..], revokes);
+            write_entries(&mut block[HEADER_BYTES..], revokes);
             out.push(block.into());
         }
     }
 }
 
-fn list(slot: &mut [u8], numbers: &[u64]) {
-    for (slot, number) in slot.chunks_exact_mut(8).zip(numbers) {
+fn write_entries(area: &mut [u8], numbers: &[u64]) {
+    for (slot, number) in area.chunks_exact_mut(8).zip(numbers) {
         slot.copy_from_slice(&number.to_be_bytes());
     }
 }
 
-fn describe(geometry: Geometry, kind: u32, copies: &[(u64, Arc<[u8]>)], out: &mut Vec<Arc<[u8]>>) {
+fn encode_logged_blocks(
+    geometry: Geometry,
+    kind: u32,
+    copies: &[(u64, Arc<[u8]>)],
+    out: &mut Vec<Arc<[u8]>>,
+) {
     let mut block = vec![0; geometry.block_bytes];
     MetaType::LogDescriptor.write_header(&mut block);
     let count = copies.len() as u32;
     Descriptor { kind, length: count + 1, count }.write(&mut block);
-    let slot = out.len();
+    let descriptor_index = out.len();
     let mut entries = Vec::new();
     for (target, bytes) in copies {
         entries.push(*target);
@@ -83,6 +89,6 @@ fn describe(geometry: Geometry, kind: u32, copies: &[(u64, Arc<[u8]>)], out: &mu
         // Escape data that starts with the magic number, which could be mistaken for a log header.
         out.push(if is_escaped { [&[0; 4], &bytes[4..]].concat().into() } else { Arc::clone(bytes) });
     }
-    list(&mut block[Descriptor::BYTES..], &entries);
-    out.insert(slot, block.into());
+    write_entries(&mut block[Descriptor::BYTES..], &entries);
+    out.insert(descriptor_index, block.into());
 }

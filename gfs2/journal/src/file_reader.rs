@@ -56,9 +56,9 @@ impl FileReader<'_> {
     /// Reads an inode that is small enough to be read whole, and returns it with its block.
     pub fn dinode(&mut self, at: u64) -> Result<(Dinode, Vec<u8>), FsReadError> {
         let (dinode, block) = self.dinode_of_any_size(at)?;
-        let is_short = dinode.size <= SYSTEM_BYTES_MAX;
+        let is_small_enough = dinode.size <= SYSTEM_BYTES_MAX;
         let expected = || format!("must be at most {SYSTEM_BYTES_MAX} for a system file");
-        if !is_short {
+        if !is_small_enough {
             return Err(
                 FieldFault { block: at, field: "di_size", found: dinode.size, expected: expected() }.into()
             );
@@ -77,8 +77,8 @@ impl FileReader<'_> {
         let mut level: Vec<u64> = pointers(&block[Dinode::BYTES..]).collect();
         for height in (1..dinode.height).rev() {
             // The number of data blocks that one pointer at this level covers.
-            let reach = (1..=height).fold(1u64, |all, _| all.saturating_mul(self.geometry.pointers() as u64));
-            level.truncate(wanted.div_ceil(reach.min(usize::MAX as u64) as usize));
+            let span = (1..=height).fold(1u64, |all, _| all.saturating_mul(self.geometry.pointers() as u64));
+            level.truncate(wanted.div_ceil(span.min(usize::MAX as u64) as usize));
             let mut below = Vec::new();
             for at in level {
                 if at == 0 {
@@ -121,21 +121,21 @@ impl FileReader<'_> {
         let (dinode, block) = self.dinode(at)?;
         let mut names = Vec::new();
         if !dinode.has(DinodeFlags::EXHASH) {
-            collect(at, &block, Dinode::BYTES, &mut names)?;
+            append_entries(at, &block, Dinode::BYTES, &mut names)?;
             return Ok(names);
         }
         let table = self.read_all(at)?;
         let mut leaves: Vec<u64> = pointers(&table).collect();
         leaves.dedup();
         // Bound the walk. Chains are short, because they start only after the table has reached its full size.
-        let mut left = leaves.len() * 2 + 1024;
+        let mut budget = leaves.len() * 2 + 1024;
         for mut leaf in leaves {
-            while leaf != 0 && left > 0 {
+            while leaf != 0 && budget > 0 {
                 let block = self.block(leaf)?;
                 MetaType::Leaf.check(leaf, &block).first()?;
-                collect(leaf, &block, Leaf::BYTES, &mut names)?;
+                append_entries(leaf, &block, Leaf::BYTES, &mut names)?;
                 leaf = Leaf::read(&block).next;
-                left -= 1;
+                budget -= 1;
             }
         }
         Ok(names)
@@ -146,7 +146,12 @@ fn pointers(bytes: &[u8]) -> impl Iterator<Item = u64> {
     bytes.as_chunks::<8>().0.iter().map(|pointer| u64::from_be_bytes(*pointer))
 }
 
-fn collect(at: u64, block: &[u8], start: usize, names: &mut Vec<(Vec<u8>, Inum)>) -> Result<(), FieldFault> {
+fn append_entries(
+    at: u64,
+    block: &[u8],
+    start: usize,
+    names: &mut Vec<(Vec<u8>, Inum)>,
+) -> Result<(), FieldFault> {
     for entry in dirents::entries(at, block, start) {
         let entry = entry?;
         if entry.is_used() {

@@ -65,12 +65,12 @@ impl JournalLocation {
         Ok(FileReader { disk, geometry }.block(at)?)
     }
 
-    /// Calls `each` with the position and content of every block.
+    /// Calls `visit` with the position and content of every block.
     pub fn scan(
         &self,
         disk: &mut dyn Disk,
         geometry: Geometry,
-        mut each: impl FnMut(u32, &[u8]),
+        mut visit: impl FnMut(u32, &[u8]),
     ) -> Result<(), FsReadError> {
         let max_blocks = IO_BYTES_MAX / geometry.block_bytes;
         let mut bytes = vec![0; IO_BYTES_MAX];
@@ -79,10 +79,10 @@ impl JournalLocation {
             let run =
                 self.blocks[from..].windows(2).take(max_blocks - 1).take_while(|pair| pair[0] + 1 == pair[1]);
             let count = run.count() + 1;
-            let piece = &mut bytes[..count * geometry.block_bytes];
-            disk.read(self.blocks[from].saturating_mul(geometry.bytes()), piece)?;
-            for (index, block) in piece.chunks_exact(geometry.block_bytes).enumerate() {
-                each((from + index) as u32, block);
+            let chunk = &mut bytes[..count * geometry.block_bytes];
+            disk.read(self.blocks[from].saturating_mul(geometry.bytes()), chunk)?;
+            for (index, block) in chunk.chunks_exact(geometry.block_bytes).enumerate() {
+                visit((from + index) as u32, block);
             }
             from += count;
         }
@@ -112,7 +112,7 @@ impl JournalLocation {
 
 /// Writes `header` at its `blkno`, with the next sequence number.
 ///
-/// All earlier writes reach stable storage before the header does, and the header does before this function returns.
+/// All earlier writes reach stable storage before the header. The header is on stable storage when this function returns.
 pub(crate) fn write_header(
     disk: &mut dyn Disk,
     geometry: Geometry,

@@ -54,8 +54,8 @@ impl JournalScan<'_> {
         FieldFault { block, field, found, expected: expected.into() }.into()
     }
 
-    fn live(&mut self, end: u32) -> Result<ActiveRegion, FsReadError> {
-        let mut live = ActiveRegion::default();
+    fn read_active_region(&mut self, end: u32) -> Result<ActiveRegion, FsReadError> {
+        let mut region = ActiveRegion::default();
         let mut at = 0;
         while at < end {
             let block = self.read(at)?;
@@ -67,14 +67,14 @@ impl JournalScan<'_> {
             if !MetaType::LogDescriptor.is(&block) {
                 let expected =
                     "must be 8 (log header) or 9 (log descriptor) in the active region of a journal";
-                return Err(self.corruption_error(at, "mh_type", descriptor_type(&block), expected));
+                return Err(self.corruption_error(at, "mh_type", metadata_type(&block), expected));
             }
             if descriptor.length == 0 || descriptor.length > end - at {
                 let expected = "must not extend past the transaction's header";
                 return Err(self.corruption_error(at, "ld_length", descriptor.length.into(), expected));
             }
             match descriptor.kind {
-                log::REVOKES => self.revokes(at, &descriptor, &block, &mut live)?,
+                log::REVOKES => self.read_revokes(at, &descriptor, &block, &mut region)?,
                 log::METADATA | log::JDATA => {
                     let max_entries = Descriptor::entries_max(descriptor.kind, self.system.geometry);
                     if descriptor.count as usize > max_entries.min(descriptor.length as usize - 1) {
@@ -93,7 +93,7 @@ impl JournalScan<'_> {
                             ));
                         }
                         let is_escaped = descriptor.is_escaped(&block, index as usize);
-                        live.copies.push((at + 1 + index, target, is_escaped));
+                        region.copies.push((at + 1 + index, target, is_escaped));
                     }
                 }
                 other => {
@@ -103,15 +103,15 @@ impl JournalScan<'_> {
             }
             at += descriptor.length;
         }
-        Ok(live)
+        Ok(region)
     }
 
-    fn revokes(
+    fn read_revokes(
         &mut self,
         at: u32,
         descriptor: &Descriptor,
         block: &[u8],
-        live: &mut ActiveRegion,
+        region: &mut ActiveRegion,
     ) -> Result<(), FsReadError> {
         let geometry = self.system.geometry;
         let mut left = descriptor.count as usize;
@@ -126,14 +126,14 @@ impl JournalScan<'_> {
                 "must not exceed the number of revokes that fit in the descriptor's blocks",
             ));
         }
-        for more in 0..descriptor.length {
-            let (continued, start) = match more {
+        for index in 0..descriptor.length {
+            let (continued, start) = match index {
                 0 => (None, Descriptor::BYTES),
-                _ => (Some(self.read(at + more)?), gfs2_ondisk::HEADER_BYTES),
+                _ => (Some(self.read(at + index)?), gfs2_ondisk::HEADER_BYTES),
             };
             let block = continued.as_deref().unwrap_or(block);
             for entry in block[start..].as_chunks::<8>().0.iter().take(left) {
-                live.revoked.insert(u64::from_be_bytes(*entry), at + more);
+                region.revoked.insert(u64::from_be_bytes(*entry), at + index);
                 left -= 1;
             }
         }
@@ -141,7 +141,7 @@ impl JournalScan<'_> {
     }
 }
 
-fn descriptor_type(block: &[u8]) -> u64 {
+fn metadata_type(block: &[u8]) -> u64 {
     MetaType::of(block).map_or(0, |kind| kind as u64)
 }
 
@@ -156,7 +156,7 @@ pub fn replay(
     jid: usize,
     now: (i64, u32),
 ) -> Result<Option<ReplayStats>, FsReadError> {
-    let Some((head, replayed)) = copy(disk, system, journal)? else { return Ok(None) };
+    let Some((head, stats)) = replay_blocks(disk, system, journal)? else { return Ok(None) };
     let head = merge_journal_statfs(
         disk,
         system,
@@ -165,7 +165,7 @@ pub fn replay(
         LogHeader { seconds: now.0, nanoseconds: now.1, ..head },
     )?;
     write_clean(disk, system.geometry, journal, &head, log::RECOVERY, now)?;
-    Ok(Some(replayed))
+    Ok(Some(stats))
 }
 
 /// Like `replay`, but leaves the node's statfs changes in its own file, because the shared statfs file may be in use or live in
@@ -176,13 +176,13 @@ pub fn replay_without_statfs(
     journal: &JournalLocation,
     now: (i64, u32),
 ) -> Result<Option<ReplayStats>, FsReadError> {
-    let Some((head, replayed)) = copy(disk, system, journal)? else { return Ok(None) };
+    let Some((head, stats)) = replay_blocks(disk, system, journal)? else { return Ok(None) };
     write_clean(disk, system.geometry, journal, &head, log::RECOVERY, now)?;
-    Ok(Some(replayed))
+    Ok(Some(stats))
 }
 
 /// Writes the live blocks in place and returns the head. Returns `None` if the journal is clean.
-fn copy(
+fn replay_blocks(
     disk: &mut dyn Disk,
     system: &SystemFiles,
     journal: &JournalLocation,
@@ -193,26 +193,26 @@ fn copy(
         return Ok(None);
     }
     let end = (head.blkno + journal.len() - head.tail) % journal.len();
-    let mut walk = JournalScan { disk, system, journal, tail: head.tail };
-    let live = walk.live(end)?;
-    let mut replayed = ReplayStats { revokes: live.revoked.len() as u32, ..ReplayStats::default() };
-    let mut last = BTreeMap::new();
-    for (distance, target, is_escaped) in live.copies {
-        replayed.logged_blocks += 1;
-        if live.revoked.get(&target).is_none_or(|revoked| *revoked < distance) {
-            replayed.blocks += 1;
-            last.insert(target, (distance, is_escaped));
+    let mut scan = JournalScan { disk, system, journal, tail: head.tail };
+    let region = scan.read_active_region(end)?;
+    let mut stats = ReplayStats { revokes: region.revoked.len() as u32, ..ReplayStats::default() };
+    let mut newest_copies = BTreeMap::new();
+    for (distance, target, is_escaped) in region.copies {
+        stats.logged_blocks += 1;
+        if region.revoked.get(&target).is_none_or(|revoked| *revoked < distance) {
+            stats.blocks += 1;
+            newest_copies.insert(target, (distance, is_escaped));
         }
     }
     // Coalesce writes to contiguous blocks.
     let (mut first, mut run) = (0, Vec::new());
-    for (target, (distance, is_escaped)) in last {
+    for (target, (distance, is_escaped)) in newest_copies {
         if !run.is_empty()
             && (first + run.len() as u64 / geometry.bytes() != target || run.len() >= IO_BYTES_MAX)
         {
-            walk.disk.write(first * geometry.bytes(), &std::mem::take(&mut run))?;
+            scan.disk.write(first * geometry.bytes(), &std::mem::take(&mut run))?;
         }
-        let mut block = walk.read(distance)?;
+        let mut block = scan.read(distance)?;
         if is_escaped {
             block[..4].copy_from_slice(&MAGIC.to_be_bytes());
         }
@@ -220,14 +220,15 @@ fn copy(
         run.extend(block);
     }
     if !run.is_empty() {
-        walk.disk.write(first * geometry.bytes(), &run)?;
+        scan.disk.write(first * geometry.bytes(), &run)?;
     }
-    Ok(Some((head, replayed)))
+    Ok(Some((head, stats)))
 }
 
 /// Merges the node's statfs changes, which the head records, into the shared statfs file. Returns the new head.
 ///
-/// Unlike copying, adding is not idempotent. The sums therefore go through the journal as a separate transaction.
+/// Unlike replaying a block, adding to a counter is not idempotent. The new totals therefore go through the journal as a separate
+/// transaction.
 fn merge_journal_statfs(
     disk: &mut dyn Disk,
     system: &SystemFiles,
@@ -241,15 +242,15 @@ fn merge_journal_statfs(
         return Ok(head);
     };
     let mut files = FileReader { disk, geometry };
-    let mut changed = |at: u64, change: &dyn Fn(StatfsChange) -> StatfsChange| {
+    let mut updated_block = |at: u64, change: &dyn Fn(StatfsChange) -> StatfsChange| {
         let (_, mut block) = files.dinode(at)?;
         let content = &mut block[Dinode::BYTES..];
         change(StatfsChange::read(content)).write(content);
         Ok::<_, FsReadError>((at, block.into()))
     };
     let metadata = vec![
-        changed(system.statfs.addr, &|all| all.plus(local))?,
-        changed(node.statfs_change.addr, &|_| StatfsChange::default())?,
+        updated_block(system.statfs.addr, &|all| all.plus(local))?,
+        updated_block(node.statfs_change.addr, &|_| StatfsChange::default())?,
     ];
     // The replayed blocks are now in place, so move the tail past them and free their journal space.
     let blkno = journal.after(head.blkno);

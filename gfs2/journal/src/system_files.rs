@@ -53,8 +53,8 @@ impl SystemFiles {
         let superblock = Superblock::read(&bytes);
         let blocks = disk.size_bytes() / u64::from(superblock.block_bytes.max(1));
         let faults = superblock.check(&bytes, blocks).list();
-        let is_about_locks = |fault: &FieldFault| ["sb_lockproto", "sb_locktable"].contains(&fault.field);
-        if let Some(fault) = faults.into_iter().find(|fault| !is_about_locks(fault)) {
+        let is_lock_field = |fault: &FieldFault| ["sb_lockproto", "sb_locktable"].contains(&fault.field);
+        if let Some(fault) = faults.into_iter().find(|fault| !is_lock_field(fault)) {
             return Err(fault.into());
         }
         let block = superblock.block();
@@ -73,8 +73,8 @@ impl SystemFiles {
         rest.map(|()| system)
     }
 
-    /// Reads what a replay needs. Omits the resource groups and per-node files if they are unreadable, because an addition to
-    /// them may be only partly written until the replay.
+    /// Reads what a replay needs. Omits the resource groups and per-node files if they are unreadable, because an interrupted
+    /// gfs2_grow or gfs2_jadd can leave them incomplete until the journal is replayed.
     pub fn find_for_replay(disk: &mut dyn Disk) -> Result<SystemFiles, FsReadError> {
         match SystemFiles::read(disk)? {
             (_, Err(e @ FsReadError::Io(_))) => Err(e),
@@ -113,14 +113,14 @@ impl SystemFiles {
             (0..count).map(node).collect()
         });
         let rest = nodes.and_then(|nodes| {
-            (system.nodes, system.groups) = (nodes, system.index(&mut files)?);
+            (system.nodes, system.groups) = (nodes, system.read_rindex(&mut files)?);
             Ok(())
         });
         Ok((system, rest))
     }
 
     /// Reads the resource group index, sorts it, and checks that no groups overlap.
-    fn index(&self, files: &mut FileReader<'_>) -> Result<Vec<Index>, FsReadError> {
+    fn read_rindex(&self, files: &mut FileReader<'_>) -> Result<Vec<Index>, FsReadError> {
         let content = files.read_all(self.rindex.addr)?;
         let mut groups: Vec<Index> = content.chunks_exact(Index::BYTES).map(Index::read).collect();
         groups.sort_by_key(|group| group.addr);

@@ -8,7 +8,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use block::{IoError, IoErrorKind, SparseBytes};
 use gfs2_core::{BlockingMount, FsOptions, QuotaMode, Timestamp, quota};
 use gfs2_journal::SystemFiles;
-use gfs2_make::{MkfsOptions as Wishes, MkfsPlan};
+use gfs2_make::{MkfsOptions, MkfsPlan};
 use gfs2_ondisk::{Dinode, Disk, HEADER_BYTES, Leaf, MetaType, Overlay, Owner, xattr};
 use gfs2_repair::{Finding, RepairDecision, RepairError, RepairOutcome, RepairPass, RepairPrompter};
 
@@ -32,7 +32,7 @@ pub struct FsFixture {
     bytes: SparseBytes,
     pub(crate) system: SystemFiles,
     pub(crate) lines: Vec<ListingLine>,
-    pub(crate) owned: Vec<OwnedBlock>,
+    pub(crate) owned_blocks: Vec<OwnedBlock>,
 }
 
 impl Disk for &FsFixture {
@@ -80,7 +80,7 @@ pub fn run_fsck(disk: &mut dyn Disk, is_dry_run: bool) -> Result<(RepairOutcome,
     Ok((gfs2_repair::repair(disk, options, &mut prompter)?, prompter.0))
 }
 
-fn lines(disk: impl Disk) -> Result<Vec<ListingLine>> {
+fn list_disk(disk: impl Disk) -> Result<Vec<ListingLine>> {
     let (mut mount, _) = BlockingMount::open(Overlay::new(disk), FsOptions::default(), Timestamp(10, 10))?;
     Ok(list_tree(&mut mount)?)
 }
@@ -101,16 +101,21 @@ impl FsFixture {
     /// # Panics
     /// If the fixture cannot be built.
     pub fn get(is_small: bool) -> &'static FsFixture {
-        static BOTH: [OnceLock<FsFixture>; 2] = [OnceLock::new(), OnceLock::new()];
-        BOTH[usize::from(is_small)]
+        static FIXTURES: [OnceLock<FsFixture>; 2] = [OnceLock::new(), OnceLock::new()];
+        FIXTURES[usize::from(is_small)]
             .get_or_init(|| FsFixture::build(is_small).expect("cannot build the fixture"))
     }
 
     fn build(is_small: bool) -> Result<FsFixture> {
         let (block_bytes, journals, names) = if is_small { (1024, 1, 700) } else { (4096, 2, 300) };
         let mut disk = (SIZE, SparseBytes::default());
-        let options =
-            Wishes { block_bytes, journals, journal_mib: Some(8), group_mib: Some(32), ..Wishes::default() };
+        let options = MkfsOptions {
+            block_bytes,
+            journals,
+            journal_mib: Some(8),
+            group_mib: Some(32),
+            ..MkfsOptions::default()
+        };
         MkfsPlan::new(SIZE, options)?.write(&mut disk, &mut |_| ())?;
         let (mut mount, _) = BlockingMount::open(
             disk,
@@ -146,11 +151,11 @@ impl FsFixture {
         }
         mount.change(&[], |change| quota::set(change, Owner::User(1000), 5000, 4000))?;
         let mut disk = mount.close()?;
-        let (system, lines) = (SystemFiles::find(&mut disk)?, lines(&mut disk)?);
-        let mut fixture = FsFixture { bytes: disk.1, system, lines, owned: Vec::new() };
+        let (system, lines) = (SystemFiles::find(&mut disk)?, list_disk(&mut disk)?);
+        let mut fixture = FsFixture { bytes: disk.1, system, lines, owned_blocks: Vec::new() };
         let inodes: BTreeMap<u64, Dinode> =
             fixture.lines.iter().map(|line| (line.inode.inum.addr, line.inode)).collect();
-        inodes.values().for_each(|inode| fixture.list(inode));
+        inodes.values().for_each(|inode| fixture.record_owned_blocks(inode));
         Ok(fixture)
     }
 
@@ -171,7 +176,7 @@ impl FsFixture {
             .collect()
     }
 
-    fn list(&mut self, dinode: &Dinode) {
+    fn record_owned_blocks(&mut self, dinode: &Dinode) {
         let (inode, bytes) = (dinode.inum.addr, self.system.geometry.bytes());
         let is_hashed = dinode.has(gfs2_ondisk::DinodeFlags::EXHASH);
         let mut todo: Vec<_> = match dinode.height > 0 || is_hashed {
@@ -183,13 +188,13 @@ impl FsFixture {
             false => Vec::new(),
         };
         todo.extend((dinode.attributes != 0).then_some(((inode * bytes + 168, dinode.attributes), false)));
-        while let Some(((pointer, at), is_content)) = todo.pop() {
+        while let Some(((pointer, at), is_data)) = todo.pop() {
             let block = self.block(at);
-            let kind = MetaType::of(&block).filter(|_| !is_content);
-            if self.owned.last().is_some_and(|last| last.at == at) {
+            let kind = MetaType::of(&block).filter(|_| !is_data);
+            if self.owned_blocks.last().is_some_and(|last| last.at == at) {
                 continue;
             }
-            self.owned.push(OwnedBlock { at, kind, inode, pointer });
+            self.owned_blocks.push(OwnedBlock { at, kind, inode, pointer });
             match kind {
                 Some(MetaType::Indirect | MetaType::Table) => {
                     todo.extend(self.pointers(at, HEADER_BYTES).into_iter().map(|to| (to, false)));
@@ -213,11 +218,11 @@ impl FsFixture {
     /// Writes `disk`, which must be the size of a fixture, to a sparse file.
     pub fn export(disk: &mut dyn Disk, path: &Path) -> Result<()> {
         let mut file = FileDisk::create(path, SIZE)?;
-        let (mut piece, zeroes) = (vec![0; 64 << 10], vec![0; 64 << 10]);
-        for at in (0..SIZE).step_by(piece.len()) {
-            disk.read(at, &mut piece)?;
-            if piece != zeroes {
-                file.write(at, &piece)?;
+        let (mut chunk, zeroes) = (vec![0; 64 << 10], vec![0; 64 << 10]);
+        for at in (0..SIZE).step_by(chunk.len()) {
+            disk.read(at, &mut chunk)?;
+            if chunk != zeroes {
+                file.write(at, &chunk)?;
             }
         }
         Ok(())
@@ -226,9 +231,9 @@ impl FsFixture {
     /// Checks that `disk`, the repaired copy of `corrupted`, is consistent and still has everything that the corruption
     /// did not touch.
     pub fn verify_repair(&self, disk: &mut dyn Disk, corrupted: &CorruptedImage) -> Result<()> {
-        let (again, findings) = run_fsck(disk, true)?;
-        ensure!(again.unrepaired == 0, "a second pass found {findings:#?}");
-        let after = lines(disk)?;
+        let (outcome, findings) = run_fsck(disk, true)?;
+        ensure!(outcome.unrepaired == 0, "a second pass found {findings:#?}");
+        let after = list_disk(disk)?;
         let by_path: BTreeMap<&str, &ListingLine> =
             after.iter().map(|line| (line.path.as_str(), line)).collect();
         let by_inode: BTreeMap<u64, &ListingLine> =
@@ -242,7 +247,7 @@ impl FsFixture {
             let found =
                 if may_move { by_inode.get(&line.inode.inum.addr) } else { by_path.get(line.path.as_str()) };
             let mut found = (*found.with_context(|| format!("{} is missing", line.path))?).clone();
-            // Another link to the file may have been in the lost part.
+            // The corruption may have destroyed another link to the file.
             if !corrupted.renamed.is_empty() && found.inode.links < line.inode.links {
                 found.inode.links = line.inode.links;
             }

@@ -8,7 +8,7 @@ use gfs2_core::xattr::XattrPrecondition;
 use gfs2_core::{
     BlockingMount, BlockingOpError, FsOptions, QuotaMode, Timestamp, directory, file_data, namespace, xattr,
 };
-use gfs2_make::{MkfsOptions as Wishes, MkfsPlan};
+use gfs2_make::{MkfsOptions, MkfsPlan};
 use gfs2_ondisk::{Disk, InodeType, MetaType, Overlay};
 
 use crate::fill;
@@ -53,8 +53,8 @@ fn options() -> FsOptions {
 /// Builds the file system, with a journal that needs replay.
 fn build_valid_image() -> ValidImage {
     let mut disk = (SIZE, SparseBytes::default());
-    let made = MkfsPlan::new(SIZE, Wishes { block_bytes: BLOCK as u32, ..Wishes::default() });
-    made.expect("the mkfs options are valid")
+    let plan = MkfsPlan::new(SIZE, MkfsOptions { block_bytes: BLOCK as u32, ..MkfsOptions::default() });
+    plan.expect("the mkfs options are valid")
         .write(&mut disk, &mut |_| ())
         .expect("in-memory writes cannot fail");
     let (mut mount, _) =
@@ -77,7 +77,7 @@ fn build_valid_image() -> ValidImage {
     ValidImage { bytes, metadata }
 }
 
-/// Reads and modifies the files. Operations on corrupt structures may fail, but nothing else may.
+/// Reads and modifies the files. Operations on corrupt structures may return errors, but must not panic.
 fn exercise<D: Disk>(mount: &mut BlockingMount<D>) -> Result<(), BlockingOpError> {
     let root = mount.file_system().system().superblock.root.addr;
     let mut todo = vec![root];
@@ -89,8 +89,8 @@ fn exercise<D: Disk>(mount: &mut BlockingMount<D>) -> Result<(), BlockingOpError
         let Ok(inode) = mount.run_read_only(|view| file_data::stat(view, at, None)) else { continue };
         if inode.is_directory() {
             let found = mount.run_read_only(|view| directory::read(view, at, 0, 20)).unwrap_or_default();
-            let found = found.iter().filter(|named| named.name != b"." && named.name != b"..");
-            todo.extend(found.take(20).map(|named| named.inum.addr));
+            let found = found.iter().filter(|entry| entry.name != b"." && entry.name != b"..");
+            todo.extend(found.take(20).map(|entry| entry.inum.addr));
             let new = NewInode { mode: 0o100_600, ..NewInode::default() };
             drop(mount.change(&[], |change| namespace::create(change, at, b"a new name", &new)));
             continue;
@@ -107,10 +107,10 @@ fn exercise<D: Disk>(mount: &mut BlockingMount<D>) -> Result<(), BlockingOpError
             drop(mount.change(&[], |change| file_data::truncate(change, at, inode.size / 4)));
         }
     }
-    for named in mount.run_read_only(|view| directory::read(view, root, 0, 20))? {
-        let is_directory = named.kind == InodeType::Directory;
-        let gone = mount.change(&[], |change| namespace::remove(change, root, &named.name, is_directory));
-        drop(gone.and_then(|gone| mount.release(gone)));
+    for entry in mount.run_read_only(|view| directory::read(view, root, 0, 20))? {
+        let is_directory = entry.kind == InodeType::Directory;
+        let unlinked = mount.change(&[], |change| namespace::remove(change, root, &entry.name, is_directory));
+        drop(unlinked.and_then(|unlinked| mount.release(unlinked)));
     }
     mount.reap()?;
     mount.sync()
@@ -118,8 +118,7 @@ fn exercise<D: Disk>(mount: &mut BlockingMount<D>) -> Result<(), BlockingOpError
 
 /// Patches a valid file system as `input` specifies. Then checks it, repairs it, or mounts and uses it.
 ///
-/// # Panics
-/// If the code under test trusts something that a disk can contradict.
+/// If corrupt metadata makes the code under test panic.
 pub fn fuzz(input: &[u8]) {
     static IMAGE: OnceLock<ValidImage> = OnceLock::new();
     let valid_image = IMAGE.get_or_init(build_valid_image);
@@ -131,7 +130,7 @@ pub fn fuzz(input: &[u8]) {
         let at = block * BLOCK as u64 + u64::from(offset) % (BLOCK as u64 - 4);
         disk.write(at, &patch[4..]).expect("in-memory writes cannot fail");
     }
-    // Each of the three is slow, so run only one, chosen by the block of the first patch.
+    // Checking, repairing and mounting are all slow, so run only one of them. The first byte of the input selects it.
     if input.first().is_some_and(|byte| byte & 3 == 1) {
         drop(gfs2_check::check(&mut disk));
     } else if input.first().is_some_and(|byte| byte & 3 == 3) {
@@ -164,8 +163,8 @@ mod tests {
                     patch[4..7].fill(0);
                 }
             }
-            let done = std::panic::catch_unwind(|| super::fuzz(&input));
-            assert!(done.is_ok(), "seed {seed}: {input:?}");
+            let result = std::panic::catch_unwind(|| super::fuzz(&input));
+            assert!(result.is_ok(), "seed {seed}: {input:?}");
         }
     }
 }

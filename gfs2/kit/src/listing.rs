@@ -28,12 +28,12 @@ pub struct ListingLine {
 
 impl fmt::Display for ListingLine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ListingLine { path, inode, blocks, digest, extra_fields: more } = self;
+        let ListingLine { path, inode, blocks, digest, extra_fields } = self;
         let Dinode { inum, mode, links, uid, gid, size, mtime, mtime_ns, .. } = inode;
         let addr = inum.addr;
         write!(
             f,
-            "{addr} {mode:o} {links} {uid} {gid} {size} {blocks} {mtime}.{mtime_ns:09} {digest} {path}{more}"
+            "{addr} {mode:o} {links} {uid} {gid} {size} {blocks} {mtime}.{mtime_ns:09} {digest} {path}{extra_fields}"
         )
     }
 }
@@ -92,15 +92,15 @@ fn listing_line<D: Disk>(
     path: &[u8],
 ) -> Result<ListingLine, BlockingOpError> {
     let inode = mount.run_read_only(|view| view.inode(at))?;
-    let (mut more, mut sum) = (String::new(), "-".to_owned());
+    let (mut extra_fields, mut sum) = (String::new(), "-".to_owned());
     match inode.kind() {
         Some(InodeType::File) => sum = digest(mount, &inode)?,
         Some(InodeType::Link) => {
             let target = mount.run_read_only(|view| file_data::read_link(view, at))?;
-            let _ = write!(more, " target={}", escaped(&target));
+            let _ = write!(extra_fields, " target={}", escaped(&target));
         }
         Some(InodeType::Character | InodeType::Block) => {
-            let _ = write!(more, " rdev={}:{}", inode.major, inode.minor);
+            let _ = write!(extra_fields, " rdev={}:{}", inode.major, inode.minor);
         }
         _ => {}
     }
@@ -112,10 +112,10 @@ fn listing_line<D: Disk>(
             0..=SHOWN_VALUE_BYTES_MAX => hex(&value),
             len => format!("md5:{}:{len}", hex(&Md5::digest(&value))),
         };
-        let _ = write!(more, " {}={shown}", escaped(&name));
+        let _ = write!(extra_fields, " {}={shown}", escaped(&name));
     }
     let blocks = inode.blocks * mount.file_system().system().geometry.bytes() / 512;
-    Ok(ListingLine { path: escaped(path), inode, blocks, digest: sum, extra_fields: more })
+    Ok(ListingLine { path: escaped(path), inode, blocks, digest: sum, extra_fields })
 }
 
 /// Lists all paths of a file system.
@@ -129,13 +129,13 @@ pub fn list_tree<D: Disk>(mount: &mut BlockingMount<D>) -> Result<Vec<ListingLin
             let names = mount.run_read_only(|view| directory::read(view, at, cookie, 1000))?;
             let Some(last) = names.last() else { break };
             cookie = last.cookie;
-            for named in names.iter().filter(|named| named.name != b"." && named.name != b"..") {
+            for entry in names.iter().filter(|entry| entry.name != b"." && entry.name != b"..") {
                 let mut path: Vec<u8> = path.clone();
                 path.extend(if path.is_empty() { &b""[..] } else { b"/" });
-                path.extend(&named.name);
-                lines.push(listing_line(mount, named.inum.addr, &path)?);
-                if named.kind == InodeType::Directory {
-                    todo.push((named.inum.addr, path));
+                path.extend(&entry.name);
+                lines.push(listing_line(mount, entry.inum.addr, &path)?);
+                if entry.kind == InodeType::Directory {
+                    todo.push((entry.inum.addr, path));
                 }
             }
         }

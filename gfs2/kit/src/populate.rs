@@ -34,7 +34,7 @@ impl<D: Disk> TreeBuilder<'_, D> {
         Ok(file)
     }
 
-    fn contents(&mut self, top: u64) -> Result<(), BlockingOpError> {
+    fn create_files(&mut self, top: u64) -> Result<(), BlockingOpError> {
         let geometry = self.mount.file_system().system().geometry;
         let bytes = geometry.bytes();
         let stuffed = geometry.stuffed_bytes() as usize;
@@ -67,7 +67,7 @@ impl<D: Disk> TreeBuilder<'_, D> {
         self.mount.write(journaled, 0, &content)
     }
 
-    fn directories(&mut self, top: u64, count: usize) -> Result<(), BlockingOpError> {
+    fn create_directories(&mut self, top: u64, count: usize) -> Result<(), BlockingOpError> {
         let many = self.directory(top, "many")?;
         for number in 0..count {
             let name = format!("{number:0width$}", width = 1 + number % 60);
@@ -75,8 +75,8 @@ impl<D: Disk> TreeBuilder<'_, D> {
         }
         for number in (0..count).step_by(3) {
             let name = format!("{number:0width$}", width = 1 + number % 60).into_bytes();
-            let gone = self.mount.change(&[], |change| namespace::remove(change, many, &name, false))?;
-            self.mount.release(gone)?;
+            let unlinked = self.mount.change(&[], |change| namespace::remove(change, many, &name, false))?;
+            self.mount.release(unlinked)?;
         }
         let mut deep = self.directory(top, "deep")?;
         for level in 0..20 {
@@ -113,24 +113,24 @@ impl<D: Disk> TreeBuilder<'_, D> {
             }
         }
         // rw-rw-r--, and rw- for user 1001.
-        let mut list = 2u32.to_le_bytes().to_vec();
+        let mut acl = 2u32.to_le_bytes().to_vec();
         for (tag, permissions, id) in
             [(1u16, 6u16, u32::MAX), (2, 6, 1001), (4, 4, u32::MAX), (16, 6, u32::MAX), (32, 4, u32::MAX)]
         {
-            list.extend([tag.to_le_bytes(), permissions.to_le_bytes()].concat());
-            list.extend(id.to_le_bytes());
+            acl.extend([tag.to_le_bytes(), permissions.to_le_bytes()].concat());
+            acl.extend(id.to_le_bytes());
         }
         let name = b"system.posix_acl_access";
-        self.mount.change(&[], |change| xattr::set(change, owned, name, &list, XattrPrecondition::Any))
+        self.mount.change(&[], |change| xattr::set(change, owned, name, &acl, XattrPrecondition::Any))
     }
 }
 
 /// Creates the directory `name` in the root and fills it. The largest subdirectory gets two thirds of `count` entries.
 pub fn fill<D: Disk>(mount: &mut BlockingMount<D>, name: &[u8], count: usize) -> Result<(), BlockingOpError> {
     let root = mount.file_system().system().superblock.root.addr;
-    let mut filler = TreeBuilder { mount };
-    let top = filler.directory(root, &String::from_utf8_lossy(name))?;
-    filler.contents(top)?;
-    filler.directories(top, count)?;
-    filler.create_special_files(top)
+    let mut builder = TreeBuilder { mount };
+    let top = builder.directory(root, &String::from_utf8_lossy(name))?;
+    builder.create_files(top)?;
+    builder.create_directories(top, count)?;
+    builder.create_special_files(top)
 }

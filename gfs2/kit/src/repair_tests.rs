@@ -11,29 +11,29 @@ use gfs2_repair::RepairError;
 
 use crate::{CorruptedImage, FsFixture, run_fsck};
 
-fn seeds(usual: u64) -> std::ops::Range<u64> {
+fn seeds(default_count: u64) -> std::ops::Range<u64> {
     let number = |name| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
-    number("SEED").map_or(0..number("SEEDS").unwrap_or(usual), |seed| seed..seed + 1)
+    number("SEED").map_or(0..number("SEEDS").unwrap_or(default_count), |seed| seed..seed + 1)
 }
 
-fn check_repair(mut corrupted: CorruptedImage, is_rehearsed: bool) -> Result<()> {
-    let held = corrupted.disk.buffered_bytes();
-    let rehearsed = is_rehearsed
+fn check_repair(mut corrupted: CorruptedImage, with_dry_run: bool) -> Result<()> {
+    let buffered = corrupted.disk.buffered_bytes();
+    let dry_run = with_dry_run
         .then(|| run_fsck(&mut RecordingDisk::new(&mut corrupted.disk, true), true))
         .transpose()?;
-    ensure!(corrupted.disk.buffered_bytes() == held, "the dry run wrote to the disk");
+    ensure!(corrupted.disk.buffered_bytes() == buffered, "the dry run wrote to the disk");
     let (outcome, findings) = run_fsck(&mut corrupted.disk, false)?;
     ensure!(
         outcome.repaired > 0 && outcome.unrepaired == 0 && !outcome.has_fsck_marker,
         "{outcome:?} {findings:#?}"
     );
     ensure!(
-        rehearsed.is_none_or(|(dry, _)| dry.unrepaired == outcome.repaired),
+        dry_run.is_none_or(|(dry, _)| dry.unrepaired == outcome.repaired),
         "the dry run's findings differ from the repairs"
     );
-    let mut disk = std::mem::replace(&mut corrupted.disk, Overlay::new(corrupted.specimen));
+    let mut disk = std::mem::replace(&mut corrupted.disk, Overlay::new(corrupted.fixture));
     corrupted
-        .specimen
+        .fixture
         .verify_repair(&mut disk, &corrupted)
         .with_context(|| format!("after {:#?}", &findings[..findings.len().min(4)]))
 }
@@ -48,12 +48,12 @@ fn clean_file_system_is_not_modified() {
 
 #[test]
 fn every_corruption_is_detected_and_repaired() {
-    let failed = |seed| {
+    let failure_of = |seed| {
         let corrupted = CorruptedImage::new(seed);
         let name = corrupted.name;
         check_repair(corrupted, seed % 10 == 0).err().map(|error| format!("seed {seed}, {name}: {error:#}"))
     };
-    let failures: Vec<String> = seeds(200).filter_map(failed).collect();
+    let failures: Vec<String> = seeds(200).filter_map(failure_of).collect();
     assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
@@ -66,16 +66,16 @@ fn repair_does_not_allocate_blocks_wrongly_marked_free() {
             seed,
         );
         // Clear the bitmaps, so that the leaves look like free blocks to the allocator.
-        for index in &corrupted.specimen.system.groups {
-            let bytes = corrupted.specimen.system.geometry.bytes();
+        for index in &corrupted.fixture.system.groups {
+            let bytes = corrupted.fixture.system.geometry.bytes();
             corrupted.disk.write(index.addr * bytes + 128, &vec![0; bytes as usize - 128]).unwrap();
         }
         let (outcome, _) = run_fsck(&mut corrupted.disk, false).unwrap();
         assert_eq!(outcome.unrepaired, 0);
-        let mut before = corrupted.specimen;
+        let mut before = corrupted.fixture;
         let mut changed = 0;
-        for leaf in corrupted.specimen.owned.iter().filter(|block| block.kind == Some(MetaType::Leaf)) {
-            let bytes = corrupted.specimen.system.geometry.bytes();
+        for leaf in corrupted.fixture.owned_blocks.iter().filter(|block| block.kind == Some(MetaType::Leaf)) {
+            let bytes = corrupted.fixture.system.geometry.bytes();
             let (mut old, mut new) = (vec![0; bytes as usize], vec![0; bytes as usize]);
             before.read(leaf.at * bytes, &mut old).unwrap();
             corrupted.disk.read(leaf.at * bytes, &mut new).unwrap();
@@ -105,8 +105,8 @@ fn resource_groups_are_recovered_without_index_and_headers() {
 
 #[test]
 fn truncated_device_is_refused() {
-    struct Short(&'static FsFixture);
-    impl Disk for Short {
+    struct TruncatedDisk(&'static FsFixture);
+    impl Disk for TruncatedDisk {
         fn size_bytes(&self) -> u64 {
             self.0.size_bytes() - (1 << 20)
         }
@@ -120,7 +120,7 @@ fn truncated_device_is_refused() {
             Ok(())
         }
     }
-    let failure = run_fsck(&mut Short(FsFixture::get(false)), false).unwrap_err();
+    let failure = run_fsck(&mut TruncatedDisk(FsFixture::get(false)), false).unwrap_err();
     assert!(
         matches!(&failure, RepairError::Unrepairable(fault) if fault.expected.contains("smaller")),
         "{failure}"
@@ -130,8 +130,8 @@ fn truncated_device_is_refused() {
 #[test]
 fn repair_without_free_space_reports_it_and_stays_mountable() {
     let mut corrupted = CorruptedImage::by_name("de_inum.no_addr", false, 1);
-    for index in &corrupted.specimen.system.groups {
-        let mut block = corrupted.specimen.block(index.addr);
+    for index in &corrupted.fixture.system.groups {
+        let mut block = corrupted.fixture.block(index.addr);
         Group { flags: NO_ALLOCATION, ..Group::read(&block) }.write_with_checksum(&mut block);
         corrupted.disk.write(index.addr * 4096, &block).unwrap();
     }
@@ -197,7 +197,7 @@ impl<D: Disk> Disk for RecordingDisk<D> {
     }
 }
 
-/// Of the unflushed writes, the last one survives, along with a random subset of the others.
+/// At each power cut, the last write is persisted, along with a random subset of the other unflushed writes.
 #[test]
 fn repair_survives_power_cut_at_every_write() {
     let kinds = [
@@ -211,12 +211,12 @@ fn repair_survives_power_cut_at_every_write() {
         let mut corrupted = kinds
             .get(seed as usize)
             .map_or_else(|| CorruptedImage::new(seed), |name| CorruptedImage::by_name(name, false, seed));
-        let mut broken = std::mem::replace(&mut corrupted.disk, Overlay::new(corrupted.specimen));
+        let mut broken = std::mem::replace(&mut corrupted.disk, Overlay::new(corrupted.fixture));
         let mut recorder = RecordingDisk::new(&mut broken, false);
         run_fsck(&mut recorder, false).unwrap();
         let (writes, mut random) = (recorder.writes, SeededRandom::new(seed));
         for last in 0..writes.len() - 1 {
-            let what = format!("seed {seed}, {}: write {last} of {}", corrupted.name, writes.len());
+            let context = format!("seed {seed}, {}: write {last} of {}", corrupted.name, writes.len());
             let mut disk = Overlay::new(&mut broken);
             for (number, (at, bytes, flushes)) in writes[..=last].iter().enumerate() {
                 if number == last || *flushes < writes[last].2 || random.below(2) == 0 {
@@ -225,13 +225,13 @@ fn repair_survives_power_cut_at_every_write() {
             }
             let mut protocol = [0; 5];
             disk.read(SUPERBLOCK_AT + 96, &mut protocol).unwrap();
-            assert_eq!(&protocol, b"fsck_", "{what}");
+            assert_eq!(&protocol, b"fsck_", "{context}");
             let (outcome, findings) = run_fsck(&mut disk, false).unwrap();
-            assert_eq!(outcome.unrepaired, 0, "{what}: {findings:#?}");
+            assert_eq!(outcome.unrepaired, 0, "{context}: {findings:#?}");
             corrupted
-                .specimen
+                .fixture
                 .verify_repair(&mut disk, &corrupted)
-                .unwrap_or_else(|error| panic!("{what}: {error:#}"));
+                .unwrap_or_else(|error| panic!("{context}: {error:#}"));
         }
     }
 }
@@ -239,43 +239,43 @@ fn repair_survives_power_cut_at_every_write() {
 /// Corrupts several random words of metadata. One repair run must make the file system consistent, even if data is lost.
 #[test]
 fn single_run_repairs_random_corruption() {
-    let failed = |seed: u64| {
+    let failure_of = |seed: u64| {
         let (mut random, fixture) = (SeededRandom::new(seed), FsFixture::get(seed.is_multiple_of(4)));
         let (system, mut disk) = (&fixture.system, Overlay::new(fixture));
         let mut blocks: Vec<u64> =
-            fixture.owned.iter().filter(|block| block.kind.is_some()).map(|block| block.at).collect();
+            fixture.owned_blocks.iter().filter(|block| block.kind.is_some()).map(|block| block.at).collect();
         blocks.extend(
             fixture.lines.iter().filter(|line| line.inode.size > 100).map(|line| line.inode.inum.addr),
         );
-        let mut own =
+        let mut system_blocks =
             vec![system.superblock.block(), system.journals[0].addr, system.nodes[0].quota_change.addr];
-        own.extend(system.groups.iter().map(|index| index.addr));
-        own.extend(
+        system_blocks.extend(system.groups.iter().map(|index| index.addr));
+        system_blocks.extend(
             (system.superblock.master.addr..).take(5).chain(system.inum.addr..=system.superblock.root.addr),
         );
         for _ in 0..=random.below(12) {
-            let from = if random.below(3) == 0 { &own } else { &blocks };
-            let (block, reach) =
+            let from = if random.below(3) == 0 { &system_blocks } else { &blocks };
+            let (block, words) =
                 (from[random.below(from.len() as u64) as usize], [40, 128][random.below(2) as usize]);
             let word =
                 [0, random.below(20), blocks[random.below(blocks.len() as u64) as usize], random.next_u64()]
                     [random.below(4) as usize];
             disk.write(
-                block * system.geometry.bytes() + random.below(reach) * 4,
+                block * system.geometry.bytes() + random.below(words) * 4,
                 &(word as u32).to_be_bytes(),
             )
             .unwrap();
         }
-        let done = run_fsck(&mut disk, false)
+        let result = run_fsck(&mut disk, false)
             .and_then(|(first, findings)| Ok((first, findings, run_fsck(&mut disk, true)?.1)));
-        match done {
-            Ok((first, _, again)) if first.unrepaired == 0 && again.is_empty() => None,
-            Ok((first, findings, again)) => {
-                Some(format!("seed {seed}: {first:?} {:?}, then {:?}", findings.last(), again.first()))
+        match result {
+            Ok((first, _, remaining)) if first.unrepaired == 0 && remaining.is_empty() => None,
+            Ok((first, findings, remaining)) => {
+                Some(format!("seed {seed}: {first:?} {:?}, then {:?}", findings.last(), remaining.first()))
             }
             Err(failure) => Some(format!("seed {seed}: {failure}")),
         }
     };
-    let failures: Vec<String> = seeds(30).filter_map(failed).collect();
+    let failures: Vec<String> = seeds(30).filter_map(failure_of).collect();
     assert!(failures.is_empty(), "{}", failures.join("\n"));
 }

@@ -2,7 +2,7 @@ use block::SparseBytes;
 use gfs2_check::check;
 use gfs2_core::{BlockingMount, FsOptions, Timestamp};
 use gfs2_journal::{JournalLocation, SystemFiles};
-use gfs2_make::{MkfsOptions as Wishes, MkfsPlan};
+use gfs2_make::{MkfsOptions, MkfsPlan};
 use gfs2_ondisk::dirents::Dirent;
 use gfs2_ondisk::log::LogHeader;
 use gfs2_ondisk::resource_group::Group;
@@ -43,11 +43,12 @@ const UNCHECKED_FIELDS: [&str; 26] = [
     "di_minor",
 ];
 
-/// In a file system with every kind of object, the checker covers each header and each field of the metadata in use.
+/// Corrupts each header and each field of the metadata in a file system with every kind of object. The checker must detect each
+/// change.
 #[test]
 fn every_corrupted_field_is_detected() {
     let mut disk = (24 << 20, SparseBytes::default());
-    let options = Wishes { block_bytes: BLOCK as u32, ..Wishes::default() };
+    let options = MkfsOptions { block_bytes: BLOCK as u32, ..MkfsOptions::default() };
     MkfsPlan::new(disk.0, options).unwrap().write(&mut disk, &mut |_| ()).unwrap();
     let (mut mount, _) = BlockingMount::open(disk, FsOptions::default(), Timestamp(9, 9)).unwrap();
     fill(&mut mount, b"all", 2000).unwrap();
@@ -86,8 +87,8 @@ fn every_corrupted_field_is_detected() {
                 continue;
             }
             // Freed blocks keep their old contents, so try several blocks until one is in use.
-            let is_found = (0..8).any(|try_| {
-                let at = blocks[(number * 7 + try_ * 13) % blocks.len()];
+            let is_detected = (0..8).any(|attempt| {
+                let at = blocks[(number * 7 + attempt * 13) % blocks.len()];
                 let offset = at * BLOCK + (start + field.at + field.bytes - 1) as u64;
                 let mut changed = Overlay::new(&mut disk);
                 let mut byte = [0];
@@ -96,7 +97,7 @@ fn every_corrupted_field_is_detected() {
                 tried += 1;
                 !check(&mut changed).is_ok_and(|report| report.is_clean())
             });
-            if !is_found {
+            if !is_detected {
                 missed.push((kind, field.name));
             }
         }
@@ -109,14 +110,14 @@ fn every_corrupted_field_is_detected() {
 #[test]
 fn checker_detects_faults_that_fsck_gfs2_misses() {
     let mut disk = (24 << 20, SparseBytes::default());
-    MkfsPlan::new(disk.0, Wishes::default()).unwrap().write(&mut disk, &mut |_| ()).unwrap();
+    MkfsPlan::new(disk.0, MkfsOptions::default()).unwrap().write(&mut disk, &mut |_| ()).unwrap();
     let (mut mount, _) = BlockingMount::open(disk, FsOptions::default(), Timestamp(9, 9)).unwrap();
     fill(&mut mount, b"all", 300).unwrap();
     let mut disk = mount.close().unwrap();
     let system = SystemFiles::find(&mut disk).unwrap();
     let journal = JournalLocation::open(&mut disk, system.geometry, system.journals[0].addr).unwrap();
     let head = journal.head(&mut disk, system.geometry).unwrap();
-    let mut found = |at: u64, bytes: &[u8]| {
+    let mut faults_after_write = |at: u64, bytes: &[u8]| {
         let mut changed = Overlay::new(&mut disk);
         changed.write(at, bytes).unwrap();
         let report = check(&mut changed).unwrap();
@@ -126,9 +127,9 @@ fn checker_detects_faults_that_fsck_gfs2_misses() {
     };
     let mut dirty = vec![0; 4096];
     LogHeader { flags: 2, ..head }.write_with_checksums(&mut dirty);
-    assert_eq!(found(head.addr * 4096, &dirty), (vec!["lh_flags"], vec![0]));
+    assert_eq!(faults_after_write(head.addr * 4096, &dirty), (vec!["lh_flags"], vec![0]));
     // The previous log header shows that the journal needs replay.
-    assert_eq!(found(head.addr * 4096, &[0xa5; 4096]), (vec!["lh_flags"], vec![0]));
+    assert_eq!(faults_after_write(head.addr * 4096, &[0xa5; 4096]), (vec!["lh_flags"], vec![0]));
     let next = system.inum.addr * 4096 + Dinode::BYTES as u64;
-    assert_eq!(found(next, &3u64.to_be_bytes()), (vec!["the next inode number"], vec![]));
+    assert_eq!(faults_after_write(next, &3u64.to_be_bytes()), (vec!["the next inode number"], vec![]));
 }

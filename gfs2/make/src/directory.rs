@@ -24,24 +24,24 @@ pub fn linear(block: &mut [u8], names: &DirEntries) -> bool {
 pub fn build_hashed(geometry: Geometry, directory: Inum, names: &DirEntries) -> HashedDirectory {
     let depth = geometry.table_pointers().trailing_zeros() as u16;
     let mut leaves: Vec<(u16, Vec<u8>)> = Vec::new();
-    let mut left = vec![(0u32, 0u16)];
-    while let Some((prefix, bits)) = left.pop() {
-        let is_here =
+    let mut pending = vec![(0u32, 0u16)];
+    while let Some((prefix, bits)) = pending.pop() {
+        let has_prefix =
             |name: &str| bits == 0 || dirents::hash(name.as_bytes()) >> (32 - u32::from(bits)) == prefix;
         let mut leaf = vec![0; geometry.block_bytes];
         MetaType::Leaf.write_header(&mut leaf);
         dirents::clear(&mut leaf, Leaf::BYTES);
-        let mut here = names.iter().filter(|(name, ..)| is_here(name));
-        let fits = here
+        let mut matching = names.iter().filter(|(name, ..)| has_prefix(name));
+        let fits = matching
             .all(|(name, inum, kind)| dirents::insert(&mut leaf, Leaf::BYTES, *inum, *kind, name.as_bytes()));
         if !fits {
-            left.extend([(prefix << 1 | 1, bits + 1), (prefix << 1, bits + 1)]);
+            pending.extend([(prefix << 1 | 1, bits + 1), (prefix << 1, bits + 1)]);
             continue;
         }
-        let entries = names.iter().filter(|(name, ..)| is_here(name)).count() as u16;
-        let head =
+        let entries = names.iter().filter(|(name, ..)| has_prefix(name)).count() as u16;
+        let header =
             Leaf { depth: bits, entries, dirent_format: 1200, inode: directory.addr, ..Leaf::default() };
-        head.write(&mut leaf);
+        header.write(&mut leaf);
         leaves.push((bits, leaf));
     }
     let depth = leaves.iter().map(|(bits, _)| *bits).max().unwrap_or(0).max(depth);

@@ -101,12 +101,12 @@ pub enum MkfsError {
     },
 }
 
-fn check_range(what: &'static str, found: u64, min: u64, max: u64) -> Result<(), MkfsError> {
-    let expected = || format!("{min} to {max}");
-    if (min..=max).contains(&found) {
+fn check_range(parameter: &'static str, value: u64, min: u64, max: u64) -> Result<(), MkfsError> {
+    let allowed = || format!("{min} to {max}");
+    if (min..=max).contains(&value) {
         Ok(())
     } else {
-        Err(MkfsError::Range { parameter: what, value: found, allowed: expected() })
+        Err(MkfsError::Range { parameter, value, allowed: allowed() })
     }
 }
 
@@ -130,20 +130,24 @@ impl MkfsOptions {
         if !LOCK_PROTOCOLS.contains(&self.lock_protocol.as_str()) {
             return Err(MkfsError::Protocol(self.lock_protocol.clone()));
         }
-        let is_word = |word: &str, max| {
+        let is_valid_name = |word: &str, max| {
             let is_plain = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
             !word.is_empty() && word.len() <= max && word.chars().all(is_plain)
         };
-        let is_table = self.lock_table.split_once(':').is_some_and(|(cluster, name)| {
-            is_word(cluster, CLUSTER_BYTES_MAX) && is_word(name, NAME_BYTES_MAX)
+        let is_valid_table = self.lock_table.split_once(':').is_some_and(|(cluster, name)| {
+            is_valid_name(cluster, CLUSTER_BYTES_MAX) && is_valid_name(name, NAME_BYTES_MAX)
         });
-        let needs_none = self.lock_protocol != "lock_dlm" && self.lock_table.is_empty();
-        if is_table || needs_none { Ok(geometry) } else { Err(MkfsError::Table(self.lock_table.clone())) }
+        let may_omit_table = self.lock_protocol != "lock_dlm" && self.lock_table.is_empty();
+        if is_valid_table || may_omit_table {
+            Ok(geometry)
+        } else {
+            Err(MkfsError::Table(self.lock_table.clone()))
+        }
     }
 
     /// The default journal size in MiB. It grows with the file system's size per node.
     pub(crate) fn journal_mib_for(&self, blocks: u64) -> u64 {
-        let chosen = match blocks / u64::from(self.journals) {
+        let journal_blocks = match blocks / u64::from(self.journals) {
             0..0x2_0000 => 2048,
             0x2_0000..0x8_0000 => 4096,
             0x8_0000..0x20_0000 => 8192,
@@ -152,6 +156,6 @@ impl MkfsOptions {
             0x1000_0000..0xa000_0000 => 131_072,
             _ => 262_144,
         };
-        (chosen * u64::from(self.block_bytes) / MIB).clamp(8, 1024)
+        (journal_blocks * u64::from(self.block_bytes) / MIB).clamp(8, 1024)
     }
 }

@@ -21,14 +21,14 @@ const GROUP_COUNT_THRESHOLD: u64 = 10_000;
 pub(crate) enum PlannedWrite {
     /// One block with this content.
     Block(u64, Vec<u8>),
-    /// A first block and a count of blocks that contain only a header.
+    /// Blocks that contain only a header: the first block, the number of blocks and their type.
     Headers(u64, u64, MetaType),
     /// The blocks of a journal, with the addresses of its inode and of its node's statfs and quota files.
     Journal { first: u64, blocks: u64, inode: u64, statfs: u64, quota: u64 },
 }
 
-/// A resource group and its allocated runs. Each run has the bitmap state of its first block, and the other blocks are marked as
-/// used.
+/// A resource group and its allocated extents. Each extent is a first block, a length, and the bitmap state of the first block. The
+/// other blocks of an extent are marked as used.
 #[derive(Clone, Debug)]
 pub(crate) struct PlannedGroup {
     pub index: Index,
@@ -49,9 +49,10 @@ pub struct MkfsPlan {
     /// The size of each journal in MiB.
     pub journal_mib: u64,
     pub(crate) groups: Vec<PlannedGroup>,
-    pub(crate) pieces: Vec<PlannedWrite>,
+    pub(crate) writes: Vec<PlannedWrite>,
     /// The group that the next blocks come from.
-    group: usize,
+    current_group: usize,
+    /// The last formal inode number that was assigned.
     formal: u64,
 }
 
@@ -60,11 +61,15 @@ struct InodeTemplate {
     mode: u32,
     links: u32,
     flags: u32,
-    payload: u32,
+    payload_format: u32,
 }
 
-const SYSTEM_FILE: InodeTemplate =
-    InodeTemplate { mode: 0o100_600, links: 1, flags: DinodeFlags::SYSTEM | DinodeFlags::JDATA, payload: 0 };
+const SYSTEM_FILE: InodeTemplate = InodeTemplate {
+    mode: 0o100_600,
+    links: 1,
+    flags: DinodeFlags::SYSTEM | DinodeFlags::JDATA,
+    payload_format: 0,
+};
 
 impl MkfsPlan {
     /// Plans a file system for a device of `device_bytes` bytes.
@@ -73,8 +78,8 @@ impl MkfsPlan {
         let device_blocks = device_bytes / geometry.bytes();
         let blocks = options.blocks.unwrap_or(device_blocks);
         if blocks > device_blocks {
-            let expected = format!("at most {device_blocks}, the size of the device");
-            return Err(MkfsError::Range { parameter: "number of blocks", value: blocks, allowed: expected });
+            let allowed = format!("at most {device_blocks}, the size of the device");
+            return Err(MkfsError::Range { parameter: "number of blocks", value: blocks, allowed });
         }
         let journal_mib = options.journal_mib.unwrap_or_else(|| options.journal_mib_for(blocks));
         let mut plan = MkfsPlan {
@@ -83,13 +88,13 @@ impl MkfsPlan {
             blocks,
             journal_mib,
             groups: Vec::new(),
-            pieces: Vec::new(),
-            group: 0,
+            writes: Vec::new(),
+            current_group: 0,
             formal: 0,
             options,
         };
         plan.lay_out_groups()?;
-        plan.fill()?;
+        plan.plan_files()?;
         Ok(plan)
     }
 
@@ -98,7 +103,7 @@ impl MkfsPlan {
         self.groups.iter().map(|group| group.index)
     }
 
-    fn small(&self) -> MkfsError {
+    fn too_small_error(&self) -> MkfsError {
         let (journals, block_bytes) = (self.options.journals, self.options.block_bytes);
         let mib = u64::from(journals) * (self.journal_mib + self.options.quota_change_mib) + 2;
         MkfsError::Small {
@@ -124,11 +129,12 @@ impl MkfsPlan {
             PointerTree::new(geometry, 0, self.journal_blocks()).blocks().next_multiple_of(4) as u32;
         for _ in 0..self.options.journals {
             // Make the group just large enough for the journal.
-            let others = geometry.bitmap_blocks(false);
-            let length = 1 + journal.saturating_sub(geometry.bitmap_blocks(true)).div_ceil(others);
+            let blocks_per_bitmap = geometry.bitmap_blocks(false);
+            let length = 1 + journal.saturating_sub(geometry.bitmap_blocks(true)).div_ceil(blocks_per_bitmap);
             let size = aligned((journal + length).into());
             let index = Index::plan(geometry, at, size as u32).filter(|index| index.data >= journal);
-            let index = index.filter(|index| index.end() <= self.blocks).ok_or_else(|| self.small())?;
+            let index =
+                index.filter(|index| index.end() <= self.blocks).ok_or_else(|| self.too_small_error())?;
             at += size;
             self.groups.push(PlannedGroup { index, extents: Vec::new() });
         }
@@ -143,16 +149,19 @@ impl MkfsPlan {
         let target_blocks = mib * MIB / geometry.bytes();
         let count = rest.div_ceil(target_blocks).max(1);
         // The stock mkfs.gfs2 leaves one block unused if its groups are smaller than requested.
-        let shared = if rest.is_multiple_of(target_blocks) { rest } else { rest - 1 };
+        let distributed = if rest.is_multiple_of(target_blocks) { rest } else { rest - 1 };
         for number in 0..count {
-            let size = shared / count + u64::from(number < shared % count);
+            let size = distributed / count + u64::from(number < distributed % count);
             let size = match stripe {
                 None => size,
                 Some(_) if number + 1 == count => self.blocks.saturating_sub(at),
                 Some((unit, width)) => size.saturating_sub(unit) / width * width + unit,
             };
             let index = u32::try_from(size).ok().and_then(|size| Index::plan(geometry, at, size));
-            self.groups.push(PlannedGroup { index: index.ok_or_else(|| self.small())?, extents: Vec::new() });
+            self.groups.push(PlannedGroup {
+                index: index.ok_or_else(|| self.too_small_error())?,
+                extents: Vec::new(),
+            });
             at += size;
         }
         self.blocks = self.groups.last().map_or(0, |last| last.index.end());
@@ -161,28 +170,28 @@ impl MkfsPlan {
 
     /// Allocates a run of blocks whose first block gets `state`.
     fn allocate(&mut self, blocks: u64, state: BlockState) -> Result<u64, MkfsError> {
-        while let Some(PlannedGroup { index, extents: runs }) = self.groups.get_mut(self.group) {
-            let next = runs.last().map_or(index.data0, |(first, count, _)| first + count);
+        while let Some(PlannedGroup { index, extents }) = self.groups.get_mut(self.current_group) {
+            let next = extents.last().map_or(index.data0, |(first, count, _)| first + count);
             if next + blocks <= index.end() {
-                runs.push((next, blocks, state));
+                extents.push((next, blocks, state));
                 return Ok(next);
             }
-            self.group += 1;
+            self.current_group += 1;
         }
-        Err(self.small())
+        Err(self.too_small_error())
     }
 
-    fn inum(&mut self, addr: u64) -> Inum {
+    fn next_inum(&mut self, addr: u64) -> Inum {
         self.formal += 1;
         Inum { formal: self.formal, addr }
     }
 
-    fn dinode(&self, inum: Inum, inode: &InodeTemplate, size: u64, blocks: u64) -> Dinode {
+    fn dinode(&self, inum: Inum, template: &InodeTemplate, size: u64, blocks: u64) -> Dinode {
         let now = self.options.now;
         Dinode {
             inum,
-            mode: inode.mode,
-            links: inode.links,
+            mode: template.mode,
+            links: template.links,
             size,
             blocks,
             atime: now,
@@ -190,8 +199,8 @@ impl MkfsPlan {
             ctime: now,
             goal_meta: inum.addr,
             goal_data: inum.addr,
-            flags: inode.flags,
-            payload_format: inode.payload,
+            flags: template.flags,
+            payload_format: template.payload_format,
             ..Dinode::default()
         }
     }
@@ -201,47 +210,47 @@ impl MkfsPlan {
         MetaType::Dinode.write_header(&mut block);
         dinode.write(&mut block);
         fill(&mut block);
-        self.pieces.push(PlannedWrite::Block(dinode.inum.addr, block));
+        self.writes.push(PlannedWrite::Block(dinode.inum.addr, block));
     }
 
     /// Allocates a file and its pointer tree. The caller adds the data blocks, which the returned tree locates.
     fn allocate_file(
         &mut self,
-        inode: &InodeTemplate,
+        template: &InodeTemplate,
         size: u64,
-        content: u64,
+        data_blocks: u64,
     ) -> Result<(Inum, PointerTree), MkfsError> {
-        let blocks = PointerTree::new(self.geometry, 0, content).blocks();
+        let blocks = PointerTree::new(self.geometry, 0, data_blocks).blocks();
         let addr = self.allocate(blocks, BlockState::Dinode)?;
-        let inum = self.inum(addr);
-        let tree = PointerTree::new(self.geometry, addr, content);
+        let inum = self.next_inum(addr);
+        let tree = PointerTree::new(self.geometry, addr, data_blocks);
         let dinode = Dinode {
             height: tree.height(),
-            goal_meta: tree.last_pointers(),
+            goal_meta: tree.last_pointer_block(),
             goal_data: addr + blocks - 1,
-            ..self.dinode(inum, inode, size, blocks)
+            ..self.dinode(inum, template, size, blocks)
         };
-        self.add_dinode(&dinode, |block| tree.point(block));
-        for (at, block) in (addr + 1..).zip(tree.pointers(self.geometry)) {
-            self.pieces.push(PlannedWrite::Block(at, block));
+        self.add_dinode(&dinode, |block| tree.write_dinode_pointers(block));
+        for (at, block) in (addr + 1..).zip(tree.indirect_blocks(self.geometry)) {
+            self.writes.push(PlannedWrite::Block(at, block));
         }
         Ok((inum, tree))
     }
 
-    fn file(&mut self, inode: &InodeTemplate, content: &[u8]) -> Result<Inum, MkfsError> {
-        let (size, each) = (content.len() as u64, self.geometry.block_bytes);
+    fn plan_file(&mut self, template: &InodeTemplate, content: &[u8]) -> Result<Inum, MkfsError> {
+        let (size, block_bytes) = (content.len() as u64, self.geometry.block_bytes);
         if size > self.geometry.stuffed_bytes() {
-            let (inum, tree) = self.allocate_file(inode, size, size.div_ceil(each as u64))?;
-            for (at, part) in (tree.first_data_block()..).zip(content.chunks(each)) {
+            let (inum, tree) = self.allocate_file(template, size, size.div_ceil(block_bytes as u64))?;
+            for (at, part) in (tree.first_data_block()..).zip(content.chunks(block_bytes)) {
                 let mut block = part.to_vec();
-                block.resize(each, 0);
-                self.pieces.push(PlannedWrite::Block(at, block));
+                block.resize(block_bytes, 0);
+                self.writes.push(PlannedWrite::Block(at, block));
             }
             return Ok(inum);
         }
         let addr = self.allocate(1, BlockState::Dinode)?;
-        let inum = self.inum(addr);
-        let dinode = self.dinode(inum, inode, size, 1);
+        let inum = self.next_inum(addr);
+        let dinode = self.dinode(inum, template, size, 1);
         self.add_dinode(&dinode, |block| {
             block[Dinode::BYTES..Dinode::BYTES + content.len()].copy_from_slice(content);
         });
@@ -249,20 +258,20 @@ impl MkfsPlan {
     }
 
     /// Plans a directory whose inode is already allocated. A hashed directory allocates more blocks.
-    fn directory(
+    fn plan_directory(
         &mut self,
         inum: Inum,
         parent: Inum,
         mode: u32,
-        system: u32,
+        system_flag: u32,
         names: DirEntries,
     ) -> Result<(), MkfsError> {
-        let below = names.iter().filter(|(_, _, kind)| *kind == InodeType::Directory).count() as u32;
-        let inode = InodeTemplate {
+        let subdirectories = names.iter().filter(|(_, _, kind)| *kind == InodeType::Directory).count() as u32;
+        let template = InodeTemplate {
             mode: mode | 0o40_000,
-            links: 2 + below,
-            flags: DinodeFlags::JDATA | system,
-            payload: 1200,
+            links: 2 + subdirectories,
+            flags: DinodeFlags::JDATA | system_flag,
+            payload_format: 1200,
         };
         let mut all = vec![
             (".".to_owned(), inum, InodeType::Directory),
@@ -271,13 +280,13 @@ impl MkfsPlan {
         all.extend(names);
         let dinode = Dinode {
             entries: all.len() as u32,
-            ..self.dinode(inum, &inode, self.geometry.stuffed_bytes(), 1)
+            ..self.dinode(inum, &template, self.geometry.stuffed_bytes(), 1)
         };
         let mut block = vec![0; self.geometry.block_bytes];
         MetaType::Dinode.write_header(&mut block);
         dinode.write(&mut block);
         if directory::linear(&mut block, &all) {
-            self.pieces.push(PlannedWrite::Block(inum.addr, block));
+            self.writes.push(PlannedWrite::Block(inum.addr, block));
             return Ok(());
         }
         let hashed = directory::build_hashed(self.geometry, inum, &all);
@@ -292,7 +301,7 @@ impl MkfsPlan {
             blocks: 1 + hashed.leaves.len() as u64,
             ..dinode
         };
-        self.pieces.extend((first..).zip(hashed.leaves).map(|(at, leaf)| PlannedWrite::Block(at, leaf)));
+        self.writes.extend((first..).zip(hashed.leaves).map(|(at, leaf)| PlannedWrite::Block(at, leaf)));
         let mut content = table.clone();
         if dinode.size > self.geometry.stuffed_bytes() {
             // The blocks of a hash table have headers.
@@ -304,7 +313,7 @@ impl MkfsPlan {
                 let mut block = vec![0; self.geometry.block_bytes];
                 MetaType::Table.write_header(&mut block);
                 block[HEADER_BYTES..HEADER_BYTES + part.len()].copy_from_slice(part);
-                self.pieces.push(PlannedWrite::Block(at, block));
+                self.writes.push(PlannedWrite::Block(at, block));
             }
         }
         self.add_dinode(&dinode, |block| {
@@ -314,33 +323,37 @@ impl MkfsPlan {
     }
 
     /// Plans all files of a new file system, in the order of their inode numbers.
-    fn fill(&mut self) -> Result<(), MkfsError> {
+    fn plan_files(&mut self) -> Result<(), MkfsError> {
         let journals = self.options.journals as usize;
-        let is_journal = InodeTemplate { flags: DinodeFlags::SYSTEM, ..SYSTEM_FILE };
+        let unjournaled_file = InodeTemplate { flags: DinodeFlags::SYSTEM, ..SYSTEM_FILE };
         let mut trees = Vec::new();
         for _ in 0..journals {
-            trees.push(self.allocate_file(&is_journal, self.journal_mib * MIB, self.journal_blocks())?);
+            trees.push(self.allocate_file(
+                &unjournaled_file,
+                self.journal_mib * MIB,
+                self.journal_blocks(),
+            )?);
         }
-        self.group = journals;
+        self.current_group = journals;
         let allocate_inode = |plan: &mut MkfsPlan| {
             let addr = plan.allocate(1, BlockState::Dinode)?;
-            Ok::<_, MkfsError>(plan.inum(addr))
+            Ok::<_, MkfsError>(plan.next_inum(addr))
         };
         let (master, jindex, per_node) =
             (allocate_inode(self)?, allocate_inode(self)?, allocate_inode(self)?);
         let mut nodes: DirEntries = Vec::new();
         for (jid, (journal, tree)) in trees.iter().enumerate() {
-            let range = self.file(&SYSTEM_FILE, &[0; InumRange::BYTES])?;
-            let statfs = self.file(&SYSTEM_FILE, &[0; StatfsChange::BYTES])?;
-            let (size, content) = (self.options.quota_change_mib * MIB, self.options.quota_change_mib * MIB);
-            let content = content / self.geometry.bytes();
-            let (quota, changes) = self.allocate_file(&is_journal, size, content)?;
-            self.pieces.push(PlannedWrite::Headers(
+            let range = self.plan_file(&SYSTEM_FILE, &[0; InumRange::BYTES])?;
+            let statfs = self.plan_file(&SYSTEM_FILE, &[0; StatfsChange::BYTES])?;
+            let size = self.options.quota_change_mib * MIB;
+            let data_blocks = size / self.geometry.bytes();
+            let (quota, changes) = self.allocate_file(&unjournaled_file, size, data_blocks)?;
+            self.writes.push(PlannedWrite::Headers(
                 changes.first_data_block(),
-                content,
+                data_blocks,
                 MetaType::QuotaChange,
             ));
-            self.pieces.push(PlannedWrite::Journal {
+            self.writes.push(PlannedWrite::Journal {
                 first: tree.first_data_block(),
                 blocks: self.journal_blocks(),
                 inode: journal.addr,
@@ -355,21 +368,21 @@ impl MkfsPlan {
             .iter()
             .enumerate()
             .map(|(jid, (inum, _))| (format!("journal{jid}"), *inum, InodeType::File));
-        self.directory(jindex, master, 0o700, DinodeFlags::SYSTEM, journals.collect())?;
-        self.directory(per_node, master, 0o700, DinodeFlags::SYSTEM, nodes)?;
-        // These two files count everything else, so their content is added last.
+        self.plan_directory(jindex, master, 0o700, DinodeFlags::SYSTEM, journals.collect())?;
+        self.plan_directory(per_node, master, 0o700, DinodeFlags::SYSTEM, nodes)?;
+        // The content of `inum` and `statfs` depends on all other files, so it is added last.
         let (inum, statfs) = (allocate_inode(self)?, allocate_inode(self)?);
-        let index = self.index();
-        let rindex = self.file(&InodeTemplate { payload: 1100, ..SYSTEM_FILE }, &index)?;
+        let index = self.encode_rindex();
+        let rindex = self.plan_file(&InodeTemplate { payload_format: 1100, ..SYSTEM_FILE }, &index)?;
         let mut quota = [0; 2 * Quota::BYTES];
         for record in quota.chunks_exact_mut(Quota::BYTES) {
-            // One block, for the root directory, which root owns.
+            // User 0 and group 0 are each charged one block, for the root directory.
             Quota { value: 1, ..Quota::default() }.write(record);
         }
-        let quota = self.file(&InodeTemplate { payload: 1500, ..SYSTEM_FILE }, &quota)?;
+        let quota = self.plan_file(&InodeTemplate { payload_format: 1500, ..SYSTEM_FILE }, &quota)?;
         let root = allocate_inode(self)?;
-        self.directory(root, root, 0o755, 0, Vec::new())?;
-        let named = [
+        self.plan_directory(root, root, 0o755, 0, Vec::new())?;
+        let entries = [
             ("jindex", jindex, InodeType::Directory),
             ("per_node", per_node, InodeType::Directory),
             ("inum", inum, InodeType::File),
@@ -377,24 +390,24 @@ impl MkfsPlan {
             ("rindex", rindex, InodeType::File),
             ("quota", quota, InodeType::File),
         ];
-        let named = named.map(|(name, inum, kind)| (name.to_owned(), inum, kind)).to_vec();
-        self.directory(master, master, 0o755, DinodeFlags::SYSTEM, named)?;
-        self.stuffed(inum, &(self.formal + 1).to_be_bytes());
+        let entries = entries.map(|(name, inum, kind)| (name.to_owned(), inum, kind)).to_vec();
+        self.plan_directory(master, master, 0o755, DinodeFlags::SYSTEM, entries)?;
+        self.plan_stuffed_file(inum, &(self.formal + 1).to_be_bytes());
         let mut totals = [0; StatfsChange::BYTES];
         self.totals().write(&mut totals);
-        self.stuffed(statfs, &totals);
-        self.superblock(master, root);
+        self.plan_stuffed_file(statfs, &totals);
+        self.build_superblock(master, root);
         Ok(())
     }
 
-    fn stuffed(&mut self, inum: Inum, content: &[u8]) {
+    fn plan_stuffed_file(&mut self, inum: Inum, content: &[u8]) {
         let dinode = self.dinode(inum, &SYSTEM_FILE, content.len() as u64, 1);
         self.add_dinode(&dinode, |block| {
             block[Dinode::BYTES..Dinode::BYTES + content.len()].copy_from_slice(content);
         });
     }
 
-    fn index(&self) -> Vec<u8> {
+    fn encode_rindex(&self) -> Vec<u8> {
         let mut bytes = vec![0; self.groups.len() * Index::BYTES];
         for (entry, group) in bytes.chunks_exact_mut(Index::BYTES).zip(&self.groups) {
             group.index.write(entry);
@@ -404,16 +417,16 @@ impl MkfsPlan {
 
     fn totals(&self) -> StatfsChange {
         let mut all = StatfsChange::default();
-        for PlannedGroup { index, extents: runs } in &self.groups {
-            let used: u64 = runs.iter().map(|(_, count, _)| count).sum();
+        for PlannedGroup { index, extents } in &self.groups {
+            let used: u64 = extents.iter().map(|(_, count, _)| count).sum();
             all.total += i64::from(index.data);
             all.free += i64::from(index.data) - used as i64;
-            all.dinodes += runs.iter().filter(|(.., state)| *state == BlockState::Dinode).count() as i64;
+            all.dinodes += extents.iter().filter(|(.., state)| *state == BlockState::Dinode).count() as i64;
         }
         all
     }
 
-    fn superblock(&mut self, master: Inum, root: Inum) {
+    fn build_superblock(&mut self, master: Inum, root: Inum) {
         let options = &self.options;
         let text = |text: &str| {
             let mut field = [0; 64];

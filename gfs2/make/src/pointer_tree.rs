@@ -11,9 +11,9 @@ pub struct PointerTree {
 }
 
 impl PointerTree {
-    /// Lays out a file of `content` data blocks, starting at block `first`.
-    pub fn new(geometry: Geometry, first: u64, content: u64) -> PointerTree {
-        let mut levels = vec![content];
+    /// Lays out a file of `data_blocks` data blocks, starting at block `first`.
+    pub fn new(geometry: Geometry, first: u64, data_blocks: u64) -> PointerTree {
+        let mut levels = vec![data_blocks];
         while levels[0] > geometry.dinode_pointers() as u64 {
             levels.insert(0, levels[0].div_ceil(geometry.pointers() as u64));
         }
@@ -35,35 +35,38 @@ impl PointerTree {
     }
 
     /// The last indirect block, or the dinode if there is none.
-    pub fn last_pointers(&self) -> u64 {
+    pub fn last_pointer_block(&self) -> u64 {
         self.first_data_block() - 1
     }
 
     /// Writes the pointers of the dinode into its block.
-    pub fn point(&self, dinode: &mut [u8]) {
+    pub fn write_dinode_pointers(&self, dinode: &mut [u8]) {
         let count = self.levels.first().copied().unwrap_or(0);
-        list(&mut dinode[Dinode::BYTES..], self.first + 1, count);
+        write_pointers(&mut dinode[Dinode::BYTES..], self.first + 1, count);
     }
 
     /// The indirect blocks, in order.
-    pub fn pointers(&self, geometry: Geometry) -> impl Iterator<Item = Vec<u8>> {
-        let (mut at, each) = (self.first + 1, geometry.pointers() as u64);
+    pub fn indirect_blocks(&self, geometry: Geometry) -> impl Iterator<Item = Vec<u8>> {
+        let (mut at, per_block) = (self.first + 1, geometry.pointers() as u64);
         let mut parts = Vec::new();
         for pair in self.levels.windows(2) {
             at += pair[0];
-            parts.extend((0..pair[0]).map(|index| (at + index * each, (pair[1] - index * each).min(each))));
+            parts.extend(
+                (0..pair[0])
+                    .map(|index| (at + index * per_block, (pair[1] - index * per_block).min(per_block))),
+            );
         }
         parts.into_iter().map(move |(first, count)| {
             let mut block = vec![0; geometry.block_bytes];
             MetaType::Indirect.write_header(&mut block);
-            list(&mut block[HEADER_BYTES..], first, count);
+            write_pointers(&mut block[HEADER_BYTES..], first, count);
             block
         })
     }
 }
 
-fn list(slot: &mut [u8], first: u64, count: u64) {
-    for (slot, at) in slot.chunks_exact_mut(8).zip(first..first + count) {
+fn write_pointers(area: &mut [u8], first: u64, count: u64) {
+    for (slot, at) in area.chunks_exact_mut(8).zip(first..first + count) {
         slot.copy_from_slice(&at.to_be_bytes());
     }
 }

@@ -64,17 +64,17 @@ fn default_journal_sizes_match_mkfs_gfs2() {
 
 #[test]
 fn invalid_options_are_rejected_with_valid_values() {
-    let refused = |mib: u64, change: &dyn Fn(&mut MkfsOptions)| {
+    let error_message = |mib: u64, change: &dyn Fn(&mut MkfsOptions)| {
         let mut options = MkfsOptions::default();
         change(&mut options);
         MkfsPlan::new(mib * MIB, options).unwrap_err().to_string()
     };
-    assert!(refused(9, &|_| ()).contains("at least"));
-    assert!(refused(99, &|o| o.block_bytes = 1000).contains("power of two"));
-    assert!(refused(99, &|o| o.journals = 0).contains("1 to 256"));
-    assert!(refused(99, &|o| o.journal_mib = Some(7)).contains("8 to 1024"));
-    assert!(refused(99, &|o| o.blocks = Some(1 << 40)).contains("the size of the device"));
-    assert!(refused(99, &|o| o.lock_protocol = "lock_gulm".into()).contains("lock_dlm"));
+    assert!(error_message(9, &|_| ()).contains("at least"));
+    assert!(error_message(99, &|o| o.block_bytes = 1000).contains("power of two"));
+    assert!(error_message(99, &|o| o.journals = 0).contains("1 to 256"));
+    assert!(error_message(99, &|o| o.journal_mib = Some(7)).contains("8 to 1024"));
+    assert!(error_message(99, &|o| o.blocks = Some(1 << 40)).contains("the size of the device"));
+    assert!(error_message(99, &|o| o.lock_protocol = "lock_gulm".into()).contains("lock_dlm"));
     for table in ["", "x", "a:b:c", "a b:c", ":x"] {
         let options = MkfsOptions {
             lock_protocol: "lock_dlm".into(),

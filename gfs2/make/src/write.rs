@@ -57,9 +57,9 @@ impl MkfsPlan {
         disk.write(SUPERBLOCK_AT, &vec![0; self.geometry.block_bytes])?;
         disk.flush()?;
         let mut writer = CoalescingWriter { disk, at: 0, bytes: Vec::new() };
-        for (number, piece) in self.pieces.iter().enumerate() {
-            on_progress(MkfsProgress::Files(number, self.pieces.len()));
-            self.write_planned(&mut writer, piece)?;
+        for (number, planned) in self.writes.iter().enumerate() {
+            on_progress(MkfsProgress::Files(number, self.writes.len()));
+            self.write_planned(&mut writer, planned)?;
         }
         for number in 0..self.groups.len() {
             on_progress(MkfsProgress::Groups(number, self.groups.len()));
@@ -74,9 +74,13 @@ impl MkfsPlan {
         disk.flush()
     }
 
-    fn write_planned(&self, writer: &mut CoalescingWriter<'_>, piece: &PlannedWrite) -> Result<(), IoError> {
+    fn write_planned(
+        &self,
+        writer: &mut CoalescingWriter<'_>,
+        planned: &PlannedWrite,
+    ) -> Result<(), IoError> {
         let bytes = self.geometry.bytes();
-        match piece {
+        match planned {
             PlannedWrite::Block(at, block) => writer.write_block(at * bytes, block)?,
             PlannedWrite::Headers(first, count, kind) => {
                 let mut block = vec![0; self.geometry.block_bytes];
@@ -107,12 +111,12 @@ impl MkfsPlan {
     }
 
     fn write_group(&self, writer: &mut CoalescingWriter<'_>, number: usize) -> Result<(), IoError> {
-        let PlannedGroup { index, extents: runs } = &self.groups[number];
+        let PlannedGroup { index, extents } = &self.groups[number];
         let next = self.groups.get(number + 1).map_or(0, |next| next.index.addr - index.addr);
-        let used: u64 = runs.iter().map(|(_, count, _)| count).sum();
+        let used: u64 = extents.iter().map(|(_, count, _)| count).sum();
         let header = Group {
             free: index.data - used as u32,
-            dinodes: runs.iter().filter(|(.., state)| *state == BlockState::Dinode).count() as u32,
+            dinodes: extents.iter().filter(|(.., state)| *state == BlockState::Dinode).count() as u32,
             skip: next as u32,
             data0: index.data0,
             data: index.data,
@@ -124,7 +128,7 @@ impl MkfsPlan {
             if part == 0 { MetaType::Group } else { MetaType::Bitmap }.write_header(&mut block);
             let (first, count) = index.bitmap_range(self.geometry, part);
             let bitmap = resource_group::bitmap_mut(&mut block, part == 0);
-            for (start, blocks, state) in runs {
+            for (start, blocks, state) in extents {
                 for at in (*start).max(first)..(start + blocks).min(first + u64::from(count)) {
                     let state = if at == *start { *state } else { BlockState::Used };
                     resource_group::set_state(bitmap, (at - first) as u32, state);

@@ -20,25 +20,25 @@ const SECTOR: usize = 512;
 enum Mutation {
     None,
     /// Flushes return without persisting anything.
-    Careless,
+    IgnoreFlushes,
     /// Revokes do not reach the journal.
-    Reviving,
+    DropRevokes,
     /// Freed blocks are reused before the journal records that they are free.
-    Hasty,
+    ReuseFreedBlocksEarly,
 }
 
 /// A disk that tracks the writes since the last flush.
 struct VolatileDisk<'a> {
     size: u64,
-    now: SparseBytes,
+    cache: SparseBytes,
     /// The persisted data, and the sectors that may or may not have been persisted.
-    medium: &'a RefCell<VolatileDiskState>,
+    storage: &'a RefCell<VolatileDiskState>,
 }
 
 #[derive(Default)]
 struct VolatileDiskState {
     bytes: SparseBytes,
-    loose: Vec<(u64, [u8; SECTOR])>,
+    unflushed: Vec<(u64, [u8; SECTOR])>,
     /// The number of writes and flushes left before the power cut.
     ops_until_power_cut: u64,
     mutation: Option<Mutation>,
@@ -53,7 +53,7 @@ impl VolatileDiskState {
     /// Simulates the power cut: a random subset of the unflushed sectors is persisted.
     fn cut_power(&mut self, random: &mut SeededRandom) {
         let chance = random.below(5);
-        for (at, sector) in std::mem::take(&mut self.loose) {
+        for (at, sector) in std::mem::take(&mut self.unflushed) {
             if random.below(4) < chance {
                 self.bytes.write(at, &sector);
             }
@@ -67,46 +67,46 @@ impl Disk for VolatileDisk<'_> {
     }
 
     fn read(&mut self, at: u64, bytes: &mut [u8]) -> Result<(), IoError> {
-        self.now.read(at, bytes);
+        self.cache.read(at, bytes);
         Ok(())
     }
 
     fn write(&mut self, at: u64, bytes: &[u8]) -> Result<(), IoError> {
-        let mut storage = self.medium.borrow_mut();
+        let mut storage = self.storage.borrow_mut();
         storage.tick()?;
-        self.now.write(at, bytes);
+        self.cache.write(at, bytes);
         let descriptor = Descriptor::read(bytes);
-        if storage.mutation == Some(Mutation::Reviving)
+        if storage.mutation == Some(Mutation::DropRevokes)
             && MetaType::of(bytes) == Some(MetaType::LogDescriptor)
             && descriptor.kind == REVOKES
         {
             let mut empty = bytes.to_vec();
             Descriptor { count: 0, ..descriptor }.write(&mut empty);
-            self.now.write(at, &empty);
+            self.cache.write(at, &empty);
         }
         let first = at / SECTOR as u64 * SECTOR as u64;
         for at in (first..at + bytes.len() as u64).step_by(SECTOR) {
             let mut sector = [0; SECTOR];
-            self.now.read(at, &mut sector);
-            storage.loose.push((at, sector));
+            self.cache.read(at, &mut sector);
+            storage.unflushed.push((at, sector));
         }
         Ok(())
     }
 
     fn flush(&mut self) -> Result<(), IoError> {
-        let mut storage = self.medium.borrow_mut();
+        let mut storage = self.storage.borrow_mut();
         storage.tick()?;
-        if storage.mutation == Some(Mutation::Careless) {
+        if storage.mutation == Some(Mutation::IgnoreFlushes) {
             return Ok(());
         }
-        for (at, sector) in std::mem::take(&mut storage.loose) {
+        for (at, sector) in std::mem::take(&mut storage.unflushed) {
             storage.bytes.write(at, &sector);
         }
         Ok(())
     }
 }
 
-fn copy(from: &mut MemoryDisk) -> SparseBytes {
+fn clone_contents(from: &mut MemoryDisk) -> SparseBytes {
     let mut all = vec![0; from.0 as usize];
     from.1.read(0, &mut all);
     let mut copy = SparseBytes::default();
@@ -121,28 +121,28 @@ fn copy(from: &mut MemoryDisk) -> SparseBytes {
 /// Runs random operations until the power cut, then checks the disk.
 fn run_until_power_cut(seed: u64, mutation: Mutation) {
     let mut random = SeededRandom::new(seed);
-    let mut start = make_fs(13, [512, 4096][random.below(2) as usize], 1);
-    let bytes = copy(&mut start);
+    let mut image = make_fs(13, [512, 4096][random.below(2) as usize], 1);
+    let bytes = clone_contents(&mut image);
     let storage = RefCell::new(VolatileDiskState {
         bytes,
-        loose: Vec::new(),
+        unflushed: Vec::new(),
         ops_until_power_cut: u64::MAX,
         mutation: Some(mutation),
     });
-    let disk = VolatileDisk { size: start.0, now: start.1, medium: &storage };
-    let mut mount = mounted(disk);
+    let disk = VolatileDisk { size: image.0, cache: image.1, storage: &storage };
+    let mut mount = mount_fs(disk);
     let mut model = Model::new(root(&mount));
     storage.borrow_mut().ops_until_power_cut = random.below(3000);
     // The state at the last sync and after each later operation. The recovered file system must match one of them.
     let mut states = vec![model.clone()];
     loop {
-        let done = step(&mut mount, &mut model, &mut random);
+        let result = step(&mut mount, &mut model, &mut random);
         states.push(model.clone());
-        if done.is_err() {
+        if result.is_err() {
             break;
         }
-        if mutation == Mutation::Hasty {
-            mount.fs.store.pending_free.clear();
+        if mutation == Mutation::ReuseFreedBlocksEarly {
+            mount.fs.cache.pending_free.clear();
         }
         if random.below(10) == 0 {
             if mount.sync().is_err() {
@@ -153,7 +153,7 @@ fn run_until_power_cut(seed: u64, mutation: Mutation) {
         }
     }
     drop(mount);
-    check_after_power_cut(start.0, storage.into_inner(), &mut random, &states, &model);
+    check_after_power_cut(image.0, storage.into_inner(), &mut random, &states, &model);
 }
 
 /// Cuts power and checks that, after journal replay, the file system is consistent and matches one of `states`.
@@ -166,9 +166,9 @@ fn check_after_power_cut(
 ) {
     storage.cut_power(random);
     let mut disk = (size, storage.bytes);
-    let report = checked(&mut disk);
+    let report = replay_and_check(&mut disk);
     assert_eq!(report.faults, []);
-    let mut mount = mounted(disk);
+    let mut mount = mount_fs(disk);
     mount.reap().unwrap();
     let differences: Vec<_> = states.iter().map(|state| compare(&mut mount, state, &last.written)).collect();
     assert!(differences.iter().any(Result::is_ok), "{differences:?}");
@@ -176,51 +176,51 @@ fn check_after_power_cut(
 }
 
 /// Runs an operation while a commit is in flight. It may fail with `NoSpace`, because no space can be reclaimed meanwhile.
-fn meanwhile(
+fn step_during_commit(
     mount: &mut BlockingMount<VolatileDisk<'_>>,
     states: &mut Vec<Model>,
     model: &mut Model,
     random: &mut SeededRandom,
 ) -> Result<(), BlockingOpError> {
-    let done = step(mount, model, random);
+    let result = step(mount, model, random);
     states.push(model.clone());
-    match done {
+    match result {
         Err(BlockingOpError::Refused(UserError::NoSpace)) => Ok(()),
-        done => done,
+        result => result,
     }
 }
 
 /// Continues to run operations while commits and checkpoints are in flight.
-fn overlapping(seed: u64) {
+fn run_with_overlapping_commits(seed: u64) {
     let mut random = SeededRandom::new(seed);
-    let mut start = make_fs(13, [512, 4096][random.below(2) as usize], 1);
-    let bytes = copy(&mut start);
+    let mut image = make_fs(13, [512, 4096][random.below(2) as usize], 1);
+    let bytes = clone_contents(&mut image);
     let storage = RefCell::new(VolatileDiskState {
         bytes,
-        loose: Vec::new(),
+        unflushed: Vec::new(),
         ops_until_power_cut: u64::MAX,
         mutation: None,
     });
-    let mut mount = mounted(VolatileDisk { size: start.0, now: start.1, medium: &storage });
+    let mut mount = mount_fs(VolatileDisk { size: image.0, cache: image.1, storage: &storage });
     let mut model = Model::new(root(&mount));
     storage.borrow_mut().ops_until_power_cut = random.below(2000);
     let mut rounds = random.below(60);
     let mut states = vec![model.clone()];
     // Files with data writes in flight.
-    let mut unsure = BTreeSet::new();
+    let mut unflushed_files = BTreeSet::new();
     let mut round = || -> Result<(), BlockingOpError> {
         for _ in 0..random.below(12) {
-            meanwhile(&mut mount, &mut states, &mut model, &mut random)?;
+            step_during_commit(&mut mount, &mut states, &mut model, &mut random)?;
         }
         let block_bytes = mount.file_system().system().geometry.bytes();
-        let begun = states.len() - 1;
+        let commit_start = states.len() - 1;
         let commit = mount.fs.commit(Timestamp(2000, 0), CommitReason::FreeSpace);
         let checkpoint = if random.below(2) == 0 { mount.fs.checkpoint() } else { Vec::new() };
-        unsure.extend(std::mem::take(&mut model.written));
+        unflushed_files.extend(std::mem::take(&mut model.written));
         let blocks = commit.iter().flat_map(|commit| commit.blocks.clone());
         for (number, write) in blocks.chain(checkpoint.clone()).enumerate() {
             if number % 40 == 7 {
-                meanwhile(&mut mount, &mut states, &mut model, &mut random)?;
+                step_during_commit(&mut mount, &mut states, &mut model, &mut random)?;
             }
             mount.disk.write(write.block * block_bytes, &write.bytes)?;
         }
@@ -229,14 +229,14 @@ fn overlapping(seed: u64) {
             mount.disk.write(header.block * block_bytes, &header.bytes)?;
         }
         mount.disk.flush()?;
-        unsure.clear();
+        unflushed_files.clear();
         // The commit and the checkpoint are independent, so they may complete in either order.
         if !checkpoint.is_empty() && random.below(2) == 0 {
             mount.fs.checkpointed();
         }
         if commit.is_some() {
             mount.fs.committed();
-            states.drain(..begun);
+            states.drain(..commit_start);
         }
         if !checkpoint.is_empty() {
             mount.fs.checkpointed();
@@ -246,14 +246,14 @@ fn overlapping(seed: u64) {
     while rounds > 0 && round().is_ok() {
         rounds -= 1;
     }
-    model.written.extend(unsure);
+    model.written.extend(unflushed_files);
     drop(mount);
-    check_after_power_cut(start.0, storage.into_inner(), &mut random, &states, &model);
+    check_after_power_cut(image.0, storage.into_inner(), &mut random, &states, &model);
 }
 
 #[test]
 fn operations_continue_during_commits() {
-    each_seed(25, overlapping);
+    each_seed(25, run_with_overlapping_commits);
 }
 
 #[test]
@@ -263,8 +263,9 @@ fn synced_data_survives_power_cut() {
 
 #[test]
 fn simulator_detects_every_mutation() {
-    for mutation in [Mutation::Careless, Mutation::Reviving, Mutation::Hasty] {
-        let noticed = (0..200).find(|seed| catch_panic(|| run_until_power_cut(*seed, mutation)).is_err());
-        assert!(noticed.is_some(), "{mutation:?}");
+    for mutation in [Mutation::IgnoreFlushes, Mutation::DropRevokes, Mutation::ReuseFreedBlocksEarly] {
+        let failing_seed =
+            (0..200).find(|seed| catch_panic(|| run_until_power_cut(*seed, mutation)).is_err());
+        assert!(failing_seed.is_some(), "{mutation:?}");
     }
 }

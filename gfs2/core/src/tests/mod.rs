@@ -7,7 +7,7 @@ mod operations;
 use block::SparseBytes;
 use gfs2_check::{CheckReport, check};
 use gfs2_journal::{JournalLocation, SystemFiles, replay};
-use gfs2_make::{MkfsOptions as Wishes, MkfsPlan};
+use gfs2_make::{MkfsOptions, MkfsPlan};
 use gfs2_ondisk::{Disk, InodeType, Overlay};
 
 use crate::namespace::NewInode;
@@ -21,12 +21,13 @@ const FILE: u32 = 0o100_644;
 /// Creates a file system in memory.
 fn make_fs(mib: u64, block_bytes: u32, journals: u32) -> MemoryDisk {
     let mut disk = (mib << 20, SparseBytes::default());
-    let plan = MkfsPlan::new(disk.0, Wishes { block_bytes, journals, ..Wishes::default() }).unwrap();
+    let plan =
+        MkfsPlan::new(disk.0, MkfsOptions { block_bytes, journals, ..MkfsOptions::default() }).unwrap();
     plan.write(&mut disk, &mut |_| ()).unwrap();
     disk
 }
 
-fn mounted<D: Disk>(disk: D) -> BlockingMount<D> {
+fn mount_fs<D: Disk>(disk: D) -> BlockingMount<D> {
     let options = FsOptions { quotas: QuotaMode::On, cached_bytes: 1 << 20, ..FsOptions::default() };
     BlockingMount::open(disk, options, Timestamp(1000, 0)).unwrap().0
 }
@@ -36,7 +37,7 @@ fn root<D: Disk>(mount: &BlockingMount<D>) -> u64 {
 }
 
 /// Replays the journals and checks the file system, without modifying the disk.
-fn checked(disk: &mut dyn Disk) -> CheckReport {
+fn replay_and_check(disk: &mut dyn Disk) -> CheckReport {
     let mut disk = Overlay::new(disk);
     let system = SystemFiles::find(&mut disk).unwrap();
     for (jid, inum) in system.journals.iter().enumerate() {

@@ -13,7 +13,7 @@ use crate::file_data::InodeAttributes;
 use crate::namespace::RenameMode;
 use crate::xattr::XattrPrecondition;
 
-/// The offsets at which a file has data: the start, and a large offset.
+/// The start offsets of the two regions in which a file has data.
 const DATA_OFFSETS: [u64; 2] = [0, 1 << 33];
 const LENGTH: u64 = 200_000;
 
@@ -72,7 +72,7 @@ impl Model {
     }
 }
 
-fn name(random: &mut SeededRandom) -> Vec<u8> {
+fn random_name(random: &mut SeededRandom) -> Vec<u8> {
     let number = random.below(60);
     format!("{number}{}", "-long".repeat(number as usize % 9)).into_bytes()
 }
@@ -86,19 +86,21 @@ pub(super) fn step<D: Disk>(
     let directory = model.random_inode(random, true).unwrap();
     match random.below(20) {
         0..5 => try_create(mount, model, random, directory),
-        5..7 => removed(mount, model, random, directory),
-        7 | 8 => renamed(mount, model, random, directory),
+        5..7 => try_remove(mount, model, random, directory),
+        7 | 8 => try_rename(mount, model, random, directory),
         _ => match model.random_inode(random, false) {
-            Some(file) => changed(mount, model, random, (directory, file)),
+            Some(file) => modify_file(mount, model, random, (directory, file)),
             None => Ok(()),
         },
     }
 }
 
-fn io<T>(result: Result<T, BlockingOpError>) -> Result<Result<T, UserError>, BlockingOpError> {
+fn split_user_error<T>(result: Result<T, BlockingOpError>) -> Result<Result<T, UserError>, BlockingOpError> {
     match result {
         Ok(value) => Ok(Ok(value)),
-        Err(BlockingOpError::Refused(refused)) if refused != UserError::Withdrawn => Ok(Err(refused)),
+        Err(BlockingOpError::Refused(user_error)) if user_error != UserError::Withdrawn => {
+            Ok(Err(user_error))
+        }
         Err(failure) => Err(failure),
     }
 }
@@ -109,11 +111,12 @@ fn try_create<D: Disk>(
     random: &mut SeededRandom,
     directory: u64,
 ) -> Result<(), BlockingOpError> {
-    let (name, uid) = (name(random), random.below(3) as u32);
+    let (name, uid) = (random_name(random), random.below(3) as u32);
     let mode = if random.below(4) == 0 { DIRECTORY } else { FILE };
     let new = NewInode { mode, uid, gid: uid, ..NewInode::default() };
-    let done = io(mount.change(&[], |change| namespace::create(change, directory, &name, &new)))?;
-    match done {
+    let result =
+        split_user_error(mount.change(&[], |change| namespace::create(change, directory, &name, &new)))?;
+    match result {
         Ok(inode) => {
             let content = [0, 1].map(|_| Rc::new(vec![0; LENGTH as usize * 2]));
             let node = ModelInode { mode, uid, content, ..ModelInode::default() };
@@ -121,45 +124,48 @@ fn try_create<D: Disk>(
             assert!(model.node(directory).names.insert(name, inode.inum.addr).is_none());
         }
         Err(UserError::Exists) => assert!(model.nodes[&directory].names.contains_key(&name)),
-        Err(refused) => assert_eq!(refused, UserError::NoSpace),
+        Err(user_error) => assert_eq!(user_error, UserError::NoSpace),
     }
     Ok(())
 }
 
-fn removed<D: Disk>(
+fn try_remove<D: Disk>(
     mount: &mut BlockingMount<D>,
     model: &mut Model,
     random: &mut SeededRandom,
     directory: u64,
 ) -> Result<(), BlockingOpError> {
-    let name = name(random);
+    let name = random_name(random);
     let found = model.nodes[&directory].names.get(&name).copied();
     let is_directory = found.is_some_and(|at| is_directory(model.nodes[&at].mode));
-    match io(mount.change(&[], |change| namespace::remove(change, directory, &name, is_directory)))? {
-        Ok(gone) => {
+    match split_user_error(
+        mount.change(&[], |change| namespace::remove(change, directory, &name, is_directory)),
+    )? {
+        Ok(unlinked) => {
             let at = found.unwrap();
             model.node(directory).names.remove(&name);
             model.drop_link(at);
-            assert_eq!(gone.is_some(), !model.nodes.contains_key(&at));
-            mount.release(gone)?;
+            assert_eq!(unlinked.is_some(), !model.nodes.contains_key(&at));
+            mount.release(unlinked)?;
         }
         Err(UserError::NotEmpty) => assert!(!model.nodes[&found.unwrap()].names.is_empty()),
-        Err(refused) => assert_eq!((refused, found), (UserError::NotFound, None)),
+        Err(user_error) => assert_eq!((user_error, found), (UserError::NotFound, None)),
     }
     Ok(())
 }
 
-fn renamed<D: Disk>(
+fn try_rename<D: Disk>(
     mount: &mut BlockingMount<D>,
     model: &mut Model,
     random: &mut SeededRandom,
     from: u64,
 ) -> Result<(), BlockingOpError> {
-    let (to, old, new) = (model.random_inode(random, true).unwrap(), name(random), name(random));
+    let (to, old, new) =
+        (model.random_inode(random, true).unwrap(), random_name(random), random_name(random));
     let exchange = random.below(3) == 0;
-    let taken = if exchange { RenameMode::Exchange } else { RenameMode::Replace };
-    let rename = |change: &mut FsChange<'_>| namespace::rename(change, (from, &old), (to, &new), taken);
-    let Ok(gone) = io(mount.change(&[], rename))? else { return Ok(()) };
+    let mode = if exchange { RenameMode::Exchange } else { RenameMode::Replace };
+    let rename = |change: &mut FsChange<'_>| namespace::rename(change, (from, &old), (to, &new), mode);
+    let Ok(unlinked) = split_user_error(mount.change(&[], rename))? else { return Ok(()) };
     let moved = model.nodes[&from].names[&old];
     let existing = model.nodes[&to].names.get(&new).copied();
     if existing == Some(moved) {
@@ -173,29 +179,29 @@ fn renamed<D: Disk>(
     if let Some(existing) = existing {
         model.drop_link(existing);
     }
-    mount.release(gone)
+    mount.release(unlinked)
 }
 
-fn changed<D: Disk>(
+fn modify_file<D: Disk>(
     mount: &mut BlockingMount<D>,
     model: &mut Model,
     random: &mut SeededRandom,
     (directory, at): (u64, u64),
 ) -> Result<(), BlockingOpError> {
-    let which = usize::from(random.below(5) == 0);
+    let region = usize::from(random.below(5) == 0);
     let start = random.below(LENGTH);
-    let offset = DATA_OFFSETS[which] + start;
+    let offset = DATA_OFFSETS[region] + start;
     let length = if random.below(3) == 0 { random.below(LENGTH) } else { random.below(5000) };
     let end = offset + length;
-    let what = random.below(12);
-    if !(3..7).contains(&what) {
+    let operation = random.below(12);
+    if !(3..7).contains(&operation) {
         model.written.insert(at);
     }
     let node = model.node(at);
-    match what {
+    match operation {
         0 => {
             let size = if random.below(3) == 0 { start % 5000 } else { offset };
-            if io(mount.change(&[], |change| file_data::truncate(change, at, size)))?.is_ok() {
+            if split_user_error(mount.change(&[], |change| file_data::truncate(change, at, size)))?.is_ok() {
                 mount.until_done(|change| file_data::continue_truncate(change, at))?;
                 node.zero_range(size, u64::MAX);
                 node.size = size;
@@ -213,15 +219,16 @@ fn changed<D: Disk>(
             while let Some(from) = next {
                 let allocate =
                     |change: &mut FsChange<'_>| file_data::allocate(change, at, from, end - from, false);
-                let Ok(rest) = io(mount.change(&[], allocate))? else { break };
+                let Ok(rest) = split_user_error(mount.change(&[], allocate))? else { break };
                 next = rest;
                 node.size = node.size.max(rest.unwrap_or(end));
             }
         }
         3 => {
-            let name = name(random);
-            let done = io(mount.change(&[], |change| namespace::link(change, directory, &name, at)))?;
-            if done.is_ok() {
+            let name = random_name(random);
+            let result =
+                split_user_error(mount.change(&[], |change| namespace::link(change, directory, &name, at)))?;
+            if result.is_ok() {
                 assert!(model.node(directory).names.insert(name, at).is_none());
             }
         }
@@ -230,26 +237,26 @@ fn changed<D: Disk>(
             let value = vec![random.next_u64() as u8; length as usize % 7000];
             let set =
                 |change: &mut FsChange<'_>| xattr::set(change, at, &name, &value, XattrPrecondition::Any);
-            if io(mount.change(&[], set))?.is_ok() {
+            if split_user_error(mount.change(&[], set))?.is_ok() {
                 node.attributes.insert(name, value);
             }
         }
         6 => {
             let uid = random.below(4) as u32;
-            let settings = InodeAttributes { uid: Some(uid), ..InodeAttributes::default() };
-            mount.change(&[], |change| file_data::set(change, at, &settings))?;
+            let attributes = InodeAttributes { uid: Some(uid), ..InodeAttributes::default() };
+            mount.change(&[], |change| file_data::set(change, at, &attributes))?;
             node.uid = uid;
         }
         _ => {
             let bytes = vec![random.next_u64() as u8 | 1; length as usize];
-            if io(mount.write(at, offset, &bytes))?.is_ok() {
-                Rc::make_mut(&mut node.content[which])[start as usize..(start + length) as usize]
+            if split_user_error(mount.write(at, offset, &bytes))?.is_ok() {
+                Rc::make_mut(&mut node.content[region])[start as usize..(start + length) as usize]
                     .copy_from_slice(&bytes);
                 node.size = if length > 0 { node.size.max(end) } else { node.size };
             } else {
                 // The write may have partly succeeded.
                 let existing = mount.read(at, offset, length as usize)?;
-                Rc::make_mut(&mut node.content[which])[start as usize..start as usize + existing.len()]
+                Rc::make_mut(&mut node.content[region])[start as usize..start as usize + existing.len()]
                     .copy_from_slice(&existing);
                 node.size = mount.run_read_only(|view| view.inode(at))?.size;
             }
@@ -258,42 +265,42 @@ fn changed<D: Disk>(
     Ok(())
 }
 
-fn same<T: PartialEq + ?Sized>(found: &T, wanted: &T, what: &str, at: u64) -> Result<(), String> {
-    if found == wanted { Ok(()) } else { Err(format!("{what} of {at}")) }
+fn check_equal<T: PartialEq + ?Sized>(found: &T, wanted: &T, property: &str, at: u64) -> Result<(), String> {
+    if found == wanted { Ok(()) } else { Err(format!("{property} of {at}")) }
 }
 
-/// Compares the file system with the model, ignoring the data of the files in `but`.
+/// Compares the file system with the model, ignoring the data of the files in `ignored_files`.
 pub(super) fn compare<D: Disk>(
     mount: &mut BlockingMount<D>,
     model: &Model,
-    but: &BTreeSet<u64>,
+    ignored_files: &BTreeSet<u64>,
 ) -> Result<(), String> {
     let mut todo = vec![model.root];
     while let Some(at) = todo.pop() {
         let node = &model.nodes[&at];
         let inode = mount.run_read_only(|view| view.inode(at)).map_err(|failure| failure.to_string())?;
-        same(&(inode.mode, inode.uid), &(node.mode, node.uid), "mode and owner", at)?;
+        check_equal(&(inode.mode, inode.uid), &(node.mode, node.uid), "mode and owner", at)?;
         let names = mount.run_read_only(|view| xattr::list(view, at)).unwrap();
-        same(&names.len(), &node.attributes.len(), "attributes", at)?;
+        check_equal(&names.len(), &node.attributes.len(), "attributes", at)?;
         for (name, value) in &node.attributes {
             let found = mount.run_read_only(|view| xattr::get(view, at, name));
-            same(&found.as_ref(), &Ok(value), "an attribute", at)?;
+            check_equal(&found.as_ref(), &Ok(value), "an attribute", at)?;
         }
         if !is_directory(node.mode) {
-            same(&inode.size, &node.size, "size", at)?;
+            check_equal(&inode.size, &node.size, "size", at)?;
             for (base_offset, content) in
-                DATA_OFFSETS.iter().zip(&node.content).filter(|_| !but.contains(&at))
+                DATA_OFFSETS.iter().zip(&node.content).filter(|_| !ignored_files.contains(&at))
             {
                 let found = mount.read(at, *base_offset, content.len()).unwrap();
                 let wanted = node.size.saturating_sub(*base_offset).min(content.len() as u64) as usize;
-                same(&found[..], &content[..wanted], "content", at)?;
+                check_equal(&found[..], &content[..wanted], "content", at)?;
             }
             continue;
         }
         let found = mount.run_read_only(|view| directory::read(view, at, 0, usize::MAX)).unwrap();
-        let found = found.into_iter().filter(|named| named.name != b"." && named.name != b"..");
-        let found: BTreeMap<_, _> = found.map(|named| (named.name, named.inum.addr)).collect();
-        same(&found, &node.names, "names", at)?;
+        let found = found.into_iter().filter(|entry| entry.name != b"." && entry.name != b"..");
+        let found: BTreeMap<_, _> = found.map(|entry| (entry.name, entry.inum.addr)).collect();
+        check_equal(&found, &node.names, "names", at)?;
         todo.extend(node.names.values());
     }
     Ok(())
@@ -304,7 +311,7 @@ fn random_operations_match_model() {
     each_seed(12, |seed| {
         let mut random = SeededRandom::new(seed);
         let block_bytes = [512, 1024, 4096][random.below(3) as usize];
-        let mut mount = mounted(make_fs([12, 16, 40][random.below(3) as usize], block_bytes, 1));
+        let mut mount = mount_fs(make_fs([12, 16, 40][random.below(3) as usize], block_bytes, 1));
         let mut model = Model::new(root(&mount));
         for _ in 0..8 {
             for _ in 0..random.below(120) {
@@ -318,9 +325,9 @@ fn random_operations_match_model() {
                 mount.sync().unwrap();
                 mount.abandon()
             };
-            let report = checked(&mut disk);
+            let report = replay_and_check(&mut disk);
             assert_eq!((report.faults, report.unlinked), (vec![], vec![]));
-            mount = mounted(disk);
+            mount = mount_fs(disk);
             assert_eq!(compare(&mut mount, &model, &BTreeSet::new()), Ok(()));
             for (owner, blocks) in report.usage {
                 let quota = mount.run_read_only(|view| quota::of(view, owner)).unwrap();

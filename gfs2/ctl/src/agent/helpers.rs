@@ -28,13 +28,17 @@ pub fn check_no_hidden_mounts(directory: &Path) -> Result<(), OcfError> {
 }
 
 /// Runs another command of this binary, and returns its warnings. Fails if the exit code is `failure_code` or higher.
-pub fn command(args: &[&str], last: impl AsRef<OsStr>, failure_code: i32) -> Result<String, OcfError> {
-    program(args[0], Command::new("/proc/self/exe").args(args).arg(last), failure_code)
+pub fn run_subcommand(
+    args: &[&str],
+    last_arg: impl AsRef<OsStr>,
+    failure_code: i32,
+) -> Result<String, OcfError> {
+    run_program(args[0], Command::new("/proc/self/exe").args(args).arg(last_arg), failure_code)
 }
 
-/// Like `command`, for any program. Standard error goes to a file, because a mount(8) helper that keeps running would hold a pipe
-/// open.
-pub fn program(name: &str, command: &mut Command, failure_code: i32) -> Result<String, OcfError> {
+/// Like `run_subcommand`, for any program. Standard error goes to a file, because a mount(8) helper that keeps running would hold a
+/// pipe open.
+pub fn run_program(name: &str, command: &mut Command, failure_code: i32) -> Result<String, OcfError> {
     let mut run = || {
         let mut file = service::program::scratch("")?;
         let status = command

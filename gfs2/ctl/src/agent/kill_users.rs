@@ -17,9 +17,9 @@ const FAST_STOP_GRACE_PERIOD: Duration = Duration::from_secs(6);
 pub struct UserTermination {
     directory: PathBuf,
     kills_users: bool,
-    began: Instant,
-    limit: Duration,
-    timeout: Duration,
+    started_at: Instant,
+    action_timeout: Duration,
+    grace_period: Duration,
     /// Processes that are never signalled: init, the daemon, the agent and its ancestors.
     exempt: Vec<Process>,
     signalled: BTreeSet<(Process, &'static str)>,
@@ -27,27 +27,31 @@ pub struct UserTermination {
 
 impl UserTermination {
     pub fn new(p: &Parameters, t: &Terminal<'_>) -> UserTermination {
-        let limit = ocf::limit(t);
+        let action_timeout = ocf::limit(t);
         let daemon =
             std::fs::read_to_string(t.root.join(PID_FILE)).ok().and_then(|pid| pid.trim().parse().ok());
         UserTermination {
             directory: p.directory.clone(),
             kills_users: p.kills_users,
-            began: Instant::now(),
-            limit,
+            started_at: Instant::now(),
+            action_timeout,
             // Leave the rest of the timeout for the file system's writeback.
-            timeout: if p.uses_fast_stop { FAST_STOP_GRACE_PERIOD.min(limit * 3 / 4) } else { limit * 3 / 4 },
+            grace_period: if p.uses_fast_stop {
+                FAST_STOP_GRACE_PERIOD.min(action_timeout * 3 / 4)
+            } else {
+                action_timeout * 3 / 4
+            },
             exempt: Process::ancestry().chain([1].into_iter().chain(daemon).map(Process)).collect(),
             signalled: BTreeSet::new(),
         }
     }
 
     pub fn has_grace_period_expired(&self) -> bool {
-        self.began.elapsed() > self.timeout
+        self.started_at.elapsed() > self.grace_period
     }
 
     pub fn has_deadline_passed(&self) -> bool {
-        self.began.elapsed() > self.limit
+        self.started_at.elapsed() > self.action_timeout
     }
 
     pub fn may_kill(&self, user: &Process) -> bool {
@@ -58,7 +62,7 @@ impl UserTermination {
     pub fn evict(&mut self, users: &[Process], reason: String, t: &mut Terminal<'_>) -> String {
         let reason =
             users.iter().fold(reason, |reason, user| format!("{reason} Process {user} is using it."));
-        let is_early = self.began.elapsed() < self.timeout / 2;
+        let is_early = self.started_at.elapsed() < self.grace_period / 2;
         let (signal, name) = if is_early { (Signal::TERM, "TERM") } else { (Signal::KILL, "KILL") };
         for user in users {
             if self.kills_users && self.may_kill(user) && self.signalled.insert((*user, name)) {

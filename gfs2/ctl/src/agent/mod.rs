@@ -1,8 +1,8 @@
 //! The resource agent `ocf:plinth:Filesystem`, with which a cluster manager mounts, monitors and unmounts a file system.
 //!
 //! It has the parameters and return codes of ocf:heartbeat:Filesystem. To find out whether a GFS2 file system is mounted, it
-//! consults the kernel's mount table and the node daemon. It never asks the mount itself, which may be blocked or withdrawn.
-//! [`kernel_fs`] handles all other file system types.
+//! consults the kernel's mount table and the node daemon. It never accesses the mount for that, because the mount may be blocked or
+//! withdrawn. [`kernel_fs`] handles all other file system types.
 
 mod helpers;
 mod kernel_fs;
@@ -18,7 +18,9 @@ use gfs2_fs::api::{self, MountState};
 use tool::Terminal;
 use tool::ocf::{OcfCode, OcfError, generic};
 
-use self::helpers::{FSCK_UNCORRECTED, check_no_hidden_mounts, check_write_and_read, command, mount_table};
+use self::helpers::{
+    FSCK_UNCORRECTED, check_no_hidden_mounts, check_write_and_read, mount_table, run_subcommand,
+};
 use self::parameters::{DESCRIPTION, Parameters};
 use crate::device::DeviceAccess;
 use crate::mounts::{MountEntry, TYPE};
@@ -29,21 +31,21 @@ use crate::superblock::OpenSuperblock;
 pub fn main(args: &[OsString]) -> i32 {
     Terminal::run(DESCRIPTION.name, args, |args, t| match args {
         [_, action, pid, number] if action == kernel_fs::mount_copies::ACTION => {
-            let done = kernel_fs::mount_copies::unmount(pid, number).map_err(|e| e.to_string().into());
-            t.finish(action, done.map(|()| 0))
+            let result = kernel_fs::mount_copies::unmount(pid, number).map_err(|e| e.to_string().into());
+            t.finish(action, result.map(|()| 0))
         }
         _ => DESCRIPTION.run(args, t, run_action),
     })
 }
 
 fn run_action(action: &str, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
-    let is_new = match action {
+    let is_before_start = match action {
         "start" | "validate-all" => true,
         "stop" | "monitor" | "status" => false,
         _ => return Err(OcfError(OcfCode::Unimplemented, format!("unsupported action {action}"))),
     };
-    let p = if is_new { Parameters::checked(t)? } else { Parameters::read(t)? };
-    match (action, is_gfs2(&p, is_new, t)?) {
+    let p = if is_before_start { Parameters::checked(t)? } else { Parameters::read(t)? };
+    match (action, is_gfs2(&p, is_before_start, t)?) {
         ("start", true) => p.check_gfs2().and_then(|()| start(&p, t)),
         ("start", false) => kernel_fs::start(&p, t),
         ("stop", true) => stop::stop(&p, t),
@@ -55,15 +57,16 @@ fn run_action(action: &str, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
     }
 }
 
-/// If no type is configured, decides by what is mounted or being unmounted or, before a start, by the device's content.
-fn is_gfs2(p: &Parameters, is_new: bool, t: &Terminal<'_>) -> Result<bool, OcfError> {
+/// Whether the resource is a GFS2 file system. If no type is configured, the current mount decides, even while it is being
+/// unmounted. If nothing is mounted before a start, the device's content decides.
+fn is_gfs2(p: &Parameters, is_before_start: bool, t: &Terminal<'_>) -> Result<bool, OcfError> {
     if p.is_bind() || !["", "auto"].contains(&p.kind.as_str()) {
         return Ok(!p.is_bind() && ["gfs2", TYPE].contains(&p.kind.as_str()));
     }
     if let Some(entry) = mount_table()?.into_iter().find(|entry| entry.at == p.directory) {
         return Ok(entry.kind == TYPE || gfs2_mount_at(&p.directory)?.is_some());
     }
-    if is_new {
+    if is_before_start {
         return Ok(OpenSuperblock::open(t, &p.device, DeviceAccess::Inspect).is_ok());
     }
     Ok(match tool::query::<api::ListMounts>(&t.root) {
@@ -89,18 +92,18 @@ fn start(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
         .superblock;
     p.check_lock_protocol(&gfs2_ondisk::text(&superblock.lock_protocol))?;
     if p.run_fsck == "force" {
-        t.print_stderr(&command(&["fsck.gfs2", "-p"], &p.device, FSCK_UNCORRECTED)?);
+        t.print_stderr(&run_subcommand(&["fsck.gfs2", "-p"], &p.device, FSCK_UNCORRECTED)?);
     }
     fs::create_dir_all(&p.directory)
         .map_err(|e| OcfError(OcfCode::Installed, format!("{}: {e}", p.directory.display())))?;
-    t.print_stderr(&command(&["mount.gfs2", "-o", &p.options, &p.device], &p.directory, 1)?);
+    t.print_stderr(&run_subcommand(&["mount.gfs2", "-o", &p.options, &p.device], &p.directory, 1)?);
     Ok(OcfCode::Success)
 }
 
 /// Returns the daemon's status of a mount, or fails if the mount is no longer usable.
 fn usable_mount_status(entry: &MountEntry, t: &Terminal<'_>) -> Result<api::MountStatus, OcfError> {
     let mount = online::mount_point::Gfs2MountPoint(entry.clone())
-        .mount(t)
+        .status(t)
         .map_err(|error| generic(error.message))?;
     match mount.mount_state() {
         Some(MountState::Mounted | MountState::Frozen) => Ok(mount),

@@ -95,7 +95,7 @@ pub fn config_error(reason: String) -> OcfError {
 }
 
 /// Translates the device specifiers of mount(8), such as `UUID=`, into udev's symbolic links.
-fn device_of(given: &str) -> String {
+fn resolve_device_specifier(specifier: &str) -> String {
     const KINDS: [(&str, &str); 9] = [
         ("--uuid", "uuid"),
         ("-U", "uuid"),
@@ -112,10 +112,10 @@ fn device_of(given: &str) -> String {
         false => format!("\\x{:02x}", u32::from(c)),
     };
     let link = |(option, kind)| {
-        let name = given.strip_prefix(option)?.trim_start_matches([' ', '=']).trim_matches(['"', '\'']);
+        let name = specifier.strip_prefix(option)?.trim_start_matches([' ', '=']).trim_matches(['"', '\'']);
         Some(format!("/dev/disk/by-{kind}/{}", name.chars().map(escape).collect::<String>()))
     };
-    KINDS.into_iter().find_map(link).unwrap_or_else(|| given.to_owned())
+    KINDS.into_iter().find_map(link).unwrap_or_else(|| specifier.to_owned())
 }
 
 fn kills_users(force_unmount: &str) -> Option<bool> {
@@ -123,9 +123,9 @@ fn kills_users(force_unmount: &str) -> Option<bool> {
 }
 
 /// Resolves symbolic links in the part of the path that exists.
-fn real(path: &Path) -> PathBuf {
+fn resolve_symlinks(path: &Path) -> PathBuf {
     std::fs::canonicalize(path).unwrap_or_else(|_| match (path.parent(), path.file_name()) {
-        (Some(parent), Some(name)) => real(parent).join(name),
+        (Some(parent), Some(name)) => resolve_symlinks(parent).join(name),
         _ => path.to_owned(),
     })
 }
@@ -134,31 +134,32 @@ impl Parameters {
     /// Reads the parameters from the environment. Validates only what a stop needs, because Pacemaker fences a node whose stop
     /// fails.
     pub fn read(t: &Terminal<'_>) -> Result<Parameters, OcfError> {
-        let given = |name: &str| DESCRIPTION.parameter_value(t, name);
-        let directory = given("directory");
+        let parameter = |name: &str| DESCRIPTION.parameter_value(t, name);
+        let directory = parameter("directory");
         if directory.is_empty() {
             return Err(config_error("the directory parameter is required".into()));
         }
-        // Remove a trailing slash, which would make path resolution ask the mount whether it is a directory.
-        let directory = real(&Path::new("/").join(directory).components().collect::<PathBuf>());
+        // Remove a trailing slash. With it, path resolution would access the mount to check that it is a directory.
+        let directory = resolve_symlinks(&Path::new("/").join(directory).components().collect::<PathBuf>());
         let node = match meta(t, &["on_node"]) {
             Some(node) => node.to_owned(),
             None => std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().into(),
         };
         let instance = t.variable("OCF_RESOURCE_INSTANCE").unwrap_or(DESCRIPTION.name);
-        let status_file = format!("{}{instance}_{node}", given("statusfile_prefix").trim_start_matches('/'));
+        let status_file =
+            format!("{}{instance}_{node}", parameter("statusfile_prefix").trim_start_matches('/'));
         let is_clone = meta(t, &["clone_max"]).is_some_and(|max| max != "0");
         Ok(Parameters {
-            device: device_of(&given("device")),
+            device: resolve_device_specifier(&parameter("device")),
             status_file: directory.join(status_file),
             directory,
-            kind: given("fstype"),
-            options: given("options"),
+            kind: parameter("fstype"),
+            options: parameter("options"),
             depth: t.variable("OCF_CHECK_LEVEL").unwrap_or_default().to_owned(),
-            run_fsck: given("run_fsck"),
-            uses_fast_stop: is_true(&given("fast_stop")),
-            kills_users: kills_users(&given("force_unmount")).unwrap_or(true),
-            is_shared: is_clone && !is_true(&given("force_clones")),
+            run_fsck: parameter("run_fsck"),
+            uses_fast_stop: is_true(&parameter("fast_stop")),
+            kills_users: kills_users(&parameter("force_unmount")).unwrap_or(true),
+            is_shared: is_clone && !is_true(&parameter("force_clones")),
         })
     }
 
@@ -190,9 +191,12 @@ impl Parameters {
         if !self.device.starts_with('/') {
             return Err(config_error(format!("invalid device '{}': expected an absolute path", self.device)));
         }
-        let tried =
-            super::command(&["mount.gfs2", "-f", "-o", &self.options, &self.device], &self.directory, 1);
-        tried.map(drop).map_err(|OcfError(_, reason)| config_error(reason))
+        let result = super::run_subcommand(
+            &["mount.gfs2", "-f", "-o", &self.options, &self.device],
+            &self.directory,
+            1,
+        );
+        result.map(drop).map_err(|OcfError(_, reason)| config_error(reason))
     }
 
     /// The monitor depth from `OCF_CHECK_LEVEL`.
@@ -217,8 +221,8 @@ impl Parameters {
 
     /// Refuses a clone whose nodes would write without cluster locks. `lockproto` is the value in the superblock.
     pub fn check_lock_protocol(&self, lockproto: &str) -> Result<(), OcfError> {
-        let given = self.options.rsplit(',').find_map(|option| option.strip_prefix("lockproto="));
-        let lockproto = given.unwrap_or(lockproto);
+        let from_options = self.options.rsplit(',').find_map(|option| option.strip_prefix("lockproto="));
+        let lockproto = from_options.unwrap_or(lockproto);
         if self.is_shared && lockproto != "lock_dlm" && !self.is_read_only_mount() {
             return Err(config_error(format!(
                 "running as a clone with {lockproto} would corrupt {}; use lock_dlm",

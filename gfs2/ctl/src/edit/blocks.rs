@@ -62,8 +62,8 @@ fn format_field_line(name: &str, number: u64) -> String {
     }
 }
 
-fn fields(all: &[Field], bytes: &[u8]) -> String {
-    let one = |field: &Field| {
+fn format_fields(all: &[Field], bytes: &[u8]) -> String {
+    let format_one = |field: &Field| {
         let bytes = &bytes[field.at..field.at + field.bytes];
         match (bytes.first_chunk::<64>(), bytes.first_chunk::<16>()) {
             (Some(string), _) => format!("  {:<22}{}\n", field.name, text(string).escape_debug()),
@@ -77,14 +77,14 @@ fn fields(all: &[Field], bytes: &[u8]) -> String {
             _ => format_field_line(field.name, value(bytes)),
         }
     };
-    all.iter().filter(|field| !HIDDEN_FIELDS.contains(&field.name)).map(one).collect()
+    all.iter().filter(|field| !HIDDEN_FIELDS.contains(&field.name)).map(format_one).collect()
 }
 
 fn format_header_and_fields(kind: MetaType, block: &[u8]) -> String {
-    fields(&HEADER, block) + &fields(fields_of(kind), block)
+    format_fields(&HEADER, block) + &format_fields(fields_of(kind), block)
 }
 
-fn hex(start: u64, block: &[u8]) -> String {
+fn format_hex(start: u64, block: &[u8]) -> String {
     let row = |(at, row): (u64, &[u8])| {
         let words: String = row.chunks(4).map(|word| format!("{:08x} ", value(word))).collect();
         let letters: String = row
@@ -96,7 +96,14 @@ fn hex(start: u64, block: &[u8]) -> String {
     (start..).step_by(16).zip(block.chunks(16)).map(row).collect()
 }
 
-fn entry(number: usize, hash: u32, Inum { formal, addr }: Inum, ahead: u16, kind: u16, name: &str) -> String {
+fn format_dirent(
+    number: usize,
+    hash: u32,
+    Inum { formal, addr }: Inum,
+    ahead: u16,
+    kind: u16,
+    name: &str,
+) -> String {
     let kinds = [
         (1, "Fifo"),
         (2, "Chr Dev"),
@@ -112,7 +119,7 @@ fn entry(number: usize, hash: u32, Inum { formal, addr }: Inum, ahead: u16, kind
     )
 }
 
-fn names(at: u64, block: &[u8], start: usize, leaf: Leaf) -> String {
+fn format_dirents(at: u64, block: &[u8], start: usize, leaf: Leaf) -> String {
     let (mut lines, mut count) = (String::new(), 0);
     for found in dirents::entries(at, block, start) {
         match found {
@@ -120,7 +127,7 @@ fn names(at: u64, block: &[u8], start: usize, leaf: Leaf) -> String {
                 count += 1;
                 let (dirent, name) =
                     (found.dirent, String::from_utf8_lossy(found.name).replace(char::is_control, "?"));
-                lines += &entry(count, dirent.hash, dirent.inum, dirent.ahead, dirent.kind, &name);
+                lines += &format_dirent(count, dirent.hash, dirent.inum, dirent.ahead, dirent.kind, &name);
             }
             Ok(_) => {}
             Err(fault) => lines += &format!("   {fault}\n"),
@@ -146,7 +153,7 @@ struct TreeWalk {
     block_map: Option<BTreeMap<u64, u64>>,
 }
 
-fn branches(
+fn print_pointer_tree(
     target: &mut InspectedFs<'_, '_>,
     tree: &mut TreeWalk,
     bytes: &[u8],
@@ -165,11 +172,11 @@ fn branches(
         let size = byte as f64 / (1u64 << shift) as f64;
         target.print(&format!("{indent}{number}: {slot:#x} => {to:#x} / {to}     (data offset {byte:#x} / {byte} / {size:6.2}{unit})   \n"));
         if level + 1 == tree.height {
-            tree.block_map.iter_mut().for_each(|content| _ = content.insert(logical_block, to));
+            tree.block_map.iter_mut().for_each(|block_map| _ = block_map.insert(logical_block, to));
         } else if to < target.blocks && tree.visited.insert(to) {
             let block = target.block(to)?;
             if MetaType::Indirect.is(&block) {
-                branches(target, tree, &block[HEADER_BYTES..], level + 1, logical_block)?;
+                print_pointer_tree(target, tree, &block[HEADER_BYTES..], level + 1, logical_block)?;
             }
         }
     }
@@ -189,7 +196,7 @@ fn print_leaves(target: &mut InspectedFs<'_, '_>, at: u64) -> EditResult {
                 target.print("   not a leaf block\n");
                 break;
             }
-            target.print(&names(next, &block, Leaf::BYTES, Leaf::read(&block)));
+            target.print(&format_dirents(next, &block, Leaf::BYTES, Leaf::read(&block)));
             next = Leaf::read(&block).next;
         }
     }
@@ -198,17 +205,17 @@ fn print_leaves(target: &mut InspectedFs<'_, '_>, at: u64) -> EditResult {
 }
 
 /// Prints the quota records in allocated blocks, numbered from 1.
-fn quotas(
+fn print_quotas(
     target: &mut InspectedFs<'_, '_>,
     dinode: &Dinode,
     block: &[u8],
-    content: &BTreeMap<u64, u64>,
+    block_map: &BTreeMap<u64, u64>,
 ) -> EditResult {
-    let (each, bytes) = (Quota::BYTES as u64, target.geometry.bytes());
-    target.print(&format!("quota file contents:\nquota entries found: {}.\n", dinode.size / each));
+    let (record_bytes, bytes) = (Quota::BYTES as u64, target.geometry.bytes());
+    target.print(&format!("quota file contents:\nquota entries found: {}.\n", dinode.size / record_bytes));
     let print = |target: &mut InspectedFs<'_, '_>, number: u64, record: &[u8]| {
-        if number < dinode.size / each && (number < 2 || record[..24] != [0; 24]) {
-            target.print(&format!("Entry #{}\n{}", number + 1, fields(Quota::FIELDS, record)));
+        if number < dinode.size / record_bytes && (number < 2 || record[..24] != [0; 24]) {
+            target.print(&format!("Entry #{}\n{}", number + 1, format_fields(Quota::FIELDS, record)));
         }
     };
     if dinode.is_stuffed() {
@@ -217,23 +224,29 @@ fn quotas(
             .for_each(|(number, record)| print(target, number, record));
     }
     let mut next = 0;
-    for logical_block in content.keys().filter(|logical_block| **logical_block < 1 << 40) {
-        let mut three = Vec::new();
+    for logical_block in block_map.keys().filter(|logical_block| **logical_block < 1 << 40) {
+        let mut with_neighbors = Vec::new();
         for near in [logical_block.wrapping_sub(1), *logical_block, logical_block + 1] {
-            three.extend(
-                content.get(&near).map_or_else(|| Ok(vec![0; bytes as usize]), |at| target.block(*at))?,
+            with_neighbors.extend(
+                block_map.get(&near).map_or_else(|| Ok(vec![0; bytes as usize]), |at| target.block(*at))?,
             );
         }
-        for number in next.max(logical_block * bytes / each)..((logical_block + 1) * bytes).div_ceil(each) {
-            print(target, number, &three[(number * each + bytes - logical_block * bytes) as usize..]);
+        for number in next.max(logical_block * bytes / record_bytes)
+            ..((logical_block + 1) * bytes).div_ceil(record_bytes)
+        {
+            print(
+                target,
+                number,
+                &with_neighbors[(number * record_bytes + bytes - logical_block * bytes) as usize..],
+            );
             next = number + 1;
         }
     }
     Ok(())
 }
 
-fn inode(target: &mut InspectedFs<'_, '_>, at: u64, block: &[u8], role: &str) -> EditResult {
-    let (dinode, inside) = (Dinode::read(block), &block[Dinode::BYTES..]);
+fn print_inode(target: &mut InspectedFs<'_, '_>, at: u64, block: &[u8], role: &str) -> EditResult {
+    let (dinode, body) = (Dinode::read(block), &block[Dinode::BYTES..]);
     target.print(&format!("Dinode:\n{}", format_header_and_fields(MetaType::Dinode, block)));
     let mut tree = TreeWalk {
         height: dinode.height,
@@ -243,27 +256,29 @@ fn inode(target: &mut InspectedFs<'_, '_>, at: u64, block: &[u8], role: &str) ->
     if dinode.is_directory() && dinode.has(DinodeFlags::EXHASH) {
         return print_leaves(target, at);
     } else if dinode.is_directory() {
-        target.print(&format!("\n{}", names(at, block, Dinode::BYTES, Leaf::default())));
+        target.print(&format!("\n{}", format_dirents(at, block, Dinode::BYTES, Leaf::default())));
     } else if (1..=HEIGHT_MAX).contains(&dinode.height) {
-        let count = pointers(inside).len();
+        let count = pointers(body).len();
         target.print(&format!(
             "This inode contains {count} indirect blocks  (at height 0 of {})\nIndirect blocks:\n",
             dinode.height
         ));
-        branches(target, &mut tree, inside, 0, 0)?;
+        print_pointer_tree(target, &mut tree, body, 0, 0)?;
         target.print("\n");
     }
     match role {
-        "inum" => target.print(&format!("Next inode num = {0} ({0:#x})\n", value(&inside[..8]))),
-        "statfs" => target.print(&format!("statfs file contents:\n{}", fields(StatfsChange::FIELDS, inside))),
-        "quota" => quotas(target, &dinode, block, &tree.block_map.unwrap_or_default())?,
+        "inum" => target.print(&format!("Next inode num = {0} ({0:#x})\n", value(&body[..8]))),
+        "statfs" => {
+            target.print(&format!("statfs file contents:\n{}", format_fields(StatfsChange::FIELDS, body)));
+        }
+        "quota" => print_quotas(target, &dinode, block, &tree.block_map.unwrap_or_default())?,
         "rindex" => {
             let all = target.groups()?;
             target.print(&format!("RG index entries found: {}.\n", all.len()));
             for (number, index) in all.iter().enumerate() {
                 let mut bytes = [0; Index::BYTES];
                 index.write(&mut bytes);
-                target.print(&format!("RG #{number}\n{}", fields(Index::FIELDS, &bytes)));
+                target.print(&format!("RG #{number}\n{}", format_fields(Index::FIELDS, &bytes)));
             }
         }
         _ => {}
@@ -272,12 +287,13 @@ fn inode(target: &mut InspectedFs<'_, '_>, at: u64, block: &[u8], role: &str) ->
 }
 
 fn format_block(target: &InspectedFs<'_, '_>, at: u64, kind: MetaType, block: &[u8]) -> String {
-    let head = |title: &str| format!("{title}:\n{}", format_header_and_fields(kind, block));
+    let with_title = |title: &str| format!("{title}:\n{}", format_header_and_fields(kind, block));
     match kind {
         MetaType::Superblock => {
             let Superblock { root, master, .. } = target.superblock;
-            let both = entry(1, 0, root, 0, 4, "root") + &entry(2, 0, master, 0, 4, "master");
-            format!("{}\nThe superblock has 2 directories\n{both}", head("Superblock"))
+            let directories =
+                format_dirent(1, 0, root, 0, 4, "root") + &format_dirent(2, 0, master, 0, 4, "master");
+            format!("{}\nThe superblock has 2 directories\n{directories}", with_title("Superblock"))
         }
         MetaType::Indirect => {
             let all = pointers(&block[HEADER_BYTES..]);
@@ -288,16 +304,18 @@ fn format_block(target: &InspectedFs<'_, '_>, at: u64, kind: MetaType, block: &[
                 .collect();
             format!(
                 "{}This indirect block contains {} indirect blocks\nIndirect blocks:\n{lines}\n",
-                head("Indirect Block"),
+                with_title("Indirect Block"),
                 all.len()
             )
         }
-        MetaType::Leaf => format!("{}\n{}", head("Leaf"), names(at, block, Leaf::BYTES, Leaf::read(block))),
+        MetaType::Leaf => {
+            format!("{}\n{}", with_title("Leaf"), format_dirents(at, block, Leaf::BYTES, Leaf::read(block)))
+        }
         MetaType::Attributes => {
-            let one = |found: Result<xattr::XattrEntry<'_>, _>| match found {
+            let format_one = |found: Result<xattr::XattrEntry<'_>, _>| match found {
                 Ok(found) => format!(
                     "\n{}  {:<22}{}\n",
-                    fields(Attribute::FIELDS, &block[found.at..]),
+                    format_fields(Attribute::FIELDS, &block[found.at..]),
                     "name",
                     found.name.escape_ascii()
                 ),
@@ -305,22 +323,23 @@ fn format_block(target: &InspectedFs<'_, '_>, at: u64, kind: MetaType, block: &[
             };
             format!(
                 "Ext. attrib:\n\nEattr Entries:\n{}",
-                xattr::entries(at, block, FORMAT_XATTR).map(one).collect::<String>()
+                xattr::entries(at, block, FORMAT_XATTR).map(format_one).collect::<String>()
             )
         }
         MetaType::QuotaChange => {
             let used =
                 block[HEADER_BYTES..].chunks_exact(QuotaChange::BYTES).filter(|record| record[..8] != [0; 8]);
-            head("Quota Change") + &used.map(|record| fields(QuotaChange::FIELDS, record)).collect::<String>()
+            with_title("Quota Change")
+                + &used.map(|record| format_fields(QuotaChange::FIELDS, record)).collect::<String>()
         }
-        MetaType::Group => head("Resource Group Header"),
-        MetaType::Bitmap => head("Resource Group Bitmap"),
-        MetaType::Dinode => head("Dinode"),
-        MetaType::Table => head("Journaled Data"),
-        MetaType::LogHeader => head("Log Header"),
-        MetaType::LogDescriptor => head("Log descriptor"),
-        MetaType::AttributeData => head("Eattr Data"),
-        MetaType::LogBlock => head("Log Buffer"),
+        MetaType::Group => with_title("Resource Group Header"),
+        MetaType::Bitmap => with_title("Resource Group Bitmap"),
+        MetaType::Dinode => with_title("Dinode"),
+        MetaType::Table => with_title("Journaled Data"),
+        MetaType::LogHeader => with_title("Log Header"),
+        MetaType::LogDescriptor => with_title("Log descriptor"),
+        MetaType::AttributeData => with_title("Eattr Data"),
+        MetaType::LogBlock => with_title("Log Buffer"),
     }
 }
 
@@ -330,12 +349,12 @@ pub fn show(target: &mut InspectedFs<'_, '_>, at: u64) -> EditResult {
     // Ignore errors, so that blocks can be printed even if the master directory is unreadable.
     let (role, title) =
         TITLES.into_iter().find(|(word, _)| target.resolve_keyword(word) == Ok(Some(at))).unwrap_or_default();
-    let what = kind.map_or(String::new(), |kind| format!("({})", BLOCK_TYPE_NAMES[kind as usize]));
-    target.print(&format!("Block #{at}    ({at:#x}) of {0} ({0:#x}) {what}\n{title}\n", target.blocks));
+    let type_label = kind.map_or(String::new(), |kind| format!("({})", BLOCK_TYPE_NAMES[kind as usize]));
+    target.print(&format!("Block #{at}    ({at:#x}) of {0} ({0:#x}) {type_label}\n{title}\n", target.blocks));
     match kind {
         _ if target.is_brief => return Ok(()),
-        _ if target.is_hex => target.print(&hex(at * target.geometry.bytes(), &block)),
-        Some(MetaType::Dinode) => inode(target, at, &block, role)?,
+        _ if target.is_hex => target.print(&format_hex(at * target.geometry.bytes(), &block)),
+        Some(MetaType::Dinode) => print_inode(target, at, &block, role)?,
         Some(kind) => target.print(&format_block(target, at, kind, &block)),
         None => target.print("Unknown block type\n"),
     }

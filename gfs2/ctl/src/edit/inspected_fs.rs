@@ -74,8 +74,8 @@ impl<'a, 't> InspectedFs<'a, 't> {
         &mut self,
         work: impl FnOnce(&mut FileReader<'_>) -> Result<T, FsReadError>,
     ) -> EditResult<T> {
-        let done = work(&mut FileReader { disk: &mut self.device, geometry: self.geometry });
-        done.map_err(|error| ExitError::new(255, self.device.explain(&error)))
+        let result = work(&mut FileReader { disk: &mut self.device, geometry: self.geometry });
+        result.map_err(|error| ExitError::new(255, self.device.explain(&error)))
     }
 
     pub fn block(&mut self, at: u64) -> EditResult<Vec<u8>> {

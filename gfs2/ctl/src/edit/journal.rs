@@ -49,7 +49,7 @@ pub fn list(target: &mut InspectedFs<'_, '_>) -> EditResult {
 }
 
 /// Formats entries four to a line.
-fn rows(entries: &[String]) -> String {
+fn format_rows(entries: &[String]) -> String {
     entries
         .chunks(4)
         .map(|row| {
@@ -61,7 +61,7 @@ fn rows(entries: &[String]) -> String {
 pub fn dump(target: &mut InspectedFs<'_, '_>, jid: u64) -> EditResult {
     let journal = open(target, jid)?;
     target.print(&format!("Dumping journal #{jid}.\n"));
-    let mut last = 0;
+    let mut last_sequence = 0;
     for (blkno, at) in journal.blocks.iter().enumerate() {
         let block = target.block(*at)?;
         let location = format!("{at:#x} (j+{blkno:4x})");
@@ -70,7 +70,7 @@ pub fn dump(target: &mut InspectedFs<'_, '_>, jid: u64) -> EditResult {
         match MetaType::of(&block) {
             Some(MetaType::LogHeader) => {
                 let LogHeader { sequence, tail, blkno, flags, .. } = LogHeader::read(&block);
-                if sequence < std::mem::replace(&mut last, sequence) {
+                if sequence < std::mem::replace(&mut last_sequence, sequence) {
                     target.print(&format!("{0:-<96}\nJournal wrapped here.\n{0:-<96}\n", ""));
                 }
                 let flag_names: Vec<&str> = (0..)
@@ -95,21 +95,25 @@ pub fn dump(target: &mut InspectedFs<'_, '_>, jid: u64) -> EditResult {
                     block[Descriptor::BYTES..].chunks_exact(8).map(value).take(max_entries).enumerate()
                 {
                     let copy = journal.blocks[(blkno + 1 + index) % journal.blocks.len()];
-                    let of = if kind == log::METADATA { MetaType::of(&target.block(copy)?) } else { None };
+                    let logged_type =
+                        if kind == log::METADATA { MetaType::of(&target.block(copy)?) } else { None };
                     entries.push(format!(
                         "{number:#x} {}",
-                        of.map_or("", |kind| SHORT_TYPE_NAMES[kind as usize])
+                        logged_type.map_or("", |kind| SHORT_TYPE_NAMES[kind as usize])
                     ));
                 }
                 target.print(&format!(
                     "{location}: Log descriptor, type {kind} ({label}) len:{length}, data1: {count}\n{}",
-                    rows(&entries)
+                    format_rows(&entries)
                 ));
             }
             Some(MetaType::LogBlock) => {
                 let entries: Vec<String> =
                     numbers(HEADER_BYTES).map(|number| format!("{number:#x}")).collect();
-                target.print(&format!("{location}: Log descriptor continuation block\n{}", rows(&entries)));
+                target.print(&format!(
+                    "{location}: Log descriptor continuation block\n{}",
+                    format_rows(&entries)
+                ));
             }
             _ => {}
         }

@@ -35,8 +35,8 @@ const UNSUPPORTED_KEYWORDS: [&str; 8] =
 const QUERIES: [&str; 5] = ["blocktype", "blockalloc", "blockrg", "blockbits", "field"];
 
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
-    let done = edit(&cli_common::with_short_options(&args[1..]), t);
-    cli_common::finish_command(t, done.map(|()| 0))
+    let result = edit(&cli_common::with_short_options(&args[1..]), t);
+    cli_common::finish_command(t, result.map(|()| 0))
 }
 
 fn number(word: &str) -> Option<u64> {
@@ -64,19 +64,19 @@ fn edit(args: &[String], t: &mut Terminal<'_>) -> EditResult {
     let device = ToolDevice::open(&t.root, name, DeviceAccess::Inspect)
         .map_err(|error| ExitError::new(255, format!("can't open {name}: {}", error.reason)))?;
     let mut target = InspectedFs::new(device, t, has("-x"), has("identify"))?;
-    while let Some((what, after)) = rest.split_first() {
-        let (group, after) = match (*what, after) {
+    while let Some((structure, after)) = rest.split_first() {
+        let (group, after) = match (*structure, after) {
             ("rg" | "rgflags", [digits, after @ ..]) if number(digits).is_some() => (number(digits), after),
             _ => (None, after),
         };
         let at = match group {
             Some(group) => Some(target.group(group)?.addr),
-            None => number(what).map_or_else(|| target.resolve_keyword(what), |at| Ok(Some(at)))?,
+            None => number(structure).map_or_else(|| target.resolve_keyword(structure), |at| Ok(Some(at)))?,
         };
         rest = after;
-        match (*what, at, after) {
-            (_, Some(at), [query, more @ ..]) if QUERIES.contains(query) => {
-                return run_query(&mut target, at, query, more);
+        match (*structure, at, after) {
+            (_, Some(at), [query, query_args @ ..]) if QUERIES.contains(query) => {
+                return run_query(&mut target, at, query, query_args);
             }
             ("rg", Some(at), _) => blocks::group(&mut target, group.unwrap_or(0), at)?,
             ("rgflags", Some(at), []) => {
@@ -95,9 +95,9 @@ fn edit(args: &[String], t: &mut Terminal<'_>) -> EditResult {
             }
             ("rgs", ..) => blocks::groups(&mut target)?,
             ("journals", ..) => journal::list(&mut target)?,
-            _ => match what.strip_prefix("journal").and_then(number) {
+            _ => match structure.strip_prefix("journal").and_then(number) {
                 Some(jid) => journal::dump(&mut target, jid)?,
-                None => return Err(format!("I don't know what '{what}' means.\n\n{HELP}").into()),
+                None => return Err(format!("I don't know what '{structure}' means.\n\n{HELP}").into()),
             },
         }
     }
@@ -108,10 +108,10 @@ fn edit_unsupported_error() -> ExitError {
     "gfs2_edit: changing values is not supported; use tunegfs2 to change the superblock, or fsck.gfs2 for repairs".into()
 }
 
-fn run_query(target: &mut InspectedFs<'_, '_>, at: u64, query: &str, more: &[&str]) -> EditResult {
+fn run_query(target: &mut InspectedFs<'_, '_>, at: u64, query: &str, query_args: &[&str]) -> EditResult {
     let block = target.block(at)?;
-    let output = match (query, more) {
-        ("field", [name]) => field(&block, name)
+    let output = match (query, query_args) {
+        ("field", [name]) => field_value(&block, name)
             .ok_or_else(|| format!("block {at} has no field {name}; -p {at} lists its fields"))?,
         ("field", []) => return Err("gfs2_edit: field requires a field name, such as di_size".into()),
         (_, [_, ..]) => return Err(edit_unsupported_error()),
@@ -153,7 +153,7 @@ fn run_query(target: &mut InspectedFs<'_, '_>, at: u64, query: &str, more: &[&st
     Ok(())
 }
 
-fn field(block: &[u8], name: &str) -> Option<String> {
+fn field_value(block: &[u8], name: &str) -> Option<String> {
     let kind = MetaType::of(block)?;
     let superblock = Superblock::read(block);
     match (kind, name) {

@@ -1,7 +1,8 @@
-//! Mounts with a chosen device number, because servers put that number into the file handles that they give to clients.
+//! Mounts a file system with a chosen device number, because file servers such as NFS put the device number into their file
+//! handles.
 //!
-//! The kernel gives a file system without a device the lowest free number. Empty file systems therefore occupy all lower numbers
-//! for a moment.
+//! The kernel gives the lowest free number to each file system that has no block device. Empty tmpfs mounts therefore occupy all
+//! lower numbers until the mount is done.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -9,12 +10,12 @@ use std::os::fd::OwnedFd;
 use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsmount, fsopen};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// The highest minor number. Each lower number costs an open file.
+/// The highest minor number that can be requested. Occupying each lower number takes one file descriptor.
 pub const MINOR_MAX: u32 = 4000;
 /// Retries are needed because another process may mount or unmount something in between.
 const MOUNT_ATTEMPTS_MAX: u32 = 8;
 
-fn empty() -> io::Result<(OwnedFd, u32)> {
+fn mount_empty_tmpfs() -> io::Result<(OwnedFd, u32)> {
     let context = fsopen("tmpfs", FsOpenFlags::FSOPEN_CLOEXEC)?;
     fsconfig_create(&context)?;
     let root = fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?;
@@ -27,12 +28,12 @@ pub fn mount_with(
     minor: u32,
     mount: impl Fn() -> io::Result<fuse::DetachedMount>,
 ) -> io::Result<fuse::DetachedMount> {
-    let files = getrlimit(Resource::Nofile);
-    setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files })?;
-    let mut lower = Vec::new();
+    let file_limit = getrlimit(Resource::Nofile);
+    setrlimit(Resource::Nofile, Rlimit { current: file_limit.maximum, ..file_limit })?;
+    let mut placeholders = Vec::new();
     for _ in 0..MOUNT_ATTEMPTS_MAX {
-        while let Some((root, _)) = Some(empty()?).filter(|(_, got)| *got < minor) {
-            lower.push(root);
+        while let Some((root, _)) = Some(mount_empty_tmpfs()?).filter(|(_, assigned)| *assigned < minor) {
+            placeholders.push(root);
         }
         let mounted = mount()?;
         if mounted.device()? == (0, minor) {

@@ -31,8 +31,8 @@ Options:
     -q           Don't print anything
     -V           Display version information, then exit
 ";
-/// The smallest resource group that is worth a header, in blocks.
-const GROUP_MIN: u64 = 256;
+/// The minimum size of a new resource group. Less space than this at the end of the device stays unused.
+const GROUP_BLOCKS_MIN: u64 = 256;
 const MIB: u64 = 1 << 20;
 
 type CommandFn = fn(&ParsedArgs, &str, &mut Terminal<'_>) -> Result<(), ExitError>;
@@ -43,16 +43,16 @@ fn run(
     work: CommandFn,
     t: &mut Terminal<'_>,
 ) -> i32 {
-    let Some(given) = ParsedArgs::read(&cli_common::with_short_options(args), &grammar, t) else { return 1 };
-    if given.has('h') || given.has('V') {
-        t.print(&if given.has('h') { help.to_owned() } else { cli_common::version(name) });
+    let Some(parsed) = ParsedArgs::read(&cli_common::with_short_options(args), &grammar, t) else { return 1 };
+    if parsed.has('h') || parsed.has('V') {
+        t.print(&if parsed.has('h') { help.to_owned() } else { cli_common::version(name) });
         return 0;
     }
-    let done = match &given.operands[..] {
+    let result = match &parsed.operands[..] {
         [] => Err(format!("no path specified (try {name} -h for help)").into()),
-        paths => paths.iter().try_for_each(|path| work(&given, path, t)),
+        paths => paths.iter().try_for_each(|path| work(&parsed, path, t)),
     };
-    t.finish(name, done.map(|()| 0))
+    t.finish(name, result.map(|()| 0))
 }
 
 pub fn grow(args: &[String], t: &mut Terminal<'_>) -> i32 {
@@ -60,15 +60,15 @@ pub fn grow(args: &[String], t: &mut Terminal<'_>) -> i32 {
 }
 
 pub fn jadd(args: &[String], t: &mut Terminal<'_>) -> i32 {
-    run(args, ("gfs2_jadd", cli_common::without_json("c:DhJ:j:qV"), JADD_USAGE), add, t)
+    run(args, ("gfs2_jadd", cli_common::without_json("c:DhJ:j:qV"), JADD_USAGE), add_journals, t)
 }
 
-fn grow_file_system(given: &ParsedArgs, path: &str, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+fn grow_file_system(parsed: &ParsedArgs, path: &str, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     let (mount_point, _) = Gfs2MountPoint::of(path)?;
-    mount_point.order::<()>(t, AdminCommand::Measure)?;
-    let mount = mount_point.mount(t)?;
+    mount_point.request::<()>(t, AdminCommand::Measure)?;
+    let mount = mount_point.status(t)?;
     let (bytes, blocks) = (u64::from(mount.superblock.block_bytes), mount.device_blocks);
-    let is_quiet = given.has('q');
+    let is_quiet = parsed.has('q');
     let line = |label: &str, value: String| format!("{label:<27}{value}\n");
     if !is_quiet {
         t.print(&line("FS: Mount point:", mount_point.at.display().to_string()));
@@ -76,8 +76,8 @@ fn grow_file_system(given: &ParsedArgs, path: &str, t: &mut Terminal<'_>) -> Res
         t.print(&line("FS: Size:", format!("{0} ({0:#x})", mount.end)));
         t.print(&line("DEV: Length:", format!("{blocks} ({blocks:#x})")));
     }
-    let (before, after): (u64, u64) = match given.has('T') {
-        true => (mount.end, if blocks >= mount.end + GROUP_MIN { blocks } else { mount.end }),
+    let (before, after): (u64, u64) = match parsed.has('T') {
+        true => (mount.end, if blocks >= mount.end + GROUP_BLOCKS_MIN { blocks } else { mount.end }),
         false => {
             let bar = Progress::bytes(Some(blocks.saturating_sub(mount.end) * bytes), is_quiet);
             let grown = mount_point.request_with_progress(t, AdminCommand::Grow, |end| {
@@ -95,20 +95,20 @@ fn grow_file_system(given: &ParsedArgs, path: &str, t: &mut Terminal<'_>) -> Res
         .into());
     }
     if !is_quiet {
-        let (verb, test) = if given.has('T') {
+        let (verb, test_note) = if parsed.has('T') {
             ("would grow", " (Test mode - file system not changed)")
         } else {
             ("grew", "")
         };
         t.print(&format!(
-            "The file system {verb} by {}MB.\ngfs2_grow complete.{test}\n",
+            "The file system {verb} by {}MB.\ngfs2_grow complete.{test_note}\n",
             (after - before) * bytes / MIB
         ));
     }
     Ok(())
 }
 
-fn add(given: &ParsedArgs, path: &str, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+fn add_journals(parsed: &ParsedArgs, path: &str, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     let number = |letter: char, range: std::ops::RangeInclusive<u64>| {
         let read = |text: &str| {
             let invalid = || {
@@ -117,15 +117,15 @@ fn add(given: &ParsedArgs, path: &str, t: &mut Terminal<'_>) -> Result<(), ExitE
             let number = if letter == 'j' { text.parse().ok() } else { cli_common::megabytes(text) };
             number.filter(|number| range.contains(number)).ok_or_else(invalid)
         };
-        given.option(letter).map(read).transpose()
+        parsed.option(letter).map(read).transpose()
     };
     let (count, mib) = (number('j', 1..=256)?.unwrap_or(1), number('J', 8..=1024)?);
     number('c', 1..=1)?;
     let (mount_point, _) = Gfs2MountPoint::of(path)?;
-    let (mount, old) = (mount_point.mount(t)?, mount_point.order::<Vec<u64>>(t, AdminCommand::Journals)?);
+    let (mount, old) = (mount_point.status(t)?, mount_point.request::<Vec<u64>>(t, AdminCommand::Journals)?);
     let mib = mib.unwrap_or_else(|| old.last().map_or(128, |bytes| bytes / MIB));
-    mount_point.order::<()>(t, AdminCommand::Sync)?;
-    let [_, free, _]: [i64; 3] = mount_point.order(t, AdminCommand::Totals)?;
+    mount_point.request::<()>(t, AdminCommand::Sync)?;
+    let [_, free, _]: [i64; 3] = mount_point.request(t, AdminCommand::Totals)?;
     let free = free.max(0) as u64 * u64::from(mount.superblock.block_bytes) / MIB;
     // Allow for the journal's indirect blocks and the node's other files.
     let needed = count * (mib + mib / 32 + 2);
@@ -138,9 +138,9 @@ fn add(given: &ParsedArgs, path: &str, t: &mut Terminal<'_>) -> Result<(), ExitE
     }
     let mut journals = old.len();
     for _ in 0..count {
-        journals = mount_point.order::<usize>(t, AdminCommand::AddJournal(mib))? + 1;
+        journals = mount_point.request::<usize>(t, AdminCommand::AddJournal(mib))? + 1;
     }
-    if !given.has('q') {
+    if !parsed.has('q') {
         t.print(&format!(
             "Filesystem: {}\nOld journals: {}\nNew journals: {journals}\n",
             mount_point.at.display(),

@@ -16,10 +16,11 @@ use super::options::ParsedMountOptions;
 use super::{remount, utab};
 use crate::cli_common;
 
-/// The exit codes of mount(8) for a usage error and for a failed mount.
+/// The exit code of mount(8) for a usage error.
 pub const USAGE: i32 = 1;
+/// The exit code of mount(8) for a failed mount.
 const FAILED: i32 = 32;
-/// The kernel's readahead in KiB, which equals one request.
+/// The kernel's readahead in KiB, which equals the size of one FUSE request.
 const READ_AHEAD: &str = "1024";
 /// The number of seconds after which a wait is reported.
 const WAIT_REPORT_SECONDS: u32 = 3;
@@ -49,20 +50,20 @@ pub fn failed(message: impl Into<String>) -> ExitError {
 }
 
 pub fn mount(args: &[String], t: &mut Terminal<'_>) -> i32 {
-    let Some(given) =
+    let Some(parsed) =
         ParsedArgs::read(&cli_common::with_short_options(args), &cli_common::without_json("hVfnrsvwo:t:"), t)
     else {
         return USAGE;
     };
-    if given.has('h') || given.has('V') {
-        t.print(&if given.has('h') { HELP.to_owned() } else { cli_common::version("mount.gfs2") });
+    if parsed.has('h') || parsed.has('V') {
+        t.print(&if parsed.has('h') { HELP.to_owned() } else { cli_common::version("mount.gfs2") });
         return 0;
     }
-    let done = match &given.operands[..] {
-        [device, at] => mount_at(&given, device, at, t),
+    let result = match &parsed.operands[..] {
+        [device, at] => mount_at(&parsed, device, at, t),
         _ => Err(ExitError::new(USAGE, HELP.lines().next().unwrap_or_default())),
     };
-    t.finish("mount.gfs2", done.map(|()| 0))
+    t.finish("mount.gfs2", result.map(|()| 0))
 }
 
 fn has_selinux() -> bool {
@@ -71,7 +72,8 @@ fn has_selinux() -> bool {
         && std::fs::read("/proc/self/attr/current").is_ok_and(|label| label.contains(&b':'))
 }
 
-/// A mount point of the whole file system with that device number, unless `path` is one already.
+/// Finds a mount point of the root of the file system with device number `number`. Returns `None` if `path` already is such a mount
+/// point.
 fn other_mount_point(number: DeviceNumber, path: &Path) -> Option<Gfs2MountPoint> {
     let all = crate::mounts::all().ok()?;
     let is_visible =
@@ -82,14 +84,14 @@ fn other_mount_point(number: DeviceNumber, path: &Path) -> Option<Gfs2MountPoint
     points().next().filter(|_| points().all(|entry| entry.at != path)).cloned().map(Gfs2MountPoint)
 }
 
-fn announce(given: &ParsedArgs, device: &str, (source, path): (&Path, &Path), t: &mut Terminal<'_>) {
+fn record_mount(parsed: &ParsedArgs, device: &str, (source, path): (&Path, &Path), t: &mut Terminal<'_>) {
     if let Err(e) = utab::update_entry(&t.root, path, Some(source)) {
         t.print_stderr(&format!(
             "mount.gfs2: warning: cannot update /run/mount/utab: {e}; `umount {}` may return before all data is written\n",
             path.display()
         ));
     }
-    if given.has('v') {
+    if parsed.has('v') {
         t.print(&format!("mount.gfs2: {} mounted on {}.\n", escape_unprintable(device), path.display()));
     }
 }
@@ -104,15 +106,15 @@ fn source_of(device: &str) -> io::Result<PathBuf> {
     Ok(gfs2_fs::autoclear_backing_file(&path).unwrap_or(path))
 }
 
-fn mount_at(given: &ParsedArgs, device: &str, at: &str, t: &mut Terminal<'_>) -> Result<(), ExitError> {
-    let text = given.options.iter().filter_map(|(letter, value)| match letter {
+fn mount_at(parsed: &ParsedArgs, device: &str, at: &str, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+    let text = parsed.options.iter().filter_map(|(letter, value)| match letter {
         'o' => Some(value.as_str()),
         'r' => Some("ro"),
         'w' => Some("rw"),
         _ => None,
     });
     let text = text.collect::<Vec<_>>().join(",");
-    let mut options = ParsedMountOptions::read(&text, MountRequest::default(), given.has('s'))
+    let mut options = ParsedMountOptions::read(&text, MountRequest::default(), parsed.has('s'))
         .map_err(cli_common::exit_with(USAGE))?;
     if !has_selinux() {
         options.warnings.extend(
@@ -120,7 +122,7 @@ fn mount_at(given: &ParsedArgs, device: &str, at: &str, t: &mut Terminal<'_>) ->
         );
     }
     options.warnings.iter().for_each(|warning| t.print_stderr(&format!("mount.gfs2: warning: {warning}\n")));
-    if given.has('f') {
+    if parsed.has('f') {
         return Ok(());
     }
     if options.is_remount {
@@ -163,7 +165,7 @@ fn mount_at(given: &ParsedArgs, device: &str, at: &str, t: &mut Terminal<'_>) ->
     {
         remount::bind(&text, &first, &path, t)
             .map_err(|error| failed(format!("{}: {}", escape_unprintable(device), error.message)))?;
-        announce(given, device, (&first.source, &path), t);
+        record_mount(parsed, device, (&first.source, &path), t);
         return Ok(());
     }
     let (mounted, number, source) = result.map_err(|e| {
@@ -176,15 +178,15 @@ fn mount_at(given: &ParsedArgs, device: &str, at: &str, t: &mut Terminal<'_>) ->
     // Close this descriptor, so that the FUSE connection ends if the daemon dies.
     let fuse::DetachedMount { fuse, root } = mounted;
     drop(fuse);
-    let placed = rustix::fs::fstat(&root).and_then(|_| {
+    let attached = rustix::fs::fstat(&root).and_then(|_| {
         rustix::mount::move_mount(&root, "", CWD, &path, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)
     });
-    placed.map_err(|e| {
+    attached.map_err(|e| {
         failed(format!("cannot attach {} to mount point {at}: {e}", escape_unprintable(device)))
     })?;
     // If sysfs is read-only, reads just use smaller requests.
     let _ = std::fs::write(format!("/sys/class/bdi/{}:{}/read_ahead_kb", number.0, number.1), READ_AHEAD);
-    announce(given, device, (&source, &path), t);
+    record_mount(parsed, device, (&source, &path), t);
     Ok(())
 }
 
@@ -197,7 +199,7 @@ struct FailureDetails {
     names_device: bool,
 }
 
-/// Asks the daemon to mount the device, and reports what it waits for.
+/// Asks the daemon to mount the device, and prints the reason if the daemon has to wait.
 fn request_mount<T>(
     request: &MountRequest,
     t: &mut Terminal<'_>,
@@ -205,23 +207,23 @@ fn request_mount<T>(
     details: &mut FailureDetails,
 ) -> anyhow::Result<T> {
     let mut client = ControlClient::connect(&t.root).map_err(|e| anyhow!("{e}"))?;
-    let (mut waits, mut handed) = (0, None);
+    let (mut waits, mut handover) = (0, None);
     let progress = |step| match serde_json::from_value(step) {
-        Ok(MountProgress::Ready { socket, device }) => handed = Some(hand_over(&socket, &device)),
+        Ok(MountProgress::Ready { socket, device }) => handover = Some(hand_over(&socket, &device)),
         Ok(MountProgress::AlreadyMounted(number)) => details.existing_mount = Some(number),
         Ok(MountProgress::CannotOpen(path)) => details.names_device = path == request.device,
-        Ok(MountProgress::Waiting(Some(what))) => {
+        Ok(MountProgress::Waiting(Some(reason))) => {
             waits += 1;
             if waits == WAIT_REPORT_SECONDS {
-                t.print_stderr(&format!("mount.gfs2: waiting for {what}\n"));
+                t.print_stderr(&format!("mount.gfs2: waiting for {reason}\n"));
             }
         }
         _ => {}
     };
     let mounted = client.request_with::<api::Mount>(request, LONG_REQUEST_TIMEOUT, progress);
-    let handed = handed.transpose().map_err(|e| anyhow!("{e}"))?;
+    let handover = handover.transpose().map_err(|e| anyhow!("{e}"))?;
     mounted.map_err(|e| anyhow!("{e}"))?;
-    handed.context("the node daemon did not request the FUSE connection")
+    handover.context("the node daemon did not request the FUSE connection")
 }
 
 #[cfg(test)]

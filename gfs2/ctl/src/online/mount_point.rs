@@ -26,8 +26,9 @@ fn find_containing_mount(all: &[mounts::MountEntry], path: &Path) -> Option<(Gfs
     if let Some(entry) = all.iter().rfind(|entry| entry.kind == TYPE && entry.source == path) {
         return Some((Gfs2MountPoint(entry.clone()), Vec::new()));
     }
-    let above = all.iter().filter(|entry| path.starts_with(&entry.at));
-    let entry = above.max_by_key(|entry| entry.at.components().count()).filter(|entry| entry.kind == TYPE)?;
+    let ancestors = all.iter().filter(|entry| path.starts_with(&entry.at));
+    let entry =
+        ancestors.max_by_key(|entry| entry.at.components().count()).filter(|entry| entry.kind == TYPE)?;
     let inside = entry.root.join(path.strip_prefix(&entry.at).ok()?);
     let names = inside.components().filter(|part| !matches!(part, Component::RootDir | Component::CurDir));
     Some((
@@ -40,8 +41,8 @@ impl Gfs2MountPoint {
     /// Like [`find_containing_mount`], using the current mount table.
     pub fn of(path: &str) -> Result<(Gfs2MountPoint, Vec<String>), ExitError> {
         let all = all().map_err(|e| format!("/proc/self/mountinfo: {e}"))?;
-        let plain = std::path::absolute(path).ok().and_then(|path| find_containing_mount(&all, &path));
-        let found = plain.or_else(|| find_containing_mount(&all, &std::fs::canonicalize(path).ok()?));
+        let direct_match = std::path::absolute(path).ok().and_then(|path| find_containing_mount(&all, &path));
+        let found = direct_match.or_else(|| find_containing_mount(&all, &std::fs::canonicalize(path).ok()?));
         found.ok_or_else(|| {
             format!("{} is not a mounted gfs2 file system", base::text::escape_unprintable(path)).into()
         })
@@ -55,18 +56,18 @@ impl Gfs2MountPoint {
         on_progress: impl Fn(u64),
     ) -> Result<T, ExitError> {
         let request = AdminRequest { number: self.number, order: command };
-        let progress = |done: serde_json::Value| done.as_u64().into_iter().for_each(&on_progress);
-        let done = ControlClient::connect(&t.root).and_then(|mut client| {
+        let progress = |value: serde_json::Value| value.as_u64().into_iter().for_each(&on_progress);
+        let result = ControlClient::connect(&t.root).and_then(|mut client| {
             client.request_with::<api::Administer>(&request, LONG_REQUEST_TIMEOUT, progress)
         });
         let parse = |reply| {
             serde_json::from_value(reply)
                 .map_err(|e| CallError::Broken { op: api::Administer::NAME.to_owned(), source: e.into() })
         };
-        done.and_then(parse).map_err(|e| format!("{}: {e}", self.at.display()).into())
+        result.and_then(parse).map_err(|e| format!("{}: {e}", self.at.display()).into())
     }
 
-    pub fn order<T: DeserializeOwned>(
+    pub fn request<T: DeserializeOwned>(
         &self,
         t: &Terminal<'_>,
         command: AdminCommand,
@@ -75,7 +76,7 @@ impl Gfs2MountPoint {
     }
 
     /// The daemon's status of this mount.
-    pub fn mount(&self, t: &Terminal<'_>) -> Result<api::MountStatus, ExitError> {
+    pub fn status(&self, t: &Terminal<'_>) -> Result<api::MountStatus, ExitError> {
         let all = tool::query::<api::ListMounts>(&t.root).map_err(|e| e.to_string())?;
         let reason =
             "the node daemon has restarted and no longer serves this mount; unmount it and mount it again";

@@ -221,9 +221,11 @@ impl ParsedMountOptions {
         flags.iter().filter(|(_, is_set)| *is_set).map(|(name, _)| (*name).to_owned()).chain(labels).collect()
     }
 
-    /// The first option that differs from `old` and cannot change while the file system is mounted with device number `minor`.
+    /// The first option that differs from `old` but cannot change while the file system is mounted. `minor` is the mount's current
+    /// minor device number.
     pub fn changed_immutable_option(&self, old: &MountRequest, minor: u32) -> Option<&'static str> {
-        // No `..`: a new option does not compile until it is compared here, or a remount changes it.
+        // This pattern has no `..`, so that a new option does not compile until it is listed here. Compare it below, unless a
+        // remount may change it.
         let MountRequest {
             device: _,
             path: _,

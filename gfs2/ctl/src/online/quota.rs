@@ -31,7 +31,7 @@ Mount with -o quota=account to track usage, or with -o quota=on to also enforce 
 ";
 
 /// Looks up the name and ID of a user or group with getent(1), which covers /etc/passwd, /etc/group and other sources.
-fn entry(is_user: bool, key: &str) -> Option<(String, u32)> {
+fn getent_entry(is_user: bool, key: &str) -> Option<(String, u32)> {
     let getent = std::process::Command::new("getent")
         .args([if is_user { "passwd" } else { "group" }, "--", key])
         .output();
@@ -40,12 +40,12 @@ fn entry(is_user: bool, key: &str) -> Option<(String, u32)> {
     Some((fields.next()?.to_owned(), fields.nth(1)?.trim().parse().ok()?))
 }
 
-fn owner(given: &ParsedArgs) -> Result<QuotaOwner, ExitError> {
+fn owner(parsed: &ParsedArgs) -> Result<QuotaOwner, ExitError> {
     let id = |is_user: bool, name: &str| {
         let unknown = || format!("can't find {} {name}", if is_user { "user" } else { "group" });
-        name.parse().ok().or_else(|| Some(entry(is_user, name)?.1)).ok_or_else(unknown)
+        name.parse().ok().or_else(|| Some(getent_entry(is_user, name)?.1)).ok_or_else(unknown)
     };
-    match (given.option('u'), given.option('g')) {
+    match (parsed.option('u'), parsed.option('g')) {
         (Some(user), None) => Ok(QuotaOwner::User(id(true, user)?)),
         (None, Some(group)) => Ok(QuotaOwner::Group(id(false, group)?)),
         _ => Err("specify either one user (-u) or one group (-g)".into()),
@@ -56,12 +56,12 @@ struct QuotaContext<'a> {
     args: &'a ParsedArgs,
     mount_point: Gfs2MountPoint,
     block_bytes: u64,
-    /// The size of the unit in which sizes are given.
+    /// The unit of sizes on the command line and in the output, in bytes.
     unit_bytes: u64,
 }
 
 impl QuotaContext<'_> {
-    fn size(&self, blocks: i128) -> String {
+    fn format_size(&self, blocks: i128) -> String {
         let bytes = blocks * i128::from(self.block_bytes);
         match self.unit_bytes {
             0x10_0000 => format!("{:.1}", bytes as f64 / self.unit_bytes as f64),
@@ -74,10 +74,10 @@ impl QuotaContext<'_> {
             QuotaOwner::User(id) => ("user ", id),
             QuotaOwner::Group(id) => ("group", id),
         };
-        let account = (!self.args.has('n')).then(|| entry(kind == "user ", &id.to_string())).flatten();
+        let account = (!self.args.has('n')).then(|| getent_entry(kind == "user ", &id.to_string())).flatten();
         let name = account.map_or_else(|| id.to_string(), |(name, _)| name);
         let [limit, warn, value] =
-            [quota.limit.into(), quota.warn.into(), quota.value.into()].map(|n| self.size(n));
+            [quota.limit.into(), quota.warn.into(), quota.value.into()].map(|n| self.format_size(n));
         format!("{kind} {name:>10}:  limit: {limit:<10} warn: {warn:<10} value: {value:<10}\n")
     }
 
@@ -89,7 +89,7 @@ impl QuotaContext<'_> {
         Ok(())
     }
 
-    fn level(&self) -> Result<u64, ExitError> {
+    fn limit_in_blocks(&self) -> Result<u64, ExitError> {
         let text = self.args.option('l').ok_or("need a new value: -l SIZE")?;
         let bytes = text.parse::<u64>().ok().and_then(|size| size.checked_mul(self.unit_bytes));
         let blocks =
@@ -100,34 +100,34 @@ impl QuotaContext<'_> {
     /// Owners whose usage in the quota file differs from their files, each with the recorded and the actual usage.
     fn mismatches(&self, t: &Terminal<'_>) -> Result<Vec<(QuotaOwner, i64, u64)>, ExitError> {
         let mut all: BTreeMap<QuotaOwner, (i64, u64)> = BTreeMap::new();
-        for (owner, blocks) in self.mount_point.order::<Vec<(QuotaOwner, u64)>>(t, AdminCommand::Usage)? {
+        for (owner, blocks) in self.mount_point.request::<Vec<(QuotaOwner, u64)>>(t, AdminCommand::Usage)? {
             all.entry(owner).or_default().1 = blocks;
         }
-        for quota in self.mount_point.order::<Vec<QuotaInfo>>(t, AdminCommand::Quotas)? {
+        for quota in self.mount_point.request::<Vec<QuotaInfo>>(t, AdminCommand::Quotas)? {
             all.entry(quota.owner).or_default().0 = quota.value;
         }
         Ok(all
             .into_iter()
             .filter(|(_, (recorded, actual))| *recorded != *actual as i64)
-            .map(|(of, (recorded, actual))| (of, recorded, actual))
+            .map(|(quota_owner, (recorded, actual))| (quota_owner, recorded, actual))
             .collect())
     }
 
     fn run_action(&self, action: &str, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
         let set = |t: &Terminal<'_>, owner, numbers| {
-            self.mount_point.order::<()>(t, AdminCommand::SetQuota(owner, numbers))
+            self.mount_point.request::<()>(t, AdminCommand::SetQuota(owner, numbers))
         };
         match action {
             "list" if self.args.has('u') || self.args.has('g') => return self.run_action("get", t),
-            "list" => self.show(&self.mount_point.order::<Vec<QuotaInfo>>(t, AdminCommand::Quotas)?, t)?,
-            "get" => self.show(&[self.mount_point.order(t, AdminCommand::Quota(owner(self.args)?))?], t)?,
-            "limit" => set(t, owner(self.args)?, [Some(self.level()?), None, None])?,
-            "warn" => set(t, owner(self.args)?, [None, Some(self.level()?), None])?,
-            "sync" => self.mount_point.order(t, AdminCommand::Sync)?,
+            "list" => self.show(&self.mount_point.request::<Vec<QuotaInfo>>(t, AdminCommand::Quotas)?, t)?,
+            "get" => self.show(&[self.mount_point.request(t, AdminCommand::Quota(owner(self.args)?))?], t)?,
+            "limit" => set(t, owner(self.args)?, [Some(self.limit_in_blocks()?), None, None])?,
+            "warn" => set(t, owner(self.args)?, [None, Some(self.limit_in_blocks()?), None])?,
+            "sync" => self.mount_point.request(t, AdminCommand::Sync)?,
             "init" => self
                 .mismatches(t)?
                 .into_iter()
-                .try_for_each(|(of, _, actual)| set(t, of, [None, None, Some(actual)]))?,
+                .try_for_each(|(quota_owner, _, actual)| set(t, quota_owner, [None, None, Some(actual)]))?,
             "check" => {
                 let mismatches = self.mismatches(t)?;
                 for (owner, recorded, actual) in &mismatches {
@@ -145,7 +145,7 @@ impl QuotaContext<'_> {
                 {
                     return Ok(1);
                 }
-                let all: Vec<QuotaInfo> = self.mount_point.order(t, AdminCommand::Quotas)?;
+                let all: Vec<QuotaInfo> = self.mount_point.request(t, AdminCommand::Quotas)?;
                 all.into_iter().try_for_each(|quota| set(t, quota.owner, [Some(0); 3]))?;
             }
         }
@@ -154,22 +154,22 @@ impl QuotaContext<'_> {
 }
 
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
-    let Some(given) =
+    let Some(parsed) =
         ParsedArgs::read(&cli_common::with_short_options(args), &OptionSpec::short("bf:g:hkl:mnsu:V"), t)
     else {
         return 1;
     };
-    if given.has('h') || given.has('V') {
-        t.print(&if given.has('h') { HELP.to_owned() } else { cli_common::version("gfs2_quota") });
+    if parsed.has('h') || parsed.has('V') {
+        t.print(&if parsed.has('h') { HELP.to_owned() } else { cli_common::version("gfs2_quota") });
         return 0;
     }
-    let done = run_command(&given, t);
-    t.finish("gfs2_quota", done)
+    let result = run_command(&parsed, t);
+    t.finish("gfs2_quota", result)
 }
 
-fn run_command(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
+fn run_command(parsed: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
     const ACTIONS: [&str; 8] = ["list", "sync", "get", "limit", "warn", "check", "init", "reset"];
-    let action = match &given.operands[..] {
+    let action = match &parsed.operands[..] {
         [action] if ACTIONS.contains(&action.as_str()) => action,
         _ => {
             return Err(
@@ -178,16 +178,17 @@ fn run_command(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32, ExitErro
         }
     };
     // `reset -u anna` must not remove everybody's limits.
-    let takes = |letter| match letter {
+    let accepts = |letter| match letter {
         'l' => ["limit", "warn"].contains(&action.as_str()),
         _ => ["get", "limit", "warn", "sync", "list"].contains(&action.as_str()),
     };
-    if let Some(letter) = ['u', 'g', 'l'].into_iter().find(|letter| given.has(*letter) && !takes(*letter)) {
+    if let Some(letter) = ['u', 'g', 'l'].into_iter().find(|letter| parsed.has(*letter) && !accepts(*letter))
+    {
         return Err(format!("{action} does not take -{letter}; `gfs2_quota -h` lists the options").into());
     }
     let (mount_point, _) =
-        Gfs2MountPoint::of(given.option('f').ok_or("need a filesystem to work on: -f DIRECTORY")?)?;
-    let mount = mount_point.mount(t)?;
+        Gfs2MountPoint::of(parsed.option('f').ok_or("need a filesystem to work on: -f DIRECTORY")?)?;
+    let mount = mount_point.status(t)?;
     if mount.options.quota != QuotaOption::On && ["limit", "warn"].contains(&action.as_str()) {
         t.print_stderr(
             "gfs2_quota: warning: limits are not enforced on this node, because the file system is not mounted with -o quota=on\n",
@@ -205,6 +206,6 @@ fn run_command(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32, ExitErro
         's' => Some(512),
         _ => None,
     };
-    let unit_bytes = given.options.iter().rev().find_map(unit).unwrap_or(1 << 20);
-    QuotaContext { args: given, mount_point, block_bytes, unit_bytes }.run_action(action, t)
+    let unit_bytes = parsed.options.iter().rev().find_map(unit).unwrap_or(1 << 20);
+    QuotaContext { args: parsed, mount_point, block_bytes, unit_bytes }.run_action(action, t)
 }

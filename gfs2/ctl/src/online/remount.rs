@@ -42,10 +42,11 @@ fn set_attributes(at: &Path, attributes: Attributes) -> Result<(), ExitError> {
         (Attributes::MOUNT_ATTR_STRICTATIME, MountFlags::STRICTATIME),
         (Attributes::MOUNT_ATTR_NODIRATIME, MountFlags::NODIRATIME),
     ];
-    // Without any atime flag, the kernel would keep the old ones. The others override RELATIME.
+    // Always pass RELATIME, because without any atime flag the kernel would keep the old setting. NOATIME and STRICTATIME override
+    // it.
     let flags = pairs
         .iter()
-        .filter(|(given, _)| attributes.contains(*given))
+        .filter(|(attribute, _)| attributes.contains(*attribute))
         .fold(MountFlags::BIND | MountFlags::RELATIME, |all, pair| all | pair.1);
     rustix::mount::mount_remount(at, flags, "").map_err(|e| format!("{}: {e}", at.display()).into())
 }
@@ -56,19 +57,19 @@ fn access_times(request: &MountRequest) -> AccessTimes {
 
 /// Changes the flags of the mount point, access times and quotas. Any other change is an error.
 pub fn remount(text: &str, mount_point: &Gfs2MountPoint, t: &Terminal<'_>) -> Result<(), ExitError> {
-    let (old, new) = apply(text, mount_point, mount_point.mount(t)?)?;
+    let (old, new) = apply(text, mount_point, mount_point.status(t)?)?;
     set_attributes(&mount_point.at, new.attributes())?;
-    mount_point.order::<()>(
+    mount_point.request::<()>(
         t,
         AdminCommand::SetAccessTimes { times: access_times(&new.request), is_read_only: new.request.ro },
     )?;
     if new.request.quota != old.quota {
-        mount_point.order::<()>(t, AdminCommand::SetQuotas(new.request.quota))?;
+        mount_point.request::<()>(t, AdminCommand::SetQuotas(new.request.quota))?;
     }
-    mount_point.order(t, AdminCommand::Sync)
+    mount_point.request(t, AdminCommand::Sync)
 }
 
-/// `umount -r`. The other flags of the mount point stay.
+/// Remounts the file system read-only, for `umount -r`. The other flags of the mount point are preserved.
 pub fn make_read_only(mount_point: &Gfs2MountPoint, t: &Terminal<'_>) -> Result<(), ExitError> {
     let table = std::fs::read("/proc/self/mountinfo").map_err(|e| format!("/proc/self/mountinfo: {e}"))?;
     let (table, id) = (String::from_utf8_lossy(&table), format!("{} ", mount_point.id));
@@ -76,29 +77,29 @@ pub fn make_read_only(mount_point: &Gfs2MountPoint, t: &Terminal<'_>) -> Result<
     remount(&format!("{},ro", flags.ok_or("the file system is no longer mounted")?), mount_point, t)
 }
 
-/// Shows the file system at `first` at `path` too. Only the flags of the mount point may differ.
-pub fn bind(text: &str, first: &Gfs2MountPoint, path: &Path, t: &Terminal<'_>) -> Result<(), ExitError> {
-    let (old, new) = apply(text, first, first.mount(t)?)?;
-    let at = first.at.display();
+/// Bind-mounts the file system of `existing` at `path`. Only the flags of the mount point may differ between the two.
+pub fn bind(text: &str, existing: &Gfs2MountPoint, path: &Path, t: &Terminal<'_>) -> Result<(), ExitError> {
+    let (old, new) = apply(text, existing, existing.status(t)?)?;
+    let at = existing.at.display();
     if new.request.quota != old.quota || access_times(&new.request) != access_times(&old) {
         return Err(format!(
             "already mounted at {at} with different quota or atime options; use the same options here"
         )
         .into());
     }
-    rustix::mount::mount_bind(&first.at, path)
+    rustix::mount::mount_bind(&existing.at, path)
         .map_err(|e| format!("cannot bind {at} to {}: {e}", path.display()))?;
     // As with separate mounts, what is mounted below one mount point does not appear below the other.
-    let separated = rustix::mount::mount_change(path, MountPropagationFlags::PRIVATE);
-    let done = separated
+    let made_private = rustix::mount::mount_change(path, MountPropagationFlags::PRIVATE);
+    let result = made_private
         .map_err(|e| format!("{}: {e}", path.display()).into())
         .and_then(|()| set_attributes(path, new.attributes()));
-    if done.is_err()
+    if result.is_err()
         && let Err(e) = rustix::mount::unmount(path, UnmountFlags::DETACH)
     {
         return Err(
             format!("{0} is mounted with the wrong flags: {e}; run `umount {0}`", path.display()).into()
         );
     }
-    done
+    result
 }

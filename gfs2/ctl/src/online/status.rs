@@ -36,9 +36,9 @@ fn text(mount: &MountStatus) -> String {
     let (options, counts) = (&mount.options, &mount.counts);
     let locking =
         [&options.lockproto, &options.locktable].map(|text| text.as_deref().unwrap_or_default()).join(" ");
-    let hits =
+    let hit_percent =
         |misses: u64| 100.0 - 100.0 * misses.min(counts.requests) as f64 / counts.requests.max(1) as f64;
-    let times = |(p50, p99): (u64, u64)| format!("p50 {p50} us, p99 {p99} us");
+    let percentiles = |(p50, p99): (u64, u64)| format!("p50 {p50} us, p99 {p99} us");
     let journal = mount.jid.map_or_else(
         || format!("none of {}", mount.journals),
         |jid| {
@@ -53,16 +53,19 @@ fn text(mount: &MountStatus) -> String {
         "{}, released {} times; {:.1}% of requests did not wait",
         mount.glocks,
         counts.lock_releases,
-        hits(counts.lock_waits)
+        hit_percent(counts.lock_waits)
     );
     let is_shared = options.lockproto.as_deref() == Some("lock_dlm");
     let lines = [
         ("state", explain(mount)),
         ("waiting for", mount.blocked_by.clone()),
         ("journal", Some(journal)),
-        ("requests", Some(format!("{}, {}", counts.requests, times(counts.request_us)))),
+        ("requests", Some(format!("{}, {}", counts.requests, percentiles(counts.request_us)))),
         ("glocks", is_shared.then_some(glocks)),
-        ("glock waits", is_shared.then(|| format!("{}, {}", counts.lock_waits, times(counts.lock_wait_us)))),
+        (
+            "glock waits",
+            is_shared.then(|| format!("{}, {}", counts.lock_waits, percentiles(counts.lock_wait_us))),
+        ),
         ("metadata", Some(format!("{} blocks cached, {} read", mount.cached_blocks, counts.blocks_read))),
         ("files", Some(format!("{} known to the kernel, {} open", mount.inodes, mount.open_files))),
     ];
@@ -77,32 +80,32 @@ fn text(mount: &MountStatus) -> String {
     )
 }
 
-fn show(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+fn show(parsed: &ParsedArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     loop {
         let all: Vec<MountStatus> = tool::query::<api::ListMounts>(&t.root)?;
         match &all[..] {
-            _ if given.has(JSON) => t.json(&all)?,
+            _ if parsed.has(JSON) => t.json(&all)?,
             [] => t.print("No GFS2 file system is mounted on this node.\n"),
             all => t.print(&all.iter().map(text).collect::<Vec<_>>().join("\n")),
         }
-        if !given.has('w') || t.out.flush().is_err() || tool::output::is_stdout_closed() {
+        if !parsed.has('w') || t.out.flush().is_err() || tool::output::is_stdout_closed() {
             return Ok(());
         }
         std::thread::sleep(WATCH_INTERVAL);
-        t.print(if given.has(JSON) { "" } else { "\n" });
+        t.print(if parsed.has(JSON) { "" } else { "\n" });
     }
 }
 
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
-    let Some(given) = ParsedArgs::read(args, &GRAMMAR, t) else { return 2 };
-    if given.has('h') {
+    let Some(parsed) = ParsedArgs::read(args, &GRAMMAR, t) else { return 2 };
+    if parsed.has('h') {
         t.print(HELP);
         return 0;
     }
-    let done = match &given.operands[..] {
-        [] => show(&given, t),
-        [action] if action == "status" => show(&given, t),
+    let result = match &parsed.operands[..] {
+        [] => show(&parsed, t),
+        [action] if action == "status" => show(&parsed, t),
         _ => Err(ExitError::new(2, HELP.lines().next().unwrap_or_default())),
     };
-    t.finish("plinth gfs2", done.map(|()| 0))
+    t.finish("plinth gfs2", result.map(|()| 0))
 }

@@ -31,36 +31,36 @@ const HELP: &str = "Usage: gfs2_tool ACTION ... [--json]
 ";
 
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
-    let Some(given) =
+    let Some(parsed) =
         ParsedArgs::read(&cli_common::with_short_options(args), &OptionSpec::short("cDhHkOVX"), t)
     else {
         return 1;
     };
-    let done = run_command(&given, t);
-    t.finish("gfs2_tool", done.map(|()| 0))
+    let result = run_command(&parsed, t);
+    t.finish("gfs2_tool", result.map(|()| 0))
 }
 
 fn show<T: serde::Serialize>(
-    given: &ParsedArgs,
+    parsed: &ParsedArgs,
     value: &T,
     text: impl FnOnce(&T) -> String,
     t: &mut Terminal<'_>,
 ) -> Result<(), ExitError> {
-    if given.has(JSON) {
+    if parsed.has(JSON) {
         return Ok(t.json(value)?);
     }
     t.print(&text(value));
     Ok(())
 }
 
-fn run_command(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
-    let operands: Vec<&str> = given.operands.iter().map(String::as_str).collect();
+fn run_command(parsed: &ParsedArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+    let operands: Vec<&str> = parsed.operands.iter().map(String::as_str).collect();
     let mount_point = |path: &str| Gfs2MountPoint::of(path).map(|(mount_point, _)| mount_point);
     match operands[..] {
-        _ if given.has('h') => t.print(HELP),
-        _ if given.has('V') => t.print(&superblock::version()),
+        _ if parsed.has('h') => t.print(HELP),
+        _ if parsed.has('V') => t.print(&superblock::version()),
         ["version"] => t.print(&superblock::version()),
-        ["sb", ..] => superblock::run(&given.operands[1..], given.has('O'), t)?,
+        ["sb", ..] => superblock::run(&parsed.operands[1..], parsed.has('O'), t)?,
         ["list"] => {
             let all: Vec<MountStatus> = tool::query::<api::ListMounts>(&t.root).map_err(|e| e.to_string())?;
             let line = |m: &MountStatus| {
@@ -70,12 +70,12 @@ fn run_command(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<(), ExitError
                     escape_unprintable(m.options.locktable.as_deref().unwrap_or_default())
                 )
             };
-            show(given, &all, |all| all.iter().map(line).collect(), t)?;
+            show(parsed, &all, |all| all.iter().map(line).collect(), t)?;
         }
         ["df", path] => {
             let mount_point = mount_point(path)?;
-            let all = (mount_point.mount(t)?, mount_point.order::<[i64; 3]>(t, AdminCommand::Totals)?);
-            show(given, &all, |(mount, totals)| df(given, &mount_point, mount, *totals), t)?;
+            let all = (mount_point.status(t)?, mount_point.request::<[i64; 3]>(t, AdminCommand::Totals)?);
+            show(parsed, &all, |(mount, totals)| df(parsed, &mount_point, mount, *totals), t)?;
         }
         ["journals", path] => {
             let line = |(jid, bytes): (usize, &u64)| format!("journal{jid} - {}MB\n", bytes >> 20);
@@ -86,36 +86,36 @@ fn run_command(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<(), ExitError
                     all.len()
                 )
             };
-            show(given, &mount_point(path)?.order(t, AdminCommand::Journals)?, text, t)?;
+            show(parsed, &mount_point(path)?.request(t, AdminCommand::Journals)?, text, t)?;
         }
-        ["getargs", path] => show(given, &mount_point(path)?.mount(t)?.options, arguments, t)?,
-        ["gettune", path] => show(given, &mount_point(path)?.mount(t)?.options, times, t)?,
-        ["settune", path, name, value] => tune(&mount_point(path)?, name, value, t)?,
+        ["getargs", path] => show(parsed, &mount_point(path)?.status(t)?.options, format_mount_options, t)?,
+        ["gettune", path] => show(parsed, &mount_point(path)?.status(t)?.options, format_tunables, t)?,
+        ["settune", path, name, value] => set_tunable(&mount_point(path)?, name, value, t)?,
         ["freeze", path] => {
             let mount_point = mount_point(path)?;
-            mount_point.order::<()>(t, AdminCommand::Freeze)?;
-            mount_point.order::<()>(t, AdminCommand::ConfirmFreeze)?;
+            mount_point.request::<()>(t, AdminCommand::Freeze)?;
+            mount_point.request::<()>(t, AdminCommand::ConfirmFreeze)?;
         }
         ["unfreeze", path] => {
-            if !mount_point(path)?.order::<bool>(t, AdminCommand::Thaw)? {
+            if !mount_point(path)?.request::<bool>(t, AdminCommand::Thaw)? {
                 return Err(format!(
                     "{path}: not frozen by this node; unfreeze it on the node that froze it"
                 )
                 .into());
             }
         }
-        ["sync", path] => mount_point(path)?.order(t, AdminCommand::Sync)?,
-        ["withdraw", path] => mount_point(path)?.order(t, AdminCommand::Withdraw)?,
+        ["sync", path] => mount_point(path)?.request(t, AdminCommand::Sync)?,
+        ["withdraw", path] => mount_point(path)?.request(t, AdminCommand::Withdraw)?,
         ["lockdump", path] => show(
-            given,
-            &mount_point(path)?.order(t, AdminCommand::Glocks)?,
-            |all: &Vec<GlockInfo>| all.iter().map(dump).collect(),
+            parsed,
+            &mount_point(path)?.request(t, AdminCommand::Glocks)?,
+            |all: &Vec<GlockInfo>| all.iter().map(format_glock).collect(),
             t,
         )?,
         // `why` is an alias that the help does not list.
         ["glock", "holders" | "why", path] => {
             let (mount_point, names) = Gfs2MountPoint::of(path)?;
-            show(given, &mount_point.order(t, AdminCommand::ExplainPath(names))?, format_lock_info, t)?;
+            show(parsed, &mount_point.request(t, AdminCommand::ExplainPath(names))?, format_lock_info, t)?;
         }
         [action @ ("setflag" | "clearflag"), flag, _, ..] => {
             operands[2..].iter().try_for_each(|path| set_flag(path, flag, action == "setflag"))?;
@@ -132,7 +132,7 @@ fn run_command(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<(), ExitError
 }
 
 fn df(
-    given: &ParsedArgs,
+    parsed: &ParsedArgs,
     mount_point: &Gfs2MountPoint,
     mount: &MountStatus,
     [total, free, inodes]: [i64; 3],
@@ -159,15 +159,15 @@ fn df(
     ];
     let amount = |blocks: i64| {
         let bytes = (blocks.max(0) as u64).saturating_mul(sb.block_bytes.into());
-        match (given.has('H'), given.has('k')) {
+        match (parsed.has('H'), parsed.has('k')) {
             (true, _) => tool::size::text(bytes),
             (_, true) => (bytes >> 10).to_string(),
             _ => blocks.to_string(),
         }
     };
-    let unit = if given.has('H') {
+    let unit = if parsed.has('H') {
         "Size"
-    } else if given.has('k') {
+    } else if parsed.has('k') {
         "KiB"
     } else {
         "Blocks"
@@ -196,7 +196,7 @@ fn df(
     )
 }
 
-fn arguments(options: &api::MountRequest) -> String {
+fn format_mount_options(options: &api::MountRequest) -> String {
     let text = |text: &Option<String>| text.clone().unwrap_or_default();
     let flags = [
         ("spectator", options.spectator.into()),
@@ -210,7 +210,7 @@ fn arguments(options: &api::MountRequest) -> String {
     format!("lockproto {}\nlocktable {}\n{flags}", text(&options.lockproto), text(&options.locktable))
 }
 
-fn times(options: &api::MountRequest) -> String {
+fn format_tunables(options: &api::MountRequest) -> String {
     let lines = [
         ("quota_account", (options.quota != QuotaOption::Off).into()),
         ("quota_enforce", (options.quota == QuotaOption::On).into()),
@@ -221,8 +221,13 @@ fn times(options: &api::MountRequest) -> String {
     lines.iter().map(|(name, value)| format!("{name} = {value}\n")).collect()
 }
 
-fn tune(mount_point: &Gfs2MountPoint, name: &str, value: &str, t: &Terminal<'_>) -> Result<(), ExitError> {
-    let current = mount_point.mount(t)?.options.quota;
+fn set_tunable(
+    mount_point: &Gfs2MountPoint,
+    name: &str,
+    value: &str,
+    t: &Terminal<'_>,
+) -> Result<(), ExitError> {
+    let current = mount_point.status(t)?.options.quota;
     let quotas =
         match (name, value) {
             ("quota_account", "0") => QuotaOption::Off,
@@ -236,10 +241,10 @@ fn tune(mount_point: &Gfs2MountPoint, name: &str, value: &str, t: &Terminal<'_>)
             )
             .into()),
         };
-    mount_point.order(t, AdminCommand::SetQuotas(quotas))
+    mount_point.request(t, AdminCommand::SetQuotas(quotas))
 }
 
-fn dump(glock: &GlockInfo) -> String {
+fn format_glock(glock: &GlockInfo) -> String {
     let (target, demote) =
         (glock.target.as_ref().unwrap_or(&glock.state), glock.demote.as_deref().unwrap_or("-"));
     format!(
@@ -271,11 +276,10 @@ fn format_lock_info(info: &PathLockInfo) -> String {
     cluster.waiters.iter().for_each(|party| {
         line(format!("requested {} by {party}", mode(party.requested.map(|mode| mode.name()))));
     });
-    cluster
-        .blockers
-        .iter()
-        .for_each(|what| line(format!("the lock master, node {}, is waiting for {what}", cluster.master)));
-    info.blocked_by.iter().for_each(|what| line(format!("the file system is waiting for {what}")));
+    cluster.blockers.iter().for_each(|blocker| {
+        line(format!("the lock master, node {}, is waiting for {blocker}", cluster.master));
+    });
+    info.blocked_by.iter().for_each(|blocker| line(format!("the file system is waiting for {blocker}")));
     text
 }
 

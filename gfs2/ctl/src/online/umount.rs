@@ -18,27 +18,28 @@ use crate::cli_common;
 const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub fn umount(args: &[String], t: &mut Terminal<'_>) -> i32 {
-    let Some(given) =
+    let Some(parsed) =
         ParsedArgs::read(&cli_common::with_short_options(args), &cli_common::without_json("hVflnrvt:"), t)
     else {
         return USAGE;
     };
     let usage = "Usage: umount.fuse.gfs2 DIRECTORY [-flrv]";
-    if given.has('h') || given.has('V') {
+    if parsed.has('h') || parsed.has('V') {
         let help = format!(
             "{usage}\n\nUnmount a GFS2 file system, and wait until all changes are written to the device.\n"
         );
-        t.print(&if given.has('h') { help } else { cli_common::version("umount.fuse.gfs2") });
+        t.print(&if parsed.has('h') { help } else { cli_common::version("umount.fuse.gfs2") });
         return 0;
     }
-    let done = match &given.operands[..] {
-        [at] => unmount(&given, at, t).map_err(|error| failed(error.message)),
+    let result = match &parsed.operands[..] {
+        [at] => unmount(&parsed, at, t).map_err(|error| failed(error.message)),
         _ => Err(ExitError::new(USAGE, usage)),
     };
-    t.finish("umount", done.map(|()| 0))
+    t.finish("umount", result.map(|()| 0))
 }
 
-/// Returns false after a timeout. A mount that fails to sync is withdrawn, and has reported that itself.
+/// Syncs the file system, and returns false if that times out. A failed sync counts as finished, because the mount then withdraws
+/// and reports the error itself.
 fn sync_with_timeout(mount_point: &Gfs2MountPoint, t: &Terminal<'_>) -> bool {
     let (root, request) =
         (t.root.clone(), AdminRequest { number: mount_point.number, order: AdminCommand::Sync });
@@ -51,20 +52,20 @@ fn sync_with_timeout(mount_point: &Gfs2MountPoint, t: &Terminal<'_>) -> bool {
     task::detach("gfs2-sync", sync).is_ok() && finished.recv_timeout(SYNC_TIMEOUT).is_ok()
 }
 
-fn unmount(given: &ParsedArgs, at: &str, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+fn unmount(parsed: &ParsedArgs, at: &str, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     let (mount_point, _) = Gfs2MountPoint::of(at)?;
-    let status = mount_point.mount(t).ok();
-    if given.has('f') && status.is_some() && !sync_with_timeout(&mount_point, t) {
+    let status = mount_point.status(t).ok();
+    if parsed.has('f') && status.is_some() && !sync_with_timeout(&mount_point, t) {
         t.print_stderr(&format!("umount: warning: {at} is not responding; unsynced changes may be lost\n"));
     }
     let mut flags = UnmountFlags::empty();
-    flags.set(UnmountFlags::FORCE, given.has('f'));
+    flags.set(UnmountFlags::FORCE, parsed.has('f'));
     // A forced unmount aborts the connection even if it is in use, so there is no reason to keep the mount.
-    flags.set(UnmountFlags::DETACH, given.has('l') || given.has('f'));
+    flags.set(UnmountFlags::DETACH, parsed.has('l') || parsed.has('f'));
     let target = if Path::new(at) == mount_point.source { mount_point.at.as_path() } else { Path::new(at) };
     let unmounted = rustix::mount::unmount(target, flags);
     if unmounted == Err(rustix::io::Errno::BUSY)
-        && given.has('r')
+        && parsed.has('r')
         && remount::make_read_only(&mount_point, t).is_ok()
     {
         t.print_stderr(&format!("umount: {at} busy - remounted read-only\n"));
@@ -80,11 +81,11 @@ fn unmount(given: &ParsedArgs, at: &str, t: &mut Terminal<'_>) -> Result<(), Exi
         (rustix::io::Errno::BUSY, _) => format!("{at}: target is busy."),
         _ => format!("{at}: {}.", io::Error::from(e)),
     })?;
-    // If the entry stays, the next mount replaces it.
+    // If this fails, the next mount replaces the stale entry.
     let _ = utab::update_entry(&t.root, &mount_point.at, None);
     // If the daemon has exited, there is nothing to wait for.
-    status.map_or(Ok(()), |_| mount_point.order(t, AdminCommand::Await))?;
-    if given.has('v') {
+    status.map_or(Ok(()), |_| mount_point.request(t, AdminCommand::Await))?;
+    if parsed.has('v') {
         t.print(&format!("umount: {at} unmounted\n"));
     }
     Ok(())

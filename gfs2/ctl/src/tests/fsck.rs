@@ -17,7 +17,7 @@ impl ImageFile {
         device.write(at, &block).unwrap();
     }
 
-    fn soil_journal(&self) {
+    fn mark_journal_dirty(&self) {
         let mut device = self.open(DeviceAccess::Change);
         let system = SystemFiles::find(&mut device).unwrap();
         let journal = JournalLocation::open(&mut device, system.geometry, system.journals[0].addr).unwrap();
@@ -60,7 +60,7 @@ fn prompt_answers_control_repairs() {
 fn preen_skips_cluster_journals_and_destructive_repairs() {
     let image = ImageFile::formatted("-t c:f");
     assert_eq!(image.run(run, "-p IMAGE", ""), (0, "Initializing fsck\n".into(), "IMAGE: clean.\n".into()));
-    image.soil_journal();
+    image.mark_journal_dirty();
     let (code, _, err) = image.run(run, "-a IMAGE", "");
     assert!(code == 8 && err.contains("unmount it on all nodes"), "{err}");
     assert_eq!([image.run(run, "-n IMAGE", "").0, image.run(run, "-pf IMAGE", "").0], [4, 1]);

@@ -38,7 +38,7 @@ fn mkfs_errors_state_valid_values() {
     for (line, code, expected) in [
         ("IMAGE", 255, "-t CLUSTER:NAME"),
         ("-t a.b:c IMAGE", 255, "invalid character '.'"),
-        ("-t c:f -J 7 IMAGE", 255, "8 to 1024"),
+        ("-t c:f -J 7 IMAGE", 255, "between 8 and 1024"),
         ("-t c:f -j 2 IMAGE", 255, "needs 8192"),
         ("-t c:f -J 30 IMAGE", 255, "is 20MB"),
         ("-t c:f -o sunit=4k,swidth=0 IMAGE", 255, "stripe width"),

@@ -1,6 +1,6 @@
-//! Every option letter that a tool accepts is read by its source, or is listed here with the reason why it may be ignored.
+//! Checks that each tool reads every option letter that it accepts, unless the letter is listed here with a reason for ignoring it.
 
-/// The tool's source, and its ignored letters.
+/// Each tool's source code, and the option letters that it ignores.
 const TOOLS: &[(&str, &str)] = &[
     (include_str!("../mkfs.rs"), ""),
     (include_str!("../fsck.rs"), ""),

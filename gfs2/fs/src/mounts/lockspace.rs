@@ -7,11 +7,11 @@ use std::time::Duration;
 use base::lock;
 use ha_locks::LockManager;
 
-/// The masters of the last locks have to answer before the node can leave.
+/// Leaving is retried, because it fails until the lock masters have confirmed the release of this node's last locks.
 const LEAVE_TRIES: u32 = 50;
 const LEAVE_RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// The number of users by lockspace. A count stays locked while the node leaves its lockspace.
+/// The number of users of each lockspace. A count's mutex is held while the node leaves that lockspace.
 static USERS: Mutex<BTreeMap<String, Arc<Mutex<usize>>>> = Mutex::new(BTreeMap::new());
 
 /// A lockspace of this node's cluster.
@@ -37,7 +37,8 @@ impl Lockspace {
         LockspaceUser { lockspace: self.clone(), count }
     }
 
-    /// A node that stayed would remain the master of locks, and the others would wait for its fencing if it failed.
+    /// Leaves the lockspace. Otherwise this node would remain a lock master, and if it failed, the other nodes would have to wait
+    /// until it was fenced.
     fn leave(&self) -> Result<(), ha_locks::LockManagerError> {
         for _ in 0..LEAVE_TRIES {
             if self.locks.leave(&self.name).is_ok() {

@@ -36,7 +36,7 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a new mount waits for the previous mount of its device to close.
 const UNMOUNT_WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Whether this node can ask other nodes about their mounts.
+/// This node's cluster membership, which determines whether it can check the mounts of other nodes.
 pub enum ClusterState {
     /// The node is not in a cluster.
     Outside,
@@ -44,7 +44,7 @@ pub enum ClusterState {
     Inquorate {
         /// The cluster's name.
         cluster: String,
-        /// The reason.
+        /// Why the node is not a member of a quorate view.
         reason: String,
     },
     /// The node is a member of a quorate view.
@@ -64,7 +64,7 @@ pub trait MountHost {
     fn locks(&self) -> Result<(Arc<LockManager>, String), Failure>;
     /// This node's state in its cluster.
     fn cluster(&self) -> ClusterState;
-    /// Checks that `device`, which was opened as `name`, is still in the registry under any name.
+    /// Returns a check of whether `device`, which was opened as `name`, is still in the registry under any name.
     fn check_registered(&self, name: &str, device: &Arc<dyn BlockDevice>) -> DeviceCheck;
     /// A directory for sockets.
     fn socket_directory(&self) -> PathBuf;
@@ -76,7 +76,7 @@ pub struct MountManager {
     all: Mutex<Vec<Arc<MountHandle>>>,
     /// The devices and lock tables of mounts that are starting and are not yet in `all`.
     starting: Mutex<Vec<String>>,
-    count: AtomicU64,
+    next_socket_id: AtomicU64,
 }
 
 /// The lockspace of a lock table.
@@ -85,11 +85,11 @@ fn lockspace(host: &dyn MountHost, table: &str) -> Result<Lockspace, MountSetupE
         .split_once(':')
         .filter(|(_, name)| !name.is_empty())
         .ok_or_else(|| MountSetupError::InvalidLockTable(table.to_owned()))?;
-    let (locks, own) = host.locks().map_err(MountSetupError::NoLockManager)?;
-    if own != cluster {
+    let (locks, local_cluster) = host.locks().map_err(MountSetupError::NoLockManager)?;
+    if local_cluster != cluster {
         return Err(MountSetupError::ForeignCluster {
             cluster: cluster.to_owned(),
-            local_cluster: own,
+            local_cluster,
             name: name.to_owned(),
         });
     }
@@ -160,7 +160,7 @@ impl MountManager {
 
     /// The current status of all mounts.
     pub fn list(&self) -> Vec<api::MountStatus> {
-        self.all().iter().map(|mount| mount.view()).collect()
+        self.all().iter().map(|mount| mount.status()).collect()
     }
 
     /// Describes the mounts whose device has one of these names.
@@ -191,11 +191,11 @@ impl MountManager {
         {
             return Err(MountSetupError::PidNamespace);
         }
-        let mounted = self.start(host, options, report)?;
-        let served = self.serve(host, &mounted, report);
+        let handle = self.start(host, options, report)?;
+        let served = self.serve(host, &handle, report);
         if served.is_err() {
-            mounted.close();
-            mounted.wait_until_closed(UNMOUNT_WAIT_TIMEOUT);
+            handle.close();
+            handle.wait_until_closed(UNMOUNT_WAIT_TIMEOUT);
         }
         served
     }
@@ -223,7 +223,7 @@ impl MountManager {
         drop(disk);
         if registered
             .as_ref()
-            .map_or_else(|| device::is_protected(&options.device), |device| device.features().read_only)
+            .map_or_else(|| device::is_write_protected(&options.device), |device| device.features().read_only)
         {
             if !options.ro && !options.spectator {
                 return Err(MountSetupError::ReadOnly);
@@ -245,13 +245,13 @@ impl MountManager {
         let names: Vec<String> =
             [options.device.clone()].into_iter().chain(lockspace.as_ref().map(|_| table)).collect();
         self.reserve(&names, report)?;
-        let mounted = open_and_start(host, (options, &superblock), registered.as_ref(), lockspace, report);
+        let handle = open_and_start(host, (options, &superblock), registered.as_ref(), lockspace, report);
         let mut all = lock(&self.all);
         all.retain(|mount| !matches!(mount.state().phase, MountPhase::Closed(_)));
-        all.extend(mounted.iter().cloned());
+        all.extend(handle.iter().cloned());
         drop(all);
         lock(&self.starting).retain(|name| !names.contains(name));
-        mounted
+        handle
     }
 
     /// Claims a device for a tool; see [`api::ClaimDevice`].
@@ -276,7 +276,8 @@ impl MountManager {
         let progress = &mut |reason| report(MountProgress::Waiting(Some(reason)));
         let claim = Claim::acquire(host, &Superblock::read(&bytes), &ClaimUsage::Exclusive, &open, progress)?;
         if !claim.is_empty() {
-            let socket = host.socket_directory().join(self.count.fetch_add(1, Ordering::Relaxed).to_string());
+            let socket =
+                host.socket_directory().join(self.next_socket_id.fetch_add(1, Ordering::Relaxed).to_string());
             let held = claim::tools::hold_for_tool(claim, &socket, || {
                 report(MountProgress::Claimed(socket.clone()));
             });
@@ -285,14 +286,15 @@ impl MountManager {
         Ok(true)
     }
 
-    /// Dead and withdrawn mounts. A withdrawal has the same text as in the health verdict, which follows within a second.
+    /// Describes the dead and withdrawn mounts. A withdrawn mount gets the same message that its health probe reports up to a
+    /// second later.
     pub fn failures(&self, root: &Root, mounts: &[api::MountStatus]) -> Vec<String> {
         let withdrawn = mounts.iter().filter_map(|mount| {
             let failure = probes::withdrawn(&mount.options, mount.withdraw_reason.as_ref()?);
             Some(format!("{}: {failure}", probes::subject(&mount.options)))
         });
-        let number = |one: &Arc<MountHandle>| {
-            Some(one.state()).filter(|state| state.phase == MountPhase::Mounted)?.number
+        let number = |handle: &Arc<MountHandle>| {
+            Some(handle.state()).filter(|state| state.phase == MountPhase::Mounted)?.number
         };
         withdrawn
             .chain(probes::dead_mounts(root, &|| self.all().iter().filter_map(number).collect()))
@@ -310,7 +312,7 @@ impl MountManager {
             names.contains(&mount.options.device) || table.is_some_and(|table| names.contains(table))
         };
         for mount in self.all().iter().filter(|mount| conflicts(mount)) {
-            // The kernel has ended the connection before umount returns; the mount's thread may not have seen that yet.
+            // The kernel ends the FUSE connection before umount returns, but the mount's thread may not have noticed yet.
             if mount.wait_until_closed(Duration::from_millis(200)).is_none()
                 && mount.state().phase == MountPhase::Unmounting
             {
@@ -342,33 +344,35 @@ impl MountManager {
     fn serve(
         &self,
         host: &dyn MountHost,
-        mounted: &Arc<MountHandle>,
+        handle: &Arc<MountHandle>,
         report: &mut dyn FnMut(MountProgress),
     ) -> Result<(), MountSetupError> {
         let mut report_progress =
-            || report(MountProgress::Waiting(mounted.with_node(gfs2_node::Node::blocked_by).ok().flatten()));
-        mounted.run(&mut report_progress, async |node| node.mount().await)?;
-        let handover =
-            HandoverReceiver::bind(&host.socket_directory(), self.count.fetch_add(1, Ordering::Relaxed))
-                .and_then(|receiver| {
-                    report(MountProgress::Ready {
-                        socket: receiver.path.clone(),
-                        device: mounted.options.device.clone(),
-                    });
-                    let (fuse, number) = receiver.receive(HANDOVER_TIMEOUT)?;
-                    mounted.serve(fuse, number)
-                });
+            || report(MountProgress::Waiting(handle.with_node(gfs2_node::Node::blocked_by).ok().flatten()));
+        handle.run(&mut report_progress, async |node| node.mount().await)?;
+        let handover = HandoverReceiver::bind(
+            &host.socket_directory(),
+            self.next_socket_id.fetch_add(1, Ordering::Relaxed),
+        )
+        .and_then(|receiver| {
+            report(MountProgress::Ready {
+                socket: receiver.path.clone(),
+                device: handle.options.device.clone(),
+            });
+            let (fuse, number) = receiver.receive(HANDOVER_TIMEOUT)?;
+            handle.serve(fuse, number)
+        });
         handover.map_err(MountSetupError::FuseHandover)?;
-        tracing::info!(device = %mounted.options.device, path = %mounted.options.path, "GFS2: mounted");
+        tracing::info!(device = %handle.options.device, path = %handle.options.path, "GFS2: mounted");
         Ok(())
     }
 
     /// Runs an administrative request on a mount. `report` receives progress reports.
     fn administer(&self, request: AdminRequest, report: &mut dyn FnMut(u64)) -> Result<Value, AdminError> {
         // Take the newest match, because the kernel reuses the device number of a mount that has ended.
-        let mounted =
+        let handle =
             lock(&self.all).iter().rfind(|mount| mount.state().number == Some(request.number)).cloned();
-        admin::run(mounted.as_ref().ok_or(AdminError::UnknownMount)?, request.order, report)
+        admin::run(handle.as_ref().ok_or(AdminError::UnknownMount)?, request.order, report)
     }
 
     /// Closes all mounts, within about `limit`.

@@ -26,7 +26,8 @@ pub struct MountProbes {
     pub mount: Probe,
     /// Watches requests to the device.
     pub disk: Probe,
-    /// Watches requests that wait for a glock. Only reported, because the cause is usually on another node.
+    /// Watches requests that wait for a glock. A stall is reported but triggers no action, because the cause is usually on another
+    /// node.
     pub glocks: Probe,
 }
 
@@ -79,7 +80,8 @@ pub fn device_replaced_message(options: &MountRequest) -> String {
     )
 }
 
-/// A block device is known by its number and the kernel's count of media changes, and a file by its inode.
+/// Identifies a block device by its number and its `diskseq`, which changes with the medium. Identifies a file by its device and
+/// inode numbers.
 fn identity(path: &Path) -> Option<(u64, u64)> {
     let metadata = std::fs::metadata(path).ok()?;
     if !metadata.file_type().is_block_device() {
@@ -90,7 +92,7 @@ fn identity(path: &Path) -> Option<(u64, u64)> {
     Some((metadata.rdev(), sequence.ok().and_then(|text| text.trim().parse().ok()).unwrap_or(0)))
 }
 
-/// The check for a file or a block device of the kernel.
+/// Returns the [`DeviceCheck`] for a file or a kernel block device.
 pub fn check_path(path: &str) -> DeviceCheck {
     let path = PathBuf::from(path);
     let opened = identity(&path);
@@ -105,27 +107,29 @@ pub fn utab_escaped(path: &Path) -> Vec<u8> {
     path.as_os_str().as_encoded_bytes().iter().flat_map(escape).collect()
 }
 
-/// The mounts that were made for this node according to `utab`, and their bind mounts, that are not among those it serves.
+/// The GFS2 mounts that `utab` lists but whose device number is not in `served`, including their bind mounts.
 fn unserved(utab: &[u8], mut entries: Vec<MountEntry>, served: &[DeviceNumber]) -> Vec<MountEntry> {
     entries.retain(|entry| entry.kind == MOUNT_TYPE && !served.contains(&entry.number));
-    let is_own = |entry: &&MountEntry| {
+    let is_in_utab = |entry: &&MountEntry| {
         let target = [b"TARGET=", &utab_escaped(&entry.at)[..]].concat();
         utab.split(|byte| b" \n".contains(byte)).any(|word| word == target)
     };
-    let own: Vec<DeviceNumber> = entries.iter().filter(is_own).map(|entry| entry.number).collect();
-    entries.retain(|entry| own.contains(&entry.number));
+    let recorded_numbers: Vec<DeviceNumber> =
+        entries.iter().filter(is_in_utab).map(|entry| entry.number).collect();
+    entries.retain(|entry| recorded_numbers.contains(&entry.number));
     entries
 }
 
-/// One problem for each mount that an earlier daemon served, or whose connection was aborted. It does not touch the mounts.
+/// Describes each mount that an earlier daemon served, or whose FUSE connection was aborted. Does not access the mounts themselves.
 pub fn dead_mounts(root: &Root, served: &dyn Fn() -> Vec<DeviceNumber>) -> Vec<String> {
     let Ok(utab) = std::fs::read(root.join(UTAB)) else { return Vec::new() };
     let table = || service::mounts::all().unwrap_or_default();
     let mut dead = unserved(&utab, table(), &served());
     if !dead.is_empty() {
-        // A mount may have been unmounted and closed between the two lists.
-        let now = table();
-        dead.retain(|entry| now.contains(entry));
+        // Read the mount table again, because a mount may have been unmounted and closed between reading the table and calling
+        // `served`.
+        let current = table();
+        dead.retain(|entry| current.contains(entry));
     }
     let problem = |entry: &MountEntry| {
         let path = entry.at.to_string_lossy();

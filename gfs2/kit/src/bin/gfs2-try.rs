@@ -123,13 +123,13 @@ fn run(job: Job) -> Result<bool> {
             }
             Ok(true)
         }
-        Job::List { image, jid, compare: list } => {
+        Job::List { image, jid, compare: listing } => {
             let disk = Overlay::new(FileDisk::open(&image, false)?);
             let options = gfs2_core::FsOptions { jid, ..gfs2_core::FsOptions::default() };
             let (mut mount, _) = BlockingMount::open(disk, options, Timestamp::default())?;
             let found = list_tree(&mut mount)?;
-            match list {
-                Some(list) => return Ok(compare(&found, &std::fs::read_to_string(list)?)),
+            match listing {
+                Some(listing) => return Ok(compare(&found, &std::fs::read_to_string(listing)?)),
                 None => found.iter().for_each(|line| println!("{line}")),
             }
             Ok(true)
@@ -160,10 +160,10 @@ fn replay_all(disk: &mut dyn Disk) -> Result<()> {
     let system = SystemFiles::find(disk)?;
     for (jid, inum) in system.journals.iter().enumerate() {
         let journal = JournalLocation::open(disk, system.geometry, inum.addr)?;
-        if let Some(done) = replay(disk, &system, &journal, jid, (0, 0))? {
+        if let Some(stats) = replay(disk, &system, &journal, jid, (0, 0))? {
             println!(
                 "jid={jid}: replayed {} of {} blocks, {} revokes",
-                done.blocks, done.logged_blocks, done.revokes
+                stats.blocks, stats.logged_blocks, stats.revokes
             );
         }
     }

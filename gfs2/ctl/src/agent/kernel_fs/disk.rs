@@ -1,5 +1,6 @@
-//! The disk that a resource has mounted. It is recorded in a file until it is no longer in use, for two reasons. The mount may
-//! disappear earlier, after a killed stop action or a manual umount. The device name may also come to refer to another disk.
+//! The disk that a resource has mounted. The agent records it in a file until the disk is no longer in use, for two reasons. First,
+//! the mount can disappear while the disk is still in use, after a killed stop action or a manual umount. Second, the device name
+//! can later refer to another disk.
 
 use std::fs;
 use std::os::fd::OwnedFd;
@@ -12,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use tool::Terminal;
 use tool::ocf::{OcfError, generic};
 
-use super::{is_on, number_of};
+use super::{device_number, is_on_disk};
 use crate::agent::parameters::Parameters;
 use crate::mounts::MountEntry;
 
@@ -21,7 +22,7 @@ const RECORD_DIRECTORY: &str = "/run/plinth/agents/disks.1";
 
 #[derive(Serialize, Deserialize)]
 pub struct MountedDisk {
-    /// `directory` and `configured_device` are the two parameters that identify the resource.
+    /// The mount point. Together with `configured_device`, it identifies the resource.
     directory: PathBuf,
     #[serde(rename = "given")]
     configured_device: String,
@@ -34,8 +35,8 @@ pub struct MountedDisk {
     _open: Option<OwnedFd>,
 }
 
-fn open(device: &Path, more: OFlags) -> rustix::io::Result<OwnedFd> {
-    rustix::fs::open(device, OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC | more, Mode::empty())
+fn open(device: &Path, extra_flags: OFlags) -> rustix::io::Result<OwnedFd> {
+    rustix::fs::open(device, OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC | extra_flags, Mode::empty())
 }
 
 fn sequence((major, minor): DeviceNumber) -> String {
@@ -56,17 +57,11 @@ fn records(p: &Parameters, t: &Terminal<'_>) -> Vec<(PathBuf, MountedDisk)> {
 impl MountedDisk {
     /// Returns `None` if the mount is not on a block device that can be opened.
     pub fn of(entry: &MountEntry, p: &Parameters) -> Option<MountedDisk> {
-        let number = number_of(&entry.source).filter(|number| is_on(entry, *number))?;
-        let (directory, given, device) = (p.directory.clone(), p.device.clone(), entry.source.clone());
-        MountedDisk {
-            directory,
-            configured_device: given,
-            device,
-            number,
-            sequence: sequence(number),
-            _open: None,
-        }
-        .opened()
+        let number = device_number(&entry.source).filter(|number| is_on_disk(entry, *number))?;
+        let (directory, configured_device, device) =
+            (p.directory.clone(), p.device.clone(), entry.source.clone());
+        MountedDisk { directory, configured_device, device, number, sequence: sequence(number), _open: None }
+            .opened()
     }
 
     /// The resource's recorded disk, if it is still in use.
@@ -78,11 +73,11 @@ impl MountedDisk {
     pub fn is_recorded(entry: &MountEntry, p: &Parameters, t: &Terminal<'_>) -> bool {
         records(p, t)
             .iter()
-            .any(|(_, disk)| is_on(entry, disk.number) && disk.sequence == sequence(disk.number))
+            .any(|(_, disk)| is_on_disk(entry, disk.number) && disk.sequence == sequence(disk.number))
     }
 
     fn opened(self) -> Option<MountedDisk> {
-        number_of(&self.device).filter(|number| *number == self.number)?;
+        device_number(&self.device).filter(|number| *number == self.number)?;
         let open = open(&self.device, OFlags::empty()).ok();
         (open.is_some() && self.sequence == sequence(self.number))
             .then_some(MountedDisk { _open: open, ..self })

@@ -17,7 +17,9 @@ use tool::ocf::{OcfCode, OcfError, generic};
 
 use self::disk::MountedDisk;
 pub use self::stop::stop;
-use super::helpers::{FSCK_UNCORRECTED, check_no_hidden_mounts, check_write_and_read, mount_table, program};
+use super::helpers::{
+    FSCK_UNCORRECTED, check_no_hidden_mounts, check_write_and_read, mount_table, run_program,
+};
 use super::parameters::{Parameters, config_error};
 use crate::mounts::MountEntry;
 
@@ -27,7 +29,7 @@ const BTRFS: &str = "btrfs";
 /// Types without a journal, which `run_fsck=auto` checks.
 const UNJOURNALED_FS_TYPES: &[&str] = &["ext2", "vfat", "minix"];
 
-fn number_of(device: &Path) -> Option<DeviceNumber> {
+fn device_number(device: &Path) -> Option<DeviceNumber> {
     let number = fs::metadata(device).ok().filter(|file| file.file_type().is_block_device())?.rdev();
     Some((rustix::fs::major(number), rustix::fs::minor(number)))
 }
@@ -38,40 +40,40 @@ fn is_local(p: &Parameters) -> bool {
 }
 
 /// Whether a mount is on `disk`. A btrfs mount reports a device number that differs from its disk's.
-fn is_on(entry: &MountEntry, disk: DeviceNumber) -> bool {
-    entry.number == disk || (entry.kind == BTRFS && number_of(&entry.source) == Some(disk))
+fn is_on_disk(entry: &MountEntry, disk: DeviceNumber) -> bool {
+    entry.number == disk || (entry.kind == BTRFS && device_number(&entry.source) == Some(disk))
 }
 
 /// The mount at the resource's directory, unless it is a mount of another disk.
-fn mounted(p: &Parameters, t: &Terminal<'_>) -> Result<Option<MountEntry>, OcfError> {
-    let wanted = is_local(p).then(|| number_of(Path::new(&p.device))).flatten();
+fn find_mount(p: &Parameters, t: &Terminal<'_>) -> Result<Option<MountEntry>, OcfError> {
+    let wanted = is_local(p).then(|| device_number(Path::new(&p.device))).flatten();
     let is_network_fs =
         !is_local(p) && !p.is_bind() && (p.device.contains(':') || p.device.starts_with("//"));
-    let fits = |entry: &MountEntry| match wanted {
+    let is_match = |entry: &MountEntry| match wanted {
         Some(disk) => {
             entry.number == disk
-                || number_of(&entry.source) == wanted
+                || device_number(&entry.source) == wanted
                 || MountedDisk::is_recorded(entry, p, t)
         }
         // Only file systems without a disk get major number 0.
         None => !is_network_fs || (entry.number.0 == 0 && entry.kind != BTRFS),
     };
-    Ok(mount_table()?.into_iter().rfind(|entry| entry.at == p.directory && fits(entry)))
+    Ok(mount_table()?.into_iter().rfind(|entry| entry.at == p.directory && is_match(entry)))
 }
 
 /// Whether the resource owns the whole file system, rather than one additional mount of it. Each btrfs subvolume may be a
 /// separate resource.
-fn owns_whole_fs(own: &MountEntry, all: &[MountEntry], p: &Parameters) -> bool {
-    let mut others = all.iter().take_while(|entry| *entry != own || own.kind == BTRFS);
-    is_local(p) && others.all(|entry| entry == own || entry.number != own.number)
+fn owns_whole_fs(mount: &MountEntry, all: &[MountEntry], p: &Parameters) -> bool {
+    let mut others = all.iter().take_while(|entry| *entry != mount || mount.kind == BTRFS);
+    is_local(p) && others.all(|entry| entry == mount || entry.number != mount.number)
 }
 
-/// Records the disk of a mount. Skips btrfs, because another resource may come to hold the same disk.
-fn record_disk(own: &MountEntry, p: &Parameters, t: &mut Terminal<'_>) -> Result<(), OcfError> {
-    if own.kind != BTRFS
-        && owns_whole_fs(own, &mount_table()?, p)
-        && !MountedDisk::is_recorded(own, p, t)
-        && let Some(disk) = MountedDisk::of(own, p)
+/// Records the disk of a mount. Skips btrfs, because another resource may later mount the same disk.
+fn record_disk(entry: &MountEntry, p: &Parameters, t: &mut Terminal<'_>) -> Result<(), OcfError> {
+    if entry.kind != BTRFS
+        && owns_whole_fs(entry, &mount_table()?, p)
+        && !MountedDisk::is_recorded(entry, p, t)
+        && let Some(disk) = MountedDisk::of(entry, p)
     {
         disk.save_record(t);
     }
@@ -92,35 +94,35 @@ pub fn validate(p: &Parameters) -> Result<(), OcfError> {
 }
 
 /// The source argument for mount(8). A device of the node daemon, such as a logical volume, is attached first.
-fn source(p: &Parameters, t: &Terminal<'_>) -> Result<PathBuf, OcfError> {
+fn mount_source(p: &Parameters, t: &Terminal<'_>) -> Result<PathBuf, OcfError> {
     if !is_local(p) || Path::new(&p.device).exists() {
         return Ok(PathBuf::from(&p.device));
     }
-    let absent =
+    let not_found =
         |reason: String| OcfError(OcfCode::Installed, format!("device {} not found: {reason}", p.device));
     let request = AttachRequest { name: p.device.clone(), ..AttachRequest::default() };
     let attached = tool::request::<Attach>(&t.root, &request, tool::LONG_REQUEST_TIMEOUT)
-        .map_err(|e| absent(e.to_string()))?;
+        .map_err(|e| not_found(e.to_string()))?;
     Ok(attached.path)
 }
 
 pub fn start(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
     validate(p)?;
-    if let Some(own) = mounted(p, t)? {
-        check_attachment(&own, p, t)?;
-        return record_disk(&own, p, t).map(|()| OcfCode::Success);
+    if let Some(mounted) = find_mount(p, t)? {
+        check_attachment(&mounted, p, t)?;
+        return record_disk(&mounted, p, t).map(|()| OcfCode::Success);
     }
     check_no_hidden_mounts(&p.directory)?;
-    let source = source(p, t)?;
-    let number = is_local(p).then(|| number_of(&source)).flatten();
+    let source = mount_source(p, t)?;
+    let number = is_local(p).then(|| device_number(&source)).flatten();
     if let Some(other) = mount_table()?.iter().find(|entry| Some(entry.number) == number) {
         return Err(generic(format!("{} is already mounted at {}", p.device, other.at.display())));
     }
     let kind = Some(p.kind.as_str()).filter(|kind| !["", "auto"].contains(kind)).map(|kind| ["-t", kind]);
-    let checks =
+    let runs_fsck =
         p.run_fsck == "force" || (p.run_fsck != "no" && UNJOURNALED_FS_TYPES.contains(&p.kind.as_str()));
-    if checks && is_local(p) && MountedDisk::find_in_use(p, t).is_none() {
-        t.print_stderr(&program(
+    if runs_fsck && is_local(p) && MountedDisk::find_in_use(p, t).is_none() {
+        t.print_stderr(&run_program(
             "fsck",
             Command::new("fsck").args(kind.iter().flatten()).arg("-p").arg(&source),
             FSCK_UNCORRECTED,
@@ -134,22 +136,22 @@ pub fn start(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> 
     mount
         .args(kind.iter().flatten())
         .args((!p.options.is_empty()).then_some(["-o", &p.options]).iter().flatten());
-    t.print_stderr(&program(
+    t.print_stderr(&run_program(
         "mount",
         mount.arg("--source").arg(&source).arg("--target").arg(&p.directory),
         1,
     )?);
     // With `nofail` or `bg`, mount(8) can succeed without mounting anything.
-    let own = mounted(p, t)?;
-    let own = own.ok_or_else(|| {
+    let mounted = find_mount(p, t)?;
+    let mounted = mounted.ok_or_else(|| {
         generic(format!("mount succeeded, but nothing is mounted at {}", p.directory.display()))
     })?;
     MountedDisk::remove_records(p, t)?;
-    record_disk(&own, p, t).map(|()| OcfCode::Success)
+    record_disk(&mounted, p, t).map(|()| OcfCode::Success)
 }
 
 pub fn monitor(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
-    let Some(entry) = mounted(p, t)? else {
+    let Some(entry) = find_mount(p, t)? else {
         return match MountedDisk::find_in_use(p, t) {
             Some(_) => Err(generic(format!(
                 "{} is no longer mounted at {}, but is still in use",
@@ -162,8 +164,8 @@ pub fn monitor(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError
     record_disk(&entry, p, t)?;
     check_attachment(&entry, p, t)?;
     match p.depth()? {
-        10 if number_of(&entry.source).is_some() => {
-            read(&entry.source).map_err(|e| generic(format!("{}: {e}", p.device)))?;
+        10 if device_number(&entry.source).is_some() => {
+            read_first_block(&entry.source).map_err(|e| generic(format!("{}: {e}", p.device)))?;
         }
         20 => check_write_and_read(&p.status_file)?,
         _ => {}
@@ -178,16 +180,16 @@ fn check_attachment(entry: &MountEntry, p: &Parameters, t: &Terminal<'_>) -> Res
     if !["/dev/loop", "/dev/nbd"].iter().any(|kind| source.starts_with(kind)) {
         return Ok(());
     }
-    // Without a daemon, requests to its devices wait for the next one, and so would the read below.
+    // While no daemon is running, I/O to its devices blocks until one starts. The read below would block too, so skip the check.
     let Ok(attached) = tool::query::<ListAttachments>(&t.root) else { return Ok(()) };
     let is_device_or_partition =
         |path: &str| source.strip_prefix(path).is_some_and(|rest| rest.is_empty() || rest.starts_with('p'));
-    if attached.iter().filter_map(|one| one.path.to_str()).any(is_device_or_partition) {
+    if attached.iter().filter_map(|attachment| attachment.path.to_str()).any(is_device_or_partition) {
         return Ok(());
     }
-    // The device may also be another program's loop or NBD device, which is readable. A forced detach may have removed the device
-    // node too.
-    read(&entry.source).map_err(|e| {
+    // The daemon does not list the device. If another program owns this loop or NBD device, the read succeeds. After a forced
+    // detach it fails, and the device node may be missing too.
+    read_first_block(&entry.source).map_err(|e| {
         let directory = p.directory.display();
         generic(format!(
             "{directory} is mounted from {source}, which is no longer connected to {}: {e}",
@@ -197,7 +199,7 @@ fn check_attachment(entry: &MountEntry, p: &Parameters, t: &Terminal<'_>) -> Res
 }
 
 /// Reads the first block from the disk itself, bypassing the page cache.
-fn read(device: &Path) -> std::io::Result<()> {
+fn read_first_block(device: &Path) -> std::io::Result<()> {
     use rustix::fs::{Mode, OFlags};
     const BLOCK: usize = 4096;
 

@@ -13,13 +13,13 @@ use rustix::mount::UnmountFlags;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use users::Process;
 
-use crate::agent::helpers::command;
+use crate::agent::helpers::run_subcommand;
 use crate::mounts::MountEntry;
 
-/// The action with which the agent runs itself as a child process, because entering a namespace cannot be undone.
+/// The internal action that unmounts the copies. It runs in a child process, because entering a namespace cannot be undone.
 pub const ACTION: &str = "unmount-copies";
 
-/// One process from each namespace in which a disk is mounted, with those mounts.
+/// For each namespace in which a disk is mounted: one of its processes, and its mounts of the disk.
 pub struct MountCopies(Vec<(Process, Vec<MountEntry>)>);
 
 impl MountCopies {
@@ -30,28 +30,28 @@ impl MountCopies {
             ["ns/mnt", "root"].map(|link| fs::read_link(process.proc_directory().join(link)).ok())
         };
         let holder = |process: Process| {
-            let mut all = service::mounts::of_process(&process.proc_directory()).ok()?;
-            all.retain(|entry| super::is_on(entry, disk));
-            (!all.is_empty()).then_some((process, all))
+            let mut mounts = service::mounts::of_process(&process.proc_directory()).ok()?;
+            mounts.retain(|entry| super::is_on_disk(entry, disk));
+            (!mounts.is_empty()).then_some((process, mounts))
         };
         MountCopies(Process::all().filter(|process| seen.insert(view(process))).filter_map(holder).collect())
     }
 
     pub fn mount_entries(&self) -> Vec<MountEntry> {
-        self.0.iter().flat_map(|(_, all)| all).cloned().collect()
+        self.0.iter().flat_map(|(_, mounts)| mounts).cloned().collect()
     }
 
     /// Describes which processes have a copy. If `should_unmount` is set, also unmounts the copies.
     pub fn describe_holders(&self, should_unmount: bool) -> String {
         let mut description = String::new();
-        for (process, all) in &self.0 {
-            let MountEntry { at, number: (major, minor), .. } = &all[0];
+        for (process, mounts) in &self.0 {
+            let MountEntry { at, number: (major, minor), .. } = &mounts[0];
             description.push_str(&format!(" Process {process} has it mounted at {}.", at.display()));
             let (pid, number) = (process.0.to_string(), format!("{major}:{minor}"));
-            if let Some(Err(failed)) =
-                should_unmount.then(|| command(&["ocf-filesystem", ACTION, &pid], number, 1))
+            if let Some(Err(error)) =
+                should_unmount.then(|| run_subcommand(&["ocf-filesystem", ACTION, &pid], number, 1))
             {
-                description.push_str(&format!(" {}.", failed.1));
+                description.push_str(&format!(" {}.", error.1));
             }
         }
         description
@@ -62,11 +62,11 @@ impl MountCopies {
 pub fn unmount(pid: &str, number: &str) -> io::Result<()> {
     let pid = pid.parse().map_err(io::Error::other)?;
     // The other namespace's /proc may not show this process.
-    let (own, namespace) =
+    let (proc_self, namespace) =
         (File::open("/proc/self")?, File::open(Process(pid).proc_directory().join("ns/mnt"))?);
     move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Mount))?;
     let mut table = Vec::new();
-    File::from(rustix::fs::openat(own, "mountinfo", OFlags::RDONLY, Mode::empty())?)
+    File::from(rustix::fs::openat(proc_self, "mountinfo", OFlags::RDONLY, Mode::empty())?)
         .read_to_end(&mut table)?;
     for entry in service::mounts::parse_mountinfo(&table).iter().rev() {
         if format!("{}:{}", entry.number.0, entry.number.1) != number || entry.at == Path::new("/") {

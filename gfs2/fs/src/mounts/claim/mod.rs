@@ -1,13 +1,15 @@
 //! Cluster-wide claims on the device of a file system. Every mount and every tool that writes holds one.
 //!
-//! A UUID cannot tell a device from its copy, and a device has different names on different nodes. So a newcomer challenges the
-//! current users of the UUID to write a fresh [`stamp`] to their device, and looks for it on its own. Two rules follow:
+//! A device and its copy have the same UUID, and one device can have different names on different nodes. A new user therefore
+//! challenges the current users of the UUID to write a fresh [`stamp`] to their device, and then looks for the stamp on its own
+//! device. This enforces two rules:
 //!
 //! 1. Mounts that share a lockspace use the same device. Otherwise a node would replay the journal of a failed node on a copy.
 //! 2. Users of the same device share a lockspace. This keeps out `lock_nolock`, another lock table, fsck.gfs2 and mkfs.gfs2.
 //!
-//! Users announce themselves with a shared lock, and are admitted one at a time under a gate lock. Spectators, and mounts of
-//! releases without claims, cannot answer. They are found by their glock, and block every user outside their lockspace.
+//! Users announce themselves with a shared lock, and are admitted one at a time under a gate lock. Spectators cannot reply to a
+//! challenge, and neither can mounts of older releases that do not take claims. Both are detected through their `Mounted` glock,
+//! and they exclude every user outside their lockspace.
 
 mod session;
 mod stamp;
@@ -110,50 +112,51 @@ impl Claim {
                 let name = name_in(&cluster).unwrap_or(FALLBACK_LOCKSPACE).to_owned();
                 (Some(Lockspace { locks, name }), is_clustered && name_in(&cluster).is_some())
             }
-            ClusterState::Inquorate { cluster, reason: why }
+            ClusterState::Inquorate { cluster, reason }
                 if is_clustered && name_in(&cluster).is_some() && matches!(usage, ClaimUsage::Exclusive) =>
             {
-                return Err(ClaimError::NoQuorum(why));
+                return Err(ClaimError::NoQuorum(reason));
             }
             ClusterState::Inquorate { .. } | ClusterState::Outside => (None, false),
         };
         let lockspaces = match usage {
-            ClaimUsage::Spectator(own) => vec![own.clone()],
-            ClaimUsage::Shared(own) => cluster_lockspace
-                .filter(|space| space.name != own.name)
+            ClaimUsage::Spectator(glock_lockspace) => vec![glock_lockspace.clone()],
+            ClaimUsage::Shared(glock_lockspace) => cluster_lockspace
+                .filter(|candidate| candidate.name != glock_lockspace.name)
                 .into_iter()
-                .chain([own.clone()])
+                .chain([glock_lockspace.clone()])
                 .collect(),
             ClaimUsage::Exclusive => cluster_lockspace.into_iter().collect(),
         };
         let mut claim = Claim { sessions: Vec::new(), is_mandatory };
         for lockspace in lockspaces {
-            let (medium, is_abandoned) = (Arc::new(open()?), Arc::default());
+            let (device, is_abandoned) = (Arc::new(open()?), Arc::default());
             let admission =
-                Admission { lockspace, uuid: superblock.uuid, usage: usage.clone(), medium, is_abandoned };
+                Admission { lockspace, uuid: superblock.uuid, usage: usage.clone(), device, is_abandoned };
             claim.sessions.extend(admission.wait(progress)?);
         }
         Ok(claim)
     }
 
-    /// Whether no cluster was asked.
+    /// Whether the claim holds no locks, as on a node outside any cluster.
     pub fn is_empty(&self) -> bool {
         self.sessions.is_empty()
     }
 
-    /// Registers `handler` to stop all writes before other nodes can be admitted, if this node loses a mandatory claim.
+    /// Registers `handler`, which must stop all writes. If this node loses a mandatory claim, the handler runs before other nodes
+    /// can be admitted.
     pub fn on_loss(&self, handler: &LossHandler) -> Result<(), ClaimError> {
         let mut sessions = self.sessions.iter().filter(|_| self.is_mandatory);
         sessions.try_for_each(|session| session.on_loss(Arc::clone(handler)))
     }
 }
 
-/// The check of one newcomer in one lockspace.
+/// The admission check of one new user in one lockspace.
 struct Admission {
     lockspace: Lockspace,
     uuid: [u8; 16],
     usage: ClaimUsage,
-    medium: Arc<StampDevice>,
+    device: Arc<StampDevice>,
     is_abandoned: Arc<AtomicBool>,
 }
 
@@ -199,20 +202,26 @@ impl Admission {
         let (session, check_abandoned) =
             (ClaimSession::open(&self.lockspace)?, &|| self.check_not_abandoned());
         let gate = session.lock(&self.lock_name("gate"), Mode::Ex, check_abandoned)?;
-        let own = match &self.usage {
-            ClaimUsage::Shared(own) | ClaimUsage::Spectator(own) => Some(own.name.clone()),
+        let glock_lockspace = match &self.usage {
+            ClaimUsage::Shared(glock_lockspace) | ClaimUsage::Spectator(glock_lockspace) => {
+                Some(glock_lockspace.name.clone())
+            }
             ClaimUsage::Exclusive => None,
         };
-        let (is_peer, is_spectator) =
-            (own.as_ref() == Some(&self.lockspace.name), matches!(self.usage, ClaimUsage::Spectator(_)));
+        let (is_peer, is_spectator) = (
+            glock_lockspace.as_ref() == Some(&self.lockspace.name),
+            matches!(self.usage, ClaimUsage::Spectator(_)),
+        );
         let (peers, others) = (self.lock_name("peer"), self.lock_name("other"));
         for holder in self.holders(&session, &others)?.iter().filter(|_| !is_spectator) {
             let proof = self.challenge(&session, &others, Addressee::Holder(holder.node, holder.lock))?;
-            if proof.is_some_and(|proof| proof.is_same_device && (own.is_none() || proof.lockspace != own)) {
+            if proof.is_some_and(|proof| {
+                proof.is_same_device && (glock_lockspace.is_none() || proof.lockspace != glock_lockspace)
+            }) {
                 return Err(ClaimError::InUse(holder.node));
             }
         }
-        // All peers use one device, so the first reply speaks for all of them.
+        // All peers use one device, so the first reply applies to all of them.
         match self.challenge(&session, &peers, Addressee::Peers)? {
             Some(ChallengeResult { node, is_same_device: false, .. }) if is_peer => {
                 return Err(ClaimError::Copy(node));
@@ -238,8 +247,8 @@ impl Admission {
         session.set_responder(Responder {
             uuid: self.uuid,
             address,
-            lockspace: own,
-            medium: Arc::clone(&self.medium),
+            lockspace: glock_lockspace,
+            device: Arc::clone(&self.device),
         });
         session.unlock(gate, check_abandoned)?;
         Ok(Some(session))
@@ -271,14 +280,14 @@ impl Admission {
         while let Some(holder) = self.holders(session, name)?.into_iter().find(is_addressed) {
             let (nonce, before) = match pending.take() {
                 Some(pending) => pending,
-                None => (SystemEntropy.below(u64::MAX), self.medium.read()?),
+                None => (SystemEntropy.below(u64::MAX), self.device.read()?),
             };
             let Some(ClaimMessage::Stamped { lockspace, .. }) = session.challenge(self.uuid, to, nonce)?
             else {
                 pending = Some((nonce, before));
                 continue;
             };
-            if let Some(is_same_device) = stamp::is_same_device(&before, &self.medium.read()?, nonce) {
+            if let Some(is_same_device) = stamp::is_same_device(&before, &self.device.read()?, nonce) {
                 return Ok(Some(ChallengeResult { node: holder.node, is_same_device, lockspace }));
             }
         }
@@ -286,7 +295,7 @@ impl Admission {
     }
 }
 
-/// What an admission waits for.
+/// Describes what an admission check is waiting for.
 fn admission_blocker(lockspace: &Lockspace) -> String {
     let all = lockspace.locks.lockspaces().unwrap_or_default();
     match all.iter().find(|space| space.name == lockspace.name) {

@@ -14,7 +14,8 @@ use super::stamp::StampDevice;
 use crate::dlm_locks::MASTER_IGNORED_DIGITS;
 use crate::mounts::lockspace::{Lockspace, LockspaceUser};
 
-/// Mounts of every release read the first four bytes as an empty list of byte-range locks. The last byte is the version.
+/// The prefix of claim messages. Mounts receive these broadcasts too, and every release parses the first four bytes as an empty
+/// list of byte-range locks. The last byte is the version.
 const PREFIX: &[u8] = b"\x01\0\0\0claim\x01";
 pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -31,7 +32,7 @@ pub enum Addressee {
 pub enum ClaimMessage {
     /// Asks for a new stamp.
     Challenge { uuid: [u8; 16], to: Addressee, nonce: u64 },
-    /// The stamp is on the device. `lockspace` is that of the sender's glocks, if it has any.
+    /// The stamp is on the device. `lockspace` is the lockspace of the sender's glocks, if the sender uses glocks.
     Stamped { nonce: u64, lockspace: Option<String> },
 }
 
@@ -40,18 +41,18 @@ pub struct Responder {
     pub uuid: [u8; 16],
     pub address: Addressee,
     pub lockspace: Option<String>,
-    pub medium: Arc<StampDevice>,
+    pub device: Arc<StampDevice>,
 }
 
-/// Stops all writes to the device before it returns.
+/// A callback that stops all writes to the device before it returns.
 pub type LossHandler = Arc<dyn Fn() + Send + Sync>;
 
-/// Challenges are serialized by the gate lock, so one slot for each kind of event is enough.
+/// The pending events of a session. The gate lock serializes challenges, so one slot for each kind of event is enough.
 #[derive(Default)]
 struct ClaimEvents {
-    done: Option<Result<Completion, LockRefusal>>,
+    completion: Option<Result<Completion, LockRefusal>>,
     challenge: Option<u64>,
-    /// The challenge that this claim has sent, and the reply.
+    /// The nonce of the challenge that this claim has sent, and the reply once it has arrived.
     awaited: (u64, Option<ClaimMessage>),
     responder: Option<Arc<Responder>>,
     on_loss: Option<LossHandler>,
@@ -80,8 +81,8 @@ impl ClaimEvents {
             LockSessionEvent::Lost | LockSessionEvent::Done(Completion { status: LockStatus::Lost, .. }) => {
                 self.is_lost = true;
             }
-            LockSessionEvent::Done(done) => self.done = Some(Ok(*done)),
-            LockSessionEvent::Refused { reason: refusal, .. } => self.done = Some(Err(*refusal)),
+            LockSessionEvent::Done(done) => self.completion = Some(Ok(*done)),
+            LockSessionEvent::Refused { reason: refusal, .. } => self.completion = Some(Err(*refusal)),
             LockSessionEvent::AwaitingFence(nodes) => self.awaits_fence = !nodes.is_empty(),
             LockSessionEvent::Broadcast(_, bytes) => {
                 match bytes.strip_prefix(PREFIX).map(serde_json::from_slice) {
@@ -89,7 +90,7 @@ impl ClaimEvents {
                         if self
                             .responder
                             .as_ref()
-                            .is_some_and(|own| (own.uuid, own.address) == (uuid, to)) =>
+                            .is_some_and(|responder| (responder.uuid, responder.address) == (uuid, to)) =>
                     {
                         self.challenge = Some(nonce);
                     }
@@ -121,14 +122,14 @@ impl SharedClaimState {
 
     fn stamp(&self, responder: &Responder, nonce: u64) -> Result<(), ClaimError> {
         if self.with_session(|session| Ok(reactor::clock::now() < session.lease_expiry()))? {
-            responder.medium.write(nonce)?;
+            responder.device.write(nonce)?;
             self.send(&ClaimMessage::Stamped { nonce, lockspace: responder.lockspace.clone() })?;
         }
         Ok(())
     }
 
-    /// Stamps are written on a thread of their own, because a hung disk must not delay the release of lost locks. A challenge
-    /// that is not answered is repeated by its sender.
+    /// Replies to challenges until the claim is lost or closed. Stamps are written on a separate thread, because a hung disk must
+    /// not delay the release of lost locks. A challenge that is not answered is repeated by its sender.
     fn respond(self: &Arc<Self>) {
         loop {
             let is_idle = |e: &mut ClaimEvents| e.challenge.is_none() && !e.is_lost && !e.is_closed;
@@ -164,17 +165,17 @@ impl SharedClaimState {
 
 impl ClaimSession {
     pub fn open(lockspace: &Lockspace) -> Result<ClaimSession, ClaimError> {
-        let own = ClaimSession { shared: Arc::default(), _user: lockspace.add_user() };
-        let listener = Arc::clone(&own.shared);
+        let claim_session = ClaimSession { shared: Arc::default(), _user: lockspace.add_user() };
+        let listener = Arc::clone(&claim_session.shared);
         let session = lockspace.locks.open(&lockspace.name, MASTER_IGNORED_DIGITS, move |batch, _| {
             let mut events = lock(&listener.events);
             batch.iter().for_each(|event| events.record(event));
             listener.changed.notify_all();
         })?;
-        *lock(&own.shared.session) = Some(session);
-        let shared = Arc::clone(&own.shared);
+        *lock(&claim_session.shared.session) = Some(session);
+        let shared = Arc::clone(&claim_session.shared);
         task::detach("gfs2-claim", move || shared.respond())?;
-        Ok(own)
+        Ok(claim_session)
     }
 
     /// Waits for at most [`POLL_INTERVAL`] until `take` finds something.
@@ -198,7 +199,7 @@ impl ClaimSession {
         self.shared.with_session(|session| session.submit(vec![request]))?;
         loop {
             check_abandoned()?;
-            match self.poll(|events| events.done.take())? {
+            match self.poll(|events| events.completion.take())? {
                 None => {}
                 Some(Ok(Completion { status: LockStatus::Granted | LockStatus::Unlocked, lock, .. })) => {
                     return Ok(lock);

@@ -11,7 +11,8 @@ use reactor::{BlockingDevice, SystemEntropy};
 
 const STAMP_AT: u64 = 56 << 10;
 const STAMP_BYTES: usize = 4096;
-/// The magic number with the version. The challenge and a random number follow, so that no two stamps are equal.
+/// The start of a stamp, including its version. It is followed by the challenge's nonce and by random bytes, so that no two stamps
+/// are equal.
 const MAGIC: &[u8; 16] = b"plinth stamp v1\0";
 
 /// Access to the stamp that bypasses the page cache of block devices, and takes no file lock.
@@ -54,8 +55,9 @@ impl StampDevice {
     }
 }
 
-/// Whether the node that answered the challenge `nonce` wrote to the device that was read `before` and `after`. Returns `None` if
-/// the stamp of an earlier challenge arrived late, in which case the challenge must be repeated.
+/// Whether the node that replied to the challenge `nonce` wrote its stamp to this device. `before` and `after` are the stamp as
+/// read before and after the challenge. Returns `None` if the stamp of an earlier challenge arrived late, in which case the
+/// challenge must be repeated.
 pub(super) fn is_same_device(before: &[u8], after: &[u8], nonce: u64) -> Option<bool> {
     if before == after {
         return Some(false);

@@ -12,7 +12,7 @@ use rustix::net::sockopt::{Timeout, set_socket_timeout};
 
 use super::{Claim, LossHandler};
 
-/// How long the tool may take to connect, and the daemon to release the claim.
+/// The timeout for the tool to connect, and for the daemon to release the claim.
 const TOOL_CLAIM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Holds `claim` for the process that connects to `path` after `announce` was called.
@@ -29,7 +29,7 @@ pub(crate) fn hold_for_tool(claim: Claim, path: &Path, announce: impl FnOnce()) 
     socket.set_read_timeout(None)?;
     let notifier = Arc::downgrade(&socket);
     let on_loss: LossHandler = Arc::new(move || {
-        // Without a socket, the tool has exited.
+        // If the socket has been dropped, the tool has already exited.
         let _ = notifier.upgrade().map(|socket| socket.shutdown(Shutdown::Both));
     });
     claim.on_loss(&on_loss).map_err(io::Error::other)?;
@@ -41,7 +41,8 @@ pub(crate) fn hold_for_tool(claim: Claim, path: &Path, announce: impl FnOnce()) 
     task::detach("gfs2-tool", body)
 }
 
-/// The tool's end. Dropping it waits until the daemon has released the claim, so that a mount can follow immediately.
+/// The tool's end of a claim's socket. Dropping it waits until the daemon has released the claim, so that a mount can follow
+/// immediately.
 pub struct ToolClaim(UnixStream);
 
 impl ToolClaim {
