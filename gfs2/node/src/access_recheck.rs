@@ -1,7 +1,7 @@
 //! Repeats the kernel's permission check after another node changed a file's mode or owner.
 //!
 //! `fuse_permission` asks for the attributes and then checks the inode's copy of them. If the kernel has discarded the reply (see
-//! `kernel_size.rs`), it checks the old mode. The node knows which mode it reported, and checks the request that follows against that.
+//! `kernel_size.rs`), it checks the old mode. The node knows which mode it reported, and checks the next request against that mode.
 
 use std::time::Duration;
 
@@ -14,7 +14,8 @@ use crate::node::{Node, NodeError};
 use crate::permissions::{Caller, Capability};
 use crate::safety_rules::{SafetyRule, is_enforced};
 
-/// For how long after a change requests are checked again. It bounds how long a caller may stall between two requests of one call.
+/// How long requests are rechecked after a change of mode or owner. This limits how long a caller may stall between two requests of
+/// one system call.
 const RECHECK_PERIOD: Duration = Duration::from_secs(60);
 const SET_ID: u32 = 0o6000;
 
@@ -45,7 +46,7 @@ pub(crate) struct ReportedAccess {
 #[derive(Clone, Copy, Debug)]
 struct AccessChange {
     inode: Dinode,
-    /// When it was first reported.
+    /// When the change was first reported to the kernel.
     reported: Mono,
     /// An earlier mode had a set-ID bit.
     was_set_id: bool,
@@ -90,9 +91,9 @@ impl Node {
     /// Records attributes that are about to be sent in a reply which the kernel may discard.
     pub(crate) fn report(&self, inode: &Dinode) {
         if self.is_shared() {
-            self.update_referenced(FileId::of(inode.inum), |known| {
-                known.size.report(inode.size);
-                known.access.report(inode, self.host.now());
+            self.update_referenced(FileId::of(inode.inum), |state| {
+                state.size.report(inode.size);
+                state.access.report(inode, self.host.now());
             });
         }
     }
@@ -108,12 +109,13 @@ impl Node {
             return Ok(());
         }
         let now = self.host.now();
-        let changed = self.update_referenced(file, |known| {
-            known.access.changed.take_if(|changed| now.since(changed.reported) > RECHECK_PERIOD);
-            known.access.changed.as_deref().map(|changed| (*changed, known.access.has_acl))
+        let changed = self.update_referenced(file, |state| {
+            state.access.changed.take_if(|changed| now.since(changed.reported) > RECHECK_PERIOD);
+            state.access.changed.as_deref().map(|changed| (*changed, state.access.has_acl))
         });
         let Some((changed, has_acl)) = changed.flatten() else { return Ok(()) };
-        // The kernel takes a program's privileges from its own copy. While invalidations keep overtaking replies, that may be the old one.
+        // The kernel takes a program's privileges from its cached mode and owner. While invalidations keep overtaking replies, they
+        // may be outdated.
         let may_run_as_old_owner = changed.was_set_id
             && wanted == AccessMask::EXECUTE
             && self.is_contended(file.glock(), now)

@@ -14,8 +14,9 @@ use crate::retry::OpContext;
 const MERGE_INTERVAL: Duration = Duration::from_secs(1);
 /// How often to check whether recovery blocks a glock that a freeze needs.
 const RECOVERY_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The minimum interval between two log lines about the same quota, and the maximum number of quota lines in that interval.
+/// The minimum interval between two log lines about the same quota.
 const QUOTA_WARNING_INTERVAL: Duration = Duration::from_secs(10);
+/// The maximum number of quota warnings that are logged per [`QUOTA_WARNING_INTERVAL`].
 const QUOTA_WARNINGS_MAX: usize = 64;
 
 impl Node {
@@ -24,8 +25,8 @@ impl Node {
     }
 
     /// Logs an exceeded warning level or limit. Called after each attempt of a change.
-    pub(crate) fn warn_of_quota(&self, stop: Option<&OpError>) {
-        let is_final = matches!(stop, None | Some(OpError::Refused(UserError::Quota)));
+    pub(crate) fn warn_of_quota(&self, error: Option<&OpError>) {
+        let is_final = matches!(error, None | Some(OpError::Refused(UserError::Quota)));
         let Some((owner, is_refused)) = self.fs.borrow_mut().take_quota_excess().filter(|_| is_final) else {
             return;
         };
@@ -45,11 +46,11 @@ impl Node {
     /// The background task that merges this node's statfs and quota changes.
     pub(crate) async fn run_accounting_task(&self) -> Result<(), NodeError> {
         let mut is_failing = [false; 2];
-        let mut report = |which: usize, merged: Result<(), NodeError>| {
+        let mut report = |index: usize, merged: Result<(), NodeError>| {
             if let (false, Err(e), Ok(())) =
-                (std::mem::replace(&mut is_failing[which], merged.is_err()), merged, self.check_mounted())
+                (std::mem::replace(&mut is_failing[index], merged.is_err()), merged, self.check_mounted())
             {
-                let subject = ["quotas", "totals"][which];
+                let subject = ["quotas", "totals"][index];
                 self.log(
                     LogLevel::Warning,
                     format!("cannot merge this node's changes to the {subject}, so other nodes do not see them: {e}"),
@@ -62,8 +63,8 @@ impl Node {
             // An upgrade of the shared files' glocks would block users' read access to them until the failed node is fenced.
             self.until(WaitTopic::State, || self.recovery.borrow().awaiting_fence.is_empty()).await?;
             let (now, (totals, quotas)) = (self.host.now(), self.fs.borrow().has_unmerged_changes());
-            let is_enforced = self.is_shared() && self.fs.borrow().options().quotas == QuotaMode::On;
-            if quotas && (is_enforced || now.since(quotas_at) >= self.settings.quota_quantum) {
+            let enforces_quotas = self.is_shared() && self.fs.borrow().options().quotas == QuotaMode::On;
+            if quotas && (enforces_quotas || now.since(quotas_at) >= self.settings.quota_quantum) {
                 quotas_at = now;
                 report(0, self.merge_quota_changes().await);
             }
@@ -77,9 +78,9 @@ impl Node {
     /// Merges the statfs changes as the last change before another node's freeze, after all other changes have stopped. fsck.gfs2
     /// ignores the per-node totals, so it would treat a copy with unmerged changes as corrupt.
     pub(crate) async fn merge_before_freeze(&self) -> Result<(), NodeError> {
-        self.entry(Glock::Freeze, |entry| entry.launders = true);
+        self.entry(Glock::Freeze, |entry| entry.is_writing_back = true);
         let merged = self.merge_unless_blocked().await;
-        self.entry(Glock::Freeze, |entry| entry.launders = false);
+        self.entry(Glock::Freeze, |entry| entry.is_writing_back = false);
         if let Err(e) = merged {
             self.check_mounted()?;
             self.log(
@@ -90,11 +91,11 @@ impl Node {
         Ok(())
     }
 
-    /// Gives up if new grants are blocked. The node that blocks them may be waiting for the freeze to end, while the freeze waits
-    /// for this merge.
+    /// Merges the statfs changes, unless new grants are blocked. The node that blocks them may be waiting for the freeze to end,
+    /// while the freeze waits for this merge.
     async fn merge_unless_blocked(&self) -> Result<(), NodeError> {
         // Returns the glock that the merge lacks, if any.
-        let once = |fs: &mut FileSystem| {
+        let try_merge = |fs: &mut FileSystem| {
             // A node that is freezing or unmounting itself has already made its last change.
             if !fs.has_unmerged_changes().0 || self.is_frozen.get() {
                 return Ok(None);
@@ -104,11 +105,12 @@ impl Node {
                 merged => merged.map(|_| None),
             }
         };
-        while let Some((glock, mode)) =
-            self.attempt(OpContext { launders: Some(Glock::Freeze), ..OpContext::INTERNAL }, once).await?
+        while let Some((glock, mode)) = self
+            .attempt(OpContext { writeback_glock: Some(Glock::Freeze), ..OpContext::INTERNAL }, try_merge)
+            .await?
         {
             while !self
-                .before(WaitTopic::Glock(glock), self.host.now() + RECOVERY_POLL_INTERVAL, || {
+                .until_or_deadline(WaitTopic::Glock(glock), self.host.now() + RECOVERY_POLL_INTERVAL, || {
                     self.request(glock, mode)
                 })
                 .await?
@@ -118,7 +120,7 @@ impl Node {
                 }
             }
         }
-        self.changed();
+        self.wake_journal_task();
         Ok(())
     }
 

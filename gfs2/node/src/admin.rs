@@ -19,7 +19,7 @@ impl Node {
     /// Freezes the file system. Returns when the disk is in the same state as after an unmount on all nodes. Changes block until
     /// [`Node::thaw`].
     pub async fn freeze(&self) -> Result<(), NodeError> {
-        self.writable()?;
+        self.check_writable()?;
         if !self.is_frozen.get() {
             self.merge_quota_and_statfs().await?;
         }
@@ -58,31 +58,31 @@ impl Node {
         self.is_frozen.replace(false)
     }
 
-    fn writable(&self) -> Result<(), NodeError> {
+    fn check_writable(&self) -> Result<(), NodeError> {
         if self.settings.is_read_only { Err(UserError::ReadOnly.into()) } else { self.check_mounted() }
     }
 
-    /// Runs `work`, which adds groups or journals. Other nodes reread the file system's layout before they can use anything new.
+    /// Runs `work`, which adds resource groups or journals. Other nodes reread the file system's layout before they can use anything new.
     async fn with_layout_change<T>(
         &self,
         work: impl Future<Output = Result<T, NodeError>>,
     ) -> Result<T, NodeError> {
-        self.writable()?;
+        self.check_writable()?;
         let layout_change = async {
             self.run_recovery_barrier().await?;
             self.until(WaitTopic::State, || {
-                !self.recovery.borrow().blocks_grants() && !self.recovery.borrow().grows
+                !self.recovery.borrow().blocks_grants() && !self.recovery.borrow().is_changing_layout
             })
             .await?;
-            self.recovery.borrow_mut().grows = true;
-            let done = work.await;
-            let settled = self.checkpoint_all().await;
-            self.recovery.borrow_mut().grows = false;
+            self.recovery.borrow_mut().is_changing_layout = true;
+            let result = work.await;
+            let checkpointed = self.checkpoint_all().await;
+            self.recovery.borrow_mut().is_changing_layout = false;
             self.tasks.wake(WaitTopic::State);
-            settled?;
-            let system = self.job(gfs2_journal::SystemFiles::find).await??;
+            checkpointed?;
+            let system = self.run_job(gfs2_journal::SystemFiles::find).await??;
             self.fs.borrow_mut().adopt(&system);
-            done
+            result
         };
         self.with_control_glock(layout_change).await
     }
@@ -94,7 +94,7 @@ impl Node {
         let work = async {
             let before = end();
             while !self.attempt(OpContext::INTERNAL, |fs| fs.grow(self.host.time(), blocks)).await? {
-                self.changed();
+                self.wake_journal_task();
                 report(end());
             }
             Ok((before, end()))
@@ -134,10 +134,10 @@ impl Node {
             let trim = |change: &mut FsChange<'_>| {
                 change.trim(from, bytes.end / block_bytes, min_bytes.div_ceil(block_bytes))
             };
-            let ((count, more), puts, _) = self.start_change(OpContext::default(), trim).await?;
-            self.write_data(puts, &mut block::Bufs::new(), false).await?;
-            self.tasks.cancel_state.set(CancelState::Open);
-            (next, blocks) = (more, blocks + count);
+            let ((count, resume_at), data_writes, _) = self.start_change(OpContext::default(), trim).await?;
+            self.write_data(data_writes, &mut block::Bufs::new(), false).await?;
+            self.tasks.cancel_state.set(CancelState::Cancellable);
+            (next, blocks) = (resume_at, blocks + count);
         }
         Ok(blocks * block_bytes)
     }
@@ -158,13 +158,13 @@ impl Node {
     /// The usage and limits of all owners that have either.
     pub async fn quotas(&self) -> Result<BTreeMap<Owner, Quota>, NodeError> {
         self.merge_quota_and_statfs().await?;
-        let (mut all, mut next) = (BTreeMap::new(), Some(0));
+        let (mut quotas, mut next) = (BTreeMap::new(), Some(0));
         while let Some(from) = next {
-            let (found, more) = self.with_view(|view| quota::list(view, from)).await?;
-            all.extend(found);
-            next = more;
+            let (found, resume_at) = self.with_view(|view| quota::list(view, from)).await?;
+            quotas.extend(found);
+            next = resume_at;
         }
-        Ok(all)
+        Ok(quotas)
     }
 
     /// Changes an owner's limit, warning level or recorded usage.
@@ -173,7 +173,7 @@ impl Node {
         owner: Owner,
         [limit, warn, value]: [Option<u64>; 3],
     ) -> Result<(), NodeError> {
-        self.writable()?;
+        self.check_writable()?;
         let set = |change: &mut FsChange<'_>| {
             let old = quota::of(change, owner)?;
             quota::set(change, owner, limit.unwrap_or(old.limit), warn.unwrap_or(old.warn))?;
@@ -200,17 +200,18 @@ impl Node {
         };
         count(&self.stat(self.root()).await?);
         let mut directories = vec![(self.root(), 0)];
-        while let Some((at, cookie)) = directories.pop() {
-            let names = match self.list(at, cookie, USAGE_SCAN_BATCH, true).await {
+        while let Some((parent, cookie)) = directories.pop() {
+            let entries = match self.list(parent, cookie, USAGE_SCAN_BATCH, true).await {
                 Err(NodeError::Refused(UserError::Stale)) => continue,
-                names => names?,
+                entries => entries?,
             };
-            directories.extend(names.last().map(|(last, _)| (at, last.cookie)));
-            for (entry, inode) in names.iter().filter(|(entry, _)| entry.name != b"." && entry.name != b"..")
+            directories.extend(entries.last().map(|(last, _)| (parent, last.cookie)));
+            for (entry, inode) in
+                entries.iter().filter(|(entry, _)| entry.name != b"." && entry.name != b"..")
             {
                 let find = |view: &dyn BlockView| {
-                    self.inode(view, at)?;
-                    directory::lookup(view, at.block(), &entry.name)?
+                    self.inode(view, parent)?;
+                    directory::lookup(view, parent.block(), &entry.name)?
                         .map(|(inum, _)| view.inode(inum.addr))
                         .transpose()
                 };

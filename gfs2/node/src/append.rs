@@ -2,7 +2,7 @@
 //!
 //! The kernel splits a system call into several WRITE requests after 256 pages or buffers, and does not mark the last one. The node
 //! therefore keeps the glock until the call has returned. The kernel also does not pass on `RWF_APPEND`: it only sets the offset to its
-//! own `i_size`, which may be outdated. If an offset may be such a size, the node asks what the caller meant.
+//! own `i_size`, which may be outdated. If an offset may be such a size, the node asks the host whether the caller meant to append.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ use crate::write::WriteOptions;
 const FULL_REQUEST_MIN: u64 = 256;
 /// How often to check whether a call has returned, while another node waits.
 const POLL_INTERVAL: Duration = Duration::from_micros(300);
-/// How long another node waits for one request of a call at most.
+/// The maximum time that another node waits for each request of a call.
 const HOLD_TIMEOUT: Duration = Duration::from_secs(2);
 /// How many requests of one call are accepted while another node waits.
 const LATE_REQUESTS_MAX: u32 = 64;
@@ -56,7 +56,7 @@ pub(crate) struct GlockHold<'a>(&'a Node, FileId);
 
 impl Drop for GlockHold<'_> {
     fn drop(&mut self) {
-        self.0.update_referenced(self.1, |known| known.glock_holds = known.glock_holds.saturating_sub(1));
+        self.0.update_referenced(self.1, |state| state.glock_holds = state.glock_holds.saturating_sub(1));
         self.0.tasks.wake(WaitTopic::Glock(self.1.glock()));
     }
 }
@@ -67,34 +67,34 @@ fn may_continue(len: u64, options: &WriteOptions) -> bool {
 
 impl Node {
     pub(crate) fn hold_glock(&self, file: FileId) -> GlockHold<'_> {
-        self.update_referenced(file, |known| known.glock_holds += 1);
+        self.update_referenced(file, |state| state.glock_holds += 1);
         GlockHold(self, file)
     }
 
     /// Whether [`WriteOptions::call`] matters for this request: it may begin or continue an append of several requests.
     pub fn needs_write_call(&self, file: FileId, (offset, len): (u64, u64), options: &WriteOptions) -> bool {
-        let matters = self.update_referenced(file, |known| {
-            let extends = options.appends || offset.saturating_add(len) > known.size.low;
-            known.open_call.is_some()
-                || may_continue(len, options) && (extends || known.size.may_be_stale_end(offset))
+        let is_needed = self.update_referenced(file, |state| {
+            let extends = options.appends || offset.saturating_add(len) > state.size.low;
+            state.open_call.is_some()
+                || may_continue(len, options) && (extends || state.size.may_be_stale_end(offset))
         });
-        self.is_shared() && !options.is_mapped && matters == Some(true)
+        self.is_shared() && !options.is_mapped && is_needed == Some(true)
     }
 
-    /// Lets the next request of an open call pass. A new call waits if the glock is about to go to another node.
+    /// Admits the next request of an open call immediately. A new call waits if the glock is about to go to another node.
     pub(crate) async fn admit_write(&self, file: FileId, call: Option<WriteCall>) -> Result<(), NodeError> {
-        let (topic, is_due) =
+        let (topic, is_hold_expired) =
             (WaitTopic::Glock(file.glock()), || self.peek(file.glock(), |entry| entry.is_hold_expired));
-        let is_late = is_due();
-        let continues = self.update_referenced(file, |known| {
-            known
+        let is_late = is_hold_expired();
+        let continues = self.update_referenced(file, |state| {
+            state
                 .open_call
                 .take_if(|open| Some(open.call) != call || open.late_requests >= LATE_REQUESTS_MAX);
-            known.open_call.as_mut().map(|open| open.late_requests += u32::from(is_late)).is_some()
+            state.open_call.as_mut().map(|open| open.late_requests += u32::from(is_late)).is_some()
         });
         if is_late && continues != Some(true) {
             self.tasks.wake(topic);
-            self.until(topic, || !is_due() || self.is_killed()).await?;
+            self.until(topic, || !is_hold_expired() || self.is_killed()).await?;
         }
         Ok(())
     }
@@ -102,16 +102,16 @@ impl Node {
     /// Records that a request of `len` bytes was written, and that its call may send another one.
     pub(crate) fn record_write_call(&self, file: FileId, len: u64, options: &WriteOptions) {
         let call = options.call.filter(|_| may_continue(len, options) && is_enforced(SafetyRule::HoldAppend));
-        self.update_referenced(file, |known| {
-            let late_requests = known.open_call.map_or(0, |open| open.late_requests);
-            known.open_call = call.map(|call| OpenCall { call, late_requests });
+        self.update_referenced(file, |state| {
+            let late_requests = state.open_call.map_or(0, |open| open.late_requests);
+            state.open_call = call.map(|call| OpenCall { call, late_requests });
         });
     }
 
     /// Whether the kernel is writing back and dropping pages of the file, for example because its glock goes to another node.
     pub fn is_evicting_pages(&self, file: FileId) -> bool {
-        self.peek(file.glock(), |entry| entry.launders)
-            || self.files.borrow().invalidations.values().any(|of| *of == file)
+        self.peek(file.glock(), |entry| entry.is_writing_back)
+            || self.files.borrow().invalidations.values().any(|other_file| *other_file == file)
     }
 
     /// Whether a request or an open call still needs the glock.
@@ -119,7 +119,8 @@ impl Node {
         let Glock::Inode(at) = glock else { return false };
         let files = self.files.borrow().at(at);
         files.into_iter().any(|file| {
-            self.update_referenced(file, |k| k.glock_holds > 0 || k.open_call.is_some()) == Some(true)
+            self.update_referenced(file, |state| state.glock_holds > 0 || state.open_call.is_some())
+                == Some(true)
         })
     }
 
@@ -131,13 +132,13 @@ impl Node {
             let (files, mut requests) = (self.files.borrow().at(at), 0);
             for file in &files {
                 let Some((holds, Some(open))) =
-                    self.update_referenced(*file, |k| (k.glock_holds, k.open_call))
+                    self.update_referenced(*file, |state| (state.glock_holds, state.open_call))
                 else {
                     continue;
                 };
                 requests += open.late_requests;
                 if holds == 0 && self.host.has_returned(open.call) {
-                    self.update_referenced(*file, |known| known.open_call = None);
+                    self.update_referenced(*file, |state| state.open_call = None);
                 }
             }
             let now = self.host.now();
@@ -146,10 +147,13 @@ impl Node {
             } else if now >= deadline {
                 files
                     .into_iter()
-                    .for_each(|file| _ = self.update_referenced(file, |known| known.open_call = None));
+                    .for_each(|file| _ = self.update_referenced(file, |state| state.open_call = None));
                 return Ok(false);
             }
-            self.before(WaitTopic::Glock(glock), now + POLL_INTERVAL, || !self.is_glock_held(glock)).await?;
+            self.until_or_deadline(WaitTopic::Glock(glock), now + POLL_INTERVAL, || {
+                !self.is_glock_held(glock)
+            })
+            .await?;
         }
         Ok(true)
     }

@@ -5,7 +5,7 @@ use std::ops::{Deref, Range};
 use std::sync::Arc;
 
 use block::{Buf, Bufs, Op, Request};
-use gfs2_core::file_data::{DataLocation as Place, DataRange};
+use gfs2_core::file_data::{DataLocation, DataRange};
 use gfs2_core::{DataWrite, WriteSource};
 
 use crate::executor::WaitTopic;
@@ -38,29 +38,30 @@ impl Deref for ReadChunk {
 #[derive(Debug, Default)]
 pub(crate) struct InFlightRanges {
     next: u64,
-    all: BTreeMap<u64, (Vec<Range<u64>>, bool)>,
+    by_sequence: BTreeMap<u64, (Vec<Range<u64>>, bool)>,
 }
 
 impl InFlightRanges {
-    fn is_free(&self, sequence: u64) -> bool {
-        let Some((own, writes)) = self.all.get(&sequence) else { return true };
-        let overlaps =
-            |other: &Range<u64>| own.iter().any(|own| own.start < other.end && other.start < own.end);
+    fn may_start(&self, sequence: u64) -> bool {
+        let Some((ranges, is_write)) = self.by_sequence.get(&sequence) else { return true };
+        let overlaps = |other: &Range<u64>| {
+            ranges.iter().any(|range| range.start < other.end && other.start < range.end)
+        };
         !self
-            .all
+            .by_sequence
             .range(..sequence)
-            .any(|(_, (other, other_writes))| (*writes || *other_writes) && other.iter().any(overlaps))
+            .any(|(_, (other, is_other_write))| (*is_write || *is_other_write) && other.iter().any(overlaps))
     }
 }
 
 /// The whole sectors that one request writes, and the writes that fill them, in order.
 struct WriteRun {
     span: Range<u64>,
-    puts: Vec<DataWrite>,
+    writes: Vec<DataWrite>,
 }
 
-fn len(put: &DataWrite) -> u64 {
-    match &put.source {
+fn write_len(write: &DataWrite) -> u64 {
+    match &write.source {
         WriteSource::CallerBuffer(range) => range.len() as u64,
         WriteSource::Zeroes(len) | WriteSource::Discard(len) => *len,
         WriteSource::Bytes(bytes) => bytes.len() as u64,
@@ -71,8 +72,8 @@ fn len(put: &DataWrite) -> u64 {
 pub(crate) fn copy_out(bufs: &Bufs, mut from: usize, mut to: &mut [u8]) {
     for buf in bufs {
         let available = buf.get(from..).unwrap_or_default();
-        let (now, rest) = to.split_at_mut(available.len().min(to.len()));
-        now.copy_from_slice(&available[..now.len()]);
+        let (head, rest) = to.split_at_mut(available.len().min(to.len()));
+        head.copy_from_slice(&available[..head.len()]);
         (from, to) = (from.saturating_sub(buf.len()), rest);
     }
 }
@@ -80,7 +81,8 @@ pub(crate) fn copy_out(bufs: &Bufs, mut from: usize, mut to: &mut [u8]) {
 impl WriteRun {
     /// Whether the writes overwrite the whole sector.
     fn covers(&self, sector: &Range<u64>) -> bool {
-        let mut ranges: Vec<_> = self.puts.iter().map(|put| put.at..put.at + len(put)).collect();
+        let mut ranges: Vec<_> =
+            self.writes.iter().map(|write| write.at..write.at + write_len(write)).collect();
         ranges.sort_by_key(|span| span.start);
         let reach =
             ranges.iter().fold(sector.start, |at, span| if span.start <= at { at.max(span.end) } else { at });
@@ -97,18 +99,18 @@ impl Node {
     async fn in_sequence<T>(
         &self,
         ranges: Vec<Range<u64>>,
-        writes: bool,
+        is_write: bool,
         work: impl Future<Output = T>,
     ) -> T {
         let sequence = {
-            let all = &mut *self.in_flight_ranges.borrow_mut();
-            all.next += 1;
-            all.all.insert(all.next, (ranges, writes));
-            all.next
+            let in_flight = &mut *self.in_flight_ranges.borrow_mut();
+            in_flight.next += 1;
+            in_flight.by_sequence.insert(in_flight.next, (ranges, is_write));
+            in_flight.next
         };
-        self.wait(WaitTopic::DataIo, || self.in_flight_ranges.borrow().is_free(sequence)).await;
+        self.wait(WaitTopic::DataIo, || self.in_flight_ranges.borrow().may_start(sequence)).await;
         let value = work.await;
-        self.in_flight_ranges.borrow_mut().all.remove(&sequence);
+        self.in_flight_ranges.borrow_mut().by_sequence.remove(&sequence);
         self.tasks.wake(WaitTopic::DataIo);
         value
     }
@@ -116,14 +118,16 @@ impl Node {
     /// Returns when the data I/O of all operations so far has completed.
     pub(crate) async fn await_data_io(&self) -> Result<(), NodeError> {
         let last = self.in_flight_ranges.borrow().next;
-        self.until(WaitTopic::DataIo, || self.in_flight_ranges.borrow().all.range(..=last).next().is_none())
-            .await
+        self.until(WaitTopic::DataIo, || {
+            self.in_flight_ranges.borrow().by_sequence.range(..=last).next().is_none()
+        })
+        .await
     }
 
-    /// Reads the data that `pieces` locate.
-    pub(crate) async fn fetch(&self, pieces: Vec<DataRange>) -> Result<Vec<ReadChunk>, NodeError> {
+    /// Reads the data from the locations in `pieces`.
+    pub(crate) async fn read_data_ranges(&self, pieces: Vec<DataRange>) -> Result<Vec<ReadChunk>, NodeError> {
         let on_disk = |piece: &DataRange| match piece.from {
-            Place::Disk(at) => Some(self.sectors(at, piece.len)),
+            DataLocation::Disk(at) => Some(self.sectors(at, piece.len)),
             _ => None,
         };
         let ranges: Vec<Range<u64>> = pieces.iter().filter_map(on_disk).collect();
@@ -133,7 +137,7 @@ impl Node {
                 ranges.iter().map(|span| self.read_request(span.start, (span.end - span.start) as usize));
             let requests = requests.collect();
             let work = async {
-                let read = self.perform(requests).await?;
+                let read = self.submit_and_wait(requests).await?;
                 // If the lease expired in the meantime, the blocks may now belong to another file.
                 self.await_lease().await.map(|()| read)
             };
@@ -141,9 +145,9 @@ impl Node {
         }
         let mut read = read.into_iter().filter_map(|mut request| request.bufs.pop());
         let chunk = |DataRange { len, from }| match from {
-            Place::Zeroes => Some(ReadChunk::Read(self.pool.get_zeroed(len as usize))),
-            Place::Memory(block, from) => Some(ReadChunk::Cached(block, from..from + len as usize)),
-            Place::Disk(at) => read.next().map(|mut buf| {
+            DataLocation::Zeroes => Some(ReadChunk::Read(self.pool.get_zeroed(len as usize))),
+            DataLocation::Memory(block, from) => Some(ReadChunk::Cached(block, from..from + len as usize)),
+            DataLocation::Disk(at) => read.next().map(|mut buf| {
                 let within = (at % self.sector) as usize;
                 buf.narrow(within..within + len as usize);
                 ReadChunk::Read(buf)
@@ -152,47 +156,49 @@ impl Node {
         Ok(pieces.into_iter().filter_map(chunk).collect())
     }
 
-    fn coalesce_writes(&self, puts: Vec<DataWrite>) -> Vec<WriteRun> {
-        let mut puts: Vec<(usize, DataWrite)> = puts.into_iter().enumerate().collect();
-        puts.sort_by_key(|(_, put)| put.at);
+    fn coalesce_writes(&self, writes: Vec<DataWrite>) -> Vec<WriteRun> {
+        let mut writes: Vec<(usize, DataWrite)> = writes.into_iter().enumerate().collect();
+        writes.sort_by_key(|(_, write)| write.at);
         let mut runs: Vec<(Range<u64>, Vec<_>)> = Vec::new();
-        for (order, put) in puts {
-            let span = self.sectors(put.at, len(&put));
+        for (order, write) in writes {
+            let span = self.sectors(write.at, write_len(&write));
             // Long runs of zeroes get their own request, so that they need no buffer.
             let is_long_zero_run =
-                |put: &DataWrite| matches!(put.source, WriteSource::Zeroes(len) if len > ZEROES_MAX);
-            let joins = |(last, puts): &&mut (Range<u64>, Vec<(usize, DataWrite)>)| {
-                let has_long_zero_run =
-                    || is_long_zero_run(&put) || puts.last().is_some_and(|(_, put)| is_long_zero_run(put));
+                |write: &DataWrite| matches!(write.source, WriteSource::Zeroes(len) if len > ZEROES_MAX);
+            let joins = |(last, writes): &&mut (Range<u64>, Vec<(usize, DataWrite)>)| {
+                let has_long_zero_run = || {
+                    is_long_zero_run(&write)
+                        || writes.last().is_some_and(|(_, write)| is_long_zero_run(write))
+                };
                 span.start < last.end || span.start == last.end && !has_long_zero_run()
             };
             match runs.last_mut().filter(joins) {
-                Some((last, puts)) => {
+                Some((last, writes)) => {
                     last.end = last.end.max(span.end);
-                    puts.push((order, put));
+                    writes.push((order, write));
                 }
-                None => runs.push((span, vec![(order, put)])),
+                None => runs.push((span, vec![(order, write)])),
             }
         }
-        let run = |(span, mut puts): (Range<u64>, Vec<(usize, DataWrite)>)| {
-            puts.sort_by_key(|(order, _)| *order);
-            WriteRun { span, puts: puts.into_iter().map(|(_, put)| put).collect() }
+        let run = |(span, mut writes): (Range<u64>, Vec<(usize, DataWrite)>)| {
+            writes.sort_by_key(|(order, _)| *order);
+            WriteRun { span, writes: writes.into_iter().map(|(_, write)| write).collect() }
         };
         runs.into_iter().map(run).collect()
     }
 
-    /// Performs the data writes of a change. Takes `data` if all of it goes into one request. `is_new` means that the file did
-    /// not have these bytes before.
+    /// Performs the data writes of a change. Moves the buffers out of `data` if they all go into one request. `is_new` means that
+    /// the written bytes were not part of the file before.
     pub(crate) async fn write_data(
         &self,
-        puts: Vec<DataWrite>,
+        writes: Vec<DataWrite>,
         data: &mut Bufs,
         is_new: bool,
     ) -> Result<(), NodeError> {
-        if puts.is_empty() {
+        if writes.is_empty() {
             return Ok(());
         }
-        let runs = self.coalesce_writes(puts);
+        let runs = self.coalesce_writes(writes);
         let ranges = runs.iter().map(|run| run.span.clone()).collect();
         let work = async {
             let written = self.write_runs(runs, data).await;
@@ -206,31 +212,35 @@ impl Node {
     }
 
     async fn write_runs(&self, runs: Vec<WriteRun>, data: &mut Bufs) -> Result<(), NodeError> {
-        let all: usize = data.iter().map(|buf| buf.len()).sum();
+        let data_len: usize = data.iter().map(|buf| buf.len()).sum();
         let is_aligned = data.iter().all(|buf| (buf.view().start | buf.len()) % self.sector as usize == 0);
-        let (mut requests, is_one) = (Vec::new(), runs.len() == 1);
+        let (mut requests, is_single_run) = (Vec::new(), runs.len() == 1);
         for run in runs {
             let (at, bytes) = (run.span.start, run.span.end - run.span.start);
-            requests.push(match &run.puts[..] {
+            requests.push(match &run.writes[..] {
                 [DataWrite { source: WriteSource::Zeroes(len), .. }] if *len == bytes => {
                     Request::new(Op::WriteZeroes { unmap: false }, at, bytes)
                 }
                 [DataWrite { source: WriteSource::Discard(_), .. }] => Request::new(Op::Discard, at, bytes),
                 [DataWrite { source: WriteSource::CallerBuffer(range), .. }]
-                    if is_one && is_aligned && range.len() == all && all as u64 == bytes =>
+                    if is_single_run && is_aligned && range.len() == data_len && data_len as u64 == bytes =>
                 {
                     Request::write(at, std::mem::take(data), false)
                 }
-                _ => Request::write(at, std::iter::once(self.compose(&run, data).await?).collect(), false),
+                _ => Request::write(
+                    at,
+                    std::iter::once(self.build_run_buffer(&run, data).await?).collect(),
+                    false,
+                ),
             });
         }
-        self.perform(requests).await.map(drop)
+        self.submit_and_wait(requests).await.map(drop)
     }
 
     /// Builds the buffer of a run. Reads the sectors that its writes cover only in part.
-    async fn compose(&self, run: &WriteRun, data: &Bufs) -> Result<Buf, NodeError> {
+    async fn build_run_buffer(&self, run: &WriteRun, data: &Bufs) -> Result<Buf, NodeError> {
         let mut buf = self.pool.get((run.span.end - run.span.start) as usize);
-        let ends = run.puts.iter().flat_map(|put| [put.at, put.at + len(put)]);
+        let ends = run.writes.iter().flat_map(|write| [write.at, write.at + write_len(write)]);
         let mut edges: Vec<_> =
             ends.filter(|at| at % self.sector != 0).map(|at| self.sectors(at, 1)).collect();
         edges.sort_by_key(|edge| edge.start);
@@ -238,7 +248,7 @@ impl Node {
         edges.retain(|edge| !run.covers(edge));
         if !edges.is_empty() {
             let requests = edges.iter().map(|edge| self.read_request(edge.start, self.sector as usize));
-            for read in self.perform(requests.collect()).await? {
+            for read in self.submit_and_wait(requests.collect()).await? {
                 copy_out(
                     &read.bufs,
                     0,
@@ -246,9 +256,9 @@ impl Node {
                 );
             }
         }
-        for put in &run.puts {
-            let to = &mut buf[(put.at - run.span.start) as usize..][..len(put) as usize];
-            match &put.source {
+        for write in &run.writes {
+            let to = &mut buf[(write.at - run.span.start) as usize..][..write_len(write) as usize];
+            match &write.source {
                 WriteSource::CallerBuffer(range) => copy_out(data, range.start, to),
                 WriteSource::Zeroes(_) | WriteSource::Discard(_) => to.fill(0),
                 WriteSource::Bytes(bytes) => to.copy_from_slice(bytes),

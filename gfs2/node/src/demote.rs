@@ -34,7 +34,7 @@ impl Node {
             return;
         }
         let has_task = self.entry(glock, |entry| {
-            // No new directory entry is cached from now on.
+            // The kernel caches no further directory entries under this glock.
             entry.dentry_lease_until = entry.dentry_lease_until.min(self.host.now() + DENTRY_EXPIRY);
             entry.demote_request = entry.demote_request.max(Some(mode));
             let needs_task = is_cached(glock) || glock == Glock::Live;
@@ -64,26 +64,24 @@ impl Node {
     /// Lets operations keep using a wanted glock until it is idle or its hold time expires, and at least until its cached
     /// directory entries expire.
     async fn await_idle_or_hold_expiry(&self, glock: Glock) -> Result<(), NodeError> {
-        let (topic, is_due) = (WaitTopic::Glock(glock), || self.peek(glock, |entry| entry.is_hold_expired));
-        let GlockEntry {
-            since,
-            min_hold_time: hold,
-            last_wait: waited,
-            demote_request: wanted,
-            dentry_lease_until,
-            ..
-        } = self.peek(glock, GlockEntry::clone);
-        if wanted == Some(GlockMode::Exclusive) {
-            self.before(topic, dentry_lease_until, is_due).await?;
+        let (topic, is_hold_expired) =
+            (WaitTopic::Glock(glock), || self.peek(glock, |entry| entry.is_hold_expired));
+        let GlockEntry { since, min_hold_time, last_wait, demote_request, dentry_lease_until, .. } =
+            self.peek(glock, GlockEntry::clone);
+        if demote_request == Some(GlockMode::Exclusive) {
+            self.until_or_deadline(topic, dentry_lease_until, is_hold_expired).await?;
         }
-        let (end, mut seen) = (since + hold.max(waited.min(WAIT_CREDIT_MAX)).max(GLOCK_IDLE_TIME), None);
+        let (end, mut last_uses) =
+            (since + min_hold_time.max(last_wait.min(WAIT_CREDIT_MAX)).max(GLOCK_IDLE_TIME), None);
         loop {
             let uses = Some(self.fs.borrow().uses(glock));
             let is_idle =
-                std::mem::replace(&mut seen, uses) == uses && self.peek(glock, |entry| entry.pins == 0);
+                std::mem::replace(&mut last_uses, uses) == uses && self.peek(glock, |entry| entry.pins == 0);
             if is_idle
                 || self.host.now() >= end
-                || self.before(topic, end.min(self.host.now() + GLOCK_IDLE_TIME), is_due).await?
+                || self
+                    .until_or_deadline(topic, end.min(self.host.now() + GLOCK_IDLE_TIME), is_hold_expired)
+                    .await?
             {
                 return Ok(());
             }
@@ -94,12 +92,15 @@ impl Node {
         let topic = WaitTopic::Glock(glock);
         while self.peek(glock, |entry| entry.demote_request.is_some()) {
             self.until(topic, || !self.peek(glock, |entry| entry.is_sticky)).await?;
-            // A glock that is waiting for a replay has not been used yet, so give it a chance.
+            // If the glock is still waiting for a journal replay, give operations a chance to use it first.
             let is_usable = || self.peek(glock, |entry| entry.is_usable);
-            self.before(topic, self.host.now() + HOLD_TIME_MAX, is_usable).await?;
+            self.until_or_deadline(topic, self.host.now() + HOLD_TIME_MAX, is_usable).await?;
             self.await_idle_or_hold_expiry(glock).await?;
             self.entry(glock, |entry| entry.is_hold_expired = true);
-            self.before(topic, self.host.now() + PIN_TIMEOUT, || self.peek(glock, |e| e.pins == 0)).await?;
+            self.until_or_deadline(topic, self.host.now() + PIN_TIMEOUT, || {
+                self.peek(glock, |e| e.pins == 0)
+            })
+            .await?;
             self.await_release(glock).await?;
             let started_at = self.host.now();
             let to = self.peek(glock, |entry| {
@@ -112,7 +113,7 @@ impl Node {
             let (now, dentry_lease_until) =
                 (self.host.now(), self.peek(glock, |entry| entry.dentry_lease_until));
             if to.is_none() {
-                self.before(WaitTopic::Time, dentry_lease_until, || false).await?;
+                self.until_or_deadline(WaitTopic::Time, dentry_lease_until, || false).await?;
                 if is_enforced(SafetyRule::DropBlocks) {
                     self.fs.borrow_mut().release_glock(glock);
                 }
@@ -138,13 +139,13 @@ impl Node {
 
     /// Returns at a moment when nothing prevents the release of a glock whose hold time has expired.
     async fn await_release(&self, glock: Glock) -> Result<(), NodeError> {
-        let is_free = || self.peek(glock, |entry| entry.requested.is_none() && !entry.is_sticky);
+        let may_release = || self.peek(glock, |entry| entry.requested.is_none() && !entry.is_sticky);
         loop {
-            self.until(WaitTopic::Glock(glock), is_free).await?;
+            self.until(WaitTopic::Glock(glock), may_release).await?;
             if !self.await_glock_holds(glock).await? {
-                return self.until(WaitTopic::Glock(glock), is_free).await;
+                return self.until(WaitTopic::Glock(glock), may_release).await;
             }
-            if is_free() {
+            if may_release() {
                 return Ok(());
             }
         }
@@ -180,18 +181,18 @@ impl Node {
     }
 
     /// Drops the oldest glocks if there are too many.
-    pub(crate) fn shrink(&self) {
+    pub(crate) fn shrink_glock_cache(&self) {
         let glocks = &mut *self.glocks.borrow_mut();
-        if glocks.all.len() <= self.settings.glocks || std::mem::replace(&mut glocks.is_shrinking, true) {
+        if glocks.entries.len() <= self.settings.glocks || std::mem::replace(&mut glocks.is_shrinking, true) {
             return;
         }
         let droppable =
-            glocks.all.iter().filter(|(glock, _)| matches!(glock, Glock::Inode(_) | Glock::Ranges(_)));
-        let mut all: Vec<_> = droppable.map(|(glock, entry)| (entry.since, *glock)).collect();
-        all.sort_unstable();
-        all.truncate(glocks.all.len() - self.settings.glocks / 8 * 7);
+            glocks.entries.iter().filter(|(glock, _)| matches!(glock, Glock::Inode(_) | Glock::Ranges(_)));
+        let mut oldest: Vec<_> = droppable.map(|(glock, entry)| (entry.since, *glock)).collect();
+        oldest.sort_unstable();
+        oldest.truncate(glocks.entries.len() - self.settings.glocks / 8 * 7);
         self.start(async move |node| {
-            for batch in all.chunks(CONCURRENT_DROPS_MAX) {
+            for batch in oldest.chunks(CONCURRENT_DROPS_MAX) {
                 batch.iter().for_each(|(_, glock)| node.handle_demote_request(*glock, GlockMode::Exclusive));
                 for (_, glock) in batch {
                     if node

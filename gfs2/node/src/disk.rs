@@ -21,21 +21,21 @@ const QUEUE_DEPTH: usize = 64;
 /// Completed requests and jobs.
 pub(crate) struct DiskCompletions {
     tasks: Rc<Executor>,
-    ended: RefCell<IntMap<u64, Option<Request>>>,
+    completed: RefCell<IntMap<u64, Option<Request>>>,
     /// The number of requests and jobs in flight.
-    pub out: Cell<usize>,
+    pub in_flight: Cell<usize>,
 }
 
 impl DiskCompletions {
     pub fn new(tasks: Rc<Executor>) -> DiskCompletions {
-        DiskCompletions { tasks, ended: RefCell::default(), out: Cell::new(0) }
+        DiskCompletions { tasks, completed: RefCell::default(), in_flight: Cell::new(0) }
     }
 
     pub fn record_completion(&self, number: u64, request: Option<Request>) {
-        self.ended.borrow_mut().insert(number, request);
-        self.out.set(self.out.get() - 1);
+        self.completed.borrow_mut().insert(number, request);
+        self.in_flight.set(self.in_flight.get() - 1);
         self.tasks.wake(WaitTopic::Number(number));
-        if self.out.get() == 0 {
+        if self.in_flight.get() == 0 {
             self.tasks.wake(WaitTopic::Number(0));
         }
     }
@@ -49,18 +49,20 @@ impl CompletionHandler for DiskCompletions {
 
 impl Node {
     fn begin_disk_request(&self) -> u64 {
-        self.disk_completions.out.set(self.disk_completions.out.get() + 1);
-        self.number()
+        self.disk_completions.in_flight.set(self.disk_completions.in_flight.get() + 1);
+        self.next_number()
     }
 
     async fn await_completion(&self, number: u64) -> Option<Request> {
-        self.wait(WaitTopic::Number(number), || self.disk_completions.ended.borrow().contains_key(&number))
-            .await;
-        self.disk_completions.ended.borrow_mut().remove(&number).flatten()
+        self.wait(WaitTopic::Number(number), || {
+            self.disk_completions.completed.borrow().contains_key(&number)
+        })
+        .await;
+        self.disk_completions.completed.borrow_mut().remove(&number).flatten()
     }
 
     /// Submits the requests concurrently, and returns when all of them have completed.
-    pub(crate) async fn perform(&self, requests: Vec<Request>) -> Result<Vec<Request>, NodeError> {
+    pub(crate) async fn submit_and_wait(&self, requests: Vec<Request>) -> Result<Vec<Request>, NodeError> {
         self.await_lease().await?;
         let submit = |mut request: Request| {
             let number = self.begin_disk_request();
@@ -69,20 +71,20 @@ impl Node {
             number
         };
         let numbers: Vec<u64> = requests.into_iter().map(submit).collect();
-        let mut done = Vec::with_capacity(numbers.len());
+        let mut completed = Vec::with_capacity(numbers.len());
         for number in numbers {
-            done.extend(self.await_completion(number).await);
+            completed.extend(self.await_completion(number).await);
         }
         // A fenced channel refuses all later requests too, even after the device has become usable again.
-        if done.iter().any(|request| request.result.is_err_and(|e| e.kind == IoErrorKind::Fenced)) {
+        if completed.iter().any(|request| request.result.is_err_and(|e| e.kind == IoErrorKind::Fenced)) {
             self.withdraw("this node was fenced from the device");
         }
-        done.iter().try_for_each(|request| request.result)?;
-        self.check_mounted().map(|()| done)
+        completed.iter().try_for_each(|request| request.result)?;
+        self.check_mounted().map(|()| completed)
     }
 
     pub(crate) async fn flush(&self) -> Result<(), NodeError> {
-        self.perform(vec![Request::flush()]).await.map(drop)
+        self.submit_and_wait(vec![Request::flush()]).await.map(drop)
     }
 
     /// Discards freed blocks. If the disk refuses, logs a warning and continues.
@@ -91,14 +93,14 @@ impl Node {
         let request =
             |run: &Range<u64>| Request::new(Op::Discard, run.start * bytes, (run.end - run.start) * bytes);
         for batch in runs.chunks(QUEUE_DEPTH) {
-            match self.perform(batch.iter().map(request).collect()).await {
+            match self.submit_and_wait(batch.iter().map(request).collect()).await {
                 Err(NodeError::Io(e)) => {
                     if !self.is_discard_failing.replace(true) {
                         self.log(LogLevel::Warning, format!("cannot discard freed blocks: {e}"));
                     }
                     break;
                 }
-                done => self.is_discard_failing.set(done.map(|_| false)?),
+                result => self.is_discard_failing.set(result.map(|_| false)?),
             }
         }
         Ok(())
@@ -123,14 +125,14 @@ impl Node {
         let mut result = Ok(());
         for runs in runs.collect::<Vec<_>>().chunks(QUEUE_DEPTH) {
             let requests = runs.iter().map(|run| self.read_request(run[0] * bytes as u64, run.len() * bytes));
-            let read = self.perform(requests.collect()).await.unwrap_or_else(|e| {
+            let read = self.submit_and_wait(requests.collect()).await.unwrap_or_else(|e| {
                 result = Err(e);
                 Vec::new()
             });
             for (number, run) in runs.iter().enumerate() {
-                let all = read.get(number).and_then(|request| request.bufs.first());
+                let buf = read.get(number).and_then(|request| request.bufs.first());
                 for (index, at) in run.iter().enumerate() {
-                    self.fs.borrow_mut().load(*at, all.map(|all| all[index * bytes..][..bytes].into()));
+                    self.fs.borrow_mut().load(*at, buf.map(|buf| buf[index * bytes..][..bytes].into()));
                     self.tasks.wake(WaitTopic::Block(*at));
                 }
             }
@@ -155,13 +157,13 @@ impl Node {
                     .for_each(|(to, write)| to.copy_from_slice(&write.bytes));
                 Request::write(run[0].block * bytes as u64, std::iter::once(buf).collect(), fua)
             };
-            self.perform(runs.iter().map(request).collect()).await?;
+            self.submit_and_wait(runs.iter().map(request).collect()).await?;
         }
         Ok(())
     }
 
-    /// Runs work that does blocking disk I/O as a job of the host.
-    pub(crate) async fn job<T: Send + 'static>(
+    /// Has the host run `work`, which does blocking disk I/O, and returns its result.
+    pub(crate) async fn run_job<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut dyn Disk) -> T + Send + 'static,
     ) -> Result<T, NodeError> {

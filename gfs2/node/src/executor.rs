@@ -30,25 +30,25 @@ pub(crate) enum WaitTopic {
     State,
 }
 
-/// Whether a task may be cancelled.
+/// Whether a task can be cancelled, or has been.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum CancelState {
     #[default]
-    Open,
+    Cancellable,
     /// The task was cancelled, because its caller has gone.
     Killed,
     /// The task has changed something, and must run to completion.
-    Bound,
+    Uninterruptible,
 }
 
 type Task = (Pin<Box<dyn Future<Output = ()>>>, CancelState);
 
 #[derive(Default)]
 pub(crate) struct Executor {
-    all: RefCell<IntMap<u64, Task>>,
-    count: Cell<u64>,
+    tasks: RefCell<IntMap<u64, Task>>,
+    last_id: Cell<u64>,
     current: Cell<u64>,
-    /// The fate of the task that is running.
+    /// The cancel state of the running task.
     pub cancel_state: Cell<CancelState>,
     ready: RefCell<VecDeque<u64>>,
     waiting: RefCell<BTreeSet<(WaitTopic, u64)>>,
@@ -57,19 +57,19 @@ pub(crate) struct Executor {
 
 impl Executor {
     pub fn spawn(&self, task: impl Future<Output = ()> + 'static) -> u64 {
-        let number = self.count.get() + 1;
-        self.count.set(number);
-        self.all.borrow_mut().insert(number, (Box::pin(task), CancelState::Open));
+        let number = self.last_id.get() + 1;
+        self.last_id.set(number);
+        self.tasks.borrow_mut().insert(number, (Box::pin(task), CancelState::Cancellable));
         self.ready.borrow_mut().push_back(number);
         number
     }
 
     pub fn has_task(&self, number: u64) -> bool {
-        self.all.borrow().contains_key(&number)
+        self.tasks.borrow().contains_key(&number)
     }
 
     pub fn kill(&self, number: u64) {
-        if let Some((_, cancel_state @ CancelState::Open)) = self.all.borrow_mut().get_mut(&number) {
+        if let Some((_, cancel_state @ CancelState::Cancellable)) = self.tasks.borrow_mut().get_mut(&number) {
             *cancel_state = CancelState::Killed;
             self.ready.borrow_mut().push_back(number);
         }
@@ -77,19 +77,19 @@ impl Executor {
 
     /// Runs all tasks that are ready. Returns whether there were any.
     pub fn run(&self, now: Mono) -> bool {
-        let mut any = false;
+        let mut has_run = false;
         while self.deadline() <= now {
             let due = self.timers.borrow_mut().pop_first();
             self.ready.borrow_mut().extend(due.map(|(_, number)| number));
         }
         loop {
-            let Some(number) = self.ready.borrow_mut().pop_front() else { return any };
-            let Some((mut task, cancel_state)) = self.all.borrow_mut().remove(&number) else { continue };
-            any = true;
+            let Some(number) = self.ready.borrow_mut().pop_front() else { return has_run };
+            let Some((mut task, cancel_state)) = self.tasks.borrow_mut().remove(&number) else { continue };
+            has_run = true;
             self.current.set(number);
             self.cancel_state.set(cancel_state);
             if task.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
-                self.all.borrow_mut().insert(number, (task, self.cancel_state.get()));
+                self.tasks.borrow_mut().insert(number, (task, self.cancel_state.get()));
             }
         }
     }
@@ -112,30 +112,30 @@ impl Executor {
 
     /// Drops all tasks, in whatever state they are.
     pub fn clear(&self) {
-        drop(self.all.take());
+        drop(self.tasks.take());
     }
 
-    /// Waits until `holds` returns true or the clock `now` reaches `limit`. Returns whether the condition holds.
+    /// Waits until `holds` returns true or the clock `now` reaches `deadline`. Returns whether the condition holds.
     pub async fn until(
         &self,
         topic: WaitTopic,
-        (limit, now): (Mono, impl Fn() -> Mono),
+        (deadline, now): (Mono, impl Fn() -> Mono),
         mut holds: impl FnMut() -> bool,
     ) -> bool {
-        let (task_id, is_timed, mut has_waited) = (self.current.get(), limit != Mono::NEVER, false);
+        let (task_id, is_timed, mut has_waited) = (self.current.get(), deadline != Mono::NEVER, false);
         poll_fn(|_| {
             let holds = holds();
-            if holds || is_timed && now() >= limit {
+            if holds || is_timed && now() >= deadline {
                 if has_waited {
                     self.waiting.borrow_mut().remove(&(topic, task_id));
-                    self.timers.borrow_mut().remove(&(limit, task_id));
+                    self.timers.borrow_mut().remove(&(deadline, task_id));
                 }
                 return Poll::Ready(holds);
             }
             has_waited = true;
             self.waiting.borrow_mut().insert((topic, task_id));
             if is_timed {
-                self.timers.borrow_mut().insert((limit, task_id));
+                self.timers.borrow_mut().insert((deadline, task_id));
             }
             Poll::Pending
         })

@@ -2,7 +2,7 @@
 //!
 //! Each node stores its own locks and those that other nodes have published. The holder of a file's [`Glock::Ranges`] grants
 //! locks without sending any message, and publishes its locks before it releases that glock. The release of a published lock is
-//! broadcast immediately, for the sake of waiters. A node's locks end when the node leaves or is fenced.
+//! broadcast immediately, because other nodes may be waiting for it. A node's locks are released when the node leaves or is fenced.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,8 +21,8 @@ use crate::safety_rules::{SafetyRule, is_enforced};
 const VERSION: u8 = 1;
 /// The maximum number of locks that one node holds on one file.
 const RANGES_MAX: usize = 1 << 16;
-/// The maximum number of one file's locks in a message, and the count at which no more files are added. A message has space for
-/// twice as many.
+/// The maximum number of one file's locks in a message. No further file is added to a message that has this many locks, so a
+/// message needs space for twice as many.
 const MESSAGE_RANGES_MAX: usize = 1024;
 
 /// The holder of a lock.
@@ -53,8 +53,9 @@ pub struct RangeLock {
 
 #[derive(Debug, Serialize, Deserialize)]
 enum FileLockMessage {
-    /// All of the sender's locks on these files.
-    Has(u64, Vec<(u64, Vec<RangeLock>)>),
+    /// The message number, and all of the sender's locks on each of these files.
+    #[serde(rename = "Has")]
+    Locks(u64, Vec<(u64, Vec<RangeLock>)>),
     /// The sender no longer holds any locks.
     #[serde(rename = "Leaves")]
     ReleasedAll,
@@ -63,7 +64,8 @@ enum FileLockMessage {
     CleanupNeeded,
 }
 
-/// The next part of a file's long list. It follows an empty [`FileLockMessage::Has`] in the same message, where older releases ignore it.
+/// The next part of a lock list that is too long for one message. It follows an empty [`FileLockMessage::Locks`] in the same
+/// message, where older releases ignore it.
 ///
 /// Every part but the last ends with [`placeholders`] for the rest, which the next part replaces. So a node that knows only the
 /// first parts refuses too many locks, and never too few.
@@ -77,11 +79,11 @@ struct Continuation {
 
 /// For fcntl and for flock, one lock that conflicts with everything that `ranges` conflict with.
 fn placeholders(ranges: &[RangeLock]) -> impl Iterator<Item = RangeLock> {
-    let join = |all: RangeLock, next: RangeLock| RangeLock {
-        start: all.start.min(next.start),
-        end: all.end.max(next.end),
-        is_exclusive: all.is_exclusive || next.is_exclusive,
-        ..all
+    let join = |merged: RangeLock, next: RangeLock| RangeLock {
+        start: merged.start.min(next.start),
+        end: merged.end.max(next.end),
+        is_exclusive: merged.is_exclusive || next.is_exclusive,
+        ..merged
     };
     let covering_lock =
         move |is_flock| ranges.iter().filter(|range| range.holder.is_flock == is_flock).copied().reduce(join);
@@ -107,19 +109,20 @@ pub(crate) struct FileLockTable {
     files: BTreeMap<FileId, FileLocks>,
     /// Files whose locks have yet to be published.
     unpublished: BTreeSet<FileId>,
-    /// The number of this node's last message, and of the last one that was delivered back to it.
+    /// The number of the last message that this node sent.
     last_sent: u64,
+    /// The number of this node's last message that was delivered back to it.
     last_delivered: u64,
     /// Waiting requests, each with whether it was interrupted.
     waiting: BTreeMap<u64, (FileId, bool)>,
 }
 
 impl RangeLock {
-    fn is_of(&self, holder: &FileLockHolder) -> bool {
+    fn is_held_by(&self, holder: &FileLockHolder) -> bool {
         (self.holder.owner, self.holder.is_flock) == (holder.owner, holder.is_flock)
     }
 
-    fn excludes(&self, other: &RangeLock) -> bool {
+    fn conflicts_with(&self, other: &RangeLock) -> bool {
         let overlaps = self.start <= other.end && other.start <= self.end;
         overlaps && self.holder.is_flock == other.holder.is_flock && (self.is_exclusive || other.is_exclusive)
     }
@@ -127,35 +130,39 @@ impl RangeLock {
 
 impl FileLocks {
     fn conflict(&self, wanted: &RangeLock) -> Option<RangeLock> {
-        let own = self.local.iter().find(|own| !own.is_of(&wanted.holder) && own.excludes(wanted)).copied();
-        let other = || self.remote.values().flatten().find(|other| other.excludes(wanted));
-        own.or_else(|| {
+        let local = self
+            .local
+            .iter()
+            .find(|lock| !lock.is_held_by(&wanted.holder) && lock.conflicts_with(wanted))
+            .copied();
+        let other = || self.remote.values().flatten().find(|other| other.conflicts_with(wanted));
+        local.or_else(|| {
             other().map(|other| RangeLock { holder: FileLockHolder { pid: 0, ..other.holder }, ..*other })
         })
     }
 
-    /// This node's locks after the holder has unlocked `range` or, if `takes` is set, has locked it.
-    fn after(&self, range: &RangeLock, takes: bool) -> Vec<RangeLock> {
-        let (mut all, mut new) = (Vec::new(), *range);
+    /// This node's locks after the holder has unlocked `range` or, if `is_lock` is set, has locked it.
+    fn updated(&self, range: &RangeLock, is_lock: bool) -> Vec<RangeLock> {
+        let (mut locks, mut new) = (Vec::new(), *range);
         for old in &self.local {
             let touches =
                 old.start <= range.end.saturating_add(1) && range.start <= old.end.saturating_add(1);
-            if !old.is_of(&range.holder) || !touches {
-                all.push(*old);
-            } else if takes && old.is_exclusive == range.is_exclusive {
+            if !old.is_held_by(&range.holder) || !touches {
+                locks.push(*old);
+            } else if is_lock && old.is_exclusive == range.is_exclusive {
                 (new.start, new.end) = (new.start.min(old.start), new.end.max(old.end));
             } else {
-                all.extend(
+                locks.extend(
                     (old.start < range.start)
                         .then(|| RangeLock { end: old.end.min(range.start - 1), ..*old }),
                 );
-                all.extend(
+                locks.extend(
                     (old.end > range.end).then(|| RangeLock { start: old.start.max(range.end + 1), ..*old }),
                 );
             }
         }
-        all.extend(takes.then_some(new));
-        all
+        locks.extend(is_lock.then_some(new));
+        locks
     }
 }
 
@@ -177,12 +184,12 @@ impl FileLockTable {
             self.remove_if_empty(file);
         }
         self.last_sent += 1;
-        let mut messages = vec![(self.last_sent, encode(&FileLockMessage::Has(self.last_sent, files)))];
+        let mut messages = vec![(self.last_sent, encode(&FileLockMessage::Locks(self.last_sent, files)))];
         for continuation in continuations {
             self.last_sent += 1;
             messages.push((
                 self.last_sent,
-                [encode(&FileLockMessage::Has(self.last_sent, Vec::new())), encode(&continuation)].concat(),
+                [encode(&FileLockMessage::Locks(self.last_sent, Vec::new())), encode(&continuation)].concat(),
             ));
         }
         messages
@@ -196,22 +203,22 @@ impl FileLockTable {
         continuation: Option<Continuation>,
     ) {
         for (file, locks) in files {
-            let others = &mut self.files.entry(FileId(file)).or_default().remote;
+            let remote = &mut self.files.entry(FileId(file)).or_default().remote;
             if locks.is_empty() {
-                others.remove(&from)
+                remote.remove(&from)
             } else {
-                others.insert(from, locks)
+                remote.insert(from, locks)
             };
             self.remove_if_empty(FileId(file));
         }
-        // A node that missed the first part gets the whole list again at its roll call.
+        // A node that missed the first part gets the whole list again when it runs its recovery barrier.
         if let Some(Continuation { file, offset, ranges }) = continuation
-            && let Some(known) =
+            && let Some(remote_locks) =
                 self.files.get_mut(&FileId(file)).and_then(|locks| locks.remote.get_mut(&from))
-            && offset <= known.len().min(RANGES_MAX)
+            && offset <= remote_locks.len().min(RANGES_MAX)
         {
-            known.truncate(offset);
-            known.extend(ranges);
+            remote_locks.truncate(offset);
+            remote_locks.extend(ranges);
         }
     }
 
@@ -244,14 +251,14 @@ fn encode(value: &impl Serialize) -> Vec<u8> {
 /// A fuzz target that decodes another node's message.
 #[cfg(feature = "fuzzing")]
 pub fn fuzz(bytes: &[u8]) {
-    if let Some((FileLockMessage::Has(_, files), _)) = decode(&[&[VERSION], bytes].concat()) {
-        for (_, own) in files {
-            let locks = FileLocks { local: own, ..FileLocks::default() };
+    if let Some((FileLockMessage::Locks(_, files), _)) = decode(&[&[VERSION], bytes].concat()) {
+        for (_, local) in files {
+            let locks = FileLocks { local, ..FileLocks::default() };
             locks
                 .local
                 .iter()
                 .take(8)
-                .for_each(|range| _ = (locks.conflict(range), locks.after(range, true)));
+                .for_each(|range| _ = (locks.conflict(range), locks.updated(range, true)));
         }
     }
 }
@@ -275,14 +282,14 @@ impl Node {
     ) -> Result<(), NodeError> {
         let ranges = &mut *self.ranges.borrow_mut();
         let locks = ranges.files.entry(file).or_default();
-        let own = change(locks);
-        let fits = own.len() <= RANGES_MAX;
+        let updated = change(locks);
+        let fits = updated.len() <= RANGES_MAX;
         // Locks keep their order, so this finds every published lock that was released or changed.
-        let mut remaining = own.iter();
+        let mut remaining = updated.iter();
         let has_released =
-            fits && !locks.published.iter().all(|published| remaining.any(|own| own == published));
+            fits && !locks.published.iter().all(|published| remaining.any(|lock| lock == published));
         if fits {
-            locks.local = own;
+            locks.local = updated;
         }
         if has_released {
             ranges.unpublished.insert(file);
@@ -299,36 +306,43 @@ impl Node {
         Ok(self.ranges.borrow().conflict(file, wanted))
     }
 
-    /// Takes a lock. If `waits` is set, waits for the lock until [`Node::interrupt`] is called with that number.
-    pub async fn lock(&self, file: FileId, wanted: &RangeLock, waits: Option<u64>) -> Result<(), NodeError> {
-        waits.map(|number| self.ranges.borrow_mut().waiting.insert(number, (file, false)));
-        let taken = self.acquire_file_lock(file, wanted, waits).await;
-        waits.map(|number| self.ranges.borrow_mut().waiting.remove(&number));
-        taken
+    /// Takes a lock. If `wait_id` is set, waits until the lock is granted or [`Node::interrupt`] is called with that ID.
+    pub async fn lock(
+        &self,
+        file: FileId,
+        wanted: &RangeLock,
+        wait_id: Option<u64>,
+    ) -> Result<(), NodeError> {
+        wait_id.map(|number| self.ranges.borrow_mut().waiting.insert(number, (file, false)));
+        let result = self.acquire_file_lock(file, wanted, wait_id).await;
+        wait_id.map(|number| self.ranges.borrow_mut().waiting.remove(&number));
+        result
     }
 
     async fn acquire_file_lock(
         &self,
         file: FileId,
         wanted: &RangeLock,
-        waits: Option<u64>,
+        wait_id: Option<u64>,
     ) -> Result<(), NodeError> {
         let is_free = || self.ranges.borrow().conflict(file, wanted).is_none();
         loop {
             self.acquire_ranges_glock(file).await?;
             if is_free() {
-                return self.update_local_locks(file, |locks| locks.after(wanted, true));
+                return self.update_local_locks(file, |locks| locks.updated(wanted, true));
             }
             if wanted.holder.is_flock {
                 // Release the old lock first, as the kernel does. Otherwise two holders that both upgrade would deadlock.
-                self.update_local_locks(file, |locks| locks.after(wanted, false))?;
+                self.update_local_locks(file, |locks| locks.updated(wanted, false))?;
             }
-            let number = waits.ok_or(NodeError::Busy)?;
+            let number = wait_id.ok_or(NodeError::Busy)?;
             // Cancel the hold time, because the conflicting holder needs the glock to release its lock.
             self.entry(Glock::Ranges(file.0), |entry| entry.since = Mono::ZERO);
-            let ends = || self.ranges.borrow().waiting.get(&number).is_none_or(|(_, ends)| *ends);
-            self.until(WaitTopic::Ranges(file.0), || ends() || is_free()).await?;
-            if ends() {
+            let is_interrupted = || {
+                self.ranges.borrow().waiting.get(&number).is_none_or(|(_, is_interrupted)| *is_interrupted)
+            };
+            self.until(WaitTopic::Ranges(file.0), || is_interrupted() || is_free()).await?;
+            if is_interrupted() {
                 return Err(NodeError::Interrupted);
             }
         }
@@ -336,23 +350,27 @@ impl Node {
 
     /// Cancels the wait of the lock request with this number.
     pub fn interrupt(&self, number: u64) {
-        if let Some((file, ends)) = self.ranges.borrow_mut().waiting.get_mut(&number) {
-            *ends = true;
+        if let Some((file, is_interrupted)) = self.ranges.borrow_mut().waiting.get_mut(&number) {
+            *is_interrupted = true;
             self.tasks.wake(WaitTopic::Ranges(file.0));
         }
     }
 
     /// Releases a holder's locks in a range.
     pub async fn unlock(&self, file: FileId, range: &RangeLock) -> Result<(), NodeError> {
-        self.release_range_locks(file, |own| own.is_of(&range.holder), |locks| locks.after(range, false))
-            .await
+        self.release_range_locks(
+            file,
+            |lock| lock.is_held_by(&range.holder),
+            |locks| locks.updated(range, false),
+        )
+        .await
     }
 
     /// Releases all locks that were taken through an open file.
     pub async fn unlock_handle(&self, file: FileId, handle: u64) -> Result<(), NodeError> {
-        let uses_handle = |own: &RangeLock| own.holder.handle == handle;
+        let uses_handle = |lock: &RangeLock| lock.holder.handle == handle;
         self.release_range_locks(file, uses_handle, |locks| {
-            locks.local.iter().filter(|own| !uses_handle(own)).copied().collect()
+            locks.local.iter().filter(|lock| !uses_handle(lock)).copied().collect()
         })
         .await
     }
@@ -360,10 +378,10 @@ impl Node {
     async fn release_range_locks(
         &self,
         file: FileId,
-        concerns: impl Fn(&RangeLock) -> bool,
+        is_affected: impl Fn(&RangeLock) -> bool,
         change: impl FnOnce(&FileLocks) -> Vec<RangeLock>,
     ) -> Result<(), NodeError> {
-        if !self.ranges.borrow().files.get(&file).is_some_and(|locks| locks.local.iter().any(concerns)) {
+        if !self.ranges.borrow().files.get(&file).is_some_and(|locks| locks.local.iter().any(is_affected)) {
             return Ok(());
         }
         // Take the glock, so that any later requester learns of the release first.
@@ -413,7 +431,7 @@ impl Node {
         self.host.broadcast(encode(message));
     }
 
-    /// Announces that this node's locks have ended.
+    /// Announces that this node has released all of its file locks.
     pub(crate) fn announce_leaving(&self) {
         if self.ranges.borrow().last_sent > 0 {
             self.broadcast(&FileLockMessage::ReleasedAll);
@@ -426,13 +444,13 @@ impl Node {
 
     pub(crate) fn handle_broadcast(&self, from: NodeId, bytes: &[u8]) {
         match decode(bytes) {
-            // Other sessions of the lockspace begin their messages this way.
-            Some((FileLockMessage::Has(0, _), _)) => {}
-            Some((FileLockMessage::Has(number, _), _)) if Some(from) == self.settings.node => {
+            // Sessions in the lockspace that are not mounts prefix their messages with number 0.
+            Some((FileLockMessage::Locks(0, _), _)) => {}
+            Some((FileLockMessage::Locks(number, _), _)) if Some(from) == self.settings.node => {
                 self.ranges.borrow_mut().last_delivered = number;
                 self.tasks.wake(WaitTopic::LockMessages);
             }
-            Some((FileLockMessage::Has(_, files), continuation)) => {
+            Some((FileLockMessage::Locks(_, files), continuation)) => {
                 let changed =
                     files.iter().map(|(file, _)| *file).chain(continuation.as_ref().map(|more| more.file));
                 changed.for_each(|file| self.tasks.wake(WaitTopic::Ranges(file)));
@@ -451,8 +469,9 @@ impl Node {
 
     pub(crate) fn drop_node_range_locks(&self, node: NodeId) {
         let ranges = &mut *self.ranges.borrow_mut();
-        let had = |(file, locks): (&FileId, &mut FileLocks)| locks.remote.remove(&node).map(|_| *file);
-        for file in ranges.files.iter_mut().filter_map(had).collect::<Vec<_>>() {
+        let remove_locks =
+            |(file, locks): (&FileId, &mut FileLocks)| locks.remote.remove(&node).map(|_| *file);
+        for file in ranges.files.iter_mut().filter_map(remove_locks).collect::<Vec<_>>() {
             ranges.remove_if_empty(file);
             self.tasks.wake(WaitTopic::Ranges(file.0));
         }
@@ -478,16 +497,16 @@ mod tests {
     #[test]
     fn long_list_is_published_in_parts_that_never_hide_a_lock() {
         let (mut sender, mut receiver) = (FileLockTable::default(), FileLockTable::default());
-        let own: Vec<RangeLock> = (0..5000).map(record).collect();
-        sender.files.entry(FILE).or_default().local.clone_from(&own);
+        let locks: Vec<RangeLock> = (0..5000).map(record).collect();
+        sender.files.entry(FILE).or_default().local.clone_from(&locks);
         sender.unpublished.insert(FILE);
         for (_, bytes) in sender.next_messages() {
             assert!(bytes.len() < 64 << 10);
             assert!(
-                matches!(postcard::from_bytes(&bytes[1..]), Ok(FileLockMessage::Has(..))),
+                matches!(postcard::from_bytes(&bytes[1..]), Ok(FileLockMessage::Locks(..))),
                 "older releases cannot read it"
             );
-            let Some((FileLockMessage::Has(_, files), continuation)) = decode(&bytes) else {
+            let Some((FileLockMessage::Locks(_, files), continuation)) = decode(&bytes) else {
                 panic!("not a list of locks")
             };
             receiver.receive(NodeId(1), files, continuation);
@@ -495,6 +514,6 @@ mod tests {
                 [0, 1023, 1024, 3000, 4999].iter().all(|n| receiver.conflict(FILE, &record(*n)).is_some())
             );
         }
-        assert!(receiver.files[&FILE].remote[&NodeId(1)] == own);
+        assert!(receiver.files[&FILE].remote[&NodeId(1)] == locks);
     }
 }

@@ -27,17 +27,17 @@ pub struct SetattrRequest {
     pub settings: file_data::InodeAttributes,
     /// The new size.
     pub size: Option<u64>,
-    /// A timestamp is set to an explicit value, rather than to the current time.
+    /// The request sets a timestamp to an explicit value, rather than to the current time.
     pub has_explicit_times: bool,
     /// The file loses its set-ID bits.
     pub clears_set_id: bool,
 }
 
-/// Removes the capabilities of a modified file and, with `with_bits`, its set-ID bits. Returns whether the mode changed.
+/// Removes the capabilities of a modified file and, with `clears_set_id`, its set-ID bits. Returns whether the mode changed.
 pub(crate) fn remove_privileges(
     change: &mut FsChange<'_>,
     inode: &Dinode,
-    with_bits: bool,
+    clears_set_id: bool,
 ) -> OpResult<bool> {
     let at = inode.inum.addr;
     if inode.attributes != 0 && !inode.is_directory() {
@@ -47,15 +47,15 @@ pub(crate) fn remove_privileges(
         }
     }
     let bits = if inode.mode & GROUP_EXECUTE != 0 { SETUID | SETGID } else { SETUID };
-    let loses = with_bits && inode.mode & bits != 0 && !inode.is_directory();
-    if loses {
+    let clears_bits = clears_set_id && inode.mode & bits != 0 && !inode.is_directory();
+    if clears_bits {
         file_data::set(
             change,
             at,
             &file_data::InodeAttributes { mode: Some(inode.mode & !bits), ..Default::default() },
         )?;
     }
-    Ok(loses)
+    Ok(clears_bits)
 }
 
 impl Node {
@@ -77,28 +77,28 @@ impl Node {
 
     /// Updates atime, but only if that takes no glock from another node and needs no waiting.
     pub fn touch_atime(&self, file: FileId) {
-        let (now, (atime, of_directories)) = (self.host.time(), self.atime.get());
+        let (now, (atime, directory_atime)) = (self.host.time(), self.atime.get());
         if atime == Atime::Never || self.settings.is_read_only || !self.holds_glock_exclusively(file.glock())
         {
             return;
         }
         let Ok(inode) = self.fs.borrow().with_view(|view| self.inode(view, file)) else { return };
-        if inode.is_directory() && of_directories == Atime::Never {
+        if inode.is_directory() && directory_atime == Atime::Never {
             return;
         }
         let last = Timestamp(inode.atime, inode.atime_ns);
         let newest = Timestamp(inode.mtime, inode.mtime_ns).max(Timestamp(inode.ctime, inode.ctime_ns));
         let is_old = atime == Atime::Always || last <= newest || now.0.saturating_sub(last.0) >= DAY_SECONDS;
-        let note = |change: &mut FsChange<'_>| namespace::touch_atime(change, file.block());
-        if is_old && !inode.has(DinodeFlags::NO_ATIME) && self.fs.borrow_mut().change(now, note).is_ok() {
-            self.changed();
+        let touch = |change: &mut FsChange<'_>| namespace::touch_atime(change, file.block());
+        if is_old && !inode.has(DinodeFlags::NO_ATIME) && self.fs.borrow_mut().change(now, touch).is_ok() {
+            self.wake_journal_task();
         }
     }
 
     /// Requires an exclusive glock if the file can be mapped for writing, because its cached pages can become dirty at any time.
-    pub(crate) fn mapped(&self, view: &dyn BlockView, file: FileId) -> OpResult<()> {
+    pub(crate) fn require_mapping_glock(&self, view: &dyn BlockView, file: FileId) -> OpResult<()> {
         let lacks_glock = view.file_system().granted_mode(file.glock()) != Some(GlockMode::Exclusive);
-        if lacks_glock && self.update_referenced(file, |known| known.writable_map_opens > 0) == Some(true) {
+        if lacks_glock && self.update_referenced(file, |state| state.writable_map_opens > 0) == Some(true) {
             return Err(OpError::Lock(file.glock(), GlockMode::Exclusive));
         }
         Ok(())
@@ -108,7 +108,7 @@ impl Node {
     pub async fn open(&self, file: FileId, maps: bool) -> Result<Dinode, NodeError> {
         let opened = self.with_view(|view| {
             let has_pages = self
-                .update_referenced(file, |known| known.has_pages || !known.locked_pages.is_empty())
+                .update_referenced(file, |state| state.has_pages || !state.locked_pages.is_empty())
                 == Some(true);
             if maps
                 && has_pages
@@ -118,9 +118,9 @@ impl Node {
             }
             let inode = self.inode(view, file)?;
             // The kernel used a cached entry that another node has since removed. ESTALE makes it repeat the lookup.
-            let is_late = inode.links == 0
-                && self.update_referenced(file, |known| known.may_reopen || known.opens > 0) != Some(true);
-            if is_late { Err(UserError::Stale.into()) } else { Ok(inode) }
+            let is_stale = inode.links == 0
+                && self.update_referenced(file, |state| state.may_reopen || state.opens > 0) != Some(true);
+            if is_stale { Err(UserError::Stale.into()) } else { Ok(inode) }
         });
         let inode = opened.await?;
         if self.may_have_stale_dentry(file) {
@@ -133,24 +133,24 @@ impl Node {
 
     /// Records that a file is open. Used directly for a file that was just created.
     pub fn opened(&self, file: FileId, maps: bool) {
-        self.update_referenced(file, |known| {
-            (known.opens, known.writable_map_opens) =
-                (known.opens + 1, known.writable_map_opens + u32::from(maps));
+        self.update_referenced(file, |state| {
+            (state.opens, state.writable_map_opens) =
+                (state.opens + 1, state.writable_map_opens + u32::from(maps));
         });
     }
 
     /// Closes a file. `maps` must be the same as when it was opened.
     pub fn release(&self, file: FileId, maps: bool) {
-        let left = self.update_referenced(file, |known| {
-            known.opens = known.opens.saturating_sub(1);
-            known.writable_map_opens = known.writable_map_opens.saturating_sub(maps.into());
-            (known.opens, known.writable_map_opens)
+        let remaining = self.update_referenced(file, |state| {
+            state.opens = state.opens.saturating_sub(1);
+            state.writable_map_opens = state.writable_map_opens.saturating_sub(maps.into());
+            (state.opens, state.writable_map_opens)
         });
-        if left.is_none_or(|(_, writable_map_opens)| writable_map_opens == 0) {
+        if remaining.is_none_or(|(_, writable_map_opens)| writable_map_opens == 0) {
             self.files.borrow_mut().cached_hole_blocks.remove(&file);
         }
-        if left.is_some_and(|(opens, _)| opens == 0) {
-            self.closed(file);
+        if remaining.is_some_and(|(opens, _)| opens == 0) {
+            self.release_open_glock(file);
         }
     }
 
@@ -166,7 +166,7 @@ impl Node {
         let work = async {
             let find = |view: &dyn BlockView| {
                 if is_cached {
-                    self.mapped(view, file)?;
+                    self.require_mapping_glock(view, file)?;
                 }
                 let inode = self.inode(view, file)?;
                 self.kernel_size(file, |size| size.observe(inode.size));
@@ -178,7 +178,7 @@ impl Node {
                 // A short read reduces the kernel's size.
                 self.kernel_size(file, |size| size.report(inode.size));
             }
-            self.fetch(pieces).await
+            self.read_data_ranges(pieces).await
         };
         if is_cached {
             self.with_locked_pages(file, offset..offset.saturating_add(len), work).await
@@ -224,12 +224,12 @@ impl Node {
             self.await_owner_cache_expiry(file).await?;
         }
         let inode = self.stat(file).await?;
-        self.update_referenced(file, |known| {
-            known.access.set(&inode);
+        self.update_referenced(file, |state| {
+            state.access.set(&inode);
             if changes.size.is_some() {
-                known.size.truncate(inode.size);
+                state.size.truncate(inode.size);
             } else {
-                known.size.report(inode.size);
+                state.size.report(inode.size);
             }
         });
         Ok(inode)

@@ -32,7 +32,7 @@ pub(crate) struct GlockEntry {
     /// The hold time has expired. Operations that have not started must wait for the next grant.
     pub is_hold_expired: bool,
     /// The kernel is writing back the file's pages before the glock is released.
-    pub launders: bool,
+    pub is_writing_back: bool,
     /// The glock is kept even if another node wants it.
     pub is_sticky: bool,
     /// The number of operations that have the glock and are waiting for something else.
@@ -43,9 +43,9 @@ pub(crate) struct GlockEntry {
     pub drops: u32,
     /// When the glock was granted.
     pub since: Mono,
-    /// The minimum hold time while the glock is in use is the larger of these: twice the duration of its last release, and the
-    /// wait for it.
+    /// Twice the duration of the glock's last demotion. While the glock is in use, the node holds it for at least this long.
     pub min_hold_time: Duration,
+    /// How long the node waited for the last grant. A longer wait extends the minimum hold time.
     pub last_wait: Duration,
     /// How often the glock has moved to another node, and when it last did.
     pub migrations: (u32, Mono),
@@ -58,7 +58,7 @@ pub(crate) struct GlockEntry {
 
 #[derive(Debug, Default)]
 pub(crate) struct GlockTable {
-    pub all: IntMap<Glock, GlockEntry>,
+    pub entries: IntMap<Glock, GlockEntry>,
     /// A task is dropping glocks because there are too many.
     pub is_shrinking: bool,
 }
@@ -68,30 +68,30 @@ pub(crate) fn is_cached(glock: Glock) -> bool {
     matches!(glock, Glock::Inode(_) | Glock::Group(_) | Glock::Freeze | Glock::Owners | Glock::Ranges(_))
 }
 
-/// The glocks that one operation keeps while it waits for more. They are released anyway if the wait takes too long.
+/// The glocks that one operation keeps while it waits for more. A demotion waits for them only for a limited time.
 pub(crate) struct PinnedGlocks<'a> {
     node: &'a Node,
-    all: Vec<Glock>,
+    pinned: Vec<Glock>,
 }
 
 impl<'a> PinnedGlocks<'a> {
     pub fn new(node: &'a Node) -> Self {
-        PinnedGlocks { node, all: Vec::new() }
+        PinnedGlocks { node, pinned: Vec::new() }
     }
 
     pub fn add(&mut self, glock: Glock) {
         let mut glocks = self.node.glocks.borrow_mut();
         if let Some(entry) =
-            glocks.all.get_mut(&glock).filter(|e| !e.is_hold_expired && !self.all.contains(&glock))
+            glocks.entries.get_mut(&glock).filter(|e| !e.is_hold_expired && !self.pinned.contains(&glock))
         {
             entry.pins += 1;
-            self.all.push(glock);
+            self.pinned.push(glock);
         }
     }
 
     /// Unpins `first` and all glocks that sort after it.
     fn unpin_from(&mut self, first: Glock) {
-        for glock in self.all.extract_if(.., |glock| *glock >= first) {
+        for glock in self.pinned.extract_if(.., |glock| *glock >= first) {
             self.node.entry(glock, |entry| entry.pins -= 1);
             if self.node.peek(glock, |entry| entry.has_task) {
                 self.node.tasks.wake(WaitTopic::Glock(glock));
@@ -113,12 +113,12 @@ impl Drop for PinnedGlocks<'_> {
 impl Node {
     /// Modifies a glock's entry, creating it if necessary.
     pub(crate) fn entry<T>(&self, glock: Glock, change: impl FnOnce(&mut GlockEntry) -> T) -> T {
-        change(self.glocks.borrow_mut().all.entry(glock).or_default())
+        change(self.glocks.borrow_mut().entries.entry(glock).or_default())
     }
 
     /// Reads a glock's entry, or a default entry if there is none.
     pub(crate) fn peek<T>(&self, glock: Glock, read: impl FnOnce(&GlockEntry) -> T) -> T {
-        match self.glocks.borrow().all.get(&glock) {
+        match self.glocks.borrow().entries.get(&glock) {
             Some(entry) => read(entry),
             None => read(&GlockEntry::default()),
         }
@@ -137,9 +137,9 @@ impl Node {
 
     /// Requests a glock, unless a request is in flight or the glock is being demoted. Returns whether operations can use it now.
     pub(crate) fn request(&self, glock: Glock, mode: GlockMode) -> bool {
-        let GlockEntry { held, requested, is_usable, is_hold_expired: is_due, .. } =
+        let GlockEntry { held, requested, is_usable, is_hold_expired, .. } =
             self.peek(glock, GlockEntry::clone);
-        if held < Some(mode) && requested.is_none() && !is_due {
+        if held < Some(mode) && requested.is_none() && !is_hold_expired {
             // Upgrade with a try request, because two nodes that both waited while holding the glock shared would deadlock.
             self.request_glock(
                 glock,
@@ -147,7 +147,7 @@ impl Node {
                 if held.is_some() { GlockRequest::Try } else { GlockRequest::Acquire },
             );
         }
-        held >= Some(mode) && is_usable && !is_due
+        held >= Some(mode) && is_usable && !is_hold_expired
     }
 
     /// Prefetches the glocks that the next new inodes will need.
@@ -157,7 +157,7 @@ impl Node {
             self.request(*glock, GlockMode::Exclusive);
         }
         if !spares.is_empty() {
-            self.shrink();
+            self.shrink_glock_cache();
         }
     }
 
@@ -175,7 +175,7 @@ impl Node {
         pins: &mut PinnedGlocks<'_>,
         glock: Glock,
         mode: GlockMode,
-        launders: Option<Glock>,
+        writeback_glock: Option<Glock>,
     ) -> Result<(), NodeError> {
         pins.unpin_from(glock);
         let started_at = self.host.now();
@@ -183,10 +183,10 @@ impl Node {
         let is_ready = || {
             self.request(glock, mode)
                 || self.is_killed()
-                || launders == Some(glock) && self.peek(glock, |e| e.launders)
+                || writeback_glock == Some(glock) && self.peek(glock, |e| e.is_writing_back)
         };
         let mut waited =
-            self.before(WaitTopic::Glock(glock), started_at + SLOW_WAIT_THRESHOLD, is_ready).await;
+            self.until_or_deadline(WaitTopic::Glock(glock), started_at + SLOW_WAIT_THRESHOLD, is_ready).await;
         if waited == Ok(false) {
             let cause =
                 self.blocked_by().unwrap_or_else(|| "run `gfs2_tool glock holders` to see its holder".into());
@@ -194,35 +194,35 @@ impl Node {
                 LogLevel::Warning,
                 format!("still waiting for glock {glock} after {} s: {cause}", SLOW_WAIT_THRESHOLD.as_secs()),
             );
-            waited = self.before(WaitTopic::Glock(glock), Mono::NEVER, is_ready).await;
+            waited = self.until_or_deadline(WaitTopic::Glock(glock), Mono::NEVER, is_ready).await;
         }
         self.entry(glock, |entry| entry.waiters -= 1);
         self.counts.borrow_mut().wait_times.record(self.host.now().since(started_at));
         pins.add(glock);
-        self.shrink();
+        self.shrink_glock_cache();
         waited.map(drop)
     }
 
     /// Runs an operation. If it writes back pages of a glock that is being released, it may still use that glock.
-    pub(crate) fn laundering<T>(
+    pub(crate) fn with_writeback_glock<T>(
         &self,
         glock: Option<Glock>,
-        once: impl FnOnce(&mut FileSystem) -> OpResult<T>,
+        operation: impl FnOnce(&mut FileSystem) -> OpResult<T>,
     ) -> OpResult<T> {
         let fs = &mut *self.fs.borrow_mut();
-        let Some(glock) = glock.filter(|glock| self.peek(*glock, |entry| entry.launders)) else {
-            return once(fs);
+        let Some(glock) = glock.filter(|glock| self.peek(*glock, |entry| entry.is_writing_back)) else {
+            return operation(fs);
         };
-        let before = fs.granted_mode(glock);
+        let previous_mode = fs.granted_mode(glock);
         fs.grant(glock, GlockMode::Exclusive, fs.era(glock));
-        let done = once(fs);
-        fs.restrict(glock, before);
-        done
+        let result = operation(fs);
+        fs.restrict(glock, previous_mode);
+        result
     }
 
-    pub(crate) fn granted(&self, glock: Glock, mode: GlockMode, value: Option<GlockValue>) {
-        let (now, era) = (self.host.now(), self.number());
-        let has_it = self.entry(glock, |entry| {
+    pub(crate) fn handle_glock_granted(&self, glock: Glock, mode: GlockMode, value: Option<GlockValue>) {
+        let (now, era) = (self.host.now(), self.next_number());
+        let was_usable = self.entry(glock, |entry| {
             if entry.held.is_none() {
                 if value.is_none() || value != entry.value {
                     entry.era = era;
@@ -233,18 +233,18 @@ impl Node {
             (entry.held, entry.requested, entry.since) = (Some(mode), None, now);
             entry.is_usable
         });
-        if has_it
+        if was_usable
             || !self.recovery.borrow().blocks_grants()
             || matches!(glock, Glock::Ranges(_))
             || !is_enforced(SafetyRule::Barrier)
         {
-            self.admit(glock);
+            self.mark_usable(glock);
         }
         self.tasks.wake(WaitTopic::Glock(glock));
     }
 
     /// Lets operations use a glock that has been granted.
-    pub(crate) fn admit(&self, glock: Glock) {
+    pub(crate) fn mark_usable(&self, glock: Glock) {
         let GlockEntry { held: Some(mode), era, .. } = self.peek(glock, GlockEntry::clone) else { return };
         if is_cached(glock) {
             self.entry(glock, |entry| (entry.is_usable, entry.since) = (true, self.host.now()));
@@ -253,7 +253,7 @@ impl Node {
         self.tasks.wake(WaitTopic::Glock(glock));
     }
 
-    pub(crate) fn refused(&self, glock: Glock) {
+    pub(crate) fn handle_glock_refused(&self, glock: Glock) {
         let is_shared = self.entry(glock, |entry| {
             entry.requested = None;
             entry.held.is_some()
@@ -267,16 +267,16 @@ impl Node {
 
     pub(crate) fn handle_glock_dropped(&self, glock: Glock) {
         let mut glocks = self.glocks.borrow_mut();
-        let Some(entry) = glocks.all.get_mut(&glock) else { return };
+        let Some(entry) = glocks.entries.get_mut(&glock) else { return };
         entry.drops = entry.drops.saturating_sub(1);
         let is_idle = entry.drops + entry.pins + entry.waiters == 0 && !entry.has_task;
         if is_idle && entry.held.is_none() && entry.requested.is_none() {
-            glocks.all.remove(&glock);
+            glocks.entries.remove(&glock);
         }
         self.tasks.wake(WaitTopic::Glock(glock));
     }
 
-    /// Acquires an uncached glock, by waiting or by a try request as `make_request` says. Returns whether it is held.
+    /// Acquires an uncached glock. `make_request` selects a waiting request or a try request. Returns whether it is held.
     pub(crate) async fn acquire_glock(
         &self,
         glock: Glock,
@@ -289,11 +289,11 @@ impl Node {
             self.until(WaitTopic::Glock(glock), || self.peek(glock, |entry| entry.requested.is_none()))
                 .await?;
         }
-        let has_it = self.peek(glock, |entry| entry.held >= Some(mode));
-        if !has_it {
+        let is_held = self.peek(glock, |entry| entry.held >= Some(mode));
+        if !is_held {
             self.handle_glock_dropped(glock);
         }
-        Ok(has_it)
+        Ok(is_held)
     }
 
     /// Requests an uncached glock, even if the mount is withdrawn.
@@ -333,9 +333,9 @@ impl Node {
     /// Changes the value of an exclusively held glock whose inode was freed, so that nodes that knew the inode check the bitmap.
     pub(crate) fn mark_freed_in_lvb(&self, glock: Glock) {
         if self.is_shared() && is_enforced(SafetyRule::SignalFreed) {
-            let (value, era) = (self.unique_glock_value(), self.number());
+            let (value, era) = (self.unique_glock_value(), self.next_number());
             self.entry(glock, |entry| (entry.value, entry.era) = (Some(value), era));
-            self.admit(glock);
+            self.mark_usable(glock);
         }
     }
 
@@ -346,7 +346,7 @@ impl Node {
         value[24..28].copy_from_slice(&self.settings.node.map_or(0, |node| node.0).to_be_bytes());
         value[4..8].copy_from_slice(&time.1.to_be_bytes());
         value[8..16].copy_from_slice(&time.0.to_be_bytes());
-        value[16..24].copy_from_slice(&self.number().to_be_bytes());
+        value[16..24].copy_from_slice(&self.next_number().to_be_bytes());
         value
     }
 }

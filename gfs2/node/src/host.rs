@@ -23,8 +23,8 @@ pub enum GlockRequest {
     /// Acquires or upgrades a glock if no other node blocks it. The reply is [`NodeEvent::Granted`] or [`NodeEvent::Busy`]. For an upgrade,
     /// the host may wait as long as no other node wants the glock exclusively.
     Try(Glock, GlockMode),
-    /// Demotes a glock. An exclusive holder also passes the new value. Even after a demotion to `None`, the node keeps the value
-    /// from being lost.
+    /// Demotes a glock. An exclusive holder also passes the new value. After a demotion to `None`, the node keeps an NL lock, which
+    /// preserves the value.
     Lower(Glock, Option<GlockMode>, Option<GlockValue>),
     /// Unlocks a glock completely. The reply is [`NodeEvent::Dropped`].
     Drop(Glock),
@@ -45,7 +45,8 @@ pub enum NodeEvent {
     AwaitingFence(Vec<NodeId>),
     /// A node has left or was fenced. Reported before any of its glocks is granted.
     Fenced(NodeId),
-    /// A node's broadcast. Delivered before any grant of a glock that the sender released after it received the broadcast itself.
+    /// A node's broadcast. If the sender releases a glock after it has received its own broadcast, the broadcast is delivered
+    /// before that glock is granted.
     Broadcast(NodeId, Vec<u8>),
     /// This node has lost all of its glocks.
     GlocksLost,
@@ -53,7 +54,7 @@ pub enum NodeEvent {
     Done(u64),
     /// The page invalidation with this number has finished.
     PagesInvalidated(u64),
-    /// The [`NodeHost::grow_size`] or [`NodeHost::reload_size`] of that number has finished, and whether it took effect.
+    /// The [`NodeHost::grow_size`] or [`NodeHost::reload_size`] with this number has finished. The flag is true if it took effect.
     Resized(u64, bool),
 }
 
@@ -88,12 +89,12 @@ pub trait NodeHost {
     /// Makes the kernel write back and drop these ranges of a file. The invalidation waits for pages whose requests are still in
     /// flight.
     fn invalidate_pages(&self, number: u64, file: FileId, ranges: Vec<Range<u64>>);
-    /// Raises the kernel's size of a file to at least `size`. This waits for no request.
+    /// Raises the kernel's size of a file to at least `size`. This does not wait for requests in flight.
     fn grow_size(&self, number: u64, file: FileId, size: u64);
     /// Makes the kernel request a file's attributes until it applies a reply. This is the only way to reduce its size, and it
     /// needs a `thread` that has a descriptor of the file.
     fn reload_size(&self, number: u64, file: FileId, thread: u32);
-    /// Whether a system call is known to have returned. The node asks again until it has.
+    /// Whether a system call is known to have returned. The node polls this until it returns true.
     fn has_returned(&self, call: WriteCall) -> bool;
     /// Writes a line to the log.
     fn log(&self, level: LogLevel, line: &str);

@@ -50,7 +50,7 @@ pub struct LookupResult {
 #[derive(Debug, Default)]
 pub(crate) struct ReferencedInode {
     pub lookups: u64,
-    /// The era of its glock in which the file was last verified to exist.
+    /// The glock's era when the file was last verified to exist.
     pub checked: Option<u64>,
     /// The file has been freed.
     pub is_freed: bool,
@@ -73,7 +73,7 @@ pub(crate) struct ReferencedInode {
     pub bypassed: Vec<(u64, Range<u64>)>,
     pub size: KernelSize,
     pub access: ReportedAccess,
-    /// Requests that keep the glock on this node.
+    /// The number of requests that keep the glock on this node.
     pub glock_holds: u32,
     pub open_call: Option<OpenCall>,
 }
@@ -116,7 +116,7 @@ impl Node {
             .borrow()
             .referenced
             .iter()
-            .filter(|(_, known)| is_wanted(known))
+            .filter(|(_, state)| is_wanted(state))
             .map(|(file, _)| *file)
             .collect()
     }
@@ -126,9 +126,9 @@ impl Node {
     pub(crate) fn inode(&self, view: &dyn BlockView, file: FileId) -> OpResult<Dinode> {
         let (fs, at) = (view.file_system(), file.block());
         let stale = OpError::Refused(UserError::Stale);
-        let (checked, is_gone) =
-            self.update_referenced(file, |known| (known.checked, known.is_freed)).unwrap_or_default();
-        if is_gone || checked.is_none() && at >= fs.system().blocks {
+        let (checked, is_freed) =
+            self.update_referenced(file, |state| (state.checked, state.is_freed)).unwrap_or_default();
+        if is_freed || checked.is_none() && at >= fs.system().blocks {
             return Err(stale);
         }
         if fs.granted_mode(file.glock()).is_none() {
@@ -140,7 +140,7 @@ impl Node {
         }
         let inode = if orphans::is_inode(&SharedModeView(view), at)? { Some(view.inode(at)?) } else { None };
         let inode = inode.filter(|inode| FileId::of(inode.inum) == file && !inode.has(DinodeFlags::SYSTEM));
-        self.update_referenced(file, |known| (known.checked, known.is_freed) = (Some(era), inode.is_none()));
+        self.update_referenced(file, |state| (state.checked, state.is_freed) = (Some(era), inode.is_none()));
         inode.ok_or(stale)
     }
 
@@ -149,16 +149,16 @@ impl Node {
         let file = FileId::of(inode.inum);
         let era = self.fs.borrow().era(file.glock());
         let mut files = self.files.borrow_mut();
-        let known = files.referenced.entry(file).or_insert_with(|| {
-            let mut known =
+        let state = files.referenced.entry(file).or_insert_with(|| {
+            let mut state =
                 ReferencedInode { size: KernelSize::new(inode.size), ..ReferencedInode::default() };
-            known.access.set(&inode);
-            known
+            state.access.set(&inode);
+            state
         });
-        if inode.has(DinodeFlags::TRUNCATING) && known.checked != Some(era) && !self.settings.is_read_only {
+        if inode.has(DinodeFlags::TRUNCATING) && state.checked != Some(era) && !self.settings.is_read_only {
             self.resume_truncate(file);
         }
-        (known.lookups, known.checked, known.is_freed) = (known.lookups + 1, Some(era), false);
+        (state.lookups, state.checked, state.is_freed) = (state.lookups + 1, Some(era), false);
         drop(files);
         self.report(&inode);
         LookupResult { inode, lease }
@@ -190,16 +190,16 @@ impl Node {
 
     /// Drops `lookups` of the kernel's references to a file.
     pub fn forget(&self, file: FileId, lookups: u64) {
-        let is_unreferenced = self.update_referenced(file, |known| {
-            known.lookups = known.lookups.saturating_sub(lookups);
-            known.lookups == 0
+        let is_unreferenced = self.update_referenced(file, |state| {
+            state.lookups = state.lookups.saturating_sub(lookups);
+            state.lookups == 0
         });
         if is_unreferenced != Some(true) || file == self.root() {
             return;
         }
-        let known = self.files.borrow_mut().referenced.remove(&file);
-        if let Some(known) = known.filter(|known| known.is_orphan && !known.is_freed) {
-            self.orphan(file, known.is_private);
+        let state = self.files.borrow_mut().referenced.remove(&file);
+        if let Some(state) = state.filter(|state| state.is_orphan && !state.is_freed) {
+            self.queue_orphan(file, state.is_private);
         }
     }
 }

@@ -19,8 +19,8 @@ use crate::safety_rules::{SafetyRule, is_enforced};
 
 /// How long the kernel may cache a directory entry.
 const DENTRY_LEASE: Duration = Duration::from_millis(25);
-/// The time after a call has returned by which its cached entries have expired. It is longer than `DENTRY_LEASE` because the kernel
-/// counts in ticks.
+/// The maximum lifetime of a cached entry, counted from the return of the system call. It is longer than `DENTRY_LEASE` because
+/// the kernel counts in ticks.
 pub(crate) const DENTRY_EXPIRY: Duration = Duration::from_millis(50);
 /// The kernel starts an entry's timeout only when the calling process runs again, which may be this much later.
 const DENTRY_START_DELAY_MAX: Duration = Duration::from_secs(1);
@@ -31,17 +31,17 @@ const UNKNOWN_FILE_RETRIES_MAX: u32 = 500;
 const PAGE: u64 = 4096;
 const WHOLE_FILE: Range<u64> = 0..u64::MAX;
 
-/// The parts of `bytes` outside of these ranges.
-fn subtract_ranges(bytes: &Range<u64>, mut held: Vec<Range<u64>>) -> Vec<Range<u64>> {
-    held.sort_by_key(|range| range.start);
-    let (mut free, mut next) = (Vec::new(), bytes.start);
-    for range in held {
-        free.push(next..range.start.min(bytes.end));
+/// The parts of `bytes` that lie outside the `excluded` ranges.
+fn subtract_ranges(bytes: &Range<u64>, mut excluded: Vec<Range<u64>>) -> Vec<Range<u64>> {
+    excluded.sort_by_key(|range| range.start);
+    let (mut remaining, mut next) = (Vec::new(), bytes.start);
+    for range in excluded {
+        remaining.push(next..range.start.min(bytes.end));
         next = next.max(range.end);
     }
-    free.push(next..bytes.end);
-    free.retain(|range| !range.is_empty());
-    free
+    remaining.push(next..bytes.end);
+    remaining.retain(|range| !range.is_empty());
+    remaining
 }
 
 /// The whole pages that contain these bytes.
@@ -53,14 +53,14 @@ impl Node {
     /// How long the kernel may cache an entry that was just found in `directory`.
     ///
     /// While the entry is cached, the kernel checks chmod(2) and the sticky bit against the owner from the lookup, without a
-    /// request. For a directory, its own glock protects that owner. A file's glock does not, because every writer would then have
-    /// to wait after another node's lookup. See [`Node::await_owner_cache_expiry`].
-    pub(crate) fn lease(&self, directory: FileId, inode: &Dinode) -> Option<Duration> {
+    /// request. A directory's own glock protects its cached owner. For a file, [`Glock::Owners`] does so instead of the file's
+    /// glock, because every writer would otherwise have to wait after another node's lookup. See [`Node::await_owner_cache_expiry`].
+    pub(crate) fn grant_dentry_lease(&self, directory: FileId, inode: &Dinode) -> Option<Duration> {
         let now = self.is_shared().then(|| self.host.now())?;
-        let of_owner = if inode.is_directory() { Glock::Inode(inode.inum.addr) } else { Glock::Owners };
-        let glocks = [directory.glock(), of_owner];
+        let owner_glock = if inode.is_directory() { Glock::Inode(inode.inum.addr) } else { Glock::Owners };
+        let glocks = [directory.glock(), owner_glock];
         if glocks.into_iter().any(|glock| self.is_contended(glock, now))
-            || !self.request(of_owner, GlockMode::Shared)
+            || !self.request(owner_glock, GlockMode::Shared)
         {
             return Some(Duration::ZERO);
         }
@@ -87,15 +87,15 @@ impl Node {
     }
 
     /// Whether the kernel may have reached a file through an entry that another node has changed. This happens if the entry's
-    /// timeout started late because its process was not scheduled. Returns true only once, and not for a later lookup, whose
-    /// result is not cached.
+    /// timeout started late because its process was not scheduled. Returns true only once per entry. The lookup that follows is not
+    /// cached, so it does not count.
     pub(crate) fn may_have_stale_dentry(&self, file: FileId) -> bool {
-        let Some(Some((directory, since))) = self.update_referenced(file, |known| known.dentry_lease) else {
+        let Some(Some((directory, since))) = self.update_referenced(file, |state| state.dentry_lease) else {
             return false;
         };
         let has_moved = self.peek(directory, |entry| entry.migrations.0 > 0 && entry.migrations.1 >= since);
         let may_be_stale = has_moved && self.host.now() < since + DENTRY_START_DELAY_MAX;
-        self.update_referenced(file, |known| known.dentry_lease.take_if(|_| may_be_stale));
+        self.update_referenced(file, |state| state.dentry_lease.take_if(|_| may_be_stale));
         may_be_stale
     }
 
@@ -103,14 +103,14 @@ impl Node {
     /// this node got the glock have expired, or once no other node caches entries. So only the first of many changes waits,
     /// briefly, and none waits for a failed node.
     pub(crate) async fn await_owner_cache_expiry(&self, file: FileId) -> Result<(), NodeError> {
-        let is_private = self.update_referenced(file, |known| known.is_private) == Some(true);
+        let is_private = self.update_referenced(file, |state| state.is_private) == Some(true);
         let expires_at = self.peek(file.glock(), |entry| entry.since) + DENTRY_EXPIRY;
         if self.is_shared()
             && !is_private
             && self.host.now() < expires_at
             && is_enforced(SafetyRule::AwaitOwner)
         {
-            self.before(WaitTopic::Glock(Glock::Owners), expires_at, || {
+            self.until_or_deadline(WaitTopic::Glock(Glock::Owners), expires_at, || {
                 self.request(Glock::Owners, GlockMode::Exclusive)
             })
             .await?;
@@ -125,19 +125,19 @@ impl Node {
         bytes: Range<u64>,
         work: impl Future<Output = T>,
     ) -> T {
-        let (number, pages) = (self.number(), pages_of(bytes));
-        self.update_referenced(file, |known| known.locked_pages.push((number, pages)));
+        let (number, pages) = (self.next_number(), pages_of(bytes));
+        self.update_referenced(file, |state| state.locked_pages.push((number, pages)));
         let value = work.await;
-        self.update_referenced(file, |known| {
-            known.locked_pages.retain(|(other, _)| *other != number);
-            known.has_pages = true;
+        self.update_referenced(file, |state| {
+            state.locked_pages.retain(|(other, _)| *other != number);
+            state.has_pages = true;
         });
         value
     }
 
     /// Starts a page invalidation, and returns the number with which its completion is reported.
     pub(crate) fn start_invalidation(&self, file: FileId, ranges: Vec<Range<u64>>) -> u64 {
-        let number = self.number();
+        let number = self.next_number();
         self.files.borrow_mut().invalidations.insert(number, file);
         self.host.invalidate_pages(number, file, ranges);
         number
@@ -148,7 +148,7 @@ impl Node {
         self.start_invalidation(file, std::iter::once(WHOLE_FILE).collect())
     }
 
-    pub(crate) fn pages_invalidated(&self, number: u64) {
+    pub(crate) fn handle_pages_invalidated(&self, number: u64) {
         if let Some(file) = self.files.borrow_mut().invalidations.remove(&number) {
             self.tasks.wake(WaitTopic::Glock(file.glock()));
         }
@@ -163,16 +163,16 @@ impl Node {
         let glock = Glock::Inode(at);
         let files = self.files.borrow().at(at);
         for file in files.into_iter().filter(|_| is_enforced(SafetyRule::InvalidatePages)) {
-            self.update_referenced(file, |known| known.is_private = false);
+            self.update_referenced(file, |state| state.is_private = false);
             // A mapped page can become dirty without any request to the file system.
             let may_be_dirty =
-                self.update_referenced(file, |known| known.writable_map_opens > 0) == Some(true);
+                self.update_referenced(file, |state| state.writable_map_opens > 0) == Some(true);
             if to.is_none() || may_be_dirty {
-                self.entry(glock, |entry| entry.launders = entry.held == Some(GlockMode::Exclusive));
+                self.entry(glock, |entry| entry.is_writing_back = entry.held == Some(GlockMode::Exclusive));
                 self.tasks.wake(WaitTopic::Glock(glock));
-                let emptied = self.invalidate_cached_pages(file).await;
-                self.entry(glock, |entry| entry.launders = false);
-                emptied?;
+                let invalidated = self.invalidate_cached_pages(file).await;
+                self.entry(glock, |entry| entry.is_writing_back = false);
+                invalidated?;
                 self.await_data_io().await?;
             }
             // The reply that introduces the file to the kernel may not have reached the calling process yet.
@@ -187,17 +187,18 @@ impl Node {
     }
 
     async fn invalidate_cached_pages(&self, file: FileId) -> Result<(), NodeError> {
-        if self.update_referenced(file, |known| std::mem::take(&mut known.has_pages)) != Some(true) {
+        if self.update_referenced(file, |state| std::mem::take(&mut state.has_pages)) != Some(true) {
             return Ok(());
         }
         self.files.borrow_mut().cached_hole_blocks.remove(&file);
         self.drop_pages(file).await
     }
 
-    /// The node's lease has expired, so another node may soon write without asking for glocks. The kernel drops its pages; a read or a
-    /// fault then waits as every request does. Attributes need nothing, because they are never valid beyond the lease.
+    /// Makes the kernel drop its pages, because the node's lease has expired and another node may soon write without asking for
+    /// glocks. A read or a page fault then waits like any other request. Attributes need no invalidation, because they are never
+    /// valid beyond the lease.
     pub fn lease_expired(&self) {
-        for file in self.files_where(|known| known.has_pages) {
+        for file in self.files_where(|state| state.has_pages) {
             // This fails only if the mount ends, which drops the pages too.
             self.start(async move |node| _ = node.drop_pages(file).await);
         }
@@ -215,20 +216,26 @@ impl Node {
             (vec![self.start_invalidation(file, vec![bytes.clone()])], Vec::new());
         loop {
             let is_finished =
-                || invalidations.iter().any(|pass| !self.files.borrow().invalidations.contains_key(pass));
+                || invalidations.iter().any(|number| !self.files.borrow().invalidations.contains_key(number));
             if self
-                .before(WaitTopic::Glock(file.glock()), self.host.now() + INVALIDATE_RETRY_DELAY, is_finished)
+                .until_or_deadline(
+                    WaitTopic::Glock(file.glock()),
+                    self.host.now() + INVALIDATE_RETRY_DELAY,
+                    is_finished,
+                )
                 .await?
             {
                 return Ok(());
             }
-            let held = self.update_referenced(file, |known| known.locked_pages.clone()).unwrap_or_default();
-            if held.iter().any(|one| !skipped.contains(one)) && is_enforced(SafetyRule::SkipLockedPages) {
+            let locked = self.update_referenced(file, |state| state.locked_pages.clone()).unwrap_or_default();
+            if locked.iter().any(|pages_entry| !skipped.contains(pages_entry))
+                && is_enforced(SafetyRule::SkipLockedPages)
+            {
                 invalidations.push(self.start_invalidation(
                     file,
-                    subtract_ranges(&bytes, held.iter().map(|(_, pages)| pages.clone()).collect()),
+                    subtract_ranges(&bytes, locked.iter().map(|(_, pages)| pages.clone()).collect()),
                 ));
-                skipped = held;
+                skipped = locked;
             }
         }
     }

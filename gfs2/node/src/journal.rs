@@ -10,19 +10,19 @@ use crate::safety_rules::{SafetyRule, is_enforced};
 
 #[derive(Debug, Default)]
 pub(crate) struct JournalState {
-    commits: Cell<bool>,
-    checkpoints: Cell<bool>,
+    is_committing: Cell<bool>,
+    is_checkpointing: Cell<bool>,
     /// The last commit that contains more than the timestamps of overwritten data.
     last_structural_commit: Cell<u64>,
-    /// The journal's background task knows that there are changes.
-    is_timed: Cell<bool>,
+    /// The journal's background task has been woken by a change, and commits periodically until the file system is idle.
+    is_timer_armed: Cell<bool>,
 }
 
 impl Node {
     /// Wakes the journal's background task if necessary. Call it after each change.
-    pub(crate) fn changed(&self) {
+    pub(crate) fn wake_journal_task(&self) {
         let fs = self.fs.borrow();
-        if !self.journal.is_timed.replace(true) || fs.is_commit_due() || fs.is_checkpoint_due() {
+        if !self.journal.is_timer_armed.replace(true) || fs.is_commit_due() || fs.is_checkpoint_due() {
             self.tasks.wake(WaitTopic::JournalWork);
         }
     }
@@ -40,10 +40,10 @@ impl Node {
         work: impl Future<Output = Result<(), NodeError>>,
     ) -> Result<(), NodeError> {
         flag.set(true);
-        let done = work.await;
+        let result = work.await;
         flag.set(false);
         self.tasks.wake(WaitTopic::Journal);
-        done.inspect_err(|e| self.withdraw(&format!("fatal: I/O error: {e}")))
+        result.inspect_err(|e| self.withdraw(&format!("fatal: I/O error: {e}")))
     }
 
     /// Performs one commit, unless another commit satisfies `is_done` first.
@@ -52,7 +52,7 @@ impl Node {
         reason: CommitReason,
         is_done: impl Fn() -> bool,
     ) -> Result<(), NodeError> {
-        self.until(WaitTopic::Journal, || is_done() || !self.journal.commits.get()).await?;
+        self.until(WaitTopic::Journal, || is_done() || !self.journal.is_committing.get()).await?;
         if is_done() {
             return Ok(());
         }
@@ -76,7 +76,7 @@ impl Node {
             self.counts.borrow_mut().commits += 1;
             Ok(())
         };
-        self.run_exclusively(&self.journal.commits, work).await
+        self.run_exclusively(&self.journal.is_committing, work).await
     }
 
     async fn commit_to(&self, number: u64) -> Result<(), NodeError> {
@@ -103,7 +103,7 @@ impl Node {
         let is_done = || self.fs.borrow().last_checkpointed() >= number;
         while !is_done() {
             self.commit_to(number).await?;
-            self.until(WaitTopic::Journal, || is_done() || !self.journal.checkpoints.get()).await?;
+            self.until(WaitTopic::Journal, || is_done() || !self.journal.is_checkpointing.get()).await?;
             if is_done() {
                 break;
             }
@@ -117,7 +117,7 @@ impl Node {
                 }
                 Ok(())
             };
-            self.run_exclusively(&self.journal.checkpoints, work).await?;
+            self.run_exclusively(&self.journal.is_checkpointing, work).await?;
             if !is_enforced(SafetyRule::MoveTail) && !self.fs.borrow().is_checkpoint_due() {
                 break;
             }
@@ -146,12 +146,13 @@ impl Node {
     pub(crate) async fn run_journal_task(&self) -> Result<(), NodeError> {
         let is_due = || self.fs.borrow().is_commit_due() || self.fs.borrow().is_checkpoint_due();
         loop {
-            self.until(WaitTopic::JournalWork, || self.journal.is_timed.get()).await?;
-            let before = self.fs.borrow().done();
-            self.before(WaitTopic::JournalWork, self.host.now() + self.settings.commit, is_due).await?;
-            let is_idle = self.fs.borrow().newest() == before;
+            self.until(WaitTopic::JournalWork, || self.journal.is_timer_armed.get()).await?;
+            let last_commit = self.fs.borrow().done();
+            self.until_or_deadline(WaitTopic::JournalWork, self.host.now() + self.settings.commit, is_due)
+                .await?;
+            let is_idle = self.fs.borrow().newest() == last_commit;
             if is_idle {
-                self.journal.is_timed.set(false);
+                self.journal.is_timer_armed.set(false);
             }
             if is_idle || self.fs.borrow().is_checkpoint_due() {
                 self.checkpoint_all().await?;

@@ -24,7 +24,7 @@ use crate::safety_rules::{SafetyRule, is_enforced};
 const REFRESH_DELAY: Duration = Duration::from_millis(25);
 /// How long a write may take from reading `i_size` to arriving at the node.
 const REQUEST_DELAY_MAX: Duration = Duration::from_secs(1);
-/// Earlier sizes that are remembered for one file.
+/// The maximum number of earlier sizes that are remembered for one file.
 const FORMER_SIZES_MAX: usize = 256;
 
 /// What the node knows about the kernel's `i_size` of one file.
@@ -52,7 +52,7 @@ impl KernelSize {
         KernelSize { low: size, high: size, actual: size, ..KernelSize::default() }
     }
 
-    /// The node read this size under the glock.
+    /// Records a size that the node has read under the glock.
     pub fn observe(&mut self, size: u64) {
         if size != self.actual {
             self.stale_floor = Some(self.stale_floor.unwrap_or(size).min(self.low).min(size));
@@ -68,7 +68,7 @@ impl KernelSize {
         self.former_sizes.push_front((size, Mono::NEVER));
     }
 
-    /// The kernel has applied this size. Only writes that are already in flight can carry a smaller one.
+    /// Records that the kernel has applied this size. Only writes that are already in flight can carry a smaller one.
     fn confirm(&mut self, size: u64, now: Mono) {
         self.record_size(self.low);
         self.low = self.low.max(size);
@@ -80,20 +80,20 @@ impl KernelSize {
         });
     }
 
-    /// A reply carries this size. The kernel may apply or discard it.
+    /// Records that a reply carries this size. The kernel may apply or discard it.
     pub fn report(&mut self, size: u64) {
         self.observe(size);
         (self.low, self.high) = (self.low.min(size), self.high.max(size));
     }
 
-    /// A truncate reply carries this size. The kernel applies it while it holds the inode lock.
+    /// Records that a truncate reply carries this size. The kernel applies it while it holds the inode lock.
     pub fn truncate(&mut self, size: u64) {
         self.observe(size);
         (self.low, self.high, self.stale_floor) = (size, size, None);
         self.former_sizes.clear();
     }
 
-    /// The kernel believes that a write ended at `end`, and the file now has `size` bytes.
+    /// Records a write that the kernel believes to have ended at `end`. The file now has `size` bytes.
     pub fn extend(&mut self, end: u64, size: u64) {
         (self.low, self.high, self.actual) = (self.low.max(end), self.high.max(end), size);
         let is_exact = self.low == size && self.high == size;
@@ -103,7 +103,7 @@ impl KernelSize {
         }
     }
 
-    /// The rest of a misplaced append arrives with offsets from `next` on.
+    /// Records that an append was written elsewhere than the kernel assumed. Its remaining requests have offsets from `next` on.
     pub fn expect_stale_offset(&mut self, next: u64) {
         self.stale_floor = Some(self.stale_floor.map_or(next, |floor| floor.min(next)));
     }
@@ -126,7 +126,7 @@ impl Node {
         file: FileId,
         change: impl FnOnce(&mut KernelSize) -> T,
     ) -> Option<T> {
-        self.update_referenced(file, |known| change(&mut known.size))
+        self.update_referenced(file, |state| change(&mut state.size))
     }
 
     /// Records a thread that has a descriptor of the file. The host needs one to reduce the kernel's size.
@@ -140,7 +140,7 @@ impl Node {
     pub async fn getattr(&self, file: FileId, thread: u32) -> Result<(Dinode, bool), NodeError> {
         let inode = self.stat(file).await?;
         self.report(&inode);
-        let is_open = self.update_referenced(file, |known| known.opens > 0) == Some(true);
+        let is_open = self.update_referenced(file, |state| state.opens > 0) == Some(true);
         let has_waited =
             is_open && is_enforced(SafetyRule::PushSize) && self.push_size(&inode, thread).await?;
         Ok((inode, !has_waited))
@@ -154,7 +154,7 @@ impl Node {
         Ok(())
     }
 
-    /// Raises the kernel's size if a request has found the file to be larger. A program that has read new data can then map them.
+    /// Raises the kernel's size if a request has found the file to be larger. A program that has read new data can then map it.
     pub async fn catch_up_size(&self, file: FileId) -> Result<(), NodeError> {
         if self.is_shared() && self.kernel_size(file, |size| size.low < size.actual) == Some(true) {
             self.grow_kernel_size(&self.stat(file).await?).await?;
@@ -162,7 +162,7 @@ impl Node {
         Ok(())
     }
 
-    /// Returns whether it had to wait. The caller has just read `inode`.
+    /// Brings the kernel's size in line with `inode`, which the caller has just read. Returns whether it had to wait.
     async fn push_size(&self, inode: &Dinode, thread: u32) -> Result<bool, NodeError> {
         let file = FileId::of(inode.inum);
         let has_grown = self.grow_kernel_size(inode).await?;
@@ -170,7 +170,7 @@ impl Node {
         let too_large = self
             .kernel_size(file, |size| (size.high > size.actual).then_some((size.shrink_count, size.high)));
         let Some(before) = too_large.flatten().filter(|_| is_file) else { return Ok(has_grown) };
-        if self.notify(file, |number| self.host.reload_size(number, file, thread)).await? {
+        if self.notify_kernel(file, |number| self.host.reload_size(number, file, thread)).await? {
             self.kernel_size(file, |size| {
                 // A write or a truncate in the meantime makes the result inconclusive.
                 if (size.shrink_count, size.high) == before {
@@ -188,35 +188,36 @@ impl Node {
             return Ok(false);
         }
         let file = FileId::of(inode.inum);
-        let lags = |size: &mut KernelSize| {
+        let check_lag = |size: &mut KernelSize| {
             size.observe(inode.size);
             size.high = size.high.max(inode.size);
             (size.low < inode.size).then_some(size.shrink_count)
         };
-        let Some(shrinks) = self.kernel_size(file, lags).flatten() else { return Ok(false) };
+        let Some(shrink_count) = self.kernel_size(file, check_lag).flatten() else { return Ok(false) };
         // The invalidation keeps a reply that is still in flight from restoring an older size.
         if !self.host.invalidate_attributes(file) {
             return Ok(false);
         }
         let _hold = self.hold_glock(file);
-        let is_done = self.notify(file, |number| self.host.grow_size(number, file, inode.size)).await?;
+        let is_applied =
+            self.notify_kernel(file, |number| self.host.grow_size(number, file, inode.size)).await?;
         self.kernel_size(file, |size| {
             size.high = size.high.max(inode.size);
-            if is_done && size.shrink_count == shrinks {
+            if is_applied && size.shrink_count == shrink_count {
                 size.confirm(inode.size, self.host.now());
             }
         });
-        Ok(is_done)
+        Ok(is_applied)
     }
 
-    /// Runs `look` at a moment at which the kernel's size is not below the file's. Writeback stops at `i_size`, so the kernel must not
-    /// get a page before that.
+    /// Runs `operation` at a moment when the kernel's size is not below the file's. Writeback stops at `i_size`, so the kernel must not
+    /// get a page while its size is too small.
     pub(crate) async fn with_kernel_size<T>(
         &self,
-        look: impl Fn(&dyn BlockView) -> OpResult<(Dinode, T)>,
+        operation: impl Fn(&dyn BlockView) -> OpResult<(Dinode, T)>,
     ) -> Result<(Dinode, T), NodeError> {
         loop {
-            let (inode, value) = self.with_view(&look).await?;
+            let (inode, value) = self.with_view(&operation).await?;
             if !is_enforced(SafetyRule::SizeBeforePages) || !self.grow_kernel_size(&inode).await? {
                 return Ok((inode, value));
             }
@@ -224,8 +225,8 @@ impl Node {
     }
 
     /// Sends a notification and waits for it; returns whether it took effect.
-    async fn notify(&self, file: FileId, send: impl FnOnce(u64)) -> Result<bool, NodeError> {
-        let number = self.number();
+    async fn notify_kernel(&self, file: FileId, send: impl FnOnce(u64)) -> Result<bool, NodeError> {
+        let number = self.next_number();
         self.files.borrow_mut().resizes.insert(number, None);
         send(number);
         let outcome = || self.files.borrow().resizes.get(&number).copied().flatten();
@@ -234,22 +235,22 @@ impl Node {
         waited.map(|()| outcome == Some(true) && self.is_referenced(file))
     }
 
-    pub(crate) fn resized(&self, number: u64, is_done: bool) {
+    pub(crate) fn handle_resized(&self, number: u64, is_applied: bool) {
         if let Some(outcome) = self.files.borrow_mut().resizes.get_mut(&number) {
-            *outcome = Some(is_done);
+            *outcome = Some(is_applied);
             self.tasks.wake(WaitTopic::Number(number));
         }
     }
 
-    /// Schedules a size update for the open files in that block, whose glock has just gone to another node.
+    /// Schedules a size update for the open files in block `at`, whose glock has just gone to another node.
     pub(crate) fn schedule_size_update(&self, at: u64) {
         let files = self.files.borrow().at(at);
         for file in files.into_iter().filter(|_| is_enforced(SafetyRule::TrackSize)) {
-            let is_needed = self.update_referenced(file, |known| {
-                known.opens > 0 && !std::mem::replace(&mut known.size.is_refresh_scheduled, true)
+            let is_needed = self.update_referenced(file, |state| {
+                state.opens > 0 && !std::mem::replace(&mut state.size.is_refresh_scheduled, true)
             });
             if is_needed == Some(true) {
-                // No request waits for the result. The next one for this file meets the same error and reports it.
+                // No request waits for the result. The next request for this file gets the same error and reports it.
                 self.start(async move |node| _ = node.refresh_size(file).await);
             }
         }
@@ -257,11 +258,11 @@ impl Node {
 
     async fn refresh_size(&self, file: FileId) -> Result<(), NodeError> {
         self.sleep(REFRESH_DELAY).await?;
-        let user = self.update_referenced(file, |known| {
-            known.size.is_refresh_scheduled = false;
-            (known.opens > 0).then_some(known.size.recent_thread)
+        let opener_thread = self.update_referenced(file, |state| {
+            state.size.is_refresh_scheduled = false;
+            (state.opens > 0).then_some(state.size.recent_thread)
         });
-        match user.flatten() {
+        match opener_thread.flatten() {
             Some(thread) => self.sync_size(file, thread).await,
             None => Ok(()),
         }

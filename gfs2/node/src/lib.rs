@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   users ─▶ Node::lookup, write, ... ─▶ gfs2_core ─ needs a block ─▶ block::Channel
-//!                    ▲                       └────── needs a glock ─▶ NodeHost::request_glock ─▶ Node::deliver_next_packet
+//!                    ▲                       └────── needs a glock ─▶ NodeHost::request_glock ─▶ Node::handle_event
 //!                    └─ NodeHost::invalidate_pages ◀─ another node wants a glock: stop users, clear it from the journal, drop caches
 //! ```
 //!

@@ -1,10 +1,11 @@
 //! Space for shared writable mappings.
 //!
 //! FUSE does not tell the file system when a program dirties a mapped page, and writeback cannot signal that program. The only moment
-//! to refuse is the page fault that reads a hole. The node counts the holes that it has handed out. If they might not fit any more, it
-//! has the kernel write those pages, and fails the fault (SIGBUS) if the new pages still do not fit.
+//! to refuse is the page fault that reads a hole. The node counts the hole blocks that the kernel has cached. If they might exceed
+//! the free space, the node makes the kernel write those pages back, and fails the fault (SIGBUS) if the new pages still do not
+//! fit.
 
-use gfs2_core::file_data::{self, DataLocation as Place};
+use gfs2_core::file_data::{self, DataLocation};
 use gfs2_core::{BlockView, FsChange, OpResult, QuotaMode, UserError, quota};
 use gfs2_ondisk::{Dinode, Owner};
 
@@ -12,8 +13,9 @@ use crate::inode_table::FileId;
 use crate::node::{Node, NodeError};
 use crate::retry::OpContext;
 
-/// Indirect blocks need at most one block for this many data blocks, plus [`INDIRECT_SPARE`].
+/// Indirect blocks need at most one block for this many data blocks.
 const BLOCKS_PER_INDIRECT: u64 = 32;
+/// A fixed allowance of indirect blocks on top of the [`BLOCKS_PER_INDIRECT`] ratio.
 const INDIRECT_SPARE: u64 = 16;
 
 /// A page fault, or a read that the kernel caches, through a descriptor that can be mapped for writing.
@@ -44,7 +46,7 @@ impl Node {
     }
 
     /// Fails if the holes that a fault reads could not be allocated at writeback. It allocates nothing, because the program may only
-    /// read them. `is_read_call` is asked before a refusal: a read(2) of holes needs no space.
+    /// read them. `is_read_call` is called before a refusal, because a read(2) of holes needs no space.
     pub async fn admit_fault(
         &self,
         file: FileId,
@@ -70,10 +72,10 @@ impl Node {
     }
 
     fn holes_and_space(&self, view: &dyn BlockView, file: FileId, fault: PageFault) -> OpResult<(u64, u64)> {
-        self.mapped(view, file)?;
+        self.require_mapping_glock(view, file)?;
         let (inode, block) = (self.inode(view, file)?, view.geometry().bytes());
         let pieces = file_data::read(view, file.block(), fault.offset, fault.len)?;
-        let holes = pieces.iter().filter(|piece| piece.from == Place::Zeroes);
+        let holes = pieces.iter().filter(|piece| piece.from == DataLocation::Zeroes);
         match holes.map(|piece| piece.len.div_ceil(block)).sum() {
             0 => Ok((0, 0)),
             holes => Ok((holes, self.available_blocks(view, &inode, fault.is_privileged)?)),

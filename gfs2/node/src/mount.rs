@@ -10,10 +10,10 @@ use crate::inode_table::ReferencedInode;
 use crate::node::{MountState, Node, NodeError};
 use crate::safety_rules::{SafetyRule, is_enforced};
 
-/// How often to try if all journals are taken. Another node may briefly hold the journal of a failed node.
+/// The number of attempts to take a journal if all are in use. Another node may briefly hold the journal of a failed node.
 const JOURNAL_TRIES: u32 = 4;
 const JOURNAL_RETRY_DELAY: Duration = Duration::from_millis(250);
-/// Files whose pages are written back concurrently.
+/// The maximum number of files whose pages are written back concurrently.
 const WRITE_BACKS_MAX: usize = 32;
 
 impl Node {
@@ -23,7 +23,7 @@ impl Node {
         Glock::Mounted(((uuid >> 64) ^ uuid) as u64 | 1)
     }
 
-    /// Takes a journal, and replays all unowned journals. On failure, the node has left when this returns.
+    /// Takes a journal, and replays all unowned journals. On failure, returns only after the node has left the lockspace.
     pub async fn mount(&self) -> Result<(), NodeError> {
         let mounted = self.begin_mount().await;
         if let Err(e) = &mounted {
@@ -44,11 +44,11 @@ impl Node {
         let (mut locked_journals, mut tries) = (Vec::new(), 0);
         loop {
             let work = async || {
-                let Some(more) = self.round(true).await? else {
+                let Some(newly_locked) = self.run_recovery_round(true).await? else {
                     let message = "a journal needs replay, which a spectator mount cannot do; mount the file system read-write first";
                     return Err(NodeError::Other(message.into()));
                 };
-                locked_journals.extend(more);
+                locked_journals.extend(newly_locked);
                 if self.recovery.borrow().jid.is_none() && !self.settings.is_spectator {
                     self.choose_journal(&mut locked_journals).await?;
                 }
@@ -67,10 +67,10 @@ impl Node {
         let jid = self.recovery.borrow().jid;
         if let Some(jid) = jid {
             let options = self.settings.options(jid);
-            let taken = self
-                .with_control_glock(self.job(move |disk| FileSystem::with_clean_journal(disk, options)))
+            let opened = self
+                .with_control_glock(self.run_job(move |disk| FileSystem::with_clean_journal(disk, options)))
                 .await?;
-            *self.fs.borrow_mut() = taken.map_err(|e: MountError| NodeError::Other(e.to_string()))?;
+            *self.fs.borrow_mut() = opened.map_err(|e: MountError| NodeError::Other(e.to_string()))?;
             self.log(LogLevel::Info, format!("jid={jid}, already locked for use"));
             self.start(async |node| node.withdraw_on_error(node.run_journal_task().await));
             self.start(async |node| node.withdraw_on_error(node.run_accounting_task().await));
@@ -152,8 +152,8 @@ impl Node {
     }
 
     /// Withdraws the mount if one of the node's background tasks has failed.
-    pub(crate) fn withdraw_on_error(&self, done: Result<(), NodeError>) {
-        if let Err(e) = done {
+    pub(crate) fn withdraw_on_error(&self, result: Result<(), NodeError>) {
+        if let Err(e) = result {
             self.withdraw(&e.to_string());
         }
     }
@@ -186,14 +186,14 @@ impl Node {
         self.fs.borrow_mut().withdraw();
         self.tasks.wake_all();
         let files: Vec<_> =
-            self.files.borrow().referenced.iter().map(|(file, known)| (*file, known.has_pages)).collect();
+            self.files.borrow().referenced.iter().map(|(file, inode)| (*file, inode.has_pages)).collect();
         for (file, has_pages) in files.into_iter().filter(|_| !is_clean) {
             if self.host.invalidate_attributes(file) && has_pages {
                 self.start_page_invalidation(file);
             }
         }
         self.start(async move |node| {
-            node.wait(WaitTopic::Number(0), || node.disk_completions.out.get() == 0).await;
+            node.wait(WaitTopic::Number(0), || node.disk_completions.in_flight.get() == 0).await;
             if node.is_shared() && !is_clean && is_enforced(SafetyRule::ReplayOnWithdraw) {
                 node.hand_over_journals().await;
             } else if node.is_shared() && node.recovery.borrow().skips_peer_cleanup {
@@ -222,7 +222,7 @@ impl Node {
 
     /// Releases all journal glocks. Returns whether there were any.
     async fn drop_journals(&self) -> bool {
-        let mut journals: Vec<Glock> = self.glocks.borrow().all.keys().copied().collect();
+        let mut journals: Vec<Glock> = self.glocks.borrow().entries.keys().copied().collect();
         journals.retain(|glock| matches!(glock, Glock::Journal(_)));
         journals.sort_unstable();
         for glock in &journals {
@@ -253,7 +253,7 @@ impl Node {
             .borrow()
             .referenced
             .iter()
-            .filter(|(_, known)| known.opens > 0)
+            .filter(|(_, inode)| inode.opens > 0)
             .map(|(file, _)| *file)
             .collect();
         for files in open.chunks(WRITE_BACKS_MAX) {
@@ -269,7 +269,7 @@ impl Node {
         Ok(())
     }
 
-    /// Unmounts after the last user has gone, and leaves the journal clean. The node has left afterwards, whatever the result.
+    /// Unmounts after the last user has gone, and leaves the journal clean. The node leaves the lockspace even if this fails.
     pub async fn close(&self) -> Result<(), NodeError> {
         let closed = self.flush_for_unmount().await;
         match &closed {
@@ -282,16 +282,17 @@ impl Node {
 
     async fn flush_for_unmount(&self) -> Result<(), NodeError> {
         self.thaw();
-        let known = std::mem::take(&mut self.files.borrow_mut().referenced);
-        for (file, known) in known {
-            self.closed(file);
-            if known.is_orphan && !known.is_freed {
-                self.orphan(file, known.is_private);
+        let referenced = std::mem::take(&mut self.files.borrow_mut().referenced);
+        for (file, inode) in referenced {
+            self.release_open_glock(file);
+            if inode.is_orphan && !inode.is_freed {
+                self.queue_orphan(file, inode.is_private);
             }
         }
         let Some(jid) = self.recovery.borrow().jid else { return self.check_mounted() };
         self.commit().await?;
-        // Leave work that could wait for a fence or a thaw to other nodes. They find it in the bitmaps and in this node's files.
+        // If the cleanup could block on a fence or a thaw, leave it to other nodes. They find the work in the bitmaps and in this
+        // node's files.
         let could_block = || {
             let is_frozen = self.peek(Glock::Freeze, |entry| entry.held.is_none() && entry.migrations.0 > 0);
             !self.recovery.borrow().awaiting_fence.is_empty() || is_frozen && self.fs.borrow().is_clean()
@@ -308,7 +309,7 @@ impl Node {
         self.is_frozen.set(true);
         self.fs.borrow_mut().freeze(true);
         self.clean_journal().await?;
-        let is_free = self.is_shared()
+        let is_control_idle = self.is_shared()
             && self.peek(Glock::Control, |entry| entry.held.is_none() && entry.requested.is_none());
         let is_done = || {
             let has_unmerged_changes = self.fs.borrow().has_unmerged_changes() != (false, false);
@@ -316,16 +317,16 @@ impl Node {
                 && self.orphans.are_all_freed()
                 && !self.recovery.borrow().has_pending_cleanup()
         };
-        if is_free
+        if is_control_idle
             && is_done()
             && self.acquire_glock(Glock::Control, GlockMode::Exclusive, GlockRequest::Try).await?
         {
             // Record that the journal is clean, so that other nodes need not read it.
-            let note = async {
+            let mark_clean = async {
                 self.set_journal_needs_check(jid, !is_done());
                 Ok(())
             };
-            self.with_control_glock(note).await?;
+            self.with_control_glock(mark_clean).await?;
         }
         let skips_peer_cleanup = !is_done();
         self.recovery.borrow_mut().skips_peer_cleanup = skips_peer_cleanup;

@@ -17,8 +17,9 @@ use crate::safety_rules::{SafetyRule, is_enforced};
 /// How long a listing waits for the glocks of its files. The attributes of a file whose glock is late need a separate request.
 const READDIR_GLOCK_TIMEOUT: Duration = Duration::from_millis(20);
 const SETUID: u32 = 0o4000;
-/// `REMOVAL_STREAK_MIN` removals, each within `REMOVAL_STREAK_GAP` of the last, are taken as a sign that a whole directory is being emptied.
+/// The maximum time between two removals of one streak.
 const REMOVAL_STREAK_GAP: Duration = Duration::from_millis(100);
+/// A streak of this many removals suggests that a whole directory is being emptied.
 const REMOVAL_STREAK_MIN: usize = 8;
 /// The maximum number of glocks that are prefetched for upcoming removals.
 const PREFETCH_MAX: usize = 1024;
@@ -42,12 +43,12 @@ pub type ReaddirEntry = (DirEntry, Option<Dinode>);
 /// Reads the inode that a directory entry refers to, and checks its formal number.
 fn read_entry_inode(view: &dyn BlockView, directory: u64, inum: Inum) -> OpResult<Dinode> {
     let inode = view.inode(inum.addr)?;
-    let (field, right) = ("de_inum.no_formal_ino", "must match the inode's formal number");
-    let fault = || FieldFault { block: directory, field, found: inum.formal, expected: right.into() };
+    let (field, expected) = ("de_inum.no_formal_ino", "must match the inode's formal number");
+    let fault = || FieldFault { block: directory, field, found: inum.formal, expected: expected.into() };
     if inode.inum == inum { Ok(inode) } else { Err(fault().into()) }
 }
 
-fn by(uid: u32) -> OpContext {
+fn context_for(uid: u32) -> OpContext {
     OpContext { is_privileged: uid == 0, ..OpContext::default() }
 }
 
@@ -57,8 +58,8 @@ impl Node {
         let found = self.with_view(|view| {
             let parent = self.inode(view, directory)?;
             if name == b"." {
-                let is_known = self.update_referenced(directory, |_| ()).is_some();
-                return if parent.links > 0 || is_known {
+                let is_referenced = self.update_referenced(directory, |_| ()).is_some();
+                return if parent.links > 0 || is_referenced {
                     Ok(Some(parent))
                 } else {
                     Err(UserError::Stale.into())
@@ -77,13 +78,13 @@ impl Node {
         name: &[u8],
         request: &CreateRequest,
     ) -> Result<LookupResult, NodeError> {
-        let created = self.change(by(request.new.uid), |change| {
+        let created = self.change(context_for(request.new.uid), |change| {
             let (parent, mut new) = (self.inode(change, directory)?, request.new.clone());
             if self.settings.is_suiddir && parent.mode & SETUID != 0 && parent.uid != 0 {
                 let is_directory =
                     gfs2_ondisk::InodeType::of(new.mode) == Some(gfs2_ondisk::InodeType::Directory);
-                let loses = if parent.uid == new.uid { 0 } else { 0o7111 };
-                new.mode = if is_directory { new.mode | SETUID } else { new.mode & !loses };
+                let cleared_bits = if parent.uid == new.uid { 0 } else { 0o7111 };
+                new.mode = if is_directory { new.mode | SETUID } else { new.mode & !cleared_bits };
                 new.uid = parent.uid;
             }
             if self.settings.has_acls {
@@ -97,7 +98,7 @@ impl Node {
             )
         });
         let found = self.listed(directory, created.await?);
-        self.update_referenced(FileId::of(found.inode.inum), |known| known.is_private = true);
+        self.update_referenced(FileId::of(found.inode.inum), |state| state.is_private = true);
         self.commit_new_entry(found).await
     }
 
@@ -109,7 +110,7 @@ impl Node {
         file: FileId,
         uid: u32,
     ) -> Result<LookupResult, NodeError> {
-        let linked = self.change(by(uid), |change| {
+        let linked = self.change(context_for(uid), |change| {
             self.inode(change, directory)?;
             self.inode(change, file)?;
             namespace::link(change, directory.block(), name, file.block())
@@ -143,13 +144,13 @@ impl Node {
     ) -> Result<(), NodeError> {
         self.await_orphan_capacity().await?;
         let unlinked =
-            self.change(by(uid), |change| operation(change)?.map(|at| change.inode(at)).transpose());
+            self.change(context_for(uid), |change| operation(change)?.map(|at| change.inode(at)).transpose());
         if let Some(file) = unlinked.await?.map(|inode| FileId::of(inode.inum))
             && self
-                .update_referenced(file, |known| (known.is_orphan, known.may_reopen) = (true, true))
+                .update_referenced(file, |state| (state.is_orphan, state.may_reopen) = (true, true))
                 .is_none()
         {
-            self.orphan(file, false);
+            self.queue_orphan(file, false);
         }
         self.commit_if_dirsync().await
     }
@@ -180,18 +181,18 @@ impl Node {
             self.fs.borrow().with_view(|view| directory::read(view, directory.block(), cookie, count))
         };
         // Skip directory blocks that are not cached.
-        let mut names = read(u64::from(dirents::hash(name)) << 16).unwrap_or_default();
-        if names.len() < count {
-            names.extend(read(0).unwrap_or_default());
+        let mut entries = read(u64::from(dirents::hash(name)) << 16).unwrap_or_default();
+        if entries.len() < count {
+            entries.extend(read(0).unwrap_or_default());
         }
         let (now, files) =
-            (self.host.now(), names.iter().filter(|dirent| dirent.kind != InodeType::Directory));
+            (self.host.now(), entries.iter().filter(|dirent| dirent.kind != InodeType::Directory));
         for glock in files.take(count).map(|dirent| Glock::Inode(dirent.inum.addr)) {
             if !self.is_contended(glock, now) {
                 self.request(glock, GlockMode::Exclusive);
             }
         }
-        self.shrink();
+        self.shrink_glock_cache();
     }
 
     /// Renames an entry, atomically for all nodes.
@@ -217,9 +218,9 @@ impl Node {
         self.remove_link(uid, rename).await
     }
 
-    /// Reads the entries after `cookie`: `wanted` or a few more, and fewer at the end. With `plus`, fetches the glocks and blocks
-    /// of their inodes in one batch. A caller that passes one of these inodes to the kernel must call [`Node::listed`]
-    /// immediately.
+    /// Reads `wanted` entries after `cookie`. It may return a few more, and returns fewer at the end of the directory. With `plus`,
+    /// fetches the glocks and blocks of their inodes in one batch. A caller that passes one of these inodes to the kernel must call
+    /// [`Node::listed`] immediately.
     pub async fn list(
         &self,
         directory: FileId,
@@ -231,42 +232,44 @@ impl Node {
             self.inode(view, directory)?;
             directory::read(view, directory.block(), cookie, wanted)
         };
-        let mut names = self.with_view(read).await?;
-        if plus && self.prefetch_inodes(&names).await? {
-            names = self.with_view(read).await?;
+        let mut entries = self.with_view(read).await?;
+        if plus && self.prefetch_inodes(&entries).await? {
+            entries = self.with_view(read).await?;
         }
         let fs = self.fs.borrow();
         let inode = |dirent: &DirEntry| {
             fs.with_view(|view| read_entry_inode(view, directory.block(), dirent.inum)).ok()
         };
-        let is_own = |dirent: &DirEntry| plus && dirent.name != b"." && dirent.name != b"..";
-        Ok(names
+        let wants_inode = |dirent: &DirEntry| plus && dirent.name != b"." && dirent.name != b"..";
+        Ok(entries
             .into_iter()
-            .map(|dirent| (is_own(&dirent).then(|| inode(&dirent)).flatten(), dirent))
-            .map(|(i, n)| (n, i))
+            .map(|dirent| (wants_inode(&dirent).then(|| inode(&dirent)).flatten(), dirent))
+            .map(|(inode, dirent)| (dirent, inode))
             .collect())
     }
 
     /// Records that the kernel is about to receive an inode through an entry of `directory`.
     pub fn listed(&self, directory: FileId, inode: Dinode) -> LookupResult {
-        let found = self.add_reference(inode, self.lease(directory, &inode));
-        let lent = (found.lease > Some(Duration::ZERO)).then(|| (directory.glock(), self.host.now()));
-        self.update_referenced(FileId::of(inode.inum), |known| known.dentry_lease = lent);
+        let found = self.add_reference(inode, self.grant_dentry_lease(directory, &inode));
+        let dentry_lease = (found.lease > Some(Duration::ZERO)).then(|| (directory.glock(), self.host.now()));
+        self.update_referenced(FileId::of(inode.inum), |state| state.dentry_lease = dentry_lease);
         found
     }
 
     /// Fetches the inodes of these entries. Returns whether other tasks may have run in the meantime.
-    async fn prefetch_inodes(&self, names: &[DirEntry]) -> Result<bool, NodeError> {
-        let inodes = || names.iter().filter(|dirent| dirent.name != b"..").map(|dirent| dirent.inum.addr);
+    async fn prefetch_inodes(&self, entries: &[DirEntry]) -> Result<bool, NodeError> {
+        let inodes = || entries.iter().filter(|dirent| dirent.name != b"..").map(|dirent| dirent.inum.addr);
         let lacks_glock = |at: &u64| self.fs.borrow().granted_mode(Glock::Inode(*at)).is_none();
         let requested: Vec<Glock> = inodes().filter(lacks_glock).map(Glock::Inode).collect();
         requested.iter().for_each(|glock| _ = self.request(*glock, GlockMode::Shared));
-        let limit = self.host.now() + READDIR_GLOCK_TIMEOUT;
+        let deadline = self.host.now() + READDIR_GLOCK_TIMEOUT;
         for glock in &requested {
-            self.before(WaitTopic::Glock(*glock), limit, || self.peek(*glock, |entry| entry.is_usable))
-                .await?;
+            self.until_or_deadline(WaitTopic::Glock(*glock), deadline, || {
+                self.peek(*glock, |entry| entry.is_usable)
+            })
+            .await?;
         }
-        self.shrink();
+        self.shrink_glock_cache();
         let missing =
             inodes().filter_map(|at| match self.fs.borrow().with_view(|view| view.block(at, at).map(drop)) {
                 Err(OpError::Missing(blocks)) => Some(blocks),

@@ -71,7 +71,7 @@ pub struct NodeOptions {
     pub commit: Duration,
     /// How long this node's statfs changes may remain invisible to other nodes.
     pub statfs_quantum: Duration,
-    /// The same limit for changes to quotas that are far from their limits.
+    /// How long this node's changes to quotas that are far from their limits may remain invisible to other nodes.
     pub quota_quantum: Duration,
     /// The size of the metadata cache in bytes, excluding blocks that the journal still needs.
     pub cached_bytes: usize,
@@ -264,11 +264,11 @@ impl Node {
     /// Handles an event from the host.
     pub fn handle_event(&self, event: NodeEvent) {
         match event {
-            NodeEvent::Granted(glock, mode, value) => self.granted(glock, mode, value),
-            NodeEvent::Busy(glock) => self.refused(glock),
+            NodeEvent::Granted(glock, mode, value) => self.handle_glock_granted(glock, mode, value),
+            NodeEvent::Busy(glock) => self.handle_glock_refused(glock),
             NodeEvent::Dropped(glock) => self.handle_glock_dropped(glock),
             NodeEvent::DemoteRequested(glock, mode) => self.handle_demote_request(glock, mode),
-            NodeEvent::AwaitingFence(nodes) => self.awaiting_fence(nodes),
+            NodeEvent::AwaitingFence(nodes) => self.handle_awaiting_fence(nodes),
             NodeEvent::Fenced(node) => {
                 self.drop_node_range_locks(node);
                 self.schedule_recovery();
@@ -276,12 +276,12 @@ impl Node {
             NodeEvent::Broadcast(node, bytes) => self.handle_broadcast(node, &bytes),
             NodeEvent::GlocksLost => self.handle_glocks_lost(),
             NodeEvent::Done(number) => self.disk_completions.record_completion(number, None),
-            NodeEvent::PagesInvalidated(number) => self.pages_invalidated(number),
-            NodeEvent::Resized(number, is_done) => self.resized(number, is_done),
+            NodeEvent::PagesInvalidated(number) => self.handle_pages_invalidated(number),
+            NodeEvent::Resized(number, is_done) => self.handle_resized(number, is_done),
         }
     }
 
-    pub(crate) fn number(&self) -> u64 {
+    pub(crate) fn next_number(&self) -> u64 {
         self.last_number.set(self.last_number.get() + 1);
         self.last_number.get()
     }
@@ -303,25 +303,25 @@ impl Node {
         self.tasks.until(topic, (Mono::NEVER, || Mono::ZERO), holds).await;
     }
 
-    /// Waits for a condition until `limit`, and returns whether it holds. Fails if the mount ends.
-    pub(crate) async fn before(
+    /// Waits for a condition until `deadline`, and returns whether it holds. Fails if the mount ends.
+    pub(crate) async fn until_or_deadline(
         &self,
         topic: WaitTopic,
-        limit: Mono,
+        deadline: Mono,
         mut holds: impl FnMut() -> bool,
     ) -> Result<bool, NodeError> {
-        let ends = || self.check_mounted().is_err() || holds();
-        let holds = self.tasks.until(topic, (limit, || self.host.now()), ends).await;
+        let should_stop = || self.check_mounted().is_err() || holds();
+        let holds = self.tasks.until(topic, (deadline, || self.host.now()), should_stop).await;
         self.check_mounted().map(|()| holds)
     }
 
     pub(crate) async fn until(&self, topic: WaitTopic, holds: impl FnMut() -> bool) -> Result<(), NodeError> {
-        self.before(topic, Mono::NEVER, holds).await.map(drop)
+        self.until_or_deadline(topic, Mono::NEVER, holds).await.map(drop)
     }
 
     /// Sleeps for `time`. Fails if the mount ends.
     pub async fn sleep(&self, time: Duration) -> Result<(), NodeError> {
-        self.before(WaitTopic::Time, self.host.now() + time, || false).await.map(drop)
+        self.until_or_deadline(WaitTopic::Time, self.host.now() + time, || false).await.map(drop)
     }
 
     /// Returns at a moment when the node's lease is valid, so that no other node can have its glocks.

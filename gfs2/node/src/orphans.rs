@@ -30,7 +30,7 @@ const GROUPS_PER_SWEEP: usize = 256;
 pub(crate) struct Orphans {
     /// The orphans that a task is handling.
     in_progress: RefCell<BTreeSet<FileId>>,
-    /// How many of them are not waiting for another node to close the file.
+    /// The number of orphans in progress, excluding those that wait for another node to close the file.
     pub freeing: Cell<usize>,
 }
 
@@ -41,7 +41,11 @@ impl Orphans {
 }
 
 /// The unlinked inodes in these groups according to the in-place bitmaps. This is only a hint, so it needs no glock.
-fn unlinked(disk: &mut dyn Disk, geometry: Geometry, groups: &[Index]) -> Result<Vec<u64>, block::IoError> {
+fn find_unlinked(
+    disk: &mut dyn Disk,
+    geometry: Geometry,
+    groups: &[Index],
+) -> Result<Vec<u64>, block::IoError> {
     let mut found = Vec::new();
     for index in groups {
         let mut bytes = vec![0; index.length as usize * geometry.block_bytes];
@@ -66,16 +70,16 @@ impl Node {
     /// Returns when no inode is being freed. The number of wakeups is limited, so that new orphans cannot prolong the wait
     /// forever.
     pub(crate) async fn await_orphans_freed(&self) -> Result<(), NodeError> {
-        let mut left = 2 * FREEING_MAX;
+        let mut wakeups_left = 2 * FREEING_MAX;
         let is_done = || {
-            left = left.saturating_sub(1);
-            left == 0 || self.orphans.freeing.get() == 0
+            wakeups_left = wakeups_left.saturating_sub(1);
+            wakeups_left == 0 || self.orphans.freeing.get() == 0
         };
         self.until(WaitTopic::Orphans, is_done).await
     }
 
-    /// Frees a file that this node's kernel no longer references, if it is unlinked, once no node has it open.
-    pub(crate) fn orphan(&self, file: FileId, is_private: bool) {
+    /// Handles a file that this node's kernel no longer references. If the file is unlinked, frees it once no node has it open.
+    pub(crate) fn queue_orphan(&self, file: FileId, is_private: bool) {
         self.start_freeing_orphan(OpContext::INTERNAL, file, is_private);
     }
 
@@ -85,7 +89,7 @@ impl Node {
         }
         self.adjust_freeing_count(1);
         self.start(async move |node| {
-            match node.free(context, file, is_private).await {
+            match node.free_orphan(context, file, is_private).await {
                 Ok(()) | Err(NodeError::Refused(UserError::Stale | UserError::Withdrawn)) => {}
                 Err(e) => node.log(LogLevel::Error, format!("cannot free inode {}: {e}", file.block())),
             }
@@ -94,33 +98,33 @@ impl Node {
         });
     }
 
-    async fn free(&self, context: OpContext, file: FileId, is_private: bool) -> Result<(), NodeError> {
+    async fn free_orphan(&self, context: OpContext, file: FileId, is_private: bool) -> Result<(), NodeError> {
         let open = Glock::Open(file.0);
         if self.is_shared() && !is_private {
             let window = UNLINK_BATCH_WINDOW.as_nanos() as u64;
             self.sleep(Duration::from_nanos(window - self.host.now().as_nanos() % window)).await?;
             // Take the inode's glock first. A node that has the file open takes `Open` as it releases that glock, and no node can
             // open the file afterwards.
-            let is_wanted = |change: &mut FsChange<'_>| {
+            let is_linked = |change: &mut FsChange<'_>| {
                 change.require_exclusive(file.glock())?;
                 Ok(self.inode(change, file)?.links > 0)
             };
-            if self.change(context, is_wanted).await? {
+            if self.change(context, is_linked).await? {
                 return Ok(());
             }
             if !self.acquire_glock(open, GlockMode::Exclusive, GlockRequest::Try).await? {
                 self.adjust_freeing_count(-1);
-                let taken = self.acquire_glock(open, GlockMode::Exclusive, GlockRequest::Acquire).await;
+                let acquired = self.acquire_glock(open, GlockMode::Exclusive, GlockRequest::Acquire).await;
                 self.adjust_freeing_count(1);
-                taken?;
+                acquired?;
             }
             self.drop_glock(open);
         }
         loop {
             let step = |change: &mut FsChange<'_>| {
-                let is_known = self.update_referenced(file, |known| known.is_orphan = true).is_some();
-                let is_wanted = is_known || self.inode(change, file)?.links > 0;
-                if is_wanted { Ok(None) } else { orphans::reap(change, file.block()).map(Some) }
+                let is_referenced = self.update_referenced(file, |state| state.is_orphan = true).is_some();
+                let is_in_use = is_referenced || self.inode(change, file)?.links > 0;
+                if is_in_use { Ok(None) } else { orphans::reap(change, file.block()).map(Some) }
             };
             match self.change(context, step).await? {
                 Some(false) => {}
@@ -134,55 +138,56 @@ impl Node {
     /// Takes `Open` for the open files at block `at`, before the inode's glock is released.
     pub(crate) async fn take_open_glock(&self, at: u64) -> Result<(), NodeError> {
         let files = self.files.borrow().at(at);
-        files.iter().for_each(|file| _ = self.update_referenced(*file, |known| known.may_reopen = false));
+        files.iter().for_each(|file| _ = self.update_referenced(*file, |state| state.may_reopen = false));
         let is_open =
-            |file| self.update_referenced(file, |known| known.opens > 0 && !known.is_freed) == Some(true);
+            |file| self.update_referenced(file, |state| state.opens > 0 && !state.is_freed) == Some(true);
         for file in files.into_iter().filter(|file| is_open(*file) && is_enforced(SafetyRule::TakeOpenGlock))
         {
             self.acquire_glock(Glock::Open(file.0), GlockMode::Shared, GlockRequest::Acquire).await?;
             if !is_open(file) {
-                self.closed(file);
+                self.release_open_glock(file);
             }
         }
         Ok(())
     }
 
     /// Releases `Open`, because this node no longer has the file open.
-    pub(crate) fn closed(&self, file: FileId) {
+    pub(crate) fn release_open_glock(&self, file: FileId) {
         let open = Glock::Open(file.0);
-        let (held, wanted) = self.peek(open, |entry| (entry.held, entry.demote_request));
+        let (held, demote_request) = self.peek(open, |entry| (entry.held, entry.demote_request));
         if held != Some(GlockMode::Shared) {
             return;
         }
         self.drop_glock(open);
         // The waiting node could fail before it has freed the file, so treat the file as an orphan here too.
-        if wanted.is_some() && self.update_referenced(file, |known| known.is_orphan = true).is_none() {
-            self.orphan(file, false);
+        if demote_request.is_some() && self.update_referenced(file, |state| state.is_orphan = true).is_none()
+        {
+            self.queue_orphan(file, false);
         }
     }
 
     /// Frees the unlinked inodes that departed nodes have left behind.
-    pub(crate) async fn sweep(&self) -> Result<(), NodeError> {
+    pub(crate) async fn sweep_unlinked_inodes(&self) -> Result<(), NodeError> {
         let (geometry, groups) = {
             let fs = self.fs.borrow();
             (fs.system().geometry, fs.system().groups.clone())
         };
         for batch in groups.chunks(GROUPS_PER_SWEEP).map(<[Index]>::to_vec) {
-            for at in self.job(move |disk| unlinked(disk, geometry, &batch)).await?? {
+            for at in self.run_job(move |disk| find_unlinked(disk, geometry, &batch)).await?? {
                 self.await_orphan_capacity().await?;
-                let look = |view: &dyn BlockView| match view
+                let read_inode = |view: &dyn BlockView| match view
                     .block(at, at)
                     .and_then(|_| orphans::is_inode(view, at))?
                 {
                     true => view.inode(at).map(Some),
                     false => Ok(None),
                 };
-                let inode = match self.with_view(look).await {
+                let inode = match self.with_view(read_inode).await {
                     Err(NodeError::Corrupt(_)) => None,
                     inode => inode?,
                 };
                 let Some(inode) = inode.filter(|inode| inode.links == 0) else { continue };
-                if self.update_referenced(FileId::of(inode.inum), |known| known.is_orphan = true).is_none() {
+                if self.update_referenced(FileId::of(inode.inum), |state| state.is_orphan = true).is_none() {
                     self.start_freeing_orphan(
                         OpContext { is_peer_cleanup: true, ..OpContext::INTERNAL },
                         FileId::of(inode.inum),

@@ -102,8 +102,9 @@ impl Node {
         }
         if uid.is_some() || gid.is_some() {
             let keeps_owner = caller.uid() == inode.uid && uid.is_none_or(|uid| uid == inode.uid);
-            let is_own = keeps_owner && gid.is_none_or(|gid| gid == inode.gid || caller.is_member(gid));
-            require_permitted(is_own || caller.is_capable(Capability::Chown, inode))?;
+            let is_owner_permitted =
+                keeps_owner && gid.is_none_or(|gid| gid == inode.gid || caller.is_member(gid));
+            require_permitted(is_owner_permitted || caller.is_capable(Capability::Chown, inode))?;
         }
         let may_touch =
             || inode.mode & OTHERS_WRITE != 0 || caller.is_capable(Capability::DacOverride, inode);
@@ -113,10 +114,10 @@ impl Node {
         {
             self.require_owner(caller, inode)?;
         }
-        let loses =
+        let clears_setgid =
             |mode: u32| mode & SETGID != 0 && !may_keep_setgid(caller, gid.unwrap_or(inode.gid), inode);
         Ok(InodeAttributes {
-            mode: mode.map(|mode| if loses(mode) { mode & !SETGID } else { mode }),
+            mode: mode.map(|mode| if clears_setgid(mode) { mode & !SETGID } else { mode }),
             ..changes.settings
         })
     }

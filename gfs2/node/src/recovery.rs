@@ -2,11 +2,11 @@
 //!
 //! A node holds the glock of its journal. Whenever a node may have gone, every other node stops using new grants and runs a
 //! recovery *round*: while holding [`Glock::Control`], it tries the journals' glocks, and replays each journal that it gets.
-//! Glocks that it already held stay in use, because no other journal contains their blocks. The value of Control records which
+//! Glocks that it already held stay in use, because no other journal contains their blocks. Control's value block records which
 //! journals have been taken since they were last found clean.
 //!
-//! The cluster reports a node's departure. A node that withdraws but stays in the cluster, mounts, or adds resource groups makes
-//! a *roll call* instead: it takes [`Glock::Live`] exclusively. Every other node releases that glock only after it has stopped
+//! The cluster reports a node's departure. A node that withdraws but stays in the cluster, mounts, or adds resource groups runs a
+//! *recovery barrier* instead: it takes [`Glock::Live`] exclusively. Every other node releases that glock only after it has stopped
 //! using new grants in the same way.
 
 use base::{Mono, NodeId};
@@ -27,20 +27,22 @@ const VERSION: u8 = 1;
 
 #[derive(Debug, Default)]
 pub(crate) struct Recovery {
-    /// How often a node may have gone, and how many of those events a later round has covered.
+    /// The number of events after which a node may have gone.
     requested_rounds: u64,
+    /// How many of those events a completed round has covered.
     completed_rounds: u64,
-    /// Since when the two counts have differed.
+    /// Since when new grants have been blocked.
     pub since: Mono,
-    /// The failed nodes that are not fenced yet, each with the time of its failure. `unfenced_report_count` counts the reports of such nodes.
+    /// The failed nodes that are not fenced yet, each with the time of its failure.
     pub awaiting_fence: Vec<(NodeId, Mono)>,
+    /// The number of events that have reported unfenced nodes.
     unfenced_report_count: u64,
     /// The number of this node's tasks that need Control.
     control_lock_users: u32,
-    /// One of those tasks is running a round.
-    has_round: bool,
-    /// One of those tasks is adding groups or a journal.
-    pub grows: bool,
+    /// A task is running a round.
+    is_round_running: bool,
+    /// A task is adding resource groups or a journal.
+    pub is_changing_layout: bool,
     /// The journal that is being recovered.
     pub recovering_journal: Option<usize>,
     /// A journal was examined. Even if it was clean, its node may have had files open.
@@ -64,7 +66,7 @@ impl Recovery {
     }
 
     pub fn has_pending_cleanup(&self) -> bool {
-        self.has_round || self.cleanup_task_count > 0
+        self.is_round_running || self.cleanup_task_count > 0
     }
 }
 
@@ -79,7 +81,7 @@ fn examine_journal(
 ) -> Result<JournalOutcome, FsReadError> {
     let journal = JournalLocation::open(disk, system.geometry, system.journals[jid].addr)?;
     let replayed = replay_without_statfs(disk, system, &journal, now)?;
-    // Flush even if the journal is clean, because data that its node overwrote in place is about to become visible.
+    // Flush even if the journal is clean, because other nodes are about to see the data that the journal's node overwrote in place.
     disk.flush()?;
     // The per-node files may be unknown until all journals are replayed.
     let Some(node) = system.nodes.get(jid) else { return Ok((replayed, true)) };
@@ -111,7 +113,7 @@ fn journal_bit(jid: usize) -> (usize, u8) {
 }
 
 impl Node {
-    pub(crate) fn awaiting_fence(&self, nodes: Vec<NodeId>) {
+    pub(crate) fn handle_awaiting_fence(&self, nodes: Vec<NodeId>) {
         let recovery = &mut *self.recovery.borrow_mut();
         let since = |node| {
             recovery.awaiting_fence.iter().find(|(old, _)| *old == node).map_or(self.host.now(), |old| old.1)
@@ -158,11 +160,12 @@ impl Node {
 
     /// Records in Control's value whether a journal must be examined once it is unowned.
     pub(crate) fn set_journal_needs_check(&self, jid: usize, needs_check: bool) {
-        let mut all: GlockValue = [u8::MAX; 32];
-        all[0] = VERSION;
+        let mut all_marked: GlockValue = [u8::MAX; 32];
+        all_marked[0] = VERSION;
         let (byte, bit) = journal_bit(jid);
         self.entry(Glock::Control, |entry| {
-            let value = entry.value.insert(entry.value.filter(|value| value[0] == VERSION).unwrap_or(all));
+            let value =
+                entry.value.insert(entry.value.filter(|value| value[0] == VERSION).unwrap_or(all_marked));
             value
                 .get_mut(byte)
                 .into_iter()
@@ -179,8 +182,8 @@ impl Node {
 
     /// Picks up groups and journals that other nodes have added.
     async fn reload_system_files(&self) -> Result<(), NodeError> {
-        if !self.recovery.borrow().grows {
-            let system = self.job(SystemFiles::find).await??;
+        if !self.recovery.borrow().is_changing_layout {
+            let system = self.run_job(SystemFiles::find).await??;
             self.fs.borrow_mut().adopt(&system);
         }
         Ok(())
@@ -193,7 +196,7 @@ impl Node {
         self.log(LogLevel::Info, format!("jid={jid}: Looking at journal..."));
         self.recovery.borrow_mut().recovering_journal = Some(jid);
         let is_spectator = self.settings.is_spectator;
-        let outcome = self.job(move |disk| {
+        let outcome = self.run_job(move |disk| {
             // The journal's node may have been adding groups.
             system.blocks = system.blocks.max(disk.size_bytes() / system.geometry.bytes());
             match is_spectator {
@@ -205,9 +208,9 @@ impl Node {
         self.recovery.borrow_mut().recovering_journal = None;
         let (replayed, has_unmerged_changes) =
             outcome?.inspect_err(|e| self.log(LogLevel::Error, format!("jid={jid}: Failed: {e}")))?;
-        if let Some(ReplayStats { blocks, logged_blocks: found, revokes }) = replayed {
+        if let Some(ReplayStats { blocks, logged_blocks, revokes }) = replayed {
             let ms = self.host.now().since(started_at).as_millis();
-            self.log(LogLevel::Info, format!("jid={jid}: Replayed {blocks} of {found} blocks"));
+            self.log(LogLevel::Info, format!("jid={jid}: Replayed {blocks} of {logged_blocks} blocks"));
             self.log(LogLevel::Info, format!("jid={jid}: Found {revokes} revoke tags"));
             self.log(LogLevel::Info, format!("jid={jid}: Journal replayed in {ms}ms"));
             self.counts.borrow_mut().replays += 1;
@@ -219,14 +222,14 @@ impl Node {
     /// Runs a round over all journals, or over those that Control's value marks. Returns the journals that this node keeps locked
     /// to clean up after their nodes. Returns `None` if a spectator found a journal that needs replay, which only other nodes can
     /// do.
-    pub(crate) async fn round(&self, checks_all: bool) -> Result<Option<Vec<usize>>, NodeError> {
+    pub(crate) async fn run_recovery_round(&self, checks_all: bool) -> Result<Option<Vec<usize>>, NodeError> {
         // This can fail if a node crashed while adding groups and left the rindex partly written. That node's journal is among
         // the known ones.
-        let found = self.reload_system_files().await;
+        let reloaded = self.reload_system_files().await;
         let (mut locked_journals, mut is_complete) = (Vec::new(), true);
-        let (journals, own) = (self.fs.borrow().system().journals.len(), self.recovery.borrow().jid);
-        for jid in
-            (0..journals).filter(|jid| Some(*jid) != own && (checks_all || self.journal_may_need_check(*jid)))
+        let (journals, own_jid) = (self.fs.borrow().system().journals.len(), self.recovery.borrow().jid);
+        for jid in (0..journals)
+            .filter(|jid| Some(*jid) != own_jid && (checks_all || self.journal_may_need_check(*jid)))
         {
             self.log(LogLevel::Info, format!("jid={jid}: Trying to acquire journal lock..."));
             if !self.try_lock_journal(jid).await? {
@@ -247,7 +250,7 @@ impl Node {
                 self.release_journal(jid).await?;
             }
         }
-        if found.is_err() || !locked_journals.is_empty() {
+        if reloaded.is_err() || !locked_journals.is_empty() {
             self.reload_system_files().await?;
         }
         Ok(is_complete.then_some(locked_journals))
@@ -291,7 +294,7 @@ impl Node {
                     Err(NodeError::Refused(e)) => {
                         self.log(LogLevel::Warning, format!("jid={jid}: cannot merge the statfs and quota changes; they remain in the journal's per-node files: {e}"));
                     }
-                    done => done?,
+                    result => result?,
                 }
             }
             // Checkpoint and release these files, because the journal's next owner reads them without their glocks.
@@ -301,7 +304,7 @@ impl Node {
             self.force_demote(Glock::Inode(files.quota_change.addr)).await?;
             self.release_journal(jid).await?;
         }
-        self.sweep().await
+        self.sweep_unlinked_inodes().await
     }
 
     /// Runs `work` with Control held and no other round running, at a time when every refused glock has a live holder. While a
@@ -312,13 +315,13 @@ impl Node {
     ) -> Result<(), NodeError> {
         loop {
             let is_steady_state = |r: &Recovery| {
-                !r.has_round && (r.awaiting_fence.is_empty() || !is_enforced(SafetyRule::AwaitFence))
+                !r.is_round_running && (r.awaiting_fence.is_empty() || !is_enforced(SafetyRule::AwaitFence))
             };
             self.until(WaitTopic::State, || is_steady_state(&self.recovery.borrow())).await?;
-            self.recovery.borrow_mut().has_round = true;
+            self.recovery.borrow_mut().is_round_running = true;
             let unfenced_report_count = self.recovery.borrow().unfenced_report_count;
             let is_done = self.with_control_glock(work()).await;
-            self.recovery.borrow_mut().has_round = false;
+            self.recovery.borrow_mut().is_round_running = false;
             self.tasks.wake(WaitTopic::State);
             if !is_done? {
                 self.sleep(std::time::Duration::from_secs(1)).await?;
@@ -335,12 +338,12 @@ impl Node {
         loop {
             self.until(WaitTopic::State, || self.recovery.borrow().blocks_grants()).await?;
             let requested_rounds = self.recovery.borrow().requested_rounds;
-            // Wait until Live is shared again. The caller of a roll call has released its journal by then, and holding Live
-            // ensures that this node sees the next roll call.
-            let shares = || self.peek(Glock::Live, |entry| entry.held.is_some() && !entry.has_task);
-            self.until(WaitTopic::Glock(Glock::Live), shares).await?;
+            // Wait until Live is shared again. The node that ran the barrier has released its journal by then, and holding Live
+            // ensures that this node sees the next barrier.
+            let holds_live = || self.peek(Glock::Live, |entry| entry.held.is_some() && !entry.has_task);
+            self.until(WaitTopic::Glock(Glock::Live), holds_live).await?;
             let round = async || {
-                let Some(locked_journals) = self.round(false).await? else { return Ok(false) };
+                let Some(locked_journals) = self.run_recovery_round(false).await? else { return Ok(false) };
                 if std::mem::take(&mut self.recovery.borrow_mut().has_examined_journal) {
                     self.start_cleanup(locked_journals);
                 }
@@ -352,12 +355,12 @@ impl Node {
                 let glocks = self
                     .glocks
                     .borrow()
-                    .all
+                    .entries
                     .iter()
                     .filter(|(_, e)| !e.is_usable && !e.is_hold_expired)
                     .map(|(g, _)| *g)
                     .collect::<Vec<_>>();
-                glocks.into_iter().for_each(|glock| self.admit(glock));
+                glocks.into_iter().for_each(|glock| self.mark_usable(glock));
                 self.tasks.wake(WaitTopic::State);
             }
         }
@@ -371,7 +374,7 @@ impl Node {
         }
         let is_idle = || self.peek(Glock::Live, |entry| !entry.has_task && entry.requested.is_none());
         self.until(WaitTopic::Glock(Glock::Live), is_idle).await?;
-        // Another node's roll call may be served before this one.
+        // Another node's barrier may be granted before this one.
         self.schedule_recovery();
         self.drop_glock(Glock::Live);
         self.acquire_glock(Glock::Live, GlockMode::Exclusive, GlockRequest::Acquire).await?;

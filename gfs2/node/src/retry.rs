@@ -17,7 +17,7 @@ const NO_SPACE_RETRIES_MAX: u32 = 16;
 /// How often one operation may be retried for missing blocks. On a corrupt disk, two inodes that share a block could evict it
 /// from each other forever.
 const READS_MAX: u32 = 1 << 17;
-/// How long an owner without a limit waits for the quota file, whose glock may be held by a node that is not fenced yet.
+/// How long an owner without a quota limit waits for the quota file, whose glock may be held by a failed node that is not fenced yet.
 const QUOTA_FILE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// On whose behalf an operation runs.
@@ -28,7 +28,7 @@ pub(crate) struct OpContext {
     /// The node runs the operation for itself, and other tasks may be waiting for it.
     pub is_internal: bool,
     /// The kernel is writing back pages of this glock's file, possibly because the glock is about to be released.
-    pub launders: Option<Glock>,
+    pub writeback_glock: Option<Glock>,
     pub is_change: bool,
     /// The operation cleans up after another node. Corruption that made that node withdraw must not withdraw all others too.
     pub is_peer_cleanup: bool,
@@ -38,7 +38,7 @@ impl OpContext {
     pub const INTERNAL: OpContext = OpContext {
         is_privileged: true,
         is_internal: true,
-        launders: None,
+        writeback_glock: None,
         is_change: true,
         is_peer_cleanup: false,
     };
@@ -59,9 +59,9 @@ impl Node {
     pub(crate) async fn attempt<T>(
         &self,
         context: OpContext,
-        mut once: impl FnMut(&mut FileSystem) -> OpResult<T>,
+        mut try_once: impl FnMut(&mut FileSystem) -> OpResult<T>,
     ) -> Result<T, NodeError> {
-        let mut attempt = RetryState {
+        let mut retry_state = RetryState {
             op_context: context,
             pins: PinnedGlocks::new(self),
             no_space_retries: 0,
@@ -73,14 +73,14 @@ impl Node {
             if self.is_killed() {
                 return Err(NodeError::Interrupted);
             }
-            let mut stop = None;
+            let mut failure = None;
             if !self.is_suspended() {
-                let done = self.laundering(context.launders, &mut once);
+                let result = self.with_writeback_glock(context.writeback_glock, &mut try_once);
                 if context.is_change {
                     self.prefetch_spare_glocks();
-                    self.warn_of_quota(done.as_ref().err());
+                    self.warn_of_quota(result.as_ref().err());
                 }
-                match done {
+                match result {
                     Ok(value) => {
                         self.fs.borrow_mut().shrink_cache();
                         return Ok(value);
@@ -90,32 +90,32 @@ impl Node {
                     {
                         return Err(refused.into());
                     }
-                    Err(error) => stop = Some(error),
+                    Err(error) => failure = Some(error),
                 }
             }
             // Box the slow path. Most operations lack nothing, so their futures stay small.
-            Box::pin(self.prepare_retry(&mut attempt, stop)).await?;
+            Box::pin(self.prepare_retry(&mut retry_state, failure)).await?;
         }
     }
 
-    /// Fetches what an operation lacks. `None` means that the node has no valid lease.
+    /// Fetches what an operation lacks. A `failure` of `None` means that the node has no valid lease.
     async fn prepare_retry(
         &self,
-        attempt: &mut RetryState<'_>,
-        stop: Option<OpError>,
+        retry_state: &mut RetryState<'_>,
+        failure: Option<OpError>,
     ) -> Result<(), NodeError> {
-        let (context, pins) = (attempt.op_context, &mut attempt.pins);
-        let Some(stop) = stop else { return self.sleep(LEASE_POLL_INTERVAL).await };
-        match stop {
-            OpError::Missing(blocks) if attempt.reads >= READS_MAX => {
-                let (block, right) = (blocks.first().map_or(0, |b| b.1), "must belong to only one inode");
+        let (context, pins) = (retry_state.op_context, &mut retry_state.pins);
+        let Some(failure) = failure else { return self.sleep(LEASE_POLL_INTERVAL).await };
+        match failure {
+            OpError::Missing(blocks) if retry_state.reads >= READS_MAX => {
+                let (block, expected) = (blocks.first().map_or(0, |b| b.1), "must belong to only one inode");
                 Err(self.handle_corruption(
                     context,
-                    FieldFault { block, field: "a pointer", found: block, expected: right.into() },
+                    FieldFault { block, field: "a pointer", found: block, expected: expected.into() },
                 ))
             }
             OpError::Missing(blocks) => {
-                attempt.reads += 1;
+                retry_state.reads += 1;
                 blocks.first().into_iter().for_each(|(owner, _)| pins.add(*owner));
                 self.load(&blocks).await
             }
@@ -124,12 +124,12 @@ impl Node {
             {
                 self.await_quota_file(pins, glock).await
             }
-            OpError::Lock(glock, mode) => self.acquire(pins, glock, mode, context.launders).await,
-            OpError::Commit if attempt.no_space_retries >= NO_SPACE_RETRIES_MAX => {
+            OpError::Lock(glock, mode) => self.acquire(pins, glock, mode, context.writeback_glock).await,
+            OpError::Commit if retry_state.no_space_retries >= NO_SPACE_RETRIES_MAX => {
                 Err(UserError::NoSpace.into())
             }
             OpError::Commit => {
-                attempt.no_space_retries += 1;
+                retry_state.no_space_retries += 1;
                 self.checkpoint_all().await
             }
             OpError::Truncating(at) => self.finish_resize(context, at, None).await,
@@ -140,8 +140,8 @@ impl Node {
                 self.until(WaitTopic::State, || !self.is_frozen.get() || self.is_killed()).await
             }
             // Removed files may be about to free space, on this node or on another.
-            OpError::Refused(UserError::NoSpace | UserError::Quota) if !attempt.has_waited_for_space => {
-                attempt.has_waited_for_space = true;
+            OpError::Refused(UserError::NoSpace | UserError::Quota) if !retry_state.has_waited_for_space => {
+                retry_state.has_waited_for_space = true;
                 pins.clear();
                 self.await_orphans_freed().await?;
                 self.fs.borrow_mut().recheck_full_groups();
@@ -160,7 +160,10 @@ impl Node {
     /// Waits for the quota file. After [`QUOTA_FILE_TIMEOUT`], owners that had no limit continue without it until it is granted.
     async fn await_quota_file(&self, pins: &mut PinnedGlocks<'_>, glock: Glock) -> Result<(), NodeError> {
         let deadline = self.host.now() + QUOTA_FILE_TIMEOUT;
-        if self.before(WaitTopic::Glock(glock), deadline, || self.request(glock, GlockMode::Shared)).await? {
+        if self
+            .until_or_deadline(WaitTopic::Glock(glock), deadline, || self.request(glock, GlockMode::Shared))
+            .await?
+        {
             pins.add(glock);
         } else if self.should_await_quota_glock(glock) {
             self.fs.borrow_mut().set_quota_file_overdue(true);
@@ -173,7 +176,7 @@ impl Node {
         Ok(())
     }
 
-    /// Handles corruption. A read only fails, but a change that would build on the corrupt structure withdraws the mount.
+    /// Handles corruption. A read merely fails, but a change that would build on the corrupt structure withdraws the mount.
     fn handle_corruption(&self, context: OpContext, fault: FieldFault) -> NodeError {
         if context.is_change && !context.is_peer_cleanup {
             let reason = format!("{fault}; unmount it on all nodes and run fsck.gfs2");
@@ -206,16 +209,17 @@ impl Node {
         if self.settings.is_read_only && !context.is_internal {
             return Err(UserError::ReadOnly.into());
         }
-        let once = |fs: &mut FileSystem| {
+        let try_once = |fs: &mut FileSystem| {
             fs.change(self.host.time(), |change| {
                 change.is_privileged = context.is_privileged;
                 Ok((operation(change)?, change.changes_allocation()))
             })
         };
-        let ((value, moves), puts) = self.attempt(OpContext { is_change: true, ..context }, once).await?;
-        self.tasks.cancel_state.set(CancelState::Bound);
-        self.changed();
-        Ok((value, puts, moves))
+        let ((value, changes_allocation), data_writes) =
+            self.attempt(OpContext { is_change: true, ..context }, try_once).await?;
+        self.tasks.cancel_state.set(CancelState::Uninterruptible);
+        self.wake_journal_task();
+        Ok((value, data_writes, changes_allocation))
     }
 
     /// Runs a modifying operation that takes no user data, and performs its writes.
@@ -224,9 +228,9 @@ impl Node {
         context: OpContext,
         operation: impl Fn(&mut FsChange<'_>) -> OpResult<T>,
     ) -> Result<T, NodeError> {
-        let (value, puts, _) = self.start_change(context, operation).await?;
+        let (value, data_writes, _) = self.start_change(context, operation).await?;
         self.mark_datasync_needed();
-        self.write_data(puts, &mut block::Bufs::new(), true).await?;
+        self.write_data(data_writes, &mut block::Bufs::new(), true).await?;
         Ok(value)
     }
 
@@ -253,9 +257,9 @@ impl Node {
         let era = self.fs.borrow().era(Glock::Inode(at));
         self.until_done(context, |change| {
             change.require_exclusive(Glock::Inode(at))?;
-            let is_sure = change.file_system().era(Glock::Inode(at)) == era;
+            let is_same_era = change.file_system().era(Glock::Inode(at)) == era;
             match gap {
-                _ if !is_sure && !gfs2_core::orphans::is_inode(change, at)? => Ok(true),
+                _ if !is_same_era && !gfs2_core::orphans::is_inode(change, at)? => Ok(true),
                 Some(until) => file_data::zero_gap(change, at, until),
                 None => file_data::continue_truncate(change, at),
             }

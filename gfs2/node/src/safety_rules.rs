@@ -10,13 +10,13 @@ pub(crate) enum SafetyRule {
     MoveTail,
     /// The cached blocks of a released glock are dropped.
     DropBlocks,
-    /// The kernel's attributes and pages are invalidated too.
+    /// The kernel's attributes and pages are invalidated before a glock is released.
     InvalidatePages,
     /// Invalidation skips the pages of requests that are waiting for the glock.
     SkipLockedPages,
     /// Grants wait for the replay of journals.
     Barrier,
-    /// A journal that appears taken is tried again if its lock's master may have been waiting for a fence.
+    /// A refused journal glock is requested again if the glock's master may have been a failed node that was awaiting fencing.
     AwaitFence,
     /// A commit waits for file data.
     DataFirst,
@@ -26,7 +26,7 @@ pub(crate) enum SafetyRule {
     Lease,
     /// A node that has a file open takes `Glock::Open` before it releases the inode's glock.
     TakeOpenGlock,
-    /// A node that frees an inode signals that to nodes that may still reference it.
+    /// A node that frees an inode notifies the nodes that may still reference it.
     SignalFreed,
     /// The statfs and quota changes of a departed node are merged.
     MergeDepartedChanges,
@@ -48,7 +48,7 @@ pub(crate) enum SafetyRule {
     SizeBeforePages,
     /// The size of an open file follows other nodes' writes without a request.
     TrackSize,
-    /// The glock stays until the system call of an append has returned.
+    /// The node keeps the glock until the system call of an append has returned.
     HoldAppend,
     /// A write whose offset may be an outdated end of file is checked for `RWF_APPEND`.
     CheckPlacement,

@@ -118,7 +118,7 @@ impl Node {
     pub fn longest_glock_wait(&self) -> Option<Duration> {
         let glocks = self.glocks.borrow();
         let awaited =
-            glocks.all.iter().filter(|(glock, entry)| entry.waiters > 0 && **glock != Glock::Freeze);
+            glocks.entries.iter().filter(|(glock, entry)| entry.waiters > 0 && **glock != Glock::Freeze);
         awaited.filter_map(|(_, entry)| entry.requested).map(|(_, since)| self.host.now().since(since)).max()
     }
 
@@ -132,11 +132,11 @@ impl Node {
             is_frozen: self.is_frozen.get(),
             blocked_by: self.blocked_by(),
             quotas: fs.options().quotas,
-            glocks: self.glocks.borrow().all.len(),
+            glocks: self.glocks.borrow().entries.len(),
             cached: fs.cached(),
             files: (
                 files.referenced.len(),
-                files.referenced.values().map(|known| u64::from(known.opens)).sum(),
+                files.referenced.values().map(|state| u64::from(state.opens)).sum(),
             ),
             counts: self.counts.borrow().clone(),
         }
@@ -153,7 +153,8 @@ impl Node {
             waiters: entry.waiters,
             releases: entry.migrations.0,
         };
-        let mut all: Vec<GlockView> = self.glocks.borrow().all.iter().map(view).filter(predicate).collect();
+        let mut all: Vec<GlockView> =
+            self.glocks.borrow().entries.iter().map(view).filter(predicate).collect();
         all.sort_by_key(|view| view.glock);
         all
     }

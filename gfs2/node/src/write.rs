@@ -36,14 +36,14 @@ struct RemainingWrite {
     file: FileId,
     /// Identifies the request in `ReferencedInode::bypassed`.
     number: u64,
-    /// Where the kernel believes that it goes.
+    /// The file offset at which the kernel believes the data goes.
     offset: u64,
     data: Bufs,
     len: usize,
     /// The largest transaction to try. It shrinks when space runs out.
     transaction_size_max: usize,
     options: WriteOptions,
-    /// The caller has confirmed `how.appends`.
+    /// The caller has confirmed `options.appends`.
     is_placed: bool,
 }
 
@@ -59,7 +59,7 @@ enum WriteOutcome {
 struct WrittenRange {
     at: u64,
     len: usize,
-    grows: bool,
+    grows_file: bool,
     has_cleared_set_id: bool,
     /// The inode afterwards.
     inode: Dinode,
@@ -87,16 +87,16 @@ impl RemainingWrite {
 }
 
 impl Node {
-    /// Writes, and returns the number of bytes. That is less than requested if space runs out.
+    /// Writes data, and returns the number of bytes written. The write is short if space runs out.
     pub async fn write(
         &self,
         file: FileId,
         offset: u64,
         data: Bufs,
-        how: WriteOptions,
+        options: WriteOptions,
     ) -> Result<usize, NodeError> {
-        let placement = if how.appends { Placement::Append } else { Placement::Offset };
-        self.write_with_placement(file, offset, data, how, async || placement).await
+        let placement = if options.appends { Placement::Append } else { Placement::Offset };
+        self.write_with_placement(file, offset, data, options, async || placement).await
     }
 
     /// Like `write`, for a request of the kernel. `placement` is called if the flags and the offset do not show where the data
@@ -106,22 +106,14 @@ impl Node {
         file: FileId,
         offset: u64,
         data: Bufs,
-        how: WriteOptions,
+        options: WriteOptions,
         placement: impl AsyncFn() -> Placement,
     ) -> Result<usize, NodeError> {
         let len: usize = data.iter().map(|buf| buf.len()).sum();
-        let is_placed = how.is_mapped || !self.is_shared() || !is_enforced(SafetyRule::CheckPlacement);
-        let number = self.number();
-        let remainder = RemainingWrite {
-            file,
-            number,
-            offset,
-            data,
-            len,
-            transaction_size_max: len,
-            options: how,
-            is_placed,
-        };
+        let is_placed = options.is_mapped || !self.is_shared() || !is_enforced(SafetyRule::CheckPlacement);
+        let number = self.next_number();
+        let remainder =
+            RemainingWrite { file, number, offset, data, len, transaction_size_max: len, options, is_placed };
         let work = async {
             let summary = self.write_all(remainder, placement).await;
             self.drop_bypassed_pages(file, number).await?;
@@ -134,8 +126,8 @@ impl Node {
         let end = offset.saturating_add(len as u64);
         let is_exclusive =
             !self.is_shared() || self.peek(file.glock(), |e| e.held == Some(GlockMode::Exclusive));
-        let summary = match how {
-            // A glock waits for the writeback of its pages. Any other cached write keeps its last page locked.
+        let summary = match options {
+            // A demotion of the glock waits for the writeback of the file's pages. Any other cached write keeps its last page locked.
             WriteOptions { is_mapped: true, .. } if is_exclusive => work.await,
             WriteOptions { is_mapped: true, .. } => self.with_locked_pages(file, offset..end, work).await,
             WriteOptions { is_cached: true, .. } => {
@@ -143,13 +135,14 @@ impl Node {
             }
             _ => work.await,
         };
-        if how.is_mapped && matches!(summary, Err(NodeError::Refused(UserError::NoSpace | UserError::Quota)))
+        if options.is_mapped
+            && matches!(summary, Err(NodeError::Refused(UserError::NoSpace | UserError::Quota)))
         {
             // Reads must not return data that the disk does not have.
             self.start_invalidation(file, std::iter::once(offset..end).collect());
         }
         let summary = summary?;
-        // The page has content by now, so a glock release in the meantime must wait for it.
+        // Commit outside `with_locked_pages`. The page has content by now, so a demotion during the commit must wait for it.
         if summary.needs_commit {
             self.commit().await?;
         }
@@ -161,24 +154,27 @@ impl Node {
         mut rest: RemainingWrite,
         placement: impl AsyncFn() -> Placement,
     ) -> Result<WriteSummary, NodeError> {
-        let (file, how, len) = (rest.file, rest.options, rest.len);
+        let (file, options, len) = (rest.file, rest.options, rest.len);
         let (first_offset, arrival) = (rest.offset, self.host.now());
         let was_end =
             self.kernel_size(file, |size| size.size_may_have_been(first_offset, arrival)) == Some(true);
-        if how.appends || how.call.is_some() {
-            self.admit_write(file, how.call).await?;
+        if options.appends || options.call.is_some() {
+            self.admit_write(file, options.call).await?;
         }
-        let launders = how.is_mapped.then(|| file.glock());
-        let context = OpContext { is_privileged: how.is_privileged, launders, ..OpContext::default() };
+        let writeback_glock = options.is_mapped.then(|| file.glock());
+        let context =
+            OpContext { is_privileged: options.is_privileged, writeback_glock, ..OpContext::default() };
         // The next request of an open call may wait for blocks before its first transaction.
-        let continues = how.call.is_some()
-            && self.update_referenced(file, |known| known.open_call.is_some()) == Some(true);
-        let (mut summary, mut hold, mut last) =
+        let continues = options.call.is_some()
+            && self.update_referenced(file, |state| state.open_call.is_some()) == Some(true);
+        let (mut summary, mut hold, mut last_inode) =
             (WriteSummary::default(), continues.then(|| self.hold_glock(file)), None);
         while rest.len > 0 {
-            let (written, puts, moves) =
+            let (written, data_writes, changes_allocation) =
                 match self.start_change(context, |change| self.write_step(change, &rest)).await {
-                    Ok((WriteOutcome::Written(written), puts, moves)) => (written, puts, moves),
+                    Ok((WriteOutcome::Written(written), data_writes, changes_allocation)) => {
+                        (written, data_writes, changes_allocation)
+                    }
                     Ok((WriteOutcome::Ambiguous, ..)) => {
                         let is_at_assumed_end = was_end && rest.offset == first_offset;
                         self.apply_placement(&mut rest, placement().await, is_at_assumed_end).await?;
@@ -197,25 +193,27 @@ impl Node {
                         continue;
                     }
                     // Only a plain write may be short, because the kernel treats a short writeback as complete.
-                    Err(NodeError::Refused(_)) if summary.len > 0 && !how.is_mapped => break,
+                    Err(NodeError::Refused(_)) if summary.len > 0 && !options.is_mapped => break,
                     Err(e) => return Err(e),
                 };
-            if self.is_shared() && (rest.options.appends || how.call.is_some()) {
+            if self.is_shared() && (rest.options.appends || options.call.is_some()) {
                 hold.get_or_insert_with(|| self.hold_glock(file));
-                self.record_write_call(file, len as u64, &how);
+                self.record_write_call(file, len as u64, &options);
             }
             self.record_written(&rest, &written, &mut summary);
-            if written.grows || moves || puts.is_empty() {
+            if written.grows_file || changes_allocation || data_writes.is_empty() {
                 self.mark_datasync_needed();
             }
-            self.write_data(puts, &mut rest.data, moves || written.grows).await?;
+            self.write_data(data_writes, &mut rest.data, changes_allocation || written.grows_file).await?;
             if written.has_cleared_set_id {
                 self.host.invalidate_attributes(file);
             }
             rest.advance(written.len);
-            last = Some(written.inode);
+            last_inode = Some(written.inode);
         }
-        if let Some(inode) = last.filter(|_| hold.is_some() && self.holds_glock_exclusively(file.glock())) {
+        if let Some(inode) =
+            last_inode.filter(|_| hold.is_some() && self.holds_glock_exclusively(file.glock()))
+        {
             self.grow_kernel_size(&inode).await?;
         }
         Ok(summary)
@@ -240,49 +238,45 @@ impl Node {
     }
 
     fn write_step(&self, change: &mut FsChange<'_>, rest: &RemainingWrite) -> OpResult<WriteOutcome> {
-        let (inode, how) = (self.inode(change, rest.file)?, &rest.options);
+        let (inode, options) = (self.inode(change, rest.file)?, &rest.options);
         let may_be_stale_end = self.kernel_size(rest.file, |size| {
             size.observe(inode.size);
             size.may_be_stale_end(rest.offset)
         });
-        // An offset other than the end means RWF_APPEND or a plain write if the kernel's size was outdated, and RWF_NOAPPEND if not.
-        if !rest.is_placed && rest.offset != inode.size && may_be_stale_end == Some(!how.appends) {
+        // An offset other than the end of the file is ambiguous in two cases. Without O_APPEND, an outdated kernel size may hide
+        // RWF_APPEND. With O_APPEND and a current kernel size, the caller may have passed RWF_NOAPPEND.
+        if !rest.is_placed && rest.offset != inode.size && may_be_stale_end == Some(!options.appends) {
             return Ok(WriteOutcome::Ambiguous);
         }
-        let at = if how.appends { inode.size } else { rest.offset };
+        let at = if options.appends { inode.size } else { rest.offset };
         let mut len = rest.transaction_size_max.min(rest.len);
-        if how.is_mapped && self.is_shared() {
+        if options.is_mapped && self.is_shared() {
             match self.writable_part(&inode, at..at.saturating_add(len as u64)) {
                 part if part.start > at => return Ok(WriteOutcome::Skipped((part.start - at) as usize)),
                 part => len = (part.end - at) as usize,
             }
         }
-        let has_lost_privileges = !how.is_mapped && remove_privileges(change, &inode, how.clears_set_id)?;
-        let first = |len| {
+        let has_cleared_set_id =
+            !options.is_mapped && remove_privileges(change, &inode, options.clears_set_id)?;
+        let copy_prefix = |len| {
             let mut bytes = vec![0; len];
             copy_out(&rest.data, 0, &mut bytes);
             bytes
         };
-        let len = file_data::write_from(change, rest.file.block(), at, len, first)?;
-        let (grows, inode) = (at + len as u64 > inode.size, change.inode(rest.file.block())?);
-        Ok(WriteOutcome::Written(WrittenRange {
-            at,
-            len,
-            grows,
-            has_cleared_set_id: has_lost_privileges,
-            inode,
-        }))
+        let len = file_data::write_from(change, rest.file.block(), at, len, copy_prefix)?;
+        let (grows_file, inode) = (at + len as u64 > inode.size, change.inode(rest.file.block())?);
+        Ok(WriteOutcome::Written(WrittenRange { at, len, grows_file, has_cleared_set_id, inode }))
     }
 
-    /// The first part of a writeback that may be written. It is not empty unless it starts later than `bytes`.
+    /// The first part of the writeback range `bytes` that may be written. If the part starts at `bytes.start`, it is never empty.
     fn writable_part(&self, inode: &Dinode, bytes: Range<u64>) -> Range<u64> {
         // The kernel's size may be too large after another node truncated the file.
         if bytes.start >= inode.size {
             return bytes.end..bytes.end;
         }
         let mut part = bytes.start..bytes.end.min(inode.size);
-        self.update_referenced(FileId::of(inode.inum), |known| {
-            for (_, newer) in known.bypassed.iter().filter(|_| is_enforced(SafetyRule::MaskWriteback)) {
+        self.update_referenced(FileId::of(inode.inum), |state| {
+            for (_, newer) in state.bypassed.iter().filter(|_| is_enforced(SafetyRule::MaskWriteback)) {
                 if newer.contains(&bytes.start) {
                     part.start = newer.end.min(bytes.end);
                 } else if newer.start > bytes.start {
@@ -293,12 +287,16 @@ impl Node {
         part
     }
 
-    /// Drops the pages that an uncached write has outdated. The kernel does that before the write, but a fault can load them again.
+    /// Drops the pages that an uncached write has outdated. The kernel drops them before the write, but a fault can load them again.
     async fn drop_bypassed_pages(&self, file: FileId, number: u64) -> Result<(), NodeError> {
-        let bypassed = self.update_referenced(file, |known| {
-            let own = known.bypassed.iter().filter(|(of, _)| *of == number).map(|(_, bytes)| bytes.clone());
-            let all = own.reduce(|all, bytes| all.start.min(bytes.start)..all.end.max(bytes.end));
-            all.filter(|_| known.has_pages || !known.locked_pages.is_empty())
+        let bypassed = self.update_referenced(file, |state| {
+            let ranges = state
+                .bypassed
+                .iter()
+                .filter(|(request, _)| *request == number)
+                .map(|(_, bytes)| bytes.clone());
+            let span = ranges.reduce(|span, bytes| span.start.min(bytes.start)..span.end.max(bytes.end));
+            span.filter(|_| state.has_pages || !state.locked_pages.is_empty())
         });
         let dropped = async {
             let Some(bytes) = bypassed.flatten() else { return Ok(()) };
@@ -306,27 +304,28 @@ impl Node {
             self.drop_range(file, bytes).await
         };
         let dropped = dropped.await;
-        self.update_referenced(file, |known| known.bypassed.retain(|(of, _)| *of != number));
+        self.update_referenced(file, |state| state.bypassed.retain(|(request, _)| *request != number));
         dropped
     }
 
     fn record_written(&self, rest: &RemainingWrite, written: &WrittenRange, summary: &mut WriteSummary) {
-        let (how, is_elsewhere) = (&rest.options, written.at != rest.offset);
+        let (options, is_relocated) = (&rest.options, written.at != rest.offset);
         let end = rest.offset.saturating_add(written.len as u64);
-        self.update_referenced(rest.file, |known| {
-            if !how.is_mapped {
-                known.size.extend(end, written.inode.size);
+        self.update_referenced(rest.file, |state| {
+            if !options.is_mapped {
+                state.size.extend(end, written.inode.size);
             }
-            if is_elsewhere {
-                known.size.expect_stale_offset(end);
+            if is_relocated {
+                state.size.expect_stale_offset(end);
             }
-            if !how.is_cached && !how.is_mapped && self.is_shared() {
-                known.bypassed.push((rest.number, written.at..written.at + written.len as u64));
+            if !options.is_cached && !options.is_mapped && self.is_shared() {
+                state.bypassed.push((rest.number, written.at..written.at + written.len as u64));
             }
         });
         // Between two transactions, another node may have overwritten the first one.
-        let may_be_overwritten = how.is_cached && !how.is_mapped && summary.len > 0 && self.is_shared();
-        summary.has_stale_pages |= how.is_cached && is_elsewhere || may_be_overwritten;
+        let may_be_overwritten =
+            options.is_cached && !options.is_mapped && summary.len > 0 && self.is_shared();
+        summary.has_stale_pages |= options.is_cached && is_relocated || may_be_overwritten;
         summary.needs_commit |= written.inode.has(DinodeFlags::SYNC);
         summary.len += written.len;
     }

@@ -29,7 +29,7 @@ impl Node {
             |view: &dyn BlockView| self.inode(view, file).and_then(|_| xattr::get(view, file.block(), name));
         let value = self.with_view(get).await;
         if name == acl::ACCESS_ACL {
-            self.update_referenced(file, |known| known.access.has_acl = value.is_ok());
+            self.update_referenced(file, |state| state.access.has_acl = value.is_ok());
         }
         value
     }
@@ -42,7 +42,7 @@ impl Node {
     }
 
     /// Reads the inode whose attribute is to change. Only the owner may change an ACL.
-    fn with_attribute(
+    fn inode_for_xattr_change(
         &self,
         view: &dyn BlockView,
         file: FileId,
@@ -66,7 +66,7 @@ impl Node {
     ) -> Result<(), NodeError> {
         self.require_xattr_support(name)?;
         let set = |change: &mut FsChange<'_>| {
-            let inode = self.with_attribute(change, file, name, caller)?;
+            let inode = self.inode_for_xattr_change(change, file, name, caller)?;
             let clears_setgid = inode.mode & SETGID != 0 && !may_keep_setgid(caller, inode.gid, &inode);
             match name {
                 acl::ACCESS_ACL => {
@@ -87,7 +87,7 @@ impl Node {
     ) -> Result<(), NodeError> {
         self.require_xattr_support(name)?;
         let remove = |change: &mut FsChange<'_>| {
-            self.with_attribute(change, file, name, caller)?;
+            self.inode_for_xattr_change(change, file, name, caller)?;
             xattr::remove(change, file.block(), name)
         };
         match self.change(OpContext::default(), remove).await {

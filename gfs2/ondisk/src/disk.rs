@@ -44,9 +44,9 @@ pub struct Overlay<D> {
 }
 
 impl<D: Disk> Overlay<D> {
-    /// Creates an overlay on `below`, which is never modified.
-    pub fn new(below: D) -> Self {
-        Overlay { inner: below, pages: BTreeMap::new() }
+    /// Creates an overlay on `inner`, which is never modified.
+    pub fn new(inner: D) -> Self {
+        Overlay { inner, pages: BTreeMap::new() }
     }
 
     /// The underlying disk, without the overlay's writes.
@@ -81,16 +81,16 @@ impl<D: Disk> Disk for Overlay<D> {
         let (mut at, mut bytes) = (at, bytes);
         while !bytes.is_empty() {
             let (page, within) = (at / PAGE as u64, (at % PAGE as u64) as usize);
-            let (now, rest) = bytes.split_at(bytes.len().min(PAGE - within));
+            let (head, rest) = bytes.split_at(bytes.len().min(PAGE - within));
             if !self.pages.contains_key(&page) {
                 let mut content = Box::new([0; PAGE]);
                 self.inner.read(page * PAGE as u64, &mut content[..])?;
                 self.pages.insert(page, content);
             }
             if let Some(content) = self.pages.get_mut(&page) {
-                content[within..within + now.len()].copy_from_slice(now);
+                content[within..within + head.len()].copy_from_slice(head);
             }
-            (at, bytes) = (at + now.len() as u64, rest);
+            (at, bytes) = (at + head.len() as u64, rest);
         }
         Ok(())
     }
@@ -100,7 +100,7 @@ impl<D: Disk> Disk for Overlay<D> {
     }
 }
 
-/// Memory as a disk.
+/// An in-memory disk: its size in bytes and its content.
 impl Disk for (u64, SparseBytes) {
     fn size_bytes(&self) -> u64 {
         self.0

@@ -12,7 +12,7 @@ pub struct FieldFault {
     pub field: &'static str,
     /// The value found.
     pub found: u64,
-    /// The expected value, as a phrase that continues after "it".
+    /// The expected value, as a phrase that follows the word "it", such as "must be 0".
     pub expected: String,
 }
 

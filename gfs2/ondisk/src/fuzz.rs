@@ -13,7 +13,7 @@ use crate::xattr::{self, XattrNamespace, XattrStorage};
 const BLOCK: usize = 512;
 const BLOCKS: u64 = 1000;
 
-fn names(block: &mut [u8], start: usize) {
+fn fuzz_dirents(block: &mut [u8], start: usize) {
     let parse = |block: &[u8]| {
         let names: Result<Vec<_>, _> = dirents::entries(1, block, start)
             .map(|entry| entry.map(|entry| (entry.is_used(), entry.name.to_vec())))
@@ -36,7 +36,7 @@ fn names(block: &mut [u8], start: usize) {
     }
 }
 
-fn values(block: &mut [u8]) {
+fn fuzz_xattrs(block: &mut [u8]) {
     let parse = |block: &[u8]| {
         let list: Result<Vec<_>, _> = xattr::entries(1, block, FORMAT_XATTR)
             .map(|entry| {
@@ -98,6 +98,6 @@ pub fn fuzz(input: &[u8]) {
     ] {
         let mut block = block;
         kind.write_header(&mut block);
-        if kind == MetaType::Attributes { values(&mut block) } else { names(&mut block, start) }
+        if kind == MetaType::Attributes { fuzz_xattrs(&mut block) } else { fuzz_dirents(&mut block, start) }
     }
 }

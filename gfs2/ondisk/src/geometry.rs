@@ -60,7 +60,7 @@ impl Geometry {
         }
     }
 
-    /// The number of pointers in a new hash table, which fill half a block.
+    /// The number of pointers in a new hash table. Such a table fills half a block.
     pub fn table_pointers(self) -> usize {
         self.block_bytes / 16
     }

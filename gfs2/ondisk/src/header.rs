@@ -93,7 +93,7 @@ impl MetaType {
         faults
     }
 
-    /// Whether `block` has this type, which is all that a mount checks. As with the kernel, only a checker verifies `mh_format`.
+    /// Whether `block` has this type. Like the kernel, a mount checks nothing more; only a file system check verifies `mh_format`.
     pub fn is(self, block: &[u8]) -> bool {
         MetaType::of(block) == Some(self)
     }

@@ -32,13 +32,13 @@ record! {
         seconds: i64 = 56 "lh_sec";
         /// This header's block number in the file system.
         addr: u64 = 64 "lh_addr";
-        /// The journal's inode.
+        /// The block of the journal's inode.
         journal: u64 = 72 "lh_jinode";
-        /// The node's `statfs_change`.
+        /// The block of the node's `statfs_change` inode.
         statfs: u64 = 80 "lh_statfs_addr";
-        /// The node's `quota_change`.
+        /// The block of the node's `quota_change` inode.
         quota: u64 = 88 "lh_quota_addr";
-        /// The node's change to the total block count that `statfs` does not include yet.
+        /// The node's unmerged change to the total block count.
         local_total: i64 = 96 "lh_local_total";
         /// The node's unmerged change to the free block count.
         local_free: i64 = 104 "lh_local_free";
@@ -107,7 +107,7 @@ record! {
 pub const METADATA: u32 = 300;
 /// Blocks whose older copies must not be replayed.
 pub const REVOKES: u32 = 301;
-/// Copies of data blocks. Each entry is a target address and an escape flag, which means that the copy's first word was the magic
+/// Copies of data blocks. Each entry is a target address and an escape flag. The flag is set if the copy's first word was the magic
 /// number and is omitted.
 pub const JDATA: u32 = 302;
 

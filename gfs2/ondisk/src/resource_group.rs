@@ -90,12 +90,12 @@ pub fn set_state(bitmap: &mut [u8], index: u32, state: BlockState) {
     }
 }
 
-/// The first free block from `from` on, and before `end`.
+/// The first free block in `from..end`.
 pub fn find_free(bitmap: &[u8], from: u32, end: u32) -> Option<u32> {
     find(bitmap, from, end, |byte| (byte | byte >> 1) & 0x55 != 0x55, |state| state == BlockState::Free)
 }
 
-/// The first unlinked inode from `from` on, and before `end`.
+/// The first unlinked inode in `from..end`.
 pub fn find_unlinked(bitmap: &[u8], from: u32, end: u32) -> Option<u32> {
     find(bitmap, from, end, |byte| byte >> 1 & !byte & 0x55 != 0, |state| state == BlockState::Unlinked)
 }

@@ -58,25 +58,25 @@ fn fields_do_not_overlap_or_exceed_structure() {
 }
 
 /// Decodes a structure and encodes it into a different buffer. Checks that its fields are copied and that no other byte changes.
-fn rewritten(bytes: &[u8], over: u8, fields: &[Field], write: impl Fn(&[u8], &mut [u8])) {
-    let mut other = vec![over; bytes.len()];
+fn assert_round_trip(bytes: &[u8], filler: u8, fields: &[Field], write: impl Fn(&[u8], &mut [u8])) {
+    let mut other = vec![filler; bytes.len()];
     write(bytes, &mut other);
     for (at, byte) in other.iter().enumerate() {
         let is_field = fields.iter().any(|field| (field.at..field.at + field.bytes).contains(&at));
-        assert_eq!(*byte, if is_field { bytes[at] } else { over }, "byte {at}");
+        assert_eq!(*byte, if is_field { bytes[at] } else { filler }, "byte {at}");
     }
 }
 
 proptest! {
     #[test]
-    fn structures_round_trip_and_preserve_unknown_bytes(bytes in prop::collection::vec(any::<u8>(), 352), over: u8) {
-        rewritten(&bytes, over, Superblock::FIELDS, |from, to| Superblock::read(from).write(to));
-        rewritten(&bytes, over, Dinode::FIELDS, |from, to| Dinode::read(from).write(to));
-        rewritten(&bytes, over, Leaf::FIELDS, |from, to| Leaf::read(from).write(to));
-        rewritten(&bytes, over, Index::FIELDS, |from, to| Index::read(from).write(to));
-        rewritten(&bytes, over, Group::FIELDS, |from, to| Group::read(from).write(to));
-        rewritten(&bytes, over, LogHeader::FIELDS, |from, to| LogHeader::read(from).write(to));
-        rewritten(&bytes, over, Quota::FIELDS, |from, to| Quota::read(from).write(to));
+    fn structures_round_trip_and_preserve_unknown_bytes(bytes in prop::collection::vec(any::<u8>(), 352), filler: u8) {
+        assert_round_trip(&bytes, filler, Superblock::FIELDS, |from, to| Superblock::read(from).write(to));
+        assert_round_trip(&bytes, filler, Dinode::FIELDS, |from, to| Dinode::read(from).write(to));
+        assert_round_trip(&bytes, filler, Leaf::FIELDS, |from, to| Leaf::read(from).write(to));
+        assert_round_trip(&bytes, filler, Index::FIELDS, |from, to| Index::read(from).write(to));
+        assert_round_trip(&bytes, filler, Group::FIELDS, |from, to| Group::read(from).write(to));
+        assert_round_trip(&bytes, filler, LogHeader::FIELDS, |from, to| LogHeader::read(from).write(to));
+        assert_round_trip(&bytes, filler, Quota::FIELDS, |from, to| Quota::read(from).write(to));
     }
 
     /// Inserting and removing directory entries matches a model list, both in a leaf block and in a dinode block.
@@ -208,9 +208,9 @@ fn log_header_checksums_detect_corruption() {
 
 #[test]
 fn overlay_holds_writes_without_changing_base() {
-    let mut below = (4096, block::SparseBytes::default());
-    below.write(500, &[7; 100]).unwrap();
-    let mut disk = Overlay::new(&mut below);
+    let mut base = (4096, block::SparseBytes::default());
+    base.write(500, &[7; 100]).unwrap();
+    let mut disk = Overlay::new(&mut base);
     disk.write(510, &[9; 600]).unwrap();
     let mut bytes = [1; 700];
     disk.read(490, &mut bytes).unwrap();
@@ -222,6 +222,6 @@ fn overlay_holds_writes_without_changing_base() {
         })
         .collect();
     assert_eq!(bytes.to_vec(), expected);
-    below.read(490, &mut bytes).unwrap();
+    base.read(490, &mut bytes).unwrap();
     assert_eq!(bytes[20..110], [7; 90]);
 }

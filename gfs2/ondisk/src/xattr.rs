@@ -98,18 +98,18 @@ impl<'a> XattrEntry<'a> {
         let Attribute { name_len, pointers, value_len, .. } = self.attribute;
         match (self.space, pointers) {
             (None, _) => 0,
-            (_, 0) => stuffed(name_len.into(), value_len as usize),
+            (_, 0) => stuffed_record_bytes(name_len.into(), value_len as usize),
             _ => unstuffed_record_bytes(name_len.into(), pointers.into()),
         }
     }
 }
 
-fn stuffed(name: usize, value: usize) -> usize {
-    (Attribute::BYTES + name + value).next_multiple_of(8)
+fn stuffed_record_bytes(name_len: usize, value_len: usize) -> usize {
+    (Attribute::BYTES + name_len + value_len).next_multiple_of(8)
 }
 
-fn unstuffed_record_bytes(name: usize, pointers: usize) -> usize {
-    (Attribute::BYTES + name).next_multiple_of(8) + pointers * 8
+fn unstuffed_record_bytes(name_len: usize, pointers: usize) -> usize {
+    (Attribute::BYTES + name_len).next_multiple_of(8) + pointers * 8
 }
 
 /// Iterates over the records of a block, and stops at the first invalid one.
@@ -169,15 +169,15 @@ impl<'a> Iterator for XattrEntries<'a> {
                 unstuffed_record_bytes(attribute.name_len.into(), pointers.into()),
             ),
         };
-        let (name, content) = match (space, rest[..length].get(from..to)) {
+        let (name, payload) = match (space, rest[..length].get(from..to)) {
             (None, _) => (&[][..], &[][..]),
-            (_, Some(content)) => (&rest[Attribute::BYTES..name_end], content),
+            (_, Some(payload)) => (&rest[Attribute::BYTES..name_end], payload),
             _ => {
                 return fault("ea_data_len", attribute.value_len.into(), "must fit in its record".into());
             }
         };
         self.next = at + length;
-        Some(Ok(XattrEntry { at, attribute, space, name, payload: content }))
+        Some(Ok(XattrEntry { at, attribute, space, name, payload }))
     }
 }
 
@@ -199,10 +199,10 @@ pub enum XattrStorage<'a> {
 }
 
 /// The number of separate blocks that a value needs, given the lengths of name and value. 0 if the value fits in a record.
-pub fn value_blocks(geometry: Geometry, name: usize, value: usize) -> usize {
-    match stuffed(name, value) <= geometry.bytes_after_header() as usize {
+pub fn value_blocks(geometry: Geometry, name_len: usize, value_len: usize) -> usize {
+    match stuffed_record_bytes(name_len, value_len) <= geometry.bytes_after_header() as usize {
         true => 0,
-        false => value.div_ceil(geometry.bytes_after_header() as usize),
+        false => value_len.div_ceil(geometry.bytes_after_header() as usize),
     }
 }
 
@@ -212,10 +212,10 @@ pub fn insert(
     format: u32,
     space: XattrNamespace,
     name: &[u8],
-    content: XattrStorage<'_>,
+    storage: XattrStorage<'_>,
 ) -> bool {
-    let length = match content {
-        XattrStorage::Stuffed(value) => stuffed(name.len(), value.len()),
+    let length = match storage {
+        XattrStorage::Stuffed(value) => stuffed_record_bytes(name.len(), value.len()),
         XattrStorage::Blocks(_, blocks) => unstuffed_record_bytes(name.len(), blocks.len()),
     };
     let mut records = entries(0, block, format).flatten();
@@ -237,7 +237,7 @@ pub fn insert(
     };
     let end = Attribute::BYTES + name.len();
     record[Attribute::BYTES..end].copy_from_slice(name);
-    match content {
+    match storage {
         XattrStorage::Stuffed(value) => {
             new.value_len = value.len() as u32;
             record[end..end + value.len()].copy_from_slice(value);

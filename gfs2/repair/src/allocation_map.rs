@@ -1,4 +1,4 @@
-//! Three bitmaps per group: the one on disk, the blocks that the survey saw, and the blocks that remain in use.
+//! Three bitmaps per group: the one on disk, the blocks that the reference scan claimed, and the blocks that remain in use.
 
 use std::ops::Range;
 
@@ -13,7 +13,7 @@ pub struct GroupBitmaps {
     /// The next generation, if the header is intact.
     pub generation: Option<u64>,
     pub allows_allocation: bool,
-    /// Blocks whose bitmap block is lost. They count as free in `found`.
+    /// Blocks whose bitmap block is lost. They count as free in `on_disk`.
     pub unknown: Vec<Range<u64>>,
     pub on_disk: Vec<u8>,
     pub claimed: Vec<u8>,
@@ -23,7 +23,8 @@ pub struct GroupBitmaps {
 #[derive(Default)]
 pub struct AllocationMap {
     pub groups: Vec<GroupBitmaps>,
-    /// Where the next allocation starts: the round, the group, and the index in it.
+    /// Where the next allocation starts: the round, the group, and the index in the group. Round 0 takes only blocks that are also
+    /// free on disk.
     cursor: (u8, usize, u32),
     /// A referenced block that lies where a group's header was guessed to be.
     pub misplaced: Option<u64>,
@@ -31,7 +32,7 @@ pub struct AllocationMap {
 
 impl AllocationMap {
     fn locate(&self, at: u64) -> Option<(usize, u32)> {
-        let number = self.groups.partition_point(|part| part.index.data0 <= at).checked_sub(1)?;
+        let number = self.groups.partition_point(|group| group.index.data0 <= at).checked_sub(1)?;
         let index = &self.groups[number].index;
         (at < index.end()).then(|| (number, (at - index.data0) as u32))
     }
@@ -40,16 +41,16 @@ impl AllocationMap {
         self.locate(at).map(|(number, _)| &self.groups[number])
     }
 
-    /// Whether a referenced block lies in a group's data area.
+    /// Whether a referenced block lies in a group's data area. Sets `misplaced` if it lies in a guessed header instead.
     pub fn check_in_data_area(&mut self, at: u64) -> bool {
-        let is_held = self.locate(at).is_some();
-        if !is_held {
-            let next = self.groups.get(self.groups.partition_point(|part| part.index.data0 <= at));
-            if next.is_some_and(|part| part.is_guessed && part.index.addr <= at) {
+        let is_inside = self.locate(at).is_some();
+        if !is_inside {
+            let next = self.groups.get(self.groups.partition_point(|group| group.index.data0 <= at));
+            if next.is_some_and(|group| group.is_guessed && group.index.addr <= at) {
                 self.misplaced = Some(at);
             }
         }
-        is_held
+        is_inside
     }
 
     pub fn on_disk_state(&self, at: u64) -> Option<BlockState> {
@@ -71,9 +72,9 @@ impl AllocationMap {
     /// Claims a block. Returns whether this is its first claim.
     pub fn claim(&mut self, at: u64) -> bool {
         let Some((number, slot)) = self.locate(at) else { return true };
-        let seen = &mut self.groups[number].claimed;
-        let is_new = resource_group::state(seen, slot) == BlockState::Free;
-        resource_group::set_state(seen, slot, BlockState::Used);
+        let claimed = &mut self.groups[number].claimed;
+        let is_new = resource_group::state(claimed, slot) == BlockState::Free;
+        resource_group::set_state(claimed, slot, BlockState::Used);
         is_new
     }
 
@@ -85,12 +86,12 @@ impl AllocationMap {
 
     /// The unclaimed blocks of a group whose on-disk state is one of `states`.
     pub fn unclaimed(&self, number: usize, states: &[BlockState]) -> Vec<u64> {
-        let GroupBitmaps { index, on_disk: found, claimed: seen, .. } = &self.groups[number];
-        let bytes = (0u32..).zip(found).filter(|(_, byte)| **byte != 0);
+        let GroupBitmaps { index, on_disk, claimed, .. } = &self.groups[number];
+        let bytes = (0u32..).zip(on_disk).filter(|(_, byte)| **byte != 0);
         let slots = bytes.flat_map(|(byte, _)| byte * 4..(byte * 4 + 4).min(index.data));
         let is_match = |slot: &u32| {
-            states.contains(&resource_group::state(found, *slot))
-                && resource_group::state(seen, *slot) == BlockState::Free
+            states.contains(&resource_group::state(on_disk, *slot))
+                && resource_group::state(claimed, *slot) == BlockState::Free
         };
         slots.filter(is_match).map(|slot| index.data0 + u64::from(slot)).collect()
     }
@@ -101,7 +102,7 @@ impl AllocationMap {
         let mut taken = Vec::new();
         while (taken.len() as u64) < count {
             let (round, number, from) = self.cursor;
-            let Some(part) = self.groups.get_mut(number) else {
+            let Some(group) = self.groups.get_mut(number) else {
                 if round == 0 {
                     self.cursor = (1, 0, 0);
                     continue;
@@ -112,16 +113,16 @@ impl AllocationMap {
                 self.cursor = before;
                 return Err(RepairError::Full(count));
             };
-            let Some(slot) = resource_group::find_free(&part.claimed, from, part.index.data)
-                .filter(|_| part.allows_allocation)
+            let Some(slot) = resource_group::find_free(&group.claimed, from, group.index.data)
+                .filter(|_| group.allows_allocation)
             else {
                 self.cursor = (round, number + 1, 0);
                 continue;
             };
             self.cursor.2 = slot + 1;
-            if round > 0 || resource_group::state(&part.on_disk, slot) == BlockState::Free {
-                resource_group::set_state(&mut part.claimed, slot, BlockState::Used);
-                taken.push(part.index.data0 + u64::from(slot));
+            if round > 0 || resource_group::state(&group.on_disk, slot) == BlockState::Free {
+                resource_group::set_state(&mut group.claimed, slot, BlockState::Used);
+                taken.push(group.index.data0 + u64::from(slot));
             }
         }
         taken.iter().for_each(|at| self.mark_in_use(*at, BlockState::Used));

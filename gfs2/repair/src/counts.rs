@@ -9,28 +9,35 @@ use crate::run::{RepairResult, RepairRun, differences, fault, pointers};
 use crate::system_files::SystemInodes;
 
 impl RepairRun<'_> {
-    fn small(&mut self, at: u64) -> RepairResult<Vec<u8>> {
-        Ok(self.store.block(at)?.split_off(Dinode::BYTES))
+    fn stuffed_data(&mut self, at: u64) -> RepairResult<Vec<u8>> {
+        Ok(self.disk.block(at)?.split_off(Dinode::BYTES))
     }
 
     pub fn repair_link_counts(&mut self) -> RepairResult {
-        let mut below: HashMap<u64, u32> = HashMap::new();
-        for summary in
-            self.inodes.values().filter(|summary| summary.kind == InodeType::Directory && summary.names > 0)
+        let mut subdirectories: HashMap<u64, u32> = HashMap::new();
+        for summary in self
+            .inodes
+            .values()
+            .filter(|summary| summary.kind == InodeType::Directory && summary.kept_links > 0)
         {
-            *below.entry(summary.parent.0).or_default() += 1;
+            *subdirectories.entry(summary.parent.0).or_default() += 1;
         }
         let mut after = 0;
         while let Some((at, summary)) = self.next_inode(after) {
             after = at;
             // An inode that is still lost keeps one link, or the next run would free it.
             let links = if summary.kind == InodeType::Directory {
-                2 + below.get(&at).unwrap_or(&0)
+                2 + subdirectories.get(&at).unwrap_or(&0)
             } else {
-                summary.names.max(1)
+                summary.kept_links.max(1)
             };
             if links != summary.links
-                && self.offer(fault(at, "di_nlink", summary.links, format!("must be {links}")))?
+                && self.offer_count_repair(fault(
+                    at,
+                    "di_nlink",
+                    summary.links,
+                    format!("must be {links}"),
+                ))?
             {
                 self.change_dinode(at, |dinode, _| dinode.links = links)?;
             }
@@ -44,11 +51,11 @@ impl RepairRun<'_> {
         let numbered = self.inodes.values().filter(|summary| summary.formal != summary.generation);
         let mut used: Vec<u64> = numbered.map(|summary| summary.formal).collect();
         used.sort_unstable();
-        let found = pointers(&self.small(inum)?).next().unwrap_or(0);
+        let found = pointers(&self.stuffed_data(inum)?).next().unwrap_or(0);
         let min_next = used.last().unwrap_or(&0) + 1;
         let next = if (min_next..=NUMBER_MAX).contains(&found) { found } else { min_next };
         if next != found
-            && self.offer(fault(
+            && self.offer_count_repair(fault(
                 inum,
                 "the next inode number",
                 found,
@@ -59,19 +66,19 @@ impl RepairRun<'_> {
         }
         let mut ranges = Vec::new();
         for at in &system.inum_ranges {
-            ranges.push((InumRange::read(&self.small(*at)?), *at));
+            ranges.push((InumRange::read(&self.stuffed_data(*at)?), *at));
         }
         ranges.retain(|(range, _)| range.length > 0);
         ranges.sort_by_key(|(range, _)| range.start);
-        let mut free = 0;
+        let mut previous_end = 0;
         for (range, at) in ranges {
             let end = range.start.saturating_add(range.length);
             let is_used = used
                 .get(used.partition_point(|number| *number < range.start))
                 .is_some_and(|number| *number < end);
-            if range.start >= free && end <= next && !is_used {
-                free = end;
-            } else if self.offer(fault(
+            if range.start >= previous_end && end <= next && !is_used {
+                previous_end = end;
+            } else if self.offer_count_repair(fault(
                 at,
                 "ir_length",
                 range.length,
@@ -87,7 +94,7 @@ impl RepairRun<'_> {
         let Some(statfs) = system.statfs else { return Ok(()) };
         let mut sums = StatfsChange::default();
         for at in system.statfs_changes.iter().chain([&statfs]) {
-            sums = sums.plus(StatfsChange::read(&self.small(*at)?));
+            sums = sums.plus(StatfsChange::read(&self.stuffed_data(*at)?));
         }
         let totals = self.outcome.totals;
         let (mut found, mut expected) = ([0; StatfsChange::BYTES], [0; StatfsChange::BYTES]);
@@ -97,11 +104,11 @@ impl RepairRun<'_> {
         else {
             return Ok(());
         };
-        if !self.offer(mismatch)? {
+        if !self.offer_count_repair(mismatch)? {
             return Ok(());
         }
         for at in &system.statfs_changes {
-            if StatfsChange::read(&self.small(*at)?) != StatfsChange::default() {
+            if StatfsChange::read(&self.stuffed_data(*at)?) != StatfsChange::default() {
                 self.change_dinode(*at, |_, content| StatfsChange::default().write(content))?;
             }
         }

@@ -19,6 +19,7 @@ pub struct RepairDisk<'a> {
     has_unflushed_new_blocks: bool,
     /// The disk has new blocks that no bitmap records yet.
     pub has_unrecorded_blocks: bool,
+    /// The real disk has writes that are not flushed yet.
     is_unflushed: bool,
 }
 
@@ -38,12 +39,12 @@ impl<'a> RepairDisk<'a> {
         self.disk.buffered_bytes() > OVERLAY_BYTES_MAX
     }
 
-    pub fn empty(&self) -> Vec<u8> {
+    pub fn zeroed_block(&self) -> Vec<u8> {
         vec![0; self.geometry.block_bytes]
     }
 
     pub fn block(&mut self, at: u64) -> Result<Vec<u8>, IoError> {
-        let mut block = self.empty();
+        let mut block = self.zeroed_block();
         self.read(at.saturating_mul(self.geometry.bytes()), &mut block)?;
         Ok(block)
     }
@@ -55,7 +56,7 @@ impl<'a> RepairDisk<'a> {
         self.write(at * self.geometry.bytes(), blocks)
     }
 
-    /// Writes a block that is in use, and may point to new ones.
+    /// Writes a block that is in use. Flushes new blocks first, because this block may point to them.
     pub fn write_block(&mut self, at: u64, block: &[u8]) -> Result<(), IoError> {
         if self.has_unflushed_new_blocks {
             self.flush()?;
@@ -64,7 +65,7 @@ impl<'a> RepairDisk<'a> {
     }
 
     /// Replaces the lock protocol's prefix `from` with `to`, always on the real disk.
-    pub fn mark(&mut self, from: &[u8], to: &[u8]) -> Result<(), IoError> {
+    pub fn replace_protocol_prefix(&mut self, from: &[u8], to: &[u8]) -> Result<(), IoError> {
         let mut sector = [0; 512];
         self.disk.inner_mut().read(SUPERBLOCK_AT, &mut sector)?;
         if sector[PROTOCOL_AT..].starts_with(from) {

@@ -18,7 +18,7 @@ impl RepairRun<'_> {
         Inum { formal: self.inodes.get(&addr).map_or(0, |summary| summary.formal), addr }
     }
 
-    /// Rereads a directory that the survey found.
+    /// Rereads a directory that the reference scan found.
     pub fn directory(&mut self, at: u64) -> RepairResult<RecoveredDirectory> {
         let summary = self.inodes.get(&at).copied();
         let summary = summary.ok_or_else(|| {
@@ -36,15 +36,15 @@ impl RepairRun<'_> {
             .collect()
     }
 
-    /// Lets each intact directory keep its blocks that another inode also claims.
+    /// Assigns each multiply claimed block that belongs to an intact directory to that directory.
     pub fn claim_directory_blocks(&mut self) -> RepairResult {
-        if self.shared.0.is_empty() {
+        if self.duplicates.0.is_empty() {
             return Ok(());
         }
         for at in self.directories() {
             let directory = self.directory(at)?;
             for block in directory.blocks.iter().filter(|_| !directory.needs_rebuild) {
-                if self.shared.0.contains(block) && !self.directory_owners.contains_key(block) {
+                if self.duplicates.0.contains(block) && !self.directory_owners.contains_key(block) {
                     self.directory_owners.insert(*block, at);
                     self.map.mark_in_use(*block, BlockState::Used);
                 }
@@ -86,44 +86,54 @@ impl RepairRun<'_> {
                 false => self.offer_required_repair(problem, "Rewrite the block's directory entries")?,
             }
         }
-        let mut taken: HashMap<Vec<u8>, Inum> = HashMap::new();
-        let mut names = std::mem::take(&mut directory.names);
-        names.sort_by_key(|name| name.is_salvaged);
-        for mut name in names {
-            let original = (name.inum, name.kind);
-            let is_kept = match taken.get(&name.name) {
-                Some(first) if *first == name.inum && name.is_salvaged => false,
+        let mut seen_names: HashMap<Vec<u8>, Inum> = HashMap::new();
+        let mut entries = std::mem::take(&mut directory.entries);
+        entries.sort_by_key(|entry| entry.is_salvaged);
+        for mut entry in entries {
+            let original = (entry.inum, entry.kind);
+            let is_kept = match seen_names.get(&entry.name) {
+                Some(first) if *first == entry.inum && entry.is_salvaged => false,
                 Some(_) => {
                     let expected =
-                        format!("belongs to a duplicate directory entry: {}", quote_name(&name.name));
+                        format!("belongs to a duplicate directory entry: {}", quote_name(&entry.name));
                     self.offer_risky_repair(
-                        fault(name.entry_block, "de_inum.no_addr", name.inum.addr, expected),
+                        fault(entry.entry_block, "de_inum.no_addr", entry.inum.addr, expected),
                         "Remove the entry",
                     )?;
                     false
                 }
-                None => self.repair_dirent(at, &mut name)?,
+                None => self.repair_dirent(at, &mut entry)?,
             };
-            if !is_kept || original != (name.inum, name.kind) {
-                directory.dirty.insert(name.entry_block);
+            if !is_kept || original != (entry.inum, entry.kind) {
+                directory.dirty.insert(entry.entry_block);
             }
             if is_kept {
-                taken.insert(name.name.clone(), name.inum);
-                directory.names.push(name);
+                seen_names.insert(entry.name.clone(), entry.inum);
+                directory.entries.push(entry);
             }
         }
-        for dots in [&b"."[..], b".."].into_iter().filter(|dots| !taken.contains_key(*dots)) {
+        for dot_name in [&b"."[..], b".."].into_iter().filter(|dot_name| !seen_names.contains_key(*dot_name))
+        {
             self.offer_required_repair(
-                fault(at, "the directory entry count", 0u64, format!("must be 1 for {}", quote_name(dots))),
+                fault(
+                    at,
+                    "the directory entry count",
+                    0u64,
+                    format!("must be 1 for {}", quote_name(dot_name)),
+                ),
                 "Add the entry",
             )?;
-            directory.add(dots, self.dots(at, dots).unwrap_or(self.inum(at)), InodeType::Directory);
+            directory.add(
+                dot_name,
+                self.dot_entry_target(at, dot_name).unwrap_or(self.inum(at)),
+                InodeType::Directory,
+            );
         }
-        let (entries, blocks) =
-            (directory.names.len() as u64, self.overhead(at) + directory.blocks.len() as u64);
+        let (entry_count, blocks) =
+            (directory.entries.len() as u64, self.overhead_blocks(at) + directory.blocks.len() as u64);
         if self.outcome == before {
             for (field, found, expected) in [
-                ("di_entries", directory.dinode.entries.into(), entries),
+                ("di_entries", directory.dinode.entries.into(), entry_count),
                 ("di_blocks", directory.dinode.blocks, blocks),
             ] {
                 if found != expected {
@@ -138,32 +148,32 @@ impl RepairRun<'_> {
     }
 
     /// The correct target of `.` or `..`. Returns `None` for the parent of a lost directory, which is not known yet.
-    fn dots(&self, at: u64, name: &[u8]) -> Option<Inum> {
+    fn dot_entry_target(&self, at: u64, name: &[u8]) -> Option<Inum> {
         let parent =
             if name == b"." || self.is_master_or_root(at) { at } else { self.inodes.get(&at)?.parent.0 };
         (parent != 0).then(|| self.inum(parent))
     }
 
     /// Corrects a directory entry. Returns whether it is kept.
-    fn repair_dirent(&mut self, directory: u64, name: &mut RecoveredEntry) -> RepairResult<bool> {
-        let (entry_block, at, text) = (name.entry_block, name.inum.addr, quote_name(&name.name));
-        let (inum, kind) = if name.name == b"." || name.name == b".." {
-            (self.dots(directory, &name.name).unwrap_or(name.inum), InodeType::Directory)
+    fn repair_dirent(&mut self, directory: u64, entry: &mut RecoveredEntry) -> RepairResult<bool> {
+        let (entry_block, at, text) = (entry.entry_block, entry.inum.addr, quote_name(&entry.name));
+        let (inum, kind) = if entry.name == b"." || entry.name == b".." {
+            (self.dot_entry_target(directory, &entry.name).unwrap_or(entry.inum), InodeType::Directory)
         } else {
             let summary = self.inodes.get(&at).copied();
             let reason = match summary {
                 None => Some("must point to an inode"),
                 Some(summary) if summary.kind == InodeType::Directory => {
                     let is_parent_link =
-                        summary.parent == (directory, dirents::hash(&name.name)) && summary.names == 0;
+                        summary.parent == (directory, dirents::hash(&entry.name)) && summary.kept_links == 0;
                     (!is_parent_link)
                         .then_some("must not point to a directory that has another link or is an ancestor")
                 }
-                Some(summary) if summary.formal == name.inum.formal && !name.is_salvaged => None,
+                Some(summary) if summary.formal == entry.inum.formal && !entry.is_salvaged => None,
                 Some(summary) => {
-                    let is_missed = summary.trusted_links < summary.links
-                        && (!name.is_salvaged || summary.formal == name.inum.formal);
-                    (!is_missed)
+                    let is_missing_link = summary.trusted_links < summary.links
+                        && (!entry.is_salvaged || summary.formal == entry.inum.formal);
+                    (!is_missing_link)
                         .then_some("must point to an inode that has this formal number and lacks a link")
                 }
             };
@@ -177,24 +187,26 @@ impl RepairRun<'_> {
                     )
                     .map(|()| false);
             };
-            self.update_inode_summary(at, |summary| summary.names = summary.names.saturating_add(1));
+            self.update_inode_summary(at, |summary| {
+                summary.kept_links = summary.kept_links.saturating_add(1);
+            });
             (self.inum(at), summary.kind)
         };
         for (field, found, expected) in [
             ("de_inum.no_addr", at, inum.addr),
             (
                 "de_inum.no_formal_ino",
-                if at == inum.addr { name.inum.formal } else { inum.formal },
+                if at == inum.addr { entry.inum.formal } else { inum.formal },
                 inum.formal,
             ),
-            ("de_type", name.kind.into(), kind as u64),
+            ("de_type", entry.kind.into(), kind as u64),
         ] {
             if found != expected {
                 let expected = format!("must be {expected} for {text} in the directory at block {directory}");
                 self.offer_required_repair(fault(entry_block, field, found, expected), "Correct the value")?;
             }
         }
-        (name.inum, name.kind) = (inum, kind as u16);
+        (entry.inum, entry.kind) = (inum, kind as u16);
         Ok(true)
     }
 
@@ -211,14 +223,14 @@ impl RepairRun<'_> {
         self.write_directory(directory)?;
         for (name, inode) in new {
             self.update_inode_summary(*inode, |summary| {
-                (summary.names, summary.parent) = (summary.names + 1, (at, dirents::hash(name)));
+                (summary.kept_links, summary.parent) = (summary.kept_links + 1, (at, dirents::hash(name)));
             });
             if self.inodes.get(inode).is_some_and(|summary| summary.kind == InodeType::Directory) {
-                let (mut below, parent) = (self.directory(*inode)?, self.inum(at));
-                if below.find(b"..") != Some(parent) {
-                    below.remove(b"..");
-                    below.add(b"..", parent, InodeType::Directory);
-                    self.write_directory(below)?;
+                let (mut child, parent) = (self.directory(*inode)?, self.inum(at));
+                if child.find(b"..") != Some(parent) {
+                    child.remove(b"..");
+                    child.add(b"..", parent, InodeType::Directory);
+                    self.write_directory(child)?;
                 }
             }
         }
@@ -232,7 +244,7 @@ impl RepairRun<'_> {
         directory.remove(name);
         self.write_directory(directory)?;
         self.update_inode_summary(inum.addr, |summary| {
-            (summary.names, summary.parent) = (summary.names.saturating_sub(1), (0, 0));
+            (summary.kept_links, summary.parent) = (summary.kept_links.saturating_sub(1), (0, 0));
         });
         Ok(())
     }

@@ -9,7 +9,7 @@ use crate::RepairPass;
 use crate::pointer_tree::{TreeWalk, WalkMode};
 use crate::run::{RepairResult, RepairRun, differences, fault, resembles};
 
-/// The limit for plausible inode numbers and generations. It leaves space for further ones.
+/// The limit for plausible inode numbers and generations. It is low enough that further numbers can be assigned.
 pub const NUMBER_MAX: u64 = 1 << 62;
 pub const DIRENT_FORMAT: u32 = 1200;
 pub const RINDEX_FORMAT: u32 = 1100;
@@ -25,21 +25,21 @@ pub struct InodeSummary {
     pub is_system: bool,
     pub owner: (u32, u32),
     pub blocks: u64,
-    /// How many of those blocks hold attributes.
+    /// How many of the inode's blocks hold extended attributes.
     pub attribute_blocks: u32,
     /// The link count on disk.
     pub links: u32,
-    /// The number of trustworthy directory entries that the survey found for it.
+    /// The number of trustworthy directory entries that the reference scan found for it.
     pub trusted_links: u32,
-    /// The number of entries that are kept, excluding `.` and `..`.
-    pub names: u32,
+    /// The number of directory entries for it that the repair keeps, excluding `.` and `..`.
+    pub kept_links: u32,
     /// For a directory: its parent, and the hash of its name there.
     pub parent: (u64, u32),
     /// For a directory: the target of its `..` entry.
-    pub dots: u64,
+    pub dotdot: u64,
 }
 
-/// An inode that was read.
+/// An inode as read from the disk, with its corrections.
 pub struct LoadedInode {
     pub summary: InodeSummary,
     /// The dinode with corrected fields.
@@ -54,18 +54,21 @@ fn has_own_dot_entry(at: u64, block: &[u8]) -> bool {
 }
 
 /// The file type: a directory if most of the evidence says so, and otherwise the type in the mode or in the directory entry.
-fn kind_of(at: u64, raw: &Dinode, block: &[u8], named: Option<InodeType>) -> InodeType {
+fn kind_of(at: u64, raw: &Dinode, block: &[u8], dirent_kind: Option<InodeType>) -> InodeType {
     let (by_mode, by_count) = (raw.is_directory(), raw.entries != 0);
     let is_directory = if by_mode == by_count {
         by_mode
     } else {
         raw.has(DinodeFlags::EXHASH) || has_own_dot_entry(at, block)
     };
-    let plain = |kind: &InodeType| *kind != InodeType::Directory;
+    let is_non_directory = |kind: &InodeType| *kind != InodeType::Directory;
     if is_directory {
         InodeType::Directory
     } else {
-        raw.kind().filter(plain).or(named.filter(plain)).unwrap_or(InodeType::File)
+        raw.kind()
+            .filter(is_non_directory)
+            .or(dirent_kind.filter(is_non_directory))
+            .unwrap_or(InodeType::File)
     }
 }
 
@@ -73,42 +76,44 @@ impl RepairRun<'_> {
     /// Whether the block lies in a group's data area or, before the groups are known, on the device.
     pub fn is_in_data_area(&mut self, at: u64) -> bool {
         if self.map.groups.is_empty() {
-            at > self.first() && at < self.blocks
+            at > self.superblock_addr() && at < self.blocks
         } else {
             self.map.check_in_data_area(at)
         }
     }
 
-    /// The live inode at `at`, if there is one. `named` is the formal number and type from a directory entry.
-    pub fn inode_at(&mut self, at: u64, named: Option<(u64, u16)>) -> RepairResult<Option<LoadedInode>> {
+    /// The live inode at `at`, if there is one. `dirent` is the formal number and type from a directory entry.
+    pub fn inode_at(&mut self, at: u64, dirent: Option<(u64, u16)>) -> RepairResult<Option<LoadedInode>> {
         if !self.is_in_data_area(at) {
             return Ok(None);
         }
-        let block = self.store.block(at)?;
+        let block = self.disk.block(at)?;
         let raw = Dinode::read(&block);
         let is_marked = self
             .map
             .on_disk_state(at)
             .is_none_or(|state| matches!(state, BlockState::Dinode | BlockState::Unlinked));
-        let is_named = named.is_some_and(|(formal, _)| formal == raw.inum.formal);
-        let signs = [MetaType::Dinode.is(&block), raw.inum.addr == at];
-        let is_alive = match (is_marked, named) {
+        let matches_dirent = dirent.is_some_and(|(formal, _)| formal == raw.inum.formal);
+        let evidence = [MetaType::Dinode.is(&block), raw.inum.addr == at];
+        let is_alive = match (is_marked, dirent) {
             (true, _) => {
-                resembles(MetaType::Dinode, &block) && signs.contains(&true) && (raw.links > 0 || is_named)
+                resembles(MetaType::Dinode, &block)
+                    && evidence.contains(&true)
+                    && (raw.links > 0 || matches_dirent)
             }
-            (false, _) => signs == [true; 2] && raw.links > 0 && (is_named || named.is_none()),
+            (false, _) => evidence == [true; 2] && raw.links > 0 && (matches_dirent || dirent.is_none()),
         };
         if !is_alive {
             return Ok(None);
         }
-        let named_kind =
-            named.and_then(|(_, kind)| InodeType::ALL.into_iter().find(|summary| *summary as u16 == kind));
+        let dirent_kind = dirent
+            .and_then(|(_, kind)| InodeType::ALL.into_iter().find(|candidate| *candidate as u16 == kind));
         let (formal, generation) =
-            self.correct_inode_numbers(at, &raw, named.map_or(0, |(formal, _)| formal));
+            self.correct_inode_numbers(at, &raw, dirent.map_or(0, |(formal, _)| formal));
         let mut summary = InodeSummary {
             formal,
             generation,
-            kind: kind_of(at, &raw, &block, named_kind),
+            kind: kind_of(at, &raw, &block, dirent_kind),
             height: raw.height,
             is_system: raw.has(DinodeFlags::SYSTEM),
             owner: (raw.uid, raw.gid),
@@ -116,27 +121,27 @@ impl RepairRun<'_> {
             attribute_blocks: 0,
             links: raw.links,
             trusted_links: 0,
-            names: 0,
+            kept_links: 0,
             parent: (0, 0),
-            dots: 0,
+            dotdot: 0,
         };
         if summary.kind != InodeType::Directory {
-            summary.height = self.height(at, &raw, &block)?;
+            summary.height = self.infer_height(at, &raw, &block)?;
         }
         Ok(Some(LoadedInode { dinode: self.normalize_dinode(at, &raw, &block, &summary), summary, block }))
     }
 
     /// The inode's correct formal number and generation.
-    fn correct_inode_numbers(&self, at: u64, raw: &Dinode, named: u64) -> (u64, u64) {
+    fn correct_inode_numbers(&self, at: u64, raw: &Dinode, dirent_formal: u64) -> (u64, u64) {
         let is_possible = |number: &u64| (1..NUMBER_MAX).contains(number);
-        let formal = if named == raw.generation {
-            [named, raw.inum.formal, 1]
+        let formal = if dirent_formal == raw.generation {
+            [dirent_formal, raw.inum.formal, 1]
         } else {
-            [raw.inum.formal, raw.generation, named]
+            [raw.inum.formal, raw.generation, dirent_formal]
         };
         let formal = formal.into_iter().find(is_possible).unwrap_or(1);
         let next_generation =
-            self.map.group_of(at).and_then(|part| part.generation).unwrap_or(NUMBER_MAX).min(NUMBER_MAX);
+            self.map.group_of(at).and_then(|group| group.generation).unwrap_or(NUMBER_MAX).min(NUMBER_MAX);
         (
             formal,
             if raw.generation == 0 || raw.generation < next_generation { raw.generation } else { formal },
@@ -144,7 +149,7 @@ impl RepairRun<'_> {
     }
 
     /// The inode's height. If the recorded height does not fit the block count, finds one that does.
-    fn height(&mut self, at: u64, raw: &Dinode, block: &[u8]) -> RepairResult<u16> {
+    fn infer_height(&mut self, at: u64, raw: &Dinode, block: &[u8]) -> RepairResult<u16> {
         let min_height = height_for(self.geometry, raw.size, self.geometry.bytes());
         if raw.height == min_height || raw.height <= HEIGHT_MAX && raw.has(DinodeFlags::TRUNCATING) {
             return Ok(raw.height);
@@ -154,7 +159,7 @@ impl RepairRun<'_> {
         {
             let mut walk = TreeWalk::new(WalkMode::Count);
             self.walk_tree(&mut walk, at, height, &mut block.to_vec())?;
-            self.attributes(&mut walk, at, &mut { *raw })?;
+            self.walk_attributes(&mut walk, at, &mut { *raw })?;
             if walk.blocks + 1 == raw.blocks && !walk.has_skipped_pointers {
                 return Ok(height);
             }
@@ -166,8 +171,9 @@ impl RepairRun<'_> {
     fn normalize_dinode(&self, at: u64, raw: &Dinode, block: &[u8], summary: &InodeSummary) -> Dinode {
         let stuffed = self.geometry.stuffed_bytes();
         let end = self.map.groups.last().map_or(self.blocks, |last| last.index.end());
-        let goal =
-            |goal: u64| if goal > self.first() && goal <= end && goal < self.blocks { goal } else { at };
+        let goal = |goal: u64| {
+            if goal > self.superblock_addr() && goal <= end && goal < self.blocks { goal } else { at }
+        };
         let nanoseconds = |found: u32| if found < 1_000_000_000 { found } else { 0 };
         let is_device = matches!(summary.kind, InodeType::Character | InodeType::Block);
         let mut dinode = Dinode {
@@ -188,8 +194,8 @@ impl RepairRun<'_> {
             ..*raw
         };
         if summary.kind == InodeType::Directory {
-            let signs = [raw.has(DinodeFlags::EXHASH), raw.depth > 0, raw.size != stuffed];
-            if signs.iter().filter(|sign| **sign).count() < 2 || has_own_dot_entry(at, block) {
+            let evidence = [raw.has(DinodeFlags::EXHASH), raw.depth > 0, raw.size != stuffed];
+            if evidence.iter().filter(|vote| **vote).count() < 2 || has_own_dot_entry(at, block) {
                 let flags = dinode.flags & !DinodeFlags::EXHASH;
                 return Dinode {
                     flags,
@@ -213,9 +219,9 @@ impl RepairRun<'_> {
         Dinode { flags: dinode.flags & !DinodeFlags::EXHASH, entries: 0, depth: 0, ..dinode }
     }
 
-    /// Rereads an inode that the survey found.
+    /// Rereads an inode that the reference scan found.
     pub fn inode(&mut self, at: u64, summary: InodeSummary) -> RepairResult<LoadedInode> {
-        let block = self.store.block(at)?;
+        let block = self.disk.block(at)?;
         Ok(LoadedInode {
             dinode: self.normalize_dinode(at, &Dinode::read(&block), &block, &summary),
             summary,
@@ -228,7 +234,7 @@ impl RepairRun<'_> {
         if leaf.inode == directory || leaf.inode == 0 || leaf.inode >= self.blocks {
             return Ok(false);
         }
-        let block = self.store.block(leaf.inode)?;
+        let block = self.disk.block(leaf.inode)?;
         let other = Dinode::read(&block);
         Ok(MetaType::Dinode.is(&block) && other.inum.addr == leaf.inode && other.has(DinodeFlags::EXHASH))
     }
@@ -244,7 +250,7 @@ impl RepairRun<'_> {
 
     /// Changes fields of an inode that has already been repaired.
     pub fn change_dinode(&mut self, at: u64, change: impl FnOnce(&mut Dinode, &mut [u8])) -> RepairResult {
-        let mut block = self.store.block(at)?;
+        let mut block = self.disk.block(at)?;
         let mut dinode = Dinode::read(&block);
         change(&mut dinode, &mut block[Dinode::BYTES..]);
         self.write_inode(&dinode, block)
@@ -253,7 +259,7 @@ impl RepairRun<'_> {
     pub fn write_inode(&mut self, dinode: &Dinode, mut block: Vec<u8>) -> RepairResult {
         let at = dinode.inum.addr;
         if Dinode::read(&block).blocks != dinode.blocks {
-            self.touched.extend([Owner::User(dinode.uid), Owner::Group(dinode.gid)]);
+            self.changed_owners.extend([Owner::User(dinode.uid), Owner::Group(dinode.gid)]);
         }
         self.update_inode_summary(at, |summary| {
             (summary.blocks, summary.height, summary.links) = (dinode.blocks, dinode.height, dinode.links);
@@ -261,7 +267,7 @@ impl RepairRun<'_> {
         });
         MetaType::Dinode.write_header(&mut block);
         dinode.write(&mut block);
-        Ok(self.store.write_block(at, &block)?)
+        Ok(self.disk.write_block(at, &block)?)
     }
 
     pub fn repair_inodes(&mut self) -> RepairResult {
@@ -284,7 +290,7 @@ impl RepairRun<'_> {
         faults.extend(differences(at, Dinode::FIELDS, &block, &expected));
         self.offer_field_repairs(faults)?;
         let mut walk = TreeWalk::new(WalkMode::Repair);
-        self.attributes(&mut walk, at, &mut dinode)?;
+        self.walk_attributes(&mut walk, at, &mut dinode)?;
         let attribute_blocks = walk.blocks as u32;
         self.update_inode_summary(at, |summary| summary.attribute_blocks = attribute_blocks);
         if summary.kind != InodeType::Directory {

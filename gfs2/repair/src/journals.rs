@@ -14,9 +14,9 @@ use crate::system_files::JOURNALS_MAX;
 const MIB: u64 = 1 << 20;
 const BYTES_MIN: u64 = 8 * MIB;
 
-/// Returns corruption as a value, so that only I/O errors end the run.
-fn split_corruption<T>(at: u64, done: Result<T, FsReadError>) -> RepairResult<Result<T, FieldFault>> {
-    match done {
+/// Returns corruption as an inner error, so that only I/O errors end the run.
+fn split_corruption<T>(at: u64, result: Result<T, FsReadError>) -> RepairResult<Result<T, FieldFault>> {
+    match result {
         Ok(value) => Ok(Ok(value)),
         Err(FsReadError::Io(error)) => Err(error.into()),
         Err(FsReadError::Corrupt(problem)) => Ok(Err(problem)),
@@ -32,18 +32,19 @@ impl RepairRun<'_> {
 
     /// The journals in `jindex`, each with its ID and its inode's block.
     pub fn peek_journals(&mut self) -> RepairResult<Vec<(usize, u64)>> {
-        let names = self.peek_master_subdirectory(b"jindex")?.map_or_else(Vec::new, |jindex| jindex.names);
+        let entries =
+            self.peek_master_subdirectory(b"jindex")?.map_or_else(Vec::new, |jindex| jindex.entries);
         let number = |name: &[u8]| {
             str::from_utf8(name).ok()?.strip_prefix("journal")?.parse().ok().filter(|jid| *jid < JOURNALS_MAX)
         };
-        let mut all: Vec<_> =
-            names.iter().filter_map(|name| Some((number(&name.name)?, name.inum.addr))).collect();
-        all.sort_unstable();
-        Ok(all)
+        let mut journals: Vec<_> =
+            entries.iter().filter_map(|entry| Some((number(&entry.name)?, entry.inum.addr))).collect();
+        journals.sort_unstable();
+        Ok(journals)
     }
 
     /// The journal with these blocks, if they can form a valid one.
-    fn journal(&self, addr: u64, walk: &TreeWalk) -> Option<JournalLocation> {
+    fn valid_journal_location(&self, addr: u64, walk: &TreeWalk) -> Option<JournalLocation> {
         let bytes = walk.mapped_blocks.len() as u64 * self.geometry.bytes();
         let is_whole = walk.blocks_before_first_hole() == walk.mapped_blocks.len()
             && (BYTES_MIN..=SYSTEM_BYTES_MAX).contains(&bytes);
@@ -85,17 +86,17 @@ impl RepairRun<'_> {
     }
 
     pub fn replay(&mut self) -> RepairResult {
-        let all = self.peek_journals()?;
-        for (number, (jid, at)) in all.iter().copied().enumerate() {
-            self.progress(RepairPass::Replay, number, all.len());
+        let journals = self.peek_journals()?;
+        for (number, (jid, at)) in journals.iter().copied().enumerate() {
+            self.progress(RepairPass::Replay, number, journals.len());
             let Some(inode) = self.inode_at(at, None)?.filter(|inode| inode.summary.kind == InodeType::File)
             else {
                 continue;
             };
-            let walk = self.list(&inode.dinode, &inode.block)?;
+            let walk = self.list_blocks(&inode.dinode, &inode.block)?;
             // A journal that cannot be replayed is reported later, when it can be rewritten.
-            let Some(journal) = self.journal(at, &walk) else { continue };
-            let Ok(head) = split_corruption(at, journal.head(&mut self.store, self.geometry))? else {
+            let Some(journal) = self.valid_journal_location(at, &walk) else { continue };
+            let Ok(head) = split_corruption(at, journal.head(&mut self.disk, self.geometry))? else {
                 continue;
             };
             if head.flags & log::CLEAN == 0 {
@@ -107,8 +108,8 @@ impl RepairRun<'_> {
                     "Replay the journal",
                 )?;
                 let system = self.system_info_for_replay(jid)?;
-                let done = gfs2_journal::replay(&mut self.store, &system, &journal, jid, self.options.now);
-                if let Err(problem) = split_corruption(at, done)? {
+                let result = gfs2_journal::replay(&mut self.disk, &system, &journal, jid, self.options.now);
+                if let Err(problem) = split_corruption(at, result)? {
                     self.offer_risky_repair(problem, "Continue without the journal's contents")?;
                 }
             }
@@ -118,27 +119,27 @@ impl RepairRun<'_> {
 
     /// Repairs a journal and returns its size. `peer_size` is the size of another journal.
     pub fn repair_journal(&mut self, at: u64, jid: usize, peer_size: Option<u64>) -> RepairResult<u64> {
-        let block = self.store.block(at)?;
+        let block = self.disk.block(at)?;
         let (dinode, bytes) = (Dinode::read(&block), self.geometry.bytes());
-        let walk = self.list(&dinode, &block)?;
-        let whole = self.journal(at, &walk);
+        let walk = self.list_blocks(&dinode, &block)?;
+        let valid_journal = self.valid_journal_location(at, &walk);
         let is_possible = |size: &u64| {
             (BYTES_MIN..=SYSTEM_BYTES_MAX).contains(size)
                 && size.is_multiple_of(bytes)
                 && *size < self.blocks * bytes / 2
         };
         // mkfs makes the first group just as large as a journal needs.
-        let first = self.map.groups.first().map_or(1, |part| u64::from(part.index.data) * bytes);
-        let fresh = peer_size.unwrap_or((1 << first.ilog2()).clamp(BYTES_MIN, 128 * MIB));
-        let size = match &whole {
+        let first = self.map.groups.first().map_or(1, |group| u64::from(group.index.data) * bytes);
+        let default_size = peer_size.unwrap_or((1 << first.ilog2()).clamp(BYTES_MIN, 128 * MIB));
+        let size = match &valid_journal {
             Some(journal) if dinode.size == u64::from(journal.len()) * bytes => dinode.size,
             _ => [dinode.size, walk.mapped_end.saturating_mul(bytes)]
                 .into_iter()
                 .find(is_possible)
-                .unwrap_or(fresh),
+                .unwrap_or(default_size),
         };
-        let checked = whole
-            .map(|journal| gfs2_check::check_journal_headers(&mut self.store, self.geometry, &journal, jid));
+        let checked = valid_journal
+            .map(|journal| gfs2_check::check_journal_headers(&mut self.disk, self.geometry, &journal, jid));
         let (head, mut faults) = match checked.map(|checked| split_corruption(at, checked)).transpose()? {
             Some(Ok((head, faults))) => (Some(head), faults),
             Some(Err(problem)) => (None, vec![problem]),
@@ -160,8 +161,8 @@ impl RepairRun<'_> {
         }
         // Make every new header newer than all old ones, so that a partly rewritten journal is clean too.
         let mut newest = 0;
-        for (_, part) in walk.mapped_blocks.iter().filter(|_| head.is_none()) {
-            let old = self.store.block(*part)?;
+        for (_, block_addr) in walk.mapped_blocks.iter().filter(|_| head.is_none()) {
+            let old = self.disk.block(*block_addr)?;
             let sequence = gfs2_ondisk::MetaType::LogHeader.is(&old).then(|| LogHeader::read(&old).sequence);
             newest = sequence
                 .filter(|sequence| *sequence < NUMBER_MAX)

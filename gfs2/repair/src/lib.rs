@@ -1,13 +1,13 @@
 //! Repairs a GFS2 file system that is not mounted on any node.
 //!
 //! ```text
-//!   block size ─▶ replay ─▶ locate resource groups ─▶ survey (read-only): links and block ownership
+//!   block size ─▶ replay ─▶ locate resource groups ─▶ reference scan (read-only): links and block ownership
 //!     ─▶ inodes ─▶ directories ─▶ system files ─▶ lost+found ─▶ counts ─▶ bitmaps ─▶ final check by gfs2/check
 //! ```
 //!
 //! Invariants:
-//! 1. No block is allocated before the survey has finished. A block that the survey found in use is never allocated, whatever the
-//!    bitmap says.
+//! 1. No block is allocated before the reference scan has finished. A block that the scan found in use is never allocated, whatever
+//!    the bitmap says.
 //! 2. A block with two owners is never modified. An owner that needs to change it gets a copy.
 //! 3. New blocks reach stable storage before anything points to them, and bitmaps are written last. An interrupted repair can be
 //!    run again. Until it completes, the lock protocol starts with `fsck_`, which prevents mounting.
@@ -28,10 +28,10 @@ mod pointer_tree;
 mod quota;
 mod read_directory;
 mod rebuild;
+mod reference_scan;
 mod resource_groups;
 mod run;
 mod superblock;
-mod survey;
 mod system_files;
 mod write_bitmaps;
 mod xattr;

@@ -9,11 +9,11 @@ use crate::inode::RINDEX_FORMAT;
 use crate::run::{RepairResult, RepairRun, fault};
 
 impl RepairRun<'_> {
-    /// Reports the unlinked inodes. The survey did not claim their blocks, so the new bitmaps will mark those as free.
+    /// Reports the unlinked inodes. The reference scan did not claim their blocks, so the new bitmaps will mark those as free.
     pub fn free_unlinked(&mut self) -> RepairResult {
         for number in 0..self.map.groups.len() {
             for at in self.map.unclaimed(number, &[BlockState::Dinode, BlockState::Unlinked]) {
-                let block = self.store.block(at)?;
+                let block = self.disk.block(at)?;
                 let dinode = Dinode::read(&block);
                 if MetaType::Dinode.is(&block) && dinode.inum.addr == at {
                     let expected = "indicates that the inode was unlinked while open, and its blocks are still allocated";
@@ -21,7 +21,7 @@ impl RepairRun<'_> {
                         fault(at, "di_nlink", dinode.links, expected),
                         "Free the blocks",
                     )?;
-                    self.touched.extend([Owner::User(dinode.uid), Owner::Group(dinode.gid)]);
+                    self.changed_owners.extend([Owner::User(dinode.uid), Owner::Group(dinode.gid)]);
                 }
             }
         }
@@ -29,17 +29,17 @@ impl RepairRun<'_> {
     }
 
     /// Inodes that should have a directory entry, but have none.
-    pub fn unlinked_inodes(&self) -> Vec<u64> {
+    pub fn lost_inodes(&self) -> Vec<u64> {
         self.inodes
             .iter()
-            .filter(|(at, summary)| summary.names == 0 && !self.is_master_or_root(**at))
+            .filter(|(at, summary)| summary.kept_links == 0 && !self.is_master_or_root(**at))
             .map(|(at, _)| *at)
             .collect()
     }
 
     /// Frees a lost system file whose content can be recomputed. Returns whether the inode was such a file.
-    fn discard(&mut self, at: u64) -> RepairResult<bool> {
-        let block = self.store.block(at)?;
+    fn discard_lost_system_file(&mut self, at: u64) -> RepairResult<bool> {
+        let block = self.disk.block(at)?;
         let dinode = Dinode::read(&block);
         let is_index = dinode.payload_format == RINDEX_FORMAT
             || dinode.size == (self.map.groups.len() * Index::BYTES) as u64;
@@ -52,7 +52,7 @@ impl RepairRun<'_> {
             fault(at, "the number of links to the inode", 0u64, "must be 1 for a system file"),
             "Free the inode",
         )?;
-        let walk = self.list(&dinode, &block)?;
+        let walk = self.list_blocks(&dinode, &block)?;
         let content = walk.mapped_blocks.iter().map(|(_, to)| to);
         content
             .chain(&walk.indirect)
@@ -65,8 +65,8 @@ impl RepairRun<'_> {
 
     pub fn link_into_lost_found(&mut self) -> RepairResult {
         let mut lost = Vec::new();
-        for at in self.unlinked_inodes() {
-            if !self.discard(at)? {
+        for at in self.lost_inodes() {
+            if !self.discard_lost_system_file(at)? {
                 self.offer_required_repair(
                     fault(at, "the number of links to the inode", 0u64, "must be at least 1"),
                     "Link the inode into lost+found",
@@ -75,12 +75,12 @@ impl RepairRun<'_> {
             }
         }
         let Some(first) = lost.first().copied() else { return Ok(()) };
-        let done = self.adopt(&lost);
+        let done = self.link_lost_inodes(&lost);
         self.tolerate_no_space(first, done).map(drop)
     }
 
     /// Finds or creates lost+found in the root. If a non-directory has that name, appends a number.
-    fn lost_and_found(&mut self) -> RepairResult<u64> {
+    fn find_or_create_lost_found(&mut self) -> RepairResult<u64> {
         let root = self.superblock.root.addr;
         let directory = self.directory(root)?;
         let mut name = b"lost+found".to_vec();
@@ -96,10 +96,10 @@ impl RepairRun<'_> {
         Ok(at)
     }
 
-    fn adopt(&mut self, lost: &[u64]) -> RepairResult {
-        let lost_found = self.lost_and_found()?;
+    fn link_lost_inodes(&mut self, lost: &[u64]) -> RepairResult {
+        let lost_found = self.find_or_create_lost_found()?;
         let taken: HashSet<Vec<u8>> =
-            self.directory(lost_found)?.names.into_iter().map(|name| name.name).collect();
+            self.directory(lost_found)?.entries.into_iter().map(|entry| entry.name).collect();
         let mut names = Vec::new();
         for (at, summary) in
             lost.iter().filter_map(|at| Some((*at, *self.inodes.get(at)?))).collect::<Vec<_>>()

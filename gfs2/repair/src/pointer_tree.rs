@@ -1,4 +1,4 @@
-//! One walk over an inode's pointer tree, used for counting, for the survey and for the repair.
+//! One walk over an inode's pointer tree, used for counting, for the reference scan and for the repair.
 
 use std::collections::HashSet;
 
@@ -21,12 +21,13 @@ pub enum BadPointer {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WalkMode {
+    /// Only counts the blocks.
     Count,
     /// Also records the addresses of the blocks.
     List,
     /// Claims the blocks.
     Scan,
-    /// Asks about faults, writes repairs, and marks the blocks as kept.
+    /// Prompts for each fault, writes the repairs, and marks the blocks as in use.
     Repair,
 }
 
@@ -39,16 +40,17 @@ pub struct TreeWalk {
     pub blocks: u64,
     /// The logical block after the last mapped one.
     pub mapped_end: u64,
-    /// The walk had to skip something.
+    /// The walk has skipped or corrected a faulty pointer, block or record.
     pub has_skipped_pointers: bool,
-    /// For [`WalkMode::List`]: the data blocks with their logical positions, and the indirect blocks.
+    /// For [`WalkMode::List`]: the logical position and address of each data block.
     pub mapped_blocks: Vec<(u64, u64)>,
+    /// For [`WalkMode::List`]: the addresses of the indirect blocks.
     pub indirect: Vec<u64>,
 }
 
 impl TreeWalk {
     pub fn new(mode: WalkMode) -> TreeWalk {
-        let (content, indirect) = (Vec::new(), Vec::new());
+        let (mapped_blocks, indirect) = (Vec::new(), Vec::new());
         TreeWalk {
             mode,
             truncate_at: None,
@@ -56,7 +58,7 @@ impl TreeWalk {
             blocks: 0,
             mapped_end: 0,
             has_skipped_pointers: false,
-            mapped_blocks: content,
+            mapped_blocks,
             indirect,
         }
     }
@@ -84,25 +86,25 @@ impl RepairRun<'_> {
 
     pub fn claim_block(&mut self, at: u64) -> RepairResult {
         if !self.map.claim(at) {
-            self.shared.0.insert(at);
-            self.shared.1 += 1;
+            self.duplicates.0.insert(at);
+            self.duplicates.1 += 1;
         }
-        if self.shared.1 > DUPLICATE_CLAIMS_MAX {
+        if self.duplicates.1 > DUPLICATE_CLAIMS_MAX {
             let expected =
                 format!("must be at most {DUPLICATE_CLAIMS_MAX}, or block ownership cannot be determined");
             return Err(RepairError::Unrepairable(fault(
                 at,
                 "the number of duplicate block references",
-                self.shared.1 as u64,
+                self.duplicates.1 as u64,
                 expected,
             )));
         }
         Ok(())
     }
 
-    /// Reads the block that a pointer refers to, and returns it with whether its header had to be corrected. If it is not a valid
-    /// block of this kind, returns the reason.
-    pub fn metadata(
+    /// Reads the metadata block at `to`. Returns the block and whether its header had to be corrected, or the reason why it is not
+    /// a valid block of this kind.
+    pub fn read_metadata(
         &mut self,
         walk: &mut TreeWalk,
         to: u64,
@@ -111,7 +113,7 @@ impl RepairRun<'_> {
         if !self.is_in_data_area(to) {
             return Ok(Err(BadPointer::OutsideGroups));
         }
-        let mut block = self.store.block(to)?;
+        let mut block = self.disk.block(to)?;
         if !resembles(kind, &block) {
             return Ok(Err(BadPointer::WrongType(kind as u32)));
         }
@@ -146,9 +148,9 @@ impl RepairRun<'_> {
             WalkMode::Repair => {}
         }
         let is_taken = self.map.is_in_use(at);
-        if !is_taken && (changed.is_none() || !self.shared.0.contains(&at)) {
+        if !is_taken && (changed.is_none() || !self.duplicates.0.contains(&at)) {
             self.map.mark_in_use(at, BlockState::Used);
-            changed.map_or(Ok(()), |block| self.store.write_block(at, block))?;
+            changed.map_or(Ok(()), |block| self.disk.write_block(at, block))?;
             return Ok(at);
         }
         let problem = fault(from, "a pointer", at, "must not point to a block that has another owner");
@@ -166,37 +168,37 @@ impl RepairRun<'_> {
             problem,
             "Clone the block (one of the two inodes will contain the other's data)",
         )?;
-        let block = changed.map_or_else(|| self.store.block(at), |block| Ok(block.to_vec()))?;
-        self.store.write_new_blocks(new[0], &block)?;
+        let block = changed.map_or_else(|| self.disk.block(at), |block| Ok(block.to_vec()))?;
+        self.disk.write_new_blocks(new[0], &block)?;
         Ok(new[0])
     }
 
     /// Walks the pointer tree of the inode in `block`, which is block `at`.
     pub fn walk_tree(&mut self, walk: &mut TreeWalk, at: u64, height: u16, block: &mut [u8]) -> RepairResult {
         if height > 0 {
-            self.branches(walk, at, &mut block[Dinode::BYTES..], height - 1, 0)?;
+            self.walk_pointers(walk, at, &mut block[Dinode::BYTES..], height - 1, 0)?;
         }
         Ok(())
     }
 
     /// Lists the blocks of an inode.
-    pub fn list(&mut self, dinode: &Dinode, block: &[u8]) -> RepairResult<TreeWalk> {
+    pub fn list_blocks(&mut self, dinode: &Dinode, block: &[u8]) -> RepairResult<TreeWalk> {
         let mut walk = TreeWalk::new(WalkMode::List);
         self.walk_tree(&mut walk, dinode.inum.addr, dinode.height, &mut block.to_vec())?;
         Ok(walk)
     }
 
-    /// Walks pointers that have `below` more levels under them and map the data from block `first` on. Returns whether any
-    /// pointer changed.
-    fn branches(
+    /// Walks the pointers of one block. They have `levels_below` levels of indirect blocks under them, and map the data from
+    /// logical block `first` on. Returns whether any pointer changed.
+    fn walk_pointers(
         &mut self,
         walk: &mut TreeWalk,
         from: u64,
         pointers: &mut [u8],
-        below: u16,
+        levels_below: u16,
         first: u64,
     ) -> RepairResult<bool> {
-        let span = (self.geometry.pointers() as u64).saturating_pow(below.into());
+        let span = (self.geometry.pointers() as u64).saturating_pow(levels_below.into());
         let mut is_changed = false;
         for (number, pointer) in (0u64..).zip(pointers.as_chunks_mut::<8>().0) {
             let to = u64::from_be_bytes(*pointer);
@@ -204,10 +206,10 @@ impl RepairRun<'_> {
                 continue;
             }
             let logical_block = first.saturating_add(number.saturating_mul(span));
-            let new = match below {
+            let new = match levels_below {
                 _ if walk.truncate_at.is_some_and(|end| logical_block >= end) => 0,
                 0 => self.visit_data_block(walk, from, to, logical_block)?,
-                _ => self.branch(walk, from, to, below - 1, logical_block)?,
+                _ => self.walk_indirect_block(walk, from, to, levels_below - 1, logical_block)?,
             };
             is_changed |= new != to;
             *pointer = new.to_be_bytes();
@@ -215,15 +217,15 @@ impl RepairRun<'_> {
         Ok(is_changed)
     }
 
-    fn branch(
+    fn walk_indirect_block(
         &mut self,
         walk: &mut TreeWalk,
         from: u64,
         to: u64,
-        below: u16,
+        levels_below: u16,
         logical_block: u64,
     ) -> RepairResult<u64> {
-        let (mut block, mut is_changed) = match self.metadata(walk, to, MetaType::Indirect)? {
+        let (mut block, mut is_changed) = match self.read_metadata(walk, to, MetaType::Indirect)? {
             Ok(found) => found,
             Err(expected) => {
                 let remedy = "Clear the pointer (the data below it will read as zeroes)";
@@ -232,7 +234,8 @@ impl RepairRun<'_> {
                     .map(|()| 0);
             }
         };
-        is_changed |= self.branches(walk, to, &mut block[HEADER_BYTES..], below, logical_block)?;
+        is_changed |=
+            self.walk_pointers(walk, to, &mut block[HEADER_BYTES..], levels_below, logical_block)?;
         if walk.mode == WalkMode::List {
             walk.indirect.push(to);
         }
@@ -247,7 +250,7 @@ impl RepairRun<'_> {
         logical_block: u64,
     ) -> RepairResult<u64> {
         let is_foreign = walk.mode == WalkMode::Repair
-            && self.shared.0.contains(&to)
+            && self.duplicates.0.contains(&to)
             && (self.inodes.contains_key(&to) || self.directory_owners.contains_key(&to));
         if is_foreign || !self.is_in_data_area(to) {
             let expected = if is_foreign {

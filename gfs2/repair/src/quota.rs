@@ -19,12 +19,12 @@ const VALUE_AT: u64 = 16;
 type UnmergedChanges = BTreeMap<Owner, (i64, Vec<u64>)>;
 
 impl RepairRun<'_> {
-    fn pending(&mut self, system: &SystemInodes) -> RepairResult<UnmergedChanges> {
-        let mut pending = UnmergedChanges::new();
+    fn unmerged_quota_changes(&mut self, system: &SystemInodes) -> RepairResult<UnmergedChanges> {
+        let mut unmerged_changes = UnmergedChanges::new();
         for file in &system.quota_changes {
-            let block = self.store.block(*file)?;
-            for (_, at) in self.list(&Dinode::read(&block), &block)?.mapped_blocks {
-                let block = self.store.block(at)?;
+            let block = self.disk.block(*file)?;
+            for (_, at) in self.list_blocks(&Dinode::read(&block), &block)?.mapped_blocks {
+                let block = self.disk.block(at)?;
                 let offsets =
                     (at * self.geometry.bytes() + HEADER_BYTES as u64..).step_by(QuotaChange::BYTES);
                 for (disk_offset, bytes) in
@@ -32,21 +32,22 @@ impl RepairRun<'_> {
                 {
                     if bytes[..8] != [0; 8] {
                         let record = QuotaChange::read(bytes);
-                        let (sum, offsets) = pending.entry(record.owner()).or_default();
+                        let (sum, offsets) = unmerged_changes.entry(record.owner()).or_default();
                         *sum = sum.saturating_add(record.change);
                         offsets.push(disk_offset);
                     }
                 }
             }
         }
-        Ok(pending)
+        Ok(unmerged_changes)
     }
 
     pub fn repair_quotas(&mut self, system: &SystemInodes) -> RepairResult {
         let Some(file) = system.quota else { return Ok(()) };
-        let block = self.store.block(file)?;
+        let block = self.disk.block(file)?;
         let (dinode, bytes) = (Dinode::read(&block), self.geometry.bytes());
-        let blocks: BTreeMap<u64, u64> = self.list(&dinode, &block)?.mapped_blocks.into_iter().collect();
+        let blocks: BTreeMap<u64, u64> =
+            self.list_blocks(&dinode, &block)?.mapped_blocks.into_iter().collect();
         // Maps a file offset to a disk offset.
         let disk_offset = |byte: u64| match dinode.is_stuffed() {
             true => Some(file * bytes + Dinode::BYTES as u64 + byte),
@@ -69,28 +70,30 @@ impl RepairRun<'_> {
                 *sum = sum.saturating_add_unsigned(summary.blocks);
             }
         }
-        let pending = self.pending(system)?;
-        let mut last = (0, Vec::new());
+        let unmerged_changes = self.unmerged_quota_changes(system)?;
+        let mut cached_block = (0, Vec::new());
         for number in records {
             let Some(value_at) = disk_offset(number * RECORD + VALUE_AT) else { continue };
             let mut fields = [0; 24];
             for (offset, field) in (0..).step_by(8).zip(fields.chunks_exact_mut(8)) {
                 let Some(byte) = disk_offset(number * RECORD + offset) else { continue };
-                if last.0 != byte / bytes {
-                    last = (byte / bytes, self.store.block(byte / bytes)?);
+                if cached_block.0 != byte / bytes {
+                    cached_block = (byte / bytes, self.disk.block(byte / bytes)?);
                 }
-                field.copy_from_slice(&last.1[(byte % bytes) as usize..][..8]);
+                field.copy_from_slice(&cached_block.1[(byte % bytes) as usize..][..8]);
             }
             let (id, quota) = ((number / 2) as u32, Quota::read(&fields));
             let (owner, kind) =
                 if number % 2 == 0 { (Owner::User(id), "user") } else { (Owner::Group(id), "group") };
-            let (more, offsets) = pending.get(&owner).map_or((0, &[][..]), |(sum, offsets)| (*sum, offsets));
+            let (unmerged, offsets) =
+                unmerged_changes.get(&owner).map_or((0, &[][..]), |(sum, offsets)| (*sum, offsets));
             let (found, expected) =
-                (quota.value.saturating_add(more), usage.get(&owner).copied().unwrap_or(0));
-            let matters = quota.limit != 0 || quota.warn != 0 || found != 0 && self.touched.contains(&owner);
+                (quota.value.saturating_add(unmerged), usage.get(&owner).copied().unwrap_or(0));
+            let matters =
+                quota.limit != 0 || quota.warn != 0 || found != 0 && self.changed_owners.contains(&owner);
             let is_wrong = found != expected && (id != 0 && matters || found.unsigned_abs() > self.blocks);
             if is_wrong
-                && self.offer(fault(
+                && self.offer_count_repair(fault(
                     value_at / bytes,
                     "qu_value",
                     found as u64,
@@ -98,9 +101,9 @@ impl RepairRun<'_> {
                 ))?
             {
                 for disk_offset in offsets {
-                    self.store.write(*disk_offset, &[0; QuotaChange::BYTES])?;
+                    self.disk.write(*disk_offset, &[0; QuotaChange::BYTES])?;
                 }
-                self.store.write(value_at, &expected.to_be_bytes())?;
+                self.disk.write(value_at, &expected.to_be_bytes())?;
             }
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! Reads a directory, however corrupt, and returns all recoverable entries and the faults.
+//! Reads a directory, even a badly corrupted one, and returns its recoverable entries and its faults.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -29,7 +29,7 @@ pub struct RecoveredEntry {
 pub struct RecoveredDirectory {
     pub dinode: Dinode,
     pub block: Vec<u8>,
-    pub names: Vec<RecoveredEntry>,
+    pub entries: Vec<RecoveredEntry>,
     /// The blocks of the hash table and the leaves.
     pub blocks: Vec<u64>,
     /// Each leaf with its hash prefix and the number of bits in that prefix.
@@ -52,14 +52,14 @@ fn hashed_name(block: &[u8], at: usize, tries_all: bool) -> Option<&[u8]> {
     let rest = block.get(at + Dirent::BYTES..).filter(|_| dirent.inum.addr != 0)?;
     let lengths =
         std::iter::once(dirent.name_len.into()).chain(1..=if tries_all { NAME_BYTES_MAX } else { 0 });
-    let mut names = lengths
+    let mut candidates = lengths
         .filter(|length| (1..=NAME_BYTES_MAX).contains(length))
         .filter_map(|length| rest.get(..length));
-    names.find(|name| dirents::hash(name) == dirent.hash)
+    candidates.find(|name| dirents::hash(name) == dirent.hash)
 }
 
-/// Finds records from byte `from` on whose hashes match their names. With `follows`, trusts plausible record lengths.
-fn salvage(block: &[u8], from: usize, suspect: Option<usize>, follows: bool) -> Vec<(usize, &[u8])> {
+/// Finds records from byte `from` on whose hashes match their names. With `follows_lengths`, trusts plausible record lengths.
+fn salvage(block: &[u8], from: usize, suspect: Option<usize>, follows_lengths: bool) -> Vec<(usize, &[u8])> {
     let (mut found, mut at) = (Vec::new(), from);
     while at + Dirent::BYTES < block.len() {
         let Some(name) = hashed_name(block, at, suspect == Some(at)) else {
@@ -69,7 +69,9 @@ fn salvage(block: &[u8], from: usize, suspect: Option<usize>, follows: bool) -> 
         found.push((at, name));
         let (min_len, record_len) =
             (dirents::needed(name.len()), usize::from(Dirent::read(&block[at..]).record_len));
-        at += if follows && record_len.is_multiple_of(8) && (min_len..=block.len() - at).contains(&record_len)
+        at += if follows_lengths
+            && record_len.is_multiple_of(8)
+            && (min_len..=block.len() - at).contains(&record_len)
         {
             record_len
         } else {
@@ -85,17 +87,17 @@ impl RecoveredDirectory {
     }
 
     pub fn find(&self, name: &[u8]) -> Option<Inum> {
-        self.names.iter().find(|found| found.name == name).map(|found| found.inum)
+        self.entries.iter().find(|found| found.name == name).map(|found| found.inum)
     }
 
     pub fn remove(&mut self, name: &[u8]) {
         self.dirty
-            .extend(self.names.iter().filter(|found| found.name == name).map(|found| found.entry_block));
-        self.names.retain(|found| found.name != name);
+            .extend(self.entries.iter().filter(|found| found.name == name).map(|found| found.entry_block));
+        self.entries.retain(|found| found.name != name);
     }
 
     pub fn add(&mut self, name: &[u8], inum: Inum, kind: InodeType) {
-        self.names.push(RecoveredEntry {
+        self.entries.push(RecoveredEntry {
             name: name.to_vec(),
             inum,
             kind: kind as u16,
@@ -118,7 +120,13 @@ impl RecoveredDirectory {
 
     /// Collects the entries of block `entry_block` from byte `start` on, and returns their number. `expected` is the count that the
     /// block claims.
-    pub fn records(&mut self, entry_block: u64, block: &[u8], start: usize, expected: usize) -> usize {
+    pub fn collect_entries(
+        &mut self,
+        entry_block: u64,
+        block: &[u8],
+        start: usize,
+        expected: usize,
+    ) -> usize {
         let (mut chained, mut next, mut suspect) = (Vec::new(), start, None);
         for entry in dirents::entries(entry_block, block, start) {
             let entry = match entry {
@@ -149,13 +157,13 @@ impl RecoveredDirectory {
             }
             chained.push((entry.at, name));
         }
-        let mut more = Vec::new();
+        let mut salvaged = Vec::new();
         if suspect.is_some() || chained.len() < expected {
-            more = salvage(block, start, suspect, false);
-            more.retain(|(at, _)| chained.iter().all(|(other, _)| at != other));
-            if chained.len() + more.len() != expected {
-                more = suspect.map_or_else(Vec::new, |at| salvage(block, at, suspect, true));
-            } else if let Some((at, _)) = more.first().filter(|_| suspect.is_none()) {
+            salvaged = salvage(block, start, suspect, false);
+            salvaged.retain(|(at, _)| chained.iter().all(|(other, _)| at != other));
+            if chained.len() + salvaged.len() != expected {
+                salvaged = suspect.map_or_else(Vec::new, |at| salvage(block, at, suspect, true));
+            } else if let Some((at, _)) = salvaged.first().filter(|_| suspect.is_none()) {
                 self.record_fault(
                     entry_block,
                     fault(
@@ -167,23 +175,23 @@ impl RecoveredDirectory {
                 );
             }
         }
-        let count = chained.len() + more.len();
+        let count = chained.len() + salvaged.len();
         let all = chained
             .into_iter()
             .map(|found| (found, false))
-            .chain(more.into_iter().map(|found| (found, true)));
+            .chain(salvaged.into_iter().map(|found| (found, true)));
         for ((at, name), is_salvaged) in all {
             let dirent = Dirent::read(&block[at..]);
-            let plain: Vec<u8> =
+            let sanitized: Vec<u8> =
                 name.iter().map(|byte| if [b'/', 0].contains(byte) { b'_' } else { *byte }).collect();
-            if plain != name {
+            if sanitized != name {
                 self.record_fault(
                     entry_block,
                     fault(entry_block, "the name hash", dirent.hash, "belongs to a name that contains a slash or a NUL byte, which will be replaced with _"),
                 );
             }
-            self.names.push(RecoveredEntry {
-                name: plain,
+            self.entries.push(RecoveredEntry {
+                name: sanitized,
                 inum: dirent.inum,
                 kind: dirent.kind,
                 entry_block,
@@ -195,10 +203,10 @@ impl RecoveredDirectory {
 }
 
 impl RepairRun<'_> {
-    /// Reads the directory at `at`, if there is one, whether or not the survey has visited it.
+    /// Reads the directory at `at`, if there is one, whether or not the reference scan has visited it.
     pub fn peek_directory(&mut self, at: u64) -> RepairResult<Option<RecoveredDirectory>> {
         let formal =
-            if self.is_in_data_area(at) { Dinode::read(&self.store.block(at)?).inum.formal } else { 0 };
+            if self.is_in_data_area(at) { Dinode::read(&self.disk.block(at)?).inum.formal } else { 0 };
         let inode = self.inode_at(at, Some((formal, InodeType::Directory as u16)))?;
         inode
             .filter(|inode| inode.summary.kind == InodeType::Directory)
@@ -211,11 +219,11 @@ impl RepairRun<'_> {
         LoadedInode { dinode, block, .. }: LoadedInode,
     ) -> RepairResult<RecoveredDirectory> {
         let at = dinode.inum.addr;
-        let (names, blocks, leaves, faults) = Default::default();
+        let (entries, blocks, leaves, faults) = Default::default();
         let mut directory = RecoveredDirectory {
             dinode,
             block,
-            names,
+            entries,
             blocks,
             leaves,
             faults,
@@ -224,19 +232,20 @@ impl RepairRun<'_> {
         };
         if !dinode.has(DinodeFlags::EXHASH) {
             let block = directory.block.clone();
-            directory.records(at, &block, Dinode::BYTES, dinode.entries as usize);
+            directory.collect_entries(at, &block, Dinode::BYTES, dinode.entries as usize);
             return Ok(directory);
         }
-        let table = self.table(&mut directory)?;
+        let table = self.read_hash_table(&mut directory)?;
         let (mut visited, mut slot) = (HashSet::new(), 0);
         for run in table.chunk_by(|a, b| a == b) {
             let (mut from, mut next) = (at, run[0]);
             while next != 0 || from == at {
-                let Some(head) = self.leaf(&mut directory, from, next, (slot, run.len()), &mut visited)?
+                let Some(header) =
+                    self.read_leaf(&mut directory, from, next, (slot, run.len()), &mut visited)?
                 else {
                     break;
                 };
-                (from, next) = (next, head.next);
+                (from, next) = (next, header.next);
             }
             slot += run.len();
         }
@@ -250,15 +259,15 @@ impl RepairRun<'_> {
 
     /// Collects the entries of a leaf that no hash table points to.
     pub fn salvage_orphaned_leaf(&mut self, directory: &mut RecoveredDirectory, leaf: u64) -> RepairResult {
-        let block = self.store.block(leaf)?;
-        let before = directory.names.len();
-        directory.records(leaf, &block, Leaf::BYTES, Leaf::read(&block).entries.into());
-        directory.names[before..].iter_mut().for_each(|name| name.is_salvaged = true);
+        let block = self.disk.block(leaf)?;
+        let before = directory.entries.len();
+        directory.collect_entries(leaf, &block, Leaf::BYTES, Leaf::read(&block).entries.into());
+        directory.entries[before..].iter_mut().for_each(|entry| entry.is_salvaged = true);
         Ok(())
     }
 
     /// The pointers of a hash table. If the table does not match its inode, returns everything that could be a pointer.
-    fn table(&mut self, directory: &mut RecoveredDirectory) -> RepairResult<Vec<u64>> {
+    fn read_hash_table(&mut self, directory: &mut RecoveredDirectory) -> RepairResult<Vec<u64>> {
         let (at, dinode) = (directory.at(), directory.dinode);
         for problem in dinode.check_structure(at, &directory.block, self.geometry).list() {
             if problem.field.starts_with("di_") {
@@ -269,15 +278,17 @@ impl RepairRun<'_> {
         if dinode.is_stuffed() || dinode.height > HEIGHT_MAX {
             table.extend(pointers(&directory.block[Dinode::BYTES..]));
         } else {
-            let walk = self.list(&dinode, &directory.block)?;
-            let each = self.geometry.bytes_after_header();
+            let walk = self.list_blocks(&dinode, &directory.block)?;
+            let bytes_per_block = self.geometry.bytes_after_header();
             let count = walk.mapped_blocks.len();
             if walk.has_skipped_pointers
                 || walk.blocks_before_first_hole() != count
-                || count as u64 != dinode.size.div_ceil(each)
+                || count as u64 != dinode.size.div_ceil(bytes_per_block)
             {
-                let expected =
-                    format!("must be {}, without holes or invalid pointers", dinode.size.div_ceil(each));
+                let expected = format!(
+                    "must be {}, without holes or invalid pointers",
+                    dinode.size.div_ceil(bytes_per_block)
+                );
                 directory.mark_for_rebuild(fault(
                     at,
                     "the number of hash table blocks",
@@ -286,20 +297,21 @@ impl RepairRun<'_> {
                 ));
             }
             directory.blocks.extend(walk.indirect);
-            for (_, part) in walk.mapped_blocks.into_iter().take((8u64 << DEPTH_MAX).div_ceil(each) as usize)
+            for (_, table_block) in
+                walk.mapped_blocks.into_iter().take((8u64 << DEPTH_MAX).div_ceil(bytes_per_block) as usize)
             {
-                let block = self.store.block(part)?;
+                let block = self.disk.block(table_block)?;
                 MetaType::Table
-                    .check(part, &block)
+                    .check(table_block, &block)
                     .list()
                     .into_iter()
                     .take(1)
                     .for_each(|problem| directory.mark_for_rebuild(problem));
                 if resembles(MetaType::Table, &block) {
-                    directory.blocks.push(part);
+                    directory.blocks.push(table_block);
                     table.extend(pointers(&block[HEADER_BYTES..]));
                 } else if MetaType::Leaf.is(&block) {
-                    table.push(part);
+                    table.push(table_block);
                 }
             }
         }
@@ -309,8 +321,8 @@ impl RepairRun<'_> {
         Ok(table)
     }
 
-    /// Reads the leaf at `at`, which block `from` points to and which covers `count` table slots from `place` on.
-    fn leaf(
+    /// Reads the leaf at `at`, which block `from` points to and which covers `count` table slots from `slot` on.
+    fn read_leaf(
         &mut self,
         directory: &mut RecoveredDirectory,
         from: u64,
@@ -319,9 +331,9 @@ impl RepairRun<'_> {
         visited: &mut HashSet<u64>,
     ) -> RepairResult<Option<Leaf>> {
         let is_new = self.is_in_data_area(at) && visited.insert(at);
-        let block = if is_new { self.store.block(at)? } else { self.store.empty() };
-        let head = Leaf::read(&block);
-        if !resembles(MetaType::Leaf, &block) || self.is_foreign_leaf(&head, directory.at())? {
+        let block = if is_new { self.disk.block(at)? } else { self.disk.zeroed_block() };
+        let header = Leaf::read(&block);
+        if !resembles(MetaType::Leaf, &block) || self.is_foreign_leaf(&header, directory.at())? {
             let field = if from == directory.at() { "a pointer to a leaf" } else { "lf_next" };
             if !directory.needs_rebuild {
                 directory.mark_for_rebuild(fault(
@@ -334,26 +346,28 @@ impl RepairRun<'_> {
             return Ok(None);
         }
         let depth = directory.dinode.depth.min(DEPTH_MAX);
-        let bits = head.depth.min(depth);
+        let bits = header.depth.min(depth);
         let wanted = 1 << (depth - bits);
-        if !directory.needs_rebuild && (head.depth > depth || count != wanted || slot % wanted != 0) {
+        if !directory.needs_rebuild && (header.depth > depth || count != wanted || slot % wanted != 0) {
             directory.mark_for_rebuild(fault(
                 at,
                 "lf_depth",
-                head.depth,
+                header.depth,
                 format!("must match the leaf's {count} hash table slots, starting at slot {slot}"),
             ));
         }
-        head.check(at, &block, u16::MAX, u64::MAX)
+        header
+            .check(at, &block, u16::MAX, u64::MAX)
             .list()
             .into_iter()
             .for_each(|problem| directory.record_fault(at, problem));
-        let (before, first) = (directory.names.len(), (slot / wanted) as u32);
-        let here = directory.records(at, &block, Leaf::BYTES, head.entries.into());
-        if here != usize::from(head.entries) {
-            directory.record_fault(at, fault(at, "lf_entries", head.entries, format!("must be {here}")));
+        let (before, first) = (directory.entries.len(), (slot / wanted) as u32);
+        let entry_count = directory.collect_entries(at, &block, Leaf::BYTES, header.entries.into());
+        if entry_count != usize::from(header.entries) {
+            directory
+                .record_fault(at, fault(at, "lf_entries", header.entries, format!("must be {entry_count}")));
         }
-        let mut hashes = directory.names[before..].iter().map(|name| dirents::hash(&name.name));
+        let mut hashes = directory.entries[before..].iter().map(|entry| dirents::hash(&entry.name));
         if let Some(hash) =
             hashes.find(|hash| prefix(*hash, bits) != first).filter(|_| !directory.needs_rebuild)
         {
@@ -366,6 +380,6 @@ impl RepairRun<'_> {
         }
         directory.blocks.push(at);
         directory.leaves.push((at, first, bits));
-        Ok(Some(head))
+        Ok(Some(header))
     }
 }

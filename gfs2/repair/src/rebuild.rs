@@ -1,4 +1,4 @@
-//! Writes directories and files: in place if possible, and otherwise into new blocks that a single write of the inode activates.
+//! Writes directories and files: in place if possible, and otherwise into new blocks, which one final write of the inode links in.
 
 use std::collections::BTreeMap;
 
@@ -10,42 +10,42 @@ use crate::read_directory::{DEPTH_MAX, RecoveredDirectory, RecoveredEntry, prefi
 use crate::run::{IO_BYTES_MAX, RepairResult, RepairRun};
 
 /// Writes the entries from byte `start` on. Returns false if they do not fit.
-fn fill(block: &mut [u8], start: usize, names: &[&RecoveredEntry]) -> bool {
+fn write_entries(block: &mut [u8], start: usize, entries: &[&RecoveredEntry]) -> bool {
     dirents::clear(block, start);
-    names.iter().all(|name| {
+    entries.iter().all(|entry| {
         let kind =
-            InodeType::ALL.into_iter().find(|kind| *kind as u16 == name.kind).unwrap_or(InodeType::File);
-        dirents::insert(block, start, name.inum, kind, &name.name)
+            InodeType::ALL.into_iter().find(|kind| *kind as u16 == entry.kind).unwrap_or(InodeType::File);
+        dirents::insert(block, start, entry.inum, kind, &entry.name)
     })
 }
 
-fn bytes_of(names: &[&RecoveredEntry]) -> usize {
-    names.iter().map(|name| dirents::needed(name.name.len())).sum()
+fn entry_bytes(entries: &[&RecoveredEntry]) -> usize {
+    entries.iter().map(|entry| dirents::needed(entry.name.len())).sum()
 }
 
 /// Splits entries, sorted by hash and sharing `bits` leading bits, into leaves. Adds one chain of leaves per hash prefix.
-fn split<'n>(
-    names: &'n [&'n RecoveredEntry],
+fn split_into_leaves<'n>(
+    entries: &'n [&'n RecoveredEntry],
     bits: u16,
     capacity: usize,
     chains: &mut Vec<(u16, Vec<&'n [&'n RecoveredEntry]>)>,
 ) {
-    if bytes_of(names) > capacity && bits < DEPTH_MAX {
-        let (low, high) = names
-            .split_at(names.partition_point(|name| prefix(dirents::hash(&name.name), bits + 1) & 1 == 0));
-        split(low, bits + 1, capacity, chains);
-        return split(high, bits + 1, capacity, chains);
+    if entry_bytes(entries) > capacity && bits < DEPTH_MAX {
+        let (low, high) = entries
+            .split_at(entries.partition_point(|entry| prefix(dirents::hash(&entry.name), bits + 1) & 1 == 0));
+        split_into_leaves(low, bits + 1, capacity, chains);
+        return split_into_leaves(high, bits + 1, capacity, chains);
     }
-    let (mut chain, mut rest) = (Vec::new(), names);
+    let (mut chain, mut rest) = (Vec::new(), entries);
     while chain.is_empty() || !rest.is_empty() {
-        let count = (1..=rest.len()).take_while(|count| bytes_of(&rest[..*count]) <= capacity).count();
+        let count = (1..=rest.len()).take_while(|count| entry_bytes(&rest[..*count]) <= capacity).count();
         chain.push(&rest[..count]);
         rest = &rest[count..];
     }
     chains.push((bits, chain));
 }
 
-fn list(slot: &mut [u8], pointers: &[u64]) {
+fn write_pointers(slot: &mut [u8], pointers: &[u64]) {
     slot.fill(0);
     slot.as_chunks_mut::<8>().0.iter_mut().zip(pointers).for_each(|(slot, to)| *slot = to.to_be_bytes());
 }
@@ -53,62 +53,68 @@ fn list(slot: &mut [u8], pointers: &[u64]) {
 impl RepairRun<'_> {
     /// The number of indirect blocks that `count` data blocks need.
     fn indirect_blocks_for(&self, mut count: usize) -> usize {
-        let mut all = 0;
+        let mut total = 0;
         while count > self.geometry.dinode_pointers() {
             count = count.div_ceil(self.geometry.pointers());
-            all += count;
+            total += count;
         }
-        all
+        total
     }
 
     /// Builds a pointer tree over `level` from `spare` blocks, with its top level in the inode's `block`. Returns the height.
-    fn point(&mut self, mut level: Vec<u64>, spare: &mut Vec<u64>, block: &mut [u8]) -> RepairResult<u16> {
+    fn build_pointer_tree(
+        &mut self,
+        mut level: Vec<u64>,
+        spare: &mut Vec<u64>,
+        block: &mut [u8],
+    ) -> RepairResult<u16> {
         let mut height = 1;
         while level.len() > self.geometry.dinode_pointers() {
             let above = spare.split_off(spare.len() - level.len().div_ceil(self.geometry.pointers()));
             for (at, part) in above.iter().zip(level.chunks(self.geometry.pointers())) {
-                let mut new = self.store.empty();
+                let mut new = self.disk.zeroed_block();
                 MetaType::Indirect.write_header(&mut new);
-                list(&mut new[HEADER_BYTES..], part);
-                self.store.write_new_blocks(*at, &new)?;
+                write_pointers(&mut new[HEADER_BYTES..], part);
+                self.disk.write_new_blocks(*at, &new)?;
             }
             (level, height) = (above, height + 1);
         }
-        list(&mut block[Dinode::BYTES..], &level);
+        write_pointers(&mut block[Dinode::BYTES..], &level);
         Ok(height)
     }
 
-    /// The number of an inode's blocks that its dinode and attributes occupy.
-    pub fn overhead(&self, at: u64) -> u64 {
+    /// The number of blocks that an inode's dinode and extended attributes occupy.
+    pub fn overhead_blocks(&self, at: u64) -> u64 {
         1 + self.inodes.get(&at).map_or(0, |summary| u64::from(summary.attribute_blocks))
     }
 
     /// Whether a directory may use the block, because the block is unshared or was assigned to it.
     pub fn owns_block(&self, directory: u64, block: u64) -> bool {
-        !self.shared.0.contains(&block) || self.directory_owners.get(&block) == Some(&directory)
+        !self.duplicates.0.contains(&block) || self.directory_owners.get(&block) == Some(&directory)
     }
 
     pub fn write_directory(&mut self, mut directory: RecoveredDirectory) -> RepairResult {
         let at = directory.at();
-        directory.names.sort_by_key(|name| (name.name != b".", name.name != b".."));
-        directory.dinode.entries = directory.names.len() as u32;
+        directory.entries.sort_by_key(|entry| (entry.name != b".", entry.name != b".."));
+        directory.dinode.entries = directory.entries.len() as u32;
         if !directory.needs_rebuild
             && directory.dinode.has(DinodeFlags::EXHASH)
             && self.write_leaves(&mut directory)?
         {
-            let blocks = self.overhead(at) + directory.blocks.len() as u64;
+            let blocks = self.overhead_blocks(at) + directory.blocks.len() as u64;
             return self.write_inode(&Dinode { blocks, ..directory.dinode }, directory.block);
         }
-        let RecoveredDirectory { mut dinode, mut block, names, blocks: old, .. } = directory;
-        let mut names: Vec<&RecoveredEntry> = names.iter().collect();
-        let mut blocks = self.overhead(at);
-        if bytes_of(&names) as u64 <= self.geometry.stuffed_bytes() && fill(&mut block, Dinode::BYTES, &names)
+        let RecoveredDirectory { mut dinode, mut block, entries, blocks: old, .. } = directory;
+        let mut entries: Vec<&RecoveredEntry> = entries.iter().collect();
+        let mut blocks = self.overhead_blocks(at);
+        if entry_bytes(&entries) as u64 <= self.geometry.stuffed_bytes()
+            && write_entries(&mut block, Dinode::BYTES, &entries)
         {
             let (flags, size) = (dinode.flags & !DinodeFlags::EXHASH, self.geometry.stuffed_bytes());
             dinode = Dinode { flags, size, depth: 0, height: 0, payload_format: DIRENT_FORMAT, ..dinode };
         } else {
-            names.sort_by_cached_key(|name| dirents::hash(&name.name));
-            blocks += self.write_exhash_directory(&names, &mut dinode, &mut block)?;
+            entries.sort_by_cached_key(|entry| dirents::hash(&entry.name));
+            blocks += self.write_exhash_directory(&entries, &mut dinode, &mut block)?;
         }
         for freed in old {
             if self.owns_block(at, freed) {
@@ -121,11 +127,11 @@ impl RepairRun<'_> {
 
     /// Rewrites the changed leaves. Returns false if the new entries do not fit in them.
     fn write_leaves(&mut self, directory: &mut RecoveredDirectory) -> RepairResult<bool> {
-        for name in directory.names.iter_mut().filter(|name| name.entry_block == 0) {
-            let hash = dirents::hash(&name.name);
+        for entry in directory.entries.iter_mut().filter(|entry| entry.entry_block == 0) {
+            let hash = dirents::hash(&entry.name);
             let slot = directory.leaves.partition_point(|(_, first, bits)| *first < prefix(hash, *bits));
             let Some((leaf, ..)) = directory.leaves.get(slot) else { return Ok(false) };
-            name.entry_block = *leaf;
+            entry.entry_block = *leaf;
             directory.dirty.insert(*leaf);
         }
         let at = directory.at();
@@ -135,21 +141,21 @@ impl RepairRun<'_> {
             .filter(|entry_block| ![0, at].contains(entry_block))
             .map(|entry_block| (*entry_block, Vec::new()))
             .collect();
-        for name in &directory.names {
-            by_block.entry(name.entry_block).and_modify(|names| names.push(name));
+        for entry in &directory.entries {
+            by_block.entry(entry.entry_block).and_modify(|entries| entries.push(entry));
         }
-        if by_block.values().any(|names| bytes_of(names) > self.geometry.block_bytes - Leaf::BYTES) {
+        if by_block.values().any(|entries| entry_bytes(entries) > self.geometry.block_bytes - Leaf::BYTES) {
             return Ok(false);
         }
-        for (entry_block, names) in by_block {
-            let mut block = self.store.block(entry_block)?;
+        for (entry_block, entries) in by_block {
+            let mut block = self.disk.block(entry_block)?;
             let old = Leaf::read(&block);
             MetaType::Leaf.write_header(&mut block);
             let changed_ns = old.changed_ns % 1_000_000_000;
-            Leaf { entries: names.len() as u16, dirent_format: DIRENT_FORMAT, changed_ns, ..old }
+            Leaf { entries: entries.len() as u16, dirent_format: DIRENT_FORMAT, changed_ns, ..old }
                 .write(&mut block);
-            fill(&mut block, Leaf::BYTES, &names);
-            self.store.write_block(entry_block, &block)?;
+            write_entries(&mut block, Leaf::BYTES, &entries);
+            self.disk.write_block(entry_block, &block)?;
         }
         Ok(true)
     }
@@ -157,29 +163,30 @@ impl RepairRun<'_> {
     /// Writes new leaves and a new hash table. Returns the number of blocks used.
     fn write_exhash_directory(
         &mut self,
-        names: &[&RecoveredEntry],
+        entries: &[&RecoveredEntry],
         dinode: &mut Dinode,
         block: &mut [u8],
     ) -> RepairResult<u64> {
         let mut chains = Vec::new();
-        split(names, 0, self.geometry.block_bytes - Leaf::BYTES, &mut chains);
+        split_into_leaves(entries, 0, self.geometry.block_bytes - Leaf::BYTES, &mut chains);
         let min_depth = self.geometry.table_pointers().trailing_zeros() as u16;
         let depth = chains.iter().map(|(bits, _)| *bits).fold(min_depth, u16::max);
-        let parts = if depth == min_depth { 0 } else { (1usize << depth).div_ceil(self.geometry.pointers()) };
+        let table_blocks =
+            if depth == min_depth { 0 } else { (1usize << depth).div_ceil(self.geometry.pointers()) };
         let count = chains.iter().map(|(_, chain)| chain.len()).sum::<usize>()
-            + parts
-            + self.indirect_blocks_for(parts);
+            + table_blocks
+            + self.indirect_blocks_for(table_blocks);
         let mut spare = self.map.allocate(count as u64)?;
         let mut table = Vec::new();
         for (bits, chain) in chains {
             let addrs = spare.split_off(spare.len() - chain.len());
             table.resize(table.len() + (1 << (depth - bits)), addrs[0]);
-            for (number, names) in chain.into_iter().enumerate() {
-                let mut leaf = self.store.empty();
+            for (number, entries) in chain.into_iter().enumerate() {
+                let mut leaf = self.disk.zeroed_block();
                 MetaType::Leaf.write_header(&mut leaf);
-                let head = Leaf {
+                let header = Leaf {
                     depth: bits,
-                    entries: names.len() as u16,
+                    entries: entries.len() as u16,
                     dirent_format: DIRENT_FORMAT,
                     next: addrs.get(number + 1).copied().unwrap_or(0),
                     inode: dinode.inum.addr,
@@ -187,9 +194,9 @@ impl RepairRun<'_> {
                     changed: self.options.now.0,
                     changed_ns: self.options.now.1,
                 };
-                head.write(&mut leaf);
-                fill(&mut leaf, Leaf::BYTES, names);
-                self.store.write_new_blocks(addrs[number], &leaf)?;
+                header.write(&mut leaf);
+                write_entries(&mut leaf, Leaf::BYTES, entries);
+                self.disk.write_new_blocks(addrs[number], &leaf)?;
             }
         }
         *dinode = Dinode {
@@ -200,18 +207,18 @@ impl RepairRun<'_> {
             payload_format: 0,
             ..*dinode
         };
-        if parts == 0 {
-            list(&mut block[Dinode::BYTES..], &table);
+        if table_blocks == 0 {
+            write_pointers(&mut block[Dinode::BYTES..], &table);
             return Ok(count as u64);
         }
-        let addrs = spare.split_off(spare.len() - parts);
+        let addrs = spare.split_off(spare.len() - table_blocks);
         for (at, part) in addrs.iter().zip(table.chunks(self.geometry.pointers())) {
-            let mut new = self.store.empty();
+            let mut new = self.disk.zeroed_block();
             MetaType::Table.write_header(&mut new);
-            list(&mut new[HEADER_BYTES..], part);
-            self.store.write_new_blocks(*at, &new)?;
+            write_pointers(&mut new[HEADER_BYTES..], part);
+            self.disk.write_new_blocks(*at, &new)?;
         }
-        dinode.height = self.point(addrs, &mut spare, block)?;
+        dinode.height = self.build_pointer_tree(addrs, &mut spare, block)?;
         Ok(count as u64)
     }
 
@@ -223,48 +230,50 @@ impl RepairRun<'_> {
         size: u64,
         content: &dyn Fn(u64, u64, &mut [u8]),
     ) -> RepairResult {
-        let mut block = self.store.block(at)?;
+        let mut block = self.disk.block(at)?;
         let mut dinode = Dinode::read(&block);
-        let old = self.list(&dinode, &block)?;
+        let old = self.list_blocks(&dinode, &block)?;
         let count = if size <= self.geometry.stuffed_bytes() {
             0
         } else {
             size.div_ceil(self.geometry.bytes()) as usize
         };
         let mut addrs = vec![0; count];
-        let (stay, go): (Vec<_>, Vec<_>) =
+        let (kept, dropped): (Vec<_>, Vec<_>) =
             old.mapped_blocks.iter().partition(|(slot, _)| *slot < count as u64);
-        stay.iter().for_each(|(slot, to)| addrs[*slot as usize] = *to);
-        let is_same = stay.len() == count && go.is_empty() && count > 0;
-        let indirect = if is_same { old.indirect.len() } else { self.indirect_blocks_for(count) };
+        kept.iter().for_each(|(slot, to)| addrs[*slot as usize] = *to);
+        let keeps_layout = kept.len() == count && dropped.is_empty() && count > 0;
+        let indirect = if keeps_layout { old.indirect.len() } else { self.indirect_blocks_for(count) };
         let mut spare =
-            self.map.allocate((count - stay.len() + if is_same { 0 } else { indirect }) as u64)?;
-        let mut new = spare.split_off(spare.len() - (count - stay.len())).into_iter();
+            self.map.allocate((count - kept.len() + if keeps_layout { 0 } else { indirect }) as u64)?;
+        let mut new = spare.split_off(spare.len() - (count - kept.len())).into_iter();
         addrs.iter_mut().filter(|to| **to == 0).zip(&mut new).for_each(|(slot, to)| *slot = to);
-        let (each, mut slot) = (self.geometry.block_bytes, 0);
-        let written = if self.store.is_dry_run && size >= 8 << 20 { &[][..] } else { &addrs };
-        for run in written.chunk_by(|a, b| a + 1 == *b).flat_map(|run| run.chunks(IO_BYTES_MAX / each)) {
-            let mut piece = vec![0; run.len() * each];
-            for (to, part) in run.iter().zip(piece.chunks_exact_mut(each)) {
+        let (block_bytes, mut slot) = (self.geometry.block_bytes, 0);
+        let written = if self.disk.is_dry_run && size >= 8 << 20 { &[][..] } else { &addrs };
+        for run in written.chunk_by(|a, b| a + 1 == *b).flat_map(|run| run.chunks(IO_BYTES_MAX / block_bytes))
+        {
+            let mut piece = vec![0; run.len() * block_bytes];
+            for (to, part) in run.iter().zip(piece.chunks_exact_mut(block_bytes)) {
                 content(slot, *to, part);
                 slot += 1;
             }
-            self.store.write_new_blocks(run[0], &piece)?;
+            self.disk.write_new_blocks(run[0], &piece)?;
         }
         if count == 0 {
             block[Dinode::BYTES..].fill(0);
             content(0, at, &mut block[Dinode::BYTES..]);
             dinode.height = 0;
-        } else if !is_same {
-            dinode.height = self.point(addrs, &mut spare, &mut block)?;
+        } else if !keeps_layout {
+            dinode.height = self.build_pointer_tree(addrs, &mut spare, &mut block)?;
         }
-        if !is_same {
-            go.iter()
+        if !keeps_layout {
+            dropped
+                .iter()
                 .map(|(_, to)| to)
                 .chain(&old.indirect)
                 .for_each(|freed| self.map.mark_in_use(*freed, BlockState::Free));
         }
-        let blocks = self.overhead(at) + (count + indirect) as u64;
+        let blocks = self.overhead_blocks(at) + (count + indirect) as u64;
         self.write_inode(&Dinode { size, blocks, ..dinode }, block)
     }
 
@@ -276,7 +285,7 @@ impl RepairRun<'_> {
         let index = self
             .map
             .group_of(at)
-            .map(|part| (part.generation.unwrap_or(0), part.index.data0..part.index.end()));
+            .map(|group| (group.generation.unwrap_or(0), group.index.data0..group.index.end()));
         let (next_generation, range) = index.unwrap_or((0, 0..0));
         let generation = self
             .inodes
@@ -298,7 +307,7 @@ impl RepairRun<'_> {
             ..Dinode::default()
         };
         (dinode.atime, dinode.mtime, dinode.ctime) = (now, now, now);
-        let mut block = self.store.empty();
+        let mut block = self.disk.zeroed_block();
         if kind == InodeType::Directory {
             dinode = Dinode {
                 size: self.geometry.stuffed_bytes(),
@@ -318,7 +327,7 @@ impl RepairRun<'_> {
         }
         MetaType::Dinode.write_header(&mut block);
         dinode.write(&mut block);
-        self.store.write_new_blocks(at, &block)?;
+        self.disk.write_new_blocks(at, &block)?;
         let summary = InodeSummary {
             formal: generation,
             generation,
@@ -330,9 +339,9 @@ impl RepairRun<'_> {
             attribute_blocks: 0,
             links,
             trusted_links: 0,
-            names: 0,
+            kept_links: 0,
             parent: (0, 0),
-            dots: if parent == 0 { at } else { parent },
+            dotdot: if parent == 0 { at } else { parent },
         };
         self.inodes.insert(at, summary);
         Ok(inum)

@@ -1,6 +1,6 @@
 //! Locates the resource groups from the rindex and their headers or, if both are lost, from their neighbours.
 //!
-//! A guessed location is accepted only if nothing that the survey finds points into the group's header blocks.
+//! A guessed location is accepted only if nothing that the reference scan finds points into the group's header blocks.
 
 use std::collections::BTreeMap;
 
@@ -37,14 +37,15 @@ impl GroupLayout {
         is_free && self.0.insert(group.index.addr, group).is_none()
     }
 
-    fn data(&self) -> u64 {
+    fn data_blocks(&self) -> u64 {
         self.0.values().map(|group| u64::from(group.index.data)).sum()
     }
 
     /// The median distance between consecutive groups.
     fn stride(&self, journals: &[(u64, u64)]) -> Option<u64> {
-        let plain = self.0.values().filter(|group| journals.iter().all(|(at, _)| *at != group.index.data0));
-        let mut all: Vec<u64> = plain
+        let non_journal =
+            self.0.values().filter(|group| journals.iter().all(|(at, _)| *at != group.index.data0));
+        let mut all: Vec<u64> = non_journal
             .map(|LocatedGroup { index, next, .. }| {
                 next.filter(|next| *next >= index.end()).unwrap_or(index.end()) - index.addr
             })
@@ -88,10 +89,10 @@ impl RepairRun<'_> {
     }
 
     fn header_at(&mut self, addr: u64) -> RepairResult<Option<LocatedGroup>> {
-        if addr <= self.first() || addr >= self.blocks {
+        if addr <= self.superblock_addr() || addr >= self.blocks {
             return Ok(None);
         }
-        Ok(group_from_header(self.geometry, addr, &self.store.block(addr)?))
+        Ok(group_from_header(self.geometry, addr, &self.disk.block(addr)?))
     }
 
     /// Adds a group that was found by its header, and the groups that its `rg_skip` chain leads to.
@@ -106,10 +107,10 @@ impl RepairRun<'_> {
         Ok(())
     }
 
-    /// Adds the groups on which the rindex and the headers agree, and then those that only one of them knows. Returns whether the
+    /// Adds the groups on which the rindex and the headers agree, and then those that only one of the two describes. Returns whether the
     /// rindex lists them all.
     fn add_listed_groups(&mut self, entries: &[Index], layout: &mut GroupLayout) -> RepairResult<bool> {
-        let mut others = Vec::new();
+        let mut candidates = Vec::new();
         for index in entries {
             let header = self.header_at(index.addr)?;
             match header {
@@ -129,17 +130,17 @@ impl RepairRun<'_> {
                 Some(group) if group.index == *index => _ = layout.add(group),
                 _ => {
                     let is_valid = index.check(0, self.geometry, self.blocks).first().is_ok();
-                    others.extend(is_valid.then_some(LocatedGroup {
+                    candidates.extend(is_valid.then_some(LocatedGroup {
                         index: *index,
                         next: None,
                         is_guessed: false,
                     }));
-                    others.extend(header.filter(|group| group.index.end() <= self.blocks));
+                    candidates.extend(header.filter(|group| group.index.end() <= self.blocks));
                 }
             }
         }
-        others.sort_by_key(|LocatedGroup { index, .. }| (index.data % 4, u32::MAX - index.data));
-        others.into_iter().for_each(|group| _ = layout.add(group));
+        candidates.sort_by_key(|LocatedGroup { index, .. }| (index.data % 4, u32::MAX - index.data));
+        candidates.into_iter().for_each(|group| _ = layout.add(group));
         let is_complete = !entries.is_empty() && layout.0.len() == entries.len();
         for next in layout.0.values().filter_map(|group| group.next).collect::<Vec<_>>() {
             if !layout.0.contains_key(&next) {
@@ -153,7 +154,7 @@ impl RepairRun<'_> {
     /// The start and end of each gap that may contain groups. `total` is the number of data blocks in all groups, if known.
     fn gaps(&self, layout: &GroupLayout, total: Option<u64>) -> Vec<(u64, u64)> {
         let mut gaps = Vec::new();
-        let (mut end, mut next) = (self.first() + 1, None);
+        let (mut end, mut next) = (self.superblock_addr() + 1, None);
         for group in layout.0.values() {
             let addr = group.index.addr;
             let start = next.filter(|next| (end..=addr).contains(next)).unwrap_or(end);
@@ -162,21 +163,22 @@ impl RepairRun<'_> {
         }
         let is_last = next.is_some_and(|next| next < end);
         let start = next.filter(|next| (end..self.blocks).contains(next)).unwrap_or(end);
-        let missing = total.map(|total| total.saturating_sub(layout.data()));
+        let missing = total.map(|total| total.saturating_sub(layout.data_blocks()));
         if !is_last && missing != Some(0) && self.blocks - start >= PADDING_BLOCKS {
             // Headers take at most one block in two thousand.
-            let most = missing.map_or(self.blocks, |blocks| start + blocks + blocks / 500 + PADDING_BLOCKS);
-            gaps.push((start, most.min(self.blocks)));
+            let gap_end =
+                missing.map_or(self.blocks, |blocks| start + blocks + blocks / 500 + PADDING_BLOCKS);
+            gaps.push((start, gap_end.min(self.blocks)));
         }
         gaps
     }
 
     /// Finds groups in the gaps by their headers.
-    fn search(&mut self, layout: &mut GroupLayout, total: Option<u64>) -> RepairResult {
+    fn search_gaps(&mut self, layout: &mut GroupLayout, total: Option<u64>) -> RepairResult {
         let (geometry, mut from) = (self.geometry, 0);
         while let Some((start, end)) = self.gaps(layout, total).into_iter().find(|(_, end)| *end > from) {
             let start = start.max(from);
-            // Try the usual distance first, because headers of an older file system may lie in between.
+            // Try the median distance first, because headers of an older file system may lie in between.
             let mut found = None;
             for addr in
                 layout.stride(&[]).into_iter().flat_map(|stride| start + stride - 1..=start + stride + 1)
@@ -188,7 +190,7 @@ impl RepairRun<'_> {
                 Some(found) => Some(found),
                 None => {
                     let until = end.min(start + 2 * GROUP_BYTES_MAX / geometry.bytes());
-                    self.scan(start, until, |at, block| {
+                    self.scan_blocks(start, until, |at, block| {
                         group_from_header(geometry, at, block).filter(|group| group.index.end() <= end)
                     })?
                 }
@@ -199,8 +201,8 @@ impl RepairRun<'_> {
         Ok(())
     }
 
-    /// Guesses where groups start in a gap: around journals, before bitmap blocks, and at the usual distance.
-    fn starts(
+    /// Guesses where groups start in a gap: around journals, before bitmap blocks, and at the median distance between groups.
+    fn guess_group_starts(
         &mut self,
         (start, end): (u64, u64),
         journals: &[(u64, u64)],
@@ -213,14 +215,14 @@ impl RepairRun<'_> {
                 [at.saturating_sub(rgrp_header_blocks_for(self.geometry, data as u32).into()), at + data]
             {
                 if (start..end).contains(&addr)
-                    && MetaType::of(&self.store.block(addr)?).is_none_or(|kind| kind == MetaType::Group)
+                    && MetaType::of(&self.disk.block(addr)?).is_none_or(|kind| kind == MetaType::Group)
                 {
                     starts.push(addr);
                 }
             }
         }
         let mut before = Some(MetaType::Bitmap);
-        self.scan(start, end, |at, block| {
+        self.scan_blocks(start, end, |at, block| {
             let is_copy = journals.iter().any(|(first, blocks)| (*first..first + blocks).contains(&at));
             let kind = MetaType::of(block);
             if kind == Some(MetaType::Bitmap) && before.is_none_or(|kind| kind == MetaType::Group) && !is_copy
@@ -231,7 +233,7 @@ impl RepairRun<'_> {
             None::<()>
         })?;
         starts.sort_unstable();
-        let is_leading = start == self.first() + 1;
+        let is_leading = start == self.superblock_addr() + 1;
         if starts.first().is_none_or(|first| !is_leading && first - start >= PADDING_BLOCKS)
             && (!is_leading || journals.is_empty())
         {
@@ -255,23 +257,23 @@ impl RepairRun<'_> {
         Ok(all)
     }
 
-    fn guess(&mut self, layout: &mut GroupLayout, total: Option<u64>) -> RepairResult {
+    fn guess_groups(&mut self, layout: &mut GroupLayout, total: Option<u64>) -> RepairResult {
         let mut journals = Vec::new();
         for (_, at) in self.peek_journals()? {
             if self.is_in_data_area(at) {
-                journals.push((at, Dinode::read(&self.store.block(at)?).blocks.min(self.blocks)));
+                journals.push((at, Dinode::read(&self.disk.block(at)?).blocks.min(self.blocks)));
             }
         }
         let stride = layout.stride(&journals);
         for gap in self.gaps(layout, total) {
             let is_tail = layout.0.range(gap.1..).next().is_none();
-            let starts = self.starts(gap, &journals, stride)?;
+            let starts = self.guess_group_starts(gap, &journals, stride)?;
             for (number, addr) in starts.iter().enumerate() {
                 let end = starts.get(number + 1).copied();
                 let mut size =
                     (end.unwrap_or(gap.1) - addr).min(GROUP_BYTES_MAX / self.geometry.bytes()) as u32;
                 if let Some(total) = total.filter(|_| is_tail && end.is_none()) {
-                    let data = total.saturating_sub(layout.data()).min(size.into()) as u32;
+                    let data = total.saturating_sub(layout.data_blocks()).min(size.into()) as u32;
                     size = size.min(data + rgrp_header_blocks_for(self.geometry, data));
                 }
                 if let Some(index) = Index::plan(self.geometry, *addr, size) {
@@ -291,29 +293,30 @@ impl RepairRun<'_> {
             .values()
             .next_back()
             .is_some_and(|last| last.next.is_none_or(|next| next >= last.index.end()));
-        if !is_complete || may_continue && total.is_some_and(|total| total >= layout.data() + PADDING_BLOCKS)
+        if !is_complete
+            || may_continue && total.is_some_and(|total| total >= layout.data_blocks() + PADDING_BLOCKS)
         {
-            self.search(&mut layout, total)?;
+            self.search_gaps(&mut layout, total)?;
             if layout.0.is_empty() && self.superblock.master.addr == 0 {
                 return Err(RepairError::NoFileSystem);
             }
-            self.guess(&mut layout, total)?;
+            self.guess_groups(&mut layout, total)?;
         }
         let count = layout.0.len();
         // Three bitmaps with two bits for each block.
-        let map_bytes = layout.data() / 4 * 3;
+        let map_bytes = layout.data_blocks() / 4 * 3;
         crate::run::require_memory(0, map_bytes)?;
-        let mut parts = Vec::with_capacity(count);
+        let mut groups = Vec::with_capacity(count);
         for group in layout.0.into_values() {
-            self.progress(RepairPass::Groups, parts.len(), count);
-            parts.push(self.read_group(group)?);
+            self.progress(RepairPass::Groups, groups.len(), count);
+            groups.push(self.read_group(group)?);
         }
-        let inodes: u64 = parts
+        let inodes: u64 = groups
             .iter()
-            .map(|part| u64::from(resource_group::count(&part.on_disk, part.index.data)[3]))
+            .map(|bitmaps| u64::from(resource_group::count(&bitmaps.on_disk, bitmaps.index.data)[3]))
             .sum();
         crate::run::require_memory(map_bytes, inodes * INODE_BYTES)?;
-        self.map.groups = parts;
+        self.map.groups = groups;
         if count == 0 { Err(RepairError::NoFileSystem) } else { Ok(()) }
     }
 
@@ -322,15 +325,15 @@ impl RepairRun<'_> {
         LocatedGroup { index, is_guessed, .. }: LocatedGroup,
     ) -> RepairResult<GroupBitmaps> {
         let (geometry, bytes) = (self.geometry, index.bitmap_bytes as usize);
-        let (mut found, mut unknown, mut header) = (Vec::with_capacity(bytes), Vec::new(), None);
-        self.scan(index.addr, index.data0, |at, block| {
+        let (mut on_disk, mut unknown, mut header) = (Vec::with_capacity(bytes), Vec::new(), None);
+        self.scan_blocks(index.addr, index.data0, |at, block| {
             let is_first = at == index.addr;
             let (first, count) = index.bitmap_range(geometry, (at - index.addr) as u32);
             let length = count.div_ceil(4) as usize;
             if resembles(if is_first { MetaType::Group } else { MetaType::Bitmap }, block) {
-                found.extend(resource_group::bitmap(block, is_first).iter().take(length));
+                on_disk.extend(resource_group::bitmap(block, is_first).iter().take(length));
             } else {
-                found.resize(found.len() + length, 0);
+                on_disk.resize(on_disk.len() + length, 0);
                 unknown.push(first..first + u64::from(count));
             }
             if is_first && is_header_intact(block) {
@@ -344,7 +347,7 @@ impl RepairRun<'_> {
             generation: header.map(|header| header.generation),
             allows_allocation: header.is_none_or(|header| header.flags & NO_ALLOCATION == 0),
             unknown,
-            on_disk: found,
+            on_disk,
             claimed: vec![0; bytes],
             in_use: vec![0; bytes],
         })

@@ -22,7 +22,7 @@ pub const IO_BYTES_MAX: usize = 1 << 20;
 const OVERHEAD_BYTES: u64 = 8 << 20;
 
 pub struct RepairRun<'a> {
-    pub store: RepairDisk<'a>,
+    pub disk: RepairDisk<'a>,
     pub geometry: Geometry,
     pub options: RepairOptions,
     prompter: &'a mut dyn RepairPrompter,
@@ -34,13 +34,13 @@ pub struct RepairRun<'a> {
     pub map: AllocationMap,
     pub inodes: BTreeMap<u64, InodeSummary>,
     /// The blocks that were claimed more than once, and the number of extra claims.
-    pub shared: (HashSet<u64>, usize),
+    pub duplicates: (HashSet<u64>, usize),
     /// The multiply claimed blocks that a directory keeps, each with that directory.
     pub directory_owners: HashMap<u64, u64>,
     /// Leaves that no hash table points to, by the directory that they claim to belong to.
     pub orphaned_leaves: HashMap<u64, Vec<u64>>,
     /// The owners whose block usage a repair has changed.
-    pub touched: BTreeSet<Owner>,
+    pub changed_owners: BTreeSet<Owner>,
     pub outcome: RepairOutcome,
 }
 
@@ -94,7 +94,7 @@ impl<'a> RepairRun<'a> {
         let (superblock, geometry) = superblock::find(disk)?;
         Ok(RepairRun {
             blocks: disk.size_bytes() / geometry.bytes(),
-            store: RepairDisk::new(disk, geometry, options.is_dry_run),
+            disk: RepairDisk::new(disk, geometry, options.is_dry_run),
             geometry,
             options,
             prompter,
@@ -102,35 +102,35 @@ impl<'a> RepairRun<'a> {
             superblock,
             map: AllocationMap::default(),
             inodes: BTreeMap::new(),
-            shared: Default::default(),
+            duplicates: Default::default(),
             directory_owners: HashMap::new(),
             orphaned_leaves: HashMap::new(),
-            touched: BTreeSet::new(),
+            changed_owners: BTreeSet::new(),
             outcome: RepairOutcome::default(),
         })
     }
 
     pub fn finish(mut self) -> RepairResult<RepairOutcome> {
-        let done = self.steps();
-        match done {
-            Err(RepairError::Io(_)) if self.store.is_overlay_full() => return Err(RepairError::OverlayFull),
+        let result = self.run_steps();
+        match result {
+            Err(RepairError::Io(_)) if self.disk.is_overlay_full() => return Err(RepairError::OverlayFull),
             Err(RepairError::Io(error)) => return Err(error.into()),
             _ => {}
         }
-        self.store.flush()?;
-        self.outcome.has_fsck_marker = self.store.has_unrecorded_blocks
-            || self.was_repair_interrupted && (done.is_err() || self.store.is_dry_run);
+        self.disk.flush()?;
+        self.outcome.has_fsck_marker = self.disk.has_unrecorded_blocks
+            || self.was_repair_interrupted && (result.is_err() || self.disk.is_dry_run);
         if self.outcome.repaired > 0 && !self.outcome.has_fsck_marker {
-            self.store.mark(FSCK_PREFIX, LOCK_PREFIX)?;
+            self.disk.replace_protocol_prefix(FSCK_PREFIX, LOCK_PREFIX)?;
         }
-        done?;
+        result?;
         if self.outcome.unrepaired == 0 {
             self.verify()?;
         }
         Ok(self.outcome)
     }
 
-    fn steps(&mut self) -> RepairResult {
+    fn run_steps(&mut self) -> RepairResult {
         self.find_master()?;
         self.replay()?;
         self.load_groups()?;
@@ -140,8 +140,8 @@ impl<'a> RepairRun<'a> {
         self.free_unlinked()?;
         self.claim_directory_blocks()?;
         self.repair_inodes()?;
-        // Flush, so that the owners point to their copies before any original changes.
-        self.store.flush()?;
+        // Flush, so that inodes point to their cloned blocks before any original block is modified.
+        self.disk.flush()?;
         self.repair_directories()?;
         self.progress(RepairPass::System, 0, 1);
         self.create_master_and_root()?;
@@ -158,7 +158,7 @@ impl<'a> RepairRun<'a> {
         self.progress(RepairPass::Verify, 0, 1);
         // The checker builds its own tables.
         (self.map, self.inodes) = Default::default();
-        let faults = match gfs2_check::check(&mut self.store) {
+        let faults = match gfs2_check::check(&mut self.disk) {
             Ok(report) => report.faults,
             Err(FsReadError::Io(error)) => return Err(error.into()),
             Err(FsReadError::Corrupt(fault)) => vec![fault],
@@ -176,7 +176,7 @@ impl<'a> RepairRun<'a> {
 
     /// Asks the prompter, and returns whether the repair is to be written to the disk.
     fn confirm_repair(&mut self, finding: &Finding) -> RepairResult<bool> {
-        let decision = if self.store.is_dry_run {
+        let decision = if self.disk.is_dry_run {
             self.prompter.report(finding);
             RepairDecision::No
         } else {
@@ -187,7 +187,7 @@ impl<'a> RepairRun<'a> {
             RepairDecision::No => self.outcome.unrepaired += 1,
             RepairDecision::Yes => {
                 if self.outcome.repaired == 0 {
-                    self.store.mark(LOCK_PREFIX, FSCK_PREFIX)?;
+                    self.disk.replace_protocol_prefix(LOCK_PREFIX, FSCK_PREFIX)?;
                 }
                 self.outcome.repaired += 1;
             }
@@ -195,15 +195,15 @@ impl<'a> RepairRun<'a> {
         Ok(decision == RepairDecision::Yes)
     }
 
-    /// Asks about a repair that the caller makes in any case. After a refusal, it is made in memory.
+    /// Offers a repair that the caller makes in any case. If it is declined, it and all later repairs are made only in memory.
     pub fn offer_required_repair(&mut self, fault: FieldFault, remedy: &'static str) -> RepairResult {
-        self.store.is_dry_run |= !self.confirm_repair(&Finding { fault, remedy, is_risky: false })?;
+        self.disk.is_dry_run |= !self.confirm_repair(&Finding { fault, remedy, is_risky: false })?;
         Ok(())
     }
 
     /// Like `offer_required_repair`, for a repair that discards something.
     pub fn offer_risky_repair(&mut self, fault: FieldFault, remedy: &'static str) -> RepairResult {
-        self.store.is_dry_run |= !self.confirm_repair(&Finding { fault, remedy, is_risky: true })?;
+        self.disk.is_dry_run |= !self.confirm_repair(&Finding { fault, remedy, is_risky: true })?;
         Ok(())
     }
 
@@ -212,8 +212,8 @@ impl<'a> RepairRun<'a> {
         faults.into_iter().try_for_each(|fault| self.offer_required_repair(fault, "Correct the value"))
     }
 
-    /// Asks about a count that nothing depends on. Returns whether to correct it.
-    pub fn offer(&mut self, fault: FieldFault) -> RepairResult<bool> {
+    /// Offers to correct a count that nothing depends on. Returns whether the repair was accepted.
+    pub fn offer_count_repair(&mut self, fault: FieldFault) -> RepairResult<bool> {
         self.confirm_repair(&Finding { fault, remedy: "Correct the value", is_risky: false })
     }
 
@@ -223,8 +223,8 @@ impl<'a> RepairRun<'a> {
     }
 
     /// Reports that the repair at block `at` ran out of space, and lets the run continue.
-    pub fn tolerate_no_space<T>(&mut self, at: u64, done: RepairResult<T>) -> RepairResult<Option<T>> {
-        let Err(RepairError::Full(needed)) = done else { return done.map(Some) };
+    pub fn tolerate_no_space<T>(&mut self, at: u64, result: RepairResult<T>) -> RepairResult<Option<T>> {
+        let Err(RepairError::Full(needed)) = result else { return result.map(Some) };
         let problem = fault(
             at,
             "the number of blocks needed for the repair",
@@ -235,20 +235,20 @@ impl<'a> RepairRun<'a> {
         Ok(None)
     }
 
-    /// Calls `each` for the blocks from `from` up to `end`, until it returns a value.
-    pub fn scan<T>(
+    /// Calls `visit` for the blocks from `from` up to `end`, until it returns a value.
+    pub fn scan_blocks<T>(
         &mut self,
         from: u64,
         end: u64,
-        mut each: impl FnMut(u64, &[u8]) -> Option<T>,
+        mut visit: impl FnMut(u64, &[u8]) -> Option<T>,
     ) -> RepairResult<Option<T>> {
         let bytes = self.geometry.block_bytes;
         let mut piece = vec![0; IO_BYTES_MAX.min(end.saturating_sub(from).min(1 << 20) as usize * bytes)];
         for first in (from..end).step_by(IO_BYTES_MAX / bytes) {
             let count = (end - first).min((IO_BYTES_MAX / bytes) as u64) as usize;
-            self.store.read(first * self.geometry.bytes(), &mut piece[..count * bytes])?;
+            self.disk.read(first * self.geometry.bytes(), &mut piece[..count * bytes])?;
             let mut blocks = (first..).zip(piece[..count * bytes].chunks_exact(bytes));
-            if let Some(found) = blocks.find_map(|(at, block)| each(at, block)) {
+            if let Some(found) = blocks.find_map(|(at, block)| visit(at, block)) {
                 return Ok(Some(found));
             }
         }

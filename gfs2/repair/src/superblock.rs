@@ -50,38 +50,38 @@ pub fn find(disk: &mut dyn Disk) -> RepairResult<(Superblock, Geometry)> {
     Err(RepairError::NoFileSystem)
 }
 
-fn field(text: &[u8]) -> [u8; 64] {
+fn text_field(text: &[u8]) -> [u8; 64] {
     let mut field = [0; 64];
     let printable = text.iter().take_while(|byte| (0x20..0x7f).contains(*byte));
-    field.iter_mut().take(63).zip(printable).for_each(|(offset, byte)| *offset = *byte);
+    field.iter_mut().take(63).zip(printable).for_each(|(slot, byte)| *slot = *byte);
     field
 }
 
 impl RepairRun<'_> {
     /// The block of the superblock.
-    pub fn first(&self) -> u64 {
+    pub fn superblock_addr(&self) -> u64 {
         SUPERBLOCK_AT / self.geometry.bytes()
     }
 
     /// If there is a directory at `at`, returns whether it is its own parent and whether it is a system directory.
     fn probe_directory(&mut self, at: u64) -> RepairResult<Option<(bool, bool)>> {
         let Some(directory) = self.peek_directory(at)? else { return Ok(None) };
-        let marks = [
+        let evidence = [
             directory.dinode.has(DinodeFlags::SYSTEM),
             directory.find(b"jindex").is_some(),
             directory.find(b"per_node").is_some(),
         ];
-        let is_system = marks[0] && (marks[1] || marks[2] || at != self.superblock.root.addr)
-            || marks[1] && marks[2] && at == self.superblock.master.addr;
+        let is_system = evidence[0] && (evidence[1] || evidence[2] || at != self.superblock.root.addr)
+            || evidence[1] && evidence[2] && at == self.superblock.master.addr;
         Ok(Some((directory.find(b"..").is_some_and(|parent| parent.addr == at), is_system)))
     }
 
     /// Finds the master or root directory: the one in the superblock, or a better candidate from the bitmaps. Returns 0 if there
     /// is none.
-    fn find_master_or_root(&mut self, named: u64, is_master: bool) -> RepairResult<u64> {
-        let candidate = self.probe_directory(named)?;
+    fn find_master_or_root(&mut self, recorded: u64, is_master: bool) -> RepairResult<u64> {
+        let candidate = self.probe_directory(recorded)?;
         if candidate == Some((true, is_master)) {
-            return Ok(named);
+            return Ok(recorded);
         }
         if self.map.groups.is_empty() {
             self.read_groups(&[], None)?;
@@ -93,7 +93,7 @@ impl RepairRun<'_> {
                 }
             }
         }
-        Ok(if candidate.is_some_and(|(_, is_system)| is_system == is_master) { named } else { 0 })
+        Ok(if candidate.is_some_and(|(_, is_system)| is_system == is_master) { recorded } else { 0 })
     }
 
     pub fn find_master(&mut self) -> RepairResult {
@@ -109,13 +109,13 @@ impl RepairRun<'_> {
     }
 
     pub fn repair_superblock(&mut self) -> RepairResult {
-        let at = self.first();
-        let found = self.store.block(at)?;
+        let at = self.superblock_addr();
+        let found = self.disk.block(at)?;
         let old = Superblock::read(&found);
         let inum =
             |addr: u64| Inum { formal: self.inodes.get(&addr).map_or(0, |summary| summary.formal), addr };
         let protocol = text(&old.lock_protocol).replacen("fsck_", "lock_", 1);
-        let table = field(&old.lock_table);
+        let table = text_field(&old.lock_table);
         let is_known = LOCK_PROTOCOLS.contains(&protocol.as_str());
         let (master, root) = (inum(self.superblock.master.addr), inum(self.superblock.root.addr));
         // If in doubt, choose lock_dlm. A mount that demands a cluster is less harmful than nodes that write without locks.
@@ -134,7 +134,7 @@ impl RepairRun<'_> {
             block_shift: self.geometry.block_bytes.trailing_zeros(),
             master,
             root,
-            lock_protocol: field(LOCK_PROTOCOLS[usize::from(!is_nolock)].as_bytes()),
+            lock_protocol: text_field(LOCK_PROTOCOLS[usize::from(!is_nolock)].as_bytes()),
             lock_table: if is_lost && !is_known { [0; 64] } else { table },
             uuid: if is_lost && !is_known { self.options.uuid } else { old.uuid },
         };
@@ -151,15 +151,15 @@ impl RepairRun<'_> {
         }
         let mut expected = found.clone();
         // A missing directory is reported later, when one can be created.
-        let named = |new: Inum, old| if new.addr == 0 { old } else { new };
-        Superblock { master: named(master, old.master), root: named(root, old.root), ..self.superblock }
+        let or_old = |new: Inum, old| if new.addr == 0 { old } else { new };
+        Superblock { master: or_old(master, old.master), root: or_old(root, old.root), ..self.superblock }
             .write(&mut expected);
         let mut faults = MetaType::Superblock.check(at, &found).list();
         faults.extend(differences(at, &Superblock::FIELDS[..6], &found, &expected));
         self.offer_field_repairs(faults)?;
         // By now, this run may have set the `fsck_` prefix itself.
         let lock_protocol =
-            if self.was_repair_interrupted { old.lock_protocol } else { field(protocol.as_bytes()) };
+            if self.was_repair_interrupted { old.lock_protocol } else { text_field(protocol.as_bytes()) };
         let is_padded = old.lock_protocol[protocol.len().min(64)..].iter().all(|byte| *byte == 0);
         let seen = Superblock {
             lock_protocol: if is_padded { lock_protocol } else { old.lock_protocol },
@@ -187,7 +187,7 @@ impl RepairRun<'_> {
     }
 
     pub fn write_superblock(&mut self) -> RepairResult {
-        let mut block = self.store.block(self.first())?;
+        let mut block = self.disk.block(self.superblock_addr())?;
         if !resembles(MetaType::Superblock, &block) {
             block.fill(0);
         }
@@ -195,7 +195,7 @@ impl RepairRun<'_> {
         marked.lock_protocol[..FSCK_PREFIX.len()].copy_from_slice(FSCK_PREFIX);
         MetaType::Superblock.write_header(&mut block);
         marked.write(&mut block);
-        self.store.write_block(self.first(), &block)?;
-        Ok(self.store.flush()?)
+        self.disk.write_block(self.superblock_addr(), &block)?;
+        Ok(self.disk.flush()?)
     }
 }

@@ -24,7 +24,7 @@ enum SystemFileRole {
     Small(usize),
 }
 
-/// The addresses of the valid system files. A file is missing if there was no space to repair it.
+/// The addresses of the valid system files. A file is omitted if there was no space to repair it.
 #[derive(Default)]
 pub struct SystemInodes {
     pub inum: Option<u64>,
@@ -46,18 +46,18 @@ impl RepairRun<'_> {
         if inode.summary.kind != InodeType::File {
             return Ok(Vec::new());
         }
-        self.bytes(&inode.dinode, &inode.block, max_bytes)
+        self.read_file(&inode.dinode, &inode.block, max_bytes)
     }
 
-    fn bytes(&mut self, dinode: &Dinode, block: &[u8], max_bytes: u64) -> RepairResult<Vec<u8>> {
+    fn read_file(&mut self, dinode: &Dinode, block: &[u8], max_bytes: u64) -> RepairResult<Vec<u8>> {
         let size = dinode.size.min(max_bytes) as usize;
         if dinode.is_stuffed() {
             return Ok(block[Dinode::BYTES..].iter().take(size).copied().collect());
         }
-        let (mut bytes, each) = (vec![0; size], self.geometry.block_bytes);
-        for (slot, at) in self.list(dinode, block)?.mapped_blocks {
-            if let Some(part) = bytes.chunks_mut(each).nth(slot as usize) {
-                part.copy_from_slice(&self.store.block(at)?[..part.len()]);
+        let (mut bytes, block_bytes) = (vec![0; size], self.geometry.block_bytes);
+        for (slot, at) in self.list_blocks(dinode, block)?.mapped_blocks {
+            if let Some(part) = bytes.chunks_mut(block_bytes).nth(slot as usize) {
+                part.copy_from_slice(&self.disk.block(at)?[..part.len()]);
             }
         }
         Ok(bytes)
@@ -69,7 +69,12 @@ impl RepairRun<'_> {
             let is_master = flags != 0;
             if (if is_master { self.superblock.master } else { self.superblock.root }).addr == 0 {
                 self.offer_risky_repair(
-                    fault(self.first(), field, 0u64, "must point to a directory, but none was found"),
+                    fault(
+                        self.superblock_addr(),
+                        field,
+                        0u64,
+                        "must point to a directory, but none was found",
+                    ),
                     "Create the directory",
                 )?;
                 let inum = self.create(0o40_755, flags | DinodeFlags::JDATA, 0)?;
@@ -83,7 +88,7 @@ impl RepairRun<'_> {
     pub fn repair_system_files(&mut self) -> RepairResult<SystemInodes> {
         let master = self.superblock.master.addr;
         self.repair_system_flags(master, None)?;
-        self.prune(master, &MASTER_ENTRIES.map(String::from))?;
+        self.remove_unexpected_entries(master, &MASTER_ENTRIES.map(String::from))?;
         let jindex = self.repair_system_file(master, "jindex", SystemFileRole::Journals)?;
         let per_node = self.repair_system_file(master, "per_node", SystemFileRole::PerNode)?;
         let mut system = SystemInodes {
@@ -94,15 +99,17 @@ impl RepairRun<'_> {
         };
         self.repair_system_file(master, "rindex", SystemFileRole::Rindex)?;
         let (Some(jindex), Some(per_node)) = (jindex, per_node) else { return Ok(system) };
-        let (journals, others) = (self.directory(jindex)?.names.len(), self.directory(per_node)?.names.len());
-        let count = journals.saturating_sub(2).max(others.saturating_sub(1) / 3).clamp(1, JOURNALS_MAX);
+        let (journals, per_node_entries) =
+            (self.directory(jindex)?.entries.len(), self.directory(per_node)?.entries.len());
+        let count =
+            journals.saturating_sub(2).max(per_node_entries.saturating_sub(1) / 3).clamp(1, JOURNALS_MAX);
         let numbered = |names: &[&str]| {
             (0..count)
                 .flat_map(|jid| names.iter().map(move |name| format!("{name}{jid}")))
                 .collect::<Vec<_>>()
         };
-        self.prune(jindex, &numbered(&["journal"]))?;
-        self.prune(per_node, &numbered(&PER_NODE_ENTRIES))?;
+        self.remove_unexpected_entries(jindex, &numbered(&["journal"]))?;
+        self.remove_unexpected_entries(per_node, &numbered(&PER_NODE_ENTRIES))?;
         let mut size = None;
         for jid in 0..count {
             system.inum_ranges.extend(self.repair_system_file(
@@ -131,21 +138,21 @@ impl RepairRun<'_> {
     }
 
     /// Removes entries that do not belong in a system directory.
-    fn prune(&mut self, at: u64, wanted: &[String]) -> RepairResult {
-        for name in self.directory(at)?.names {
-            if name.name != b"."
-                && name.name != b".."
-                && !wanted.iter().any(|summary| summary.as_bytes() == name.name)
+    fn remove_unexpected_entries(&mut self, at: u64, wanted: &[String]) -> RepairResult {
+        for entry in self.directory(at)?.entries {
+            if entry.name != b"."
+                && entry.name != b".."
+                && !wanted.iter().any(|wanted| wanted.as_bytes() == entry.name)
             {
                 let expected = format!(
                     "must be 0 for {:?} in this system directory",
-                    String::from_utf8_lossy(&name.name)
+                    String::from_utf8_lossy(&entry.name)
                 );
                 self.offer_required_repair(
                     fault(at, "the directory entry count", 1u64, expected),
                     "Remove the entry",
                 )?;
-                let done = self.unlink(at, &name.name);
+                let done = self.unlink(at, &entry.name);
                 self.tolerate_no_space(at, done)?;
             }
         }
@@ -165,7 +172,7 @@ impl RepairRun<'_> {
         self.tolerate_no_space(directory, done)
     }
 
-    /// The inode for a system file's name: the one that has the name, a lost inode that fits, or a new one.
+    /// The inode of the system file `name`: the one that is linked under that name, a lost inode that fits the role, or a new one.
     fn find_or_create_system_inode(
         &mut self,
         directory: u64,
@@ -179,17 +186,17 @@ impl RepairRun<'_> {
         };
         let found = self.directory(directory)?.find(name.as_bytes()).map(|inum| inum.addr);
         if let Some(at) = found.filter(|at| {
-            self.inodes.get(at).is_some_and(|summary| summary.kind == kind && summary.names == 1)
+            self.inodes.get(at).is_some_and(|summary| summary.kind == kind && summary.kept_links == 1)
         }) {
             return Ok(at);
         }
-        let mut spare = None;
-        for at in self.unlinked_inodes() {
-            if spare.is_none()
+        let mut lost_inode = None;
+        for at in self.lost_inodes() {
+            if lost_inode.is_none()
                 && self.inodes.get(&at).is_some_and(|summary| summary.is_system && summary.kind == kind)
                 && self.matches_role(at, role)?
             {
-                spare = Some(at);
+                lost_inode = Some(at);
             }
         }
         let problem = fault(
@@ -198,7 +205,7 @@ impl RepairRun<'_> {
             0u64,
             format!("must be 1 for the system inode {name}"),
         );
-        match (spare, role) {
+        match (lost_inode, role) {
             (Some(_), _) => self.offer_required_repair(problem, "Relink the lost inode")?,
             (_, SystemFileRole::Quota | SystemFileRole::Journal) => {
                 self.offer_risky_repair(problem, "Create an empty file")?;
@@ -212,7 +219,7 @@ impl RepairRun<'_> {
             } else {
                 DinodeFlags::JDATA
             };
-        let at = match spare {
+        let at = match lost_inode {
             Some(at) => at,
             None => {
                 self.create(
@@ -229,24 +236,24 @@ impl RepairRun<'_> {
 
     /// Whether a lost inode looks like a system file with this role.
     fn matches_role(&mut self, at: u64, role: SystemFileRole) -> RepairResult<bool> {
-        let block = self.store.block(at)?;
+        let block = self.disk.block(at)?;
         let dinode = Dinode::read(&block);
-        let begins = |run: &mut Self, start: &str| {
-            Ok(run.directory(at)?.names.iter().any(|name| name.name.starts_with(start.as_bytes())))
+        let has_entry_with_prefix = |run: &mut Self, start: &str| {
+            Ok(run.directory(at)?.entries.iter().any(|entry| entry.name.starts_with(start.as_bytes())))
         };
         let is_index = dinode.payload_format == RINDEX_FORMAT
             || dinode.size == (self.map.groups.len() * Index::BYTES) as u64;
         match role {
-            SystemFileRole::Journals => begins(self, "journal"),
-            SystemFileRole::PerNode => begins(self, "inum_range"),
+            SystemFileRole::Journals => has_entry_with_prefix(self, "journal"),
+            SystemFileRole::PerNode => has_entry_with_prefix(self, "inum_range"),
             SystemFileRole::Journal | SystemFileRole::QuotaChange => {
-                let first = self.list(&dinode, &block)?.mapped_blocks.first().map(|(_, at)| *at);
+                let first = self.list_blocks(&dinode, &block)?.mapped_blocks.first().map(|(_, at)| *at);
                 let Some(first) = first.filter(|_| !dinode.has(DinodeFlags::JDATA)) else { return Ok(false) };
-                let is_changes = MetaType::QuotaChange.is(&self.store.block(first)?);
+                let is_quota_change = MetaType::QuotaChange.is(&self.disk.block(first)?);
                 Ok(if role == SystemFileRole::Journal {
-                    !is_changes && dinode.size >= 8 * MIB
+                    !is_quota_change && dinode.size >= 8 * MIB
                 } else {
-                    is_changes
+                    is_quota_change
                 })
             }
             SystemFileRole::Quota => {
@@ -262,7 +269,7 @@ impl RepairRun<'_> {
 
     /// Corrects a system inode's SYSTEM flag and payload format.
     fn repair_system_flags(&mut self, at: u64, role: Option<SystemFileRole>) -> RepairResult {
-        let found = self.store.block(at)?;
+        let found = self.disk.block(at)?;
         let mut dinode = Dinode::read(&found);
         dinode.flags |= DinodeFlags::SYSTEM;
         let format = [(SystemFileRole::Rindex, RINDEX_FORMAT), (SystemFileRole::Quota, QUOTA_FORMAT)]
@@ -281,7 +288,7 @@ impl RepairRun<'_> {
     }
 
     fn repair_system_content(&mut self, at: u64, role: SystemFileRole) -> RepairResult {
-        let block = self.store.block(at)?;
+        let block = self.disk.block(at)?;
         let dinode = Dinode::read(&block);
         match role {
             SystemFileRole::Small(size) if dinode.size != size as u64 || !dinode.is_stuffed() => {
@@ -304,12 +311,18 @@ impl RepairRun<'_> {
                 self.rebuild_system_file(at, 2 * Quota::BYTES as u64, &|_, _, _| ())
             }
             SystemFileRole::Quota if !dinode.size.is_multiple_of(Quota::BYTES as u64) => {
-                let each = Quota::BYTES as u64;
+                let record_bytes = Quota::BYTES as u64;
                 let max_bytes =
                     if dinode.is_stuffed() { self.geometry.stuffed_bytes() } else { i64::MAX as u64 };
-                let size = dinode.size.next_multiple_of(each).min(max_bytes / each * each);
+                let size =
+                    dinode.size.next_multiple_of(record_bytes).min(max_bytes / record_bytes * record_bytes);
                 self.offer_required_repair(
-                    fault(at, "di_size", dinode.size, format!("must be {size}, a multiple of {each}")),
+                    fault(
+                        at,
+                        "di_size",
+                        dinode.size,
+                        format!("must be {size}, a multiple of {record_bytes}"),
+                    ),
                     "Correct the value",
                 )?;
                 self.change_dinode(at, |dinode, _| dinode.size = size)
@@ -326,8 +339,8 @@ impl RepairRun<'_> {
         expected
             .chunks_exact_mut(Index::BYTES)
             .zip(&self.map.groups)
-            .for_each(|(slot, part)| part.index.write(slot));
-        let found = self.bytes(dinode, block, expected.len() as u64)?;
+            .for_each(|(slot, group)| group.index.write(slot));
+        let found = self.read_file(dinode, block, expected.len() as u64)?;
         let entries = found.chunks_exact(Index::BYTES).zip(expected.chunks_exact(Index::BYTES));
         let first = entries.enumerate().find_map(|(number, (found, expected))| {
             let problem = differences(at, Index::FIELDS, found, expected).into_iter().next()?;
@@ -347,7 +360,7 @@ impl RepairRun<'_> {
         let Some(problem) = (dinode.size != expected.len() as u64).then_some(size).or(first) else {
             return Ok(());
         };
-        match self.map.groups.iter().any(|part| part.is_guessed) {
+        match self.map.groups.iter().any(|group| group.is_guessed) {
             true => self.offer_risky_repair(
                 problem,
                 "Rebuild the index from the resource group headers, inferring the locations of lost ones",
@@ -356,21 +369,24 @@ impl RepairRun<'_> {
                 self.offer_required_repair(problem, "Rebuild the index from the resource group headers")?;
             }
         }
-        let each = self.geometry.block_bytes;
+        let block_bytes = self.geometry.block_bytes;
         self.rebuild_system_file(at, expected.len() as u64, &|slot, _, block| {
-            block.iter_mut().zip(&expected[slot as usize * each..]).for_each(|(slot, byte)| *slot = *byte);
+            block
+                .iter_mut()
+                .zip(&expected[slot as usize * block_bytes..])
+                .for_each(|(slot, byte)| *slot = *byte);
         })
     }
 
     fn repair_quota_change(&mut self, dinode: &Dinode, block: &[u8]) -> RepairResult {
         let (at, bytes) = (dinode.inum.addr, self.geometry.bytes());
-        let walk = self.list(dinode, block)?;
+        let walk = self.list_blocks(dinode, block)?;
         let size = (walk.mapped_end.saturating_mul(bytes)).clamp(MIB, 64 * MIB).next_multiple_of(MIB);
         let mut problem = (dinode.size != size || walk.blocks_before_first_hole() as u64 * bytes != size)
             .then(|| fault(at, "di_size", dinode.size, format!("must be {size}, without holes")));
         for (_, part) in &walk.mapped_blocks {
             if problem.is_none() {
-                problem = MetaType::QuotaChange.check(*part, &self.store.block(*part)?).first().err();
+                problem = MetaType::QuotaChange.check(*part, &self.disk.block(*part)?).first().err();
             }
         }
         let Some(problem) = problem else { return Ok(()) };

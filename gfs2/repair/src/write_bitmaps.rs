@@ -10,14 +10,12 @@ use crate::run::{RepairResult, RepairRun, differences, fault, resembles};
 
 const FLAGS_KNOWN: u32 = 0x1f;
 
-/// A fault for the first block with a wrong state, which also counts the others.
-fn bitmap_state_fault(
-    GroupBitmaps { index, on_disk: found, in_use, .. }: &GroupBitmaps,
-) -> Option<FieldFault> {
-    let bytes = (0u32..).zip(found.iter().zip(in_use)).filter(|(_, (found, in_use))| found != in_use);
+/// A fault for the first block whose bitmap state is wrong. Its message also gives the number of other such blocks.
+fn bitmap_state_fault(GroupBitmaps { index, on_disk, in_use, .. }: &GroupBitmaps) -> Option<FieldFault> {
+    let bytes = (0u32..).zip(on_disk.iter().zip(in_use)).filter(|(_, (on_disk, in_use))| on_disk != in_use);
     let slots = bytes.flat_map(|(byte, _)| byte * 4..(byte * 4 + 4).min(index.data));
     let mut slots =
-        slots.filter(|slot| resource_group::state(found, *slot) != resource_group::state(in_use, *slot));
+        slots.filter(|slot| resource_group::state(on_disk, *slot) != resource_group::state(in_use, *slot));
     let first = slots.next()?;
     let expected = match resource_group::state(in_use, first) {
         BlockState::Free => "0 because the block is unreferenced",
@@ -32,7 +30,7 @@ fn bitmap_state_fault(
     Some(fault(
         index.data0 + u64::from(first),
         "the state in the bitmap",
-        resource_group::state(found, first) as u64,
+        resource_group::state(on_disk, first) as u64,
         expected,
     ))
 }
@@ -40,18 +38,18 @@ fn bitmap_state_fault(
 impl RepairRun<'_> {
     pub fn repair_bitmaps(&mut self) -> RepairResult {
         // Flush first, so that nothing on the disk points to a block when it becomes free.
-        self.store.flush()?;
+        self.disk.flush()?;
         for number in 0..self.map.groups.len() {
             self.progress(RepairPass::Bitmaps, number, self.map.groups.len());
             self.repair_resource_group(number)?;
         }
-        self.store.flush()?;
-        self.store.has_unrecorded_blocks &= self.store.is_dry_run;
+        self.disk.flush()?;
+        self.disk.has_unrecorded_blocks &= self.disk.is_dry_run;
         Ok(())
     }
 
     /// The correct header of a group whose current header is `old`.
-    fn header(&self, number: usize, old: &Group) -> Group {
+    fn correct_header(&self, number: usize, old: &Group) -> Group {
         let GroupBitmaps { index, generation, in_use, .. } = &self.map.groups[number];
         let [free, _, _, dinodes] = resource_group::count(in_use, index.data);
         let used = self
@@ -60,14 +58,14 @@ impl RepairRun<'_> {
             .map(|(_, summary)| summary.generation)
             .max()
             .unwrap_or(0);
-        let given = if old.generation < NUMBER_MAX { old.generation } else { 0 };
+        let recorded = if old.generation < NUMBER_MAX { old.generation } else { 0 };
         let is_trusted = generation.is_some() && old.flags & !FLAGS_KNOWN == 0;
         Group {
             flags: if is_trusted { old.flags } else { 0 },
             free,
             dinodes,
             skip: self.map.groups.get(number + 1).map_or(0, |next| (next.index.addr - index.addr) as u32),
-            generation: if used == 0 { given } else { given.max(used + 1) },
+            generation: if used == 0 { recorded } else { recorded.max(used + 1) },
             data0: index.data0,
             data: index.data,
             bitmap_bytes: index.bitmap_bytes,
@@ -85,36 +83,36 @@ impl RepairRun<'_> {
                 "Rebuild the resource group's bitmap from the block references",
             )?;
         }
-        let mut done = 0;
+        let mut bitmap_offset = 0;
         for part in 0..index.length {
             let (at, kind) =
                 (index.addr + u64::from(part), if part == 0 { MetaType::Group } else { MetaType::Bitmap });
-            let found = self.store.block(at)?;
+            let found = self.disk.block(at)?;
             let is_present = resembles(kind, &found);
             let mut faults = kind.check(at, &found).list();
-            let mut block = if is_present { found.clone() } else { self.store.empty() };
+            let mut block = if is_present { found.clone() } else { self.disk.zeroed_block() };
             if !faults.is_empty() {
                 kind.write_header(&mut block);
             }
             let length = index.bitmap_range(self.geometry, part).1.div_ceil(4) as usize;
             if is_changed || !is_present {
                 resource_group::bitmap_mut(&mut block, part == 0)[..length]
-                    .copy_from_slice(&self.map.groups[number].in_use[done..done + length]);
+                    .copy_from_slice(&self.map.groups[number].in_use[bitmap_offset..bitmap_offset + length]);
             }
-            done += length;
+            bitmap_offset += length;
             if part == 0 {
                 let old = Group::read(&block);
-                let mut header = self.header(number, &old);
+                let mut header = self.correct_header(number, &old);
                 let (total, free, dinodes) = (index.data.into(), header.free.into(), header.dinodes.into());
                 self.outcome.totals = self.outcome.totals.plus(StatfsChange { total, free, dinodes });
                 header.write(&mut block);
-                let follows = |problem: &FieldFault| {
+                let is_implied = |problem: &FieldFault| {
                     is_changed && ["rg_free", "rg_dinodes", "rg_igeneration"].contains(&problem.field)
                 };
                 faults.extend(
                     differences(at, Group::FIELDS, &found, &block)
                         .into_iter()
-                        .filter(|problem| !follows(problem)),
+                        .filter(|problem| !is_implied(problem)),
                 );
                 if faults.is_empty() && old.crc != Group::checksum(&found) {
                     faults.push(fault(at, "rg_crc", old.crc, format!("must be {}", Group::checksum(&found))));
@@ -128,8 +126,8 @@ impl RepairRun<'_> {
                 }
                 None => self.offer_field_repairs(faults)?,
             }
-            if block != found && !self.store.is_dry_run {
-                self.store.write_block(at, &block)?;
+            if block != found && !self.disk.is_dry_run {
+                self.disk.write_block(at, &block)?;
             }
         }
         Ok(())

@@ -7,22 +7,22 @@ use crate::pointer_tree::{TreeWalk, WalkMode};
 use crate::run::{RepairResult, RepairRun, fault, resembles};
 
 impl RepairRun<'_> {
-    pub fn attributes(&mut self, walk: &mut TreeWalk, at: u64, dinode: &mut Dinode) -> RepairResult {
+    pub fn walk_attributes(&mut self, walk: &mut TreeWalk, at: u64, dinode: &mut Dinode) -> RepairResult {
         let first = dinode.attributes;
         let mut is_indirect = first != 0
             && self.is_in_data_area(first)
-            && resembles(MetaType::Indirect, &self.store.block(first)?);
+            && resembles(MetaType::Indirect, &self.disk.block(first)?);
         if is_indirect {
             // Make sure that the block points to attributes, and not to file data.
-            let block = self.store.block(first)?;
+            let block = self.disk.block(first)?;
             let next = crate::run::pointers(&block[HEADER_BYTES..]).next().unwrap_or(0);
             is_indirect = dinode.has(DinodeFlags::EA_INDIRECT)
-                || self.is_in_data_area(next) && MetaType::Attributes.is(&self.store.block(next)?);
+                || self.is_in_data_area(next) && MetaType::Attributes.is(&self.disk.block(next)?);
         }
         if first != 0 {
             dinode.attributes = match is_indirect {
-                true => self.attribute_pointers(walk, at, first)?,
-                false => self.attribute_block(walk, (at, "di_eattr"), first)?,
+                true => self.walk_attribute_pointers(walk, at, first)?,
+                false => self.walk_attribute_block(walk, (at, "di_eattr"), first)?,
             };
         }
         let flags = dinode.flags & !DinodeFlags::EA_INDIRECT
@@ -42,8 +42,8 @@ impl RepairRun<'_> {
         Ok(())
     }
 
-    fn attribute_pointers(&mut self, walk: &mut TreeWalk, from: u64, at: u64) -> RepairResult<u64> {
-        let (mut block, mut is_changed) = match self.metadata(walk, at, MetaType::Indirect)? {
+    fn walk_attribute_pointers(&mut self, walk: &mut TreeWalk, from: u64, at: u64) -> RepairResult<u64> {
+        let (mut block, mut is_changed) = match self.read_metadata(walk, at, MetaType::Indirect)? {
             Ok(found) => found,
             Err(expected) => {
                 return self
@@ -58,7 +58,7 @@ impl RepairRun<'_> {
         let old: Vec<u64> = crate::run::pointers(&block[HEADER_BYTES..]).collect();
         let mut new = Vec::new();
         for to in old.iter().filter(|to| **to != 0) {
-            new.push(self.attribute_block(walk, (at, "a pointer"), *to)?);
+            new.push(self.walk_attribute_block(walk, (at, "a pointer"), *to)?);
         }
         // Readers stop at the first 0.
         new.retain(|to| *to != 0);
@@ -79,13 +79,13 @@ impl RepairRun<'_> {
         self.claim_for_inode(walk, from, at, is_changed.then_some(&block))
     }
 
-    fn attribute_block(
+    fn walk_attribute_block(
         &mut self,
         walk: &mut TreeWalk,
         (from, field): (u64, &'static str),
         at: u64,
     ) -> RepairResult<u64> {
-        let (block, mut is_changed) = match self.metadata(walk, at, MetaType::Attributes)? {
+        let (block, mut is_changed) = match self.read_metadata(walk, at, MetaType::Attributes)? {
             Ok(found) => found,
             Err(expected) => {
                 return self
@@ -122,7 +122,7 @@ impl RepairRun<'_> {
                 is_changed = true;
                 continue;
             };
-            let blocks = match self.value(walk, at, &entry)? {
+            let blocks = match self.claim_value_blocks(walk, at, &entry)? {
                 Ok(blocks) => blocks,
                 Err(problem) => {
                     self.skip_faulty(walk, problem, "Discard the extended attribute")?;
@@ -142,7 +142,7 @@ impl RepairRun<'_> {
     }
 
     /// Claims the blocks of a value, if the value is complete.
-    fn value(
+    fn claim_value_blocks(
         &mut self,
         walk: &mut TreeWalk,
         at: u64,
@@ -171,7 +171,7 @@ impl RepairRun<'_> {
         }
         let mut found = Vec::new();
         for to in entry.blocks() {
-            match self.metadata(walk, to, MetaType::AttributeData)? {
+            match self.read_metadata(walk, to, MetaType::AttributeData)? {
                 Ok((block, is_changed)) => found.push((to, is_changed.then_some(block))),
                 Err(expected) => return Ok(Err(fault(at, "a pointer", to, expected.to_string()))),
             }

@@ -36,7 +36,7 @@ pub enum SimEvent {
     Step(MountIndex, u64),
     Invalidate(MountIndex, u64, FileId, Vec<Range<u64>>),
     Resize(MountIndex, u64, FileId, Option<u64>),
-    Fear(MountIndex, u8),
+    DeclareFailed(MountIndex, u8),
     Fence(MountIndex),
     Resume(MountIndex),
 }
@@ -54,7 +54,7 @@ pub struct SimCluster {
     time: RefCell<Timeline<SimEvent>>,
     manager: RefCell<ModelLockManager>,
     /// The arrival time of the latest message for each node and glock, in each direction (to or from the lock manager).
-    wires: RefCell<BTreeMap<(MountIndex, Glock, bool), Mono>>,
+    last_arrivals: RefCell<BTreeMap<(MountIndex, Glock, bool), Mono>>,
     /// One message in this many is delayed.
     late_one_in: u64,
 }
@@ -72,9 +72,9 @@ impl Drop for SimCluster {
 
 impl SimCluster {
     /// If `settings.node` is set, each mount replaces it with its own node ID.
-    pub fn new(seed: u64, shape: FsLayout, settings: NodeOptions) -> Rc<SimCluster> {
-        let (mut random, image) = (SeededRandom::new(seed), image(shape));
-        let sector = if random.one_in(2) { 512 } else { shape.block_bytes };
+    pub fn new(seed: u64, layout: FsLayout, settings: NodeOptions) -> Rc<SimCluster> {
+        let (mut random, image) = (SeededRandom::new(seed), image(layout));
+        let sector = if random.one_in(2) { 512 } else { layout.block_bytes };
         let crash = CrashPolicy::Any(random.pick(&[TearGranularity::Logical, TearGranularity::Physical]));
         let timing =
             Timing::Timed(Latency { slow_one_in: random.pick(&[12, 100, 1000]), ..Latency::default() });
@@ -88,7 +88,7 @@ impl SimCluster {
         device.release_all();
         context.completions.abandon();
         Rc::new(SimCluster {
-            layout: shape,
+            layout,
             settings,
             device,
             mounts: RefCell::default(),
@@ -100,7 +100,7 @@ impl SimCluster {
             random: RefCell::new(random),
             time: RefCell::default(),
             manager: RefCell::default(),
-            wires: RefCell::default(),
+            last_arrivals: RefCell::default(),
         })
     }
 
@@ -120,8 +120,8 @@ impl SimCluster {
         self.below(n) == 0
     }
 
-    pub fn pick<T: Copy>(&self, of: &[T]) -> T {
-        self.random.borrow_mut().pick(of)
+    pub fn pick<T: Copy>(&self, choices: &[T]) -> T {
+        self.random.borrow_mut().pick(choices)
     }
 
     /// Returns a random message latency in microseconds.
@@ -129,21 +129,22 @@ impl SimCluster {
         self.below(if self.one_in(self.late_one_in) { 8000 } else { 200 })
     }
 
-    pub fn log(&self, who: MountIndex, text: fmt::Arguments<'_>) {
-        self.trace.borrow_mut().log(self.now(), format_args!("[{who}] {text}"));
+    pub fn log(&self, index: MountIndex, text: fmt::Arguments<'_>) {
+        self.trace.borrow_mut().log(self.now(), format_args!("[{index}] {text}"));
     }
 
+    /// Schedules an event `micros` microseconds from now.
     pub fn after(&self, micros: u64, event: SimEvent) {
         self.time.borrow_mut().after(Duration::from_micros(micros), event);
     }
 
-    fn mount_at(&self, who: MountIndex) -> Rc<SimMount> {
-        Rc::clone(&self.mounts.borrow()[who])
+    fn mount_at(&self, index: MountIndex) -> Rc<SimMount> {
+        Rc::clone(&self.mounts.borrow()[index])
     }
 
     /// Returns the mounts that are still running.
     pub fn running(&self) -> Vec<Rc<SimMount>> {
-        self.mounts.borrow().iter().filter(|mount| !mount.is_dead.get()).cloned().collect()
+        self.mounts.borrow().iter().filter(|mount| !mount.is_stopped.get()).cloned().collect()
     }
 
     /// Schedules an event to arrive no earlier than `earliest`, and returns its arrival time.
@@ -153,16 +154,16 @@ impl SimCluster {
         at
     }
 
-    fn on_wire(&self, wire: (MountIndex, Glock, bool), earliest: Mono, event: SimEvent) -> Mono {
-        let mut wires = self.wires.borrow_mut();
-        let last = wires.entry(wire).or_default();
+    fn deliver_in_order(&self, route: (MountIndex, Glock, bool), earliest: Mono, event: SimEvent) -> Mono {
+        let mut last_arrivals = self.last_arrivals.borrow_mut();
+        let last = last_arrivals.entry(route).or_default();
         *last = self.schedule_delivery(earliest.max(*last), event);
         *last
     }
 
     pub fn send_glock_request(&self, mount: &SimMount, request: GlockRequest) {
         self.log(mount.index, format_args!("requests {}", short(&request)));
-        let at = self.on_wire(
+        let at = self.deliver_in_order(
             (mount.index, glock_of(request), true),
             Mono::ZERO,
             SimEvent::Request(mount.index, request),
@@ -176,7 +177,7 @@ impl SimCluster {
     }
 
     fn is_member(&self, mount: &SimMount) -> bool {
-        !mount.is_out.get() && !self.manager.borrow().awaiting_fence.contains(&mount.index)
+        !mount.has_left_lockspace.get() && !self.manager.borrow().awaiting_fence.contains(&mount.index)
     }
 
     fn announce(&self, event: &NodeEvent) {
@@ -188,58 +189,58 @@ impl SimCluster {
         }
     }
 
-    fn awaiting_fence(&self) -> NodeEvent {
+    fn awaiting_fence_event(&self) -> NodeEvent {
         NodeEvent::AwaitingFence(
-            self.manager.borrow().awaiting_fence.iter().map(|who| self.mount_at(*who).id).collect(),
+            self.manager.borrow().awaiting_fence.iter().map(|index| self.mount_at(*index).id).collect(),
         )
     }
 
-    fn happen(&self, event: SimEvent) {
-        let free = |who: MountIndex| {
-            self.mount_at(who).is_out.set(true);
-            self.manager.borrow_mut().free(who, &mut self.random.borrow_mut());
+    fn dispatch(&self, event: SimEvent) {
+        let release_locks = |index: MountIndex| {
+            self.mount_at(index).has_left_lockspace.set(true);
+            self.manager.borrow_mut().release_locks(index, &mut self.random.borrow_mut());
         };
         match event {
-            SimEvent::Request(who, _)
-            | SimEvent::Broadcast(who, _)
-            | SimEvent::Leave(who)
-            | SimEvent::Fear(who, _)
-            | SimEvent::Resume(who)
-                if !self.is_member(&self.mount_at(who)) => {}
-            SimEvent::Request(who, request) => {
-                self.manager.borrow_mut().handle_request(who, request, &mut self.random.borrow_mut());
+            SimEvent::Request(index, _)
+            | SimEvent::Broadcast(index, _)
+            | SimEvent::Leave(index)
+            | SimEvent::DeclareFailed(index, _)
+            | SimEvent::Resume(index)
+                if !self.is_member(&self.mount_at(index)) => {}
+            SimEvent::Request(index, request) => {
+                self.manager.borrow_mut().handle_request(index, request, &mut self.random.borrow_mut());
             }
-            SimEvent::Broadcast(who, bytes) => {
-                self.announce(&NodeEvent::Broadcast(self.mount_at(who).id, bytes));
+            SimEvent::Broadcast(index, bytes) => {
+                self.announce(&NodeEvent::Broadcast(self.mount_at(index).id, bytes));
             }
-            SimEvent::Leave(who) => free(who),
-            SimEvent::Fear(who, shards) => {
-                self.manager.borrow_mut().fear(who, shards, &mut self.random.borrow_mut());
-                self.announce(&self.awaiting_fence());
+            SimEvent::Leave(index) => release_locks(index),
+            SimEvent::DeclareFailed(index, shards) => {
+                self.manager.borrow_mut().handle_failure(index, shards, &mut self.random.borrow_mut());
+                self.announce(&self.awaiting_fence_event());
             }
-            SimEvent::Fence(who) if self.mount_at(who).is_out.get() => {}
-            SimEvent::Fence(who) => {
-                free(who);
-                self.announce(&NodeEvent::Fenced(self.mount_at(who).id));
-                self.announce(&self.awaiting_fence());
+            SimEvent::Fence(index) if self.mount_at(index).has_left_lockspace.get() => {}
+            SimEvent::Fence(index) => {
+                release_locks(index);
+                self.announce(&NodeEvent::Fenced(self.mount_at(index).id));
+                self.announce(&self.awaiting_fence_event());
             }
-            SimEvent::Resume(who) => self.mount_at(who).has_lease.set(true),
-            SimEvent::Notify(who, _)
-            | SimEvent::Job(who, ..)
-            | SimEvent::Step(who, _)
-            | SimEvent::Invalidate(who, ..)
-            | SimEvent::Resize(who, ..)
-                if self.mount_at(who).is_dead.get() => {}
-            SimEvent::Notify(who, notification) => {
-                self.log(who, format_args!("receives {}", short(&notification)));
-                self.mount_at(who).node().handle_event(notification);
+            SimEvent::Resume(index) => self.mount_at(index).has_lease.set(true),
+            SimEvent::Notify(index, _)
+            | SimEvent::Job(index, ..)
+            | SimEvent::Step(index, _)
+            | SimEvent::Invalidate(index, ..)
+            | SimEvent::Resize(index, ..)
+                if self.mount_at(index).is_stopped.get() => {}
+            SimEvent::Notify(index, notification) => {
+                self.log(index, format_args!("receives {}", short(&notification)));
+                self.mount_at(index).node().handle_event(notification);
             }
-            SimEvent::Job(who, number, job) => self.mount_at(who).run_job(number, job),
-            SimEvent::Step(who, number) => self.mount_at(who).step_job(number),
-            SimEvent::Resize(who, number, file, size) => self.mount_at(who).resize(number, file, size),
-            SimEvent::Invalidate(who, number, file, ranges) => {
-                self.mount_at(who).kernel.borrow_mut().invalidate_attributes(file);
-                self.mount_at(who).kernel.borrow_mut().invalidations.push(PageInvalidation {
+            SimEvent::Job(index, number, job) => self.mount_at(index).run_job(number, job),
+            SimEvent::Step(index, number) => self.mount_at(index).step_job(number),
+            SimEvent::Resize(index, number, file, size) => self.mount_at(index).resize(number, file, size),
+            SimEvent::Invalidate(index, number, file, ranges) => {
+                self.mount_at(index).kernel.borrow_mut().invalidate_attributes(file);
+                self.mount_at(index).kernel.borrow_mut().invalidations.push(PageInvalidation {
                     number,
                     file,
                     ranges,
@@ -247,14 +248,14 @@ impl SimCluster {
                 });
             }
         }
-        let out = std::mem::take(&mut self.manager.borrow_mut().out);
-        for (who, glock, notification) in out {
-            let mount = self.mount_at(who);
+        let outbox = std::mem::take(&mut self.manager.borrow_mut().outbox);
+        for (index, glock, notification) in outbox {
+            let mount = self.mount_at(index);
             if self.is_member(&mount) {
-                self.on_wire(
-                    (who, glock, false),
+                self.deliver_in_order(
+                    (index, glock, false),
                     mount.events_delivered_at.get(),
-                    SimEvent::Notify(who, notification),
+                    SimEvent::Notify(index, notification),
                 );
             }
         }
@@ -266,7 +267,7 @@ impl SimCluster {
             let mut deadline = Mono::NEVER;
             for mount in self.running() {
                 let node = mount.node();
-                while (mount.context.completions.run() > 0) | node.run() | mount.go_on_with_passes() {}
+                while (mount.context.completions.run() > 0) | node.run() | mount.advance_invalidations() {}
                 if node.check_mounted().is_err() {
                     if *node.state.borrow() == MountState::Closed && !mount.has_ended.get() {
                         self.oracle.borrow_mut().synced(mount.index, u64::MAX, None);
@@ -286,7 +287,7 @@ impl SimCluster {
                 self.time.borrow_mut().next(deadline.min(self.device.next_due().unwrap_or(Mono::NEVER)), end);
             self.device.advance(self.now());
             match step {
-                TimelineStep::Event(event) => self.happen(event),
+                TimelineStep::Event(event) => self.dispatch(event),
                 TimelineStep::Deadline => {}
                 TimelineStep::Finished => return false,
             }
@@ -298,7 +299,7 @@ impl SimCluster {
     }
 
     /// Runs the simulation until `is_done` returns true, and panics on timeout.
-    pub fn wait_until(&self, what: &str, is_done: impl FnMut() -> bool) {
+    pub fn wait_until(&self, condition: &str, is_done: impl FnMut() -> bool) {
         if !self.run_until(self.now() + WAIT_TIMEOUT, is_done) {
             let state = |mount: &Rc<SimMount>| {
                 let glocks = mount.node().glocks(|view| {
@@ -312,7 +313,7 @@ impl SimCluster {
                 )
             };
             let nodes: String = self.running().iter().map(state).collect();
-            panic!("timed out waiting for {what}\n{}{nodes}", self.manager.borrow().describe_waiters());
+            panic!("timed out waiting for {condition}\n{}{nodes}", self.manager.borrow().describe_waiters());
         }
     }
 
@@ -338,6 +339,7 @@ impl SimCluster {
         result.take().unwrap()
     }
 
+    /// Runs `work` on a node to completion, and returns its result.
     pub fn on<T: 'static>(
         &self,
         mount: &Rc<SimMount>,
@@ -352,19 +354,19 @@ impl SimCluster {
     }
 
     pub fn boot_with(self: &Rc<Self>, id: u32, settings: &NodeOptions) -> Rc<SimMount> {
-        let (context, who) = (ChannelContext::in_memory_only(), self.mounts.borrow().len());
+        let (context, index) = (ChannelContext::in_memory_only(), self.mounts.borrow().len());
         let channel = self.device.open(&context).unwrap();
-        let mount = Rc::new(SimMount::new(Rc::downgrade(self), (who, NodeId(id)), context, channel));
+        let mount = Rc::new(SimMount::new(Rc::downgrade(self), (index, NodeId(id)), context, channel));
         let system = FileSystem::find(&mut DeviceView(self.device.clone())).unwrap();
         let disk =
             (Rc::clone(&mount) as _, mount.context.pool.clone(), self.device.geometry().logical_block_bytes);
         let settings = NodeOptions { node: settings.node.map(|_| mount.id), ..settings.clone() };
         let node = Node::new(Rc::clone(&mount) as _, disk, system, settings);
-        node.handle_event(self.awaiting_fence());
+        node.handle_event(self.awaiting_fence_event());
         mount.inode(node.root(), |root| root.users = 1);
         mount.node.replace(Some(node));
         self.mounts.borrow_mut().push(Rc::clone(&mount));
-        self.log(who, format_args!("is node {id}"));
+        self.log(index, format_args!("is node {id}"));
         mount
     }
 
@@ -379,29 +381,32 @@ impl SimCluster {
 
     pub fn unmount(&self, mount: &Rc<SimMount>) {
         self.on(mount, async |mount| mount.unmount().await).unwrap();
-        self.wait_until("the node to leave", || mount.is_out.get());
+        self.wait_until("the node to leave", || mount.has_left_lockspace.get());
     }
 
     pub fn mark_ended(&self, mount: &SimMount) {
         if !mount.has_ended.replace(true) {
             self.log(mount.index, format_args!("has ended"));
             self.oracle.borrow_mut().end_mount(mount.index);
-            self.frozen.set(self.frozen.get().filter(|who| *who != mount.index));
+            self.frozen.set(self.frozen.get().filter(|index| *index != mount.index));
         }
     }
 
     fn stop(&self, mount: &SimMount) {
         self.mark_ended(mount);
-        mount.is_dead.set(true);
+        mount.is_stopped.set(true);
         mount.node().abandon();
         mount.kernel.replace(KernelModel::default());
     }
 
     /// Makes the other nodes detect a node's failure, and fence it after `fence` microseconds, or never if `fence` is `None`.
     fn declare_failed(&self, mount: &SimMount, fence: Option<u64>) {
-        let (noticed, shards) =
+        let (detection_delay, shards) =
             (self.below(20_000), self.pick(&[0, 0xff, self.below(256) as u8, self.below(256) as u8]));
-        self.after(noticed, SimEvent::Fear(mount.index, if fence.is_some() { shards } else { 0 }));
+        self.after(
+            detection_delay,
+            SimEvent::DeclareFailed(mount.index, if fence.is_some() { shards } else { 0 }),
+        );
         fence
             .into_iter()
             .for_each(|fence| self.after(DISK_DRAIN_MICROS + fence, SimEvent::Fence(mount.index)));
@@ -417,7 +422,7 @@ impl SimCluster {
     pub fn isolate(&self, mount: &SimMount, fence: u64) {
         self.log(mount.index, format_args!("is isolated"));
         mount.has_lease.set(false);
-        mount.is_hurt.set(true);
+        mount.has_injected_fault.set(true);
         self.mark_ended(mount);
         self.declare_failed(mount, Some(fence));
         self.after(
@@ -430,7 +435,7 @@ impl SimCluster {
     pub fn cut_power(&self) {
         self.log(0, format_args!("power cut"));
         self.running().iter().for_each(|mount| self.stop(mount));
-        self.mounts.borrow().iter().for_each(|mount| mount.is_out.set(true));
+        self.mounts.borrow().iter().for_each(|mount| mount.has_left_lockspace.set(true));
         self.device.crash(InFlightPolicy::Drop);
         self.manager.take();
     }

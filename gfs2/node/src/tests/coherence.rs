@@ -11,7 +11,7 @@ use super::cluster::SimCluster;
 use super::data_workload::bufs;
 use super::guarantees::TestCaller;
 use super::kernel::{PAGE, USER};
-use super::scenarios::{BLOCK, SECOND, by, fill, key, two_nodes};
+use super::scenarios::{BLOCK, SECOND, as_user, fill, key, two_nodes};
 use super::sim_mount::SimMount;
 use super::workload::FILE;
 use crate::{
@@ -27,7 +27,7 @@ const RECORD: usize = 100;
 fn shared_file(seed: u64) -> (Rc<SimCluster>, [Rc<SimMount>; 2], FileId) {
     let (world, a, b) = two_nodes(seed);
     let [file, _] = [&a, &b].map(|mount| {
-        by(mount, async |user| {
+        as_user(mount, async |user| {
             let file = user.lookup_or_create(&key(user, "f"), FILE).await?;
             user.mount.inode(file, |inode| inode.users += 1);
             user.node.opened(file, true);
@@ -57,8 +57,8 @@ async fn read(mount: &SimMount, file: FileId, len: usize, is_cached: bool) -> Ve
     chunks.iter().flat_map(|chunk| chunk.iter().copied()).collect()
 }
 
-/// Serialized by an external lock, each node seeks to the end of the file and writes or truncates. Other programs keep the glock
-/// moving between the nodes.
+/// The nodes take turns, as if under an external lock, to seek to the end of the file and then write or truncate. Other programs
+/// keep the glock moving between the nodes.
 pub fn records_are_written_at_the_end(seed: u64) {
     let (world, mounts, file) = shared_file(seed);
     let is_finished = Rc::new(Cell::new(false));
@@ -133,10 +133,10 @@ async fn append_in_pieces(mount: &SimMount, file: FileId, tag: u8, has_flag: boo
     mount.kernel.borrow_mut().write_calls.push(call);
     for len in [300, 300, RECORD] {
         pause(mount, DELAY).await;
-        let mut how = WriteOptions { appends: has_flag, ..WriteOptions::default() };
-        how.call = node.needs_write_call(file, (offset, len as u64), &how).then_some(call);
-        let written =
-            node.write_with_placement(file, offset, bufs(&vec![tag; len]), how, async || Placement::Append);
+        let mut options = WriteOptions { appends: has_flag, ..WriteOptions::default() };
+        options.call = node.needs_write_call(file, (offset, len as u64), &options).then_some(call);
+        let written = node
+            .write_with_placement(file, offset, bufs(&vec![tag; len]), options, async || Placement::Append);
         assert_eq!(written.await, Ok(len));
         offset += len as u64;
     }
@@ -215,14 +215,14 @@ pub fn a_file_is_made_private(seed: u64) {
             mount.node().set(file, &SetattrRequest { settings, ..SetattrRequest::default() }, &Root).await
         })
     };
-    let may_open_gate = async move |mount: &SimMount| {
+    let may_open = async move |mount: &SimMount| {
         let (_, mode) = mount.update_attributes(file, 10 * DELAY).await.unwrap();
         mode & 0o004 != 0 && mount.node().recheck_access(file, &TestCaller(None), AccessMask::READ).is_ok()
     };
     set(&a, 0o644).unwrap();
-    assert!(b.world().on(&b, may_open_gate));
+    assert!(b.world().on(&b, may_open));
     set(&a, 0o600).unwrap();
-    let opened = b.world().spawn(&b, may_open_gate);
+    let opened = b.world().spawn(&b, may_open);
     b.world().advance(DELAY);
     set(&a, 0o600).unwrap();
     assert!(!b.world().finish(&opened), "a user opens a file of mode 600");
@@ -308,8 +308,8 @@ fn faults_and_writeback_stop_at_the_quota() {
         }
         assert_eq!((pages, mount.inode(file, |inode| inode.has_failed)), (19, false));
         assert_eq!(node.admit_fault(file, fault(pages), async || true).await, Ok(()));
-        let how = WriteOptions { is_mapped: true, is_cached: true, ..WriteOptions::default() };
-        let partly_backed = node.write(file, (pages - 1) * len, bufs(&[1; 2 * BLOCK]), how).await;
+        let options = WriteOptions { is_mapped: true, is_cached: true, ..WriteOptions::default() };
+        let partly_backed = node.write(file, (pages - 1) * len, bufs(&[1; 2 * BLOCK]), options).await;
         assert_eq!(partly_backed, Err(NodeError::Refused(UserError::Quota)));
     });
 }

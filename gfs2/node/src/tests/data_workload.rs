@@ -28,14 +28,14 @@ impl SimUser<'_> {
     }
 
     pub async fn read(&self, file: FileId, range: (usize, usize)) -> UserResult<Vec<u8>> {
-        let watch = self.oracle()?.begin_read(file);
+        let pending_read = self.oracle()?.begin_read(file);
         let bytes = self.fetch(file, range, false).await?;
-        self.oracle()?.read(self.mount_index, watch, range, &bytes);
+        self.oracle()?.read(self.mount_index, pending_read, range, &bytes);
         Ok(bytes)
     }
 
     async fn read_page(&self, file: FileId, page: usize) -> UserResult {
-        let (watch, range) = (self.oracle()?.begin_read(file), (page * PAGE, PAGE));
+        let (pending_read, range) = (self.oracle()?.begin_read(file), (page * PAGE, PAGE));
         self.mount.lock_page(file, page).await;
         let (cached, changes) =
             self.mount.inode(file, |inode| (inode.pages.get(&page).cloned(), inode.changes));
@@ -50,7 +50,7 @@ impl SimUser<'_> {
         });
         self.mount.unlock_page(file, page);
         let bytes = bytes?;
-        self.oracle()?.read(self.mount_index, watch, range, &bytes);
+        self.oracle()?.read(self.mount_index, pending_read, range, &bytes);
         Ok(())
     }
 
@@ -59,7 +59,7 @@ impl SimUser<'_> {
             self.check_result(self.mount.getattr(file, USER, 2000).await, &[])?;
         }
         if let Some(size) = self.mount.inode(file, |inode| inode.size) {
-            self.oracle()?.size(self.mount_index, file, size);
+            self.oracle()?.check_size(self.mount_index, file, size);
         }
         Ok(())
     }
@@ -83,7 +83,7 @@ impl SimUser<'_> {
                 7 | 8 => self.sync(file).await,
                 9 => self.remove(&key, false).await,
                 10 => self.sleep_up_to(self.world.pick(&[1000, 200_000])).await,
-                _ => self.change(file, maps).await,
+                _ => self.change_file(file, maps).await,
             };
             drop(self.oracle()?);
         }
@@ -111,11 +111,11 @@ impl SimUser<'_> {
 
     fn bytes(&self, len: usize) -> Vec<u8> {
         let (first, step) = (self.world.below(255) as usize, self.world.below(250) as usize);
-        let round: Vec<u8> = (0..251).map(|index| 1 + ((first + index * step) % 255) as u8).collect();
-        round.repeat(len / 251 + 1)[..len].to_vec()
+        let pattern: Vec<u8> = (0..251).map(|index| 1 + ((first + index * step) % 255) as u8).collect();
+        pattern.repeat(len / 251 + 1)[..len].to_vec()
     }
 
-    async fn change(&self, file: FileId, maps: bool) -> UserResult {
+    async fn change_file(&self, file: FileId, maps: bool) -> UserResult {
         if !self.oracle()?.claim(self.mount_index, file) {
             return Ok(());
         }
@@ -127,11 +127,11 @@ impl SimUser<'_> {
     async fn change_claimed(&self, file: FileId, maps: bool) -> UserResult {
         let (choice, at, len) = (self.world.below(20), self.random_offset(), self.length());
         // The offset of an append depends on what survived a crash.
-        if self.oracle()?.certain(file).is_none() || choice < 2 {
+        if self.oracle()?.unique_state(file).is_none() || choice < 2 {
             let bytes = self.read(file, (0, WHOLE_FILE_BYTES)).await?;
             self.oracle()?.resolve(file, bytes);
         }
-        let old = self.oracle()?.certain(file).ok_or(Abandoned)?;
+        let old = self.oracle()?.unique_state(file).ok_or(Abandoned)?;
         let size = SetattrRequest { size: Some(at as u64), ..SetattrRequest::default() };
         match choice {
             0 | 1 => self.write(file, old.len(), self.bytes(len), true).await,
@@ -148,12 +148,13 @@ impl SimUser<'_> {
                 self.edit(file, Edit::Punch(at, at + len), punch).await
             }
             17 => {
-                let keeps = self.world.one_in(2);
-                let len = if keeps && self.world.one_in(2) { 200 * self.world.block() as usize } else { len };
+                let keeps_size = self.world.one_in(2);
+                let len =
+                    if keeps_size && self.world.one_in(2) { 200 * self.world.block() as usize } else { len };
                 let work = async {
-                    self.node.allocate(file, (at as u64, len as u64), keeps, 1).await.map(|()| true)
+                    self.node.allocate(file, (at as u64, len as u64), keeps_size, 1).await.map(|()| true)
                 };
-                self.edit(file, Edit::AtLeast(if keeps { 0 } else { at + len }), work).await
+                self.edit(file, Edit::AtLeast(if keeps_size { 0 } else { at + len }), work).await
             }
             18 => {
                 match self
@@ -210,20 +211,23 @@ impl SimUser<'_> {
             inode.changes += 1;
             inode.pages.clear();
         });
-        self.oracle()?.finish(self.mount_index, file, done == Ok(true));
+        self.oracle()?.finish_edit(self.mount_index, file, done == Ok(true));
         self.check_result(done, &[]).map(drop)
     }
 
     pub async fn write(&self, file: FileId, at: usize, bytes: Vec<u8>, appends: bool) -> UserResult {
-        let how = WriteOptions { appends, is_cached: self.world.one_in(2), ..WriteOptions::default() };
+        let options = WriteOptions { appends, is_cached: self.world.one_in(2), ..WriteOptions::default() };
         let (data, len, last) = (bufs(&bytes), bytes.len(), (at + bytes.len() - 1) / PAGE);
-        let work = async { self.node.write(file, at as u64, data, how).await.map(|written| written == len) };
-        if !how.is_cached {
+        let work =
+            async { self.node.write(file, at as u64, data, options).await.map(|written| written == len) };
+        if !options.is_cached {
             return self.edit(file, Edit::Write(at, bytes), work).await;
         }
         self.mount.lock_page(file, last).await;
         let done = self.edit(file, Edit::Write(at, bytes), work).await;
-        if let (Ok(()), Some(all)) = (&done, self.oracle().ok().and_then(|mut oracle| oracle.certain(file))) {
+        if let (Ok(()), Some(all)) =
+            (&done, self.oracle().ok().and_then(|mut oracle| oracle.unique_state(file)))
+        {
             let page = all.chunks(PAGE).nth(last).map(|page| (last, page.to_vec()));
             self.mount.inode(file, |inode| inode.pages.extend(page));
         }
@@ -254,15 +258,15 @@ impl SimUser<'_> {
     }
 
     /// Appends to or reads the log file, which all users share concurrently.
-    pub async fn log(&mut self) -> UserResult {
+    pub async fn log_operation(&mut self) -> UserResult {
         let file = self.lookup_or_create(&(self.node.root(), b"log".to_vec()), FILE).await?;
         if self.world.one_in(5) { self.read_log(file).await.map(drop) } else { self.append(file).await }
     }
 
     pub async fn append(&self, file: FileId) -> UserResult {
-        let (tag, how) =
+        let (tag, options) =
             (self.oracle()?.next_sequence(), WriteOptions { appends: true, ..WriteOptions::default() });
-        let written = self.node.write(file, 0, bufs(&tag.to_be_bytes().repeat(RECORD / 8)), how).await;
+        let written = self.node.write(file, 0, bufs(&tag.to_be_bytes().repeat(RECORD / 8)), options).await;
         assert_eq!(self.check_result(written, &[])?, RECORD);
         let mut oracle = self.oracle()?;
         let step = oracle.next_sequence();
@@ -279,9 +283,9 @@ impl SimUser<'_> {
             assert!(tag != 0 && record == tag.to_be_bytes().repeat(RECORD / 8), "torn append: {record:?}");
             assert!(tags.insert(tag), "duplicate append");
         }
-        for (tag, (by, _)) in self.oracle()?.records.iter_mut().filter(|(_, (_, since))| *since < step) {
+        for (tag, (writer, _)) in self.oracle()?.records.iter_mut().filter(|(_, (_, since))| *since < step) {
             assert!(tags.contains(tag), "{} does not see append {tag}", self.mount_index);
-            by.take_if(|by| *by != self.mount_index);
+            writer.take_if(|writer| *writer != self.mount_index);
         }
         Ok(tags.len())
     }
@@ -303,7 +307,7 @@ impl SimUser<'_> {
                 }
             }
         }
-        self.put_all();
+        self.release_inodes();
         Ok(())
     }
 }

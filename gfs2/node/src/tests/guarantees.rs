@@ -1,4 +1,4 @@
-//! Short scenarios for the manual's guarantees other than those about file data.
+//! Short scenarios for the guarantees that the manual gives, except those about file data.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -7,14 +7,14 @@ use std::time::Duration;
 use base::NodeId;
 use block::BlockDevice;
 use gfs2_core::FileSystem;
-use gfs2_core::file_data::InodeAttributes as Inode;
+use gfs2_core::file_data::InodeAttributes;
 use gfs2_core::namespace::RenameMode;
 use gfs2_ondisk::{Dinode, Owner};
 
 use super::cluster::{SimCluster, SimEvent};
 use super::data_workload::bufs;
 use super::image::FsLayout;
-use super::scenarios::{BLOCK, SECOND, by, fill, free, key, remove, two_nodes};
+use super::scenarios::{BLOCK, SECOND, as_user, fill, free_blocks, key, remove, two_nodes};
 use super::sim_mount::SimMount;
 use super::simulations::{DEFAULT_WORKLOAD, finish_and_verify};
 use super::workload::{DIRECTORY, FILE};
@@ -41,56 +41,60 @@ fn lookup(mount: &Rc<SimMount>, name: &'static str) -> Option<crate::LookupResul
 }
 
 /// Changes a file's owner, including while a node with cached directory entries has failed and is not fenced.
-pub fn a_file_is_given_away(seed: u64) {
+pub fn chown_with_cached_dentry(seed: u64) {
     let (world, a, b) = two_nodes(seed);
-    let file = by(&a, async |user| user.lookup_or_create(&key(user, "f"), FILE).await);
-    by(&b, async |user| user.lookup(&key(user, "f")).await);
+    let file = as_user(&a, async |user| user.lookup_or_create(&key(user, "f"), FILE).await);
+    as_user(&b, async |user| user.lookup(&key(user, "f")).await);
     world.advance(6 * SECOND);
     assert!(lookup(&b, "f").unwrap().lease > Some(Duration::ZERO));
     b.inode(file, |inode| inode.owner = Some((3, world.now() + Duration::from_millis(25))));
-    by(&a, async move |user| user.chown(file, 7).await);
+    as_user(&a, async move |user| user.chown(file, 7).await);
     assert_eq!(lookup(&b, "f").unwrap().lease, Some(Duration::ZERO));
     world.advance(6 * SECOND);
     lookup(&b, "f");
-    by(&a, async move |user| user.chown(file, 7).await);
+    as_user(&a, async move |user| user.chown(file, 7).await);
     world.kill(&b, None);
-    by(&a, async move |user| user.chown(file, 8).await);
+    as_user(&a, async move |user| user.chown(file, 8).await);
 }
 
 #[test]
 fn kernel_never_uses_stale_owner() {
-    world::each_seed(3, a_file_is_given_away);
+    world::each_seed(3, chown_with_cached_dentry);
 }
 
-/// Renames a file as mail delivery and retrieval do.
-pub fn a_lent_name_is_moved(seed: u64) {
+/// Renames a file on one node and then on another, as maildir delivery and retrieval do.
+pub fn rename_with_cached_dentry(seed: u64) {
     let (world, a, b) = two_nodes(seed);
     let [from, to] = ["d0", "d1"]
-        .map(|name| by(&a, async |user| user.lookup_or_create(&key(user, name), DIRECTORY).await));
-    by(&a, async |user| user.lookup_or_create(&key(user, "f"), FILE).await);
+        .map(|name| as_user(&a, async |user| user.lookup_or_create(&key(user, name), DIRECTORY).await));
+    as_user(&a, async |user| user.lookup_or_create(&key(user, "f"), FILE).await);
     world.advance(6 * SECOND);
     let key = |at, name: &str| (at, name.as_bytes().to_vec());
-    by(&a, async move |user| {
+    as_user(&a, async move |user| {
         user.lookup_or_create(&key(from, "f"), FILE).await?;
         user.rename_to(&key(from, "f"), key(to, "f"), RenameMode::Replace, false).await
     });
-    by(&b, async move |user| user.rename_to(&key(to, "f"), key(to, "f1"), RenameMode::Replace, false).await);
+    as_user(&b, async move |user| {
+        user.rename_to(&key(to, "f"), key(to, "f1"), RenameMode::Replace, false).await
+    });
 }
 
 #[test]
 fn kernel_drops_renamed_dentry_changed_by_another_node() {
-    world::each_seed(3, a_lent_name_is_moved);
+    world::each_seed(3, rename_with_cached_dentry);
 }
 
 #[test]
 fn open_through_stale_cached_dentry_returns_estale() {
     let (world, a, b) = two_nodes(1);
-    let file = by(&a, async |user| user.lookup_or_create(&key(user, "f"), FILE).await);
+    let file = as_user(&a, async |user| user.lookup_or_create(&key(user, "f"), FILE).await);
     world.advance(6 * SECOND);
     assert!(lookup(&a, "f").unwrap().lease > Some(Duration::ZERO));
     let open = || world.on(&a, async move |mount| mount.node().open(file, false).await.map(drop));
     assert_eq!(open(), Ok(()));
-    by(&b, async |user| user.rename_to(&key(user, "f"), key(user, "f1"), RenameMode::Replace, false).await);
+    as_user(&b, async |user| {
+        user.rename_to(&key(user, "f"), key(user, "f1"), RenameMode::Replace, false).await
+    });
     assert_eq!([open(), open()], [Err(UserError::Stale.into()), Ok(())]);
 }
 
@@ -105,7 +109,7 @@ fn freeze_folds_statfs_changes_of_all_nodes() {
         world.spawn(&b, async |mount| fill(mount, "d", 2).await);
         world.on(&a, async |mount| mount.node().freeze().await).unwrap();
         assert_eq!([&a, &b].map(|mount| mount.node().fs.borrow().has_unmerged_changes().0), [false; 2]);
-        super::image::checked(&world.device, false);
+        super::image::assert_consistent(&world.device, false);
     });
 }
 
@@ -113,7 +117,7 @@ fn freeze_folds_statfs_changes_of_all_nodes() {
 fn commit_right_after_thaw_survives_power_cut() {
     world::each_seed(20, |seed| {
         let (world, a, b) = two_nodes(seed);
-        let file = by(&a, async |user| user.lookup_or_create(&key(user, "log"), FILE).await);
+        let file = as_user(&a, async |user| user.lookup_or_create(&key(user, "log"), FILE).await);
         world.on(&a, async |mount| mount.node().freeze().await).unwrap();
         world.spawn(&b, async |mount| fill(mount, "waits", 0).await);
         a.node().thaw();
@@ -125,7 +129,7 @@ fn commit_right_after_thaw_survives_power_cut() {
         }
         world.wait_until("the glock transfer", || b.node().fs.borrow().granted_mode(Glock::Freeze).is_some());
         world.cut_power();
-        by(&world.mount(1), async move |user| user.read_log(file).await);
+        as_user(&world.mount(1), async move |user| user.read_log(file).await);
     });
 }
 
@@ -150,9 +154,10 @@ fn mount_succeeds_after_power_cut_in_grow_or_jadd_checkpoint() {
         let node = mount.node();
         let is_committed = || node.fs.borrow().newest() == node.fs.borrow().done();
         let is_written = || node.fs.borrow().last_checkpointed() < node.fs.borrow().done();
-        world.wait_until("the start of the grow or journal add", || node.recovery.borrow().grows);
+        world
+            .wait_until("the start of the grow or journal add", || node.recovery.borrow().is_changing_layout);
         world.wait_until("the last commit of the grow or journal add", || {
-            !node.recovery.borrow().grows || is_committed() && is_written()
+            !node.recovery.borrow().is_changing_layout || is_committed() && is_written()
         });
         world.advance(world.below(200));
         world.cut_power();
@@ -180,13 +185,13 @@ impl Caller for TestCaller {
 #[test]
 fn setattr_permission_uses_current_owner_and_group() {
     let (world, a, b) = two_nodes(1);
-    let (file, same) = (create_filled_file(&a, "f", 0), Inode::default());
+    let (file, unchanged) = (create_filled_file(&a, "f", 0), InodeAttributes::default());
     let [chmod, chown, chgrp] = [
-        Inode { mode: Some(0o6755), ..same },
-        Inode { uid: Some(1), ..same },
-        Inode { gid: Some(1), ..same },
+        InodeAttributes { mode: Some(0o6755), ..unchanged },
+        InodeAttributes { uid: Some(1), ..unchanged },
+        InodeAttributes { gid: Some(1), ..unchanged },
     ];
-    let touch = Inode { atime: Some(Timestamp(5, 0)), mtime: Some(Timestamp(5, 0)), ..same };
+    let touch = InodeAttributes { atime: Some(Timestamp(5, 0)), mtime: Some(Timestamp(5, 0)), ..unchanged };
     let cases = [
         ((1, 1), chmod, None, Some(0o6755)),
         ((0, 1), chmod, None, None),
@@ -196,16 +201,16 @@ fn setattr_permission_uses_current_owner_and_group() {
         ((0, 1), chown, None, None),
         ((0, 1), chown, Some(Capability::Chown), Some(0o644)),
         ((1, 42), chgrp, None, Some(0o644)),
-        ((1, 43), Inode { gid: Some(42), ..same }, None, None),
+        ((1, 43), InodeAttributes { gid: Some(42), ..unchanged }, None, None),
         ((0, 1), touch, None, None),
         ((0, 1), touch, Some(Capability::DacOverride), Some(0o644)),
     ];
     for ((uid, gid), settings, capability, expected) in cases {
-        let given = SetattrRequest {
-            settings: Inode { uid: Some(uid), gid: Some(gid), mode: Some(0o644), ..same },
+        let initial = SetattrRequest {
+            settings: InodeAttributes { uid: Some(uid), gid: Some(gid), mode: Some(0o644), ..unchanged },
             ..SetattrRequest::default()
         };
-        world.on(&b, async move |mount| mount.node().set(file, &given, &Root).await).unwrap();
+        world.on(&b, async move |mount| mount.node().set(file, &initial, &Root).await).unwrap();
         let changes = SetattrRequest { settings, ..SetattrRequest::default() };
         let set =
             world.on(&a, async move |mount| mount.node().set(file, &changes, &TestCaller(capability)).await);
@@ -220,7 +225,7 @@ fn setattr_permission_uses_current_owner_and_group() {
 #[test]
 fn killed_process_does_not_wait_for_fence_thaw_or_quorum() {
     let (world, a, b) = two_nodes(1);
-    let (theirs, own) = (create_filled_file(&a, "theirs", 1), create_filled_file(&b, "own", 1));
+    let (remote, local) = (create_filled_file(&a, "theirs", 1), create_filled_file(&b, "own", 1));
     let assert_write_is_interruptible = |file| {
         let (node, result) = (b.node(), Rc::new(RefCell::new(None)));
         let result_cell = Rc::clone(&result);
@@ -234,18 +239,18 @@ fn killed_process_does_not_wait_for_fence_thaw_or_quorum() {
         assert_eq!(world.finish(&result), Err(NodeError::Interrupted));
     };
     world.on(&b, async |mount| mount.node().freeze().await).unwrap();
-    assert_write_is_interruptible(own);
+    assert_write_is_interruptible(local);
     b.node().thaw();
     b.has_lease.set(false);
-    assert_write_is_interruptible(own);
+    assert_write_is_interruptible(local);
     b.has_lease.set(true);
     world
-        .on(&a, async move |mount| mount.node().set(theirs, &SetattrRequest::default(), &Root).await)
+        .on(&a, async move |mount| mount.node().set(remote, &SetattrRequest::default(), &Root).await)
         .unwrap();
     world.kill(&a, None);
-    assert_write_is_interruptible(theirs);
+    assert_write_is_interruptible(remote);
     world.after(0, SimEvent::Fence(a.index));
-    for file in [theirs, own] {
+    for file in [remote, local] {
         assert_eq!(
             world.on(&b, async move |mount| mount.node().read(file, 0, 1, false).await).unwrap()[0][..],
             [7]
@@ -311,7 +316,7 @@ fn free_blocks_are_discarded_online_or_by_trim() {
         let trim =
             |min_bytes| world.on(&mount, async move |mount| mount.node().trim(0..u64::MAX, min_bytes).await);
         assert_eq!(trim(u64::MAX), Ok(0));
-        assert_eq!(trim(0), Ok(free(&mount) as u64 * BLOCK as u64));
+        assert_eq!(trim(0), Ok(free_blocks(&mount) as u64 * BLOCK as u64));
         assert_eq!(count_filled_blocks(&mount), 30);
     }
 }
@@ -334,7 +339,7 @@ fn quota_warning_is_logged_once() {
     world
         .on(&a, async |mount| mount.node().set_quota(Owner::Group(1), [None, Some(20), None]).await)
         .unwrap();
-    let warnings = || a.lines.borrow().iter().filter(|line| *line == "quota warning for group 1").count();
+    let warnings = || a.log_lines.borrow().iter().filter(|line| *line == "quota warning for group 1").count();
     create_filled_file(&a, "f", 19);
     assert_eq!(warnings(), 0);
     create_filled_file(&a, "g", 19);

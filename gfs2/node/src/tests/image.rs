@@ -29,11 +29,13 @@ pub struct FsLayout {
 pub type DiskImage = (u64, Vec<(u64, Vec<u8>)>);
 
 thread_local! {
-    static MADE: RefCell<BTreeMap<FsLayout, Rc<DiskImage>>> = RefCell::default();
+    static IMAGES: RefCell<BTreeMap<FsLayout, Rc<DiskImage>>> = RefCell::default();
 }
 
-pub fn image(shape: FsLayout) -> Rc<DiskImage> {
-    MADE.with_borrow_mut(|made| Rc::clone(made.entry(shape).or_insert_with(|| Rc::new(build_image(shape)))))
+pub fn image(layout: FsLayout) -> Rc<DiskImage> {
+    IMAGES.with_borrow_mut(|images| {
+        Rc::clone(images.entry(layout).or_insert_with(|| Rc::new(build_image(layout))))
+    })
 }
 
 fn build_image(FsLayout { block_bytes, journals, groups }: FsLayout) -> DiskImage {
@@ -52,7 +54,7 @@ fn build_image(FsLayout { block_bytes, journals, groups }: FsLayout) -> DiskImag
         mount.grow().unwrap();
         disk = mount.close().unwrap();
     }
-    thin_out(&mut disk);
+    keep_one_log_header(&mut disk);
     let mut runs: Vec<(u64, Vec<u8>)> = Vec::new();
     for at in (0..disk.0).step_by(PAGE) {
         let mut page = vec![0; PAGE];
@@ -66,9 +68,9 @@ fn build_image(FsLayout { block_bytes, journals, groups }: FsLayout) -> DiskImag
     (disk.0, runs)
 }
 
-/// Leaves a single log header in each journal, so that it loads quickly. The header is near the end, so that even short scenarios
+/// Leaves a single log header in each journal, so that the image loads quickly. The header is near the end, so that even short scenarios
 /// wrap around.
-fn thin_out(disk: &mut (u64, SparseBytes)) {
+fn keep_one_log_header(disk: &mut (u64, SparseBytes)) {
     let system = SystemFiles::find(disk).unwrap();
     let bytes = system.geometry.bytes();
     for inum in &system.journals {
@@ -112,7 +114,7 @@ pub type RecordedOp = Option<(u64, Vec<u8>)>;
 /// Records a job's writes and flushes, so that they can be submitted to the device one at a time.
 pub struct RecordingDisk {
     pub disk: Overlay<DeviceView>,
-    pub deeds: Vec<RecordedOp>,
+    pub ops: Vec<RecordedOp>,
     /// The number of requests that succeed before one fails.
     pub requests_until_failure: Option<u64>,
 }
@@ -120,7 +122,8 @@ pub struct RecordingDisk {
 impl RecordingDisk {
     fn inject_failure(&mut self) -> Result<(), IoError> {
         let fails = self.requests_until_failure == Some(0);
-        self.requests_until_failure = self.requests_until_failure.and_then(|good| good.checked_sub(1));
+        self.requests_until_failure =
+            self.requests_until_failure.and_then(|remaining| remaining.checked_sub(1));
         if fails { Err(IoError::new(IoErrorKind::Medium)) } else { Ok(()) }
     }
 }
@@ -137,19 +140,19 @@ impl Disk for RecordingDisk {
 
     fn write(&mut self, at: u64, bytes: &[u8]) -> Result<(), IoError> {
         self.inject_failure()?;
-        self.deeds.push(Some((at, bytes.to_vec())));
+        self.ops.push(Some((at, bytes.to_vec())));
         self.disk.write(at, bytes)
     }
 
     fn flush(&mut self) -> Result<(), IoError> {
         self.inject_failure()?;
-        self.deeds.push(None);
+        self.ops.push(None);
         Ok(())
     }
 }
 
 /// Asserts that the checker finds no fault, after replaying the journals if `replays` is set. Does not modify the device.
-pub fn checked(device: &FaultDevice, replays: bool) -> CheckReport {
+pub fn assert_consistent(device: &FaultDevice, replays: bool) -> CheckReport {
     let mut disk = Overlay::new(DeviceView(device.clone()));
     if replays {
         let system = SystemFiles::find_for_replay(&mut disk).unwrap();

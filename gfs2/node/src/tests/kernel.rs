@@ -18,8 +18,9 @@ use crate::executor::WaitTopic;
 use crate::{FileId, GlockMode, NodeError, NodeEvent, WriteOptions};
 
 pub const PAGE: usize = 4096;
-/// The threads that send GETATTR.
+/// The thread ID of a user process that sends GETATTR.
 pub const USER: u32 = 1;
+/// The thread ID of the helper process, which sends GETATTR to reload a size.
 pub const HELPER: u32 = 2;
 /// Signaled when a page is unlocked.
 pub const PAGE_UNLOCKED: WaitTopic = WaitTopic::Number(u64::MAX);
@@ -73,7 +74,7 @@ impl KernelInode {
         self.size = may_cache.then_some(attributes.size);
     }
 
-    /// `fuse_write_update_attr`
+    /// Models `fuse_write_update_attr`.
     pub fn extend(&mut self, end: u64) {
         self.i_size = self.i_size.max(end);
         self.invalidate();
@@ -85,7 +86,7 @@ impl KernelModel {
         self.inodes.get_mut(&file).map(KernelInode::invalidate).is_some()
     }
 
-    pub fn check_lowered(&self, at: u64, to: Option<GlockMode>) {
+    pub fn assert_caches_demoted(&self, at: u64, to: Option<GlockMode>) {
         for (file, inode) in self.inodes.iter().filter(|(file, _)| file.block() == at) {
             assert!(inode.dirty.is_empty(), "{file:?} has dirty pages without an exclusive glock");
             let is_empty = inode.size.is_none() && inode.pages.keys().all(|page| inode.locked.contains(page));
@@ -110,7 +111,7 @@ impl SimMount {
         Ok((attributes, inode.map(|inode| inode.apply(&attributes, may_cache)).is_some()))
     }
 
-    /// `fuse_update_attributes`, as before `SEEK_END` and a permission check. Returns `i_size` and `i_mode`.
+    /// Models `fuse_update_attributes`, which runs before `SEEK_END` and before a permission check. Returns `i_size` and `i_mode`.
     pub async fn update_attributes(&self, file: FileId, delay: u64) -> Result<(u64, u32), NodeError> {
         if self.inode(file, |inode| inode.size.is_none()) {
             self.getattr(file, USER, delay).await?;
@@ -155,10 +156,10 @@ impl SimMount {
         let dirty =
             self.inode(file, |inode| inode.dirty.contains(&page).then(|| Buf::copy_of(&inode.pages[&page])));
         if let Some(buf) = dirty {
-            let (len, how) =
+            let (len, options) =
                 (buf.len(), WriteOptions { is_mapped: true, is_cached: true, ..WriteOptions::default() });
             let written =
-                self.node().write(file, (page * PAGE) as u64, std::iter::once(buf).collect(), how).await;
+                self.node().write(file, (page * PAGE) as u64, std::iter::once(buf).collect(), options).await;
             self.inode(file, |inode| {
                 inode.dirty.remove(&page);
                 inode.pages.remove(&page);
@@ -168,23 +169,25 @@ impl SimMount {
         self.unlock_page(file, page);
     }
 
-    /// Advances each page invalidation pass as far as possible. Returns whether any progress was made.
-    pub fn go_on_with_passes(self: &Rc<Self>) -> bool {
-        let (mut any, mut passes) = (false, std::mem::take(&mut self.kernel.borrow_mut().invalidations));
-        passes.retain_mut(|pass| {
+    /// Advances each page invalidation as far as possible. Returns whether any progress was made.
+    pub fn advance_invalidations(self: &Rc<Self>) -> bool {
+        let (mut has_progressed, mut invalidations) =
+            (false, std::mem::take(&mut self.kernel.borrow_mut().invalidations));
+        invalidations.retain_mut(|invalidation| {
             let mut kernel = self.kernel.borrow_mut();
-            if let Some(inode) = kernel.inodes.get_mut(&pass.file) {
-                let is_meant = |page: &usize| {
-                    *page >= pass.next && pass.ranges.iter().any(|r| r.contains(&((page * PAGE) as u64)))
+            if let Some(inode) = kernel.inodes.get_mut(&invalidation.file) {
+                let is_covered = |page: &usize| {
+                    *page >= invalidation.next
+                        && invalidation.ranges.iter().any(|r| r.contains(&((page * PAGE) as u64)))
                 };
                 let pages: BTreeSet<usize> =
-                    inode.pages.keys().chain(&inode.locked).copied().filter(is_meant).collect();
+                    inode.pages.keys().chain(&inode.locked).copied().filter(is_covered).collect();
                 for page in pages {
-                    pass.next = page;
+                    invalidation.next = page;
                     if inode.dirty.contains(&page) && inode.locked.insert(page) {
-                        let (mount, file) = (Rc::clone(self), pass.file);
+                        let (mount, file) = (Rc::clone(self), invalidation.file);
                         self.node().spawn(async move { mount.launder(file, page).await });
-                        any = true;
+                        has_progressed = true;
                     }
                     if inode.locked.contains(&page) {
                         return true;
@@ -192,11 +195,11 @@ impl SimMount {
                     inode.pages.remove(&page);
                 }
             }
-            self.node().handle_event(NodeEvent::PagesInvalidated(pass.number));
-            any = true;
+            self.node().handle_event(NodeEvent::PagesInvalidated(invalidation.number));
+            has_progressed = true;
             false
         });
-        self.kernel.borrow_mut().invalidations = passes;
-        any
+        self.kernel.borrow_mut().invalidations = invalidations;
+        has_progressed
     }
 }

@@ -18,7 +18,7 @@ struct LockResource {
     /// A shared holder that waits, ahead of the queue, to convert to exclusive. The conversion fails as soon as another node also
     /// requests exclusive mode.
     upgrade: Option<MountIndex>,
-    is_spoilt: bool,
+    is_value_invalid: bool,
     value: GlockValue,
 }
 
@@ -27,18 +27,18 @@ fn excludes(held: Option<GlockMode>, wanted: GlockMode) -> bool {
 }
 
 impl LockResource {
-    fn is_free(&self, who: MountIndex, mode: GlockMode) -> bool {
-        !self.holders.iter().any(|(other, (held, _))| *other != who && excludes(*held, mode))
+    fn is_free(&self, mount: MountIndex, mode: GlockMode) -> bool {
+        !self.holders.iter().any(|(other, (held, _))| *other != mount && excludes(*held, mode))
     }
 
-    fn remove_waiter(&mut self, who: MountIndex) {
-        self.queue.retain(|(other, _)| *other != who);
-        self.upgrade.take_if(|other| *other == who);
+    fn remove_waiter(&mut self, mount: MountIndex) {
+        self.queue.retain(|(other, _)| *other != mount);
+        self.upgrade.take_if(|other| *other == mount);
     }
 
-    fn grant(&mut self, who: MountIndex, glock: Glock, mode: GlockMode) -> (MountIndex, Glock, NodeEvent) {
-        self.holders.insert(who, (Some(mode), None));
-        (who, glock, NodeEvent::Granted(glock, mode, Some(self.value).filter(|_| !self.is_spoilt)))
+    fn grant(&mut self, mount: MountIndex, glock: Glock, mode: GlockMode) -> (MountIndex, Glock, NodeEvent) {
+        self.holders.insert(mount, (Some(mode), None));
+        (mount, glock, NodeEvent::Granted(glock, mode, Some(self.value).filter(|_| !self.is_value_invalid)))
     }
 }
 
@@ -48,7 +48,7 @@ pub struct ModelLockManager {
     pub awaiting_fence: BTreeSet<MountIndex>,
     /// One bit for each shard of glocks whose master has failed and is not yet fenced.
     stalled: u8,
-    pub out: Vec<(MountIndex, Glock, NodeEvent)>,
+    pub outbox: Vec<(MountIndex, Glock, NodeEvent)>,
 }
 
 impl ModelLockManager {
@@ -56,45 +56,45 @@ impl ModelLockManager {
         self.stalled & shard_bit(glock) != 0
     }
 
-    pub fn handle_request(&mut self, who: MountIndex, request: GlockRequest, random: &mut SeededRandom) {
+    pub fn handle_request(&mut self, mount: MountIndex, request: GlockRequest, random: &mut SeededRandom) {
         let glock = glock_of(request);
         let is_stalled = self.is_stalled(glock);
         let resource = self.resources.entry(glock).or_default();
-        let held = resource.holders.get(&who).and_then(|(held, _)| *held);
+        let held = resource.holders.get(&mount).and_then(|(held, _)| *held);
         assert!(
-            resource.queue.iter().all(|(other, _)| *other != who),
-            "{who}: {request:?} while an earlier request is pending"
+            resource.queue.iter().all(|(other, _)| *other != mount),
+            "{mount}: {request:?} while an earlier request is pending"
         );
-        assert_ne!(resource.upgrade, Some(who), "{request:?} while an earlier request is pending");
+        assert_ne!(resource.upgrade, Some(mount), "{request:?} while an earlier request is pending");
         match request {
             GlockRequest::Acquire(_, mode) => {
-                assert_eq!(held, None, "{who}: {request:?}");
-                resource.queue.push_back((who, mode));
+                assert_eq!(held, None, "{mount}: {request:?}");
+                resource.queue.push_back((mount, mode));
             }
             GlockRequest::Try(..) if held.is_some() && resource.upgrade.is_none() && !random.one_in(3) => {
-                resource.upgrade = Some(who);
+                resource.upgrade = Some(mount);
             }
             GlockRequest::Try(_, mode) => {
                 let is_next = resource.queue.is_empty() || held.is_some() && random.one_in(2);
                 let is_free =
-                    !is_stalled && is_next && resource.upgrade.is_none() && resource.is_free(who, mode);
-                self.out.push(if is_free {
-                    resource.grant(who, glock, mode)
+                    !is_stalled && is_next && resource.upgrade.is_none() && resource.is_free(mount, mode);
+                self.outbox.push(if is_free {
+                    resource.grant(mount, glock, mode)
                 } else {
-                    (who, glock, NodeEvent::Busy(glock))
+                    (mount, glock, NodeEvent::Busy(glock))
                 });
             }
             GlockRequest::Lower(_, to, value) => {
-                assert!(held.is_some() && to <= held, "{who}: {request:?} with {held:?}");
+                assert!(held.is_some() && to <= held, "{mount}: {request:?} with {held:?}");
                 if let Some(value) = value {
-                    assert_eq!(held, Some(GlockMode::Exclusive), "{who}: {request:?}");
-                    (resource.value, resource.is_spoilt) = (value, false);
+                    assert_eq!(held, Some(GlockMode::Exclusive), "{mount}: {request:?}");
+                    (resource.value, resource.is_value_invalid) = (value, false);
                 }
-                resource.holders.entry(who).and_modify(|(held, _)| *held = to);
+                resource.holders.entry(mount).and_modify(|(held, _)| *held = to);
             }
             GlockRequest::Drop(_) => {
-                resource.holders.remove(&who);
-                self.out.push((who, glock, NodeEvent::Dropped(glock)));
+                resource.holders.remove(&mount);
+                self.outbox.push((mount, glock, NodeEvent::Dropped(glock)));
             }
         }
         self.grant_pending(glock, random);
@@ -105,30 +105,30 @@ impl ModelLockManager {
             return;
         }
         let resource = self.resources.entry(glock).or_default();
-        if let Some(who) = resource.upgrade.take() {
-            if resource.is_free(who, GlockMode::Exclusive) {
-                self.out.push(resource.grant(who, glock, GlockMode::Exclusive));
+        if let Some(mount) = resource.upgrade.take() {
+            if resource.is_free(mount, GlockMode::Exclusive) {
+                self.outbox.push(resource.grant(mount, glock, GlockMode::Exclusive));
             } else if resource.queue.iter().any(|(_, mode)| *mode == GlockMode::Exclusive) {
-                self.out.push((who, glock, NodeEvent::Busy(glock)));
+                self.outbox.push((mount, glock, NodeEvent::Busy(glock)));
             } else {
-                resource.upgrade = Some(who);
+                resource.upgrade = Some(mount);
             }
         }
-        while let Some((who, mode)) = resource
+        while let Some((mount, mode)) = resource
             .queue
             .front()
             .copied()
-            .filter(|(who, mode)| resource.upgrade.is_none() && resource.is_free(*who, *mode))
+            .filter(|(mount, mode)| resource.upgrade.is_none() && resource.is_free(*mount, *mode))
         {
             resource.queue.pop_front();
-            self.out.push(resource.grant(who, glock, mode));
+            self.outbox.push(resource.grant(mount, glock, mode));
         }
-        let upgrade = resource.upgrade.map(|who| (who, GlockMode::Exclusive));
-        for (asker, mode) in upgrade.iter().chain(&resource.queue) {
-            for (who, (held, notified_mode)) in &mut resource.holders {
-                if who != asker && excludes(*held, *mode) && *notified_mode < Some(*mode) {
+        let upgrade = resource.upgrade.map(|mount| (mount, GlockMode::Exclusive));
+        for (requester, mode) in upgrade.iter().chain(&resource.queue) {
+            for (mount, (held, notified_mode)) in &mut resource.holders {
+                if mount != requester && excludes(*held, *mode) && *notified_mode < Some(*mode) {
                     *notified_mode = Some(*mode);
-                    self.out.push((*who, glock, NodeEvent::DemoteRequested(glock, *mode)));
+                    self.outbox.push((*mount, glock, NodeEvent::DemoteRequested(glock, *mode)));
                 }
             }
         }
@@ -138,23 +138,23 @@ impl ModelLockManager {
     }
 
     /// Handles the failure of a node that was the master of `shards`.
-    pub fn fear(&mut self, who: MountIndex, shards: u8, random: &mut SeededRandom) {
-        self.awaiting_fence.insert(who);
+    pub fn handle_failure(&mut self, mount: MountIndex, shards: u8, random: &mut SeededRandom) {
+        self.awaiting_fence.insert(mount);
         self.stalled |= shards;
-        self.resources.values_mut().for_each(|resource| resource.remove_waiter(who));
+        self.resources.values_mut().for_each(|resource| resource.remove_waiter(mount));
         self.grant_all_pending(random);
     }
 
     /// Releases the locks of a node that has left or has been fenced.
-    pub fn free(&mut self, who: MountIndex, random: &mut SeededRandom) {
-        self.awaiting_fence.remove(&who);
+    pub fn release_locks(&mut self, mount: MountIndex, random: &mut SeededRandom) {
+        self.awaiting_fence.remove(&mount);
         if self.awaiting_fence.is_empty() {
             self.stalled = 0;
         }
         for resource in self.resources.values_mut() {
-            resource.remove_waiter(who);
-            let had = resource.holders.remove(&who);
-            resource.is_spoilt |= matches!(had, Some((Some(GlockMode::Exclusive), _)));
+            resource.remove_waiter(mount);
+            let removed = resource.holders.remove(&mount);
+            resource.is_value_invalid |= matches!(removed, Some((Some(GlockMode::Exclusive), _)));
         }
         self.grant_all_pending(random);
     }

@@ -12,7 +12,7 @@ use world::disk::{Fault, FaultEffect, FaultScope};
 
 use super::cluster::{DISK_DRAIN_MICROS, SimCluster, SimEvent};
 use super::data_workload::bufs;
-use super::image::{FsLayout, checked};
+use super::image::{FsLayout, assert_consistent};
 use super::lock_manager::shard_bit;
 use super::sim_mount::SimMount;
 use super::simulations::{DEFAULT_WORKLOAD, finish_and_verify};
@@ -39,14 +39,14 @@ pub fn two_nodes(seed: u64) -> (Rc<SimCluster>, Rc<SimMount>, Rc<SimMount>) {
 }
 
 /// Runs `work` as a simulated user and expects it to succeed.
-pub fn by<T: 'static>(
+pub fn as_user<T: 'static>(
     mount: &Rc<SimMount>,
     work: impl AsyncFnOnce(&mut SimUser<'_>) -> UserResult<T> + 'static,
 ) -> T {
     let done = mount.world().on(mount, async |mount| {
         let mut user = SimUser::new(mount, DEFAULT_WORKLOAD);
         let done = work(&mut user).await;
-        user.put_all();
+        user.release_inodes();
         done.ok()
     });
     done.expect("the operation was abandoned")
@@ -80,7 +80,7 @@ pub async fn remove(mount: &SimMount, name: &str) -> Result<(), NodeError> {
     mount.node().remove(mount.node().root(), name.as_bytes(), false).await
 }
 
-pub fn free(mount: &Rc<SimMount>) -> i64 {
+pub fn free_blocks(mount: &Rc<SimMount>) -> i64 {
     let totals =
         async |mount: &SimMount| mount.node().merge_quota_and_statfs().await.and(mount.node().statfs().await);
     mount.world().on(mount, totals).unwrap().free
@@ -89,12 +89,12 @@ pub fn free(mount: &Rc<SimMount>) -> i64 {
 #[test]
 fn reader_is_not_starved_by_busy_writer() {
     let (world, a, b) = two_nodes(2);
-    let (rounds, ends) = (Rc::new(Cell::new(0)), Rc::new(Cell::new(false)));
-    let (counted, ended) = (Rc::clone(&rounds), Rc::clone(&ends));
+    let (rounds, should_stop) = (Rc::new(Cell::new(0)), Rc::new(Cell::new(false)));
+    let (writer_rounds, writer_should_stop) = (Rc::clone(&rounds), Rc::clone(&should_stop));
     world.spawn(&a, async move |mount| {
-        while !ended.get() {
+        while !writer_should_stop.get() {
             assert_eq!((fill(mount, "f", 0).await.1, remove(mount, "f").await), (None, Ok(())));
-            counted.set(counted.get() + 1);
+            writer_rounds.set(writer_rounds.get() + 1);
             mount.node().sleep(Duration::from_micros(300)).await.unwrap();
         }
     });
@@ -105,7 +105,7 @@ fn reader_is_not_starved_by_busy_writer() {
         assert!(world.now() - began < Duration::from_secs(1));
     }
     assert!(rounds.get() >= 10, "the writer created only {} files", rounds.get());
-    ends.set(true);
+    should_stop.set(true);
     world.advance(SECOND);
 }
 
@@ -136,9 +136,9 @@ fn failed_read_withdraws_the_mount_only_if_the_device_is_fenced() {
         world.on(&b, async |mount| fill(mount, "file", 3).await).0.unwrap();
         world.unmount(&b);
         world.advance(SECOND);
-        a.is_hurt.set(true);
+        a.has_injected_fault.set(true);
         a.error_kind.set(kind);
-        a.errors.set(1);
+        a.errors_to_inject.set(1);
         let lookup = async |mount: &SimMount| mount.node().lookup(mount.node().root(), b"file").await.is_ok();
         assert!(!world.on(&a, lookup));
         assert_eq!(a.node().withdrawn().is_some(), withdraws, "{kind:?}");
@@ -155,7 +155,7 @@ fn corruption_found_by_a_read_is_reported_without_a_withdrawal() {
     channel.submit(Request::write(file.block() * BLOCK as u64, zeroes, true));
     world.advance(SECOND);
     assert_eq!(a.node().status().counts.corruption, None);
-    a.is_hurt.set(true);
+    a.has_injected_fault.set(true);
     assert!(
         world
             .on(&a, async move |mount| mount.node().with_view(|view| view.inode(file.block())).await)
@@ -178,10 +178,10 @@ fn corrupt_block_count_withdraws_only_one_mount() {
     channel.submit(Request::write(at, std::iter::once(Buf::copy_of(&block)).collect(), true));
     world.advance(SECOND);
     let b = world.mount(2);
-    a.is_hurt.set(true);
-    b.is_hurt.set(true);
+    a.has_injected_fault.set(true);
+    b.has_injected_fault.set(true);
     world.on(&a, async |mount| remove(mount, "bad").await).unwrap();
-    world.wait_until("the withdrawal", || a.is_out.get());
+    world.wait_until("the withdrawal", || a.has_left_lockspace.get());
     let message = a.node().status().withdrawn.unwrap();
     assert!(
         [&format!("block {}", file.block()), "di_blocks", "fsck.gfs2"]
@@ -191,7 +191,7 @@ fn corrupt_block_count_withdraws_only_one_mount() {
     );
     world.advance(SECOND);
     let a = world.boot(1);
-    a.is_hurt.set(true);
+    a.has_injected_fault.set(true);
     world.on(&a, async |mount| mount.mount().await).unwrap();
     for (mount, name) in [(b, "b"), (a, "a")] {
         world.advance(SECOND);
@@ -202,8 +202,8 @@ fn corrupt_block_count_withdraws_only_one_mount() {
 #[test]
 fn failed_fencing_blocks_only_locks_of_failed_node() {
     let (world, a, b) = two_nodes(12);
-    let [theirs, own] = [(&a, "d0"), (&b, "d1")].map(|(mount, name)| {
-        by(mount, async move |user| {
+    let [remote, local] = [(&a, "d0"), (&b, "d1")].map(|(mount, name)| {
+        as_user(mount, async move |user| {
             let at = user.lookup_or_create(&key(user, name), DIRECTORY).await?;
             let file = user.lookup_or_create(&(at, b"f".into()), FILE).await?;
             user.write(file, 0, vec![1; 9000], false).await?;
@@ -212,18 +212,18 @@ fn failed_fencing_blocks_only_locks_of_failed_node() {
     });
     world.kill(&a, None);
     world.advance(SECOND);
-    let held_up = world.spawn(&b, async move |mount| mount.node().stat(theirs.1).await);
-    by(&b, async move |user| {
-        let file = user.lookup_or_create(&(own.0, b"f2".into()), FILE).await?;
+    let blocked_stat = world.spawn(&b, async move |mount| mount.node().stat(remote.1).await);
+    as_user(&b, async move |user| {
+        let file = user.lookup_or_create(&(local.0, b"f2".into()), FILE).await?;
         user.write(file, 0, vec![2; 9000], false).await?;
         user.sync(file).await
     });
     world.advance(11 * SECOND);
-    assert!(held_up.borrow().is_none());
+    assert!(blocked_stat.borrow().is_none());
     assert!(b.node().blocked_by().unwrap().starts_with("the fencing of node 1, which failed 1"));
-    assert!(b.lines.borrow().iter().any(|line| line.contains("after 10 s: the fencing of node 1")));
+    assert!(b.log_lines.borrow().iter().any(|line| line.contains("after 10 s: the fencing of node 1")));
     world.after(0, SimEvent::Fence(a.index));
-    assert_eq!(world.finish(&held_up).unwrap().size, 9000);
+    assert_eq!(world.finish(&blocked_stat).unwrap().size, 9000);
     finish_and_verify(&world);
 }
 
@@ -232,7 +232,7 @@ fn failed_fencing_blocks_only_locks_of_failed_node() {
 pub fn glock_requests_cross(seed: u64) {
     let world = cluster(seed, 3);
     let mounts = [1, 2, 3].map(|id| world.mount(id));
-    let file = by(&mounts[0], async |user| user.lookup_or_create(&key(user, "log"), FILE).await);
+    let file = as_user(&mounts[0], async |user| user.lookup_or_create(&key(user, "log"), FILE).await);
     for _ in 0..100 {
         let once = async move |mount: &SimMount| {
             let user = SimUser::new(mount, DEFAULT_WORKLOAD);
@@ -254,15 +254,15 @@ fn glock_requests_are_not_lost_in_any_order() {
 pub fn two_nodes_fail(seed: u64) {
     let world = cluster(seed, 3);
     let [a, b, c] = [1, 2, 3].map(|id| world.mount(id));
-    let file = by(&a, async |user| user.lookup_or_create(&key(user, "log"), FILE).await);
-    by(&c, async move |user| user.read_log(file).await);
-    by(&a, async move |user| user.append(file).await.and(user.commit().await));
-    world.after(0, SimEvent::Fear(b.index, shard_bit(Glock::Journal(0))));
+    let file = as_user(&a, async |user| user.lookup_or_create(&key(user, "log"), FILE).await);
+    as_user(&c, async move |user| user.read_log(file).await);
+    as_user(&a, async move |user| user.append(file).await.and(user.commit().await));
+    world.after(0, SimEvent::DeclareFailed(b.index, shard_bit(Glock::Journal(0))));
     world.advance(1);
     world.kill(&b, Some(2 * SECOND));
     world.kill(&a, None);
     world.after(DISK_DRAIN_MICROS, SimEvent::Fence(a.index));
-    assert_eq!(by(&c, async move |user| user.read_log(file).await), 1);
+    assert_eq!(as_user(&c, async move |user| user.read_log(file).await), 1);
     finish_and_verify(&world);
 }
 
@@ -275,7 +275,7 @@ fn journal_is_replayed_although_its_glock_was_refused() {
 pub fn data_write_stalls(seed: u64) {
     let world = cluster(seed, 2);
     let mount = world.mount(1);
-    let file = by(&mount, async |user| {
+    let file = as_user(&mount, async |user| {
         let file = user.lookup_or_create(&key(user, "log"), FILE).await?;
         for _ in 0..50 {
             user.append(file).await?;
@@ -288,7 +288,7 @@ pub fn data_write_stalls(seed: u64) {
     world.spawn(&mount, async |mount| mount.node().commit().await);
     world.advance(SECOND);
     world.cut_power();
-    assert_eq!(by(&world.mount(2), async move |user| user.read_log(file).await), 50);
+    assert_eq!(as_user(&world.mount(2), async move |user| user.read_log(file).await), 50);
 }
 
 #[test]
@@ -299,7 +299,7 @@ fn commit_waits_for_data_it_references() {
 #[test]
 fn nodes_keep_separate_resource_groups_as_disk_fills() {
     let (world, a, b) = two_nodes(14);
-    let before = free(&a) as usize;
+    let before = free_blocks(&a) as usize;
     let fills = [(&a, "a"), (&b, "b")].map(|(mount, name)| {
         world.spawn(mount, async move |mount| fill(mount, name, before * 485 / 1000).await)
     });
@@ -332,28 +332,28 @@ fn last_free_block_can_be_allocated() {
         world.on(&b, async |mount| fill(mount, "large", usize::MAX).await).1,
         Some(UserError::NoSpace.into())
     );
-    free(&a);
-    assert!(free(&b) <= 1);
+    free_blocks(&a);
+    assert!(free_blocks(&b) <= 1);
 }
 
 #[test]
 fn statfs_totals_are_correct_after_crash() {
     let (world, a, b) = two_nodes(16);
-    let before = free(&b);
+    let before = free_blocks(&b);
     world.on(&a, async |mount| fill(mount, "f", 300).await);
-    assert!(free(&a) < before - 300);
+    assert!(free_blocks(&a) < before - 300);
     world.on(&a, async |mount| remove(mount, "f").await).unwrap();
     world.advance(SECOND / 2);
     world.on(&a, async |mount| mount.node().commit().await).unwrap();
     world.kill(&a, Some(0));
     world.advance(SECOND);
-    assert_eq!(free(&b), before);
+    assert_eq!(free_blocks(&b), before);
 }
 
 #[test]
 fn unlinked_file_open_on_dead_node_is_freed_once() {
     let (world, a, b) = two_nodes(17);
-    let before = free(&b);
+    let before = free_blocks(&b);
     world.on(&a, async |mount| fill(mount, "f", 300).await);
     let file = world.on(&a, async |mount| {
         let found = mount.node().lookup(mount.node().root(), b"f").await.unwrap().unwrap();
@@ -367,7 +367,7 @@ fn unlinked_file_open_on_dead_node_is_freed_once() {
     );
     world.kill(&a, Some(0));
     world.advance(SECOND);
-    assert_eq!(free(&b), before);
+    assert_eq!(free_blocks(&b), before);
     finish_and_verify(&world);
 }
 
@@ -385,14 +385,14 @@ fn two_nodes_exceed_quota_by_at_most_a_quarter() {
     );
     for mount in [&a, &b] {
         assert_eq!(
-            mount.lines.borrow().iter().filter(|line| *line == "quota exceeded for user 1").count(),
+            mount.log_lines.borrow().iter().filter(|line| *line == "quota exceeded for user 1").count(),
             1
         );
     }
     world.unmount(&b);
     let counted = world.on(&a, async |mount| mount.node().quota(Owner::User(1)).await).unwrap().value;
     world.unmount(&a);
-    assert_eq!(checked(&world.device, false).usage[&Owner::User(1)], counted as u64);
+    assert_eq!(assert_consistent(&world.device, false).usage[&Owner::User(1)], counted as u64);
     assert!((399..=500).contains(&counted), "{counted}");
 }
 
@@ -420,7 +420,7 @@ fn lookup_finishes_an_interrupted_truncate() {
         NodeOptions::default(),
     );
     let mount = world.mount(1);
-    by(&mount, async |user| user.grow(6000).await);
+    as_user(&mount, async |user| user.grow(6000).await);
     let file = world.on(&mount, async |mount| fill(mount, "f", 4200).await).0.unwrap();
     let first_step =
         move |change: &mut gfs2_core::FsChange<'_>| gfs2_core::file_data::truncate(change, file.block(), 0);
@@ -440,7 +440,7 @@ fn node_can_mount_after_grow_and_journal_add() {
     assert!(world.try_mount(3).err().unwrap().to_string().contains("gfs2_jadd"));
     let add = || world.on(&a, async |mount| mount.node().add_journal(8 << 20).await);
     assert_eq!(add(), Err(UserError::NoSpace.into()));
-    by(&b, async |user| user.grow(2048).await);
+    as_user(&b, async |user| user.grow(2048).await);
     assert_eq!(add(), Ok(2));
     let c = world.mount(3);
     assert_eq!(c.node().status().jid, Some(2));
@@ -454,20 +454,20 @@ fn failed_journal_add_frees_all_its_blocks() {
     let world =
         SimCluster::new(19, FsLayout { block_bytes: 512, journals: 1, groups: 1 }, NodeOptions::default());
     let mount = world.mount(1);
-    by(&mount, async |user| user.grow(6000).await);
-    let before = free(&mount);
+    as_user(&mount, async |user| user.grow(6000).await);
+    let before = free_blocks(&mount);
     assert_eq!(
         world.on(&mount, async |mount| mount.node().add_journal(8 << 20).await),
         Err(UserError::NoSpace.into())
     );
-    assert_eq!(free(&mount), before);
+    assert_eq!(free_blocks(&mount), before);
     finish_and_verify(&world);
 }
 
 #[test]
 fn concurrent_appends_from_two_nodes_are_complete_and_atomic() {
     let (world, a, b) = two_nodes(21);
-    let file = by(&a, async |user| user.lookup_or_create(&key(user, "log"), FILE).await);
+    let file = as_user(&a, async |user| user.lookup_or_create(&key(user, "log"), FILE).await);
     let appends = [&a, &a, &b, &b].map(|mount| {
         world.spawn(mount, async move |mount| {
             for _ in 0..250 {
@@ -476,7 +476,7 @@ fn concurrent_appends_from_two_nodes_are_complete_and_atomic() {
         })
     });
     appends.iter().for_each(|append| world.finish(append));
-    assert_eq!(by(&b, async move |user| user.read_log(file).await), 1000);
+    assert_eq!(as_user(&b, async move |user| user.read_log(file).await), 1000);
 }
 
 #[test]
@@ -506,12 +506,12 @@ fn journaled_data_survives_repeated_journal_wraparound() {
 #[test]
 fn spectator_sees_writes_of_others_and_is_read_only() {
     let (world, a, b) = two_nodes(3);
-    let file = by(&a, async |user| user.lookup_or_create(&key(user, "log"), FILE).await);
+    let file = as_user(&a, async |user| user.lookup_or_create(&key(user, "log"), FILE).await);
     let spectator =
         world.boot_with(3, &NodeOptions { is_spectator: true, is_read_only: true, ..world.settings.clone() });
     world.on(&spectator, async |mount| mount.mount().await).unwrap();
     for (count, mount) in [(1, &b), (2, &a)] {
-        by(mount, async move |user| user.append(file).await.and(user.commit().await));
+        as_user(mount, async move |user| user.append(file).await.and(user.commit().await));
         world.kill(mount, Some(0));
         world.advance(SECOND);
         let read = world.spawn(&spectator, async move |mount| {
@@ -531,30 +531,32 @@ fn spectator_sees_writes_of_others_and_is_read_only() {
 }
 
 /// The workload of one of two nodes that contend for a directory and a file.
-async fn short_story(mut user: SimUser<'_>) -> UserResult {
+async fn contended_workload(mut user: SimUser<'_>) -> UserResult {
     let (name, byte) = (key(&user, "f"), user.mount_index as u8 + 1);
-    let own = user.lookup_or_create(&key(&user, &format!("f{byte}")), FILE).await?;
-    assert!(user.oracle()?.claim(user.mount_index, own));
-    user.write(own, 100, vec![byte; 9000], false).await?;
-    user.sync(own).await?;
+    let local = user.lookup_or_create(&key(&user, &format!("f{byte}")), FILE).await?;
+    assert!(user.oracle()?.claim(user.mount_index, local));
+    user.write(local, 100, vec![byte; 9000], false).await?;
+    user.sync(local).await?;
     user.lookup_or_create(&name, FILE).await?;
-    user.write(own, 8000, vec![byte + 2; 5000], false).await?;
+    user.write(local, 8000, vec![byte + 2; 5000], false).await?;
     user.remove(&name, false).await?;
     user.commit().await
 }
 
-/// Crashes one node, or all nodes, at the given write, and crashes the node that replays the journal at a later write. Returns
-/// whether the workload reached that write.
+/// Crashes one node, or all nodes if `is_total` is set, at disk write number `write`. A few writes later, also crashes the node
+/// that replays the journal. Returns whether the workload reached `write`.
 fn crash_at(write: u64, is_total: bool) -> bool {
     let (world, a, b) = two_nodes(4);
     for mount in [&a, &b] {
-        world.spawn(mount, async |mount| short_story(SimUser::new(mount, DEFAULT_WORKLOAD)).await.is_ok());
+        world.spawn(mount, async |mount| {
+            contended_workload(SimUser::new(mount, DEFAULT_WORKLOAD)).await.is_ok()
+        });
     }
     let until = |more: u64| {
         let last = world.writes.get() + more;
         world.run_until(world.now() + Duration::from_secs(1), || world.writes.get() >= last)
     };
-    let is_cut = until(write);
+    let is_reached = until(write);
     if is_total {
         world.cut_power();
         world.spawn(&world.boot(1), async |mount| mount.mount().await);
@@ -564,7 +566,7 @@ fn crash_at(write: u64, is_total: bool) -> bool {
     until(1 + write % 9);
     world.cut_power();
     finish_and_verify(&world);
-    is_cut
+    is_reached
 }
 
 #[test]
@@ -577,14 +579,18 @@ fn crash_at_any_write_loses_no_synced_or_observed_data() {
 fn journal_replay_survives_power_cut_at_every_write() {
     let cut_at = |write: u64| {
         let (world, a, _) = two_nodes(5);
-        assert!(world.on(&a, async |mount| short_story(SimUser::new(mount, DEFAULT_WORKLOAD)).await.is_ok()));
+        assert!(
+            world.on(&a, async |mount| contended_workload(SimUser::new(mount, DEFAULT_WORKLOAD))
+                .await
+                .is_ok())
+        );
         world.cut_power();
         let last = world.writes.get() + write;
         world.spawn(&world.boot(2), async |mount| mount.mount().await);
-        let is_cut = world.run_until(world.now() + Duration::from_secs(1), || world.writes.get() >= last);
+        let is_reached = world.run_until(world.now() + Duration::from_secs(1), || world.writes.get() >= last);
         world.cut_power();
         finish_and_verify(&world);
-        is_cut
+        is_reached
     };
     assert!((1..).take_while(|write| cut_at(*write)).count() > 2);
 }

@@ -30,46 +30,47 @@ pub struct SimMount {
     /// The oracle treats this mount as ended.
     pub has_ended: Cell<bool>,
     /// The simulation no longer runs this mount.
-    pub is_dead: Cell<bool>,
+    pub is_stopped: Cell<bool>,
     /// The lock manager holds no state for this mount.
-    pub is_out: Cell<bool>,
+    pub has_left_lockspace: Cell<bool>,
     pub is_closing: Cell<bool>,
     /// A fault was injected, so this mount is allowed to withdraw.
-    pub is_hurt: Cell<bool>,
+    pub has_injected_fault: Cell<bool>,
     pub has_lease: Cell<bool>,
     /// The number of upcoming disk requests that will fail.
-    pub errors: Cell<u32>,
+    pub errors_to_inject: Cell<u32>,
     /// How those requests fail.
     pub error_kind: Cell<IoErrorKind>,
     pub users: Cell<u32>,
-    /// When this mount will have received all events sent so far. `requests_delivered_at` is the same for its requests to the lock manager.
+    /// When this mount will have received all events sent so far.
     pub events_delivered_at: Cell<Mono>,
+    /// When the lock manager will have received all requests that this mount has sent so far.
     pub requests_delivered_at: Cell<Mono>,
     pub jobs: RefCell<Vec<(u64, VecDeque<RecordedOp>)>>,
-    pub lines: RefCell<Vec<String>>,
+    pub log_lines: RefCell<Vec<String>>,
     pub discarded: RefCell<Vec<Range<u64>>>,
 }
 
 impl SimMount {
     pub fn new(
         world: Weak<SimCluster>,
-        (who, id): (MountIndex, NodeId),
+        (index, id): (MountIndex, NodeId),
         context: ChannelContext,
         channel: Rc<dyn Channel>,
     ) -> SimMount {
         SimMount {
             world,
-            index: who,
+            index,
             id,
             context,
             channel,
             is_mounted: Cell::default(),
             has_ended: Cell::default(),
-            is_dead: Cell::default(),
-            is_out: Cell::default(),
+            is_stopped: Cell::default(),
+            has_left_lockspace: Cell::default(),
             is_closing: Cell::default(),
-            is_hurt: Cell::default(),
-            errors: Cell::default(),
+            has_injected_fault: Cell::default(),
+            errors_to_inject: Cell::default(),
             error_kind: Cell::new(IoErrorKind::Medium),
             users: Cell::default(),
             events_delivered_at: Cell::default(),
@@ -77,7 +78,7 @@ impl SimMount {
             node: RefCell::default(),
             kernel: RefCell::default(),
             jobs: RefCell::default(),
-            lines: RefCell::default(),
+            log_lines: RefCell::default(),
             discarded: RefCell::default(),
             has_lease: Cell::new(true),
         }
@@ -99,19 +100,19 @@ impl SimMount {
         self.is_closing.set(true);
         let (node, world) = (self.node(), self.world());
         self.kernel.take();
-        world.oracle.borrow_mut().leases.retain(|(_, who), _| *who != self.index);
+        world.oracle.borrow_mut().leases.retain(|(_, index), _| *index != self.index);
         node.close().await
     }
 
     pub fn run_job(self: &Rc<Self>, number: u64, job: DiskJob) {
-        let good = (self.errors.take() > 0).then(|| self.world().below(40));
+        let requests_until_failure = (self.errors_to_inject.take() > 0).then(|| self.world().below(40));
         let mut disk = RecordingDisk {
             disk: Overlay::new(DeviceView(self.world().device.clone())),
-            deeds: Vec::new(),
-            requests_until_failure: good,
+            ops: Vec::new(),
+            requests_until_failure,
         };
         job(&mut disk);
-        self.jobs.borrow_mut().push((number, disk.deeds.into()));
+        self.jobs.borrow_mut().push((number, disk.ops.into()));
         self.step_job(number);
     }
 
@@ -140,7 +141,11 @@ impl SimMount {
             format_args!("{:?} {}+{}", request.op, request.offset / world.block(), request.len),
         );
         if !matches!(request.op, Op::Read | Op::Flush) {
-            assert!(self.has_lease.get() && !self.is_out.get(), "{} writes without a lease", self.index);
+            assert!(
+                self.has_lease.get() && !self.has_left_lockspace.get(),
+                "{} writes without a lease",
+                self.index
+            );
             assert_eq!(world.frozen.get(), None, "{} writes while the file system is frozen", self.index);
             assert!(!self.node().settings().is_spectator, "a spectator writes");
             world.writes.set(world.writes.get() + 1);
@@ -161,10 +166,10 @@ impl CompletionHandler for SimMount {
 
 impl Channel for SimMount {
     fn submit(&self, request: Request) {
-        if self.errors.get() == 0 {
+        if self.errors_to_inject.get() == 0 {
             return self.submit_to_disk(request);
         }
-        self.errors.set(self.errors.get() - 1);
+        self.errors_to_inject.set(self.errors_to_inject.get() - 1);
         self.world().log(self.index, format_args!("{:?} fails", request.op));
         self.context.completions.push(request, Err(IoError::new(self.error_kind.get())));
     }
@@ -188,8 +193,10 @@ impl NodeHost for SimMount {
         assert!(self.node().is_shared(), "{request:?} without a lock manager");
         match request {
             _ if self.has_ended.get() || self.is_closing.get() => {}
-            GlockRequest::Lower(Glock::Inode(at), to, _) => self.kernel.borrow().check_lowered(at, to),
-            GlockRequest::Drop(Glock::Inode(at)) => self.kernel.borrow().check_lowered(at, None),
+            GlockRequest::Lower(Glock::Inode(at), to, _) => {
+                self.kernel.borrow().assert_caches_demoted(at, to);
+            }
+            GlockRequest::Drop(Glock::Inode(at)) => self.kernel.borrow().assert_caches_demoted(at, None),
             _ => {}
         }
         self.world().send_glock_request(self, request);
@@ -237,7 +244,11 @@ impl NodeHost for SimMount {
 
     fn log(&self, level: LogLevel, line: &str) {
         self.world().log(self.index, format_args!("{level:?}: {line}"));
-        assert!(level != LogLevel::Error || self.is_hurt.get(), "{} logged an error: {line}", self.index);
-        self.lines.borrow_mut().push(line.to_owned());
+        assert!(
+            level != LogLevel::Error || self.has_injected_fault.get(),
+            "{} logged an error: {line}",
+            self.index
+        );
+        self.log_lines.borrow_mut().push(line.to_owned());
     }
 }

@@ -9,16 +9,17 @@ use gfs2_ondisk::Owner;
 use world::RandomExt;
 
 use super::cluster::{SimCluster, SimEvent};
-use super::image::{FsLayout, checked};
+use super::image::{FsLayout, assert_consistent};
 use super::sim_mount::SimMount;
 use super::workload::{SimUser, Workload};
 use crate::{Atime, NodeError, NodeOptions, QuotaMode};
 
-pub const DEFAULT_WORKLOAD: Workload = Workload { names: 4, weights: [4, 6, 1, 1, 1], pause: 500, memory: 3 };
+pub const DEFAULT_WORKLOAD: Workload =
+    Workload { names: 4, weights: [4, 6, 1, 1, 1], pause: 500, inode_cache_ops: 3 };
 
 struct Simulation {
     world: Rc<SimCluster>,
-    habits: Workload,
+    workload: Workload,
     nodes: u32,
 }
 
@@ -40,21 +41,21 @@ impl Simulation {
             ..NodeOptions::default()
         };
         let weights =
-            [[1, 4, 12], [1, 6, 12], [0, 1, 4], [0, 1, 4], [0, 1, 2]].map(|some| random.pick(&some));
+            [[1, 4, 12], [1, 6, 12], [0, 1, 4], [0, 1, 4], [0, 1, 2]].map(|choices| random.pick(&choices));
         let workload = Workload {
             names: random.pick(&[1, 3, 20]),
             weights,
             pause: random.pick(&[100, 3000, 20_000]),
-            memory: random.pick(&[1, 4, 50]),
+            inode_cache_ops: random.pick(&[1, 4, 50]),
         };
         let world = SimCluster::new(seed, FsLayout { block_bytes, journals: nodes, groups }, settings);
         world.log(0, format_args!("{:?} {workload:?} {:?}", world.layout, world.settings));
-        Simulation { world, habits: workload, nodes }
+        Simulation { world, workload, nodes }
     }
 
     /// Mounts on nodes that have no mount, and starts users on mounts that have none.
     fn populate(&self) {
-        let (world, workload) = (&self.world, self.habits);
+        let (world, workload) = (&self.world, self.workload);
         for id in 1..=self.nodes {
             let last = world.mounts.borrow().iter().rfind(|mount| mount.id == NodeId(id)).cloned();
             match last {
@@ -65,19 +66,19 @@ impl Simulation {
                         });
                     }
                 }
-                Some(mount) if !mount.is_out.get() || !mount.is_dead.get() => {}
+                Some(mount) if !mount.has_left_lockspace.get() || !mount.is_stopped.get() => {}
                 _ if world.one_in(4) => {}
                 _ => drop(world.spawn(&world.boot(id), async move |mount| match mount.mount().await {
                     Ok(()) => SimUser::new(mount, workload).run_operations(12).await,
                     // Another node may be cleaning up what was left in the only free journal.
                     Err(NodeError::Other(message)) if message.contains("gfs2_jadd") => {}
-                    Err(e) => assert!(mount.is_hurt.get(), "{} cannot mount: {e}", mount.index),
+                    Err(e) => assert!(mount.has_injected_fault.get(), "{} cannot mount: {e}", mount.index),
                 })),
             }
         }
     }
 
-    fn accident(&self) {
+    fn inject_random_failure(&self) {
         let world = &self.world;
         let mounts: Vec<_> = world.running().into_iter().filter(|mount| mount.has_lease.get()).collect();
         let Some(mount) = mounts.get(world.below(mounts.len().max(1) as u64) as usize) else { return };
@@ -94,25 +95,25 @@ impl Simulation {
                 world.after(fence, SimEvent::Resume(mount.index));
             }
             5 => {
-                mount.is_hurt.set(true);
-                mount.errors.set(1 + world.below(3) as u32);
+                mount.has_injected_fault.set(true);
+                mount.errors_to_inject.set(1 + world.below(3) as u32);
             }
             6 => {
-                mount.is_hurt.set(true);
+                mount.has_injected_fault.set(true);
                 mount.node().withdraw("requested by the administrator");
             }
             7 => {
                 world.cut_power();
-                checked(&world.device, true);
+                assert_consistent(&world.device, true);
             }
             8..11 => {
                 world.run_until(world.now() + Duration::from_secs(2), || {
-                    mount.users.get() == 0 || mount.is_dead.get()
+                    mount.users.get() == 0 || mount.is_stopped.get()
                 });
                 if is_up(mount) && mount.users.get() == 0 {
                     mount.is_closing.set(true);
                     world.spawn(mount, async |mount| {
-                        assert!(mount.unmount().await.is_ok() || mount.is_hurt.get());
+                        assert!(mount.unmount().await.is_ok() || mount.has_injected_fault.get());
                     });
                 }
             }
@@ -130,20 +131,24 @@ fn is_up(mount: &SimMount) -> bool {
 
 /// Waits until all activity ends, verifies the whole file system, unmounts, and checks that nothing has leaked.
 pub fn finish_and_verify(world: &Rc<SimCluster>) {
-    world.running().iter().for_each(|mount| mount.errors.set(0));
+    world.running().iter().for_each(|mount| mount.errors_to_inject.set(0));
     let is_steady_state = |mount: &Rc<SimMount>| {
-        if mount.has_ended.get() { mount.is_out.get() && mount.is_dead.get() } else { mount.users.get() == 0 }
+        if mount.has_ended.get() {
+            mount.has_left_lockspace.get() && mount.is_stopped.get()
+        } else {
+            mount.users.get() == 0
+        }
     };
     world.wait_until("the users' operations", || world.mounts.borrow().iter().all(is_steady_state));
     if world.running().is_empty() {
         world.mount(1);
     }
     for mount in world.running() {
-        let surveyed = world.on(&mount, async |mount| {
+        let verified = world.on(&mount, async |mount| {
             let mut user = SimUser::new(mount, DEFAULT_WORKLOAD);
             user.verify_all().await.map(|()| user.forget(|| true))
         });
-        assert!(surveyed.is_ok(), "{} cannot verify the whole file system", mount.index);
+        assert!(verified.is_ok(), "{} cannot verify the whole file system", mount.index);
     }
     world.advance(3_000_000);
     let mounts = world.running();
@@ -152,17 +157,17 @@ pub fn finish_and_verify(world: &Rc<SimCluster>) {
     let quotas = world.on(&mounts[0], async |mount| mount.node().quotas().await);
     let totals = world.on(&mounts[0], async |mount| mount.node().statfs().await).unwrap();
     world.unmount(&mounts[0]);
-    let report = checked(&world.device, false);
+    let report = assert_consistent(&world.device, false);
     // If a disk error prevented freeing an inode, the next mount finds it.
     let failed_to_free =
-        |mount: &Rc<SimMount>| mount.lines.borrow().iter().any(|line| line.contains("cannot free inode"));
+        |mount: &Rc<SimMount>| mount.log_lines.borrow().iter().any(|line| line.contains("cannot free inode"));
     assert!(
         report.unlinked.is_empty() || world.mounts.borrow().iter().any(failed_to_free),
         "orphans remain: {:?}",
         report.unlinked
     );
     let has_unmerged_changes = |mount: &Rc<SimMount>| {
-        mount.lines.borrow().iter().any(|line| line.contains("changes; they remain in"))
+        mount.log_lines.borrow().iter().any(|line| line.contains("changes; they remain in"))
     };
     if world.mounts.borrow().iter().any(has_unmerged_changes) {
         return;
@@ -179,19 +184,19 @@ pub fn finish_and_verify(world: &Rc<SimCluster>) {
 }
 
 /// Runs one simulation. Returns the number of disk writes and the end time.
-pub fn story(seed: u64) -> (u64, base::Mono) {
+pub fn run_simulation(seed: u64) -> (u64, base::Mono) {
     let simulation = Simulation::new(seed);
-    let (world, calm) = (&simulation.world, simulation.world.pick(&[1, 2, 2, 6]));
+    let (world, failure_one_in) = (&simulation.world, simulation.world.pick(&[1, 2, 2, 6]));
     for _ in 0..14 {
         simulation.populate();
         world.advance(world.below(world.pick(&[5000, 60_000, 300_000])));
-        if world.one_in(calm) {
+        if world.one_in(failure_one_in) {
             let writes = world.writes.get();
             // Most bugs need a failure between two writes.
             if world.one_in(2) {
                 world.run_until(world.now() + Duration::from_millis(200), || world.writes.get() > writes);
             }
-            simulation.accident();
+            simulation.inject_random_failure();
         }
     }
     finish_and_verify(world);

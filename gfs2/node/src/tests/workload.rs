@@ -11,7 +11,7 @@ use gfs2_core::xattr::XattrPrecondition;
 use gfs2_ondisk::Owner;
 
 use super::cluster::SimCluster;
-use super::image::{GROUP, checked};
+use super::image::{GROUP, assert_consistent};
 use super::lock_manager::MountIndex;
 use super::oracle::{Key, Oracle};
 use super::sim_mount::SimMount;
@@ -27,12 +27,12 @@ pub const DIRECTORY: u32 = 0o40_755;
 pub struct Workload {
     /// The number of distinct file names in a directory.
     pub names: u64,
-    /// The relative frequencies of operations on names, file data, the log file and locks, and of administrative operations.
+    /// The relative frequencies of the five kinds of operations: namespace, file data, log file, file locks and administration.
     pub weights: [u64; 5],
     /// The maximum pause between two operations, in microseconds.
     pub pause: u64,
     /// The average number of operations for which the kernel caches an unused inode.
-    pub memory: u64,
+    pub inode_cache_ops: u64,
 }
 
 pub struct SimUser<'a> {
@@ -40,7 +40,7 @@ pub struct SimUser<'a> {
     pub mount_index: MountIndex,
     pub world: Rc<SimCluster>,
     pub node: Rc<Node>,
-    pub habits: Workload,
+    pub workload: Workload,
     /// The inodes that the kernel holds for this user's current operation.
     held: Vec<FileId>,
 }
@@ -56,7 +56,7 @@ impl<'a> SimUser<'a> {
             mount_index: mount.index,
             world: mount.world(),
             node: mount.node(),
-            habits: workload,
+            workload,
             held: Vec::new(),
         }
     }
@@ -70,7 +70,8 @@ impl<'a> SimUser<'a> {
         }
     }
 
-    /// Abandons the operation on an expected error, and panics on any other error. Only `files` may have been deleted.
+    /// Abandons the operation on an expected error, and panics on any other error. ESTALE and ENOENT are expected only if one of
+    /// `files` may have been deleted.
     pub fn check_result<T>(&self, result: Result<T, NodeError>, files: &[FileId]) -> UserResult<T> {
         let oracle = self.oracle()?;
         let may_be_gone = || files.iter().any(|file| *file != self.node.root() && !oracle.has_name(*file));
@@ -78,7 +79,7 @@ impl<'a> SimUser<'a> {
             Ok(value) => return Ok(value),
             Err(NodeError::Refused(UserError::NoSpace | UserError::Quota)) => {}
             Err(NodeError::Refused(UserError::Stale | UserError::NotFound)) if may_be_gone() => {}
-            Err(NodeError::Io(_)) if self.mount.is_hurt.get() => {}
+            Err(NodeError::Io(_)) if self.mount.has_injected_fault.get() => {}
             Err(e) => panic!("{} got the unexpected error {e:?} for {files:?}", self.mount_index),
         }
         Err(Abandoned)
@@ -90,40 +91,40 @@ impl<'a> SimUser<'a> {
 
     pub async fn run_operations(&mut self, operations: u64) {
         for _ in 0..operations {
-            let mut choice = self.world.below(self.habits.weights.iter().sum());
+            let mut choice = self.world.below(self.workload.weights.iter().sum());
             let kind = self
-                .habits
+                .workload
                 .weights
                 .iter()
                 .position(|weight| choice.checked_sub(*weight).map(|rest| choice = rest).is_none());
             let _ = match kind {
-                Some(0) => self.names().await,
+                Some(0) => self.namespace_operation().await,
                 Some(1) => self.data_operation().await,
-                Some(2) => self.log().await,
-                Some(3) => self.locks().await,
-                _ => self.admin().await,
+                Some(2) => self.log_operation().await,
+                Some(3) => self.lock_operation().await,
+                _ => self.admin_operation().await,
             };
-            self.put_all();
-            if self.sleep_up_to(self.habits.pause).await.is_err() || self.oracle().is_err() {
+            self.release_inodes();
+            if self.sleep_up_to(self.workload.pause).await.is_err() || self.oracle().is_err() {
                 return;
             }
         }
     }
 
     /// Releases this user's inodes, and lets the kernel forget some unused inodes.
-    pub fn put_all(&mut self) {
+    pub fn release_inodes(&mut self) {
         self.held.drain(..).for_each(|file| self.mount.inode(file, |inode| inode.users -= 1));
-        self.forget(|| self.world.one_in(self.habits.memory));
+        self.forget(|| self.world.one_in(self.workload.inode_cache_ops));
     }
 
-    pub fn forget(&self, mut chooses: impl FnMut() -> bool) {
+    pub fn forget(&self, mut should_evict: impl FnMut() -> bool) {
         let kernel = &mut *self.mount.kernel.borrow_mut();
         kernel.inodes.retain(|file, inode| {
-            let goes = inode.users == 0 && chooses();
-            if goes {
+            let is_evicted = inode.users == 0 && should_evict();
+            if is_evicted {
                 self.node.forget(*file, inode.lookups);
             }
-            !goes
+            !is_evicted
         });
     }
 
@@ -157,8 +158,8 @@ impl<'a> SimUser<'a> {
         Ok(())
     }
 
-    fn expect(&self, key: &Key, is_there: bool) -> UserResult<Vec<Option<u64>>> {
-        Ok(self.oracle()?.observe(self.mount_index, key, |value| value.is_some() == is_there))
+    fn expect_presence(&self, key: &Key, exists: bool) -> UserResult<Vec<Option<u64>>> {
+        Ok(self.oracle()?.observe(self.mount_index, key, |value| value.is_some() == exists))
     }
 
     /// Looks up a name, and creates it if it does not exist.
@@ -167,15 +168,17 @@ impl<'a> SimUser<'a> {
             return Ok(file);
         }
         let owner = self.world.below(3) as u32;
-        let making = CreateRequest {
+        let request = CreateRequest {
             new: NewInode { mode, uid: owner, gid: owner, ..NewInode::default() },
             umask: 0o22,
         };
-        let found = match self.node.create(key.0, &key.1, &making).await {
-            Err(NodeError::Refused(UserError::Exists)) => return self.expect(key, true).and(Err(Abandoned)),
-            made => self.check_result(made, &[key.0])?,
+        let found = match self.node.create(key.0, &key.1, &request).await {
+            Err(NodeError::Refused(UserError::Exists)) => {
+                return self.expect_presence(key, true).and(Err(Abandoned));
+            }
+            created => self.check_result(created, &[key.0])?,
         };
-        self.expect(key, false)?;
+        self.expect_presence(key, false)?;
         let file = FileId::of(found.inode.inum);
         self.oracle()?.record_created(file);
         self.set(key, vec![Some(file.0)])?;
@@ -191,7 +194,7 @@ impl<'a> SimUser<'a> {
     }
 
     fn name(&self, is_directory: bool) -> Vec<u8> {
-        let number = self.world.below(if is_directory { 2 } else { self.habits.names });
+        let number = self.world.below(if is_directory { 2 } else { self.workload.names });
         // Long names make the directory grow.
         format!("{}{number}{}", if is_directory { 'd' } else { 'f' }, "-".repeat(number as usize % 3 * 110))
             .into_bytes()
@@ -201,22 +204,22 @@ impl<'a> SimUser<'a> {
         Ok((self.directory().await?, self.name(is_directory)))
     }
 
-    async fn names(&mut self) -> UserResult {
+    async fn namespace_operation(&mut self) -> UserResult {
         let is_directory = self.world.one_in(5);
         let key = self.key(is_directory).await?;
         match self.world.below(12) {
-            10 | 11 => self.handle().await,
+            10 | 11 => self.access_by_handle().await,
             0..3 => self.remove(&key, is_directory).await,
             3..5 => self.rename(&key, is_directory).await,
             5 if !is_directory => self.link(&key).await,
             6 => self.list(key.0).await.map(drop),
-            7 | 8 => self.attributes(&key, is_directory).await,
+            7 | 8 => self.xattr_operation(&key, is_directory).await,
             _ => self.lookup_or_create(&key, if is_directory { DIRECTORY } else { FILE }).await.map(drop),
         }
     }
 
-    /// Accesses an inode that the kernel still caches by its number, whatever has happened to the file since.
-    async fn handle(&mut self) -> UserResult {
+    /// Accesses a cached inode by its number, as an NFS file handle does, even if the file has been removed since.
+    async fn access_by_handle(&mut self) -> UserResult {
         let file = self.world.pick(&self.mount.kernel.borrow().inodes.keys().copied().collect::<Vec<_>>());
         self.mount.inode(file, |inode| inode.users += 1);
         self.held.push(file);
@@ -233,13 +236,17 @@ impl<'a> SimUser<'a> {
     pub async fn remove(&mut self, key: &Key, is_directory: bool) -> UserResult {
         self.lookup(key).await?.ok_or(Abandoned)?;
         match self.node.remove(key.0, &key.1, is_directory).await {
-            Err(NodeError::Refused(UserError::NotFound)) => return self.expect(key, false).map(drop),
-            Err(NodeError::Refused(UserError::NotEmpty)) => return self.expect(key, true).map(drop),
+            Err(NodeError::Refused(UserError::NotFound)) => {
+                return self.expect_presence(key, false).map(drop);
+            }
+            Err(NodeError::Refused(UserError::NotEmpty)) => return self.expect_presence(key, true).map(drop),
             removed => self.check_result(removed, &[key.0])?,
         }
-        if let [Some(gone)] = self.expect(key, true)?[..] {
-            let names = self.oracle()?.keys(FileId(gone), false);
-            names.into_iter().try_for_each(|name| self.expect(&(FileId(gone), name), false).map(drop))?;
+        if let [Some(removed_file)] = self.expect_presence(key, true)?[..] {
+            let names = self.oracle()?.keys(FileId(removed_file), false);
+            names
+                .into_iter()
+                .try_for_each(|name| self.expect_presence(&(FileId(removed_file), name), false).map(drop))?;
         }
         self.set(key, vec![None])
     }
@@ -248,42 +255,43 @@ impl<'a> SimUser<'a> {
         let to = self.key(is_directory).await?;
         self.lookup(from).await?.ok_or(Abandoned)?;
         self.lookup(&to).await?;
-        let taken = self.world.pick(&[
+        let mode = self.world.pick(&[
             RenameMode::Replace,
             RenameMode::Replace,
             RenameMode::NoReplace,
             RenameMode::Exchange,
         ]);
-        self.rename_to(from, to, taken, is_directory).await
+        self.rename_to(from, to, mode, is_directory).await
     }
 
     pub async fn rename_to(
         &mut self,
         from: &Key,
         to: Key,
-        taken: RenameMode,
+        mode: RenameMode,
         is_directory: bool,
     ) -> UserResult {
-        match self.node.rename((from.0, &from.1), (to.0, &to.1), taken, 1).await {
-            Err(NodeError::Refused(UserError::Exists)) => return self.expect(&to, true).map(drop),
+        match self.node.rename((from.0, &from.1), (to.0, &to.1), mode, 1).await {
+            Err(NodeError::Refused(UserError::Exists)) => return self.expect_presence(&to, true).map(drop),
             Err(NodeError::Refused(UserError::NotFound)) => return Ok(()),
             Err(NodeError::Refused(UserError::NotEmpty | UserError::Invalid)) if is_directory => {
                 return Ok(());
             }
             renamed => self.check_result(renamed, &[from.0, to.0])?,
         }
-        let moved = self.expect(from, true)?;
+        let moved = self.expect_presence(from, true)?;
         let existing = self
             .oracle()?
-            .observe(self.mount_index, &to, |existing| taken != RenameMode::NoReplace || existing.is_none());
+            .observe(self.mount_index, &to, |existing| mode != RenameMode::NoReplace || existing.is_none());
         // A rename between two links to the same file does nothing.
         let same: Vec<_> = moved.iter().copied().filter(|one| existing.contains(one)).collect();
         if same.len() == 1 && moved.len() + existing.len() == 2 {
             return Ok(());
         }
-        let lent = |key: &Key| Ok(self.oracle()?.leases.get(&(key.clone(), self.mount_index)).copied());
-        let leases = [(&to, lent(from)?), (from, lent(&to)?.filter(|_| taken == RenameMode::Exchange))];
-        self.set(from, if taken == RenameMode::Exchange { existing } else { [same, vec![None]].concat() })?;
+        let lease_of = |key: &Key| Ok(self.oracle()?.leases.get(&(key.clone(), self.mount_index)).copied());
+        let leases =
+            [(&to, lease_of(from)?), (from, lease_of(&to)?.filter(|_| mode == RenameMode::Exchange))];
+        self.set(from, if mode == RenameMode::Exchange { existing } else { [same, vec![None]].concat() })?;
         self.set(&to, moved)?;
         for (key, until) in leases {
             self.oracle()?.leases.extend(until.map(|until| ((key.clone(), self.mount_index), until)));
@@ -294,10 +302,10 @@ impl<'a> SimUser<'a> {
     async fn link(&mut self, from: &Key) -> UserResult {
         let (file, to) = (self.lookup_or_create(from, FILE).await?, self.key(false).await?);
         let found = match self.node.link(to.0, &to.1, file, 1).await {
-            Err(NodeError::Refused(UserError::Exists)) => return self.expect(&to, true).map(drop),
+            Err(NodeError::Refused(UserError::Exists)) => return self.expect_presence(&to, true).map(drop),
             linked => self.check_result(linked, &[to.0, file])?,
         };
-        self.expect(&to, false)?;
+        self.expect_presence(&to, false)?;
         self.set(&to, vec![Some(file.0)])?;
         self.add_reference(&to, &found).map(drop)
     }
@@ -305,19 +313,19 @@ impl<'a> SimUser<'a> {
     pub async fn list(&mut self, at: FileId) -> UserResult<Vec<Vec<u8>>> {
         let mut listed = self.check_result(self.node.list(at, 0, 1000, self.world.one_in(2)).await, &[at])?;
         self.node.touch_atime(at);
-        listed.retain(|(named, _)| named.name[0] != b'.');
+        listed.retain(|(dirent, _)| dirent.name[0] != b'.');
         let mut names = self.oracle()?.keys(at, false);
-        names.extend(listed.iter().map(|(named, _)| named.name.clone()));
+        names.extend(listed.iter().map(|(dirent, _)| dirent.name.clone()));
         for name in names {
-            let (one, key) = (listed.iter().find(|(named, _)| named.name == name), (at, name));
+            let (entry, key) = (listed.iter().find(|(dirent, _)| dirent.name == name), (at, name));
             self.oracle()?.observe(self.mount_index, &key, |value| {
-                value == one.map(|(named, _)| FileId::of(named.inum).0)
+                value == entry.map(|(dirent, _)| FileId::of(dirent.inum).0)
             });
-            if let Some((_, Some(inode))) = one {
+            if let Some((_, Some(inode))) = entry {
                 self.add_reference(&key, &self.node.listed(at, *inode))?;
             }
         }
-        Ok(listed.into_iter().map(|(named, _)| named.name).collect())
+        Ok(listed.into_iter().map(|(dirent, _)| dirent.name).collect())
     }
 
     pub async fn attribute(&self, key: &Key) -> UserResult {
@@ -329,8 +337,8 @@ impl<'a> SimUser<'a> {
         Ok(())
     }
 
-    async fn attributes(&mut self, of: &Key, is_directory: bool) -> UserResult {
-        let file = self.lookup_or_create(of, if is_directory { DIRECTORY } else { FILE }).await?;
+    async fn xattr_operation(&mut self, entry_key: &Key, is_directory: bool) -> UserResult {
+        let file = self.lookup_or_create(entry_key, if is_directory { DIRECTORY } else { FILE }).await?;
         let key = (file, format!("user.{}", self.world.below(3)).into_bytes());
         let set = async |name: &[u8], value: &[u8]| {
             self.check_result(
@@ -341,7 +349,9 @@ impl<'a> SimUser<'a> {
         match self.world.below(6) {
             0 | 1 => self.attribute(&key).await,
             2 => match self.node.remove_attribute(file, &key.1, &Root).await {
-                Err(NodeError::Refused(UserError::NoAttribute)) => self.expect(&key, false).map(drop),
+                Err(NodeError::Refused(UserError::NoAttribute)) => {
+                    self.expect_presence(&key, false).map(drop)
+                }
                 removed => self.check_result(removed, &[file]).and_then(|()| self.set(&key, vec![None])),
             },
             3 => {
@@ -357,7 +367,7 @@ impl<'a> SimUser<'a> {
         }
     }
 
-    async fn locks(&mut self) -> UserResult {
+    async fn lock_operation(&mut self) -> UserResult {
         let (file, owner) = (FileId(self.world.below(2)), self.oracle()?.next_sequence());
         let (start, is_exclusive) = (self.world.below(6), !self.world.one_in(3));
         let holder = FileLockHolder { owner, handle: owner, pid: 1, is_flock: self.world.one_in(4) };
@@ -374,12 +384,14 @@ impl<'a> SimUser<'a> {
             Err(NodeError::Interrupted) => return Ok(()),
             locked => self.check_result(locked, &[])?,
         }
-        for (who, _, other) in self.oracle()?.locks.iter().filter(|(_, of, _)| *of == file) {
-            let meets =
+        for (other_mount, _, other) in
+            self.oracle()?.locks.iter().filter(|(_, other_file, _)| *other_file == file)
+        {
+            let overlaps =
                 other.start <= range.end && start <= other.end && other.holder.is_flock == holder.is_flock;
             assert!(
-                !meets || !(is_exclusive || other.is_exclusive),
-                "{} has {range:?}, and {who} {other:?}",
+                !overlaps || !(is_exclusive || other.is_exclusive),
+                "{} has {range:?}, and {other_mount} {other:?}",
                 self.mount_index
             );
         }
@@ -399,7 +411,7 @@ impl<'a> SimUser<'a> {
         Ok(())
     }
 
-    async fn admin(&mut self) -> UserResult {
+    async fn admin_operation(&mut self) -> UserResult {
         let (world, node) = (&self.world, &self.node);
         match world.below(200) {
             0..70 => self.commit().await,
@@ -439,7 +451,7 @@ impl<'a> SimUser<'a> {
             "the file system was frozen twice"
         );
         if self.world.one_in(4) {
-            checked(&self.world.device, false);
+            assert_consistent(&self.world.device, false);
         }
         self.sleep_up_to(self.world.pick(&[1000, 200_000])).await?;
         drop(self.oracle()?);
