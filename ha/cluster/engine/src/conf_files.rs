@@ -13,9 +13,9 @@ use state::write_durably;
 use super::node_addresses::{AddressProblem, NodeAddresses};
 use super::versioned_file::VersionedFile;
 
-/// The path, below the root, of the record that accompanies cluster.conf.
+/// The path, below the root, of the [`ConfigurationRecord`] that accompanies cluster.conf.
 pub(super) const RECORD_PATH: &str = "/var/lib/plinth/cluster/configuration";
-/// The file mode. Both cluster.conf and a prepared configuration contain fence device passwords.
+/// The file mode. Both cluster.conf and the prepared configuration in the record contain fence device passwords.
 const FILE_MODE: u32 = 0o640;
 /// The maximum number of jobs that can queue behind a slow disk or name server.
 const QUEUED_JOBS_MAX: usize = 64;
@@ -57,27 +57,28 @@ impl ConfFiles {
     fn install(&self, text: &str) -> io::Result<()> {
         let dir = File::open(self.conf.parent().unwrap_or(Path::new("/")))?;
         flock(&dir, FlockOperation::LockExclusive)?;
-        let before = match std::fs::read(&self.conf) {
-            Ok(before) if before == text.as_bytes() => return Ok(()),
-            Ok(before) => before,
+        let previous = match std::fs::read(&self.conf) {
+            Ok(previous) if previous == text.as_bytes() => return Ok(()),
+            Ok(previous) => previous,
             Err(e) if e.kind() == io::ErrorKind::NotFound => Vec::new(),
             Err(e) => return Err(e),
         };
-        if !before.is_empty() {
-            let mut old = self.conf.clone().into_os_string();
-            old.push(".old");
-            write_durably(Path::new(&old), &before, FILE_MODE)?;
+        if !previous.is_empty() {
+            let mut backup_path = self.conf.clone().into_os_string();
+            backup_path.push(".old");
+            write_durably(Path::new(&backup_path), &previous, FILE_MODE)?;
         }
         write_durably(&self.conf, text.as_bytes(), FILE_MODE)?;
         super::fence_agents::log_unusable_devices(text);
         Ok(())
     }
 
-    fn run_job(&self, work: ConfJobKind) -> Result<Addresses, ConfJobError> {
-        match work {
+    fn run_job(&self, kind: ConfJobKind) -> Result<Addresses, ConfJobError> {
+        match kind {
             ConfJobKind::Prepare { conf, record, is_new } => {
                 let resolved = NodeAddresses::find(&conf, Some(self.me));
-                // A configuration that other nodes already use is accepted regardless, and its names are resolved again later.
+                // A configuration that other nodes already use is accepted despite address problems, and its names are resolved
+                // again later.
                 if let Some(problem) = resolved.problems.first().filter(|_| is_new) {
                     return Err(ConfJobError::Address(problem.clone()));
                 }
@@ -93,13 +94,13 @@ impl ConfFiles {
         }
     }
 
-    /// Starts the thread, which calls `done` after each job.
+    /// Starts the thread, which calls `on_done` after each job.
     pub fn start(
         self,
-        done: impl Fn(u64, Result<Addresses, ConfJobError>) + Send + 'static,
+        on_done: impl Fn(u64, Result<Addresses, ConfJobError>) + Send + 'static,
     ) -> io::Result<SyncSender<ConfigurationJob>> {
         let (sender, jobs): (_, Receiver<ConfigurationJob>) = sync_channel(QUEUED_JOBS_MAX);
-        let body = move || jobs.into_iter().for_each(|job| done(job.number, self.run_job(job.kind)));
+        let body = move || jobs.into_iter().for_each(|job| on_done(job.number, self.run_job(job.kind)));
         task::detach("cluster-conf", body)?;
         Ok(sender)
     }

@@ -21,19 +21,19 @@ pub(super) struct DebugLog {
 
 impl DebugLog {
     /// Logs the state of the links to the other nodes, if a report is due.
-    pub fn links(&mut self, now: Mono, node: &Node) {
+    pub fn log_links(&mut self, now: Mono, node: &Node) {
         if !tracing::enabled!(Level::DEBUG)
             || self.links_logged_at.is_some_and(|logged_at| now.since(logged_at) < LINK_REPORT_INTERVAL)
         {
             return;
         }
         self.links_logged_at = Some(now);
-        links(node).iter().for_each(|line| tracing::debug!("{line}"));
+        format_links(node).iter().for_each(|line| tracing::debug!("{line}"));
     }
 }
 
 /// Logs an output of the node's state machine.
-pub(super) fn output(output: &NodeOutput) {
+pub(super) fn log_output(output: &NodeOutput) {
     if tracing::enabled!(Level::DEBUG)
         && let Some(line) = format_output(output)
     {
@@ -41,7 +41,7 @@ pub(super) fn output(output: &NodeOutput) {
     }
 }
 
-/// Formats an output. Returns `None` for outputs that are logged anyway.
+/// Formats an output. Returns `None` for outputs that are logged elsewhere.
 fn format_output(output: &NodeOutput) -> Option<String> {
     let text = match output {
         NodeOutput::Persist { number, .. } => {
@@ -65,13 +65,13 @@ fn format_output(output: &NodeOutput) -> Option<String> {
                 if result.is_ok() { "done" } else { "refused" }
             )
         }
-        NodeOutput::Event(event) => return handle_event(event),
+        NodeOutput::Event(event) => return format_event(event),
         NodeOutput::Mark(_) | NodeOutput::Log(_) | NodeOutput::FenceLog(_) => return None,
     };
     Some(text)
 }
 
-fn handle_event(event: &NodeEvent) -> Option<String> {
+fn format_event(event: &NodeEvent) -> Option<String> {
     let text = match event {
         NodeEvent::Interrupted => {
             "[TOTEM] the view is being replaced: new operations are suspended".to_owned()
@@ -102,27 +102,27 @@ fn handle_event(event: &NodeEvent) -> Option<String> {
 }
 
 /// Formats one line for each other node.
-fn links(node: &Node) -> Vec<String> {
-    let link = |l: ha_link::PeerStatus| {
-        let name = node.conf().node(l.id).map_or_else(|| format!("Node{}", l.id), |n| n.name.clone());
-        let Some(incarnation) = l.incarnation else { return format!("[TOTEM] {name}: no link") };
+fn format_links(node: &Node) -> Vec<String> {
+    let format_link = |peer: ha_link::PeerStatus| {
+        let name = node.conf().node(peer.id).map_or_else(|| format!("Node{}", peer.id), |n| n.name.clone());
+        let Some(incarnation) = peer.incarnation else { return format!("[TOTEM] {name}: no link") };
         let mut text = format!("[TOTEM] {name}: incarnation {}", incarnation.0);
-        for (ring, path) in l.paths.iter().enumerate() {
-            let time =
+        for (ring, path) in peer.paths.iter().enumerate() {
+            let round_trip =
                 path.round_trip.map_or_else(|| "no reply yet".into(), |t| format!("{} us", t.as_micros()));
-            let _ = write!(text, ", ring {ring} {} ({time})", if path.is_up { "up" } else { "DOWN" });
+            let _ = write!(text, ", ring {ring} {} ({round_trip})", if path.is_up { "up" } else { "DOWN" });
         }
-        if let Some(deadtime) = l.deadtime {
+        if let Some(deadtime) = peer.deadtime {
             let _ = write!(text, ", dead after {} ms", deadtime.as_millis());
         }
         let _ = write!(
             text,
             ", {} bytes queued, {} datagrams retransmitted",
-            l.waiting_bytes, l.retransmit_count
+            peer.waiting_bytes, peer.retransmit_count
         );
         text
     };
-    node.links().into_iter().map(link).collect()
+    node.links().into_iter().map(format_link).collect()
 }
 
 #[cfg(test)]

@@ -23,7 +23,7 @@ use super::fence_monitor::FenceMonitor;
 use super::group::GroupMemberships;
 use super::liveness::{HEARTBEAT_INTERVAL, Liveness};
 use super::node_addresses::{AddressProblem, NodeAddresses};
-use super::quorum_device::{self, QuorumDevice};
+use super::quorum_device::{self, QuorumDeviceHandle};
 use super::scsi_program::ClaimedDisks;
 use super::setup::{Setup, SetupError};
 use super::sockets::{SocketInput, Sockets};
@@ -32,8 +32,9 @@ use super::{BuiltInFencer, DaemonServices, DiskIds, EventWatcher, FenceAgentErro
 
 /// The retry interval for host names that do not resolve.
 const RESOLVE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// How long to wait for a normal-priority thread, which may be waiting for a CPU, to release the inbox lock.
-const INBOX_LOCK_TIMEOUT: Duration = Duration::from_millis(1);
+/// How long the cluster thread sleeps if the inbox is locked. The holder has normal priority, and may need the CPU to release the
+/// lock.
+const INBOX_LOCK_BACKOFF: Duration = Duration::from_millis(1);
 
 /// A closure to run on the cluster thread.
 type DriverTask = Box<dyn FnOnce(&mut Driver, &mut Cx<'_>) + Send>;
@@ -47,8 +48,8 @@ pub(super) struct Inbox {
 
 impl Inbox {
     pub fn new() -> io::Result<Inbox> {
-        let wake = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
-        Ok(Inbox { tasks: Mutex::new(Some(Vec::new())), wake_fd: wake })
+        let wake_fd = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
+        Ok(Inbox { tasks: Mutex::new(Some(Vec::new())), wake_fd })
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<Vec<DriverTask>>> {
@@ -57,8 +58,8 @@ impl Inbox {
 
     /// Queues work. If the inbox is closed, the work is dropped, together with any reply channel that it holds.
     pub fn push(&self, work: DriverTask) {
-        if let Some(all) = &mut *self.lock() {
-            all.push(work);
+        if let Some(tasks) = &mut *self.lock() {
+            tasks.push(work);
             // The write fails only if the counter is full, in which case the thread wakes anyway.
             let _ = rustix::io::write(&self.wake_fd, &1u64.to_ne_bytes());
         }
@@ -68,19 +69,20 @@ impl Inbox {
         self.lock().is_none()
     }
 
-    /// Takes the queued work without blocking on the lock. Any work that is left wakes the thread again.
+    /// Takes the queued work. If another thread holds the lock, sleeps briefly and returns nothing; the work that is still queued
+    /// then wakes the thread again.
     fn take_all(&self) -> Vec<DriverTask> {
-        let mut work = match self.tasks.try_lock() {
-            Ok(work) => work,
-            Err(TryLockError::Poisoned(work)) => work.into_inner(),
+        let mut tasks = match self.tasks.try_lock() {
+            Ok(tasks) => tasks,
+            Err(TryLockError::Poisoned(tasks)) => tasks.into_inner(),
             Err(TryLockError::WouldBlock) => {
-                std::thread::sleep(INBOX_LOCK_TIMEOUT);
+                std::thread::sleep(INBOX_LOCK_BACKOFF);
                 return Vec::new();
             }
         };
         // An empty counter is not an error.
         let _ = rustix::io::read(&self.wake_fd, &mut [0; 8]);
-        work.as_mut().map(mem::take).unwrap_or_default()
+        tasks.as_mut().map(mem::take).unwrap_or_default()
     }
 }
 
@@ -110,22 +112,22 @@ pub(super) struct Driver {
     pub fence_monitor: FenceMonitor,
     sockets: Sockets,
     store: StoreWriter,
-    files: SyncSender<ConfigurationJob>,
+    conf_jobs: SyncSender<ConfigurationJob>,
     inbox: Arc<Inbox>,
     watcher: EventWatcher,
     agent: BuiltInFencer,
     claimed_disks: Arc<ClaimedDisks>,
     uses_iscsi: Arc<dyn Fn() -> bool + Send + Sync>,
     disk_ids: DiskIds,
-    /// The incarnation that is being announced to the storage servers.
+    /// The epoch of the incarnation that is being announced to the storage servers.
     announced_epoch: rejoin::AnnouncedEpoch,
     device_context: quorum_device::QuorumDeviceContext,
-    /// The quorum device, and the settings that it was started with.
-    device: Option<Box<dyn QuorumDevice>>,
-    settings: Option<Quorumd>,
+    device: Option<Box<dyn QuorumDeviceHandle>>,
+    /// The settings that `device` was started with.
+    device_settings: Option<Quorumd>,
     /// Whether the previous quorum device is still stopping.
-    stopping: bool,
-    /// The names that did not resolve, and whether a lookup is in progress.
+    is_device_stopping: bool,
+    /// The problems that the last lookup of the node names found.
     address_problems: Vec<AddressProblem>,
     is_resolving_names: bool,
     /// The partition and incarnation that were last reported to the device.
@@ -140,28 +142,28 @@ fn with_cx<T>(f: impl FnOnce(&mut Cx<'_>) -> T) -> T {
 }
 
 impl Driver {
-    pub fn new(setup: Setup, inbox: Arc<Inbox>, context: DaemonServices) -> Result<Driver, SetupError> {
+    pub fn new(setup: Setup, inbox: Arc<Inbox>, services: DaemonServices) -> Result<Driver, SetupError> {
         let Setup { root, config, sockets, store, files, problems } = setup;
-        let done = Arc::clone(&inbox);
-        let persisted = move |number| {
-            done.push(Box::new(move |driver: &mut Driver, cx: &mut Cx<'_>| {
+        let reply_inbox = Arc::clone(&inbox);
+        let on_persisted = move |number| {
+            reply_inbox.push(Box::new(move |driver: &mut Driver, cx: &mut Cx<'_>| {
                 driver.node.persisted(cx, number);
             }));
         };
-        let store = store.start(persisted).map_err(SetupError::Thread)?;
-        let done = Arc::clone(&inbox);
-        let configured = move |number, result: Result<_, ConfJobError>| {
+        let store = store.start(on_persisted).map_err(SetupError::Thread)?;
+        let reply_inbox = Arc::clone(&inbox);
+        let on_configured = move |number, result: Result<_, ConfJobError>| {
             let result = result.map_err(|error| error.to_string());
-            done.push(Box::new(move |driver: &mut Driver, cx: &mut Cx<'_>| {
+            reply_inbox.push(Box::new(move |driver: &mut Driver, cx: &mut Cx<'_>| {
                 driver.node.configured(cx, number, result);
             }));
         };
-        let files = files.start(configured).map_err(SetupError::Thread)?;
+        let conf_jobs = files.start(on_configured).map_err(SetupError::Thread)?;
         let NodeConfig { me, incarnation, key, .. } = &config;
         let DaemonServices { watcher, agent, registry, attached_as, node_problem, uses_iscsi, disk_ids } =
-            context;
+            services;
         let liveness = Arc::new(Liveness::new(Timing::of(&config.conf).timers.deadtime, node_problem));
-        let context = quorum_device::QuorumDeviceContext {
+        let device_context = quorum_device::QuorumDeviceContext {
             root,
             key: key.clone(),
             registry,
@@ -185,17 +187,17 @@ impl Driver {
             fence_monitor: FenceMonitor::default(),
             sockets,
             store,
-            files,
+            conf_jobs,
             inbox,
             watcher,
             agent,
             uses_iscsi,
             disk_ids,
             announced_epoch: rejoin::AnnouncedEpoch::default(),
-            device_context: context,
+            device_context,
             device: None,
-            settings: None,
-            stopping: false,
+            device_settings: None,
+            is_device_stopping: false,
             address_problems: problems,
             is_resolving_names: false,
             last_reported: None,
@@ -229,14 +231,14 @@ impl Driver {
 
     /// Sleeps until there is input or the node's next deadline.
     fn sleep(&self) -> io::Result<()> {
-        let left = self.node.next_deadline().since(reactor::clock::now()).min(HEARTBEAT_INTERVAL);
-        let time = Timespec {
-            tv_sec: left.as_secs().try_into().unwrap_or(i64::MAX),
-            tv_nsec: left.subsec_nanos().into(),
+        let remaining = self.node.next_deadline().since(reactor::clock::now()).min(HEARTBEAT_INTERVAL);
+        let timeout = Timespec {
+            tv_sec: remaining.as_secs().try_into().unwrap_or(i64::MAX),
+            tv_nsec: remaining.subsec_nanos().into(),
         };
         let wake = PollFd::from_borrowed_fd(self.inbox.wake_fd.as_fd(), PollFlags::IN);
-        let mut all: Vec<PollFd<'_>> = self.sockets.poll_fds().chain([wake]).collect();
-        match poll(&mut all, Some(&time)) {
+        let mut poll_fds: Vec<PollFd<'_>> = self.sockets.poll_fds().chain([wake]).collect();
+        match poll(&mut poll_fds, Some(&timeout)) {
             Ok(_) | Err(rustix::io::Errno::INTR) => Ok(()),
             Err(e) => Err(e.into()),
         }
@@ -248,18 +250,18 @@ impl Driver {
             SocketInput::Datagram(bytes) => node.handle_datagram(cx, path, from, bytes),
             SocketInput::Refusal => node.port_unreachable(cx, path, from),
         });
-        let inbox = self.inbox.take_all();
-        // Report the disks before the result of registering with them.
+        let tasks = self.inbox.take_all();
+        // Give the node its disk IDs before the tasks run, because a task may report the result of registering with those disks.
         if let Some(disks) = (self.disk_ids)() {
             self.node.set_disks(cx, disks);
         }
-        for work in inbox {
+        for work in tasks {
             work(self, cx);
         }
         if self.node.next_deadline() <= cx.now {
             self.node.tick(cx);
         }
-        self.debug_logger.links(cx.now, &self.node);
+        self.debug_logger.log_links(cx.now, &self.node);
         self.fence_monitor.poll(cx.now, &self.node, &self.agent, &self.inbox);
     }
 
@@ -267,19 +269,19 @@ impl Driver {
     fn execute_output(&mut self, cx: &mut Cx<'_>) {
         while let Some(output) = self.node.poll_output() {
             self.report.record_output(self.node.me(), cx.unix, &output);
-            debug_log::output(&output);
+            debug_log::log_output(&output);
             match output {
                 NodeOutput::Persist { number, stored } => self.store.enqueue(number, stored),
-                NodeOutput::Mark(mark) => self.store.mark(mark),
+                NodeOutput::Mark(record) => self.store.enqueue_startup_record(record),
                 NodeOutput::StoreRecord { number, memory } => {
                     if let Some(device) = &self.device {
                         device.store_record(number, memory);
                     }
                 }
-                NodeOutput::Run(run) => self.fence(run),
+                NodeOutput::Run(run) => self.start_fence_agent(run),
                 NodeOutput::Configure(job) => {
                     let number = job.number;
-                    if self.files.try_send(job).is_err() {
+                    if self.conf_jobs.try_send(job).is_err() {
                         self.node.configured(
                             cx,
                             number,
@@ -300,7 +302,7 @@ impl Driver {
         self.groups.renew(self.node.lease_expiry());
     }
 
-    /// See [`QuorumDevice::hand_over_master`].
+    /// See [`QuorumDeviceHandle::hand_over_master`].
     pub fn hand_over_master(&self, done: SyncSender<()>) {
         if let Some(device) = &self.device {
             device.hand_over_master(done);
@@ -309,37 +311,37 @@ impl Driver {
 
     /// Replaces the quorum device if its configuration has changed, and reports this node's partition to it.
     fn update_quorum_device(&mut self, cx: &mut Cx<'_>) {
-        if self.node.conf().quorumd != self.settings {
+        if self.node.conf().quorumd != self.device_settings {
             if let Some(device) = self.device.take() {
                 self.node.set_device(cx, None);
                 self.stop_device(device);
             }
-            if self.stopping {
+            if self.is_device_stopping {
                 return;
             }
-            self.settings = self.node.conf().quorumd.clone();
+            self.device_settings = self.node.conf().quorumd.clone();
             (self.device, self.last_reported) =
                 (quorum_device::start(&self.node, &self.device_context), None);
         }
         let Some(device) = &self.device else { return };
-        let now = (self.node.local_partition(), self.node.incarnation());
-        if self.last_reported.as_ref() != Some(&now) {
-            device.set_partition(now.0.clone(), now.1.clone());
-            self.last_reported = Some(now);
+        let current = (self.node.local_partition(), self.node.incarnation());
+        if self.last_reported.as_ref() != Some(&current) {
+            device.set_partition(current.0.clone(), current.1.clone());
+            self.last_reported = Some(current);
         }
     }
 
     /// Stops a device in the background, because that may take a while. The next device starts afterwards.
-    fn stop_device(&mut self, device: Box<dyn QuorumDevice>) {
+    fn stop_device(&mut self, device: Box<dyn QuorumDeviceHandle>) {
         let inbox = Arc::clone(&self.inbox);
         let body = move || {
             device.stop();
-            inbox.push(Box::new(|driver, _| driver.stopping = false));
+            inbox.push(Box::new(|driver, _| driver.is_device_stopping = false));
         };
         let thread = task::detach("device-end", body);
         // If the thread could not start, the device is not released explicitly, and its lease expires instead.
-        self.stopping = thread.is_ok();
-        // Trigger the next loop iteration immediately, to handle the consequences.
+        self.is_device_stopping = thread.is_ok();
+        // Trigger the next loop iteration immediately, to handle the outputs that the loss of the device has caused.
         self.inbox.push(Box::new(|_, _| {}));
     }
 
@@ -367,10 +369,10 @@ impl Driver {
         }
     }
 
-    /// Refreshes the report for a status request.
+    /// Updates the quorum device's status and the list of problems in `report`, before a caller reads them.
     pub fn refresh_report(&mut self) {
         self.report.device = self.device.as_ref().map(|device| device.status());
-        let store = self
+        let store_problem = self
             .store
             .last_error()
             .map(|error| format!("{error}; this node cannot agree to a new view until the write succeeds"));
@@ -379,7 +381,8 @@ impl Driver {
             let name = &node.name;
             format!("{name} is not writing to the quorum disk and cannot use its votes; run `plinth cluster status` on {name}")
         });
-        let mut problems: Vec<String> = store.into_iter().chain(absent).chain(self.node.problems()).collect();
+        let mut problems: Vec<String> =
+            store_problem.into_iter().chain(absent).chain(self.node.problems()).collect();
         problems.extend(self.address_problems.iter().map(ToString::to_string));
         problems.extend_from_slice(self.fence_monitor.problems());
         self.report.problems = problems;
@@ -418,7 +421,7 @@ impl Driver {
     }
 
     /// Runs a fence agent on its own thread.
-    fn fence(&mut self, run: FenceRun) {
+    fn start_fence_agent(&mut self, run: FenceRun) {
         let conf = self.node.conf();
         let name = conf.node(run.node).map_or_else(|| run.node.to_string(), |n| n.name.clone());
         let declared = conf.node(run.node).and_then(|node| conf.declared_kind(node, &run.device));
@@ -426,29 +429,31 @@ impl Driver {
         let (id, by, inbox) = (run.id, run.by.clone(), Arc::clone(&self.inbox));
         let uses_iscsi = Arc::clone(&self.uses_iscsi);
         let report_result = move |result: Result<(), FenceAgentError>| {
-            let is_unused = matches!(result, Err(FenceAgentError::Unreachable(_))) && !uses_iscsi();
+            let is_unused_storage = matches!(result, Err(FenceAgentError::Unreachable(_))) && !uses_iscsi();
             inbox.push(Box::new(move |driver: &mut Driver, cx: &mut Cx<'_>| {
                 tracing::debug!(request = id, succeeded = result.is_ok(), "fenced: request finished");
-                let refused = matches!(result, Err(FenceAgentError::Refused(_)));
+                let is_refused = matches!(result, Err(FenceAgentError::Refused(_)));
                 match result.map_err(|error| error.to_string()) {
-                    Err(error) if is_unused => driver.node.unused_storage_unreachable(cx, id, error),
+                    Err(error) if is_unused_storage => driver.node.unused_storage_unreachable(cx, id, error),
                     result => driver.node.device_done(cx, id, result),
                 }
                 // The node may have rejoined since it made the request.
-                if refused && driver.node.incarnation().is_covered_by(&by) {
+                if is_refused && driver.node.incarnation().is_covered_by(&by) {
                     driver.node.refused(cx);
                 }
             }));
         };
-        let failed = report_result.clone();
+        let report_spawn_failure = report_result.clone();
         let built_in = Arc::clone(&self.agent);
         let body = move || {
-            let program =
+            let run_external =
                 || fence_agents::run(&run, &name, declared, &claimed).map_err(FenceAgentError::failed);
-            report_result(built_in(&run, &name).unwrap_or_else(program));
+            report_result(built_in(&run, &name).unwrap_or_else(run_external));
         };
         if let Err(e) = task::detach("fence-agent", body) {
-            failed(Err(FenceAgentError::Failed(format!("cannot start a thread for the fence agent: {e}"))));
+            report_spawn_failure(Err(FenceAgentError::Failed(format!(
+                "cannot start a thread for the fence agent: {e}"
+            ))));
         }
     }
 }

@@ -20,8 +20,9 @@ use crate::scsi_program::{self, ClaimedDisks, KernelDiskError, KernelDisks};
 const REPORTED_BYTES_MAX: usize = 1000;
 /// An agent that prints more than this is killed, because its output is held in memory.
 const OUTPUT_BYTES_MAX: u64 = 16 * 1024 * 1024;
-/// The timeout for one agent's metadata, followed by the total timeout for all agents in a file.
+/// The timeout for querying one agent's metadata.
 const METADATA_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout for querying the metadata of all agents in a cluster.conf.
 const TOTAL_METADATA_TIMEOUT: Duration = Duration::from_secs(30);
 /// The number of bytes of a program that are searched for evidence that it supports the metadata action.
 const PROGRAM_BYTES_MAX: u64 = 4 * 1024 * 1024;
@@ -52,7 +53,7 @@ pub enum AgentProgramError {
         /// The victim's name.
         victim: String,
     },
-    /// This agent is a fabric agent.
+    /// The named agent only cuts a node off from storage or the network.
     #[error("{0} is a fabric fence agent, so a node that it has fenced may still be running")]
     Fabric(String),
     /// A parameter cannot be passed to the agent.
@@ -78,7 +79,7 @@ fn exit_text(code: Option<i32>, output: &str) -> String {
     if output.is_empty() { format!("{code} and printed nothing") } else { format!("{code}: {output}") }
 }
 
-/// Why an external agent did not fence, or could not.
+/// Why an external agent failed, or why its result could not be verified.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ExternalFenceError {
     #[error(transparent)]
@@ -88,7 +89,7 @@ pub(super) enum ExternalFenceError {
 }
 
 /// Finds an agent's executable by name or absolute path.
-pub(super) fn program(agent: &str) -> Result<PathBuf, AgentProgramError> {
+pub(super) fn find_program(agent: &str) -> Result<PathBuf, AgentProgramError> {
     let is_executable = |path: &Path| {
         std::fs::metadata(path).is_ok_and(|m| m.is_file() && m.permissions().mode() & 0o111 != 0)
     };
@@ -102,15 +103,16 @@ pub(super) fn program(agent: &str) -> Result<PathBuf, AgentProgramError> {
 
 /// Checks that a device's agent is installed, and that `fence_scsi` could fence from its disks. Does not run the agent.
 pub(super) fn check_external(run: &FenceRun) -> Result<(), ExternalFenceError> {
-    program(run.parameters.get("agent").map_or("", String::as_str))?;
+    find_program(run.parameters.get("agent").map_or("", String::as_str))?;
     if agent_name(&run.parameters) == SCSI_AGENT {
         KernelDisks::new(run).and_then(|disks| disks.check_ready())?;
     }
     Ok(())
 }
 
-/// Returns why an `on` action for another node must be skipped. Unless the agent is known to control power, the node may still be running,
-/// and turning its access back on would let it write. `declared` is what cluster.conf says about the device.
+/// Returns why an `on` action for another node must be skipped, or `None` if it may run. Unless the agent is known to control
+/// power, the node may still be running, and restoring its access would let it write. `declared` is the device's kind according to
+/// cluster.conf.
 ///
 /// # Errors
 /// The agent is missing, or the metadata query did not finish.
@@ -138,8 +140,9 @@ fn reason_to_skip_on(
     })
 }
 
-/// Fails if the victim must be powered off but this agent only cuts it off. The victim might still be running services that its
-/// peer in a two-node cluster would start. An agent without metadata is trusted unless cluster.conf declares it a fabric agent.
+/// Fails if the victim must be powered off but this agent only cuts it off. In a two-node cluster, the victim would then keep
+/// running the services that its peer is about to start. An agent without metadata is trusted unless cluster.conf declares it a
+/// fabric agent.
 fn ensure_agent_powers_off(
     run: &FenceRun,
     name: &str,
@@ -148,18 +151,18 @@ fn ensure_agent_powers_off(
     if !run.power || !matches!(run.verb, DeviceAction::Off | DeviceAction::Reboot) {
         return Ok(());
     }
-    let cuts_off = match metadata(&run.parameters, run.limit)? {
+    let is_fabric = match metadata(&run.parameters, run.limit)? {
         Some(agent) => agent.is_fabric(),
         None => declared == Some(FenceKind::Fabric),
     };
-    if cuts_off {
+    if is_fabric {
         let agent = agent_name(&run.parameters).to_owned();
         return Err(AgentProgramError::NoPowerControl { agent, victim: name.into() });
     }
     Ok(())
 }
 
-/// Runs a device's agent to completion. `name` is the victim's name, and `declared` is what cluster.conf says about the device.
+/// Runs a device's agent to completion. `name` is the victim's name, and `declared` is the device's kind according to cluster.conf.
 pub(super) fn run(
     run: &FenceRun,
     name: &str,
@@ -171,14 +174,15 @@ pub(super) fn run(
         return Ok(());
     }
     ensure_agent_powers_off(run, name, declared)?;
-    let path = program(run.parameters.get("agent").map_or("", String::as_str))?;
+    let path = find_program(run.parameters.get("agent").map_or("", String::as_str))?;
     if agent_name(&run.parameters) != SCSI_AGENT {
         return Ok(invoke(&path, run, name, None, run.limit)?);
     }
     Ok(run_scsi(&path, run, name, KernelDisks::new(run), claimed)?)
 }
 
-/// Runs the `fence_scsi` program and verifies its work. The program cannot ask cman for keys here, so it is given them.
+/// Runs the `fence_scsi` program and verifies its work. The program normally derives its keys by asking cman. That does not work
+/// with Plinth, so the keys are passed as parameters.
 pub(crate) fn run_scsi(
     path: &Path,
     run: &FenceRun,
@@ -187,21 +191,22 @@ pub(crate) fn run_scsi(
     claimed: &ClaimedDisks,
 ) -> Result<(), KernelDiskError> {
     let keys = VictimKeys::new(run, ScsiInitiator::Kernel)?;
-    let for_node = |limit| invoke(path, run, name, Some(keys.primary), limit).map_err(KernelDiskError::Agent);
-    let off = FenceRun { verb: DeviceAction::Off, ..run.clone() };
-    let remove = |key, limit| invoke(path, &off, name, Some(key), limit);
+    let invoke_with_primary_key =
+        |limit| invoke(path, run, name, Some(keys.primary), limit).map_err(KernelDiskError::Agent);
+    let off_run = FenceRun { verb: DeviceAction::Off, ..run.clone() };
+    let remove_key = |key, limit| invoke(path, &off_run, name, Some(key), limit);
     match run.verb {
-        DeviceAction::On if run.node != run.by.node => for_node(run.limit),
+        DeviceAction::On if run.node != run.by.node => invoke_with_primary_key(run.limit),
         DeviceAction::On => match disks {
-            Ok(disks) => disks.unfence(&keys, claimed, for_node),
-            Err(error) => for_node(run.limit).and(Err(error)),
+            Ok(disks) => disks.unfence(&keys, claimed, invoke_with_primary_key),
+            Err(error) => invoke_with_primary_key(run.limit).and(Err(error)),
         },
         DeviceAction::Status => {
             let disks = disks?;
             disks.check_ready()?;
-            for_node(disks.time_left())
+            invoke_with_primary_key(disks.time_left())
         }
-        DeviceAction::Off | DeviceAction::Reboot => disks?.fence(&keys, remove),
+        DeviceAction::Off | DeviceAction::Reboot => disks?.fence(&keys, remove_key),
     }
 }
 
@@ -251,12 +256,12 @@ fn output_tail(output: &ProgramOutput) -> String {
 }
 
 /// Whether it is safe to ask a program for its metadata. Some home-grown agents ignore their input and fence whenever they run.
-/// Those contain neither the word "metadata" nor an import of the library that all of Debian's agents use.
+/// Such agents contain neither the word "metadata" nor an import of the library that all of Debian's agents use.
 fn supports_metadata(path: &Path) -> bool {
     let mut bytes = Vec::new();
     let read = File::open(path).and_then(|f| f.take(PROGRAM_BYTES_MAX).read_to_end(&mut bytes));
-    let has = |word: &[u8]| bytes.windows(word.len()).any(|w| w == word);
-    read.is_ok() && (has(b"metadata") || has(b"import fencing") || has(b"from fencing import"))
+    let contains = |word: &[u8]| bytes.windows(word.len()).any(|w| w == word);
+    read.is_ok() && (contains(b"metadata") || contains(b"import fencing") || contains(b"from fencing import"))
 }
 
 /// Queries an agent's metadata. An agent that does not respond counts as having none.
@@ -283,7 +288,7 @@ fn metadata(
     if let Some(metadata) = FenceAgentMetadata::built_in_metadata(agent) {
         return Ok(Some(metadata));
     }
-    let path = program(agent)?;
+    let path = find_program(agent)?;
     if !supports_metadata(&path) {
         return Ok(None);
     }
@@ -321,11 +326,11 @@ pub struct AgentFindings {
 
 /// Checks the fence devices in a cluster.conf against the agents on this node.
 pub fn check_agents(text: &str) -> AgentFindings {
-    let end = Instant::now() + TOTAL_METADATA_TIMEOUT;
+    let deadline = Instant::now() + TOTAL_METADATA_TIMEOUT;
     let mut probes: BTreeMap<String, AgentProbe> = BTreeMap::new();
     let mut probe = |parameters: &Parameters| {
         let agent = parameters.get("agent").cloned().unwrap_or_default();
-        let query = |_: &String| probe_agent(parameters, end.saturating_duration_since(Instant::now()));
+        let query = |_: &String| probe_agent(parameters, deadline.saturating_duration_since(Instant::now()));
         probes.entry(agent).or_insert_with_key(query).clone()
     };
     let warnings = ha_conf::check_agents(text, &mut probe);
@@ -361,7 +366,7 @@ mod tests {
     struct Agents(world::TestDir);
 
     impl Agents {
-        fn script(&self, text: &str, limit: Duration) -> Result<(Option<i32>, String), String> {
+        fn run_script(&self, text: &str, limit: Duration) -> Result<(Option<i32>, String), String> {
             let done = execute(&self.0.program("agent", text), &[], "port=7\naction=off\n", limit);
             done.map(|output| (output.status.code(), output_tail(&output))).map_err(|error| error.to_string())
         }
@@ -378,14 +383,14 @@ mod tests {
         let _programs = PROGRAMS.lock();
         let agents = Agents(world::TestDir::new());
         let long = Duration::from_secs(60);
-        assert_eq!(agents.script("cat; exit 3", long), Ok((Some(3), "port=7; action=off".into())));
-        assert_eq!(agents.script("exit 0", long), Ok((Some(0), String::new())));
-        assert_eq!(agents.script("kill -9 $$", long), Ok((None, String::new())));
-        let colours = agents.script("printf '\\033[31mred\\033]0;title\\007\\r\\n\\nend'", long);
+        assert_eq!(agents.run_script("cat; exit 3", long), Ok((Some(3), "port=7; action=off".into())));
+        assert_eq!(agents.run_script("exit 0", long), Ok((Some(0), String::new())));
+        assert_eq!(agents.run_script("kill -9 $$", long), Ok((None, String::new())));
+        let colours = agents.run_script("printf '\\033[31mred\\033]0;title\\007\\r\\n\\nend'", long);
         assert_eq!(colours, Ok((Some(0), "red]0;title; end".into())));
-        let message = agents.script("sleep 600", Duration::from_millis(50)).unwrap_err();
+        let message = agents.run_script("sleep 600", Duration::from_millis(50)).unwrap_err();
         assert!(message.contains("timed out after"), "{message}");
-        let message = agents.script("exec cat /dev/zero", long).unwrap_err();
+        let message = agents.run_script("exec cat /dev/zero", long).unwrap_err();
         assert!(message.contains("killed because its output exceeded"), "{message}");
 
         let metadata_script = "echo a warning; cat <<X\n<?xml version='1.0'?><resource-agent name='fence_case'><parameters><parameter name='port'/>\
@@ -394,11 +399,14 @@ mod tests {
             panic!("the agent must return its metadata")
         };
         assert_eq!((metadata.name.as_str(), metadata.parameters.len()), ("fence_case", 1));
-        let mark = agents.0.path("mark");
-        assert_eq!(agents.probe_by_path(&format!("touch {}", mark.display())), AgentProbe::NoMetadata);
-        assert!(!mark.exists(), "an agent without metadata support must not be run, because it might fence");
+        let marker = agents.0.path("mark");
+        assert_eq!(agents.probe_by_path(&format!("touch {}", marker.display())), AgentProbe::NoMetadata);
+        assert!(
+            !marker.exists(),
+            "an agent without metadata support must not be run, because it might fence"
+        );
         // Storage switch ports stay off until their node returns and turns them on itself.
-        let port = |actions: &str| {
+        let switch_script = |actions: &str| {
             format!(
                 "case \"$1$(cat)\" in *metadata*) echo \"<?xml version='1.0'?><resource-agent name='p'><actions>{actions}\
                  </actions></resource-agent>\";; *) exit 7;; esac"
@@ -407,23 +415,28 @@ mod tests {
         let (off, reboot) = ("<action name='off'/><action name='on'/>", "<action name='reboot'/>");
         let turns_on = |text: &str, by: u32, declared| {
             let path = agents.0.program("fence_port", text).display().to_string();
-            let order = order(3, by, Parameters::from([("agent".to_owned(), path)]));
+            let request = on_request(3, by, Parameters::from([("agent".to_owned(), path)]));
             // The agent fails whenever it is run.
-            run(&order, "web3", declared, &ClaimedDisks::default()).is_err()
+            run(&request, "web3", declared, &ClaimedDisks::default()).is_err()
         };
         let (power, fabric) = (Some(FenceKind::Power), Some(FenceKind::Fabric));
         let by_declaration = |text: &str| [None, power, fabric].map(|declared| turns_on(text, 1, declared));
-        assert_eq!(by_declaration(&port(off)), [false, false, false]);
-        assert_eq!(by_declaration(&port(&format!("{off}{reboot}"))), [true, true, false]);
+        assert_eq!(by_declaration(&switch_script(off)), [false, false, false]);
+        assert_eq!(by_declaration(&switch_script(&format!("{off}{reboot}"))), [true, true, false]);
         assert_eq!(by_declaration("exit 7"), [false, true, false], "an agent without metadata");
-        assert_eq!(by_declaration(&port("")), [false, true, false], "metadata without actions");
-        assert!(turns_on(&port(off), 3, fabric), "a node unfences itself");
+        assert_eq!(by_declaration(&switch_script("")), [false, true, false], "metadata without actions");
+        assert!(turns_on(&switch_script(off), 3, fabric), "a node unfences itself");
         // In a two-node cluster, a node that starts alone must know that its peer is powered off.
         let power_off = |actions: &str, power: bool| {
-            let text = port(actions).replace("exit 7", "exit 0");
+            let text = switch_script(actions).replace("exit 7", "exit 0");
             let path = agents.0.program("fence_port", &text).display().to_string();
-            let order = order(3, 1, Parameters::from([("agent".to_owned(), path)]));
-            run(&FenceRun { verb: DeviceAction::Off, power, ..order }, "web3", None, &ClaimedDisks::default())
+            let request = on_request(3, 1, Parameters::from([("agent".to_owned(), path)]));
+            run(
+                &FenceRun { verb: DeviceAction::Off, power, ..request },
+                "web3",
+                None,
+                &ClaimedDisks::default(),
+            )
         };
         let message = power_off(off, true).unwrap_err().to_string();
         assert_eq!(
@@ -435,10 +448,10 @@ mod tests {
         power_off(&format!("{off}{reboot}"), true).unwrap();
         let check =
             |text: &str| check_power_switch(&agents.0.program("fence_port", text).display().to_string());
-        check(&port(&format!("{off}{reboot}"))).unwrap();
-        assert!(check(&port(off)).is_err());
+        check(&switch_script(&format!("{off}{reboot}"))).unwrap();
+        assert!(check(&switch_script(off)).is_err());
         assert!(
-            check(&port(off).replace("<?xml version='1.0'?>", "")).is_err(),
+            check(&switch_script(off).replace("<?xml version='1.0'?>", "")).is_err(),
             "the declaration is optional"
         );
         assert!(check_power_switch("fence_nobody_has").is_err());
@@ -447,7 +460,7 @@ mod tests {
             .program("fence_slow", "case \"$*\" in *metadata*) sleep 600;; esac")
             .display()
             .to_string();
-        let mut slow = order(3, 1, Parameters::from([("agent".to_owned(), path)]));
+        let mut slow = on_request(3, 1, Parameters::from([("agent".to_owned(), path)]));
         slow.limit = Duration::from_millis(100);
         let message = run(&slow, "web3", None, &ClaimedDisks::default()).unwrap_err().to_string();
         assert!(message.contains("timed out after"), "a metadata timeout must fail the on action: {message}");
@@ -459,7 +472,7 @@ mod tests {
     }
 
     /// Builds a request for node `by` to turn on `node`.
-    fn order(node: u32, by: u32, parameters: Parameters) -> FenceRun {
+    fn on_request(node: u32, by: u32, parameters: Parameters) -> FenceRun {
         let run = request(&[]);
         let by = NodeIncarnation { node: NodeId(by), ..run.by.clone() };
         FenceRun {

@@ -19,22 +19,22 @@ use super::{BuiltInFencer, fence_agents};
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// The interval between checks while a device is failing.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// The cluster thread polls for every datagram, but the members are compared only this often.
+/// The minimum interval between comparisons of the member list. The cluster thread calls [`FenceMonitor::poll`] for every datagram.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The timeout for one device.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
-/// The number of consecutive failed checks before a problem is reported. A server may only be restarting.
+/// The number of consecutive failed checks before a problem is reported. One failure may only mean that a server is restarting.
 const FAILURES_TO_REPORT: u32 = 3;
 
 /// The schedule and results of the background fence device checks.
 #[derive(Debug, Default)]
 pub(super) struct FenceMonitor {
     /// The `config_version` and the members that the results apply to.
-    subject: (u64, Vec<NodeId>),
+    scope: (u64, Vec<NodeId>),
     next_poll: Mono,
     next_check: Mono,
     is_running: bool,
-    failures: u32,
+    consecutive_failures: u32,
     problems: Vec<String>,
 }
 
@@ -47,8 +47,8 @@ fn peers(node: &Node) -> Vec<NodeId> {
         .collect()
 }
 
-/// One status request for each device that fences one of `peers`, and the problems of devices that can never do so.
-fn requests(node: &Node, peers: &[NodeId]) -> (Vec<FenceRun>, Vec<String>) {
+/// Returns one status request for each device that fences one of `peers`, and a message for each misconfigured device.
+fn status_requests(node: &Node, peers: &[NodeId]) -> (Vec<FenceRun>, Vec<String>) {
     let (conf, by) = (node.conf(), node.incarnation());
     let mut devices: BTreeMap<&str, (NodeId, Parameters)> = BTreeMap::new();
     let mut problems = Vec::new();
@@ -93,9 +93,9 @@ fn check(run: &FenceRun, agent: &BuiltInFencer) -> Option<String> {
 }
 
 impl FenceMonitor {
-    /// The devices that keep failing, one sentence each.
+    /// Returns one message for each device that keeps failing.
     pub fn problems(&self) -> &[String] {
-        if self.failures >= FAILURES_TO_REPORT { &self.problems } else { &[] }
+        if self.consecutive_failures >= FAILURES_TO_REPORT { &self.problems } else { &[] }
     }
 
     /// Starts a check on its own thread, if one is due.
@@ -104,38 +104,42 @@ impl FenceMonitor {
             return;
         }
         self.next_poll = now + POLL_INTERVAL;
-        let subject = (node.conf().version, peers(node));
-        if subject != self.subject {
-            (self.subject, self.next_check) = (subject, now + RETRY_DELAY);
+        let scope = (node.conf().version, peers(node));
+        if scope != self.scope {
+            (self.scope, self.next_check) = (scope, now + RETRY_DELAY);
         }
         if self.is_running || now < self.next_check {
             return;
         }
-        let (requests, mut problems) = requests(node, &self.subject.1);
+        let (requests, mut problems) = status_requests(node, &self.scope.1);
         if requests.is_empty() {
-            return self.finished(now, problems);
+            return self.record_check_result(now, problems);
         }
-        let (agent, inbox, subject) = (Arc::clone(agent), Arc::clone(inbox), self.subject.clone());
+        let (agent, inbox, scope) = (Arc::clone(agent), Arc::clone(inbox), self.scope.clone());
         let body = move || {
             problems.extend(requests.iter().filter_map(|run| check(run, &agent)));
             inbox.push(Box::new(move |driver: &mut Driver, cx: &mut Cx<'_>| {
                 driver.fence_monitor.is_running = false;
-                if driver.fence_monitor.subject == subject {
-                    driver.fence_monitor.finished(cx.now, problems);
+                if driver.fence_monitor.scope == scope {
+                    driver.fence_monitor.record_check_result(cx.now, problems);
                 }
             }));
         };
         match task::detach("fence-check", body) {
             Ok(()) => self.is_running = true,
             Err(e) => {
-                self.finished(now, vec![format!("cannot start a thread to check the fence devices: {e}")]);
+                self.record_check_result(
+                    now,
+                    vec![format!("cannot start a thread to check the fence devices: {e}")],
+                );
             }
         }
     }
 
-    fn finished(&mut self, now: Mono, problems: Vec<String>) {
-        self.failures = if problems.is_empty() { 0 } else { self.failures.saturating_add(1) };
-        if self.failures == FAILURES_TO_REPORT {
+    fn record_check_result(&mut self, now: Mono, problems: Vec<String>) {
+        self.consecutive_failures =
+            if problems.is_empty() { 0 } else { self.consecutive_failures.saturating_add(1) };
+        if self.consecutive_failures == FAILURES_TO_REPORT {
             problems.iter().for_each(|problem| tracing::warn!("{problem}"));
         }
         self.next_check = now + if problems.is_empty() { CHECK_INTERVAL } else { RETRY_DELAY };

@@ -21,7 +21,7 @@ use crate::store::read as read_state;
 
 /// The maximum number of outputs in a simulated minute. More indicates an endless loop.
 const OUTPUTS_MAX: usize = 20_000;
-/// Seconds since 1970.
+/// The simulated wall-clock time, in seconds since 1970.
 const NOW: u64 = 1_700_000_000;
 
 struct World {
@@ -70,23 +70,28 @@ impl World {
 }
 
 impl World {
-    /// Starts the first of `nodes` nodes. The others are absent.
-    fn single_node(nodes: u32, incarnation: u64, stored: PersistedMembership, mark: StartupRecord) -> World {
+    /// Starts node 1 of a cluster of `node_count` nodes. The others are absent.
+    fn first_node_of(
+        node_count: u32,
+        incarnation: u64,
+        stored: PersistedMembership,
+        startup_record: StartupRecord,
+    ) -> World {
         let (mut random, now) = (SeededRandom::new(1), Mono::from_nanos(1_000_000_000));
         let conf = ClusterConf {
             name: "fuzz".into(),
             version: 1,
-            nodes: (1..=nodes).map(|id| ha_conf::ClusterNode::new(id, &format!("web{id}"))).collect(),
+            nodes: (1..=node_count).map(|id| ha_conf::ClusterNode::new(id, &format!("web{id}"))).collect(),
             timers: ha_conf::Timers { token: Some(500), ..ha_conf::Timers::default() },
             ..ClusterConf::default()
         };
         let address = |id: u32| vec![([127, 0, 0, id as u8], 5405).into()];
         let config = NodeConfig {
-            mark,
+            mark: startup_record,
             me: NodeId(1),
             incarnation: Incarnation(incarnation),
             key: ClusterKey([1; 32]),
-            addresses: (1..=nodes).map(|id| (NodeId(id), address(id))).collect(),
+            addresses: (1..=node_count).map(|id| (NodeId(id), address(id))).collect(),
             file: StoredConf::of(&conf),
             conf,
             stored,
@@ -101,9 +106,9 @@ impl World {
 /// Starts a single-node cluster with `state` as its state file. A malformed file is rejected. With any other file, the node must
 /// form its own view and report its status.
 pub fn fuzz_state(state: &[u8]) {
-    let Ok((incarnation, stored, mark)) = read_state(state) else { return };
+    let Ok((incarnation, stored, startup_record)) = read_state(state) else { return };
     let epoch = stored.epoch;
-    let mut world = World::single_node(1, incarnation, stored, mark);
+    let mut world = World::first_node_of(1, incarnation, stored, startup_record);
     let (node, report, cx) = world.cx();
     assert!(node.view().is_some_and(|v| v.id.epoch > epoch), "no view after epoch {epoch}");
     let lines = explain(&cx, node, Some(NodeId(1)));
@@ -111,11 +116,11 @@ pub fn fuzz_state(state: &[u8]) {
 }
 
 /// Deserializes a request body, if it is a valid `T`, and checks that it survives a round trip.
-fn read<T: Serialize + DeserializeOwned + PartialEq + Debug>(body: &Value) -> Option<T> {
-    let read: T = serde_json::from_value(body.clone()).ok()?;
-    let decoded = serde_json::to_value(&read).and_then(serde_json::from_value);
-    assert_eq!(decoded.ok().as_ref(), Some(&read), "the request must survive a round trip");
-    Some(read)
+fn decode_request<T: Serialize + DeserializeOwned + PartialEq + Debug>(body: &Value) -> Option<T> {
+    let request: T = serde_json::from_value(body.clone()).ok()?;
+    let decoded = serde_json::to_value(&request).and_then(serde_json::from_value);
+    assert_eq!(decoded.ok().as_ref(), Some(&request), "the request must survive a round trip");
+    Some(request)
 }
 
 /// Sends each JSON line of `input`, as every request type that it matches, to the first node of a one- or two-node cluster.
@@ -126,7 +131,7 @@ pub fn fuzz_api_requests(input: &[u8]) {
     if requests.is_empty() {
         return;
     }
-    let mut world = World::single_node(
+    let mut world = World::first_node_of(
         1 + u32::from(input.len() % 2 == 1),
         1,
         PersistedMembership::default(),
@@ -135,21 +140,21 @@ pub fn fuzz_api_requests(input: &[u8]) {
     for body in requests.iter().take(16) {
         let (node, _, mut cx) = world.cx();
         let find = |node: &Node, name: &str| node.conf().node_by_name(name).map(|n| n.id);
-        if let Some(ExpectedVotesRequest { votes }) = read(body) {
-            let all = node.conf().all_votes();
-            assert_eq!(node.set_expected(&mut cx, votes).is_ok(), (1..=all).contains(&votes));
+        if let Some(ExpectedVotesRequest { votes }) = decode_request(body) {
+            let all_votes = node.conf().all_votes();
+            assert_eq!(node.set_expected(&mut cx, votes).is_ok(), (1..=all_votes).contains(&votes));
         }
-        if let Some(ClusterQuery { node: Some(name) }) = read(body) {
+        if let Some(ClusterQuery { node: Some(name) }) = decode_request(body) {
             explain(&cx, node, find(node, &name));
         }
-        if let Some(id) = read::<NodeRequest>(body).and_then(|request| find(node, &request.node)) {
+        if let Some(id) = decode_request::<NodeRequest>(body).and_then(|request| find(node, &request.node)) {
             // With no other member present, the request can succeed only for a node that is already due to be fenced.
-            let wanted = node.victims(&cx).iter().any(|victim| victim.node == id);
-            assert_eq!(node.fence(&mut cx, id).is_ok(), wanted);
+            let is_victim = node.victims(&cx).iter().any(|victim| victim.node == id);
+            assert_eq!(node.fence(&mut cx, id).is_ok(), is_victim);
             let _ = node.acknowledge(&mut cx, id);
         }
-        let _ = (read::<LeaveRequest>(body), read::<NodeVotesRequest>(body));
-        if let Some(ConfigureRequest { text }) = read(body) {
+        let _ = (decode_request::<LeaveRequest>(body), decode_request::<NodeVotesRequest>(body));
+        if let Some(ConfigureRequest { text }) = decode_request(body) {
             let _ = ha_conf::update(node.conf(), &text);
         }
         world.advance(Duration::from_secs(1));

@@ -7,8 +7,8 @@
 //! let group = engine.join("counter", Duration::from_secs(1))??;
 //! group.send(b"+1", Duration::from_secs(1))?;
 //! let mut count = 0;
-//! while let Some(news) = group.next(Duration::MAX) {
-//!     match news {
+//! while let Some(event) = group.next(Duration::MAX) {
+//!     match event {
 //!         GroupEvent::Message { .. } => count += 1,
 //!         GroupEvent::Evicted { .. } => {
 //!             count = 0;
@@ -17,7 +17,7 @@
 //!         GroupEvent::Ended { .. } => break,
 //!         _ => {}
 //!     }
-//!     if group.may_act() {
+//!     if group.has_lease() {
 //!         println!("{count}");
 //!     }
 //! }
@@ -38,9 +38,10 @@ use ha_node::group::{GroupEvent, GroupJoinError, GroupSendError};
 use super::driver::Inbox;
 use super::{Engine, NodeUnavailable};
 
-/// The limits on the number and total size of unread events. A reader that falls further behind loses its membership, because the
-/// others do not wait for it.
+/// The maximum number of unread events. A reader that falls further behind loses its membership, because the other members do not
+/// wait for it.
 const UNREAD_EVENTS_MAX: usize = 16 * 1024;
+/// The maximum total size of unread messages. A reader that exceeds it also loses its membership.
 const UNREAD_BYTES_MAX: usize = 32 << 20;
 /// The retry delay when too many messages are in flight.
 const SEND_RETRY_DELAY: Duration = Duration::from_millis(1);
@@ -58,10 +59,10 @@ pub(super) struct GroupEventQueue {
     state: Mutex<EventQueueState>,
     available: Condvar,
     /// The expiry of the node's lease in nanoseconds, or 0 if it has none.
-    until: AtomicU64,
+    lease_expiry_ns: AtomicU64,
 }
 
-fn bytes(event: &GroupEvent) -> usize {
+fn payload_bytes(event: &GroupEvent) -> usize {
     if let GroupEvent::Message { bytes, .. } = event { bytes.len() } else { 0 }
 }
 
@@ -76,7 +77,7 @@ impl GroupEventQueue {
         if state.ended {
             return false;
         }
-        state.bytes += bytes(&event);
+        state.bytes += payload_bytes(&event);
         state.events.push_back(event);
         let keeps_up = state.events.len() <= UNREAD_EVENTS_MAX && state.bytes <= UNREAD_BYTES_MAX;
         if !keeps_up {
@@ -93,7 +94,7 @@ impl GroupEventQueue {
         let state = self.available.wait_timeout_while(self.lock_state(), timeout, is_waiting);
         let mut state = state.unwrap_or_else(PoisonError::into_inner).0;
         let event = state.events.pop_front()?;
-        state.bytes -= bytes(&event);
+        state.bytes -= payload_bytes(&event);
         Some(event)
     }
 }
@@ -113,27 +114,27 @@ pub(super) struct GroupMemberships(BTreeMap<String, MembershipEntry>);
 impl GroupMemberships {
     /// Delivers an event to a group's queue.
     pub fn deliver(&mut self, group: &str, event: GroupEvent) {
-        let Some(MembershipEntry { queue, active, holds_resources: holds }) = self.0.get_mut(group) else {
+        let Some(MembershipEntry { queue, active, holds_resources }) = self.0.get_mut(group) else {
             return;
         };
         match event {
-            GroupEvent::Active { .. } => (*active, *holds) = (true, true),
+            GroupEvent::Active { .. } => (*active, *holds_resources) = (true, true),
             GroupEvent::Suspended => *active = false,
-            GroupEvent::Evicted { .. } => (*active, *holds) = (false, false),
+            GroupEvent::Evicted { .. } => (*active, *holds_resources) = (false, false),
             // No further `Active` events will arrive, so keep the lease running while the member releases what it holds.
-            GroupEvent::Ended { .. } => *active = *holds,
+            GroupEvent::Ended { .. } => *active = *holds_resources,
             _ => {}
         }
         *active &= queue.push(event);
         if !*active {
-            queue.until.store(0, Ordering::Release);
+            queue.lease_expiry_ns.store(0, Ordering::Release);
         }
     }
 
     /// Publishes the node's lease to the active members. Called after each loop iteration.
-    pub fn renew(&self, until: Option<Mono>) {
+    pub fn renew(&self, lease_expiry: Option<Mono>) {
         for MembershipEntry { queue, .. } in self.0.values().filter(|member| member.active) {
-            queue.until.store(until.map_or(0, Mono::as_nanos), Ordering::Release);
+            queue.lease_expiry_ns.store(lease_expiry.map_or(0, Mono::as_nanos), Ordering::Release);
         }
     }
 }
@@ -143,12 +144,12 @@ impl Drop for GroupMemberships {
     fn drop(&mut self) {
         for MembershipEntry { queue, .. } in self.0.values() {
             queue.push(GroupEvent::Ended { reason: "the cluster thread has exited".into() });
-            queue.until.store(0, Ordering::Release);
+            queue.lease_expiry_ns.store(0, Ordering::Release);
         }
     }
 }
 
-/// This node's membership in a group. Dropping it declares that its user has stopped all activity.
+/// This node's membership in a group. Dropping it leaves the group, so its owner must have stopped all activity by then.
 pub struct Group {
     name: String,
     queue: Arc<GroupEventQueue>,
@@ -177,7 +178,7 @@ impl Engine {
         }));
         match reply_rx.recv_timeout(timeout) {
             Ok(result) => Ok(result.map(|()| member)),
-            Err(reason) => Err(reason.into()),
+            Err(error) => Err(error.into()),
         }
     }
 }
@@ -191,17 +192,17 @@ impl Group {
     /// Whether this node holds a valid lease right now. The check costs one clock read, and is correct even if the daemon was
     /// stalled.
     pub fn has_lease(&self) -> bool {
-        reactor::clock::now().as_nanos() < self.queue.until.load(Ordering::Acquire)
+        reactor::clock::now().as_nanos() < self.queue.lease_expiry_ns.load(Ordering::Acquire)
     }
 
     /// Returns the expiry of the lease, or zero if there is none.
     pub fn lease_expiry(&self) -> Mono {
-        Mono::from_nanos(self.queue.until.load(Ordering::Acquire))
+        Mono::from_nanos(self.queue.lease_expiry_ns.load(Ordering::Acquire))
     }
 
     /// Sends a message to all members, including this one. Waits for buffer space, but not for delivery.
     pub fn send(&self, message: &[u8], timeout: Duration) -> Result<(), GroupSendError> {
-        let until = Instant::now() + timeout;
+        let deadline = Instant::now() + timeout;
         loop {
             let (name, bytes) = (self.name.clone(), message.to_vec());
             let (reply_tx, reply_rx) = sync_channel(1);
@@ -209,8 +210,8 @@ impl Group {
                 // A caller that has already timed out needs no reply.
                 let _ = reply_tx.send(driver.node.send(cx, &name, &bytes));
             }));
-            let left = until.saturating_duration_since(Instant::now()).max(SEND_RETRY_DELAY);
-            let reply = match reply_rx.recv_timeout(left) {
+            let remaining = deadline.saturating_duration_since(Instant::now()).max(SEND_RETRY_DELAY);
+            let reply = match reply_rx.recv_timeout(remaining) {
                 Ok(reply) => reply,
                 // The cluster thread is busy, so the message may still be sent.
                 Err(RecvTimeoutError::Timeout) => Err(GroupSendError::TimedOut),
@@ -218,14 +219,15 @@ impl Group {
                 Err(RecvTimeoutError::Disconnected) => Err(GroupSendError::NoMember),
             };
             match reply {
-                Err(GroupSendError::Full) if Instant::now() < until => std::thread::sleep(SEND_RETRY_DELAY),
+                Err(GroupSendError::Full) if Instant::now() < deadline => {
+                    std::thread::sleep(SEND_RETRY_DELAY);
+                }
                 result => return result,
             }
         }
     }
 
-    /// The response to [`GroupEvent::Evicted`]: confirms that this member has released all its state. It then rejoins without that
-    /// state.
+    /// Confirms, after [`GroupEvent::Evicted`], that this member has released all its state. The member then rejoins without state.
     pub fn released(&self) {
         let name = self.name.clone();
         self.inbox.push(Box::new(move |driver, cx| driver.node.released(cx, &name)));
@@ -250,7 +252,7 @@ impl Drop for Group {
         let (name, queue) = (std::mem::take(&mut self.name), Arc::clone(&self.queue));
         self.inbox.push(Box::new(move |driver, cx| {
             // If this handle never joined, the membership with this name belongs to another handle.
-            if driver.groups.0.get(&name).is_some_and(|own| Arc::ptr_eq(&own.queue, &queue)) {
+            if driver.groups.0.get(&name).is_some_and(|entry| Arc::ptr_eq(&entry.queue, &queue)) {
                 driver.groups.0.remove(&name);
                 driver.node.leave_group(cx, &name);
             }
@@ -275,16 +277,16 @@ mod tests {
             memberships.deliver("g", event());
         }
         assert_eq!(
-            (queue.next(SEND_RETRY_DELAY), queue.until.load(Ordering::Acquire)),
+            (queue.next(SEND_RETRY_DELAY), queue.lease_expiry_ns.load(Ordering::Acquire)),
             (Some(event()), u64::MAX)
         );
         memberships.deliver("g", event());
         memberships.deliver("g", event());
-        assert_eq!(queue.until.load(Ordering::Acquire), 0);
+        assert_eq!(queue.lease_expiry_ns.load(Ordering::Acquire), 0);
         assert!(matches!(queue.next(SEND_RETRY_DELAY), Some(GroupEvent::Ended { .. })));
         assert_eq!(queue.next(Duration::MAX), None);
         memberships.renew(Some(Mono::NEVER));
-        assert_eq!(queue.until.load(Ordering::Acquire), 0);
+        assert_eq!(queue.lease_expiry_ns.load(Ordering::Acquire), 0);
     }
 
     #[test]
@@ -301,9 +303,9 @@ mod tests {
                 .deliver("g", if evicted { GroupEvent::Evicted { reason } } else { GroupEvent::Suspended });
             memberships.deliver("g", GroupEvent::Ended { reason: String::new() });
             memberships.renew(None);
-            assert_eq!(queue.until.load(Ordering::Acquire), 0);
+            assert_eq!(queue.lease_expiry_ns.load(Ordering::Acquire), 0);
             memberships.renew(Some(Mono::NEVER));
-            assert_eq!(queue.until.load(Ordering::Acquire) > 0, !evicted);
+            assert_eq!(queue.lease_expiry_ns.load(Ordering::Acquire) > 0, !evicted);
         }
     }
 }

@@ -14,41 +14,42 @@ const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long killed processes take to exit, unless they are stuck in the kernel.
 const KILL_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Dropping this stops the threads. Each stops once its current program has exited or been killed.
+/// The handle to the heuristic threads. When it is dropped, each thread stops once its current program has exited or been killed.
 pub(super) struct HeuristicThreads(#[allow(dead_code)] Vec<SyncSender<()>>);
 
-/// Starts the heuristics. `report` receives a heuristic's index and the number of consecutive attempts that failed, which is 0 on
+/// Starts the heuristics. `report` receives a heuristic's index and the number of attempts that count as failed, which is 0 on
 /// success.
 pub(super) fn start(
-    all: &[Heuristic],
+    heuristics: &[Heuristic],
     report: impl Fn(usize, u32) + Clone + Send + 'static,
 ) -> HeuristicThreads {
-    let one = |(index, heuristic): (usize, &Heuristic)| {
+    let start_thread = |(index, heuristic): (usize, &Heuristic)| {
         // Nothing is ever sent: closing the channel is the stop signal.
         let (stop, stopped) = sync_channel(0);
         let report = report.clone();
-        let mut program = ShellCommand { text: heuristic.program.clone(), last: None };
+        let mut program = ShellCommand { command_line: heuristic.program.clone(), last_killed: None };
         let interval = Duration::from_secs(heuristic.interval.max(1).into());
-        let times = (interval, heuristic.tko.max(1));
-        let body = move || poll(times, &mut program, &stopped, |missed| report(index, missed));
+        let schedule = (interval, heuristic.tko.max(1));
+        let body =
+            move || run_periodically(schedule, &mut program, &stopped, |failures| report(index, failures));
         if let Err(e) = task::detach("heuristic", body) {
             tracing::error!(error = %e, "qdiskd: cannot start a thread for a heuristic");
         }
         stop
     };
-    HeuristicThreads(all.iter().enumerate().map(one).collect())
+    HeuristicThreads(heuristics.iter().enumerate().map(start_thread).collect())
 }
 
 /// A heuristic's program.
 trait HeuristicProgram {
-    /// Runs the program and returns whether it succeeded. If it is still running at `until`, kills it and its descendants and
+    /// Runs the program and returns whether it succeeded. If it is still running at `deadline`, kills it and its descendants and
     /// returns `None`.
-    fn run(&mut self, until: Instant) -> Option<bool>;
-    /// Whether a killed process still exists. It is then blocked in the kernel, and a new one would block too.
+    fn run(&mut self, deadline: Instant) -> Option<bool>;
+    /// Whether a killed process still exists. Such a process is blocked in the kernel, and a new one would block too.
     fn is_hung(&mut self) -> bool;
 }
 
-fn poll(
+fn run_periodically(
     (interval, tko): (Duration, u32),
     program: &mut impl HeuristicProgram,
     stopped: &Receiver<()>,
@@ -56,16 +57,16 @@ fn poll(
 ) {
     loop {
         let started_at = Instant::now();
-        let missed = if program.is_hung() {
+        let failures = if program.is_hung() {
             1
         } else {
             match program.run(started_at + interval * tko) {
                 Some(success) => u32::from(!success),
-                // The program took as long as `tko` attempts.
+                // The program ran for `tko` intervals, so it counts as `tko` failed attempts.
                 None => tko,
             }
         };
-        report(missed);
+        report(failures);
         let pause = interval.saturating_sub(started_at.elapsed());
         if !matches!(stopped.recv_timeout(pause), Err(RecvTimeoutError::Timeout)) {
             return;
@@ -75,56 +76,56 @@ fn poll(
 
 /// A shell command line.
 struct ShellCommand {
-    text: String,
+    command_line: String,
     /// The last process that was killed, which may still exist.
-    last: Option<Child>,
+    last_killed: Option<Child>,
 }
 
 impl ShellCommand {
     fn spawn(&self) -> std::io::Result<Child> {
         let mut command = Command::new("/bin/sh");
-        command.args(["-c", &self.text]).current_dir("/").process_group(0);
+        command.args(["-c", &self.command_line]).current_dir("/").process_group(0);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()
     }
 }
 
 /// Returns the process group of the child and its descendants.
-fn group(child: &Child) -> Option<Pid> {
+fn process_group_of(child: &Child) -> Option<Pid> {
     i32::try_from(child.id()).ok().and_then(Pid::from_raw)
 }
 
 impl HeuristicProgram for ShellCommand {
-    fn run(&mut self, until: Instant) -> Option<bool> {
+    fn run(&mut self, deadline: Instant) -> Option<bool> {
         let failed = |e: std::io::Error| {
-            tracing::error!(program = %self.text, error = %e, "qdiskd: cannot run the heuristic");
+            tracing::error!(program = %self.command_line, error = %e, "qdiskd: cannot run the heuristic");
             Some(false)
         };
         let mut child = match self.spawn() {
             Ok(child) => child,
             Err(e) => return failed(e),
         };
-        match wait_while(&mut child, until, || true) {
+        match wait_while(&mut child, deadline, || true) {
             Ok(Some(status)) => return Some(status.success()),
             Ok(None) => {}
             Err(e) => return failed(e),
         }
         // The process may have exited just now.
-        let _ = group(&child).map(|all| kill_process_group(all, Signal::KILL));
-        self.last = Some(child);
-        let deadline = Instant::now() + KILL_TIMEOUT;
-        while Instant::now() < deadline && self.is_hung() {
+        let _ = process_group_of(&child).map(|group| kill_process_group(group, Signal::KILL));
+        self.last_killed = Some(child);
+        let kill_deadline = Instant::now() + KILL_TIMEOUT;
+        while Instant::now() < kill_deadline && self.is_hung() {
             std::thread::sleep(EXIT_POLL_INTERVAL);
         }
         None
     }
 
     fn is_hung(&mut self) -> bool {
-        let gone = |child: &mut Child| {
-            let ended = !matches!(child.try_wait(), Ok(None));
-            ended && group(child).is_none_or(|all| test_kill_process_group(all).is_err())
+        let has_exited = |child: &mut Child| {
+            let is_reaped = !matches!(child.try_wait(), Ok(None));
+            is_reaped && process_group_of(child).is_none_or(|group| test_kill_process_group(group).is_err())
         };
-        self.last.take_if(gone);
-        self.last.is_some()
+        self.last_killed.take_if(has_exited);
+        self.last_killed.is_some()
     }
 }
 
@@ -137,7 +138,7 @@ mod tests {
     #[test]
     fn heuristic_reports_exit_status_and_is_killed_on_timeout() {
         let long = Instant::now() + Duration::from_secs(600);
-        let shell = |text: &str| ShellCommand { text: text.into(), last: None };
+        let shell = |text: &str| ShellCommand { command_line: text.into(), last_killed: None };
         assert_eq!(shell("exit 0").run(long), Some(true));
         assert_eq!(shell("exit 3").run(long), Some(false));
         let mut sleeps = shell("sleep 600 & sleep 600");
@@ -160,9 +161,9 @@ mod tests {
         }
 
         fn is_hung(&mut self) -> bool {
-            let held = self.started && self.polls_left > 0;
-            self.polls_left -= u32::from(held);
-            held
+            let is_stuck = self.started && self.polls_left > 0;
+            self.polls_left -= u32::from(is_stuck);
+            is_stuck
         }
     }
 
@@ -176,7 +177,12 @@ mod tests {
                 stop.send(()).unwrap();
             }
         };
-        poll((EXIT_POLL_INTERVAL, 5), &mut Stuck { started: false, polls_left: 2 }, &stopped, report);
+        run_periodically(
+            (EXIT_POLL_INTERVAL, 5),
+            &mut Stuck { started: false, polls_left: 2 },
+            &stopped,
+            report,
+        );
         assert_eq!(reported.into_inner(), [5, 1, 1, 0]);
     }
 }

@@ -2,14 +2,14 @@
 //!
 //! ```text
 //!   peers ◀─UDP─▶ ┌ "cluster" thread ┐ ◀─request─ control operations
-//!                 │ Node, Report     │ ──write──▶ "cluster-store" thread ─▶ /var/lib/plinth/cluster/state
-//!                 │                  │ ──write──▶ "cluster-conf" thread: names, cluster.conf and the files alongside it
+//!                 │ Node             │ ──write──▶ "cluster-store" thread ─▶ /var/lib/plinth/cluster/state
+//!                 │ StatusReporter   │ ──write──▶ "cluster-conf" thread: names, cluster.conf and the files alongside it
 //!                 └──────────────────┘ ──run────▶ a thread for each fence agent
 //! ```
 //!
 //! One thread owns the node and sleeps in poll(2) until a datagram, a request or a deadline arrives. To send heartbeats on time,
-//! it has a higher priority than normal threads and never waits for a disk, a program or the resolver. [`start`] waits for the
-//! node's prerequisites.
+//! that thread has a higher priority than normal threads and never waits for a disk, a program or the resolver. Before it creates
+//! the node, it waits for the node's prerequisites (see [`start`]).
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod conf_files;
@@ -79,8 +79,8 @@ pub type EventWatcher = Box<dyn FnMut(&mut Node, &mut Cx<'_>, &NodeEvent) + Send
 /// take up to [`FenceRun::limit`]. If it returns `None`, the agent is not built in, and an external program is used.
 pub type BuiltInFencer = Arc<dyn Fn(&FenceRun, &str) -> Option<Result<(), FenceAgentError>> + Send + Sync>;
 
-/// Returns the IDs of the disks that this node has logged in to, in the same allocation until they change. It runs on the cluster thread
-/// and must not block.
+/// Returns the IDs of the disks that this node has logged in to. It must return the same `Arc` until the IDs change. It runs on the
+/// cluster thread and must not block.
 pub type DiskIds = Box<dyn Fn() -> Option<Arc<BTreeSet<u64>>> + Send>;
 
 /// Why a fence agent failed.
@@ -89,7 +89,7 @@ pub enum FenceAgentError {
     /// A message that states the problem and the remedy.
     #[error("{0}")]
     Failed(String),
-    /// The device refuses this node itself. The node has been fenced, and discards its state.
+    /// The device rejects requests from this node, which means that this node has been fenced and must discard its state.
     #[error("{0}")]
     Refused(String),
     /// No connection to the storage server could be established.
@@ -112,9 +112,10 @@ pub struct DaemonServices {
     pub agent: BuiltInFencer,
     /// The device registry, in which the quorum disk is looked up.
     pub registry: Arc<Registry>,
-    /// Maps a kernel block device to its registry device, so that the quorum disk does not depend on the attachment.
+    /// Maps a kernel block device to its registry device, so that quorum disk I/O can bypass the kernel attachment.
     pub attached_as: AttachedAs,
-    /// While it reports a problem, this node does not renew the witness's vote or write to the quorum disk.
+    /// Reports the daemon's health. While there is a problem, this node does not renew the witness's vote or write to the quorum
+    /// disk.
     pub node_problem: NodeProblem,
     /// Whether this node has iSCSI sessions, or is about to log in. May block.
     pub uses_iscsi: Arc<dyn Fn() -> bool + Send + Sync>,
@@ -123,7 +124,7 @@ pub struct DaemonServices {
 }
 
 impl Default for DaemonServices {
-    /// No watcher, only external fence agents, and only the host's own devices.
+    /// Provides no watcher, no built-in fence agents and an empty device registry.
     fn default() -> Self {
         DaemonServices {
             watcher: Box::new(|_, _, _| {}),
@@ -195,8 +196,7 @@ impl Engine {
         self.start.incarnation()
     }
 
-    /// Returns the problems that keep this or other nodes out of the cluster and that the nodes cannot fix themselves, one
-    /// sentence each.
+    /// Returns one message for each problem that keeps a node out of the cluster and needs an administrator.
     pub fn problems(&self) -> Vec<String> {
         match self.call(PROBLEM_QUERY_TIMEOUT, |_, report, _| report.problems.clone()) {
             Ok(problems) => problems,
@@ -236,21 +236,21 @@ impl Engine {
                 let _ = reply_tx.send(Err(error));
             }
         }));
-        let until = Instant::now() + timeout;
+        let deadline = Instant::now() + timeout;
         loop {
             match reply_rx.recv_timeout(DRILL_PROGRESS_INTERVAL) {
-                Err(RecvTimeoutError::Timeout) if Instant::now() < until => {
-                    if let Some(now) = self.call(timeout, |node, _, _| node.drill_progress())? {
-                        progress(now);
+                Err(RecvTimeoutError::Timeout) if Instant::now() < deadline => {
+                    if let Some(current) = self.call(timeout, |node, _, _| node.drill_progress())? {
+                        progress(current);
                     }
                 }
-                end => return Ok(end?),
+                result => return Ok(result?),
             }
         }
     }
 
-    /// Switches all members to a new cluster.conf, whose complete text `change` derives from the current one. The outer error
-    /// means that the node is unavailable, and the inner one that the change was rejected.
+    /// Switches all members to a new cluster.conf. `change` returns the complete new text, which it may derive from the current
+    /// one. The outer error means that the node is unavailable, and the inner one that the change was rejected.
     pub fn configure(
         &self,
         timeout: Duration,
@@ -276,8 +276,8 @@ impl Engine {
         !self.inbox.is_closed()
     }
 
-    /// Hands the quorum disk's master role to another node, so that the remaining nodes never lack the disk's votes. Call this
-    /// before leaving, while the disk is still reachable. Returns false if the handover does not finish within `timeout`.
+    /// Hands the quorum disk's master role to another node, so that the remaining nodes keep the disk's votes without a gap. Call
+    /// this before leaving, while the disk is still reachable. Returns false if the handover does not finish within `timeout`.
     pub fn hand_over_master(&self, timeout: Duration) -> bool {
         if self.start.check_running().is_err() {
             return true;
@@ -287,7 +287,7 @@ impl Engine {
         finished.recv_timeout(timeout) != Err(RecvTimeoutError::Timeout)
     }
 
-    /// Leaves the cluster and waits until that has finished. All users of the cluster must have stopped.
+    /// Leaves the cluster and waits until the cluster thread has exited. All users of the cluster must have stopped.
     pub fn leave(&self, timeout: Duration) -> Result<(), NodeUnavailable> {
         self.leave_with(timeout, Node::leave)
     }

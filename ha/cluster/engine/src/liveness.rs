@@ -1,7 +1,7 @@
 //! Decides whether this node may keep its quorum device.
 //!
-//! Separate threads renew the witness's vote and the quorum disk's heartbeat. If they continued while the cluster thread is
-//! stuck, this node would serve nothing and still prevent its peer from taking over. They therefore check here before each
+//! Separate threads renew the witness's vote and the quorum disk's heartbeat. If they continued while the cluster thread is stuck,
+//! this node would serve nothing and still prevent its peer from taking over. They therefore call [`Liveness::problem`] before each
 //! renewal.
 
 use std::sync::{Arc, Mutex};
@@ -12,15 +12,15 @@ use health::{FailureScope, Probe, ProbeSubject};
 
 /// The cluster thread reports progress at least this often.
 pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
-/// The minimum stall timeout, so that a short token does not make a busy host look stalled.
+/// The minimum stall timeout, so that a short `token` timeout does not make a busy host look stalled.
 const STALL_TIMEOUT_MIN: Duration = Duration::from_secs(3);
-/// Reading the daemon's verdict visits every probe, so a healthy one is reused for this long.
+/// How long a healthy verdict from the daemon is cached, because computing a verdict reads every health probe.
 const VERDICT_LIFETIME: Duration = Duration::from_secs(1);
 
 /// Returns the daemon's reason for this node to release its quorum device, if there is one.
 pub type NodeProblem = Arc<dyn Fn() -> Option<String> + Send + Sync>;
 
-/// A probe for a thread that never recovers from a stall without a restart.
+/// Creates a health probe for a thread that can recover from a stall only through a restart of the daemon.
 pub(crate) fn thread_probe(name: &str, scope: FailureScope, stall_timeout: Duration) -> Probe {
     let remedy = "run `systemctl restart plinthd` on this node".into();
     Probe::new(ProbeSubject { name: name.into(), scope, stall_timeout, remedy })
@@ -51,7 +51,7 @@ impl Liveness {
         self.cluster_thread.set_oldest(None);
     }
 
-    /// Returns the reason why the quorum device must not be renewed, if there is one.
+    /// Returns the reason why this node must not renew its hold on the quorum device, if there is one.
     pub fn problem(&self) -> Option<String> {
         let now = Instant::now();
         let reading = self.cluster_thread.read(now);

@@ -9,8 +9,8 @@ use ha_node::Addresses;
 
 use super::resolver;
 
-/// Corosync's port.
-const PORT: u16 = 5405;
+/// The default UDP port, which is the same as Corosync's.
+const DEFAULT_PORT: u16 = 5405;
 /// The total timeout for resolving all names.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -61,25 +61,26 @@ pub(super) struct NodeAddresses {
 impl NodeAddresses {
     /// Resolves all names. `me` is the local node, if that is already known.
     pub fn find(conf: &ClusterConf, me: Option<NodeId>) -> NodeAddresses {
-        let port = conf.cman.port.unwrap_or(PORT);
-        let until = Instant::now() + RESOLVE_TIMEOUT;
+        let port = conf.cman.port.unwrap_or(DEFAULT_PORT);
+        let deadline = Instant::now() + RESOLVE_TIMEOUT;
         resolver::prefetch(conf.nodes.iter().flat_map(all_names));
-        let find = |name: &str| {
-            let all = resolver::find(name, port, until.saturating_duration_since(Instant::now()));
-            all.and_then(|all| all.first().copied().ok_or(resolver::ResolveError::NoAddress))
+        let resolve = |name: &str| {
+            let candidates = resolver::find(name, port, deadline.saturating_duration_since(Instant::now()));
+            candidates
+                .and_then(|candidates| candidates.first().copied().ok_or(resolver::ResolveError::NoAddress))
                 .map_err(|error| error.to_string())
         };
         let mut resolved = NodeAddresses::default();
         for node in &conf.nodes {
             let mut addresses = Vec::new();
             for name in all_names(node) {
-                match find(name) {
+                match resolve(name) {
                     Ok(address) => addresses.push(address),
-                    Err(why) => {
+                    Err(reason) => {
                         resolved.problems.push(AddressProblem::Unknown {
                             node: node.id,
                             name: name.clone(),
-                            reason: why,
+                            reason,
                         });
                         break;
                     }
@@ -88,35 +89,38 @@ impl NodeAddresses {
             resolved.addresses.insert(node.id, addresses);
         }
         if let Some(me) = me {
-            resolved.replace_loopback_address(conf, me, facing);
+            resolved.replace_loopback_address(conf, me, source_address_for);
         }
         resolved
     }
 
-    /// Replaces this node's loopback address with the address that faces the other nodes. Debian's installer maps the host name
-    /// to 127.0.1.1, which can neither reach other hosts nor be reached by them.
+    /// Replaces this node's loopback address with the source address of its route to the other nodes. Debian's installer maps the
+    /// host name to 127.0.1.1, which can neither reach other hosts nor be reached by them.
     fn replace_loopback_address(
         &mut self,
         conf: &ClusterConf,
         me: NodeId,
-        facing: impl Fn(SocketAddr) -> Option<IpAddr>,
+        source_address_for: impl Fn(SocketAddr) -> Option<IpAddr>,
     ) {
-        let is_outside = |a: &SocketAddr| !a.ip().is_loopback();
+        let is_external = |a: &SocketAddr| !a.ip().is_loopback();
         for node in &conf.nodes {
-            let all = self.addresses.get(&node.id).cloned().unwrap_or_default();
-            for (path, (address, name)) in all.iter().zip(all_names(node)).enumerate() {
-                let others = || self.addresses.iter().filter(|(id, _)| **id != node.id).map(|(_, all)| all);
-                let peer = others().filter_map(|all| all.get(path)).copied().find(is_outside);
-                let Some(peer) = peer.filter(|_| !is_outside(address)) else { continue };
-                let taken = |ip: &IpAddr| others().flatten().any(|a| a.ip() == *ip);
-                let own = facing(peer).filter(|ip| node.id == me && !ip.is_loopback() && !taken(ip));
+            let addresses = self.addresses.get(&node.id).cloned().unwrap_or_default();
+            for (path, (address, name)) in addresses.iter().zip(all_names(node)).enumerate() {
+                let others = || {
+                    self.addresses.iter().filter(|(id, _)| **id != node.id).map(|(_, addresses)| addresses)
+                };
+                let peer = others().filter_map(|addresses| addresses.get(path)).copied().find(is_external);
+                let Some(peer) = peer.filter(|_| !is_external(address)) else { continue };
+                let is_taken = |ip: &IpAddr| others().flatten().any(|a| a.ip() == *ip);
+                let replacement =
+                    source_address_for(peer).filter(|ip| node.id == me && !ip.is_loopback() && !is_taken(ip));
                 let ip = address.ip();
-                let Some(all) = self.addresses.get_mut(&node.id) else { continue };
-                if let Some(own) = own {
-                    tracing::warn!(node = %name, loopback = %ip, address = %own, "the node's name maps to a loopback address in /etc/hosts; using the address that faces the other nodes");
-                    all[path].set_ip(own);
+                let Some(addresses) = self.addresses.get_mut(&node.id) else { continue };
+                if let Some(replacement) = replacement {
+                    tracing::warn!(node = %name, loopback = %ip, address = %replacement, "the node's name maps to a loopback address in /etc/hosts; using the address that faces the other nodes");
+                    addresses[path].set_ip(replacement);
                 } else {
-                    all.truncate(path);
+                    addresses.truncate(path);
                     self.problems.push(AddressProblem::Loopback {
                         node: node.id,
                         name: name.clone(),
@@ -136,8 +140,10 @@ impl NodeAddresses {
     /// Returns the node whose addresses are all local to this host, if there is exactly one.
     pub fn sole_local_node(&self) -> Option<NodeId> {
         let is_local = |a: &SocketAddr| UdpSocket::bind(SocketAddr::new(a.ip(), 0)).is_ok();
-        let mut local_nodes =
-            self.addresses.iter().filter(|(_, all)| !all.is_empty() && all.iter().all(is_local));
+        let mut local_nodes = self
+            .addresses
+            .iter()
+            .filter(|(_, addresses)| !addresses.is_empty() && addresses.iter().all(is_local));
         local_nodes.next().filter(|_| local_nodes.next().is_none()).map(|(&id, _)| id)
     }
 }
@@ -147,7 +153,7 @@ fn all_names(node: &ha_conf::ClusterNode) -> impl Iterator<Item = &String> {
 }
 
 /// Returns this host's source address for the route to `peer`. Sends nothing.
-fn facing(peer: SocketAddr) -> Option<IpAddr> {
+fn source_address_for(peer: SocketAddr) -> Option<IpAddr> {
     let any: IpAddr =
         if peer.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0)).ok()?;
@@ -168,9 +174,9 @@ mod tests {
         text.parse().unwrap()
     }
 
-    fn resolve(conf: &ClusterConf, facing: &str) -> NodeAddresses {
+    fn resolve(conf: &ClusterConf, source: &str) -> NodeAddresses {
         let mut resolved = NodeAddresses::find(conf, None);
-        resolved.replace_loopback_address(conf, NodeId(1), |_| Some(ip(facing)));
+        resolved.replace_loopback_address(conf, NodeId(1), |_| Some(ip(source)));
         resolved
     }
 

@@ -25,7 +25,7 @@ use super::enable_realtime;
 use super::heuristics::{self, HeuristicThreads};
 use super::liveness::{Liveness, thread_probe};
 use super::qdisk_io::{self, QdiskIoRequest, QdiskIoResult};
-use super::quorum_device::{QuorumDevice, QuorumDeviceContext};
+use super::quorum_device::{QuorumDeviceContext, QuorumDeviceHandle};
 
 /// The capacity of the thread's message queue. The thread itself never blocks on other work.
 const QUEUE_CAPACITY: usize = 1024;
@@ -35,7 +35,7 @@ const SEARCH_RETRY_DELAY: Duration = Duration::from_secs(2);
 const DISK_LOST_TIMEOUT: Duration = Duration::from_secs(20);
 /// The timeout for recording on the disk that this node has stopped.
 const SHUTDOWN_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The longest sleep, which keeps the status current.
+/// The maximum sleep time, so that the published status stays current.
 const SLEEP_MAX: Duration = Duration::from_secs(1);
 /// The thread never waits for the disk, so it is stuck if an iteration takes this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -46,9 +46,9 @@ enum QdiskMessage {
     Fenced(NodeId, Option<Incarnation>),
     /// A heuristic has finished: its index, and the number of failed attempts.
     Heuristic(usize, u32),
-    Done(QdiskIoResult),
+    IoDone(QdiskIoResult),
     /// The node no longer relies on the disk's votes.
-    ReleaseVote,
+    VoteReleased,
     HandOverMaster(SyncSender<()>),
     Stop(SyncSender<()>),
 }
@@ -67,14 +67,16 @@ impl QuorumDiskThread {
         let status =
             Arc::new(Mutex::new(QuorumDeviceStatus { device, state, ..QuorumDeviceStatus::default() }));
         let (queue, receiver) = sync_channel(QUEUE_CAPACITY);
-        let this =
+        let handle =
             QuorumDiskThread { queue: queue.clone(), status: Arc::clone(&status), absent: Arc::default() };
-        if let Err(e) = run(settings, node, context, (queue, receiver), status, Arc::clone(&this.absent)) {
+        if let Err(e) =
+            start_threads(settings, node, context, (queue, receiver), status, Arc::clone(&handle.absent))
+        {
             tracing::error!(error = %e, "qdiskd: cannot start the quorum disk thread");
-            this.status.lock().unwrap_or_else(PoisonError::into_inner).state =
+            handle.status.lock().unwrap_or_else(PoisonError::into_inner).state =
                 format!("cannot start the quorum disk thread: {e}");
         }
-        this
+        handle
     }
 
     fn send(&self, message: QdiskMessage) {
@@ -85,13 +87,13 @@ impl QuorumDiskThread {
     }
 }
 
-impl QuorumDevice for QuorumDiskThread {
+impl QuorumDeviceHandle for QuorumDiskThread {
     fn set_partition(&self, partition: LocalPartition, _: NodeIncarnation) {
         self.send(QdiskMessage::PartitionChanged(partition));
     }
 
-    fn store_record(&self, number: u64, memory: Vec<u8>) {
-        self.send(QdiskMessage::StoreRecord(number, memory));
+    fn store_record(&self, number: u64, record: Vec<u8>) {
+        self.send(QdiskMessage::StoreRecord(number, record));
     }
 
     fn fenced(&self, node: NodeId, incarnation: Option<Incarnation>) {
@@ -118,7 +120,7 @@ impl QuorumDevice for QuorumDiskThread {
     }
 }
 
-fn run(
+fn start_threads(
     settings: &Quorumd,
     node: &Node,
     context: &QuorumDeviceContext,
@@ -126,32 +128,32 @@ fn run(
     status: Arc<Mutex<QuorumDeviceStatus>>,
     absent: Arc<Mutex<Vec<NodeId>>>,
 ) -> std::io::Result<()> {
-    let to = queue.clone();
-    let on_done = move |done| {
+    let sender = queue.clone();
+    let on_done = move |result| {
         // The receiver is gone during shutdown.
-        let _ = to.send(QdiskMessage::Done(done));
+        let _ = sender.send(QdiskMessage::IoDone(result));
     };
     let io = qdisk_io::start(context, settings, on_done)?;
-    let to = queue.clone();
-    let programs = heuristics::start(&settings.heuristics, move |index, missed| {
-        let _ = to.send(QdiskMessage::Heuristic(index, missed));
+    let sender = queue.clone();
+    let heuristic_threads = heuristics::start(&settings.heuristics, move |index, failures| {
+        let _ = sender.send(QdiskMessage::Heuristic(index, failures));
     });
     let identity = node.incarnation();
-    let mut this = QdiskWorker {
+    let mut worker = QdiskWorker {
         settings: settings.clone(),
         me: identity.node,
         incarnation: identity.incarnation,
         handover: node.timing().handover(),
         disk: None,
-        search: Some(clock::now()),
-        missing: None,
-        failing: None,
+        next_search_at: Some(clock::now()),
+        last_search_error: None,
+        failing_since: None,
         heuristics: Heuristics::new(&settings.heuristics),
         partition: LocalPartition::default(),
         holds_disk: false,
         is_handing_over: false,
         next_master_waiter: None,
-        stopping: None,
+        stop_waiter: None,
         io,
         queue,
         inbox: Arc::clone(&context.inbox),
@@ -159,12 +161,12 @@ fn run(
         absent,
         absent_since: BTreeMap::new(),
         liveness: Arc::clone(&context.liveness),
-        _programs: programs,
+        _heuristic_threads: heuristic_threads,
     };
     let body = move || {
         enable_realtime();
         let probe = thread_probe("the quorum disk's thread", health::FailureScope::Node, STALL_TIMEOUT);
-        while this.run_once(&receiver) {
+        while worker.run_once(&receiver) {
             probe.set_oldest(Some(Instant::now()));
         }
     };
@@ -180,29 +182,30 @@ struct QdiskWorker {
     /// `None` until the disk has been found.
     disk: Option<Qdisk>,
     /// When to search for the disk next. `None` while a search is in progress.
-    search: Option<Mono>,
+    next_search_at: Option<Mono>,
     /// The last logged reason why the disk was not found.
-    missing: Option<String>,
+    last_search_error: Option<String>,
     /// The time since which all I/O has failed.
-    failing: Option<Mono>,
+    failing_since: Option<Mono>,
     heuristics: Heuristics,
     partition: LocalPartition,
     /// Whether the node has been told that it holds the disk.
     holds_disk: bool,
     /// Whether the node is about to leave, in which case it reports a score of 0.
     is_handing_over: bool,
-    /// The channel of the caller that waits for the next master.
+    /// The channel of the caller that waits for the next master. Dropping it wakes that caller.
     next_master_waiter: Option<SyncSender<()>>,
-    stopping: Option<SyncSender<()>>,
+    stop_waiter: Option<SyncSender<()>>,
     io: SyncSender<QdiskIoRequest>,
     queue: SyncSender<QdiskMessage>,
     inbox: Arc<Inbox>,
     status: Arc<Mutex<QuorumDeviceStatus>>,
-    /// The members that have not written for too long. `absent_since` records since when each member has been missing.
+    /// The members that have been missing from the disk for longer than the grace period.
     absent: Arc<Mutex<Vec<NodeId>>>,
+    /// When each member that is missing from the disk was first found missing.
     absent_since: BTreeMap<NodeId, Mono>,
     liveness: Arc<Liveness>,
-    _programs: HeuristicThreads,
+    _heuristic_threads: HeuristicThreads,
 }
 
 fn cx() -> DiskCx {
@@ -215,18 +218,18 @@ impl QdiskWorker {
     fn run_once(&mut self, receiver: &Receiver<QdiskMessage>) -> bool {
         let now = clock::now();
         let due = self.disk.as_ref().map_or(Mono::NEVER, Qdisk::next_deadline);
-        let due = due.min(self.search.filter(|_| self.disk.is_none()).unwrap_or(Mono::NEVER));
+        let due = due.min(self.next_search_at.filter(|_| self.disk.is_none()).unwrap_or(Mono::NEVER));
         match receiver.recv_timeout(due.since(now).min(SLEEP_MAX)) {
             Ok(message) => self.handle_message(message),
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => return false,
         }
         let now = clock::now();
-        if self.disk.is_none() && self.search.is_some_and(|at| at <= now) {
-            self.search = None;
-            self.order(QdiskIoRequest::Find);
+        if self.disk.is_none() && self.next_search_at.is_some_and(|at| at <= now) {
+            self.next_search_at = None;
+            self.submit_io(QdiskIoRequest::Find);
         }
-        self.with(|disk, cx| {
+        self.with_state_machine(|disk, cx| {
             if disk.next_deadline() <= cx.now {
                 disk.tick(cx);
             }
@@ -238,15 +241,16 @@ impl QdiskWorker {
         !self.has_stopped()
     }
 
-    fn score(&mut self) {
+    fn update_score(&mut self) {
         let score = if self.is_handing_over { 0 } else { self.heuristics.score() };
-        self.with(|disk, cx| disk.set_heuristic_score(cx, score));
+        self.with_state_machine(|disk, cx| disk.set_heuristic_score(cx, score));
     }
 
-    /// Whether a stop was requested, and either the disk records it or there is no disk.
+    /// Whether a stop was requested and is complete: the stop is recorded on the disk, or there is no disk. If so, notifies the
+    /// caller.
     fn has_stopped(&mut self) -> bool {
-        let has_stopped = self.stopping.is_some() && self.disk.is_none();
-        if let Some(done_tx) = self.stopping.take_if(|_| has_stopped) {
+        let has_stopped = self.stop_waiter.is_some() && self.disk.is_none();
+        if let Some(done_tx) = self.stop_waiter.take_if(|_| has_stopped) {
             // The caller may have timed out.
             let _ = done_tx.send(());
         }
@@ -257,42 +261,44 @@ impl QdiskWorker {
         match message {
             QdiskMessage::PartitionChanged(partition) => {
                 self.partition = partition.clone();
-                self.with(|disk, cx| disk.set_partition(cx, partition));
+                self.with_state_machine(|disk, cx| disk.set_partition(cx, partition));
             }
-            QdiskMessage::StoreRecord(number, memory) => {
-                self.with(|disk, cx| disk.store_record(cx, number, memory));
+            QdiskMessage::StoreRecord(number, record) => {
+                self.with_state_machine(|disk, cx| disk.store_record(cx, number, record));
             }
-            QdiskMessage::Fenced(node, identity) => self.with(|disk, cx| disk.fenced(cx, node, identity)),
-            QdiskMessage::Heuristic(index, missed) => {
-                let results = std::iter::repeat_n(missed == 0, missed.max(1) as usize);
+            QdiskMessage::Fenced(node, incarnation) => {
+                self.with_state_machine(|disk, cx| disk.fenced(cx, node, incarnation));
+            }
+            QdiskMessage::Heuristic(index, failures) => {
+                let results = std::iter::repeat_n(failures == 0, failures.max(1) as usize);
                 for line in results.filter_map(|ok| self.heuristics.ended(index, ok)) {
                     tracing::info!("qdiskd: {line}");
                 }
-                self.score();
+                self.update_score();
             }
-            QdiskMessage::Done(done) => self.done(done),
-            QdiskMessage::ReleaseVote => self.with(Qdisk::confirm_release),
+            QdiskMessage::IoDone(result) => self.handle_io_result(result),
+            QdiskMessage::VoteReleased => self.with_state_machine(Qdisk::confirm_release),
             // The last node keeps the votes, because it needs them to leave.
             QdiskMessage::HandOverMaster(done) if self.disk.as_ref().is_some_and(Qdisk::has_candidate) => {
                 if self.disk.as_ref().is_some_and(Qdisk::claims) {
                     tracing::info!("qdiskd: this node is about to leave; handing over the master role");
                 }
                 (self.is_handing_over, self.next_master_waiter) = (true, Some(done));
-                self.score();
+                self.update_score();
             }
             QdiskMessage::HandOverMaster(_) => {}
             QdiskMessage::Stop(done_tx) => {
-                self.stopping = Some(done_tx);
-                self.with(Qdisk::shut_down);
+                self.stop_waiter = Some(done_tx);
+                self.with_state_machine(Qdisk::shut_down);
             }
         }
     }
 
-    fn done(&mut self, done: QdiskIoResult) {
-        match done {
+    fn handle_io_result(&mut self, io_result: QdiskIoResult) {
+        match io_result {
             QdiskIoResult::Found { name, layout, disk_created_s } => {
                 tracing::info!(device = %name, "qdiskd: found the quorum disk");
-                (self.missing, self.failing) = (None, None);
+                (self.last_search_error, self.failing_since) = (None, None);
                 self.status.lock().unwrap_or_else(PoisonError::into_inner).device = name;
                 let config = DiskConfig {
                     me: self.me,
@@ -303,40 +309,45 @@ impl QdiskWorker {
                     handover: self.handover,
                 };
                 self.disk = Some(Qdisk::new(cx(), config));
-                self.score();
+                self.update_score();
                 let partition = self.partition.clone();
-                self.with(|disk, cx| disk.set_partition(cx, partition));
+                self.with_state_machine(|disk, cx| disk.set_partition(cx, partition));
             }
             QdiskIoResult::Missing(error) => {
                 let reason = error.to_string();
-                if self.missing.as_ref() != Some(&reason) {
+                if self.last_search_error.as_ref() != Some(&reason) {
                     tracing::warn!(error = %reason, "qdiskd: cannot find the quorum disk; retrying");
                 }
-                (self.missing, self.search) = (Some(reason), Some(clock::now() + SEARCH_RETRY_DELAY));
+                (self.last_search_error, self.next_search_at) =
+                    (Some(reason), Some(clock::now() + SEARCH_RETRY_DELAY));
             }
             QdiskIoResult::Read(result) => {
-                self.count(result.is_ok());
-                self.with(|disk, cx| disk.read_done(cx, result.map_err(|error| error.to_string())));
+                self.record_io_outcome(result.is_ok());
+                self.with_state_machine(|disk, cx| {
+                    disk.read_done(cx, result.map_err(|error| error.to_string()));
+                });
             }
             QdiskIoResult::Written(result) => {
-                self.count(result.is_ok());
-                self.with(|disk, cx| disk.write_done(cx, result.map_err(|error| error.to_string())));
+                self.record_io_outcome(result.is_ok());
+                self.with_state_machine(|disk, cx| {
+                    disk.write_done(cx, result.map_err(|error| error.to_string()));
+                });
             }
         }
     }
 
-    /// Tracks I/O failures, and restarts the search if the disk has been failing for long.
-    fn count(&mut self, succeeded: bool) {
+    /// Tracks I/O failures, and restarts the search if the disk has been failing for [`DISK_LOST_TIMEOUT`].
+    fn record_io_outcome(&mut self, succeeded: bool) {
         let now = clock::now();
-        let since = *self.failing.get_or_insert(now);
+        let since = *self.failing_since.get_or_insert(now);
         if succeeded {
-            self.failing = None;
+            self.failing_since = None;
         } else if now >= since + DISK_LOST_TIMEOUT && self.disk.as_ref().is_some_and(|d| !d.claims()) {
-            (self.disk, self.search, self.failing) = (None, Some(now), None);
+            (self.disk, self.next_search_at, self.failing_since) = (None, Some(now), None);
         }
     }
 
-    fn order(&mut self, request: QdiskIoRequest) {
+    fn submit_io(&mut self, request: QdiskIoRequest) {
         // Only one request is in flight at a time, so the queue is never full.
         if self.io.try_send(request).is_err() {
             tracing::error!("qdiskd: the quorum disk I/O thread has exited");
@@ -344,7 +355,7 @@ impl QdiskWorker {
     }
 
     /// Calls `f` on the state machine, then executes its outputs.
-    fn with(&mut self, f: impl FnOnce(&mut Qdisk, DiskCx)) {
+    fn with_state_machine(&mut self, f: impl FnOnce(&mut Qdisk, DiskCx)) {
         if let Some(disk) = &mut self.disk {
             f(disk, cx());
         }
@@ -362,18 +373,18 @@ impl QdiskWorker {
         match output {
             // To the other nodes, an unhealthy node looks like one that has lost the disk.
             QdiskOutput::Read { offset, bytes } => match self.heartbeat_suspend_reason() {
-                Some(reason) => self.with(|disk, cx| disk.read_done(cx, Err(reason))),
-                None => self.order(QdiskIoRequest::Read { offset, bytes }),
+                Some(reason) => self.with_state_machine(|disk, cx| disk.read_done(cx, Err(reason))),
+                None => self.submit_io(QdiskIoRequest::Read { offset, bytes }),
             },
             QdiskOutput::Write { offset, data } => match self.heartbeat_suspend_reason() {
-                Some(reason) => self.with(|disk, cx| disk.write_done(cx, Err(reason))),
-                None => self.order(QdiskIoRequest::Write { offset, data }),
+                Some(reason) => self.with_state_machine(|disk, cx| disk.write_done(cx, Err(reason))),
+                None => self.submit_io(QdiskIoRequest::Write { offset, data }),
             },
-            QdiskOutput::VoteHeld { until, memory } => {
-                let memory = (!std::mem::replace(&mut self.holds_disk, true)).then_some(memory);
+            QdiskOutput::VoteHeld { until, memory: record } => {
+                let record = (!std::mem::replace(&mut self.holds_disk, true)).then_some(record);
                 self.queue_on_cluster_thread(move |node, cx| {
-                    if let Some(memory) = memory {
-                        node.adopt_device_record(cx, &memory);
+                    if let Some(record) = record {
+                        node.adopt_device_record(cx, &record);
                     }
                     node.set_device(cx, Some(until));
                 });
@@ -381,16 +392,16 @@ impl QdiskWorker {
             QdiskOutput::ReleaseVote { reason } => {
                 self.holds_disk = false;
                 tracing::warn!(%reason, "qdiskd: releasing the quorum disk");
-                if self.stopping.is_some() {
+                if self.stop_waiter.is_some() {
                     // The caller that stops this thread has already withdrawn the votes.
-                    self.with(Qdisk::confirm_release);
+                    self.with_state_machine(Qdisk::confirm_release);
                     return;
                 }
                 let queue = self.queue.clone();
                 self.queue_on_cluster_thread(move |node, cx| {
                     node.set_device(cx, None);
                     // If the queue is full, the lease expires instead.
-                    let _ = queue.try_send(QdiskMessage::ReleaseVote);
+                    let _ = queue.try_send(QdiskMessage::VoteReleased);
                 });
             }
             QdiskOutput::RecordStored(number) => {
@@ -431,13 +442,15 @@ impl QdiskWorker {
         let mut status = self.status.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(disk) = &self.disk else {
             (status.online, status.master) = (false, None);
-            status.state = self.missing.clone().unwrap_or_else(|| "searching for the disk".into());
+            status.state = self.last_search_error.clone().unwrap_or_else(|| "searching for the disk".into());
             return;
         };
-        let now = disk.status(cx());
-        status.online = now.online;
-        status.master = now.master;
-        status.state =
-            format!("{}; score {}/{}, minimum {}", now.reason, now.score, now.score_max, now.score_needed);
+        let current = disk.status(cx());
+        status.online = current.online;
+        status.master = current.master;
+        status.state = format!(
+            "{}; score {}/{}, minimum {}",
+            current.reason, current.score, current.score_max, current.score_needed
+        );
     }
 }

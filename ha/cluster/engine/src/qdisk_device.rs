@@ -10,9 +10,9 @@ use ha_conf::qdisk::{BlockError, Header, Layout};
 use reactor::{BlockingDevice, FileDevice, FileError, FileOptions};
 
 /// The sector size of most devices.
-const SECTOR: u32 = 512;
+const DEFAULT_SECTOR_BYTES: u32 = 512;
 
-/// Returns the registry name of the device that this daemon has attached under a device number.
+/// Maps a kernel device number to a registry name, if this daemon has attached the device.
 pub type AttachedAs = Arc<dyn Fn(u64) -> Option<String> + Send + Sync>;
 
 /// Why a quorum disk cannot be opened, read or written.
@@ -99,7 +99,7 @@ pub struct QuorumDevice {
     pub sector: u32,
     /// The on-disk layout.
     pub layout: Layout,
-    /// The partition of `blocks` that holds the quorum disk.
+    /// The partition of `blocks` that holds the quorum disk, or `None` for the whole device.
     extent: Option<DiskExtent>,
 }
 
@@ -117,19 +117,19 @@ impl QuorumDevice {
             exclusive,
             zero_copy: false,
         };
-        let (device, sector) = match FileDevice::open(path, options(SECTOR)) {
-            Err(FileError::BlockSize { device_block_bytes: own, .. }) => {
-                (FileDevice::open(path, options(own)), own)
+        let (device, sector) = match FileDevice::open(path, options(DEFAULT_SECTOR_BYTES)) {
+            Err(FileError::BlockSize { device_block_bytes: sector_bytes, .. }) => {
+                (FileDevice::open(path, options(sector_bytes)), sector_bytes)
             }
-            opened => (opened, SECTOR),
+            opened => (opened, DEFAULT_SECTOR_BYTES),
         };
         let device = device.map_err(QuorumDeviceError::File)?;
-        let mut disk = QuorumDevice::of(&path.display().to_string(), Arc::new(device), sector)?;
+        let mut disk = QuorumDevice::from_device(&path.display().to_string(), Arc::new(device), sector)?;
         // For a file, use the sector size that it was formatted for.
-        if let Some(own) = disk.header().ok().filter(|_| is_file).and_then(|h| h.sector)
-            && let Some(layout) = Layout::new(own)
+        if let Some(sector_bytes) = disk.header().ok().filter(|_| is_file).and_then(|h| h.sector)
+            && let Some(layout) = Layout::new(sector_bytes)
         {
-            (disk.sector, disk.layout) = (own, layout);
+            (disk.sector, disk.layout) = (sector_bytes, layout);
         }
         Ok(disk)
     }
@@ -137,10 +137,14 @@ impl QuorumDevice {
     /// Opens the registry device called `name`.
     pub fn registered(name: &str, device: Arc<dyn BlockDevice>) -> Result<QuorumDevice, QuorumDeviceError> {
         let sector = device.geometry().logical_block_bytes;
-        QuorumDevice::of(name, device, sector)
+        QuorumDevice::from_device(name, device, sector)
     }
 
-    fn of(name: &str, device: Arc<dyn BlockDevice>, sector: u32) -> Result<QuorumDevice, QuorumDeviceError> {
+    fn from_device(
+        name: &str,
+        device: Arc<dyn BlockDevice>,
+        sector: u32,
+    ) -> Result<QuorumDevice, QuorumDeviceError> {
         let blocks = BlockingDevice::open(device)
             .map_err(|error| QuorumDeviceError::Open { device: name.into(), error })?;
         let layout = Layout::new(sector)
@@ -196,11 +200,12 @@ pub fn block_devices(root: &Root) -> Vec<PathBuf> {
     let host_root = Root::default();
     let root = if root.join("/sys").exists() { root } else { &host_root };
     let Ok(entries) = std::fs::read_dir(root.join("/sys/class/block")) else { return Vec::new() };
-    let free =
-        |dir: &Path| std::fs::read_dir(dir.join("holders")).map_or(true, |mut all| all.next().is_none());
+    let has_no_holders = |dir: &Path| {
+        std::fs::read_dir(dir.join("holders")).map_or(true, |mut holders| holders.next().is_none())
+    };
     let mut found: Vec<PathBuf> = entries
         .flatten()
-        .filter(|e| free(&e.path()))
+        .filter(|e| has_no_holders(&e.path()))
         .map(|e| root.join("/dev").join(e.file_name().to_string_lossy().replace('!', "/")))
         .collect();
     found.sort();

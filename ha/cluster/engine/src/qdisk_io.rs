@@ -91,9 +91,9 @@ pub(super) struct QdiskIoWorker {
     device: Option<String>,
     label: Option<String>,
     /// The devices whose probe has not finished yet.
-    hanging: BTreeMap<DiskLocation, Receiver<Option<Header>>>,
+    pending_probes: BTreeMap<DiskLocation, Receiver<Option<Header>>>,
     located: Option<(DiskLocation, Header)>,
-    open: Option<QuorumDevice>,
+    disk: Option<QuorumDevice>,
     /// Requests since the header was last checked.
     requests_since_check: u32,
 }
@@ -104,7 +104,7 @@ pub(super) fn start(
     settings: &Quorumd,
     on_done: impl Fn(QdiskIoResult) + Send + 'static,
 ) -> std::io::Result<SyncSender<QdiskIoRequest>> {
-    let (send, requests) = sync_channel::<QdiskIoRequest>(1);
+    let (sender, requests) = sync_channel::<QdiskIoRequest>(1);
     let (root, registry) = (context.root.clone(), Arc::clone(&context.registry));
     let attached_as = Arc::clone(&context.attached_as);
     // After this timeout the node loses the disk's votes, but it may continue without them.
@@ -119,26 +119,26 @@ pub(super) fn start(
     let (device, label) = (settings.device.clone(), settings.label.clone());
     let body = move || {
         enable_realtime();
-        let hanging = BTreeMap::new();
+        let pending_probes = BTreeMap::new();
         let mut worker = QdiskIoWorker {
             root,
             registry,
             attached_as,
             device,
             label,
-            hanging,
+            pending_probes,
             located: None,
-            open: None,
+            disk: None,
             requests_since_check: 0,
         };
         while let Ok(request) = requests.recv() {
-            // Do not time a search, because it waits for each of the host's devices in turn.
+            // The stall timeout does not apply to a search, because a search waits for each of the host's devices in turn.
             let _in_flight = (!matches!(request, QdiskIoRequest::Find)).then(|| probe.track_request());
             on_done(worker.handle(request));
         }
     };
     task::detach("qdisk-io", body)?;
-    Ok(send)
+    Ok(sender)
 }
 
 impl QdiskIoWorker {
@@ -146,42 +146,42 @@ impl QdiskIoWorker {
         match request {
             QdiskIoRequest::Find => self.find().unwrap_or_else(QdiskIoResult::Missing),
             QdiskIoRequest::Read { offset, bytes } => {
-                QdiskIoResult::Read(self.with(|disk| disk.read(offset, bytes)))
+                QdiskIoResult::Read(self.with_disk(|disk| disk.read(offset, bytes)))
             }
             QdiskIoRequest::Write { offset, data } => {
-                QdiskIoResult::Written(self.with(|disk| disk.write(offset, &data)))
+                QdiskIoResult::Written(self.with_disk(|disk| disk.write(offset, &data)))
             }
         }
     }
 
-    /// Runs `f` on the disk. After an error the device is reopened, because it may have been replaced, and because only reopening
-    /// clears a file's record of lost writes.
-    fn with<T>(
+    /// Runs `f` on the disk. After an error the device is reopened, because it may have been replaced, and because a file that has
+    /// lost writes keeps failing until it is reopened.
+    fn with_disk<T>(
         &mut self,
         f: impl FnOnce(&QuorumDevice) -> Result<T, QuorumDeviceError>,
     ) -> Result<T, QdiskIoError> {
-        let disk = match self.open.take() {
+        let disk = match self.disk.take() {
             Some(disk) if self.requests_since_check < HEADER_CHECK_INTERVAL => disk,
-            Some(disk) => self.checked(disk)?,
+            Some(disk) => self.verify_header(disk)?,
             None => self.reopen()?,
         };
         self.requests_since_check += 1;
         let result = f(&disk)?;
-        self.open = Some(disk);
+        self.disk = Some(disk);
         Ok(result)
     }
 
     fn reopen(&mut self) -> Result<QuorumDevice, QdiskIoError> {
         let (location, _) = self.located.as_ref().ok_or(QdiskIoError::NotFoundYet)?;
-        self.checked(self.open(location)?)
+        self.verify_header(self.open(location)?)
     }
 
     /// Returns `disk` if it still has the header with which it was found.
-    fn checked(&mut self, disk: QuorumDevice) -> Result<QuorumDevice, QdiskIoError> {
+    fn verify_header(&mut self, disk: QuorumDevice) -> Result<QuorumDevice, QdiskIoError> {
         let (location, header) = self.located.as_ref().ok_or(QdiskIoError::NotFoundYet)?;
         self.requests_since_check = 0;
         match disk.header() {
-            Ok(now) if now == *header => Ok(disk),
+            Ok(current) if current == *header => Ok(disk),
             Ok(_) => Err(QdiskIoError::Replaced(location.clone())),
             Err(e) => Err(QdiskIoError::Header(location.clone(), e)),
         }
@@ -192,7 +192,7 @@ impl QdiskIoWorker {
     }
 
     fn find(&mut self) -> Result<QdiskIoResult, QdiskIoError> {
-        self.open = None;
+        self.disk = None;
         let location = match (&self.device, &self.label) {
             (Some(device), None) => self.location(device),
             (_, Some(label)) => {
@@ -218,7 +218,7 @@ impl QdiskIoWorker {
             layout: disk.layout,
             disk_created_s: header.created_s,
         };
-        (self.located, self.open) = (Some((location, header)), Some(disk));
+        (self.located, self.disk) = (Some((location, header)), Some(disk));
         Ok(found)
     }
 
@@ -235,18 +235,20 @@ impl QdiskIoWorker {
         let names = self.registry.names();
         let paths = block_devices(&self.root).into_iter();
         let paths = paths.filter(|p| !names.iter().any(|name| *name == p.display().to_string()));
-        let all: Vec<DiskLocation> = names
+        let candidates: Vec<DiskLocation> = names
             .iter()
             .cloned()
             .map(DiskLocation::Registered)
             .chain(paths.map(DiskLocation::Path))
             .collect();
-        all.into_iter().find(|location| self.probe(location).is_some_and(|header| header.label == label))
+        candidates
+            .into_iter()
+            .find(|location| self.probe(location).is_some_and(|header| header.label == label))
     }
 
     /// Reads a device's header on a separate thread, because the device may hang.
     fn probe(&mut self, location: &DiskLocation) -> Option<Header> {
-        let pending = match self.hanging.remove(location) {
+        let pending = match self.pending_probes.remove(location) {
             Some(pending) => pending,
             None => {
                 let (header_tx, header_rx) = sync_channel(1);
@@ -269,7 +271,7 @@ impl QdiskIoWorker {
             Ok(header) => header,
             Err(TryRecvError::Disconnected) => None,
             Err(TryRecvError::Empty) => {
-                self.hanging.insert(location.clone(), pending);
+                self.pending_probes.insert(location.clone(), pending);
                 None
             }
         }
@@ -277,7 +279,7 @@ impl QdiskIoWorker {
 }
 
 /// Opens the disk. A device that this daemon has attached, or a partition of one, is accessed directly instead of through the
-/// kernel. Attachments stop before the quorum disk does, and a request to a stopped one would keep the daemon from exiting.
+/// kernel. Attachments stop before the quorum disk does, and a request to a stopped attachment would keep the daemon from exiting.
 fn open(
     registry: &Registry,
     attached_as: &AttachedAs,

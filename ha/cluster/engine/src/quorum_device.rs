@@ -1,7 +1,8 @@
 //! The interface to the quorum device, which is a disk or a witness. A dedicated thread tries to hold the device for this node.
 //!
-//! The cluster thread sends the device the state that it needs. The device replies by queueing work in the node's inbox: `recall`
-//! and `set_device` while it is held, and `remembered` once it has persisted a record.
+//! The cluster thread sends the device the state that it needs. The device replies by queueing calls in the node's inbox:
+//! [`Node::adopt_device_record`] and [`Node::set_device`] while this node holds the device, and [`Node::record_stored`] once the
+//! device has persisted a record.
 
 use std::sync::Arc;
 use std::sync::mpsc::SyncSender;
@@ -19,12 +20,12 @@ use super::qdisk_device::AttachedAs;
 use super::witness::vote::WitnessThread;
 
 /// The cluster thread's handle to a quorum device. Only `stop` may block, and only briefly.
-pub(super) trait QuorumDevice: Send {
+pub(super) trait QuorumDeviceHandle: Send {
     /// Reports this node's partition and incarnation.
     fn set_partition(&self, partition: LocalPartition, incarnation: NodeIncarnation);
-    /// Asks the device to persist `memory` while this node holds it. The device confirms with `remembered` and the same number. A
-    /// newer request supersedes older ones.
-    fn store_record(&self, number: u64, memory: Vec<u8>);
+    /// Asks the device to persist `record` while this node holds the device. The device confirms by calling [`Node::record_stored`]
+    /// with the same number. A newer request supersedes older ones.
+    fn store_record(&self, number: u64, record: Vec<u8>);
     /// Reports that `node` is fenced up to `incarnation`. `None` means all its incarnations so far.
     fn fenced(&self, node: NodeId, incarnation: Option<Incarnation>);
     /// Returns the device's status for display.
@@ -33,8 +34,8 @@ pub(super) trait QuorumDevice: Send {
     fn absent_members(&self) -> Vec<NodeId> {
         Vec::new()
     }
-    /// Prepares for this node to leave. If the others would then have to wait for the device, hands it over to one of them now.
-    /// Drops `done` afterwards.
+    /// Prepares for this node to leave. If the other nodes would then have to wait for the device's votes, hands the master role to
+    /// one of them now. Drops `done` afterwards.
     fn hand_over_master(&self, _done: SyncSender<()>) {}
     /// Releases the device. The node no longer holds it, and continues without it.
     fn stop(self: Box<Self>);
@@ -51,7 +52,7 @@ pub(super) struct QuorumDeviceContext {
 }
 
 /// Starts the quorum device in the node's configuration, if there is one.
-pub(super) fn start(node: &Node, context: &QuorumDeviceContext) -> Option<Box<dyn QuorumDevice>> {
+pub(super) fn start(node: &Node, context: &QuorumDeviceContext) -> Option<Box<dyn QuorumDeviceHandle>> {
     let settings = node.conf().quorumd.as_ref()?;
     match &settings.witness {
         Some(server) => Some(Box::new(WitnessThread::start(server, node, context))),

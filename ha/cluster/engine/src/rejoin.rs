@@ -1,5 +1,5 @@
-//! Notifies the storage servers that can fence this node (`fence_plinth`) when it has rejoined the cluster. A server refuses
-//! fenced incarnations forever, but it readmits the initiators that it knows only by name.
+//! Notifies the storage servers that can fence this node (`fence_plinth`) when it has rejoined the cluster. A server refuses fenced
+//! incarnations forever. Initiators that it can identify only by name are refused until this notification arrives.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,17 +23,17 @@ pub(super) type AnnouncedEpoch = Arc<AtomicU64>;
 /// Returns the storage devices that can fence this node, without duplicates.
 fn devices(node: &Node) -> Vec<(String, Parameters)> {
     let conf = node.conf();
-    let mut all = Vec::new();
-    let own = conf.node(node.me()).into_iter().flat_map(|n| &n.methods).flat_map(|m| &m.devices);
-    for device in own {
+    let mut storage_devices = Vec::new();
+    let method_devices = conf.node(node.me()).into_iter().flat_map(|n| &n.methods).flat_map(|m| &m.devices);
+    for device in method_devices {
         let mut parameters = conf.devices.get(&device.name).cloned().unwrap_or_default();
         parameters.extend(device.parameters.clone());
-        let known = all.iter().any(|(name, _)| *name == device.name);
-        if !known && parameters.get("agent").is_some_and(|a| a == AGENT) {
-            all.push((device.name.clone(), parameters));
+        let is_duplicate = storage_devices.iter().any(|(name, _)| *name == device.name);
+        if !is_duplicate && parameters.get("agent").is_some_and(|a| a == AGENT) {
+            storage_devices.push((device.name.clone(), parameters));
         }
     }
-    all
+    storage_devices
 }
 
 /// Notifies each device from its own thread, which retries until it succeeds.
@@ -58,7 +58,7 @@ pub(super) fn announce(node: &Node, agent: &BuiltInFencer, announced: &Announced
             registrations: ha_node::Registrations::default(),
         };
         let (agent, announced) = (Arc::clone(agent), Arc::clone(announced));
-        if let Err(e) = task::detach("fence-back", move || persist(&run, &agent, &announced)) {
+        if let Err(e) = task::detach("fence-back", move || announce_with_retries(&run, &agent, &announced)) {
             tracing::error!(error = %e, "cannot start a thread to notify the storage that this node has rejoined");
         }
     }
@@ -69,7 +69,7 @@ pub(super) fn stop_announcing(announced: &AnnouncedEpoch) {
     announced.store(0, Ordering::Release);
 }
 
-fn persist(run: &FenceRun, agent: &BuiltInFencer, announced: &AnnouncedEpoch) {
+fn announce_with_retries(run: &FenceRun, agent: &BuiltInFencer, announced: &AnnouncedEpoch) {
     let mut retry_delay = RETRY_DELAY_RANGE.0;
     while announced.load(Ordering::Acquire) == run.epoch.0 {
         let Some(Err(error)) = agent(run, "") else { return };

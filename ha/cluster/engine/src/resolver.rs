@@ -43,6 +43,7 @@ type LookupFn = dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync;
 /// A resolver with a cache and timeouts.
 pub(crate) struct CachingResolver {
     lookup_fn: Arc<LookupFn>,
+    /// The entries by name, and the number of the most recent lookup.
     cache: Mutex<(BTreeMap<String, ResolverEntry>, u64)>,
     lookup_done: Condvar,
 }
@@ -53,16 +54,16 @@ static SYSTEM_RESOLVER: LazyLock<Arc<CachingResolver>> =
 
 /// Resolves a name, waiting at most `timeout`. IPv4 addresses come before IPv6, and loopback addresses come last.
 pub fn find(name: &str, port: u16, timeout: Duration) -> Result<Vec<SocketAddr>, ResolveError> {
-    let mut all = SYSTEM_RESOLVER.find(name, timeout)?;
-    all.iter_mut().for_each(|address| address.set_port(port));
-    Ok(all)
+    let mut addresses = SYSTEM_RESOLVER.find(name, timeout)?;
+    addresses.iter_mut().for_each(|address| address.set_port(port));
+    Ok(addresses)
 }
 
 /// Starts concurrent lookups of all these names, so that the following calls to [`find`] do not wait one after another.
 pub(crate) fn prefetch<'a>(names: impl Iterator<Item = &'a String>) {
     for name in names.filter(|name| name.parse::<IpAddr>().is_err()) {
         // Any error recurs when the result is needed.
-        let _ = SYSTEM_RESOLVER.start_request(name);
+        let _ = SYSTEM_RESOLVER.start_lookup(name);
     }
 }
 
@@ -85,54 +86,55 @@ impl CachingResolver {
         if let Ok(address) = name.parse::<IpAddr>() {
             return Ok(vec![(address, 0).into()]);
         }
-        let until = Instant::now() + timeout;
-        let lookup_id = self.start_request(name)?;
-        let mut known = self.lock_cache();
+        let deadline = Instant::now() + timeout;
+        let lookup_id = self.start_lookup(name)?;
+        let mut cache = self.lock_cache();
         loop {
-            let left = until.saturating_duration_since(Instant::now());
-            let now = known.0.get(name).cloned().unwrap_or_default();
-            let is_pending = now.lookup_in_flight == Some(lookup_id);
-            if is_pending && !left.is_zero() {
-                known = self.lookup_done.wait_timeout(known, left).unwrap_or_else(PoisonError::into_inner).0;
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            let entry = cache.0.get(name).cloned().unwrap_or_default();
+            let is_pending = entry.lookup_in_flight == Some(lookup_id);
+            if is_pending && !remaining.is_zero() {
+                cache =
+                    self.lookup_done.wait_timeout(cache, remaining).unwrap_or_else(PoisonError::into_inner).0;
                 continue;
             }
-            let error = if is_pending { Some(ResolveError::TimedOut(timeout)) } else { now.error };
+            let error = if is_pending { Some(ResolveError::TimedOut(timeout)) } else { entry.error };
             return match error {
-                Some(error) if now.addresses.is_empty() => Err(error),
-                _ => Ok(now.addresses),
+                Some(error) if entry.addresses.is_empty() => Err(error),
+                _ => Ok(entry.addresses),
             };
         }
     }
 
     /// Starts a lookup unless one is in flight, and returns its number.
-    fn start_request(self: &Arc<Self>, name: &str) -> Result<u64, ResolveError> {
-        let mut known = self.lock_cache();
-        if let Some(lookup_id) = known.0.get(name).and_then(|k| k.lookup_in_flight) {
+    fn start_lookup(self: &Arc<Self>, name: &str) -> Result<u64, ResolveError> {
+        let mut cache = self.lock_cache();
+        if let Some(lookup_id) = cache.0.get(name).and_then(|entry| entry.lookup_in_flight) {
             return Ok(lookup_id);
         }
-        if known.0.len() >= NAMES_MAX && !known.0.contains_key(name) {
-            known.0.retain(|_, k| k.lookup_in_flight.is_some());
+        if cache.0.len() >= NAMES_MAX && !cache.0.contains_key(name) {
+            cache.0.retain(|_, entry| entry.lookup_in_flight.is_some());
         }
-        known.1 += 1;
-        let lookup_id = known.1;
-        let (names, host) = (Arc::clone(self), name.to_owned());
-        let body = move || names.store_result(&host, (names.lookup_fn)(&host));
+        cache.1 += 1;
+        let lookup_id = cache.1;
+        let (resolver, host) = (Arc::clone(self), name.to_owned());
+        let body = move || resolver.store_result(&host, (resolver.lookup_fn)(&host));
         let thread = task::detach("name", body);
         thread.map_err(|e| ResolveError::Thread(Arc::new(e)))?;
-        known.0.entry(name.to_owned()).or_default().lookup_in_flight = Some(lookup_id);
+        cache.0.entry(name.to_owned()).or_default().lookup_in_flight = Some(lookup_id);
         Ok(lookup_id)
     }
 
     fn store_result(&self, name: &str, result: io::Result<Vec<SocketAddr>>) {
-        let mut known = self.lock_cache();
-        let known = known.0.entry(name.to_owned()).or_default();
-        known.lookup_in_flight = None;
-        known.error = match result {
+        let mut cache = self.lock_cache();
+        let entry = cache.0.entry(name.to_owned()).or_default();
+        entry.lookup_in_flight = None;
+        entry.error = match result {
             Ok(found) if found.is_empty() => Some(ResolveError::NoAddress),
             Ok(mut found) => {
                 found.sort_by_key(|a| (a.ip().is_loopback(), a.is_ipv6()));
                 found.dedup();
-                known.addresses = found;
+                entry.addresses = found;
                 None
             }
             Err(e) => Some(ResolveError::Lookup(Arc::new(e))),
@@ -153,33 +155,33 @@ mod tests {
     fn resolver_times_out_and_keeps_cached_addresses() {
         let (result_tx, result_rx) = sync_channel::<io::Result<Vec<SocketAddr>>>(1);
         let result_rx = Mutex::new(result_rx);
-        let names = CachingResolver::new(move |name| match name {
+        let resolver = CachingResolver::new(move |name| match name {
             "web1" => result_rx.lock().unwrap().recv().unwrap(),
             _ => Err(io::Error::other("no such name")),
         });
         let addresses = |all: [&str; 3]| all.map(|text| (text.parse::<IpAddr>().unwrap(), 0).into()).to_vec();
-        assert_eq!(names.find("10.0.0.1", Duration::ZERO).unwrap().len(), 1);
-        assert_eq!(names.find("web2", Duration::from_secs(60)).unwrap_err().to_string(), "no such name");
-        let error = names.find("web1", SHORT).unwrap_err().to_string();
+        assert_eq!(resolver.find("10.0.0.1", Duration::ZERO).unwrap().len(), 1);
+        assert_eq!(resolver.find("web2", Duration::from_secs(60)).unwrap_err().to_string(), "no such name");
+        let error = resolver.find("web1", SHORT).unwrap_err().to_string();
         assert!(error.contains("name resolution timed out"), "{error}");
-        let lookup_count = names.lock_cache().1;
-        assert!(names.find("web1", SHORT).is_err());
-        assert_eq!(names.lock_cache().1, lookup_count, "only one lookup may be in flight");
+        let lookup_count = resolver.lock_cache().1;
+        assert!(resolver.find("web1", SHORT).is_err());
+        assert_eq!(resolver.lock_cache().1, lookup_count, "only one lookup may be in flight");
 
         result_tx.send(Ok(addresses(["127.0.1.1", "fe80::1", "10.0.0.1"]))).unwrap();
         let found = addresses(["10.0.0.1", "fe80::1", "127.0.1.1"]);
-        while names.find("web1", SHORT).is_err() {}
+        while resolver.find("web1", SHORT).is_err() {}
         assert_eq!(
-            names.find("web1", SHORT).unwrap(),
+            resolver.find("web1", SHORT).unwrap(),
             found,
             "the cached addresses are used while a lookup hangs"
         );
         result_tx.send(Err(io::Error::other("no such name"))).unwrap();
-        while names.lock_cache().0["web1"].error.is_none() {
+        while resolver.lock_cache().0["web1"].error.is_none() {
             std::thread::sleep(SHORT);
         }
         assert_eq!(
-            names.find("web1", SHORT).unwrap(),
+            resolver.find("web1", SHORT).unwrap(),
             found,
             "the cached addresses are used after a lookup fails"
         );

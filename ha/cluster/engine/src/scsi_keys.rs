@@ -1,12 +1,13 @@
-//! Decides which keys `fence_scsi` removes. Removing a key that is not registered succeeds, so the wrong key would leave the victim
-//! writing.
+//! Decides which keys `fence_scsi` removes. Removing a key that is not registered succeeds, so a fence with the wrong key would
+//! report success while the victim keeps writing.
 //!
 //! The fencing node cannot know every key that the victim has. There is one default key for each initiator, and the same device name
 //! can mean a kernel disk on one node and a Plinth disk on another. A path can also keep a key from an earlier configuration. A fence
 //! therefore removes every key that does not belong to another node.
 //!
-//! The victim must not have another node's key either. A node that registers therefore claims its keys: it removes their earlier
-//! registrations. A startup fence keeps only keys that have been claimed (see [`ha_node::Registrations`]).
+//! The victim could also be registered with another node's key. To rule that out, a node *claims* its keys when it registers: it
+//! removes all earlier registrations of those keys. A startup fence keeps only keys that have been claimed (see
+//! [`ha_node::Registrations`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,16 +16,16 @@ use base::NodeId;
 use ha_node::FenceRun;
 use md5::{Digest, Md5};
 
-/// When `fence_scsi` is added to a running cluster, the time for all members to register before one of them reserves a disk or claims a key.
-/// Either would fail the writes of a member that has not registered yet.
+/// How long a member waits for the others to register when `fence_scsi` is added to a running cluster. Only then does it reserve a
+/// disk or claim a key, because either action would fail the writes of a member that has not registered yet.
 pub const REGISTRATION_WINDOW: Duration = Duration::from_secs(2);
 
 /// The initiator through which a node reaches a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ScsiInitiator {
-    /// Plinth's. The default key is four hexadecimal digits of the MD5 of the cluster name, followed by the node ID.
+    /// Plinth's initiator. The default key is four hexadecimal digits of the MD5 of the cluster name, followed by the node ID.
     Plinth,
-    /// The kernel's. The default key is the cluster ID followed by the node ID, as in RHCS.
+    /// The kernel's initiator. The default key is the cluster ID followed by the node ID, as in RHCS.
     Kernel,
 }
 
@@ -64,9 +65,9 @@ impl ScsiInitiator {
         }
     }
 
-    /// The key that `node` registers through this initiator. `given` is its `key` parameter.
-    pub fn key(self, run: &FenceRun, node: NodeId, given: Option<&String>) -> Result<u64, ScsiKeyError> {
-        if let Some(text) = given {
+    /// The key that `node` registers through this initiator. `configured` is its `key` parameter.
+    pub fn key(self, run: &FenceRun, node: NodeId, configured: Option<&String>) -> Result<u64, ScsiKeyError> {
+        if let Some(text) = configured {
             let key = u64::from_str_radix(text.trim().trim_start_matches("0x"), 16).ok();
             return key.filter(|&key| key != 0).ok_or_else(|| ScsiKeyError::Invalid(text.clone()));
         }
@@ -82,7 +83,7 @@ impl ScsiInitiator {
     }
 }
 
-fn temporary(key: u64) -> u64 {
+fn temporary_key(key: u64) -> u64 {
     (!key).max(1)
 }
 
@@ -95,47 +96,52 @@ pub struct VictimKeys {
     alternate: u64,
     /// The keys of the other nodes.
     retained: BTreeSet<u64>,
-    /// Those of them that a startup fence removes anyway, because their owners are absent too.
+    /// The keys in `retained` that a startup fence removes anyway, because their owners are absent too.
     absent: BTreeSet<u64>,
-    /// Those of them that a startup fence can neither remove nor keep, with their owners.
+    /// The keys in `retained` that their owners have not claimed, each with its owner. A startup fence can neither remove nor keep
+    /// them.
     unclaimed: BTreeMap<u64, NodeId>,
     /// Whether the node has been a member of this cluster.
     was_member: bool,
-    /// The default key of Pacemaker's first node. Pacemaker counts from 0, so its other keys are those that other nodes have for
-    /// Plinth's initiator.
+    /// The default key of Pacemaker's first node. Pacemaker numbers its nodes from 0, so all its other keys coincide with default
+    /// keys for Plinth's initiator.
     pacemaker_key: u64,
 }
 
 impl VictimKeys {
     /// Derives the keys for a request that `initiator` carries out.
     pub fn new(run: &FenceRun, initiator: ScsiInitiator) -> Result<VictimKeys, ScsiKeyError> {
-        let both = |node, given: Option<&String>| -> Result<[u64; 2], ScsiKeyError> {
-            Ok([initiator.key(run, node, given)?, initiator.other().key(run, node, given)?])
+        let keys_for = |node, configured: Option<&String>| -> Result<[u64; 2], ScsiKeyError> {
+            Ok([initiator.key(run, node, configured)?, initiator.other().key(run, node, configured)?])
         };
-        let [primary, alternate] = both(run.node, run.parameters.get("key"))?;
+        let [primary, alternate] = keys_for(run.node, run.parameters.get("key"))?;
         // A node with an invalid key has not registered.
-        let others =
-            run.other_keys.iter().filter_map(|(node, key)| Some((*node, both(*node, key.as_ref()).ok()?)));
+        let others = run
+            .other_keys
+            .iter()
+            .filter_map(|(node, key)| Some((*node, keys_for(*node, key.as_ref()).ok()?)));
         let others: Vec<(u64, NodeId)> =
             others.flat_map(|(node, keys)| keys.map(|key| (key, node))).collect();
-        let state = &run.registrations;
-        let mut kept: BTreeSet<u64> = others.iter().map(|(key, _)| *key).collect();
-        let has_member =
-            |key: &u64| others.iter().any(|(of, node)| of == key && !state.absent.contains(node));
-        let absent = kept.iter().copied().filter(|key| !has_member(key)).collect();
+        let registrations = &run.registrations;
+        let mut retained: BTreeSet<u64> = others.iter().map(|(key, _)| *key).collect();
+        let has_member = |key: &u64| {
+            others.iter().any(|(owned, node)| owned == key && !registrations.absent.contains(node))
+        };
+        let absent = retained.iter().copied().filter(|key| !has_member(key)).collect();
         let unclaimed =
-            others.iter().copied().filter(|(_, node)| state.unregistered.contains(node)).collect();
+            others.iter().copied().filter(|(_, node)| registrations.unregistered.contains(node)).collect();
         let was_member = run.incarnation.is_some();
         let pacemaker_key = ScsiInitiator::Plinth.key(run, NodeId(0), None)?;
-        // This key is the only sign that an unseen node may share its key with a member. On kernel disks, see `Self::claimed`.
+        // Keep Pacemaker's first key, because it is the only sign that an unseen node may share a key with a member. For kernel
+        // disks, see `Self::claimed`.
         if was_member && !run.has_seen_all && initiator == ScsiInitiator::Plinth {
-            kept.insert(pacemaker_key);
+            retained.insert(pacemaker_key);
         }
-        Ok(VictimKeys { primary, alternate, retained: kept, absent, unclaimed, was_member, pacemaker_key })
+        Ok(VictimKeys { primary, alternate, retained, absent, unclaimed, was_member, pacemaker_key })
     }
 
-    /// Returns the keys that the node claims on a disk that had the keys `registered` before it registered. They are its keys for both
-    /// initiators, because a fence of another node keeps both.
+    /// Returns the keys that the node must claim on a disk. `registered` lists the disk's keys before the node registered. The node
+    /// claims its keys for both initiators, because a fence of another node keeps both.
     pub fn claimed(&self, registered: &[u64]) -> Vec<u64> {
         let mut keys = vec![self.alternate, self.primary];
         keys.dedup();
@@ -143,18 +149,18 @@ impl VictimKeys {
         keys
     }
 
-    /// Returns the key that the node's own paths have while it claims its keys. They stay registered that way, and so keep the
+    /// Returns the key that the node's own paths use while it claims its keys. The paths thus stay registered, which keeps the
     /// reservation in place.
     pub fn temporary(&self) -> u64 {
-        temporary(self.primary)
+        temporary_key(self.primary)
     }
 
     /// Returns the keys to remove from a disk that has the keys `registered`. The node is fenced once this set is empty.
     ///
     /// # Errors
-    /// The node has not been a member, and the disk was evidently last used with another configuration. The node may still be
-    /// running with that configuration, in which its key can be the one that another node has now. It also fails until the members have
-    /// claimed their keys.
+    /// Fails if a registered key belongs to a member that has not claimed it yet. Also fails if the node has never been a member and the
+    /// disk was last used with another configuration. The node may still be running with that configuration, using a key that now
+    /// belongs to another node.
     pub fn to_remove(&self, registered: &[u64]) -> Result<BTreeSet<u64>, ScsiKeyError> {
         if let Some((&key, &owner)) = self.unclaimed.iter().find(|(key, _)| registered.contains(key)) {
             return Err(ScsiKeyError::Unclaimed { key, owner });
@@ -166,8 +172,9 @@ impl VictimKeys {
             .collect();
         let is_foreign = !remove.contains(&self.primary) || remove.contains(&self.pacemaker_key);
         // An interrupted claim leaves a temporary key.
-        let is_temporary =
-            |key: u64| self.retained.iter().chain([&self.primary]).any(|&of| temporary(of) == key);
+        let is_temporary = |key: u64| {
+            self.retained.iter().chain([&self.primary]).any(|&original| temporary_key(original) == key)
+        };
         let is_known = |key: u64| {
             [self.primary, self.alternate].contains(&key) || self.absent.contains(&key) || is_temporary(key)
         };
@@ -188,7 +195,8 @@ pub(crate) mod tests {
     /// Held by the tests that write and run programs. A newly written program cannot be run while another thread forks.
     pub(crate) static PROGRAMS: std::sync::Mutex<()> = std::sync::Mutex::new(());
 
-    /// Node 1 fences node 3 at startup. The default keys begin with 6c9d (`printf mycluster | md5sum`) and ddb4 (cman's ID).
+    /// Builds a request in which node 1 fences node 3 at startup. The default keys begin with 6c9d (`printf mycluster | md5sum`)
+    /// and ddb4 (cman's ID).
     pub(crate) fn request(parameters: &[(&str, &str)]) -> FenceRun {
         FenceRun {
             id: 1,
@@ -220,10 +228,10 @@ pub(crate) mod tests {
         assert_eq!(ScsiInitiator::Kernel.key(&run, NodeId(3), None), Ok(0xddb4_0003));
         let large = NodeId(70_000);
         assert_eq!(ScsiInitiator::Kernel.key(&run, large, None), Err(ScsiKeyError::NoDefault(large)));
-        let given = |text: &str| ScsiInitiator::Kernel.key(&run, large, Some(&text.to_owned()));
-        assert_eq!((given("0x00AB1"), given("ab1")), (Ok(0xab1), Ok(0xab1)));
+        let parse = |text: &str| ScsiInitiator::Kernel.key(&run, large, Some(&text.to_owned()));
+        assert_eq!((parse("0x00AB1"), parse("ab1")), (Ok(0xab1), Ok(0xab1)));
         for bad in ["", "0", "xyz", "12345678901234567"] {
-            assert_eq!(given(bad), Err(ScsiKeyError::Invalid(bad.into())));
+            assert_eq!(parse(bad), Err(ScsiKeyError::Invalid(bad.into())));
         }
     }
 

@@ -26,21 +26,21 @@ const OUTPUT_BYTES_MAX: usize = 1 << 16;
 /// The directory in which the kernel describes block devices.
 const SYS_BLOCK: &str = "/sys/class/block";
 
-/// Why a fence of kernel disks is not proven.
+/// Why a `fence_scsi` action on kernel disks failed, or could not be verified.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum KernelDiskError {
     #[error("the fence_scsi program cannot be verified without `devices`; list the disks in cluster.conf")]
     NoDevices,
     #[error("sg_persist is not installed; Debian has it in the package sg3-utils")]
-    NoReader,
+    SgPersistMissing,
     #[error(transparent)]
-    Reader(#[from] ProgramError),
+    SgPersist(#[from] ProgramError),
     #[error(transparent)]
     Parameter(#[from] ScsiKeyError),
     #[error("{device}: cannot read the persistent reservations: {output}")]
     Unreadable { device: String, output: String },
     #[error("{device}: sg_persist {action} failed: {output}")]
-    Unchanged { device: String, action: &'static str, output: String },
+    CommandFailed { device: String, action: &'static str, output: String },
     #[error("{device}: {source}")]
     Key { device: String, source: ScsiKeyError },
     #[error("{device}: key {key:#x} is still registered")]
@@ -70,13 +70,14 @@ pub(crate) struct KernelDisks<'a> {
 }
 
 impl<'a> KernelDisks<'a> {
-    /// Starts the request's timeout.
+    /// Locates `sg_persist` for the disks of `run`. The request's timeout starts now.
     pub fn new(run: &'a FenceRun) -> Result<Self, KernelDiskError> {
-        let sg_persist = crate::fence_agents::program("sg_persist").map_err(|_| KernelDiskError::NoReader)?;
-        Self::with_reader(run, sg_persist)
+        let sg_persist =
+            crate::fence_agents::find_program("sg_persist").map_err(|_| KernelDiskError::SgPersistMissing)?;
+        Self::with_sg_persist(run, sg_persist)
     }
 
-    fn with_reader(run: &'a FenceRun, sg_persist: PathBuf) -> Result<Self, KernelDiskError> {
+    fn with_sg_persist(run: &'a FenceRun, sg_persist: PathBuf) -> Result<Self, KernelDiskError> {
         let devices = run.devices();
         if devices.is_empty() {
             return Err(KernelDiskError::NoDevices);
@@ -91,7 +92,7 @@ impl<'a> KernelDisks<'a> {
         remove: impl Fn(u64, Duration) -> Result<(), AgentProgramError>,
     ) -> Result<(), KernelDiskError> {
         let to_remove = |device: &str| {
-            let found = keys.to_remove(&self.keys(device)?);
+            let found = keys.to_remove(&self.read_keys(device)?);
             found.map_err(|source| KernelDiskError::Key { device: device.into(), source })
         };
         let mut present = BTreeSet::new();
@@ -113,24 +114,25 @@ impl<'a> KernelDisks<'a> {
     /// Registers this node and claims its keys (see [`VictimKeys::claimed`]). `register` runs the program, with a timeout.
     pub fn unfence(
         &self,
-        own: &VictimKeys,
+        local_keys: &VictimKeys,
         claimed: &ClaimedDisks,
         register: impl Fn(Duration) -> Result<(), KernelDiskError>,
     ) -> Result<(), KernelDiskError> {
         let is_joining = self.run.registrations.is_joining;
-        let is_new = |device: &&str| is_joining || !lock(&claimed.0).contains(*device);
-        let earlier = self.devices.iter().copied().filter(is_new);
-        let earlier: Result<BTreeMap<_, _>, KernelDiskError> =
-            earlier.map(|device| Ok((device, own.claimed(&self.keys(device)?)))).collect();
+        let needs_claim = |device: &&str| is_joining || !lock(&claimed.0).contains(*device);
+        let keys_to_claim = self.devices.iter().copied().filter(needs_claim);
+        let keys_to_claim: Result<BTreeMap<_, _>, KernelDiskError> =
+            keys_to_claim.map(|device| Ok((device, local_keys.claimed(&self.read_keys(device)?)))).collect();
         // Run the program even if a disk is unreadable, because its error describes the cause better.
         register(self.time_left())?;
-        let earlier = earlier?;
-        // The program registers no path while this node's key holds the reservation, even through another registrant.
+        let keys_to_claim = keys_to_claim?;
+        // Register each path here too. The program skips registration if this node's key holds the reservation, even if another
+        // registrant with the same key is the holder.
         let mut paths = BTreeSet::new();
         let mut claims = Vec::new();
         for &device in &self.devices {
-            let registered = self.register(device, own.primary)?;
-            let keys = earlier.get(device).filter(|keys| !keys.is_empty());
+            let registered = self.register(device, local_keys.primary)?;
+            let keys = keys_to_claim.get(device).filter(|keys| !keys.is_empty());
             claims.extend(registered.first().cloned().zip(keys.cloned()));
             paths.extend(registered);
         }
@@ -138,37 +140,38 @@ impl<'a> KernelDisks<'a> {
             if !is_joining {
                 std::thread::sleep(REGISTRATION_WINDOW);
             }
-            self.claim(&paths, own, &claims)?;
+            self.claim(&paths, local_keys, &claims)?;
         }
-        lock(&claimed.0).extend(earlier.into_keys().map(String::from));
+        lock(&claimed.0).extend(keys_to_claim.into_keys().map(String::from));
         Ok(())
     }
 
-    /// Removes the registrations of some keys, except those of `paths`. Each of `claims` is a path to a disk, and the keys to remove from it.
-    /// All disks are handled together, because two of them can be paths to one LUN. Every command fails if this node has been fenced.
+    /// Removes all registrations of the claimed keys, except those of this node's `paths`. Each entry of `claims` is a path to a
+    /// disk and the keys to claim on it. All disks are handled together, because two of them can be paths to the same LUN. Every
+    /// command fails if this node has been fenced.
     fn claim(
         &self,
         paths: &BTreeSet<String>,
-        own: &VictimKeys,
+        local_keys: &VictimKeys,
         claims: &[(String, Vec<u64>)],
     ) -> Result<(), KernelDiskError> {
-        let (primary, temporary) = (own.primary, own.temporary());
-        paths.iter().try_for_each(|path| self.change(path, "--register", primary, temporary))?;
+        let (primary, temporary) = (local_keys.primary, local_keys.temporary());
+        paths.iter().try_for_each(|path| self.reserve_out(path, "--register", primary, temporary))?;
         for (path, keys) in claims {
-            let registered = self.keys(path)?;
+            let registered = self.read_keys(path)?;
             for &key in keys.iter().filter(|key| registered.contains(key)) {
                 tracing::info!(%path, key = %format_args!("{key:#x}"), "fence_scsi: removing earlier registrations of the key");
-                self.change(path, "--preempt-abort", temporary, key)?;
+                self.reserve_out(path, "--preempt-abort", temporary, key)?;
             }
         }
-        paths.iter().try_for_each(|path| self.change(path, "--register", temporary, primary))
+        paths.iter().try_for_each(|path| self.reserve_out(path, "--register", temporary, primary))
     }
 
     /// Registers the working paths of `device`, and returns them.
     fn register(&self, device: &str, key: u64) -> Result<Vec<String>, KernelDiskError> {
         let (mut registered, mut failure) = (Vec::new(), None);
         for path in paths(Path::new(SYS_BLOCK), device) {
-            match self.change(&path, "--register-ignore", 0, key) {
+            match self.reserve_out(&path, "--register-ignore", 0, key) {
                 Ok(()) => registered.push(path),
                 Err(error) => {
                     tracing::warn!(%error, "fence_scsi: cannot register a path");
@@ -179,17 +182,28 @@ impl<'a> KernelDisks<'a> {
         failure.filter(|_| registered.is_empty()).map_or(Ok(registered), Err)
     }
 
-    /// Sends a PERSISTENT RESERVE OUT command through `path`, whose key is `own`.
-    fn change(&self, path: &str, action: &'static str, own: u64, key: u64) -> Result<(), KernelDiskError> {
-        let (own, key) = (format!("--param-rk={own:x}"), format!("--param-sark={key:x}"));
-        let mut arguments = vec!["--out", action, &own, &key];
+    /// Sends a PERSISTENT RESERVE OUT command through `path`, which is registered with `reservation_key`.
+    fn reserve_out(
+        &self,
+        path: &str,
+        action: &'static str,
+        reservation_key: u64,
+        action_key: u64,
+    ) -> Result<(), KernelDiskError> {
+        let (reservation_key, action_key) =
+            (format!("--param-rk={reservation_key:x}"), format!("--param-sark={action_key:x}"));
+        let mut arguments = vec!["--out", action, &reservation_key, &action_key];
         if action == "--preempt-abort" {
             arguments.push("--prout-type=5");
         } else if self.run.parameters.contains_key("aptpl") && !is_aptpl_off(self.run) {
             arguments.push("--param-aptpl");
         }
         let result = self.sg_persist(&arguments, path)?;
-        result.map(drop).map_err(|output| KernelDiskError::Unchanged { device: path.into(), action, output })
+        result.map(drop).map_err(|output| KernelDiskError::CommandFailed {
+            device: path.into(),
+            action,
+            output,
+        })
     }
 
     /// Checks that this node could fence another one: the disks are reserved, and each path of this node is a registrant.
@@ -197,11 +211,12 @@ impl<'a> KernelDisks<'a> {
         self.check_reserved()?;
         let (run, me) = (self.run, self.run.by.node);
         // A drill also has a request about this node itself.
-        let given = run.other_keys.iter().filter(|(node, _)| *node == me).map(|(_, key)| key.as_ref());
-        let given = given.chain((run.node == me).then(|| run.parameters.get("key")));
-        let own: Vec<u64> = given.filter_map(|key| ScsiInitiator::Kernel.key(run, me, key).ok()).collect();
+        let configured = run.other_keys.iter().filter(|(node, _)| *node == me).map(|(_, key)| key.as_ref());
+        let configured = configured.chain((run.node == me).then(|| run.parameters.get("key")));
+        let local_keys: Vec<u64> =
+            configured.filter_map(|key| ScsiInitiator::Kernel.key(run, me, key).ok()).collect();
         for &device in &self.devices {
-            let registered = self.keys(device)?.iter().filter(|key| own.contains(key)).count();
+            let registered = self.read_keys(device)?.iter().filter(|key| local_keys.contains(key)).count();
             if registered < paths(Path::new(SYS_BLOCK), device).len() {
                 return Err(KernelDiskError::NotRegistered(device.into()));
             }
@@ -212,8 +227,8 @@ impl<'a> KernelDisks<'a> {
     /// Checks that only registrants can write to the disks.
     fn check_reserved(&self) -> Result<(), KernelDiskError> {
         for &device in &self.devices {
-            // The types are "registrants only" and "all registrants".
-            let output = self.read("--read-reservation", device)?;
+            // Accept the reservation types "registrants only" and "all registrants".
+            let output = self.reserve_in("--read-reservation", device)?;
             if !output.lines().any(|line| line.contains("type:") && line.contains("registrants")) {
                 return Err(KernelDiskError::NotReserved(device.into()));
             }
@@ -225,17 +240,17 @@ impl<'a> KernelDisks<'a> {
         self.deadline.saturating_duration_since(Instant::now())
     }
 
-    fn keys(&self, device: &str) -> Result<Vec<u64>, KernelDiskError> {
-        let output = self.read("--read-keys", device)?;
+    fn read_keys(&self, device: &str) -> Result<Vec<u64>, KernelDiskError> {
+        let output = self.reserve_in("--read-keys", device)?;
         parse_keys(&output).ok_or_else(|| unreadable(device, &output))
     }
 
-    fn read(&self, action: &str, device: &str) -> Result<String, KernelDiskError> {
+    fn reserve_in(&self, action: &str, device: &str) -> Result<String, KernelDiskError> {
         self.sg_persist(&["--in", "--readonly", action], device)?
             .map_err(|output| unreadable(device, &output))
     }
 
-    /// Sends one command to `device`. The inner result has the output, and says whether the command succeeded.
+    /// Sends one command to `device`. The inner result is `Ok` if the command succeeded, and holds its output in either case.
     fn sg_persist(&self, arguments: &[&str], device: &str) -> Result<Result<String, String>, ProgramError> {
         let device = format!("--device={device}");
         let arguments = [&["--no-inquiry"], arguments, &[device.as_str()]].concat();
@@ -261,7 +276,8 @@ impl<'a> KernelDisks<'a> {
     }
 }
 
-/// Returns the paths of a multipath device, each of which is a separate registrant. Any other device is its own only path.
+/// Returns the paths of a multipath device, each of which is a separate registrant. For any other device, returns the device
+/// itself.
 fn paths(sys_block: &Path, device: &str) -> Vec<String> {
     let resolved = std::fs::canonicalize(device).unwrap_or_else(|_| device.into());
     let slaves = sys_block.join(resolved.file_name().unwrap_or_default()).join("slaves");
@@ -275,7 +291,7 @@ fn paths(sys_block: &Path, device: &str) -> Vec<String> {
 /// Returns the program's parameters for `key`.
 pub(crate) fn parameters(run: &FenceRun, key: u64) -> Parameters {
     let mut parameters = run.parameters.clone();
-    // The program compares the key as text with those that the disks list: lowercase, without leading zeros.
+    // The program compares keys as text, so use the form that `sg_persist` prints: lowercase, without leading zeros.
     parameters.insert("key".into(), format!("{key:x}"));
     // It splits `devices` only at commas, and takes any value of `aptpl` as true.
     parameters.entry("devices".into()).and_modify(|devices| *devices = run.devices().join(","));
@@ -315,7 +331,7 @@ mod tests {
     use super::*;
     use crate::scsi_keys::tests::{PROGRAMS, request};
 
-    /// Answers like `sg_persist`. A disk is a file of keys, and is reserved if `DISK.type` exists.
+    /// A mock of `sg_persist`. A disk is a file of keys, and is reserved if `DISK.type` exists.
     const SG_PERSIST: &str = r#"disk=${5#--device=}
 [ -f "$disk" ] || { echo "sg_persist: error opening $disk" >&2; exit 52; }
 if [ -f "$disk.attention" ]; then rm "$disk.attention"; exit 6; fi
@@ -374,7 +390,7 @@ fi"#;
                 Ok(())
             };
             let keys = VictimKeys::new(&run, ScsiInitiator::Kernel).unwrap();
-            KernelDisks::with_reader(&run, sg_persist.clone())?
+            KernelDisks::with_sg_persist(&run, sg_persist.clone())?
                 .fence(&keys, remove)
                 .map(|()| requested.take())
         };
@@ -398,7 +414,7 @@ fi"#;
             Err(KernelDiskError::StillRegistered { key: 0xddb4_0003, .. })
         ));
 
-        let check = |run: &FenceRun| KernelDisks::with_reader(run, sg_persist.clone())?.check_ready();
+        let check = |run: &FenceRun| KernelDisks::with_sg_persist(run, sg_persist.clone())?.check_ready();
         dir.write_file("b", "b2\n");
         assert!(matches!(check(&run), Err(KernelDiskError::NotRegistered(_))));
         dir.write_file("b", "ddb40001\n");
@@ -407,7 +423,8 @@ fi"#;
         assert!(matches!(check(&request(&[])), Err(KernelDiskError::NoDevices)));
     }
 
-    /// A disk with registrations by path: `DISK.PATH` holds a path's key, and this node's path is `own`. Acts as both programs.
+    /// A mock of both `sg_persist` and `fence_scsi` that tracks registrations by path. The file `DISK.PATH` holds a path's key, and
+    /// this node's path is called `own`.
     const REGISTRANTS: &str = r#"for word; do case $word in
     --device=*) disk=${word#*=};; --param-rk=*) own=${word#*=};; --param-sark=*) key=${word#*=};;
     --read-keys|--register|--register-ignore|--preempt-abort) action=$word;;
@@ -433,7 +450,7 @@ esac"#;
                 dir.write_file(&format!("disk.{path}"), key);
             }
             run.registrations.is_joining = is_joining;
-            let disks = KernelDisks::with_reader(&run, program.clone());
+            let disks = KernelDisks::with_sg_persist(&run, program.clone());
             crate::fence_agents::run_scsi(&program, &run, "web3", disks, claimed).unwrap();
             assert_eq!(std::fs::read_to_string(dir.path("disk.own")).unwrap(), "ddb40003\n");
             registrants.map(|(path, _)| dir.path(&format!("disk.{path}")).exists())

@@ -161,8 +161,8 @@ impl NodeSettings {
             let socket = UdpSocket::bind(a).and_then(|s| s.set_nonblocking(true).map(|()| s));
             socket.map_err(|e| SetupError::Socket(a, e))
         };
-        let own = resolved.addresses.get(&me).map_or(&[][..], Vec::as_slice);
-        let sockets = own.iter().map(bind).collect::<Result<_, _>>()?;
+        let local_addresses = resolved.addresses.get(&me).map_or(&[][..], Vec::as_slice);
+        let sockets = local_addresses.iter().map(bind).collect::<Result<_, _>>()?;
         self.begin_incarnation()?;
         let Some(store) = self.store.take() else { return Err(SetupError::UnknownLocalNode) };
         super::fence_agents::log_unusable_devices(&self.file.text);
@@ -174,7 +174,7 @@ impl NodeSettings {
             conf: self.conf.clone(),
             addresses: resolved.addresses,
             stored: store.stored(),
-            mark: store.mark(),
+            mark: store.startup_record(),
             file: self.file.clone(),
         };
         Ok(Setup { root: self.root.clone(), config, sockets, store, files, problems: resolved.problems })
@@ -190,8 +190,8 @@ fn read_configuration(root: &Root) -> Result<(String, ClusterConf), SetupError> 
     let text = ha_conf::text(&bytes);
     let text = text.map_err(|e| SetupError::Configuration(path.clone(), e.to_string()))?;
     let conf = ha_conf::parse(&text).map_err(|problems| {
-        let all: Vec<String> = problems.iter().map(ToString::to_string).collect();
-        SetupError::Configuration(path.clone(), all.join("; "))
+        let messages: Vec<String> = problems.iter().map(ToString::to_string).collect();
+        SetupError::Configuration(path.clone(), messages.join("; "))
     })?;
     Ok((text, conf))
 }
@@ -214,8 +214,8 @@ pub fn warn_if_key_exposed(key: &Path) {
     }
 }
 
-/// Identifies the local node by the node name file, or else by host name as cman does. After `None`, the addresses may still
-/// identify it.
+/// Identifies the local node by the node name file, or else by host name as cman does. If this returns `None`, the addresses may
+/// still identify the node.
 fn identify_local_node(root: &Root, conf: &ClusterConf) -> Result<Option<NodeId>, SetupError> {
     let path = root.join(NODE_NAME_PATH);
     match std::fs::read_to_string(&path) {
@@ -230,6 +230,6 @@ fn identify_local_node(root: &Root, conf: &ClusterConf) -> Result<Option<NodeId>
     let host = std::fs::read_to_string(HOST_NAME_PATH).unwrap_or_default().trim().to_owned();
     let short = |name: &str| name.split('.').next().unwrap_or(name).to_owned();
     // cman uses the first name that matches without the domain.
-    let same = |n: &&ha_conf::ClusterNode| short(&n.name) == short(&host);
-    Ok(conf.node_of_host(&host).or_else(|| conf.nodes.iter().find(same)).map(|n| n.id))
+    let matches_short_name = |n: &&ha_conf::ClusterNode| short(&n.name) == short(&host);
+    Ok(conf.node_of_host(&host).or_else(|| conf.nodes.iter().find(matches_short_name)).map(|n| n.id))
 }

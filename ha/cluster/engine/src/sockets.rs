@@ -38,8 +38,8 @@ pub(super) struct Sockets {
 
 impl Sockets {
     /// Takes the sockets that are bound to this node's addresses.
-    pub fn new(own: Vec<UdpSocket>) -> Sockets {
-        Sockets { bound: own, peers: Vec::new(), addresses: BTreeMap::new() }
+    pub fn new(bound: Vec<UdpSocket>) -> Sockets {
+        Sockets { bound, peers: Vec::new(), addresses: BTreeMap::new() }
     }
 
     /// Creates the connected sockets for each peer, and recreates them if the addresses have changed.
@@ -50,7 +50,10 @@ impl Sockets {
         self.addresses.clone_from(addresses);
         self.peers.clear();
         for path in 0..self.bound.len() {
-            let peers = addresses.iter().filter(|(id, _)| **id != me).filter_map(|(_, all)| all.get(path));
+            let peers = addresses
+                .iter()
+                .filter(|(id, _)| **id != me)
+                .filter_map(|(_, node_addresses)| node_addresses.get(path));
             for peer in peers.copied().collect::<Vec<_>>() {
                 match self.connect_to_peer(path, peer) {
                     Ok(socket) => self.peers.push((path, peer, socket)),
@@ -65,35 +68,35 @@ impl Sockets {
 
     /// Creates a socket on this node's address that receives only from `peer`.
     fn connect_to_peer(&self, path: usize, peer: SocketAddr) -> io::Result<UdpSocket> {
-        let all = &self.bound[path];
-        let own = all.local_addr()?;
-        let family = if own.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+        let unconnected = &self.bound[path];
+        let local_address = unconnected.local_addr()?;
+        let family = if local_address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         let socket = socket_with(family, SocketType::DGRAM, flags, None)?;
         set_socket_reuseaddr(&socket, true)?;
         // Allow reuse only during the bind, so that no other program can take this address.
-        set_socket_reuseaddr(all, true)?;
-        let bound = bind(&socket, &own);
-        set_socket_reuseaddr(all, false)?;
+        set_socket_reuseaddr(unconnected, true)?;
+        let bound = bind(&socket, &local_address);
+        set_socket_reuseaddr(unconnected, false)?;
         bound.and_then(|()| connect(&socket, &peer))?;
         Ok(socket.into())
     }
 
-    /// Iterates over all sockets, each with the index of its local address and its peer, if it is connected.
-    fn all(&self) -> impl Iterator<Item = (usize, Option<SocketAddr>, &UdpSocket)> {
+    /// Iterates over all sockets, each with the index of its local address and, if it is connected, its peer's address.
+    fn all_sockets(&self) -> impl Iterator<Item = (usize, Option<SocketAddr>, &UdpSocket)> {
         let peers = self.peers.iter().map(|(path, peer, socket)| (*path, Some(*peer), socket));
         peers.chain(self.bound.iter().enumerate().map(|(path, socket)| (path, None, socket)))
     }
 
     /// Returns the descriptors for poll(2).
     pub fn poll_fds(&self) -> impl Iterator<Item = PollFd<'_>> {
-        self.all().map(|(_, _, socket)| PollFd::from_borrowed_fd(socket.as_fd(), PollFlags::IN))
+        self.all_sockets().map(|(_, _, socket)| PollFd::from_borrowed_fd(socket.as_fd(), PollFlags::IN))
     }
 
     /// Reads a batch of datagrams from each socket, starting with the peers' sockets.
     pub fn receive(&self, mut on_input: impl FnMut(usize, SocketAddr, SocketInput<'_>)) {
         let mut buffer = [0; DATAGRAM_BYTES];
-        for (path, peer, socket) in self.all() {
+        for (path, peer, socket) in self.all_sockets() {
             for _ in 0..BATCH {
                 match (socket.recv_from(&mut buffer), peer) {
                     (Ok((n, from)), _) => on_input(path, from, SocketInput::Datagram(&buffer[..n])),
@@ -101,7 +104,8 @@ impl Sockets {
                         on_input(path, peer, SocketInput::Refusal);
                     }
                     (Err(e), _) if e.kind() == io::ErrorKind::WouldBlock => break,
-                    // The error concerns an earlier datagram, and the peer's silence is signal enough.
+                    // The error concerns a datagram that was sent earlier. If the peer is unreachable, its heartbeats time out
+                    // anyway.
                     (Err(_), _) => {}
                 }
             }
@@ -123,17 +127,17 @@ mod tests {
 
     #[test]
     fn peer_datagrams_arrive_while_unknown_senders_fill_queue() {
-        let [own, peer, unknown_sender] =
+        let [local, peer, unknown_sender] =
             [1, 2, 3].map(|n| UdpSocket::bind(SocketAddr::from(([127, 0, 0, n], 0))).unwrap());
-        own.set_nonblocking(true).unwrap();
-        let [own_address, peer_address] = [&own, &peer].map(|s| s.local_addr().unwrap());
-        let mut sockets = Sockets::new(vec![own]);
-        let addresses = [(NodeId(1), vec![own_address]), (NodeId(2), vec![peer_address])].into();
+        local.set_nonblocking(true).unwrap();
+        let [local_address, peer_address] = [&local, &peer].map(|s| s.local_addr().unwrap());
+        let mut sockets = Sockets::new(vec![local]);
+        let addresses = [(NodeId(1), vec![local_address]), (NodeId(2), vec![peer_address])].into();
         sockets.update_peers(NodeId(1), &addresses);
-        assert!(UdpSocket::bind(own_address).is_err(), "the address must stay reserved");
-        // More than the kernel buffers.
-        (0..20_000).for_each(|_| assert_eq!(unknown_sender.send_to(&[0; 64], own_address).unwrap(), 64));
-        peer.send_to(b"alive", own_address).unwrap();
+        assert!(UdpSocket::bind(local_address).is_err(), "the address must stay reserved");
+        // Send more datagrams than the kernel can buffer.
+        (0..20_000).for_each(|_| assert_eq!(unknown_sender.send_to(&[0; 64], local_address).unwrap(), 64));
+        peer.send_to(b"alive", local_address).unwrap();
         let mut received = Vec::new();
         sockets.receive(|path, from, input| match input {
             SocketInput::Datagram(bytes) => received.push((path, from, bytes.to_vec())),
@@ -143,7 +147,7 @@ mod tests {
         assert_eq!(received.len(), 1 + BATCH, "only one batch is read from unknown senders");
         sockets.send(0, peer_address, b"back");
         let mut buffer = [0; 8];
-        assert_eq!(peer.recv_from(&mut buffer).unwrap(), (4, own_address));
+        assert_eq!(peer.recv_from(&mut buffer).unwrap(), (4, local_address));
 
         // The peer's process exits while its host stays up.
         drop(peer);

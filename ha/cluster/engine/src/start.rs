@@ -1,4 +1,5 @@
-//! Starts a node from its files. The future cluster thread waits for any prerequisite that is only temporarily missing.
+//! Starts a node from its files. If a prerequisite is only temporarily missing, the cluster thread waits for it before it runs the
+//! node.
 
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -9,9 +10,9 @@ use super::driver::{Driver, Inbox, InboxCloser};
 use super::setup::{NodeSettings, Setup, SetupError};
 use super::{DaemonServices, NodeUnavailable, enable_realtime};
 
-/// How long the caller waits for the node to start, which is usually enough.
+/// How long the caller waits for the first attempt to start the node. That attempt usually finishes sooner.
 const START_TIMEOUT: Duration = Duration::from_secs(1);
-/// The retry delay.
+/// The delay between attempts to start the node.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
@@ -82,7 +83,7 @@ impl StartProgress {
         let mut state = self.state();
         match state.0 {
             StartPhase::Cancelled => return false,
-            // Only on the first attempt is the caller still waiting to receive a permanent error.
+            // A permanent error ends the start only on the first attempt, while the caller is still waiting to receive it.
             StartPhase::FirstAttempt if !error.is_transient() => {
                 state.0 = StartPhase::Failed(error);
                 self.changed.notify_all();

@@ -29,7 +29,7 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A write that takes longer means that the disk hangs.
 const WRITE_STALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// A new node's incarnation follows the clock if that is further ahead than this, in seconds.
+/// A new node advances its incarnation to the Unix time if that time is more than this many seconds ahead.
 const CLOCK_STEP_MIN: u64 = 60;
 
 /// The content of the state file.
@@ -46,7 +46,8 @@ struct PersistedNodeState {
     /// The encoded quorate views that the node has seen.
     views: VersionedBytes,
     /// Information for the next start.
-    mark: StartupRecord,
+    #[serde(rename = "mark")]
+    startup_record: StartupRecord,
 }
 
 /// Encoded data that nodes also exchange, with its format version.
@@ -57,17 +58,17 @@ struct VersionedBytes {
 }
 
 impl VersionedBytes {
-    fn open(self, known: u32) -> Result<Vec<u8>, state::DecodeError> {
-        let later = state::DecodeError::Newer { version: self.format.into(), max_supported: known };
-        if self.format == known { Ok(self.bytes) } else { Err(later) }
+    fn into_bytes(self, supported: u32) -> Result<Vec<u8>, state::DecodeError> {
+        let too_new = state::DecodeError::Newer { version: self.format.into(), max_supported: supported };
+        if self.format == supported { Ok(self.bytes) } else { Err(too_new) }
     }
 }
 
 impl state::Stored for PersistedNodeState {
     const VERSION: u32 = 1;
 
-    /// Upgrades version 0, which had bare bytes in format 1 and no mark. The mark is inferred from whether the node was ever in a
-    /// cluster.
+    /// Upgrades version 0, which stored unversioned bytes in format 1 and had no startup record. The record is inferred from
+    /// whether the node was ever in a cluster.
     fn next(_: u32, mut fields: Map<String, Value>) -> Result<Map<String, Value>, state::UpgradeError> {
         let last = if fields.get("epoch") == Some(&json!(0)) {
             LastPeerState::NeverQuorate
@@ -87,16 +88,16 @@ impl state::Stored for PersistedNodeState {
 /// error.
 pub(crate) fn read(bytes: &[u8]) -> io::Result<(u64, PersistedMembership, StartupRecord)> {
     let read = || {
-        let PersistedNodeState { incarnation, epoch, quorum_state: knowledge, views, mark } =
+        let PersistedNodeState { incarnation, epoch, quorum_state, views, startup_record } =
             state::from_bytes(bytes)?;
-        let (knowledge, views) =
-            (knowledge.open(ARBITER_STATE_FORMAT)?, views.open(ha_membership::VIEWS_FORMAT)?);
-        let stored = PersistedMembership { epoch: Epoch(epoch), quorum_state: knowledge, views };
+        let (quorum_state, views) =
+            (quorum_state.into_bytes(ARBITER_STATE_FORMAT)?, views.into_bytes(ha_membership::VIEWS_FORMAT)?);
+        let stored = PersistedMembership { epoch: Epoch(epoch), quorum_state, views };
         let is_valid = incarnation < INCARNATION_MAX
             && stored.is_valid()
             && is_valid_arbiter_state(&stored.quorum_state);
         is_valid
-            .then_some((incarnation + 1, stored, mark))
+            .then_some((incarnation + 1, stored, startup_record))
             .ok_or_else(|| state::DecodeError::Content("it contains values that no node would write".into()))
     };
     read().map_err(|error: state::DecodeError| {
@@ -113,7 +114,7 @@ pub(super) struct Store {
     incarnation: u64,
     /// The latest state to be written.
     stored: PersistedMembership,
-    mark: StartupRecord,
+    startup_record: StartupRecord,
     /// The directory, locked to exclude other writers.
     _dir: File,
 }
@@ -122,23 +123,30 @@ fn unix_time() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |t| t.as_secs())
 }
 
-/// Returns the incarnation for a node whose file would give it `next`. A reinstalled node took its first incarnation from a clock
-/// that may have been behind, so it catches up until it has been a member. Any other node must not, because the peers recognize
-/// an old copy of the state by its incarnation.
-fn next_incarnation(next: u64, stored: &PersistedMembership, mark: &StartupRecord, unix_time: u64) -> u64 {
+/// Returns the incarnation to start with. `next` is the one that follows from the state file.
+///
+/// A reinstalled node took its first incarnation from a clock that may have been behind. Until it has been a member, it therefore
+/// advances its incarnation past the current time and past any that the peers have reported. Other nodes must not skip ahead,
+/// because the peers recognize an outdated copy of the state file by its incarnation.
+fn next_incarnation(
+    next: u64,
+    stored: &PersistedMembership,
+    startup_record: &StartupRecord,
+    unix_time: u64,
+) -> u64 {
     if !stored.is_new() {
         return next;
     }
     let by_clock = Some(unix_time).filter(|&time| time > next + CLOCK_STEP_MIN);
-    let used = by_clock.max(mark.used_incarnation).filter(|&used| used < INCARNATION_MAX / 2);
+    let used = by_clock.max(startup_record.used_incarnation).filter(|&used| used < INCARNATION_MAX / 2);
     used.map_or(next, |used| next.max(used + 1))
 }
 
 /// Locks the directory, waiting for the previous node instance, which may still be writing.
 fn lock(dir: &Path) -> io::Result<File> {
-    let (file, until) = (File::open(dir)?, Instant::now() + HANDOVER_TIMEOUT);
+    let (file, deadline) = (File::open(dir)?, Instant::now() + HANDOVER_TIMEOUT);
     while let Err(e) = flock(&file, FlockOperation::NonBlockingLockExclusive) {
-        if Instant::now() >= until {
+        if Instant::now() >= deadline {
             let busy = "the directory is locked by another cluster node instance, or that instance's last write is hanging";
             let busy = io::Error::new(io::ErrorKind::ResourceBusy, busy);
             return Err(if e == rustix::io::Errno::WOULDBLOCK { busy } else { e.into() });
@@ -152,20 +160,20 @@ impl Store {
     /// Reads the file and records the next incarnation in it. An unparsable file is an error, because starting without it could
     /// make two partitions quorate.
     pub fn open(path: PathBuf) -> io::Result<Store> {
-        let named = |e: io::Error| io::Error::new(e.kind(), format!("{}: {e}", path.display()));
+        let with_path = |e: io::Error| io::Error::new(e.kind(), format!("{}: {e}", path.display()));
         let dir = path.parent().unwrap_or(Path::new("/"));
-        let dir = state::make_dir(dir).and_then(|()| lock(dir)).map_err(named)?;
-        let (incarnation, stored, mark) = match std::fs::read(&path) {
-            Ok(bytes) => read(&bytes).map_err(named)?,
+        let dir = state::make_dir(dir).and_then(|()| lock(dir)).map_err(with_path)?;
+        let (incarnation, stored, startup_record) = match std::fs::read(&path) {
+            Ok(bytes) => read(&bytes).map_err(with_path)?,
             // A reinstalled node must have a higher incarnation than all its earlier ones, which the peers may remember.
             Err(e) if e.kind() == io::ErrorKind::NotFound => {
                 (unix_time() + 1, PersistedMembership::default(), StartupRecord::default())
             }
-            Err(e) => return Err(named(e)),
+            Err(e) => return Err(with_path(e)),
         };
-        let incarnation = next_incarnation(incarnation, &stored, &mark, unix_time());
-        let mark = StartupRecord { used_incarnation: None, ..mark };
-        let store = Store { path, incarnation, stored, mark, _dir: dir };
+        let incarnation = next_incarnation(incarnation, &stored, &startup_record, unix_time());
+        let startup_record = StartupRecord { used_incarnation: None, ..startup_record };
+        let store = Store { path, incarnation, stored, startup_record, _dir: dir };
         store.write()?;
         Ok(store)
     }
@@ -180,40 +188,40 @@ impl Store {
         self.stored.clone()
     }
 
-    /// Returns the latest mark.
-    pub fn mark(&self) -> StartupRecord {
-        self.mark.clone()
+    /// Returns the latest startup record.
+    pub fn startup_record(&self) -> StartupRecord {
+        self.startup_record.clone()
     }
 
     fn write(&self) -> Result<(), state::StateError> {
-        let PersistedMembership { epoch, quorum_state: knowledge, views } = self.stored.clone();
-        let knowledge = VersionedBytes { format: ARBITER_STATE_FORMAT, bytes: knowledge };
+        let PersistedMembership { epoch, quorum_state, views } = self.stored.clone();
+        let quorum_state = VersionedBytes { format: ARBITER_STATE_FORMAT, bytes: quorum_state };
         let views = VersionedBytes { format: ha_membership::VIEWS_FORMAT, bytes: views };
         let state = PersistedNodeState {
             incarnation: self.incarnation,
             epoch: epoch.0,
-            quorum_state: knowledge,
+            quorum_state,
             views,
-            mark: self.mark(),
+            startup_record: self.startup_record(),
         };
         state::write_reserved(&self.path, &state, 0o600)
     }
 
-    /// Starts the writer thread. It calls `done` once a write is durable, which also covers all earlier writes. A failed write is
+    /// Starts the writer thread. It calls `on_durable` once a write is durable, which also covers all earlier writes. A failed write is
     /// retried until it succeeds or is superseded.
-    pub fn start(mut self, done: impl Fn(u64) + Send + 'static) -> io::Result<StoreWriter> {
+    pub fn start(mut self, on_durable: impl Fn(u64) + Send + 'static) -> io::Result<StoreWriter> {
         let queue = Arc::new(WriteQueue::default());
         let writer = StoreWriter(Arc::clone(&queue));
         let body = move || {
             enable_realtime();
-            self.run_writer(&queue, done);
+            self.run_writer(&queue, on_durable);
         };
         task::detach("cluster-store", body)?;
         Ok(writer)
     }
 
-    fn run_writer(&mut self, queue: &WriteQueue, done: impl Fn(u64)) {
-        let (mut retry_delay, mut last) = (RETRY_DELAY_RANGE.0, None);
+    fn run_writer(&mut self, queue: &WriteQueue, on_durable: impl Fn(u64)) {
+        let (mut retry_delay, mut last_number) = (RETRY_DELAY_RANGE.0, None);
         let probe = Probe::new(ProbeSubject {
             name: format!("the disk that holds {}", self.path.display()),
             scope: FailureScope::Node,
@@ -221,9 +229,9 @@ impl Store {
             remedy: "check `dmesg` for disk errors".into(),
         });
         while let Some(update) = queue.next() {
-            self.mark = update.mark.unwrap_or_else(|| self.mark());
+            self.startup_record = update.startup_record.unwrap_or_else(|| self.startup_record());
             if let Some((number, stored)) = update.state {
-                (self.stored, last) = (stored, Some(number));
+                (self.stored, last_number) = (stored, Some(number));
             }
             let writing = probe.track_request();
             let result = self.write();
@@ -232,7 +240,7 @@ impl Store {
             queue.record_result(result.err().map(|e| e.to_string()));
             if !failed {
                 retry_delay = RETRY_DELAY_RANGE.0;
-                last.take().into_iter().for_each(&done);
+                last_number.take().into_iter().for_each(&on_durable);
             } else if queue.wait_for_retry(retry_delay) {
                 retry_delay = (retry_delay * 2).min(RETRY_DELAY_RANGE.1);
             } else {
@@ -246,7 +254,7 @@ impl Store {
 #[derive(Debug, Default)]
 struct StateUpdate {
     state: Option<(u64, PersistedMembership)>,
-    mark: Option<StartupRecord>,
+    startup_record: Option<StartupRecord>,
 }
 
 #[derive(Debug, Default)]
@@ -272,7 +280,9 @@ impl WriteQueue {
     /// Waits for work. Returns `None` once everything is written and the writer has been dropped.
     fn next(&self) -> Option<StateUpdate> {
         let is_idle = |pending: &PendingWrites| {
-            pending.update.state.is_none() && pending.update.mark.is_none() && pending.last_error.is_none()
+            pending.update.state.is_none()
+                && pending.update.startup_record.is_none()
+                && pending.last_error.is_none()
         };
         let pending =
             self.changed.wait_while(self.pending(), |pending| is_idle(pending) && !pending.is_shutting_down);
@@ -281,12 +291,12 @@ impl WriteQueue {
     }
 
     fn record_result(&self, failure: Option<String>) {
-        let before = std::mem::replace(&mut self.pending().last_error, failure.clone());
+        let previous = std::mem::replace(&mut self.pending().last_error, failure.clone());
         match failure {
-            Some(error) if before.as_ref() != Some(&error) => {
+            Some(error) if previous.as_ref() != Some(&error) => {
                 tracing::error!(%error, "cannot write the cluster state; retrying, and agreeing to no new view until the write succeeds");
             }
-            None if before.is_some() => tracing::info!("the cluster state can be written again"),
+            None if previous.is_some() => tracing::info!("the cluster state can be written again"),
             _ => {}
         }
     }
@@ -310,9 +320,9 @@ impl StoreWriter {
         self.0.changed.notify_one();
     }
 
-    /// Queues a mark to be written with the state.
-    pub fn mark(&self, mark: StartupRecord) {
-        self.0.pending().update.mark = Some(mark);
+    /// Queues a startup record to be written with the state.
+    pub fn enqueue_startup_record(&self, startup_record: StartupRecord) {
+        self.0.pending().update.startup_record = Some(startup_record);
         self.0.changed.notify_one();
     }
 
@@ -335,7 +345,7 @@ mod tests {
 
     use super::*;
 
-    fn number(epoch: u64) -> PersistedMembership {
+    fn state_with_epoch(epoch: u64) -> PersistedMembership {
         PersistedMembership { epoch: Epoch(epoch), ..PersistedMembership::default() }
     }
 
@@ -344,35 +354,42 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("cluster/state");
         let store = Store::open(path.clone()).unwrap();
-        assert_eq!((store.stored(), store.mark()), Default::default());
+        assert_eq!((store.stored(), store.startup_record()), Default::default());
         let first = store.incarnation();
         assert_eq!(Store::open(path.clone()).unwrap_err().kind(), io::ErrorKind::ResourceBusy);
-        let knowledge = read(VERSION_0.as_bytes()).unwrap().1.quorum_state;
-        let written = PersistedMembership { epoch: Epoch(7), quorum_state: knowledge, views: vec![0] };
-        let mark = StartupRecord {
+        let quorum_state = read(VERSION_0.as_bytes()).unwrap().1.quorum_state;
+        let written = PersistedMembership { epoch: Epoch(7), quorum_state, views: vec![0] };
+        let startup_record = StartupRecord {
             last: LastPeerState::Alone,
             unclean_shutdowns: 3,
             separated_cleanly: [base::NodeId(2)].into(),
             ..StartupRecord::default()
         };
-        let write = store.start(|_| {}).unwrap();
-        write.enqueue(1, written.clone());
-        write.mark(mark.clone());
-        drop(write);
+        let writer = store.start(|_| {}).unwrap();
+        writer.enqueue(1, written.clone());
+        writer.enqueue_startup_record(startup_record.clone());
+        drop(writer);
         let store = Store::open(path.clone()).unwrap();
-        assert_eq!((store.incarnation().0, store.stored(), store.mark()), (first.0 + 1, written, mark));
+        assert_eq!(
+            (store.incarnation().0, store.stored(), store.startup_record()),
+            (first.0 + 1, written, startup_record)
+        );
         drop(store);
         std::fs::write(&path, "{").unwrap();
         assert!(Store::open(path.clone()).is_err());
     }
 
-    /// A file from the previous release. Two of three nodes with a quorum disk had continued without the third.
+    /// A state file from the previous release. It was written after two of three nodes, which had a quorum disk, had continued
+    /// without the third.
     const VERSION_0: &str = r#"{"life":1797856782,"epoch":4,"knowledge":[24,3,3,1,1,2,1,3,1,2,0,0,1,4,2,1,1,2,1,2,0,1,3,0,0,0,1,1,0,4,235,203,91,80,144,40,38,164,218,90,5,60,91,205,190,63],"views":[2,3,1,2,1,142,188,164,217,6,2,142,188,164,217,6,0,26,4,1,2,1,142,188,164,217,6,2,142,188,164,217,6,0,30]}"#;
 
     #[test]
     fn unversioned_state_file_is_migrated() {
-        let (incarnation, stored, mark) = read(VERSION_0.as_bytes()).unwrap();
-        assert_eq!((incarnation, stored.epoch, mark.last), (1_797_856_783, Epoch(4), LastPeerState::Both));
+        let (incarnation, stored, startup_record) = read(VERSION_0.as_bytes()).unwrap();
+        assert_eq!(
+            (incarnation, stored.epoch, startup_record.last),
+            (1_797_856_783, Epoch(4), LastPeerState::Both)
+        );
         assert_eq!((&stored.quorum_state[..3], stored.views.len()), (&[24, 3, 3][..], 35));
         assert_eq!(
             serde_json::to_value(LastPeerState::Race).unwrap(),
@@ -385,19 +402,24 @@ mod tests {
 
     #[test]
     fn only_new_node_advances_incarnation_to_clock() {
-        let (_, member, mark) = read(VERSION_0.as_bytes()).unwrap();
-        assert_eq!(next_incarnation(1000, &PersistedMembership::default(), &mark, 5000), 5001);
-        assert_eq!(next_incarnation(1000, &PersistedMembership::default(), &mark, 7), 1000);
+        let (_, member, startup_record) = read(VERSION_0.as_bytes()).unwrap();
+        assert_eq!(next_incarnation(1000, &PersistedMembership::default(), &startup_record, 5000), 5001);
+        assert_eq!(next_incarnation(1000, &PersistedMembership::default(), &startup_record, 7), 1000);
         assert_eq!(
-            next_incarnation(1000, &member, &StartupRecord { used_incarnation: Some(9000), ..mark }, 5000),
+            next_incarnation(
+                1000,
+                &member,
+                &StartupRecord { used_incarnation: Some(9000), ..startup_record },
+                5000
+            ),
             1000
         );
     }
 
     #[test]
     fn invalid_state_file_is_rejected() {
-        let state = |epoch: u64, knowledge: &str, views: &str| {
-            let text = format!(r#"{{"life":1,"epoch":{epoch},"knowledge":{knowledge},"views":{views}}}"#);
+        let state = |epoch: u64, quorum_state: &str, views: &str| {
+            let text = format!(r#"{{"life":1,"epoch":{epoch},"knowledge":{quorum_state},"views":{views}}}"#);
             read(text.as_bytes()).map(|(incarnation, ..)| incarnation)
         };
         assert_eq!(state(7, "[]", "[]").unwrap(), 2);
@@ -405,9 +427,9 @@ mod tests {
             assert!(corrupt.unwrap_err().to_string().contains("the file is corrupt"));
         }
         let inner = r#"{"format":2,"bytes":[]}"#;
-        let mark = r#"{"last":"both","falls":0}"#;
+        let startup_record = r#"{"last":"both","falls":0}"#;
         let text = format!(
-            r#"{{"version":1,"life":1,"epoch":7,"knowledge":{inner},"views":{inner},"mark":{mark}}}"#
+            r#"{{"version":1,"life":1,"epoch":7,"knowledge":{inner},"views":{inner},"mark":{startup_record}}}"#
         );
         assert!(read(text.as_bytes()).unwrap_err().to_string().contains("written by a newer release"));
     }
@@ -418,9 +440,9 @@ mod tests {
         let path = dir.path().join("state");
         let (done_tx, done_rx) = channel();
         let store = Store::open(path.clone()).unwrap();
-        let write = store.start(move |number| done_tx.send(number).unwrap()).unwrap();
-        (1..=30).for_each(|n| write.enqueue(n, number(n)));
-        drop(write);
+        let writer = store.start(move |number| done_tx.send(number).unwrap()).unwrap();
+        (1..=30).for_each(|n| writer.enqueue(n, state_with_epoch(n)));
+        drop(writer);
         let done: Vec<u64> = done_rx.iter().collect();
         assert!(done.is_sorted() && done.last() == Some(&30), "{done:?}");
         assert_eq!(Store::open(path).unwrap().stored().epoch, Epoch(30));
@@ -432,20 +454,20 @@ mod tests {
         let path = dir.path().join("cluster/state");
         let (done_tx, done_rx) = channel();
         let store = Store::open(path.clone()).unwrap();
-        let write = store.start(move |number| done_tx.send(number).unwrap()).unwrap();
+        let writer = store.start(move |number| done_tx.send(number).unwrap()).unwrap();
         let (state_dir, moved_dir) = (dir.path().join("cluster"), dir.path().join("away"));
         std::fs::rename(&state_dir, &moved_dir).unwrap();
         std::fs::write(&state_dir, "not a directory").unwrap();
-        write.enqueue(1, number(7));
-        while write.last_error().is_none() {
+        writer.enqueue(1, state_with_epoch(7));
+        while writer.last_error().is_none() {
             std::thread::sleep(RETRY_DELAY_RANGE.0);
         }
-        assert!(done_rx.try_recv().is_err(), "{:?}", write.last_error());
+        assert!(done_rx.try_recv().is_err(), "{:?}", writer.last_error());
         std::fs::remove_file(&state_dir).unwrap();
         std::fs::rename(&moved_dir, &state_dir).unwrap();
         assert_eq!(done_rx.recv(), Ok(1));
-        assert_eq!(write.last_error(), None);
-        drop(write);
+        assert_eq!(writer.last_error(), None);
+        drop(writer);
         assert!(done_rx.recv().is_err(), "the state is written only once");
         assert_eq!(Store::open(path).unwrap().stored().epoch, Epoch(7));
     }

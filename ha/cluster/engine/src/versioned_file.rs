@@ -4,7 +4,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-/// Wraps a value as version 1 of such a file. Version 0 had the same fields.
+/// Stores a value as a file with version 1. Version 0 had the same fields.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub(crate) struct VersionedFile<T>(pub T);

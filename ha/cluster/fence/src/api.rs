@@ -29,7 +29,7 @@ pub struct LoneStartPolicy {
 pub enum SlowStartReason {
     /// Its host responds on the network.
     HostReachable,
-    /// Either that node or this one was shut down gracefully.
+    /// Either the missing node or the local node was shut down gracefully.
     Stopped,
 }
 
@@ -78,11 +78,11 @@ pub enum FenceOutput {
         /// The target node.
         node: NodeId,
         /// For storage fencing: the storage permanently refuses every incarnation of the node that joined at or before this epoch
-        /// (see [`FenceOutput::Unfenced`]), so a delayed request cannot harm a later one. The storage rejects requests from a node
-        /// that it has fenced. That node thereby learns that it was fenced, and discards its state.
+        /// (see [`FenceOutput::Unfenced`]), so a delayed request cannot harm a later one. The storage also rejects fence requests
+        /// from a node that it has fenced, which tells that node to discard its state.
         epoch: Epoch,
         /// For storage fencing: later incarnations of the node are unaffected, whatever epoch they claim. If the victim's
-        /// incarnation is unknown, this is `None`, and all that joined at or before `epoch` are fenced.
+        /// incarnation is unknown, this is `None`, and all incarnations that joined at or before `epoch` are fenced.
         incarnation: Option<Incarnation>,
         /// Whether the node must end up powered off. A device that only cuts off storage or the network then fails without doing
         /// anything. A node of a two-node cluster requests this if its peer may still be running services.

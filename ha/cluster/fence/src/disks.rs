@@ -1,8 +1,8 @@
-//! Tracks the disks that each node has logged in to. Without `devices`, `fence_scsi` acts on the fencing node's disks, which fences the
-//! victim only if they include its own.
+//! Tracks the disks that each node has logged in to. Without `devices`, `fence_scsi` acts on the fencing node's disks. That fences
+//! the victim only if those disks include all of the victim's.
 //!
-//! The reports are not part of the agreed state, whose format earlier releases share. The member that sends that state to a joining
-//! node repeats them first.
+//! The reports are not part of the agreed state, whose format earlier releases share. A member therefore rebroadcasts the reports
+//! before it sends the agreed state to a joining node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,7 +23,8 @@ pub(crate) struct DiskReports {
 }
 
 impl Fence {
-    /// Sets the IDs of this node's disks. Returns true unless they are the same allocation as before; [`Fence::tick`] then reports them.
+    /// Sets the IDs of this node's disks. Returns whether `disks` is a different `Arc` than before, in which case [`Fence::tick`]
+    /// reports the IDs.
     pub fn set_disks(&mut self, disks: Arc<BTreeSet<u64>>) -> bool {
         let before = std::mem::replace(&mut self.disks.local, disks);
         !Arc::ptr_eq(&before, &self.disks.local)
@@ -37,14 +38,15 @@ impl Fence {
         others.map(|(&node, disks)| (node, disks.clone())).collect()
     }
 
-    /// Broadcasts this node's disks, if they have changed. It does so even with `devices`, which can be removed while a fence is pending.
+    /// Broadcasts this node's disks, if they have changed. They are reported even if `devices` is set, because that parameter can
+    /// be removed while a fence is pending.
     pub(crate) fn report_disks(&mut self) {
         if self.is_in_race() || !self.conf.fences_by_reservations() {
             return;
         }
         let mut disks: BTreeSet<u64> = self.disks.local.iter().copied().take(DISKS_MAX).collect();
         if self.disks.local.len() > DISKS_MAX {
-            // No disk has this ID, so the fence fails.
+            // Mark the report as incomplete with an ID that no disk has, so that a fence without `devices` fails.
             disks.insert(0);
         }
         if self.disks.by_node.get(&self.me) != Some(&disks) {
@@ -59,7 +61,8 @@ impl Fence {
         }
     }
 
-    /// Records a report about `node`. A repeated one may be outdated, so it never replaces another.
+    /// Records a report about `node`. A report that another member has repeated may be outdated, so it never replaces an existing
+    /// one.
     pub(crate) fn record_disks(&mut self, from: NodeId, node: NodeId, disks: &BTreeSet<u64>) {
         if self.conf.node(node).is_some() && (from == node || !self.disks.by_node.contains_key(&node)) {
             self.disks.by_node.insert(node, disks.clone());

@@ -17,7 +17,7 @@ struct PendingCheck {
     node: NodeId,
     method: String,
     device: String,
-    since: Mono,
+    started_at: Mono,
     limit: Duration,
 }
 
@@ -50,8 +50,9 @@ impl Fence {
     /// Starts the checks whose device is idle, because a power switch accepts only one session at a time.
     pub(crate) fn advance_drill(&mut self, cx: Cx) {
         let Some(mut drill) = self.drill.take() else { return };
-        let timed_out = drill.outstanding.iter().filter(|(_, a)| a.since + a.limit <= cx.now);
-        for (id, limit) in timed_out.map(|(&id, a)| (id, a.limit)).collect::<Vec<_>>() {
+        let timed_out =
+            drill.outstanding.iter().filter(|(_, check)| check.started_at + check.limit <= cx.now);
+        for (id, limit) in timed_out.map(|(&id, check)| (id, check.limit)).collect::<Vec<_>>() {
             drill.finish_check(cx, id, Err(format!("timed out after {} s", limit.as_secs())));
         }
         let epoch = self.view.as_ref().map(|v| v.id.epoch).unwrap_or_default();
@@ -68,7 +69,7 @@ impl Fence {
                 }
                 Ok(step)
                     if drill.outstanding.len() >= CONCURRENT_CHECKS_MAX
-                        || drill.outstanding.values().any(|a| a.device == device) =>
+                        || drill.outstanding.values().any(|check| check.device == device) =>
                 {
                     drill.waiting.push((node, method, device, Ok(step)));
                 }
@@ -86,7 +87,9 @@ impl Fence {
                         power: false,
                         limit,
                     });
-                    drill.outstanding.insert(id, PendingCheck { node, method, device, since: cx.now, limit });
+                    drill
+                        .outstanding
+                        .insert(id, PendingCheck { node, method, device, started_at: cx.now, limit });
                 }
             }
         }
@@ -106,16 +109,16 @@ impl Fence {
 
     pub(crate) fn drill_deadline(&self) -> Mono {
         let requests = self.drill.iter().flat_map(|d| d.outstanding.values());
-        requests.map(|a| a.since + a.limit).min().unwrap_or(Mono::NEVER)
+        requests.map(|check| check.started_at + check.limit).min().unwrap_or(Mono::NEVER)
     }
 }
 
 impl Drill {
     fn finish_check(&mut self, cx: Cx, id: u64, result: Result<(), String>) {
-        let Some(PendingCheck { node, method, device, since, .. }) = self.outstanding.remove(&id) else {
+        let Some(PendingCheck { node, method, device, started_at, .. }) = self.outstanding.remove(&id) else {
             return;
         };
-        let took_ms = u64::try_from(cx.now.since(since).as_millis()).unwrap_or(u64::MAX);
+        let took_ms = u64::try_from(cx.now.since(started_at).as_millis()).unwrap_or(u64::MAX);
         self.results.push(DrillCheck { node, method, device, problem: result.err(), took_ms });
     }
 }
@@ -137,16 +140,16 @@ mod tests {
             (1..=9).map(node).collect::<String>(),
             (1..=9).map(device).collect::<String>()
         );
-        let mut now = Cx { now: Mono::ZERO, unix: 0 };
-        let mut fence = Fence::new(now, NodeId(1), &ha_conf::parse(&text).unwrap());
-        fence.drill(now).unwrap();
-        let (mut requests, mut open) = (0, Vec::new());
+        let mut cx = Cx { now: Mono::ZERO, unix: 0 };
+        let mut fence = Fence::new(cx, NodeId(1), &ha_conf::parse(&text).unwrap());
+        fence.drill(cx).unwrap();
+        let (mut requests, mut outstanding) = (0, Vec::new());
         loop {
             while let Some(output) = fence.poll_output() {
                 match output {
                     FenceOutput::Run { id, limit, .. } => {
                         assert_eq!(limit, Duration::from_secs(30));
-                        open.push(id);
+                        outstanding.push(id);
                     }
                     FenceOutput::DrillFinished(checks) => {
                         return assert_eq!((checks.len(), requests), (9, 9));
@@ -154,9 +157,9 @@ mod tests {
                     _ => {}
                 }
             }
-            assert!((1..=CONCURRENT_CHECKS_MAX).contains(&open.len()), "{open:?}");
-            now.now = now.now + Duration::from_secs(1);
-            fence.device_done(now, open.remove(0), Ok(()));
+            assert!((1..=CONCURRENT_CHECKS_MAX).contains(&outstanding.len()), "{outstanding:?}");
+            cx.now = cx.now + Duration::from_secs(1);
+            fence.device_done(cx, outstanding.remove(0), Ok(()));
             requests += 1;
         }
     }

@@ -1,4 +1,4 @@
-//! The work of the member that fences a victim (its carrier), and of each node that unfences itself.
+//! The work of the member that fences a victim (the victim's executor), and of each node that unfences itself.
 
 use std::time::Duration;
 
@@ -30,14 +30,17 @@ impl Fence {
         };
         let is_reported = |id: NodeId, member_incarnation| {
             self.undelivered.iter().any(
-                |w| matches!(w, FenceBroadcast::Lost { incarnations, .. } if incarnations.iter().any(|l| (l.0, l.1) == (id, member_incarnation))),
+                |pending| matches!(pending, FenceBroadcast::Lost { incarnations, .. } if incarnations.iter().any(|lost| (lost.0, lost.1) == (id, member_incarnation))),
             )
         };
-        let departed = shared.members.iter().filter(|(id, k)| {
-            !is_present(**id, k.member_incarnation.incarnation) && !is_reported(**id, k.member_incarnation)
+        let departed = shared.members.iter().filter(|(id, entry)| {
+            !is_present(**id, entry.member_incarnation.incarnation)
+                && !is_reported(**id, entry.member_incarnation)
         });
         let mut incarnations: Vec<_> = departed
-            .map(|(&id, k)| (id, k.member_incarnation, self.clean.contains(&(id, k.member_incarnation))))
+            .map(|(&id, entry)| {
+                (id, entry.member_incarnation, self.clean_leavers.contains(&(id, entry.member_incarnation)))
+            })
             .collect();
         incarnations.extend(self.lost_before_hello());
         if !incarnations.is_empty() {
@@ -47,17 +50,19 @@ impl Fence {
                 race: self.is_in_race(),
             });
         }
-        let orphans = shared.victims.iter().filter(|(id, v)| {
+        let unassigned = shared.victims.iter().filter(|(id, v)| {
             (**id != self.me || v.has_rejoined)
-                && !v.executor.is_some_and(|c| eligible_executors.contains(&c))
+                && !v.executor.is_some_and(|executor| eligible_executors.contains(&executor))
                 && !self.is_proof_in_flight(**id)
         });
         broadcasts.extend(
-            orphans
+            unassigned
                 .map(|(&node, v)| FenceBroadcast::Claim { node, member_incarnation: v.member_incarnation }),
         );
-        let powered_off =
-            shared.powered_off.iter().filter(|(_, a)| !eligible_executors.contains(&a.executor));
+        let powered_off = shared
+            .powered_off
+            .iter()
+            .filter(|(_, powered_off_node)| !eligible_executors.contains(&powered_off_node.executor));
         broadcasts.extend(powered_off.map(|(&node, _)| FenceBroadcast::PowerOn(node)));
         let unseen = shared
             .victims
@@ -87,9 +92,10 @@ impl Fence {
         };
         let since = race.since();
         let left = view.left.iter().filter(|(id, incarnation)| {
-            let known = shared.members.get(id).map(|k| k.member_incarnation.incarnation);
-            let victim = shared.victims.get(id).and_then(|v| v.member_incarnation).map(|l| l.incarnation);
-            let latest = known.max(victim).max(self.ended.get(id).copied());
+            let as_member = shared.members.get(id).map(|member| member.member_incarnation.incarnation);
+            let as_victim =
+                shared.victims.get(id).and_then(|v| v.member_incarnation).map(|fenced| fenced.incarnation);
+            let latest = as_member.max(as_victim).max(self.last_fenced.get(id).copied());
             latest < Some(*incarnation) && !view.left_cleanly.contains(id)
         });
         left.map(|&(id, incarnation)| (id, MemberIncarnation { incarnation, since }, false)).collect()
@@ -104,16 +110,16 @@ impl Fence {
         // An operator may want to confirm that a node is off, even though no member will fence it.
         let waits_forever = self.lone_start.is_some() && delay == FenceDaemon::FOREVER;
         if all_accounted_for || self.conf.fence_daemon.clean_start || waits_forever {
-            return self.synced;
+            return self.synced_at;
         }
-        self.synced + Duration::from_secs(delay.into())
+        self.synced_at + Duration::from_secs(delay.into())
     }
 
     /// Whether this node's broadcast that `node` is fenced is still in flight.
     fn is_proof_in_flight(&self, node: NodeId) -> bool {
         self.undelivered
             .iter()
-            .any(|w| matches!(w, FenceBroadcast::Done { record, .. } if record.node == node))
+            .any(|pending| matches!(pending, FenceBroadcast::Done { record, .. } if record.node == node))
     }
 
     /// Starts and drops jobs to match the shared state.
@@ -122,73 +128,77 @@ impl Fence {
         let (members, victims, powered_off) =
             (shared.members.clone(), shared.victims.clone(), shared.powered_off.clone());
         let me = self.me;
-        let own = |v: &FenceVictim| v.executor == Some(me);
-        let left = |node: &NodeId, job: &FenceJob| {
+        let is_assigned_here = |v: &FenceVictim| v.executor == Some(me);
+        let is_obsolete = |node: &NodeId, job: &FenceJob| {
             !victims.contains_key(node) && !job.unfences && job.is_method_in_progress()
         };
-        let left: Vec<NodeId> = self.jobs.iter().filter(|(n, job)| left(n, job)).map(|(&n, _)| n).collect();
-        left.into_iter().for_each(|node| self.track_abandoned_request(node));
-        let powers_on = |node: &NodeId| powered_off.get(node).is_some_and(|a| a.executor == me);
-        let unfences =
-            members.get(&me).filter(|known| !victims.contains_key(&me) && self.needs_unfencing(known));
-        let off = &mut self.pending_power_on;
+        let obsolete: Vec<NodeId> =
+            self.jobs.iter().filter(|(n, job)| is_obsolete(n, job)).map(|(&n, _)| n).collect();
+        obsolete.into_iter().for_each(|node| self.track_abandoned_request(node));
+        let powers_on = |node: &NodeId| powered_off.get(node).is_some_and(|entry| entry.executor == me);
+        let to_unfence =
+            members.get(&me).filter(|member| !victims.contains_key(&me) && self.needs_unfencing(member));
+        let pending_power_on = &mut self.pending_power_on;
         self.jobs.retain(|node, job| {
-            let wanted = match victims.get(node) {
+            let is_needed = match victims.get(node) {
                 _ if job.unfences => {
-                    unfences.is_some_and(|known| Some(known.member_incarnation) == job.member_incarnation)
+                    to_unfence.is_some_and(|member| Some(member.member_incarnation) == job.member_incarnation)
                 }
-                Some(v) if own(v) && job.is_proven => {
-                    !job.undone && v.member_incarnation <= job.member_incarnation
+                Some(v) if is_assigned_here(v) && job.is_proven => {
+                    !job.is_abandoned && v.member_incarnation <= job.member_incarnation
                 }
-                Some(v) if own(v) => job.is_method_in_progress() || job.has_rejoined == v.has_rejoined,
+                Some(v) if is_assigned_here(v) => {
+                    job.is_method_in_progress() || job.has_rejoined == v.has_rejoined
+                }
                 Some(_) => false,
                 // Only the steps that power the node on again remain.
-                None if !job.is_proven && job.is_method_in_progress() => job.undo(cx.now),
+                None if !job.is_proven && job.is_method_in_progress() => job.switch_to_power_restore(cx.now),
                 None => job.is_proven,
             };
-            let is_announced = !victims.contains_key(node) && !powers_on(node);
-            let stays = wanted && !(job.stage == JobStage::Finished && is_announced);
-            off.extend(job.power_restore_method().filter(|_| !stays).map(|method| (*node, method)));
-            stays
+            let is_resolved = !victims.contains_key(node) && !powers_on(node);
+            let is_retained = is_needed && !(job.stage == JobStage::Finished && is_resolved);
+            pending_power_on
+                .extend(job.power_restore_method().filter(|_| !is_retained).map(|method| (*node, method)));
+            is_retained
         });
-        for (&node, victim) in victims.iter().filter(|(_, v)| own(v)) {
+        for (&node, victim) in victims.iter().filter(|(_, v)| is_assigned_here(v)) {
             if !self.jobs.contains_key(&node) && !self.is_proof_in_flight(node) {
                 self.start_fence_job(cx, node, victim, 0);
             }
         }
-        for (&node, left) in powered_off.iter().filter(|(node, _)| powers_on(node)) {
+        for (&node, powered_off_node) in powered_off.iter().filter(|(node, _)| powers_on(node)) {
             if !self.jobs.contains_key(&node) {
-                self.power_on(cx, node, &left.method);
+                self.start_power_on_job(cx, node, &powered_off_node.method);
             }
         }
         self.report_left_powered_off(cx);
         // A node does not start using storage while it is only running a fence race.
-        if let Some(known) = unfences.filter(|known| known.synced && !self.is_in_race()) {
-            self.unfence(cx, known.member_incarnation);
+        if let Some(member) = to_unfence.filter(|member| member.synced && !self.is_in_race()) {
+            self.unfence(cx, member.member_incarnation);
         }
     }
 
-    /// Reports the nodes that this node powered off and that nobody is powering on again. The victim may have been fenced in the
-    /// end by a method that does not control power.
+    /// Reports the nodes that this node powered off and that nobody is powering on again. That happens if the fence was eventually
+    /// completed by a method that does not control power.
     fn report_left_powered_off(&mut self, cx: Cx) {
         let Some(shared) = &self.shared else { return };
-        let busy = |node: &NodeId| {
+        let is_handled = |node: &NodeId| {
             shared.victims.contains_key(node)
                 || shared.powered_off.contains_key(node)
                 || self.jobs.contains_key(node)
                 || self.power_off_pending_until(cx, *node).is_some()
         };
-        let off = self.pending_power_on.iter().filter(|(node, _)| !busy(node));
+        let unhandled = self.pending_power_on.iter().filter(|(node, _)| !is_handled(node));
         let broadcast = |(node, method): &(NodeId, String)| FenceBroadcast::PoweredOff {
             node: *node,
             method: method.clone(),
         };
-        let broadcasts: Vec<FenceBroadcast> = off.map(broadcast).collect();
+        let broadcasts: Vec<FenceBroadcast> = unhandled.map(broadcast).collect();
         broadcasts.into_iter().for_each(|broadcast| self.send_broadcast(broadcast));
     }
 
     fn start_fence_job(&mut self, cx: Cx, node: NodeId, victim: &FenceVictim, rounds: u32) {
-        let mut method_plans = plan::fencing(&self.conf, node, victim.has_rejoined);
+        let mut method_plans = plan::fence_plans(&self.conf, node, victim.has_rejoined);
         if let Some(until) =
             self.power_off_pending_until(cx, node).filter(|_| method_plans.is_empty() && victim.has_rejoined)
         {
@@ -199,7 +209,7 @@ impl Fence {
         }
         if method_plans.is_empty() && victim.has_rejoined {
             let by = "it rejoined without state".to_owned();
-            let record = self.success(cx, node, FenceProof::Returned, by, self.waited_ms(cx, node));
+            let record = self.success_record(cx, node, FenceProof::Returned, by, self.waited_ms(cx, node));
             self.send_broadcast(FenceBroadcast::Done {
                 member_incarnation: victim.member_incarnation,
                 record,
@@ -207,9 +217,9 @@ impl Fence {
             });
             return;
         }
-        let max_wait = self.lone_start.map(|alone| self.max_wait(alone));
+        let max_wait = self.lone_start.map(|policy| self.lone_start_wait(policy));
         if max_wait.is_some() {
-            // The peer in a two-node cluster may be quorate until it is powered off.
+            // Keep only the methods that cut power, because the peer in a two-node cluster may stay quorate until it is off.
             let unfence = self.conf.node(node).map(|n| n.unfence.as_slice()).unwrap_or_default();
             method_plans
                 .retain(|method_plan| max_wait.flatten().is_some() && method_plan.powers_node_off(unfence));
@@ -260,8 +270,8 @@ impl Fence {
             });
             // The other node may be turning this one off right now.
             let is_fence_target = self.shared.as_ref().is_some_and(|shared| shared.is_fence_target(self.me));
-            let head_start = plan::race(&self.conf, self.me, node, has_stalled || is_fence_target);
-            for step in method_plans.iter_mut().filter_map(|w| w.steps.first_mut()) {
+            let head_start = plan::race_head_start(&self.conf, self.me, node, has_stalled || is_fence_target);
+            for step in method_plans.iter_mut().filter_map(|planned| planned.steps.first_mut()) {
                 step.delay += head_start;
             }
         }
@@ -272,14 +282,14 @@ impl Fence {
     }
 
     /// Returns how long a node that starts alone waits for its peer in addition to `post_join_delay`.
-    fn max_wait(&self, alone: LoneStartPolicy) -> Option<Duration> {
+    fn lone_start_wait(&self, policy: LoneStartPolicy) -> Option<Duration> {
         let daemon = self.conf.fence_daemon;
-        alone.max_wait.filter(|_| !daemon.clean_start && daemon.post_join_delay != FenceDaemon::FOREVER)
+        policy.max_wait.filter(|_| !daemon.clean_start && daemon.post_join_delay != FenceDaemon::FOREVER)
     }
 
     /// Returns the pause before fencing a node that was absent at startup and became a victim at `since`.
-    fn startup_fence_delay(&mut self, cx: Cx, node: NodeId, since: Mono, is_back: bool) -> JobStage {
-        let waits = !is_back && self.conf.fence_daemon.post_join_delay > 0;
+    fn startup_fence_delay(&mut self, cx: Cx, node: NodeId, since: Mono, has_rejoined: bool) -> JobStage {
+        let waits = !has_rejoined && self.conf.fence_daemon.post_join_delay > 0;
         let Some(&slow_start) =
             self.slow_starts.get(&node).filter(|reason| waits && since + reason.max_wait() > cx.now)
         else {
@@ -300,14 +310,16 @@ impl Fence {
         Some(*since + Duration::from_secs(self.conf.fence_daemon.post_join_delay.into()))
     }
 
-    /// Powers a fenced node on again, if another member left that unfinished or there was no quorum to do it.
-    fn power_on(&mut self, cx: Cx, node: NodeId, method: &str) {
-        let method_plan = plan::fencing(&self.conf, node, false).into_iter().find(|w| w.name == method);
-        match method_plan.filter(|w| w.proof < w.steps.len()) {
+    /// Starts a job that powers a fenced node on again. This is needed if another member did not finish doing so, or if quorum was
+    /// lost in between.
+    fn start_power_on_job(&mut self, cx: Cx, node: NodeId, method: &str) {
+        let method_plan =
+            plan::fence_plans(&self.conf, node, false).into_iter().find(|candidate| candidate.name == method);
+        match method_plan.filter(|candidate| candidate.proof_steps < candidate.steps.len()) {
             Some(method_plan) => {
                 let mut job = FenceJob::new(None, false, vec![method_plan], 0, JobStage::Ready);
-                (job.step, job.started_at) = (job.method_plans[0].proof, cx.now);
-                (job.is_proven, job.undone) = (true, true);
+                (job.step, job.started_at) = (job.method_plans[0].proof_steps, cx.now);
+                (job.is_proven, job.is_abandoned) = (true, true);
                 self.jobs.insert(node, job);
             }
             None => {
@@ -317,7 +329,14 @@ impl Fence {
         }
     }
 
-    fn success(&self, cx: Cx, node: NodeId, proof: FenceProof, by: String, took_ms: u64) -> FenceRecord {
+    fn success_record(
+        &self,
+        cx: Cx,
+        node: NodeId,
+        proof: FenceProof,
+        by: String,
+        took_ms: u64,
+    ) -> FenceRecord {
         FenceRecord { node, master: self.me, unix: cx.unix, proof, by, success: true, error: None, took_ms }
     }
 
@@ -337,7 +356,7 @@ impl Fence {
                 JobStage::Pause(_, pause @ (DelayReason::PostFail | DelayReason::PostJoin)) => {
                     job.started_at = now;
                     job.enter_step(now);
-                    self.announce(node, pause);
+                    self.log_fence_start(node, pause);
                 }
                 JobStage::Pause(
                     _,
@@ -351,28 +370,30 @@ impl Fence {
                     }
                 }
                 JobStage::Ready => {
-                    let untouched = job.step == 0 && !job.is_proven;
-                    if untouched && !job.unfences && self.is_proof_in_flight(node) {
+                    let is_unstarted = job.step == 0 && !job.is_proven;
+                    if is_unstarted && !job.unfences && self.is_proof_in_flight(node) {
                         return;
                     }
                     let power_off_pending_until = self.power_off_pending_until(cx, node);
                     let Some(job) = self.jobs.get_mut(&node) else { return };
-                    let has_multiple_steps = job.current().is_some_and(|w| w.proof > 1);
+                    let has_multiple_steps =
+                        job.current().is_some_and(|method_plan| method_plan.proof_steps > 1);
                     let max_wait =
                         job.method_plans.iter().map(MethodPlan::max_wait).max().unwrap_or_default();
-                    let power_on_seen_at =
-                        self.power_on_seen_at.get(&node).map_or(now, |&last| last + max_wait);
-                    if let Some(until) = power_off_pending_until.filter(|_| untouched && !job.unfences) {
+                    let power_on_done_at =
+                        self.power_on_seen_at.get(&node).map_or(now, |&seen_at| seen_at + max_wait);
+                    if let Some(until) = power_off_pending_until.filter(|_| is_unstarted && !job.unfences) {
                         job.stage = JobStage::Pause(until, DelayReason::RequestPending);
-                    } else if untouched && has_multiple_steps && !job.unfences && now < power_on_seen_at {
-                        job.stage = JobStage::Pause(power_on_seen_at, DelayReason::PoweringOn);
-                    } else if !(untouched && self.is_rejoining(node)) {
+                    } else if is_unstarted && has_multiple_steps && !job.unfences && now < power_on_done_at {
+                        job.stage = JobStage::Pause(power_on_done_at, DelayReason::PoweringOn);
+                    } else if !(is_unstarted && self.is_rejoining(node)) {
                         self.run_device_step(cx, node);
                     }
                     return;
                 }
-                JobStage::Finished => match job.current().and_then(|w| w.problem.clone()) {
-                    Some(fault) => self.failed(cx, node, &fault),
+                JobStage::Finished => match job.current().and_then(|method_plan| method_plan.problem.clone())
+                {
+                    Some(problem) => self.handle_step_failure(cx, node, &problem),
                     None if job.unfences => return,
                     None => {
                         let powered_off =
@@ -390,7 +411,11 @@ impl Fence {
 
     /// Returns the time until which an earlier device request may still power off the node.
     fn power_off_pending_until(&self, cx: Cx, node: NodeId) -> Option<Mono> {
-        self.power_off_requests.values().filter(|c| c.node == node && cx.now < c.until).map(|c| c.until).max()
+        self.power_off_requests
+            .values()
+            .filter(|request| request.node == node && cx.now < request.until)
+            .map(|request| request.until)
+            .max()
     }
 
     /// Whether a victim is back in the view but has not announced its incarnation yet. It is not fenced in the meantime.
@@ -399,7 +424,7 @@ impl Fence {
         view.active_members().any(|m| m.id == node) && !shared.is_in_view(view, node)
     }
 
-    fn announce(&mut self, node: NodeId, pause: DelayReason) {
+    fn log_fence_start(&mut self, node: NodeId, pause: DelayReason) {
         let name = self.name(node);
         let Some(victim) = self.shared.as_ref().and_then(|s| s.victims.get(&node)) else { return };
         let (post_fail, post_join) =
@@ -419,17 +444,19 @@ impl Fence {
 
     fn run_device_step(&mut self, cx: Cx, node: NodeId) {
         let victim = self.shared.as_ref().and_then(|s| s.victims.get(&node));
-        let known = self.shared.as_ref().and_then(|s| s.members.get(&node));
+        let member = self.shared.as_ref().and_then(|s| s.members.get(&node));
         let member_incarnation = victim.map(|v| v.member_incarnation);
-        let present = self.view.as_ref().map(|v| v.id.epoch).unwrap_or_default();
-        let epoch = match (victim, known) {
-            (Some(v), Some(new)) if v.has_rejoined => Epoch(new.member_incarnation.since.0.saturating_sub(1)),
-            (None, Some(known)) => known.member_incarnation.since,
-            _ => present,
+        let view_epoch = self.view.as_ref().map(|v| v.id.epoch).unwrap_or_default();
+        let epoch = match (victim, member) {
+            (Some(v), Some(rejoined)) if v.has_rejoined => {
+                Epoch(rejoined.member_incarnation.since.0.saturating_sub(1))
+            }
+            (None, Some(member)) => member.member_incarnation.since,
+            _ => view_epoch,
         };
         let incarnation = match victim {
             Some(v) => v.member_incarnation.map(|member_incarnation| member_incarnation.incarnation),
-            None => known.map(|k| k.member_incarnation.incarnation),
+            None => member.map(|entry| entry.member_incarnation.incarnation),
         };
         let Some(job) = self.jobs.get_mut(&node) else { return };
         let Some(step) = job.next_step().cloned() else { return };
@@ -449,7 +476,8 @@ impl Fence {
             let power_on = job.current().and_then(MethodPlan::power_on_method);
             self.power_off_requests.insert(id, PowerOffRequest { node, until, power_on });
         }
-        // In these cases the victim may keep its services running, so fabric fencing is not enough.
+        // After a lone start, or if a takeover requires power-off, the victim may keep its services running, so fabric fencing is
+        // not enough.
         let must_be_off = self.lone_start.is_some() || self.conf.must_power_off_for_takeover();
         let power = must_be_off && matches!(step.verb, DeviceAction::Off | DeviceAction::Reboot);
         let (device, parameters, verb, limit) = (step.device, step.parameters, step.verb, step.limit);
@@ -457,50 +485,52 @@ impl Fence {
         self.outputs.push_back(run);
     }
 
-    /// Like a failure in [`Fence::device_done`], for the case that the storage server is unreachable and this node uses no iSCSI
-    /// disk.
+    /// Reports that request `id` failed because the storage server is unreachable, on a node that uses no iSCSI disk. Call this
+    /// instead of [`Fence::device_done`].
     ///
-    /// If the victim has rejoined, the storage is only asked to discard its old writes that are still in flight. If that storage
-    /// is just the witness of two nodes, no such write can interfere with a takeover, and the victim's return is proof enough, as
-    /// with power fencing.
+    /// If the victim has rejoined, the storage is only asked to discard its old writes that are still in flight. If that server is
+    /// only the witness of a two-node cluster, no such write can interfere with a takeover. The victim's return is then proof
+    /// enough, as with power fencing.
     pub fn unused_storage_unreachable(&mut self, cx: Cx, id: u64, reason: String) {
-        let is_moot = |(node, job): &(&NodeId, &FenceJob)| {
+        let is_unnecessary = |(node, job): &(&NodeId, &FenceJob)| {
             let victim = self.shared.as_ref().and_then(|shared| shared.victims.get(node));
-            let is_back = job.has_rejoined
+            let has_rejoined = job.has_rejoined
                 && victim.is_some_and(|victim| {
                     victim.has_rejoined && victim.member_incarnation == job.member_incarnation
                 });
-            job.is_waiting_for(id) && is_back && plan::uses_only_witness(&self.conf, &job.method_plans)
+            job.is_waiting_for(id) && has_rejoined && plan::uses_only_witness(&self.conf, &job.method_plans)
         };
-        let moot = self.jobs.iter().find(is_moot).map(|(&node, job)| (node, job.member_incarnation));
-        if let Some((node, member_incarnation)) = moot.filter(|_| self.is_operational() && !self.is_in_race())
+        let unnecessary =
+            self.jobs.iter().find(is_unnecessary).map(|(&node, job)| (node, job.member_incarnation));
+        if let Some((node, member_incarnation)) =
+            unnecessary.filter(|_| self.is_operational() && !self.is_in_race())
         {
             self.jobs.remove(&node);
             let by = "it rejoined without state, and the witness is unreachable".to_owned();
-            let record = self.success(cx, node, FenceProof::Returned, by, self.waited_ms(cx, node));
+            let record = self.success_record(cx, node, FenceProof::Returned, by, self.waited_ms(cx, node));
             self.send_broadcast(FenceBroadcast::Done { member_incarnation, record, power_on: None });
         }
         self.device_done(cx, id, Err(reason));
     }
 
-    /// Reports the result of an [`FenceOutput::Run`]. Pass `Ok` only if the device reported success. An agent that was killed after a
-    /// timeout has failed.
+    /// Reports the result of a [`FenceOutput::Run`]. Pass `Ok` only if the device reported success. An agent that was killed after
+    /// a timeout has failed.
     pub fn device_done(&mut self, cx: Cx, id: u64, result: Result<(), String>) {
         self.offline_device_done(cx, id, &result);
-        if let Some(call) = self.power_off_requests.remove(&id) {
-            if let Some(job) = self.jobs.get_mut(&call.node)
+        if let Some(request) = self.power_off_requests.remove(&id) {
+            if let Some(job) = self.jobs.get_mut(&request.node)
                 && matches!(job.stage, JobStage::Pause(_, DelayReason::RequestPending))
             {
                 job.stage = JobStage::Pause(cx.now, DelayReason::RequestPending);
             }
-            let continues = self.jobs.get(&call.node).is_some_and(|job| job.is_waiting_for(id));
+            let continues = self.jobs.get(&request.node).is_some_and(|job| job.is_waiting_for(id));
             if result.is_ok() && !continues {
-                self.record_powered_off(call);
+                self.record_powered_off(request);
             }
         }
-        let late = self.abandoned_requests.remove(&id).filter(|_| result.is_ok());
-        if let Some(late) = &late {
-            self.report_late_success(cx, late);
+        let abandoned = self.abandoned_requests.remove(&id).filter(|_| result.is_ok());
+        if let Some(abandoned) = &abandoned {
+            self.report_late_success(cx, abandoned);
         }
         let job = self
             .jobs
@@ -508,8 +538,8 @@ impl Fence {
             .find(|(_, j)| matches!(j.stage, JobStage::RequestPending { id: i, .. } if i == id));
         let node = job.map(|(&node, _)| node);
         match (node, result) {
-            (Some(node), Ok(())) => self.succeeded(cx, node),
-            (Some(node), Err(reason)) => self.failed(cx, node, &reason),
+            (Some(node), Ok(())) => self.handle_step_success(cx, node),
+            (Some(node), Err(reason)) => self.handle_step_failure(cx, node, &reason),
             (None, result) => self.drill_check_done(cx, id, result),
         }
         self.report_late_successes(cx);
@@ -519,49 +549,59 @@ impl Fence {
     /// Cancels all attempts to power the node on, because an operator has confirmed that it is off and may be working on it.
     pub(crate) fn cancel_power_on(&mut self, node: NodeId) {
         self.jobs.remove(&node);
-        self.pending_power_on.retain(|(off, _)| *off != node);
-        self.power_off_requests.values_mut().filter(|c| c.node == node).for_each(|call| call.power_on = None);
-        let late = self.abandoned_requests.values_mut().chain(self.proofs.values_mut());
-        late.filter(|l| l.node == node).for_each(|late| late.power_on = None);
+        self.pending_power_on.retain(|(powered_off, _)| *powered_off != node);
+        self.power_off_requests
+            .values_mut()
+            .filter(|pending| pending.node == node)
+            .for_each(|request| request.power_on = None);
+        let all_abandoned = self.abandoned_requests.values_mut().chain(self.deferred_successes.values_mut());
+        all_abandoned
+            .filter(|abandoned| abandoned.node == node)
+            .for_each(|abandoned| abandoned.power_on = None);
     }
 
     /// Records that a power switch has turned the node off, or may have.
-    fn record_powered_off(&mut self, call: PowerOffRequest) {
-        self.pending_power_on.extend(call.power_on.map(|method| (call.node, method)));
+    fn record_powered_off(&mut self, request: PowerOffRequest) {
+        self.pending_power_on.extend(request.power_on.map(|method| (request.node, method)));
     }
 
     fn report_late_successes(&mut self, cx: Cx) {
-        for (_, late) in std::mem::take(&mut self.proofs) {
-            self.report_late_success(cx, &late);
+        for (_, abandoned) in std::mem::take(&mut self.deferred_successes) {
+            self.report_late_success(cx, &abandoned);
         }
     }
 
-    /// Reports a late success, but only once no switch can still power off the node. Otherwise the node could rejoin and be
-    /// admitted before that happens.
-    fn report_late_success(&mut self, cx: Cx, late: &AbandonedRequest) {
-        if self.power_off_pending_until(cx, late.node).is_some() {
-            self.proofs.insert(late.node, late.clone());
+    /// Reports a late success, but only once no switch can still power off the node. Otherwise the node could rejoin, be admitted,
+    /// and then lose power.
+    fn report_late_success(&mut self, cx: Cx, abandoned: &AbandonedRequest) {
+        if self.power_off_pending_until(cx, abandoned.node).is_some() {
+            self.deferred_successes.insert(abandoned.node, abandoned.clone());
             return;
         }
-        self.pending_power_on.extend(late.power_on.clone().map(|method| (late.node, method)));
-        let took = u64::try_from(cx.now.since(late.started_at).as_millis()).unwrap_or(u64::MAX);
-        let record =
-            self.success(cx, late.node, FenceProof::Devices, format!("{}, completed late", late.by), took);
+        self.pending_power_on.extend(abandoned.power_on.clone().map(|method| (abandoned.node, method)));
+        let took_ms = u64::try_from(cx.now.since(abandoned.started_at).as_millis()).unwrap_or(u64::MAX);
+        let record = self.success_record(
+            cx,
+            abandoned.node,
+            FenceProof::Devices,
+            format!("{}, completed late", abandoned.by),
+            took_ms,
+        );
         self.send_broadcast(FenceBroadcast::Done {
-            member_incarnation: late.member_incarnation,
+            member_incarnation: abandoned.member_incarnation,
             record,
-            power_on: late.power_on.clone(),
+            power_on: abandoned.power_on.clone(),
         });
     }
 
-    fn succeeded(&mut self, cx: Cx, node: NodeId) {
-        let by = self.by(node);
+    fn handle_step_success(&mut self, cx: Cx, node: NodeId) {
+        let by = self.describe_method(node);
         let Some(job) = self.jobs.get_mut(&node) else { return };
         if !job.succeed(cx.now) {
             return;
         }
         let unfences = job.unfences;
-        let (member_incarnation, begun, power_on) =
+        let (member_incarnation, started_at, power_on) =
             (job.member_incarnation, job.started_at, job.current().and_then(MethodPlan::power_on_method));
         if unfences {
             if let Some(member_incarnation) = member_incarnation {
@@ -569,21 +609,21 @@ impl Fence {
             }
             return;
         }
-        let took = u64::try_from(cx.now.since(begun).as_millis()).unwrap_or(u64::MAX);
-        let record = self.success(cx, node, FenceProof::Devices, by, took);
+        let took_ms = u64::try_from(cx.now.since(started_at).as_millis()).unwrap_or(u64::MAX);
+        let record = self.success_record(cx, node, FenceProof::Devices, by, took_ms);
         self.send_broadcast(FenceBroadcast::Done { member_incarnation, record, power_on });
     }
 
     /// Describes the fencing node, and the job's current method and devices.
-    pub(crate) fn by(&self, node: NodeId) -> String {
+    pub(crate) fn describe_method(&self, node: NodeId) -> String {
         let method_plan = self.jobs.get(&node).and_then(FenceJob::current);
         method_plan
-            .map(|w| format!("{}, {} ({})", self.name(self.me), w.name, w.devices()))
+            .map(|plan| format!("{}, {} ({})", self.name(self.me), plan.name, plan.devices()))
             .unwrap_or_default()
     }
 
-    fn failed(&mut self, cx: Cx, node: NodeId, reason: &str) {
-        let by = self.by(node);
+    fn handle_step_failure(&mut self, cx: Cx, node: NodeId, reason: &str) {
+        let by = self.describe_method(node);
         let name = self.name(node);
         let Some(job) = self.jobs.get_mut(&node) else { return };
         let device = job.next_step().map(|s| format!("{}: ", s.device)).unwrap_or_default();
@@ -623,30 +663,34 @@ impl Fence {
 
     /// Times out overdue device requests. A timeout is a failure, whatever the device does later.
     pub(crate) fn expire(&mut self, cx: Cx) {
-        let expired: Vec<u64> =
-            self.power_off_requests.iter().filter(|(_, c)| c.until <= cx.now).map(|(&id, _)| id).collect();
+        let expired: Vec<u64> = self
+            .power_off_requests
+            .iter()
+            .filter(|(_, pending)| pending.until <= cx.now)
+            .map(|(&id, _)| id)
+            .collect();
         for id in expired {
-            if let Some(call) = self.power_off_requests.remove(&id) {
-                self.record_powered_off(call);
+            if let Some(request) = self.power_off_requests.remove(&id) {
+                self.record_powered_off(request);
             }
         }
         self.report_late_successes(cx);
-        let late = self
+        let timed_out = self
             .jobs
             .iter()
             .filter(|(_, j)| matches!(j.stage, JobStage::RequestPending { until, .. } if until <= cx.now));
-        for node in late.map(|(&node, _)| node).collect::<Vec<_>>() {
+        for node in timed_out.map(|(&node, _)| node).collect::<Vec<_>>() {
             self.track_abandoned_request(node);
             let limit = self.jobs.get(&node).and_then(FenceJob::next_step).map_or(0, |s| s.limit.as_secs());
-            self.failed(cx, node, &format!("timed out after {limit} s"));
+            self.handle_step_failure(cx, node, &format!("timed out after {limit} s"));
         }
     }
 
     fn track_abandoned_request(&mut self, node: NodeId) {
-        let by = self.by(node);
-        let late = self.jobs.get(&node).and_then(|j| j.decisive_request(node, by));
-        if let Some((id, late)) = late {
-            self.abandoned_requests.insert(id, late);
+        let by = self.describe_method(node);
+        let abandoned = self.jobs.get(&node).and_then(|j| j.decisive_request(node, by));
+        if let Some((id, abandoned)) = abandoned {
+            self.abandoned_requests.insert(id, abandoned);
             while self.abandoned_requests.len() > ABANDONED_REQUESTS_MAX {
                 self.abandoned_requests.pop_first();
             }
@@ -659,10 +703,11 @@ impl Fence {
             self.track_abandoned_request(node);
         }
         self.jobs.retain(|_, job| !job.unfences && (job.is_proven || job.is_method_in_progress()));
-        let off = &mut self.pending_power_on;
+        let pending_power_on = &mut self.pending_power_on;
         self.jobs.retain(|node, job| {
-            let continues = job.is_proven || job.undo(cx.now);
-            off.extend(job.power_restore_method().filter(|_| !continues).map(|method| (*node, method)));
+            let continues = job.is_proven || job.switch_to_power_restore(cx.now);
+            pending_power_on
+                .extend(job.power_restore_method().filter(|_| !continues).map(|method| (*node, method)));
             continues
         });
     }
@@ -676,16 +721,17 @@ impl Fence {
             _ => Mono::NEVER,
         });
         let is_startup_checked = self.shared.as_ref().is_none_or(|s| s.is_startup_checked);
-        let is_unseen_pending = self.undelivered.iter().any(|w| matches!(w, FenceBroadcast::NeverJoined(_)));
-        let leads = |s: &crate::state::AgreedFenceState| {
+        let is_startup_report_in_flight =
+            self.undelivered.iter().any(|pending| matches!(pending, FenceBroadcast::NeverJoined(_)));
+        let is_leader = |s: &crate::state::AgreedFenceState| {
             self.view.as_ref().is_some_and(|v| s.eligible_executors(v).first() == Some(&self.me))
         };
-        let screens = is_operational
+        let must_check_startup = is_operational
             && !is_startup_checked
-            && !is_unseen_pending
-            && self.shared.as_ref().is_some_and(leads);
-        let startup_deadline = if screens { self.startup_deadline() } else { Mono::NEVER };
-        let power_off_requests = self.power_off_requests.values().map(|c| c.until);
+            && !is_startup_report_in_flight
+            && self.shared.as_ref().is_some_and(is_leader);
+        let startup_deadline = if must_check_startup { self.startup_deadline() } else { Mono::NEVER };
+        let power_off_requests = self.power_off_requests.values().map(|request| request.until);
         jobs.chain(power_off_requests)
             .chain([startup_deadline, self.drill_deadline(), self.offline.next_deadline()])
             .min()

@@ -12,16 +12,21 @@ use crate::{Cx, Fence, FenceProof, FenceRecord, VictimStatus, plan};
 impl FenceBroadcast {
     /// Removes terminal control sequences from the text in a received message. That text is displayed to users, and may contain
     /// anything that a switch returned.
-    pub fn readable(mut self) -> FenceBroadcast {
-        let clean = |record: &mut FenceRecord| {
+    pub fn sanitized(mut self) -> FenceBroadcast {
+        let sanitize_record = |record: &mut FenceRecord| {
             record.by = sanitize(&record.by);
             record.error = record.error.as_deref().map(sanitize);
         };
         match &mut self {
-            FenceBroadcast::Failed { record, .. } | FenceBroadcast::Done { record, .. } => clean(record),
+            FenceBroadcast::Failed { record, .. } | FenceBroadcast::Done { record, .. } => {
+                sanitize_record(record);
+            }
             FenceBroadcast::State { shared, .. } => {
-                shared.history.iter_mut().for_each(clean);
-                shared.victims.values_mut().for_each(|v| v.last = v.last.as_deref().map(sanitize));
+                shared.history.iter_mut().for_each(sanitize_record);
+                shared
+                    .victims
+                    .values_mut()
+                    .for_each(|v| v.last_error = v.last_error.as_deref().map(sanitize));
             }
             _ => {}
         }
@@ -34,7 +39,11 @@ impl Fence {
     pub fn victims(&self, cx: Cx) -> Vec<VictimStatus> {
         let victims = self.shared.iter().flat_map(|s| &s.victims);
         victims
-            .map(|(&node, v)| VictimStatus { node, state: self.state(cx, node, v), attempts: v.failed })
+            .map(|(&node, v)| VictimStatus {
+                node,
+                state: self.describe_victim(cx, node, v),
+                attempts: v.failed_attempts,
+            })
             .collect()
     }
 
@@ -43,8 +52,7 @@ impl Fence {
         self.shared.iter().flat_map(|s| &s.history).chain(self.offline.results.values()).cloned().collect()
     }
 
-    /// Whether the members know of no node that could still cause damage: every node that was absent at startup or was lost has
-    /// joined or has been fenced.
+    /// Whether no fencing is pending: every node that failed or was absent at startup has joined or has been fenced.
     pub fn is_settled(&self) -> bool {
         self.shared.as_ref().is_some_and(|s| s.is_startup_checked && s.victims.is_empty())
     }
@@ -57,7 +65,7 @@ impl Fence {
     /// Whether the node may be used: it has been unfenced and is not a victim.
     pub fn is_usable(&self, node: NodeId) -> bool {
         let usable = |s: &crate::state::AgreedFenceState| {
-            s.members.get(&node).is_some_and(|k| k.usable) && !s.victims.contains_key(&node)
+            s.members.get(&node).is_some_and(|member| member.usable) && !s.victims.contains_key(&node)
         };
         self.shared.as_ref().is_some_and(usable)
     }
@@ -67,24 +75,24 @@ impl Fence {
     /// total order.
     pub fn live_incarnation(&self, node: NodeId) -> Option<NodeIncarnation> {
         let (shared, view) = self.agreed_state()?;
-        let known = shared.members.get(&node).filter(|_| shared.is_in_view(view, node))?;
-        Some(self.to_node_incarnation(node, known.member_incarnation))
+        let member = shared.members.get(&node).filter(|_| shared.is_in_view(view, node))?;
+        Some(self.to_node_incarnation(node, member.member_incarnation))
     }
 
-    /// Returns the nodes that were in use and are not yet proven fenced, each with the last incarnation that may still cause
-    /// damage.
+    /// Returns the nodes that were in use and are not yet proven fenced, each with the last incarnation that may still be writing.
     pub fn awaiting_fence(&self) -> BTreeMap<NodeId, NodeIncarnation> {
         let Some((shared, view)) = self.agreed_state() else { return BTreeMap::new() };
-        let lost = shared.members.iter().filter(|(id, known)| known.usable && !shared.is_in_view(view, **id));
-        let lost = lost.map(|(&id, known)| (id, known.member_incarnation));
+        let lost =
+            shared.members.iter().filter(|(id, member)| member.usable && !shared.is_in_view(view, **id));
+        let lost = lost.map(|(&id, member)| (id, member.member_incarnation));
         let victims =
             shared.victims.iter().filter_map(|(&id, victim)| Some((id, victim.member_incarnation?)));
-        let mut unfenced = BTreeMap::new();
+        let mut awaiting = BTreeMap::new();
         for (id, member_incarnation) in lost.chain(victims) {
-            let last = unfenced.entry(id).or_insert(member_incarnation);
+            let last = awaiting.entry(id).or_insert(member_incarnation);
             *last = member_incarnation.max(*last);
         }
-        unfenced
+        awaiting
             .into_iter()
             .map(|(id, member_incarnation)| (id, self.to_node_incarnation(id, member_incarnation)))
             .collect()
@@ -93,10 +101,10 @@ impl Fence {
     /// Whether startup fencing has finished. Until then, a node that no member has seen may still be running from before the
     /// cluster started.
     pub fn is_startup_fencing_done(&self) -> bool {
-        let begun = |s: &crate::state::AgreedFenceState| {
+        let is_done = |s: &crate::state::AgreedFenceState| {
             s.is_startup_checked && s.victims.values().all(|v| v.member_incarnation.is_some())
         };
-        self.shared.as_ref().is_some_and(begun)
+        self.shared.as_ref().is_some_and(is_done)
     }
 
     /// Converts an incarnation to the form that storage uses.
@@ -114,10 +122,10 @@ impl Fence {
         Some(self.shared.as_ref()?.members.get(&node)?.member_incarnation.since)
     }
 
-    fn state(&self, cx: Cx, node: NodeId, victim: &FenceVictim) -> String {
+    fn describe_victim(&self, cx: Cx, node: NodeId, victim: &FenceVictim) -> String {
         let activity = self.describe_activity(cx, node, victim);
-        match &victim.last {
-            Some(last) => format!("{activity}; last failure: {last}"),
+        match &victim.last_error {
+            Some(error) => format!("{activity}; last failure: {error}"),
             None => activity,
         }
     }
@@ -127,7 +135,7 @@ impl Fence {
         if !self.is_operational() {
             return "waiting for quorum; fencing requires a quorate view".into();
         }
-        if plan::fencing(&self.conf, node, victim.has_rejoined).is_empty() && !victim.has_rejoined {
+        if plan::fence_plans(&self.conf, node, victim.has_rejoined).is_empty() && !victim.has_rejoined {
             return format!(
                 "waiting for manual confirmation because no fence method is configured; once it is powered off, run fence_ack_manual {name}"
             );
@@ -182,7 +190,11 @@ impl Fence {
             }
             JobStage::RequestPending { until, .. } => {
                 let device = job.next_step().map_or("", |s| &s.device);
-                format!("waiting for {device} for up to {} s: {}", seconds_until(until), self.by(node))
+                format!(
+                    "waiting for {device} for up to {} s: {}",
+                    seconds_until(until),
+                    self.describe_method(node)
+                )
             }
             JobStage::Ready | JobStage::Finished => format!("being fenced by {}", self.name(executor)),
         }
@@ -214,9 +226,9 @@ impl Fence {
                         "It has rejoined as a new incarnation, so only the old incarnation is being fenced, at the storage.".into(),
                     );
                 }
-                lines.push(format!("It is not fenced yet: {}.", self.state(cx, node, victim)));
+                lines.push(format!("It is not fenced yet: {}.", self.describe_victim(cx, node, victim)));
             }
-            None if member.is_some_and(|k| k.usable) => {
+            None if member.is_some_and(|entry| entry.usable) => {
                 lines.push(format!("{name} is an active member and does not need to be fenced."));
             }
             None if member.is_some() => {

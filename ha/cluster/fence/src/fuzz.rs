@@ -48,8 +48,8 @@ struct World {
 }
 
 impl World {
-    /// Creates a view of three nodes. With `late`, the second node joins after the others have synchronized.
-    fn new(late: bool) -> World {
+    /// Creates a view of three nodes. With `has_late_joiner`, the second node joins after the others have synchronized.
+    fn new(has_late_joiner: bool) -> World {
         let cx = Cx { now: Mono::from_nanos(1_000_000_000), unix: 1_700_000_000 };
         let honest = [1, 2].map(|id| Fence::new(cx, NodeId(id), &conf()));
         let mut world = World {
@@ -59,12 +59,12 @@ impl World {
             devices_succeed: true,
             has_untrusted_state: false,
         };
-        let standing = |id: u32, epoch| match (late, id, epoch) {
+        let standing = |id: u32, epoch| match (has_late_joiner, id, epoch) {
             (false, ..) | (true, _, 1) | (true, 2, _) => MemberStanding::Fresh,
             _ => MemberStanding::Continuing,
         };
-        for epoch in 1..=1 + u64::from(late) {
-            let ids = (1..=3).filter(|&id| !late || epoch == 2 || id != 2);
+        for epoch in 1..=1 + u64::from(has_late_joiner) {
+            let ids = (1..=3).filter(|&id| !has_late_joiner || epoch == 2 || id != 2);
             let member =
                 |id| Member { id: NodeId(id), incarnation: Incarnation(1), standing: standing(id, epoch) };
             let members: Vec<Member> = ids.map(member).collect();
@@ -85,7 +85,7 @@ impl World {
                 world.broadcasts.push_back((FAULTY_NODE, hello.encode()));
             }
             // The state that a joining node receives comes from the fuzz input.
-            if !late || epoch == 1 {
+            if !has_late_joiner || epoch == 1 {
                 world.run_until_idle();
             }
         }
@@ -121,9 +121,10 @@ impl World {
                 for fence in self.honest.iter_mut().filter(|f| f.view.is_some()) {
                     let lacked_state = fence.shared.is_none();
                     fence.delivered(self.cx, from, &bytes);
-                    let state = matches!(FenceBroadcast::decode(&bytes), Some(FenceBroadcast::State { .. }));
+                    let is_state =
+                        matches!(FenceBroadcast::decode(&bytes), Some(FenceBroadcast::State { .. }));
                     self.has_untrusted_state |=
-                        from == FAULTY_NODE && state && lacked_state && fence.shared.is_some();
+                        from == FAULTY_NODE && is_state && lacked_state && fence.shared.is_some();
                 }
             }
             if count == before {
@@ -227,10 +228,10 @@ mod tests {
             error: None,
             took_ms: 7,
         };
-        let join_progress =
+        let hello =
             FenceBroadcast::Hello { epoch: Epoch(2), incarnation: Incarnation(1), failed: Vec::new() };
         vec![
-            join_progress,
+            hello,
             FenceBroadcast::State {
                 epoch: Epoch(2),
                 to: node,

@@ -5,7 +5,7 @@
 //!   Pause(PostFail) ──▶ Ready ◀──▶ Pause(Delay)
 //!                        │  ▲
 //!                request ▼  │ success: next device ───▶ Finished
-//!                       Asked
+//!                  RequestPending
 //!                        │ failure or timeout: next method, first device
 //!                        ▼
 //!                  Pause(Retry) ──▶ start over
@@ -18,8 +18,9 @@ use base::{Mono, NodeId};
 use crate::plan::{DeviceStep, MethodPlan};
 use crate::state::MemberIncarnation;
 
-/// The delay between rounds through all methods, which doubles from the minimum to the maximum.
+/// The initial delay between rounds through all methods. It doubles after each round.
 const RETRY_MIN: Duration = Duration::from_secs(1);
+/// The maximum delay between rounds.
 const RETRY_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,7 +59,7 @@ pub(crate) enum JobStage {
 pub(crate) struct FenceJob {
     /// Whether the job unfences this node instead of fencing another.
     pub unfences: bool,
-    /// The incarnation that a success applies to: the victim's at the time when the method began.
+    /// The incarnation that a success applies to: the victim's incarnation when the method began.
     pub member_incarnation: Option<MemberIncarnation>,
     /// Whether the methods were chosen for a victim that has rejoined as a new incarnation.
     pub has_rejoined: bool,
@@ -69,10 +70,10 @@ pub(crate) struct FenceJob {
     pub rounds: u32,
     /// When the current method began.
     pub started_at: Mono,
-    /// Whether the remaining steps only restore power, which needs no quorum.
+    /// Whether the job is past its proof steps. The remaining steps only restore power, which needs no quorum.
     pub is_proven: bool,
     /// Whether the job was abandoned, so that its remaining steps prove nothing.
-    pub undone: bool,
+    pub is_abandoned: bool,
 }
 
 /// An outstanding request to power off a node.
@@ -98,7 +99,7 @@ pub(crate) struct AbandonedRequest {
 impl FenceJob {
     pub fn new(
         member_incarnation: Option<MemberIncarnation>,
-        back: bool,
+        has_rejoined: bool,
         method_plans: Vec<MethodPlan>,
         rounds: u32,
         stage: JobStage,
@@ -106,7 +107,7 @@ impl FenceJob {
         FenceJob {
             unfences: false,
             member_incarnation,
-            has_rejoined: back,
+            has_rejoined,
             method_plans,
             method_index: 0,
             step: 0,
@@ -114,7 +115,7 @@ impl FenceJob {
             rounds,
             started_at: Mono::ZERO,
             is_proven: false,
-            undone: false,
+            is_abandoned: false,
         }
     }
 
@@ -123,7 +124,7 @@ impl FenceJob {
     }
 
     pub fn next_step(&self) -> Option<&DeviceStep> {
-        self.current().and_then(|w| w.steps.get(self.step))
+        self.current().and_then(|plan| plan.steps.get(self.step))
     }
 
     /// Whether a device has been run and its method is unfinished. Such a method continues regardless of other events.
@@ -157,23 +158,26 @@ impl FenceJob {
 
     /// Records that the current step succeeded. Returns true if that proves the node fenced.
     pub fn succeed(&mut self, now: Mono) -> bool {
-        let first_power_on_step = self.current().filter(|_| self.is_proven).map_or(0, |w| w.proof);
+        let first_power_on_step =
+            self.current().filter(|_| self.is_proven).map_or(0, |plan| plan.proof_steps);
         self.step = first_power_on_step.max(self.step + 1);
-        let proof = !self.is_proven && self.current().is_some_and(|w| w.proof <= self.step);
-        self.is_proven |= proof;
+        let completes_proof =
+            !self.is_proven && self.current().is_some_and(|plan| plan.proof_steps <= self.step);
+        self.is_proven |= completes_proof;
         self.enter_step(now);
-        proof
+        completes_proof
     }
 
-    /// Switches to restoring power, because the victim or the quorum is gone. Returns false if the job must not do that on its
-    /// own: with several supplies, one could come on while another member turns off the rest and takes that as proof.
-    pub fn undo(&mut self, now: Mono) -> bool {
-        if self.current().is_none_or(|method_plan| method_plan.proof > 1) {
+    /// Switches to restoring power, because the victim or the quorum is gone. Returns false if the method has several power
+    /// supplies. One supply could then come on while another member turns off the rest, and that member would wrongly consider the
+    /// node fenced.
+    pub fn switch_to_power_restore(&mut self, now: Mono) -> bool {
+        if self.current().is_none_or(|method_plan| method_plan.proof_steps > 1) {
             return false;
         }
-        (self.is_proven, self.undone) = (true, true);
+        (self.is_proven, self.is_abandoned) = (true, true);
         if !matches!(self.stage, JobStage::RequestPending { .. }) {
-            self.step = self.current().map_or(0, |w| w.proof);
+            self.step = self.current().map_or(0, |plan| plan.proof_steps);
             self.enter_step(now);
         }
         true
@@ -192,11 +196,12 @@ impl FenceJob {
         }
     }
 
-    /// Returns the outstanding request and what its late success would prove, if it is the last one that the proof needs.
+    /// Returns the outstanding request and what its late success would prove, if it is the last request that the proof needs.
     pub fn decisive_request(&self, node: NodeId, by: String) -> Option<(u64, AbandonedRequest)> {
         let JobStage::RequestPending { id, .. } = self.stage else { return None };
-        let method_plan =
-            self.current().filter(|w| !self.unfences && !self.is_proven && w.proof == self.step + 1)?;
+        let method_plan = self
+            .current()
+            .filter(|plan| !self.unfences && !self.is_proven && plan.proof_steps == self.step + 1)?;
         Some((
             id,
             AbandonedRequest {

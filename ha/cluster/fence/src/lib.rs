@@ -12,8 +12,8 @@
 //! ```
 //!
 //! All members keep the same state, which changes only through broadcasts ([`state`]). They therefore agree on who fences whom,
-//! another member can take over if the fencing node dies, and a joining node receives the whole state in one message. The first
-//! member to report a lost node, which is the lowest member, fences it.
+//! another member can take over if the fencing node dies, and a joining node receives the whole state in one message. The member
+//! with the lowest ID reports a failed node, and the first member to report a node fences it.
 //!
 //! Invariants:
 //! * [`FenceOutput::Fenced`] follows a device's success, an operator's confirmation, or the node's own return without state. It is

@@ -14,7 +14,8 @@ use crate::{Cx, Fence, FenceOutput, FenceProof, FenceRecord, FenceRefusal};
 /// The requests in progress, and their results.
 #[derive(Debug, Default)]
 pub(crate) struct OfflineFencing {
-    /// The jobs, each with the epoch of its request, because the storage must not refuse a node that joins later.
+    /// The jobs, each with the epoch at which it was requested. The storage needs that epoch because it must not refuse a node that
+    /// joins later.
     jobs: BTreeMap<NodeId, (FenceJob, Epoch)>,
     /// The last result for each node, until the members record a newer one.
     pub results: BTreeMap<NodeId, FenceRecord>,
@@ -41,7 +42,7 @@ impl Fence {
         if view.member(node).is_some() {
             return Err(FenceRefusal::Joining(self.name(node)));
         }
-        let (mut method_plans, epoch) = (plan::fencing(&self.conf, node, false), view.id.epoch);
+        let (mut method_plans, epoch) = (plan::fence_plans(&self.conf, node, false), view.id.epoch);
         self.reject_stale_key_methods(&mut method_plans);
         if method_plans.is_empty() {
             return Err(FenceRefusal::NoMember(self.name(node)));
@@ -79,8 +80,8 @@ impl Fence {
         let may_run = may_run && !self.is_in_race();
         let Some((job, epoch)) = self.offline.jobs.get_mut(&node) else { return };
         let Some(step) = job.next_step().filter(|_| may_run).cloned() else {
-            let fault = job.current().and_then(|method_plan| method_plan.problem.clone());
-            let error = fault.unwrap_or_else(|| "the node joined, or quorum was lost; try again".into());
+            let problem = job.current().and_then(|method_plan| method_plan.problem.clone());
+            let error = problem.unwrap_or_else(|| "the node joined, or quorum was lost; try again".into());
             return self.offline_step_ended(cx, node, Err(error));
         };
         self.last_id += 1;
@@ -99,7 +100,7 @@ impl Fence {
         });
     }
 
-    /// Takes a device's result, if it belongs to one of these requests.
+    /// Handles a device's result, if it belongs to an offline fence job.
     pub(crate) fn offline_device_done(&mut self, cx: Cx, id: u64, result: &Result<(), String>) {
         if let Some((&node, _)) = self.offline.jobs.iter().find(|(_, (job, _))| job.is_waiting_for(id)) {
             self.offline_step_ended(cx, node, result.clone());
@@ -107,13 +108,13 @@ impl Fence {
     }
 
     fn offline_step_ended(&mut self, cx: Cx, node: NodeId, result: Result<(), String>) {
-        let (own_name, name) = (self.name(self.me), self.name(node));
+        let (local_name, name) = (self.name(self.me), self.name(node));
         let Some((job, _)) = self.offline.jobs.get_mut(&node) else { return };
         let by = job
             .current()
-            .map(|method_plan| format!("{own_name}, {} ({})", method_plan.name, method_plan.devices()));
+            .map(|method_plan| format!("{local_name}, {} ({})", method_plan.name, method_plan.devices()));
         let took_ms = u64::try_from(cx.now.since(job.started_at).as_millis()).unwrap_or(u64::MAX);
-        // The members power a node on again once it is listed in `off`.
+        // The members power a node on again once it is listed in `pending_power_on`.
         let (has_ended, power_on) = if result.is_ok() {
             let is_fenced = job.succeed(cx.now);
             (is_fenced, job.current().and_then(MethodPlan::power_on_method).filter(|_| is_fenced))

@@ -35,13 +35,13 @@ pub(crate) struct MethodPlan {
     pub name: String,
     pub steps: Vec<DeviceStep>,
     /// The number of steps that must succeed to prove the fence. The later steps power the fenced node on again.
-    pub proof: usize,
+    pub proof_steps: usize,
     /// Why the method cannot work.
     pub problem: Option<String>,
 }
 
 impl DeviceStep {
-    /// Whether the step hits whichever incarnation is running at the time. Plinth storage, in contrast, refuses a specific
+    /// Whether the step affects whichever incarnation is running at the time. Plinth storage, in contrast, refuses a specific
     /// incarnation.
     pub fn hits_any_incarnation(&self) -> bool {
         matches!(self.verb, DeviceAction::Off | DeviceAction::Reboot)
@@ -57,13 +57,13 @@ impl MethodPlan {
         let unfences = |s: &DeviceStep| unfence.iter().any(|d| d.name == s.device);
         self.steps
             .iter()
-            .take(self.proof)
+            .take(self.proof_steps)
             .all(|s| !is_storage_fence_agent(agent_name(&s.parameters)) && !unfences(s))
     }
 
     /// Returns the method's name if it powers the node on again.
     pub fn power_on_method(&self) -> Option<String> {
-        (self.proof < self.steps.len()).then(|| self.name.clone())
+        (self.proof_steps < self.steps.len()).then(|| self.name.clone())
     }
 
     /// Returns the longest timeout among the method's devices.
@@ -73,7 +73,7 @@ impl MethodPlan {
 
     pub fn devices(&self) -> String {
         let mut names: Vec<&str> = Vec::new();
-        for step in self.steps.iter().take(self.proof) {
+        for step in self.steps.iter().take(self.proof_steps) {
             if !names.contains(&step.device.as_str()) {
                 names.push(&step.device);
             }
@@ -97,8 +97,8 @@ pub(crate) enum MethodError {
     Manual,
 }
 
-/// Builds a device's step, and returns whether its action was configured explicitly.
-fn step(
+/// Builds a device's step. The flag in the result is true if the action was configured explicitly.
+fn device_step(
     conf: &ClusterConf,
     name: &str,
     device: &MethodDevice,
@@ -127,8 +127,8 @@ fn step(
     Ok((step, configured_action.is_some()))
 }
 
-/// Builds a method's steps. A reboot that was not configured explicitly becomes off for all devices, then on for all. The node
-/// counts as fenced once the last supply is off, without waiting for the remaining steps.
+/// Builds a method's steps. A reboot that was not configured explicitly becomes an `off` step for each device, followed by an `on`
+/// step for each. The node counts as fenced once the last supply is off, without waiting for the remaining steps.
 fn plan_method(
     conf: &ClusterConf,
     node: &ClusterNode,
@@ -137,7 +137,7 @@ fn plan_method(
     let (mut steps, mut power_on) = (Vec::new(), Vec::new());
     for device in &method.devices {
         conf.fence_request(node, device)?;
-        let (mut step, is_action_configured) = step(conf, &node.name, device, None)?;
+        let (mut step, is_action_configured) = device_step(conf, &node.name, device, None)?;
         if step.verb == DeviceAction::Reboot && (!is_action_configured || method.devices.len() > 1) {
             step.verb = DeviceAction::Off;
             power_on.push(DeviceStep { verb: DeviceAction::On, delay: Duration::ZERO, ..step.clone() });
@@ -145,31 +145,31 @@ fn plan_method(
         steps.push(step);
     }
     steps.append(&mut power_on);
-    let proof = steps.iter().rposition(|s| s.verb != DeviceAction::On).map(|n| n + 1);
-    let proof = proof.ok_or(MethodError::NoOffAction)?;
-    Ok(MethodPlan { name: method.name.clone(), steps, proof, problem: None })
+    let proof_steps = steps.iter().rposition(|s| s.verb != DeviceAction::On).map(|n| n + 1);
+    let proof_steps = proof_steps.ok_or(MethodError::NoOffAction)?;
+    Ok(MethodPlan { name: method.name.clone(), steps, proof_steps, problem: None })
 }
 
-/// Returns a node's methods in order, excluding manual ones. If the node is `back` as a new incarnation, returns only the methods
-/// that cannot harm that incarnation.
-pub(crate) fn fencing(conf: &ClusterConf, node: NodeId, back: bool) -> Vec<MethodPlan> {
+/// Returns a node's methods in order, excluding manual ones. If the node has rejoined as a new incarnation, returns only the
+/// methods that cannot harm that incarnation.
+pub(crate) fn fence_plans(conf: &ClusterConf, node: NodeId, has_rejoined: bool) -> Vec<MethodPlan> {
     let Some(node) = conf.node(node) else { return Vec::new() };
     let is_applicable = |m: &&ha_conf::Method| {
-        let storage = |d| conf.parameters(d).is_ok_and(|p| agent_name(&p) == STORAGE_AGENT);
-        conf.is_automatic(m) && (!back || m.devices.iter().all(storage))
+        let is_storage = |d| conf.parameters(d).is_ok_and(|p| agent_name(&p) == STORAGE_AGENT);
+        conf.is_automatic(m) && (!has_rejoined || m.devices.iter().all(is_storage))
     };
     let methods = node.methods.iter().filter(is_applicable);
-    let faulty = |name: &str, fault| MethodPlan {
+    let unusable = |name: &str, problem| MethodPlan {
         name: name.to_owned(),
-        problem: Some(fault),
+        problem: Some(problem),
         ..MethodPlan::default()
     };
     methods
-        .map(|m| plan_method(conf, node, m).unwrap_or_else(|fault| faulty(&m.name, fault.to_string())))
+        .map(|m| plan_method(conf, node, m).unwrap_or_else(|error| unusable(&m.name, error.to_string())))
         .collect()
 }
 
-/// Whether `method_plans` contact only the witness of a two-node cluster, and only about Plinth's own initiator.
+/// Whether `method_plans` contact only the witness of a two-node cluster, and name no initiator other than Plinth's own.
 pub(crate) fn uses_only_witness(conf: &ClusterConf, method_plans: &[MethodPlan]) -> bool {
     let host = |server: &String| ha_conf::server(server.trim()).map(|(host, _)| host.to_owned());
     let witness = conf.quorumd.as_ref().and_then(|quorumd| quorumd.witness.as_ref()).and_then(host);
@@ -188,12 +188,12 @@ pub(crate) fn unfence_plan(conf: &ClusterConf, node: NodeId) -> MethodPlan {
     let Some(node) = conf.node(node) else { return MethodPlan::default() };
     let mut method_plan = MethodPlan { name: "unfence".into(), ..MethodPlan::default() };
     for device in &node.unfence {
-        match step(conf, &node.name, device, Some(DeviceAction::On)) {
+        match device_step(conf, &node.name, device, Some(DeviceAction::On)) {
             Ok((step, _)) => method_plan.steps.push(step),
-            Err(fault) => return MethodPlan { problem: Some(fault.to_string()), ..MethodPlan::default() },
+            Err(error) => return MethodPlan { problem: Some(error.to_string()), ..MethodPlan::default() },
         }
     }
-    method_plan.proof = method_plan.steps.len();
+    method_plan.proof_steps = method_plan.steps.len();
     method_plan
 }
 
@@ -203,11 +203,12 @@ pub(crate) fn unfence_plan(conf: &ClusterConf, node: NodeId) -> MethodPlan {
 ///
 /// A configured `delay`, even of 0, replaces this rule. Storage fencing needs no delay, because the storage rejects requests from
 /// a node that it has fenced.
-pub(crate) fn race(conf: &ClusterConf, me: NodeId, victim: NodeId, has_stalled: bool) -> Duration {
+pub(crate) fn race_head_start(conf: &ClusterConf, me: NodeId, victim: NodeId, has_stalled: bool) -> Duration {
     let devices = || conf.nodes.iter().flat_map(|n| &n.methods).flat_map(|m| &m.devices);
     let has_delay = devices().any(|d| conf.parameters(d).is_ok_and(|p| p.contains_key("delay")));
-    let storage = devices().all(|d| conf.parameters(d).is_ok_and(|p| agent_name(&p) == STORAGE_AGENT));
-    if !conf.cman.two_node || has_delay || storage {
+    let is_storage_only =
+        devices().all(|d| conf.parameters(d).is_ok_and(|p| agent_name(&p) == STORAGE_AGENT));
+    if !conf.cman.two_node || has_delay || is_storage_only {
         return Duration::ZERO;
     }
     RACE_HEAD_START * (u32::from(me > victim) + u32::from(has_stalled))
@@ -218,40 +219,42 @@ pub(crate) type PlannedCheck = (NodeId, String, String, Result<DeviceStep, Metho
 
 /// Builds a status request for every device of every node.
 pub(crate) fn drill(conf: &ClusterConf) -> Vec<PlannedCheck> {
-    let mut all = Vec::new();
+    let mut checks = Vec::new();
     for node in &conf.nodes {
         if node.methods.is_empty() {
-            all.push((node.id, String::new(), String::new(), Err(MethodError::NoMethod)));
+            checks.push((node.id, String::new(), String::new(), Err(MethodError::NoMethod)));
         }
         for method in &node.methods {
-            let fault = match method.devices.is_empty() {
+            let error = match method.devices.is_empty() {
                 true => Some(MethodError::NoDevice),
                 false if !conf.is_automatic(method) => Some(MethodError::Manual),
                 false => plan_method(conf, node, method).err(),
             };
             let mut checked: Vec<&MethodDevice> = Vec::new();
             for device in &method.devices {
-                let same = |d: &&MethodDevice| d.name == device.name && port(d) == port(device);
-                if checked.iter().any(same) {
+                let is_same_outlet = |d: &&MethodDevice| {
+                    d.name == device.name && outlet_parameters(d) == outlet_parameters(device)
+                };
+                if checked.iter().any(is_same_outlet) {
                     continue;
                 }
                 checked.push(device);
-                let step = match &fault {
-                    Some(fault) => Err(fault.clone()),
-                    None => step(conf, &node.name, device, Some(DeviceAction::Status)).map(|s| s.0),
+                let step = match &error {
+                    Some(error) => Err(error.clone()),
+                    None => device_step(conf, &node.name, device, Some(DeviceAction::Status)).map(|s| s.0),
                 };
-                all.push((node.id, method.name.clone(), device.name.clone(), step));
+                checks.push((node.id, method.name.clone(), device.name.clone(), step));
             }
-            if let (true, Some(fault)) = (method.devices.is_empty(), fault) {
-                all.push((node.id, method.name.clone(), String::new(), Err(fault)));
+            if let (true, Some(error)) = (method.devices.is_empty(), error) {
+                checks.push((node.id, method.name.clone(), String::new(), Err(error)));
             }
         }
     }
-    all
+    checks
 }
 
 /// Returns the attributes that distinguish two outlets of one device.
-fn port(device: &MethodDevice) -> Parameters {
+fn outlet_parameters(device: &MethodDevice) -> Parameters {
     let identifies_outlet =
         |(key, _): &(&String, &String)| !matches!(key.as_str(), "action" | "option" | "delay");
     device.parameters.iter().filter(identifies_outlet).map(|(k, v)| (k.clone(), v.clone())).collect()
@@ -268,7 +271,7 @@ mod tests {
              <device name=\"d\" {node}/></method></fence></clusternode></clusternodes><fencedevices><fencedevice name=\"d\" {device}/>\
              </fencedevices></cluster>"
         );
-        fencing(&ha_conf::parse(&text).unwrap(), NodeId(1), false)
+        fence_plans(&ha_conf::parse(&text).unwrap(), NodeId(1), false)
     }
 
     #[test]

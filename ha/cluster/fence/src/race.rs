@@ -8,9 +8,11 @@ use crate::state::FenceBroadcast;
 use crate::{Fence, FenceOutput, FenceProof};
 
 impl Fence {
-    /// Stops waiting for undelivered broadcasts, so that the race derives them again. Returns the proofs that remain valid.
+    /// Stops waiting for undelivered broadcasts, so that this node can generate them again during the race. Returns the proofs that
+    /// remain valid.
     ///
-    /// A node that was only cut off from storage may have rejoined since, in a view that was never installed here. It is fenced again.
+    /// A node that was only cut off from storage may have rejoined since, in a view that was never installed here. Its proof is
+    /// therefore dropped, and the node is fenced again.
     pub(crate) fn abandon_broadcasts(&mut self) -> Vec<FenceBroadcast> {
         let mut proofs = Vec::new();
         for broadcast in std::mem::take(&mut self.undelivered) {
@@ -23,7 +25,7 @@ impl Fence {
                 FenceBroadcast::Done { record, .. } => {
                     let unfence =
                         self.conf.node(record.node).map(|n| n.unfence.as_slice()).unwrap_or_default();
-                    let job = self.jobs.get(&record.node).filter(|job| job.is_proven && !job.undone);
+                    let job = self.jobs.get(&record.node).filter(|job| job.is_proven && !job.is_abandoned);
                     let is_off = job
                         .and_then(|job| job.current())
                         .map(|method_plan| method_plan.powers_node_off(unfence));

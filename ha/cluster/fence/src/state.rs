@@ -25,7 +25,7 @@ pub(crate) struct FenceMember {
     pub member_incarnation: MemberIncarnation,
     /// Whether the member has received the shared state.
     pub synced: bool,
-    /// Whether the member has been unfenced, and so could cause damage from now on.
+    /// Whether the member has been unfenced, and so may write to shared storage.
     pub usable: bool,
 }
 
@@ -51,9 +51,11 @@ pub(crate) struct FenceVictim {
     #[serde(rename = "carrier")]
     pub executor: Option<NodeId>,
     /// The number of failed attempts.
-    pub failed: u32,
+    #[serde(rename = "failed")]
+    pub failed_attempts: u32,
     /// The reason for the last failure.
-    pub last: Option<String>,
+    #[serde(rename = "last")]
+    pub last_error: Option<String>,
     /// Whether the victim has rejoined as a new incarnation.
     #[serde(rename = "back")]
     pub has_rejoined: bool,
@@ -97,8 +99,8 @@ pub(crate) enum FenceBroadcast {
     },
     /// The shared state as of the hello from `to`.
     State { epoch: Epoch, to: NodeId, shared: Box<AgreedFenceState> },
-    /// These incarnations are gone. Each one's flag is true if it announced a clean leave. In a fence race, a node that was never
-    /// unfenced becomes a victim too, because it could also fence its peer and continue.
+    /// These incarnations are gone. The flag in each entry is true if the node announced a clean leave. In a fence race, a node
+    /// that was never unfenced becomes a victim too, because it could also fence its peer and continue.
     Lost {
         epoch: Epoch,
         #[serde(rename = "lives")]
@@ -108,7 +110,7 @@ pub(crate) enum FenceBroadcast {
     /// These nodes have not joined since the cluster started.
     #[serde(rename = "Unseen")]
     NeverJoined(Vec<NodeId>),
-    /// The sender takes on fencing this victim.
+    /// The sender volunteers to fence this victim.
     #[serde(rename = "Begin")]
     Claim {
         node: NodeId,
@@ -145,18 +147,18 @@ pub(crate) enum FenceBroadcast {
     Usable(MemberIncarnation),
     /// The sender has released everything and is leaving.
     Leave(MemberIncarnation),
-    /// A switch powered off the node at the sender's request, and nobody is restoring power with that method. The sender will do
-    /// so.
+    /// A switch powered off the node at the sender's request, and nobody is restoring power with that method. The sender will
+    /// restore it.
     #[serde(rename = "Off")]
     PoweredOff { node: NodeId, method: String },
-    /// The sender has run the `unfence` devices of this configuration. It does not change [`AgreedFenceState`], because earlier releases log
-    /// and ignore it.
+    /// The sender has run the `unfence` devices of `config_version`. This message does not change [`AgreedFenceState`], because
+    /// earlier releases log and ignore it.
     Unfenced {
         #[serde(rename = "life")]
         member_incarnation: MemberIncarnation,
         config_version: u64,
     },
-    /// The disks that `node` has logged in to. Like `Unfenced`, it does not change [`AgreedFenceState`].
+    /// The disks that `node` has logged in to. Like `Unfenced`, this message does not change [`AgreedFenceState`].
     Disks { node: NodeId, disks: BTreeSet<u64> },
 }
 
@@ -169,7 +171,7 @@ impl FenceBroadcast {
 
     pub fn decode(bytes: &[u8]) -> Option<FenceBroadcast> {
         match postcard::take_from_bytes::<FenceBroadcast>(bytes) {
-            Ok((broadcast, [])) => Some(broadcast.readable()),
+            Ok((broadcast, [])) => Some(broadcast.sanitized()),
             _ => None,
         }
     }
@@ -188,7 +190,7 @@ pub(crate) enum FenceEffect {
 
 impl AgreedFenceState {
     /// Creates the initial state, when all members have just joined.
-    pub fn genesis(hellos: &BTreeMap<NodeId, Hello>, epoch: Epoch) -> Self {
+    pub fn initial(hellos: &BTreeMap<NodeId, Hello>, epoch: Epoch) -> Self {
         let mut shared = AgreedFenceState::default();
         for (&id, (member_incarnation, _)) in hellos {
             shared.members.insert(
@@ -214,18 +216,18 @@ impl AgreedFenceState {
     /// Whether the member's entry describes the incarnation that is in this view. A fresh member has no valid entry until it
     /// sends its hello, even if it had one before.
     pub fn is_in_view(&self, view: &View, id: NodeId) -> bool {
-        let (Some(known), Some(m)) = (self.members.get(&id), view.member(id)) else { return false };
-        let current =
-            m.standing == MemberStanding::Continuing || known.member_incarnation.since == view.id.epoch;
-        m.standing != MemberStanding::Stale
-            && m.incarnation == known.member_incarnation.incarnation
-            && current
+        let (Some(entry), Some(in_view)) = (self.members.get(&id), view.member(id)) else { return false };
+        let is_current =
+            in_view.standing == MemberStanding::Continuing || entry.member_incarnation.since == view.id.epoch;
+        in_view.standing != MemberStanding::Stale
+            && in_view.incarnation == entry.member_incarnation.incarnation
+            && is_current
     }
 
     /// Returns the members that can execute fencing in this view, sorted by ID. Members that are victims themselves are included
     /// only if no others are left.
     pub fn eligible_executors(&self, view: &View) -> Vec<NodeId> {
-        let all = self.members.iter().filter(|(id, known)| known.synced && self.is_in_view(view, **id));
+        let all = self.members.iter().filter(|(id, member)| member.synced && self.is_in_view(view, **id));
         let all: Vec<NodeId> = all.map(|(&id, _)| id).collect();
         let non_victims: Vec<NodeId> = all.iter().copied().filter(|&id| !self.is_fence_target(id)).collect();
         if non_victims.is_empty() { all } else { non_victims }
@@ -233,7 +235,7 @@ impl AgreedFenceState {
 
     /// Whether the member's current incarnation must be fenced.
     pub fn is_fence_target(&self, id: NodeId) -> bool {
-        let member_incarnation = self.members.get(&id).map(|k| k.member_incarnation);
+        let member_incarnation = self.members.get(&id).map(|member| member.member_incarnation);
         self.victims
             .get(&id)
             .is_some_and(|v| v.member_incarnation.is_some() && v.member_incarnation >= member_incarnation)
@@ -253,19 +255,19 @@ impl AgreedFenceState {
             return Vec::new();
         }
         self.powered_off.remove(&node);
-        let target = FenceVictim {
+        let new_victim = FenceVictim {
             member_incarnation,
             cause,
             executor: None,
-            failed: 0,
-            last: None,
+            failed_attempts: 0,
+            last_error: None,
             has_rejoined: false,
         };
-        self.victims.insert(node, target);
+        self.victims.insert(node, new_victim);
         vec![FenceEffect::Victim(node)]
     }
 
-    /// Removes `node` as the carrier of all victims.
+    /// Removes `node` as the executor of all victims.
     fn clear_executor(&mut self, node: NodeId) {
         for victim in self.victims.values_mut().filter(|v| v.executor == Some(node)) {
             victim.executor = None;
@@ -283,26 +285,27 @@ impl AgreedFenceState {
     pub fn apply(&mut self, view: &View, from: NodeId, broadcast: FenceBroadcast) -> Vec<FenceEffect> {
         match broadcast {
             FenceBroadcast::Hello { epoch, incarnation, .. } => {
-                self.hello(view, from, MemberIncarnation { incarnation, since: epoch })
+                self.apply_hello(view, from, MemberIncarnation { incarnation, since: epoch })
             }
             FenceBroadcast::State { epoch, to, .. } => {
-                let known = self.members.get_mut(&to).filter(|k| k.member_incarnation.since == epoch);
-                if let Some(known) = known.filter(|_| epoch == view.id.epoch) {
-                    known.synced = true;
+                let member =
+                    self.members.get_mut(&to).filter(|entry| entry.member_incarnation.since == epoch);
+                if let Some(member) = member.filter(|_| epoch == view.id.epoch) {
+                    member.synced = true;
                 }
                 Vec::new()
             }
             FenceBroadcast::Lost { epoch, incarnations, race } => {
-                let events = self.apply_lost(epoch, incarnations, race);
-                self.assign_executor(view, from, events)
+                let effects = self.apply_lost(epoch, incarnations, race);
+                self.assign_executor(view, from, effects)
             }
             FenceBroadcast::NeverJoined(nodes) if !self.is_startup_checked => {
                 self.is_startup_checked = true;
                 let missing: Vec<NodeId> =
                     nodes.into_iter().take(NODES_MAX).filter(|n| !self.ever_joined.contains(n)).collect();
-                let lose = |n| self.add_victim(n, None, FenceCause::NeverJoined);
-                let events = missing.into_iter().flat_map(lose).collect();
-                self.assign_executor(view, from, events)
+                let add_victim = |n| self.add_victim(n, None, FenceCause::NeverJoined);
+                let effects = missing.into_iter().flat_map(add_victim).collect();
+                self.assign_executor(view, from, effects)
             }
             FenceBroadcast::NeverJoined(_)
             | FenceBroadcast::Unfenced { .. }
@@ -316,18 +319,20 @@ impl AgreedFenceState {
                 else {
                     return Vec::new();
                 };
-                victim.failed = victim.failed.saturating_add(1);
-                victim.last = record.error.clone();
+                victim.failed_attempts = victim.failed_attempts.saturating_add(1);
+                victim.last_error = record.error.clone();
                 self.add_to_history(record.clone());
                 vec![FenceEffect::Failed(record)]
             }
             FenceBroadcast::Done { member_incarnation, record, power_on } => {
-                self.done(from, member_incarnation, record, power_on)
+                self.apply_done(from, member_incarnation, record, power_on)
             }
             FenceBroadcast::PowerOn(node) => {
                 let eligible_executors = self.eligible_executors(view);
-                let powered_off =
-                    self.powered_off.get_mut(&node).filter(|a| !eligible_executors.contains(&a.executor));
+                let powered_off = self
+                    .powered_off
+                    .get_mut(&node)
+                    .filter(|entry| !eligible_executors.contains(&entry.executor));
                 if let Some(powered_off) = powered_off.filter(|_| eligible_executors.contains(&from)) {
                     powered_off.executor = from;
                 }
@@ -344,18 +349,19 @@ impl AgreedFenceState {
                 Vec::new()
             }
             FenceBroadcast::Request { node, member_incarnation } => {
-                self.request(view, from, node, member_incarnation)
+                self.apply_request(view, from, node, member_incarnation)
             }
             FenceBroadcast::Usable(member_incarnation) => {
-                let known = self
+                let member = self
                     .members
                     .get_mut(&from)
-                    .filter(|k| k.member_incarnation == member_incarnation && !k.usable);
-                let was_admitted = known.map(|k| k.usable = true).is_some();
+                    .filter(|entry| entry.member_incarnation == member_incarnation && !entry.usable);
+                let was_admitted = member.map(|entry| entry.usable = true).is_some();
                 if was_admitted { vec![FenceEffect::Unfenced(from, member_incarnation)] } else { Vec::new() }
             }
             FenceBroadcast::Leave(member_incarnation) => {
-                if self.members.get(&from).is_some_and(|k| k.member_incarnation == member_incarnation) {
+                if self.members.get(&from).is_some_and(|entry| entry.member_incarnation == member_incarnation)
+                {
                     self.members.remove(&from);
                     self.clear_executor(from);
                 }
@@ -364,32 +370,34 @@ impl AgreedFenceState {
         }
     }
 
-    fn hello(
+    fn apply_hello(
         &mut self,
         view: &View,
         from: NodeId,
         member_incarnation: MemberIncarnation,
     ) -> Vec<FenceEffect> {
-        let present =
+        let is_in_view =
             view.active_members().any(|m| m.id == from && m.incarnation == member_incarnation.incarnation);
-        let known = self.members.get(&from).copied();
+        let member = self.members.get(&from).copied();
         if member_incarnation.since != view.id.epoch
-            || !present
-            || known.is_some_and(|k| k.member_incarnation == member_incarnation)
+            || !is_in_view
+            || member.is_some_and(|entry| entry.member_incarnation == member_incarnation)
         {
             return Vec::new();
         }
         self.members.insert(from, FenceMember { member_incarnation, synced: false, usable: false });
         self.ever_joined.insert(from);
         self.clear_executor(from);
-        let old = known.filter(|k| k.usable);
-        let events = old
-            .map(|k| self.add_victim(from, Some(k.member_incarnation), FenceCause::Lost(view.id.epoch)))
+        let previous = member.filter(|entry| entry.usable);
+        let effects = previous
+            .map(|entry| {
+                self.add_victim(from, Some(entry.member_incarnation), FenceCause::Lost(view.id.epoch))
+            })
             .unwrap_or_default();
         if let Some(victim) = self.victims.get_mut(&from) {
             victim.has_rejoined = true;
         }
-        events
+        effects
     }
 
     fn apply_lost(
@@ -398,40 +406,43 @@ impl AgreedFenceState {
         incarnations: Vec<(NodeId, MemberIncarnation, bool)>,
         race: bool,
     ) -> Vec<FenceEffect> {
-        let mut events = Vec::new();
-        for (node, member_incarnation, clean) in incarnations {
-            let known =
-                self.members.get(&node).copied().filter(|k| k.member_incarnation == member_incarnation);
-            if known.is_none() && !race {
+        let mut effects = Vec::new();
+        for (node, member_incarnation, left_cleanly) in incarnations {
+            let member = self
+                .members
+                .get(&node)
+                .copied()
+                .filter(|entry| entry.member_incarnation == member_incarnation);
+            if member.is_none() && !race {
                 continue;
             }
             self.members.remove(&node);
             self.clear_executor(node);
-            if let Some(victim) = self.victims.get_mut(&node).filter(|_| !clean) {
+            if let Some(victim) = self.victims.get_mut(&node).filter(|_| !left_cleanly) {
                 victim.has_rejoined = false;
             }
-            // A node that was never unfenced cannot cause any damage.
-            if !clean && (race || known.is_some_and(|k| k.usable)) {
-                events.extend(self.add_victim(node, Some(member_incarnation), FenceCause::Lost(epoch)));
+            // A node that was never unfenced cannot have written anything.
+            if !left_cleanly && (race || member.is_some_and(|entry| entry.usable)) {
+                effects.extend(self.add_victim(node, Some(member_incarnation), FenceCause::Lost(epoch)));
             }
         }
-        events
+        effects
     }
 
-    /// Makes the first member that reports a lost node its carrier.
+    /// Makes the first member that reports a lost node that node's executor.
     fn assign_executor(
         &mut self,
         view: &View,
         from: NodeId,
-        mut events: Vec<FenceEffect>,
+        mut effects: Vec<FenceEffect>,
     ) -> Vec<FenceEffect> {
-        for event in events.clone() {
-            if let FenceEffect::Victim(node) = event {
+        for effect in effects.clone() {
+            if let FenceEffect::Victim(node) = effect {
                 let member_incarnation = self.victims.get(&node).and_then(|v| v.member_incarnation);
-                events.extend(self.apply_claim(view, from, node, member_incarnation));
+                effects.extend(self.apply_claim(view, from, node, member_incarnation));
             }
         }
-        events
+        effects
     }
 
     fn apply_claim(
@@ -446,11 +457,11 @@ impl AgreedFenceState {
         else {
             return Vec::new();
         };
-        // A node never fences itself, only the remains of its earlier incarnation.
-        let itself = from == node && !victim.has_rejoined;
-        if victim.executor.is_some_and(|c| eligible_executors.contains(&c))
+        // A node never fences its current incarnation, but it may fence an earlier one.
+        let is_self_fence = from == node && !victim.has_rejoined;
+        if victim.executor.is_some_and(|executor| eligible_executors.contains(&executor))
             || !eligible_executors.contains(&from)
-            || itself
+            || is_self_fence
         {
             return Vec::new();
         }
@@ -458,7 +469,7 @@ impl AgreedFenceState {
         vec![FenceEffect::Claimed(node, from)]
     }
 
-    fn done(
+    fn apply_done(
         &mut self,
         from: NodeId,
         member_incarnation: Option<MemberIncarnation>,
@@ -466,16 +477,18 @@ impl AgreedFenceState {
         power_on: Option<String>,
     ) -> Vec<FenceEffect> {
         let node = record.node;
-        let later = self.victims.get(&node).is_some_and(|v| v.member_incarnation > member_incarnation);
-        if let Some(method) = power_on.filter(|_| !later) {
+        let has_later_victim =
+            self.victims.get(&node).is_some_and(|v| v.member_incarnation > member_incarnation);
+        if let Some(method) = power_on.filter(|_| !has_later_victim) {
             self.powered_off.insert(node, PoweredOffNode { executor: from, method });
         }
         // Fencing an earlier incarnation does not end a later one, and no incarnation is fenced twice.
-        if later || !self.victims.contains_key(&node) {
+        if has_later_victim || !self.victims.contains_key(&node) {
             return Vec::new();
         }
         self.victims.remove(&node);
-        if self.members.get(&node).is_some_and(|k| Some(k.member_incarnation) <= member_incarnation) {
+        if self.members.get(&node).is_some_and(|member| Some(member.member_incarnation) <= member_incarnation)
+        {
             self.members.remove(&node);
             self.clear_executor(node);
         }
@@ -483,7 +496,7 @@ impl AgreedFenceState {
         vec![FenceEffect::Fenced(member_incarnation, record)]
     }
 
-    fn request(
+    fn apply_request(
         &mut self,
         view: &View,
         from: NodeId,
@@ -493,7 +506,7 @@ impl AgreedFenceState {
         let has_other_executor =
             self.eligible_executors(view).iter().any(|&id| id != node && !self.is_fence_target(id));
         if !has_other_executor
-            || self.members.get(&node).is_none_or(|k| k.member_incarnation != member_incarnation)
+            || self.members.get(&node).is_none_or(|member| member.member_incarnation != member_incarnation)
         {
             return Vec::new();
         }

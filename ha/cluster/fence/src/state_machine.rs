@@ -64,7 +64,7 @@ pub struct Fence {
     /// When this node last resumed after a stall.
     pub(crate) resumed_from_stall_at: Option<Mono>,
     /// The last fenced incarnation of each node, for use in a fence race.
-    pub(crate) ended: BTreeMap<NodeId, Incarnation>,
+    pub(crate) last_fenced: BTreeMap<NodeId, Incarnation>,
     /// Whether the view is about to be replaced, so that no new work may start.
     pub(crate) interrupted: bool,
     group: BTreeSet<NodeId>,
@@ -72,12 +72,12 @@ pub struct Fence {
     /// The state that all members share. `None` until this node has received it.
     pub(crate) shared: Option<AgreedFenceState>,
     /// When this node received the shared state.
-    pub(crate) synced: Mono,
+    pub(crate) synced_at: Mono,
     /// This node's broadcasts that have not been delivered yet.
     pub(crate) undelivered: Vec<FenceBroadcast>,
     /// When this node learned of each victim.
     pub(crate) victim_known_since: BTreeMap<NodeId, Mono>,
-    /// The lease expiry of each lost node, which may not know that it was lost.
+    /// When the lease of each lost node expires. Until then, the node may not know that it was declared lost.
     pub(crate) lease_expiries: BTreeMap<NodeId, Mono>,
     /// Set when returning nodes restore quorum: the time, and the former members that are still missing and may be about to
     /// return too.
@@ -87,15 +87,15 @@ pub struct Fence {
     /// When each node was last known to be in the process of being powered on.
     pub(crate) power_on_seen_at: BTreeMap<NodeId, Mono>,
     /// The members that announced a clean leave.
-    pub(crate) clean: BTreeSet<(NodeId, MemberIncarnation)>,
+    pub(crate) clean_leavers: BTreeSet<(NodeId, MemberIncarnation)>,
     pub(crate) jobs: BTreeMap<NodeId, FenceJob>,
     pub(crate) abandoned_requests: BTreeMap<u64, AbandonedRequest>,
     /// The outstanding device requests that may still power off a node.
     pub(crate) power_off_requests: BTreeMap<u64, PowerOffRequest>,
     /// Late successes of abandoned requests, held back while another request may still power off the node.
-    pub(crate) proofs: BTreeMap<NodeId, AbandonedRequest>,
-    /// The nodes that an abandoned method powered off, or cut one of several supplies of, with the method's name. That method
-    /// powers them on again, regardless of who fences them in the end, or how.
+    pub(crate) deferred_successes: BTreeMap<NodeId, AbandonedRequest>,
+    /// The nodes that an abandoned method has powered off, fully or at one of several supplies, each with the method's name. That
+    /// method powers the node on again, regardless of how the fence is eventually completed.
     pub(crate) pending_power_on: BTreeSet<(NodeId, String)>,
     /// Nodes that an operator confirmed to be off while the starting cluster still waited for them.
     pub(crate) confirmed_off: BTreeMap<NodeId, FenceRecord>,
@@ -119,23 +119,23 @@ impl Fence {
             race: None,
             lone_start: None,
             resumed_from_stall_at: None,
-            ended: BTreeMap::new(),
+            last_fenced: BTreeMap::new(),
             interrupted: true,
             group: BTreeSet::new(),
             join_progress: JoinProgress::default(),
             shared: None,
-            synced: Mono::ZERO,
+            synced_at: Mono::ZERO,
             undelivered: Vec::new(),
             victim_known_since: BTreeMap::new(),
             lease_expiries: BTreeMap::new(),
             awaited_members: None,
             slow_starts: BTreeMap::new(),
             power_on_seen_at: BTreeMap::new(),
-            clean: BTreeSet::new(),
+            clean_leavers: BTreeSet::new(),
             jobs: BTreeMap::new(),
             abandoned_requests: BTreeMap::new(),
             power_off_requests: BTreeMap::new(),
-            proofs: BTreeMap::new(),
+            deferred_successes: BTreeMap::new(),
             pending_power_on: BTreeSet::new(),
             confirmed_off: BTreeMap::new(),
             unfencing: Unfencing::default(),
@@ -157,26 +157,26 @@ impl Fence {
         self.resumed_from_stall_at = Some(cx.now);
     }
 
-    /// Starts a fence race: one of two nodes is alone, and must fence its peer before it may continue. `view` counts as quorate
-    /// for that purpose, and the node's broadcasts reach only itself ([`Fence::deliver_own_broadcast`]). If the nodes reconnect before a
-    /// device has been run, the previous state is restored. `alone` is set if the node has just started and has no state.
-    pub fn race(&mut self, cx: Cx, mut view: View, alone: Option<LoneStartPolicy>) {
-        if alone.is_some() {
+    /// Starts a fence race: one of two nodes is alone, and must fence its peer before it may continue. `view` counts as quorate for
+    /// fencing, and the node's broadcasts reach only itself ([`Fence::deliver_own_broadcast`]). If the nodes reconnect before a
+    /// device has been run, the previous state is restored. `lone_start` is set if the node has just started and has no state.
+    pub fn race(&mut self, cx: Cx, mut view: View, lone_start: Option<LoneStartPolicy>) {
+        if lone_start.is_some() {
             self.group = BTreeSet::from([self.me]);
             self.continue_standalone(&mut view);
         }
-        self.lone_start = alone;
+        self.lone_start = lone_start;
         let mut proofs = Vec::new();
         if self.race.is_none() {
-            self.ended.clear();
+            self.last_fenced.clear();
             proofs = self.abandon_broadcasts();
         }
-        let before = || FenceRace {
+        let new_race = || FenceRace {
             shared: self.shared.clone(),
             last_quorate_view: self.last_quorate_view.clone(),
             received: Vec::new(),
         };
-        let race = self.race.take().unwrap_or_else(before);
+        let race = self.race.take().unwrap_or_else(new_race);
         self.race = Some(race);
         self.enter_view(cx, view);
         // A node that had to discard its state has no proofs either.
@@ -200,9 +200,10 @@ impl Fence {
 
     /// Marks this node as continuing, so that it keeps the state that it has built since it started alone.
     fn continue_standalone(&mut self, view: &mut View) {
-        let before = self.lone_start.take();
-        if let ([own], true) = (&mut view.members[..], before.is_some() && self.shared.is_some()) {
-            own.standing = MemberStanding::Continuing;
+        let lone_start = self.lone_start.take();
+        if let ([local_member], true) = (&mut view.members[..], lone_start.is_some() && self.shared.is_some())
+        {
+            local_member.standing = MemberStanding::Continuing;
         }
     }
 
@@ -229,20 +230,20 @@ impl Fence {
             self.discard_state(cx);
         }
         self.track_missing_members(cx, &view);
-        let clean = |id: &NodeId| view.left_cleanly.contains(id);
+        let left_cleanly = |id: &NodeId| view.left_cleanly.contains(id);
         if view.quorate {
             if let Some(shared) = &self.shared {
-                let left = shared.members.iter().filter(|(id, _)| clean(id));
-                self.clean.extend(left.map(|(&id, known)| (id, known.member_incarnation)));
+                let left = shared.members.iter().filter(|(id, _)| left_cleanly(id));
+                self.clean_leavers.extend(left.map(|(&id, member)| (id, member.member_incarnation)));
             } else {
-                self.join_progress.failed.extend(view.left.iter().filter(|(id, _)| !clean(id)));
+                self.join_progress.failed.extend(view.left.iter().filter(|(id, _)| !left_cleanly(id)));
             }
         } else {
             self.abandon(cx);
         }
         if view.quorate || standing != MemberStanding::Continuing {
-            let gone = std::mem::take(&mut self.join_progress.failed);
-            self.join_progress = JoinProgress { failed: gone, ..JoinProgress::default() };
+            let failed = std::mem::take(&mut self.join_progress.failed);
+            self.join_progress = JoinProgress { failed, ..JoinProgress::default() };
         }
         // A fresh member is not in the group yet, even if an earlier incarnation was. Groups change only with quorate views.
         if view.quorate && self.race.is_none() {
@@ -270,15 +271,18 @@ impl Fence {
         }
     }
 
-    /// Reports that a node that is about to be lost was heard recently, and holds a lease until `until`. No device is run against
-    /// it before then.
+    /// Reports that a node that is about to be lost sent a heartbeat recently, and holds a lease until `until`. No device is run
+    /// against it before then.
     pub fn record_peer_lease(&mut self, node: NodeId, until: Mono) {
         self.lease_expiries.insert(node, until);
     }
 
     /// Extends the wait for `node` if it is missing at cluster startup.
     pub fn expect(&mut self, node: NodeId, reason: SlowStartReason) {
-        self.slow_starts.entry(node).and_modify(|known| *known = reason.max(*known)).or_insert(reason);
+        self.slow_starts
+            .entry(node)
+            .and_modify(|existing| *existing = reason.max(*existing))
+            .or_insert(reason);
     }
 
     /// Reports a change in the members of the group `fence`.
@@ -297,21 +301,23 @@ impl Fence {
         self.disks.by_node.clear();
         self.victim_known_since.clear();
         self.awaited_members = None;
-        self.clean.clear();
+        self.clean_leavers.clear();
         self.abandon(cx);
         self.abandoned_requests.clear();
-        self.proofs.clear();
+        self.deferred_successes.clear();
     }
 
     /// Sends the hello once all members can receive it. A node that is in the view but not yet in the group would miss it.
     fn send_hello(&mut self) {
         let Some(view) = self.view.as_ref().filter(|v| v.quorate && !self.interrupted) else { return };
-        let all = view.active_members().all(|m| self.group.contains(&m.id));
+        let is_group_complete = view.active_members().all(|m| self.group.contains(&m.id));
         let me = view.active_members().find(|m| m.id == self.me);
-        if let (Some(me), true, false, None) = (me, all, self.join_progress.is_hello_sent, &self.shared) {
-            let gone = self.join_progress.failed.iter().copied().collect();
+        if let (Some(me), true, false, None) =
+            (me, is_group_complete, self.join_progress.is_hello_sent, &self.shared)
+        {
+            let failed = self.join_progress.failed.iter().copied().collect();
             let broadcast =
-                FenceBroadcast::Hello { epoch: view.id.epoch, incarnation: me.incarnation, failed: gone };
+                FenceBroadcast::Hello { epoch: view.id.epoch, incarnation: me.incarnation, failed };
             self.join_progress.is_hello_sent = true;
             self.send_broadcast(broadcast);
         }
@@ -353,7 +359,7 @@ impl Fence {
             return;
         };
         if from == self.me
-            && let Some(n) = self.undelivered.iter().position(|w| *w == broadcast)
+            && let Some(n) = self.undelivered.iter().position(|pending| *pending == broadcast)
         {
             self.undelivered.remove(n);
         }
@@ -372,7 +378,7 @@ impl Fence {
     fn apply(&mut self, cx: Cx, view: &View, from: NodeId, broadcast: FenceBroadcast) {
         match &broadcast {
             FenceBroadcast::Disks { node, disks } => self.record_disks(from, *node, disks),
-            // Report again for the joining node.
+            // Forget this node's own disk report, so that it is broadcast again for the joining node.
             FenceBroadcast::Hello { .. } => drop(self.disks.by_node.remove(&self.me)),
             _ => {}
         }
@@ -382,7 +388,7 @@ impl Fence {
             matches!(broadcast, FenceBroadcast::Hello { epoch, .. } if epoch == view.id.epoch);
         match &broadcast {
             FenceBroadcast::Unfenced { member_incarnation, config_version } => {
-                self.unfencing.report(from, *member_incarnation, *config_version);
+                self.unfencing.record_report(from, *member_incarnation, *config_version);
             }
             FenceBroadcast::Done { member_incarnation: None, record, .. }
                 if record.proof == FenceProof::Acknowledged && !shared.is_startup_checked =>
@@ -391,25 +397,25 @@ impl Fence {
             }
             _ => {}
         }
-        let events = shared.apply(view, from, broadcast);
-        let known = shared.members.get(&from).is_some_and(|k| k.synced);
-        if requests_state && !known && shared.eligible_executors(view).first() == Some(&self.me) {
+        let effects = shared.apply(view, from, broadcast);
+        let is_synced = shared.members.get(&from).is_some_and(|member| member.synced);
+        if requests_state && !is_synced && shared.eligible_executors(view).first() == Some(&self.me) {
             let shared = Box::new(shared.clone());
             self.report_disks();
             self.resend_disk_reports();
             self.send_broadcast(FenceBroadcast::State { epoch: view.id.epoch, to: from, shared });
         }
-        for event in events {
-            self.handle_effect(cx, event);
+        for effect in effects {
+            self.handle_effect(cx, effect);
         }
     }
 
     /// Handles a message while this node does not have the shared state yet.
     fn handle_while_joining(&mut self, cx: Cx, view: &View, from: NodeId, broadcast: FenceBroadcast) {
         match broadcast {
-            FenceBroadcast::Hello { epoch, incarnation, failed: ref gone } if epoch == view.id.epoch => {
+            FenceBroadcast::Hello { epoch, incarnation, ref failed } if epoch == view.id.epoch => {
                 let member_incarnation = MemberIncarnation { incarnation, since: epoch };
-                self.join_progress.received.insert(from, (member_incarnation, gone.clone()));
+                self.join_progress.received.insert(from, (member_incarnation, failed.clone()));
                 if from == self.me {
                     self.join_progress.backlog = Some(Vec::new());
                 } else if let Some(backlog) = &mut self.join_progress.backlog {
@@ -417,7 +423,7 @@ impl Fence {
                 }
                 // Every member has sent a hello, so none of them has existing state.
                 if view.active_members().all(|m| self.join_progress.received.contains_key(&m.id)) {
-                    let shared = AgreedFenceState::genesis(&self.join_progress.received, epoch);
+                    let shared = AgreedFenceState::initial(&self.join_progress.received, epoch);
                     self.adopt_state(cx, shared);
                 }
             }
@@ -443,21 +449,21 @@ impl Fence {
 
     fn adopt_state(&mut self, cx: Cx, shared: AgreedFenceState) {
         self.join_progress.failed.clear();
-        self.synced = cx.now;
+        self.synced_at = cx.now;
         self.victim_known_since = shared.victims.keys().map(|&id| (id, cx.now)).collect();
-        for (&node, known) in shared.members.iter().filter(|(_, known)| known.usable) {
+        for (&node, member) in shared.members.iter().filter(|(_, member)| member.usable) {
             self.outputs.push_back(FenceOutput::Unfenced {
                 node,
-                incarnation: known.member_incarnation.incarnation,
-                epoch: known.member_incarnation.since,
+                incarnation: member.member_incarnation.incarnation,
+                epoch: member.member_incarnation.since,
             });
         }
         self.power_on_seen_at = shared.powered_off.keys().map(|&id| (id, cx.now)).collect();
         self.shared = Some(shared);
     }
 
-    fn handle_effect(&mut self, cx: Cx, event: FenceEffect) {
-        match event {
+    fn handle_effect(&mut self, cx: Cx, effect: FenceEffect) {
+        match effect {
             FenceEffect::Victim(node) => {
                 self.victim_known_since.insert(node, cx.now);
             }
@@ -486,9 +492,11 @@ impl Fence {
                     }
                     FenceProof::Returned => format!("averting fence of node {name:?}: {}", record.by),
                 });
-                let (incarnation, epoch) =
-                    (member_incarnation.map(|l| l.incarnation), member_incarnation.map(|l| l.since));
-                self.ended.extend(incarnation.map(|i| (node, i)));
+                let (incarnation, epoch) = (
+                    member_incarnation.map(|fenced| fenced.incarnation),
+                    member_incarnation.map(|fenced| fenced.since),
+                );
+                self.last_fenced.extend(incarnation.map(|i| (node, i)));
                 self.outputs.push_back(FenceOutput::Fenced {
                     node,
                     incarnation,
@@ -538,20 +546,24 @@ impl Fence {
         if shared.victims.get(&node).is_some_and(|v| !v.has_rejoined) {
             return Ok(());
         }
-        let known = shared.members.get(&node).ok_or_else(|| FenceRefusal::NoMember(self.name(node)))?;
+        let member = shared.members.get(&node).ok_or_else(|| FenceRefusal::NoMember(self.name(node)))?;
         if !shared.eligible_executors(view).iter().any(|&id| id != node) {
             return Err(FenceRefusal::NoExecutor(self.name(node)));
         }
-        let member_incarnation = known.member_incarnation;
+        let member_incarnation = member.member_incarnation;
         self.send_broadcast(FenceBroadcast::Request { node, member_incarnation });
         self.run_due_work(cx);
         Ok(())
     }
 
-    /// Announces a clean leave, after this node has released everything that could cause damage. [`FenceOutput::Released`] follows.
+    /// Announces a clean leave, after this node has released all shared resources. [`FenceOutput::Released`] follows.
     pub fn leave(&mut self, _cx: Cx) {
-        let own = self.shared.as_ref().and_then(|s| s.members.get(&self.me)).map(|k| k.member_incarnation);
-        match own {
+        let local_incarnation = self
+            .shared
+            .as_ref()
+            .and_then(|s| s.members.get(&self.me))
+            .map(|member| member.member_incarnation);
+        match local_incarnation {
             Some(member_incarnation) => self.send_broadcast(FenceBroadcast::Leave(member_incarnation)),
             None => self.outputs.push_back(FenceOutput::Released),
         }
@@ -564,7 +576,7 @@ impl Fence {
         self.replan(cx);
     }
 
-    /// Plans waiting jobs again. Jobs that have started finish first.
+    /// Discards the jobs that have not run a device yet, so that they are planned again. The other jobs finish first.
     pub(crate) fn replan(&mut self, cx: Cx) {
         self.jobs.retain(|_, job| job.is_method_in_progress() || job.is_proven);
         self.run_due_work(cx);
@@ -600,8 +612,8 @@ impl Fence {
 
     /// Whether new work may start: the view is quorate, and this node takes part in it and has not been fenced.
     pub(crate) fn is_operational(&self) -> bool {
-        let known = self.shared.as_ref().is_some_and(|s| s.members.contains_key(&self.me));
-        known && !self.interrupted && self.view.as_ref().is_some_and(|v| v.quorate)
+        let is_member = self.shared.as_ref().is_some_and(|s| s.members.contains_key(&self.me));
+        is_member && !self.interrupted && self.view.as_ref().is_some_and(|v| v.quorate)
     }
 
     pub(crate) fn waited_ms(&self, cx: Cx, node: NodeId) -> u64 {

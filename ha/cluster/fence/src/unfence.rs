@@ -1,8 +1,8 @@
 //! Unfencing: a node runs its `unfence` devices before it is used, and again when cluster.conf changes them.
 //!
-//! In the second case the node is already writing. If it were fenced while it registers with a disk, the registration could
-//! arrive after the fence and undo it. Until the node reports that it has finished, those devices therefore fence it only after
-//! its own request must have timed out.
+//! In the second case the node is already writing. If it were fenced while it registers with a disk, the registration could arrive
+//! after the fence and undo it. If the node fails before it reports that it has finished, a fence through those devices therefore
+//! waits until the node's own request has timed out.
 //!
 //! `fence_scsi` also succeeds if the key that it removes is not registered, so all nodes must agree on each other's keys. A node
 //! uses that agent only with the cluster's configuration, and a configuration cannot change the key of a node that may be
@@ -51,22 +51,27 @@ pub(crate) struct Unfencing {
     earlier_keys: BTreeMap<NodeId, ReservationKeys>,
     /// Whether this node's configuration may differ from the cluster's.
     is_conf_in_doubt: bool,
-    /// The startup fences that were under way when this incarnation joined, each with its number of failed attempts at that time.
+    /// The startup fences that were in progress when this incarnation joined, each with its number of failed attempts at that time.
     earlier_fences: Option<(MemberIncarnation, BTreeMap<NodeId, u32>)>,
     /// The `config_version` of this node's current attempt.
-    attempt: u64,
+    attempt_version: u64,
     /// Why this node's last attempt failed.
     pub error: Option<String>,
 }
 
 impl Unfencing {
-    pub fn report(&mut self, node: NodeId, member_incarnation: MemberIncarnation, config_version: u64) {
+    pub fn record_report(
+        &mut self,
+        node: NodeId,
+        member_incarnation: MemberIncarnation,
+        config_version: u64,
+    ) {
         self.reported.insert(node, (member_incarnation, config_version));
     }
 
     /// Whether the member's devices have changed since it last ran them.
     pub fn is_pending(&self, node: NodeId, member_incarnation: MemberIncarnation) -> bool {
-        let required = self.required.get(&node).filter(|(of, _)| *of == member_incarnation);
+        let required = self.required.get(&node).filter(|(recorded, _)| *recorded == member_incarnation);
         required.is_some_and(|required| self.reported.get(&node) < Some(required))
     }
 }
@@ -89,30 +94,30 @@ impl Fence {
 
     /// Returns the state of the registrations with `disks`, for a request about `target`.
     pub fn registrations(&self, target: NodeId, disks: &[&str]) -> Registrations {
-        let own = self.shared.as_ref().and_then(|shared| shared.members.get(&self.me));
+        let local_member = self.shared.as_ref().and_then(|shared| shared.members.get(&self.me));
         let (is_joining, is_starting) =
-            (!own.is_some_and(|member| member.usable), !self.is_startup_fencing_done());
-        let mut state = Registrations {
+            (!local_member.is_some_and(|member| member.usable), !self.is_startup_fencing_done());
+        let mut registrations = Registrations {
             is_joining,
             is_starting,
             other_disks: self.other_disks(),
             ..Registrations::default()
         };
         let Some(shared) = self.shared.as_ref().filter(|shared| !shared.ever_joined.contains(&target)) else {
-            return state;
+            return registrations;
         };
         for node in self.conf.nodes.iter().filter(|node| node.id != target) {
             let Some(member) = shared.members.get(&node.id) else {
-                state.absent.push(node.id);
+                registrations.absent.push(node.id);
                 continue;
             };
             let is_unfenced = member.usable && !self.unfencing.is_pending(node.id, member.member_incarnation);
-            state.awaits_member |= !is_unfenced;
+            registrations.awaits_member |= !is_unfenced;
             if !is_unfenced || !self.conf.registers_with(node, disks) {
-                state.unregistered.push(node.id);
+                registrations.unregistered.push(node.id);
             }
         }
-        state
+        registrations
     }
 
     /// Sets whether this node's configuration is known to be the cluster's. Returns whether that has changed.
@@ -122,7 +127,7 @@ impl Fence {
         }
         let has_changed = std::mem::replace(&mut self.unfencing.is_conf_in_doubt, !is_agreed) == is_agreed;
         let mut method_plans = self.conf.nodes.iter().flat_map(|node| {
-            plan::fencing(&self.conf, node.id, false)
+            plan::fence_plans(&self.conf, node.id, false)
                 .into_iter()
                 .chain([plan::unfence_plan(&self.conf, node.id)])
         });
@@ -132,17 +137,18 @@ impl Fence {
         has_changed
     }
 
-    /// Marks the methods that could remove an outdated key as faulty.
+    /// Marks the `fence_scsi` methods as unusable while this node's configuration is in doubt, because they could remove the wrong
+    /// key.
     pub(crate) fn reject_stale_key_methods(&self, method_plans: &mut [MethodPlan]) {
         for method_plan in method_plans
             .iter_mut()
             .filter(|method_plan| self.unfencing.is_conf_in_doubt && uses_reservations(method_plan))
         {
-            let fault = "this node does not have the cluster's cluster.conf yet, so its fence_scsi keys may be wrong; if this \
+            let problem = "this node does not have the cluster's cluster.conf yet, so its fence_scsi keys may be wrong; if this \
                          persists, stop plinthd on this node so that another member fences";
             *method_plan = MethodPlan {
                 name: method_plan.name.clone(),
-                problem: Some(fault.into()),
+                problem: Some(problem.into()),
                 ..MethodPlan::default()
             };
         }
@@ -166,29 +172,29 @@ impl Fence {
         self.unfencing.required.values_mut().for_each(|(_, version)| *version = next.version.min(*version));
         self.record_keys();
         self.unfencing.earlier_keys.retain(|node, _| next.node(*node).is_some());
-        for (&node, known) in self.shared.iter().flat_map(|shared| &shared.members) {
+        for (&node, member) in self.shared.iter().flat_map(|shared| &shared.members) {
             let (method_plan, before) =
                 (plan::unfence_plan(next, node), plan::unfence_plan(&self.conf, node));
             if method_plan.steps.is_empty() && method_plan.problem.is_none() {
                 self.unfencing.required.remove(&node);
             } else if method_plan != before {
-                self.unfencing.required.insert(node, (known.member_incarnation, next.version));
+                self.unfencing.required.insert(node, (member.member_incarnation, next.version));
             }
         }
     }
 
-    /// Whether this node, described by `known`, has to run its devices.
-    pub(crate) fn needs_unfencing(&self, known: &FenceMember) -> bool {
-        !known.usable || !self.is_in_race() && self.unfencing.is_pending(self.me, known.member_incarnation)
+    /// Whether this node, described by `member`, has to run its devices.
+    pub(crate) fn needs_unfencing(&self, member: &FenceMember) -> bool {
+        !member.usable || !self.is_in_race() && self.unfencing.is_pending(self.me, member.member_incarnation)
     }
 
     /// Starts this node's unfencing, unless it is running or its result is being broadcast.
     pub(crate) fn unfence(&mut self, cx: Cx, member_incarnation: MemberIncarnation) {
-        let is_result = |broadcast: &FenceBroadcast| matches!(broadcast, FenceBroadcast::Usable(of) | FenceBroadcast::Unfenced { member_incarnation: of, .. } if *of == member_incarnation);
+        let is_result = |broadcast: &FenceBroadcast| matches!(broadcast, FenceBroadcast::Usable(reported) | FenceBroadcast::Unfenced { member_incarnation: reported, .. } if *reported == member_incarnation);
         if self.undelivered.iter().any(is_result) || self.jobs.contains_key(&self.me) {
             return;
         }
-        self.unfencing.attempt = self.conf.version;
+        self.unfencing.attempt_version = self.conf.version;
         let method_plan = plan::unfence_plan(&self.conf, self.me);
         if method_plan.steps.is_empty() && method_plan.problem.is_none() {
             self.report_unfenced(member_incarnation);
@@ -206,16 +212,17 @@ impl Fence {
         }
     }
 
-    /// Whether an attempt at a startup fence may still be running that began while this node was absent. It would remove this node's key.
+    /// Whether a startup fence attempt that began while this node was absent may still be running. That attempt would remove this
+    /// node's key.
     fn awaits_startup_fence(&mut self, member_incarnation: MemberIncarnation) -> bool {
         let victims = self.shared.iter().flat_map(|shared| &shared.victims);
         let fences: BTreeMap<NodeId, u32> = victims
             .filter(|(_, victim)| victim.member_incarnation.is_none())
-            .filter(|(node, _)| plan::fencing(&self.conf, **node, false).iter().any(uses_reservations))
-            .map(|(&node, victim)| (node, victim.failed))
+            .filter(|(node, _)| plan::fence_plans(&self.conf, **node, false).iter().any(uses_reservations))
+            .map(|(&node, victim)| (node, victim.failed_attempts))
             .collect();
         let earlier = &mut self.unfencing.earlier_fences;
-        earlier.take_if(|(of, _)| *of != member_incarnation);
+        earlier.take_if(|(recorded, _)| *recorded != member_incarnation);
         let (_, earlier) = earlier.get_or_insert_with(|| (member_incarnation, fences.clone()));
         earlier.iter().any(|(node, failed)| fences.get(node) == Some(failed))
     }
@@ -227,25 +234,25 @@ impl Fence {
         if self.unfencing.is_pending(self.me, member_incarnation) {
             self.send_broadcast(FenceBroadcast::Unfenced {
                 member_incarnation,
-                config_version: self.unfencing.attempt,
+                config_version: self.unfencing.attempt_version,
             });
         }
         self.send_broadcast(FenceBroadcast::Usable(member_incarnation));
     }
 
-    /// Delays the methods that a pending registration by the victim could still undo. The victim was lost at time `lost`.
+    /// Delays the methods that a pending registration by the victim could still undo. The victim was lost at time `lost_at`.
     pub(crate) fn delay_for_pending_unfence(
         &self,
         cx: Cx,
         (node, member_incarnation): (NodeId, MemberIncarnation),
-        lost: Mono,
+        lost_at: Mono,
         method_plans: &mut [MethodPlan],
     ) {
         if !self.unfencing.is_pending(node, member_incarnation) {
             return;
         }
         let unfence = plan::unfence_plan(&self.conf, node);
-        let delay: Duration = (lost + unfence.max_wait()).since(cx.now);
+        let delay: Duration = (lost_at + unfence.max_wait()).since(cx.now);
         for method_plan in method_plans {
             let mut steps = method_plan.steps.iter_mut();
             if let Some(step) = steps.find(|step| unfence.steps.iter().any(|on| on.device == step.device)) {
@@ -256,8 +263,8 @@ impl Fence {
 
     /// Returns the reason why this node's `unfence` devices fail, while it keeps retrying them.
     pub fn unfence_error(&self) -> Option<&str> {
-        let known = self.shared.as_ref()?.members.get(&self.me)?;
-        self.unfencing.error.as_deref().filter(|_| self.needs_unfencing(known))
+        let member = self.shared.as_ref()?.members.get(&self.me)?;
+        self.unfencing.error.as_deref().filter(|_| self.needs_unfencing(member))
     }
 }
 
@@ -286,7 +293,7 @@ mod tests {
     #[test]
     fn method_fails_if_its_key_is_not_the_registered_one() {
         let fails = |fenced, registered| {
-            plan::fencing(&conf(fenced, registered), NodeId(1), false)[0].problem.is_some()
+            plan::fence_plans(&conf(fenced, registered), NodeId(1), false)[0].problem.is_some()
         };
         assert!(fails("", "key='a3'") && fails("key='a3'", "") && fails("key='a3'", "key='a4'"));
         assert!(!fails("", "") && !fails("key='0x0A3'", "key='a3'"));

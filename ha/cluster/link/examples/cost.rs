@@ -45,15 +45,15 @@ impl Pair {
 
     /// Exchanges datagrams until there are none left, at most 32 at a time in each direction.
     fn run_until_idle(&mut self) {
-        let mut quiet = 0;
-        while quiet < 2 {
+        let mut idle_polls = 0;
+        while idle_polls < 2 {
             for n in 0..2 {
-                quiet += 1;
+                idle_polls += 1;
                 self.now = self.now + Duration::from_nanos(500);
                 let mut cx = Cx { now: self.now, entropy: &mut self.random };
                 for _ in 0..32 {
                     let Some(datagram) = self.links[n].poll_datagram(&mut cx) else { break };
-                    quiet = 0;
+                    idle_polls = 0;
                     self.datagrams += 1;
                     self.links[1 - n].handle_datagram(&mut cx, 0, datagram.to, &datagram.bytes);
                 }
@@ -64,7 +64,7 @@ impl Pair {
         }
     }
 
-    fn measure(&mut self, what: &str, bytes: usize, times: u32, batch_size: u32) {
+    fn measure(&mut self, label: &str, bytes: usize, times: u32, batch_size: u32) {
         let message = vec![7; bytes];
         let (messages, datagrams, start) = (self.messages, self.datagrams, thread_cpu_time_us());
         for _ in 0..times {
@@ -77,11 +77,11 @@ impl Pair {
             self.run_until_idle();
         }
         assert_eq!(self.messages - messages, u64::from(times * batch_size), "all messages must arrive");
-        let each = (thread_cpu_time_us() - start) / f64::from(times * batch_size);
+        let us_per_message = (thread_cpu_time_us() - start) / f64::from(times * batch_size);
         println!(
-            "{what:36} {each:9.2} us per message, {:6.2} datagrams, {:7.0} MB/s",
+            "{label:36} {us_per_message:9.2} us per message, {:6.2} datagrams, {:7.0} MB/s",
             (self.datagrams - datagrams) as f64 / f64::from(times * batch_size),
-            bytes as f64 / each
+            bytes as f64 / us_per_message
         );
     }
 }

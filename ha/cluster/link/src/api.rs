@@ -42,9 +42,9 @@ pub struct PeerConfig {
 pub struct Timers {
     /// The heartbeat interval on each path.
     pub keepalive: Duration,
-    /// The silence after which a peer is logged as late.
+    /// How long a peer may be silent before it is logged as late.
     pub warntime: Duration,
-    /// The silence on all paths after which a peer is declared dead.
+    /// How long a peer may be silent on all paths before it is declared dead.
     pub deadtime: Duration,
 }
 
@@ -129,7 +129,7 @@ pub enum LinkEvent {
         /// The latest incarnation seen.
         latest: Incarnation,
     },
-    /// The peer refuses this node, because it has seen a later incarnation of it. Repeated for each attempt to connect.
+    /// The peer refuses this node, because it has seen a later incarnation of this node. Repeated for each attempt to connect.
     Outdated {
         /// The peer that refuses.
         peer: NodeId,
@@ -176,7 +176,7 @@ pub struct PeerStatus {
     /// The last incarnation that was refused because a later one had been seen. Either the peer's incarnation did not increase
     /// across a restart, or two nodes have the same ID.
     pub refused: Option<Incarnation>,
-    /// The silence after which the peer is declared dead, if there is an association.
+    /// How long the peer may be silent before it is declared dead, if there is an association.
     pub deadtime: Option<Duration>,
     /// The peer's paths, if there is an association.
     pub paths: Vec<PathStatus>,

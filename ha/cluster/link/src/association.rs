@@ -53,12 +53,12 @@ pub(crate) struct Association {
     keys: SessionKeys,
     /// The previous keys, which datagrams in flight may still use.
     previous_keys: Option<(SessionKeys, Mono)>,
-    /// The next keys. The peer uses them first, once it has received the handshake reply.
-    future: Option<SessionKeys>,
+    /// The responder's keys from a rekey in progress. They become current when the first datagram that uses them arrives.
+    next_keys: Option<SessionKeys>,
     pending_handshake: Option<PendingHandshake>,
     generation: u64,
     keyed_at: Mono,
-    number: u64,
+    last_datagram_number: u64,
     replay: ReplayWindow,
     paths: Vec<Path>,
     /// The index of the path that carries messages.
@@ -72,7 +72,7 @@ pub(crate) struct Association {
     ack_path: usize,
     is_heartbeat_late: bool,
     /// The newest of this end's timestamps that the peer has echoed on any path, or 0 if there is none.
-    echoed: u64,
+    last_echoed_stamp: u64,
     /// The timers that both ends use.
     timers: Timers,
 }
@@ -95,11 +95,11 @@ impl Association {
             is_local_initiator: false,
             keys,
             previous_keys: None,
-            future: None,
+            next_keys: None,
             pending_handshake: None,
             generation: 0,
             keyed_at: now,
-            number: 0,
+            last_datagram_number: 0,
             replay: ReplayWindow::default(),
             paths: (0..paths).map(|_| Path::new(now)).collect(),
             active: path,
@@ -110,7 +110,7 @@ impl Association {
             ack_now: false,
             ack_path: path,
             is_heartbeat_late: false,
-            echoed: 0,
+            last_echoed_stamp: 0,
             timers: peer_hello.timers,
         }
     }
@@ -122,8 +122,11 @@ impl Association {
     }
 
     fn keys_of(&self, index: u32) -> Option<&SessionKeys> {
-        let past = self.previous_keys.as_ref().map(|(keys, _)| keys);
-        [Some(&self.keys), past, self.future.as_ref()].into_iter().flatten().find(|k| k.local_index == index)
+        let previous = self.previous_keys.as_ref().map(|(keys, _)| keys);
+        [Some(&self.keys), previous, self.next_keys.as_ref()]
+            .into_iter()
+            .flatten()
+            .find(|k| k.local_index == index)
     }
 
     /// Whether datagrams with this key index belong to this association.
@@ -136,15 +139,15 @@ impl Association {
         &mut self,
         now: Mono,
         (index, number): (u32, u64),
-        (head, sealed): (&[u8], &[u8]),
+        (head, ciphertext): (&[u8], &[u8]),
         out: &'a mut [u8; DATAGRAM_BYTES_MAX],
     ) -> Option<&'a [u8]> {
         if !self.replay.is_new(number) {
             return None;
         }
-        let body = self.keys_of(index)?.open(number, head, sealed, out)?;
+        let body = self.keys_of(index)?.open(number, head, ciphertext, out)?;
         self.replay.mark(number);
-        if let Some(keys) = self.future.take_if(|keys| keys.local_index == index) {
+        if let Some(keys) = self.next_keys.take_if(|keys| keys.local_index == index) {
             self.rotate_keys(now, keys);
         }
         Some(body)
@@ -171,29 +174,29 @@ impl Association {
         self.is_heartbeat_late = false;
         self.paths.iter_mut().for_each(Path::clear_refusals);
         if let Some(path_state) = self.paths.get_mut(path) {
-            let worked = path_state.is_up;
+            let was_up = path_state.is_up;
             path_state.record_received(cx.now, &self.timers, &body);
-            self.echoed = self.echoed.max(path_state.echo());
+            self.last_echoed_stamp = self.last_echoed_stamp.max(path_state.echo());
             // The peer does not know yet that its datagrams arrive on this path.
-            path_state.is_heartbeat_due |= body.echo == 0 || (path_state.is_up && !worked);
-            if path_state.is_up != worked {
+            path_state.is_heartbeat_due |= body.echo == 0 || (path_state.is_up && !was_up);
+            if path_state.is_up != was_up {
                 shared.event(LinkEvent::Path { peer: self.peer, path, is_up: path_state.is_up });
             }
             self.select_path(false);
         }
         let timeout = self.timeout();
-        if !self.outgoing.acknowledged(cx.now, timeout, &body.sack) {
+        if !self.outgoing.handle_ack(cx.now, timeout, &body.sack) {
             return Err(CloseCause::Violation);
         }
         match body.segment {
             Some((sequence, bytes)) if shared.has_capacity() => {
-                self.segment(cx, shared, path, sequence, bytes)
+                self.handle_segment(cx, shared, path, sequence, bytes)
             }
             _ => Ok(()),
         }
     }
 
-    fn segment(
+    fn handle_segment(
         &mut self,
         cx: &mut Cx<'_>,
         shared: &mut LinkShared,
@@ -230,12 +233,12 @@ impl Association {
         message: &[u8],
     ) -> Result<(), CloseCause> {
         let message = message.try_into().map_err(|_| ProtocolViolation)?;
-        if kind == RecordKind::Initiate && !self.is_local_initiator && self.future.is_none() {
-            let own = shared.hello();
+        if kind == RecordKind::Initiate && !self.is_local_initiator && self.next_keys.is_none() {
+            let local_hello = shared.hello();
             let context = self.rekey_context(shared);
             let (keys, _, reply) =
-                shared.secret.accept(cx.entropy, context, own, message).ok_or(ProtocolViolation)?;
-            self.future = Some(keys);
+                shared.secret.accept(cx.entropy, context, local_hello, message).ok_or(ProtocolViolation)?;
+            self.next_keys = Some(keys);
             self.outgoing.push(RecordKind::Accept, &reply);
         } else if kind == RecordKind::Accept {
             let (keys, _) = self
@@ -261,7 +264,7 @@ impl Association {
             return;
         }
         match self.paths.iter().position(Path::is_healthy) {
-            Some(good) => self.switch_to_path(good),
+            Some(healthy) => self.switch_to_path(healthy),
             None if has_timed_out && !self.paths.is_empty() => {
                 self.switch_to_path((self.active + 1) % self.paths.len());
             }
@@ -276,20 +279,20 @@ impl Association {
         }
     }
 
-    /// Returns to a lower-numbered path that has been good for a while, if nothing is in flight. Both ends thus converge on the
-    /// same path, and acknowledgements are piggybacked again.
+    /// Returns to a lower-numbered path that has been healthy for `deadtime`, if nothing is in flight. Both ends thus converge on
+    /// the same path, and acknowledgements are piggybacked again.
     fn fail_back(&mut self, now: Mono) {
-        let settled = self.paths.iter().take(self.active).position(|path| path.is_stable(now, &self.timers));
-        if let Some(path) = settled.filter(|_| self.outgoing.waiting() == 0) {
+        let stable = self.paths.iter().take(self.active).position(|path| path.is_stable(now, &self.timers));
+        if let Some(path) = stable.filter(|_| self.outgoing.unacknowledged_bytes() == 0) {
             self.switch_to_path(path);
         }
     }
 
     /// Records that the peer's host refuses datagrams on this path. If it has refused them on all paths for a while, and nothing
     /// has arrived meanwhile, the peer has exited. A peer that is merely stalled causes no refusals.
-    pub fn refused(&mut self, now: Mono, path: usize) -> Result<(), CloseCause> {
+    pub fn record_refusal(&mut self, now: Mono, path: usize) -> Result<(), CloseCause> {
         if let Some(path) = self.paths.get_mut(path) {
-            path.refused(now);
+            path.record_refusal(now);
         }
         let closed = !self.paths.is_empty() && self.paths.iter().all(|path| path.is_closed(&self.timers));
         if closed { Err(CloseCause::Closed) } else { Ok(()) }
@@ -306,19 +309,19 @@ impl Association {
 
     /// Returns the send time of the last datagram that the peer is known to have received.
     pub fn last_acked_send_time(&self) -> Option<Mono> {
-        (self.echoed > 0).then(|| Mono::from_nanos(self.echoed))
+        (self.last_echoed_stamp > 0).then(|| Mono::from_nanos(self.last_echoed_stamp))
     }
 
     /// Handles expired timers.
     pub fn tick(&mut self, cx: &mut Cx<'_>, shared: &mut LinkShared) -> Result<(), CloseCause> {
         let (now, timers, peer) = (cx.now, self.timers, self.peer);
-        let silent = now.since(self.last_received());
+        let silence = now.since(self.last_received());
         if now >= self.dead_at() {
-            return Err(CloseCause::TimedOut(silent));
+            return Err(CloseCause::TimedOut(silence));
         }
-        if silent >= timers.warntime && !self.is_heartbeat_late {
+        if silence >= timers.warntime && !self.is_heartbeat_late {
             self.is_heartbeat_late = true;
-            shared.event(LinkEvent::HeartbeatLate { peer, silence: silent });
+            shared.event(LinkEvent::HeartbeatLate { peer, silence });
         }
         for (n, path) in self.paths.iter_mut().enumerate() {
             if now >= path.dead_at(&timers) {
@@ -332,7 +335,7 @@ impl Association {
         }
         let has_timed_out = self.outgoing.tick(now);
         if has_timed_out && let Some(path) = self.paths.get_mut(self.active) {
-            path.suspect(now);
+            path.mark_suspect(now);
         }
         self.select_path(has_timed_out);
         self.fail_back(now);
@@ -341,10 +344,10 @@ impl Association {
         }
         self.previous_keys.take_if(|(_, until)| *until <= now);
         if now >= self.rekey_at() {
-            let own = shared.hello();
+            let local_hello = shared.hello();
             let context = self.rekey_context(shared);
             let (pending_handshake, message) =
-                shared.secret.initiate(cx.entropy, context, own).ok_or(ProtocolViolation)?;
+                shared.secret.initiate(cx.entropy, context, local_hello).ok_or(ProtocolViolation)?;
             self.pending_handshake = Some(pending_handshake);
             self.outgoing.push(RecordKind::Initiate, &message);
         }
@@ -362,23 +365,31 @@ impl Association {
     /// Returns the latest time at which [`Association::tick`] must be called.
     pub fn deadline(&self) -> Mono {
         let timers = &self.timers;
-        let late = if self.is_heartbeat_late { Mono::NEVER } else { self.last_received() + timers.warntime };
-        let past = self.previous_keys.as_ref().map_or(Mono::NEVER, |(_, until)| *until);
-        let own = [self.dead_at(), late, past, self.outgoing.deadline(), self.ack_at, self.rekey_at()];
+        let warn_at =
+            if self.is_heartbeat_late { Mono::NEVER } else { self.last_received() + timers.warntime };
+        let previous_keys_expiry = self.previous_keys.as_ref().map_or(Mono::NEVER, |(_, until)| *until);
+        let deadlines = [
+            self.dead_at(),
+            warn_at,
+            previous_keys_expiry,
+            self.outgoing.deadline(),
+            self.ack_at,
+            self.rekey_at(),
+        ];
         let paths = self.paths.iter().map(|path| path.keepalive_at.min(path.dead_at(timers)));
-        own.into_iter().chain(paths).min().unwrap_or(Mono::NEVER)
+        deadlines.into_iter().chain(paths).min().unwrap_or(Mono::NEVER)
     }
 
     /// Returns the next datagram to send, and its path.
     pub fn poll(&mut self, now: Mono, scratch: &mut ScratchBuffers) -> Option<(usize, Vec<u8>)> {
         let ready = self.active < self.paths.len() && self.outgoing.is_ready();
         // A segment also serves as a heartbeat.
-        let is_heartbeat_due = self
+        let heartbeat_path = self
             .paths
             .iter()
             .enumerate()
             .position(|(n, path)| path.is_heartbeat_due && !(ready && n == self.active));
-        let (path, segment) = if let Some(path) = is_heartbeat_due {
+        let (path, segment) = if let Some(path) = heartbeat_path {
             (path, None)
         } else if ready {
             let timeout = self.timeout();
@@ -389,11 +400,11 @@ impl Association {
             return None;
         };
         let segment = segment.map(|sequence| (sequence, scratch.segment.as_slice()));
-        let (stamp, echo, held_us) = self.paths.get_mut(path)?.stamp_outgoing(now, &self.timers);
+        let (stamp, echo, echo_delay_us) = self.paths.get_mut(path)?.stamp_outgoing(now, &self.timers);
         let body = DatagramBody {
             stamp,
             echo,
-            echo_delay_us: held_us,
+            echo_delay_us,
             close_notice: None,
             sack: self.incoming.sack(),
             segment,
@@ -407,8 +418,8 @@ impl Association {
 
     /// Encrypts a body into a datagram.
     pub fn seal(&mut self, body: &[u8]) -> Option<Vec<u8>> {
-        self.number += 1;
-        self.keys.seal(self.number, body)
+        self.last_datagram_number += 1;
+        self.keys.seal(self.last_datagram_number, body)
     }
 
     /// Builds the datagram that tells the peer that the association has ended.
@@ -427,18 +438,20 @@ impl Association {
         self.seal(&bytes)
     }
 
-    /// Updates the paths after the peer's addresses have changed. `same` says for each path whether it is unchanged.
-    pub fn readdress(&mut self, now: Mono, same: &[bool]) {
+    /// Updates the paths after the peer's addresses have changed. `is_unchanged` says for each path whether it is unchanged.
+    pub fn readdress(&mut self, now: Mono, is_unchanged: &[bool]) {
         let mut old = std::mem::take(&mut self.paths).into_iter();
-        self.paths =
-            same.iter().map(|same| old.next().filter(|_| *same).unwrap_or_else(|| Path::new(now))).collect();
-        if !same.get(self.active).copied().unwrap_or(false) {
+        self.paths = is_unchanged
+            .iter()
+            .map(|is_unchanged| old.next().filter(|_| *is_unchanged).unwrap_or_else(|| Path::new(now)))
+            .collect();
+        if !is_unchanged.get(self.active).copied().unwrap_or(false) {
             self.active = self.paths.iter().position(Path::is_healthy).unwrap_or(0);
             self.outgoing.handle_path_change();
         }
     }
 
-    /// Returns the silence after which the peer is declared dead.
+    /// Returns how long the peer may be silent before it is declared dead.
     pub fn deadtime(&self) -> Duration {
         self.timers.deadtime
     }

@@ -54,7 +54,7 @@ impl World {
     }
 
     /// Passes a datagram to the first node. Returns the number of datagrams that it sends in reply, and its events.
-    fn hit(&mut self, bytes: &[u8]) -> (usize, Vec<LinkEvent>) {
+    fn inject(&mut self, bytes: &[u8]) -> (usize, Vec<LinkEvent>) {
         let mut cx = Cx { now: self.now, entropy: &mut self.random };
         let [target, _] = &mut self.links;
         target.handle_datagram(&mut cx, 0, address(2), bytes);
@@ -89,22 +89,22 @@ impl World {
 /// | 4 | a replay of the recorded datagram with index `length` |
 pub fn fuzz(input: &[u8]) {
     let mut world = World::new();
-    let (mut rest, mut trusted) = (input, false);
+    let (mut rest, mut may_affect_link) = (input, false);
     while let Some(([kind, low, high], after)) = rest.split_first_chunk::<3>() {
         let len = usize::from(u16::from_le_bytes([*low, *high]));
         rest = after;
         if kind % 5 == 3 {
             world.now = world.now + Duration::from_millis(len as u64 % 1024);
-            trusted = true;
+            may_affect_link = true;
             let mut cx = Cx { now: world.now, entropy: &mut world.random };
             world.links[0].tick(&mut cx);
             continue;
         }
         if kind % 5 == 4 {
             let replayed = world.recorded[len % world.recorded.len()].clone();
-            let (replies, events) = world.hit(&replayed);
+            let (replies, events) = world.inject(&replayed);
             assert!(
-                trusted || replies <= 1 && events.is_empty(),
+                may_affect_link || replies <= 1 && events.is_empty(),
                 "a replay caused {replies} replies and {events:?}"
             );
             continue;
@@ -116,14 +116,14 @@ pub fn fuzz(input: &[u8]) {
             1 => Some(world.links[1].with_auth_code(bytes)),
             _ => world.links[1].seal_for_first_peer(bytes),
         };
-        trusted |= kind % 5 != 0;
-        let (replies, events) = world.hit(&datagram.unwrap_or_default());
+        may_affect_link |= kind % 5 != 0;
+        let (replies, events) = world.inject(&datagram.unwrap_or_default());
         assert!(
-            trusted || replies == 0 && events.is_empty(),
+            may_affect_link || replies == 0 && events.is_empty(),
             "input without the key caused {replies} replies and {events:?}"
         );
     }
-    assert!(trusted || world.can_communicate(), "a sender without the key broke the link");
+    assert!(may_affect_link || world.can_communicate(), "a sender without the key broke the link");
 }
 
 #[cfg(test)]

@@ -16,6 +16,7 @@ pub(crate) struct Incoming {
     next: u64,
     /// Segments that arrived out of order, indexed from `next`. The first slot is always empty.
     out_of_order: VecDeque<Option<Vec<u8>>>,
+    /// The record header that is being received, of which `head_len` bytes have arrived.
     head: [u8; 4],
     head_len: usize,
     /// The partly received message: its kind, its total length, and the bytes so far.
@@ -28,7 +29,7 @@ impl Incoming {
         &mut self,
         sequence: u64,
         bytes: &[u8],
-        out: &mut impl FnMut(RecordKind, Vec<u8>),
+        on_record: &mut impl FnMut(RecordKind, Vec<u8>),
     ) -> Result<bool, ProtocolViolation> {
         let Some(distance) = sequence.checked_sub(self.next) else { return Ok(false) };
         if distance >= WINDOW_MAX as u64 {
@@ -42,11 +43,11 @@ impl Incoming {
             self.out_of_order[distance].get_or_insert_with(|| bytes.to_vec());
             return Ok(false);
         }
-        self.reassemble(bytes, out)?;
+        self.reassemble(bytes, on_record)?;
         self.next += 1;
         self.out_of_order.pop_front();
         while let Some(segment) = self.out_of_order.front_mut().and_then(Option::take) {
-            self.reassemble(&segment, out)?;
+            self.reassemble(&segment, on_record)?;
             self.next += 1;
             self.out_of_order.pop_front();
         }
@@ -56,7 +57,7 @@ impl Incoming {
     fn reassemble(
         &mut self,
         mut bytes: &[u8],
-        out: &mut impl FnMut(RecordKind, Vec<u8>),
+        on_record: &mut impl FnMut(RecordKind, Vec<u8>),
     ) -> Result<(), ProtocolViolation> {
         loop {
             if self.partial_message.is_none() {
@@ -81,15 +82,15 @@ impl Incoming {
                 }
                 self.partial_message = Some((kind, len, Vec::with_capacity(len)));
             }
-            let Some((kind, len, mut piece)) = self.partial_message.take() else { return Ok(()) };
-            let (now, later) = bytes.split_at(bytes.len().min(len - piece.len()));
-            piece.extend(now);
-            bytes = later;
-            if piece.len() < len {
-                self.partial_message = Some((kind, len, piece));
+            let Some((kind, len, mut message)) = self.partial_message.take() else { return Ok(()) };
+            let (chunk, rest) = bytes.split_at(bytes.len().min(len - message.len()));
+            message.extend(chunk);
+            bytes = rest;
+            if message.len() < len {
+                self.partial_message = Some((kind, len, message));
                 return Ok(());
             }
-            out(kind, piece);
+            on_record(kind, message);
             if bytes.is_empty() {
                 return Ok(());
             }

@@ -1,4 +1,4 @@
-//! The top-level link state machine, which routes incoming datagrams to peers and takes turns among them when sending.
+//! The top-level link state machine, which routes incoming datagrams to peers and serves the peers round-robin when sending.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -46,16 +46,16 @@ impl Links {
     pub fn handle_datagram(&mut self, cx: &mut Cx<'_>, path: usize, _from: SocketAddr, bytes: &[u8]) {
         self.expire(cx);
         match wire::parse(bytes) {
-            Some(Packet::Sealed { index, number, head, ciphertext: sealed }) => {
+            Some(Packet::Sealed { index, number, head, ciphertext }) => {
                 if let Some(peer) = self.peers.iter_mut().find(|peer| peer.owns(index)) {
                     peer.handle_encrypted_datagram(
                         cx,
                         &mut self.shared,
                         path,
                         (index, number),
-                        (head, sealed),
+                        (head, ciphertext),
                     );
-                    peer.changed();
+                    peer.refresh_deadlines();
                 }
             }
             Some(Packet::Handshake { from, to, handshake_packet, covered, code }) => {
@@ -63,7 +63,7 @@ impl Links {
                 match peer {
                     Some(peer) if self.shared.secret.verify_auth_code(covered, &code) => {
                         peer.handle_handshake_datagram(cx, &mut self.shared, path, &handshake_packet);
-                        peer.changed();
+                        peer.refresh_deadlines();
                     }
                     _ => self.foreign_datagrams += 1,
                 }
@@ -77,8 +77,8 @@ impl Links {
     pub fn refused(&mut self, cx: &mut Cx<'_>, path: usize, to: SocketAddr) {
         self.expire(cx);
         if let Some(peer) = self.peers.iter_mut().find(|peer| peer.addresses.get(path) == Some(&to)) {
-            peer.refused(cx, &mut self.shared, path);
-            peer.changed();
+            peer.record_refusal(cx, &mut self.shared, path);
+            peer.refresh_deadlines();
         }
     }
 
@@ -97,8 +97,8 @@ impl Links {
         Ok(())
     }
 
-    /// Expires dead associations first, so that after a stall neither a message nor a datagram buffered in the socket can revive
-    /// one.
+    /// Ends the associations that have timed out. This runs before any input is handled, so that after a stall neither a message
+    /// nor a datagram buffered in the socket can revive an association.
     fn expire(&mut self, cx: &mut Cx<'_>) {
         if self.peers.iter().any(|peer| peer.dead_at() <= cx.now) {
             self.tick(cx);
@@ -110,7 +110,7 @@ impl Links {
         self.shared.tick(cx.now);
         for peer in &mut self.peers {
             peer.tick(cx, &mut self.shared);
-            peer.changed();
+            peer.refresh_deadlines();
         }
     }
 
@@ -160,7 +160,7 @@ impl Links {
                 Some(old) if old.addresses == new.addresses => {}
                 Some(old) => {
                     old.readdress(cx.now, new.addresses);
-                    old.changed();
+                    old.refresh_deadlines();
                 }
                 None if new.id == self.shared.me => {}
                 None => self.peers.push(Peer::new(cx, &mut self.shared, new.id, new.addresses)),
@@ -193,7 +193,10 @@ impl Links {
 
     /// Whether every message has been acknowledged, or its association has ended.
     pub fn is_flushed(&self) -> bool {
-        self.peers.iter().filter_map(|peer| peer.association.as_ref()).all(|a| a.outgoing.waiting() == 0)
+        self.peers
+            .iter()
+            .filter_map(|peer| peer.association.as_ref())
+            .all(|a| a.outgoing.unacknowledged_bytes() == 0)
     }
 
     /// Returns the status of each peer.
@@ -201,12 +204,12 @@ impl Links {
         self.peers.iter().map(Peer::status).collect()
     }
 
-    /// Counts the datagrams that came from no peer: from another cluster, with another key, or garbage.
+    /// Returns the number of datagrams that came from no peer: they were from another cluster, used another key, or were malformed.
     pub fn foreign_datagrams(&self) -> u64 {
         self.foreign_datagrams
     }
 
-    /// Counts the handshakes computed. Only a sender that has the key can cause one.
+    /// Returns the number of handshakes computed. Only a sender that has the key can cause one.
     pub fn handshakes(&self) -> u64 {
         self.shared.handshakes
     }
@@ -214,7 +217,7 @@ impl Links {
     /// For [`crate::fuzz`]: returns `bytes` with a valid authentication code appended.
     #[cfg(feature = "fuzzing")]
     pub(crate) fn with_auth_code(&mut self, bytes: &[u8]) -> Vec<u8> {
-        let code = self.shared.secret.code(bytes);
+        let code = self.shared.secret.auth_code(bytes);
         [bytes, &code].concat()
     }
 

@@ -49,8 +49,8 @@ impl CryptoResolver for EphemeralSeed {
     }
 }
 
-/// Creates one end of a handshake in which both ends prove that they have `key`. `is_initiator` selects the initiator. Both ends must
-/// use the same `prologue`. Returns `None` only if `entropy` has nothing to give.
+/// Creates one end of a handshake in which both ends prove that they have `key`. `is_initiator` selects the initiator. Both ends
+/// must use the same `prologue`. Returns `None` only if the Noise library rejects the parameters.
 pub fn handshake(
     key: &ClusterKey,
     entropy: &mut dyn Entropy,
@@ -138,7 +138,7 @@ impl ClusterSecret {
     }
 
     /// Computes the authentication code of a handshake datagram.
-    pub fn code(&mut self, covered: &[u8]) -> [u8; TAG_BYTES] {
+    pub fn auth_code(&mut self, covered: &[u8]) -> [u8; TAG_BYTES] {
         let mut out = [0; 32];
         self.hash.hmac(&self.hmac_key, covered, &mut out);
         std::array::from_fn(|i| out[i])
@@ -146,7 +146,7 @@ impl ClusterSecret {
 
     /// Whether `code` proves that the sender of `covered` has the key.
     pub fn verify_auth_code(&mut self, covered: &[u8], code: &[u8; TAG_BYTES]) -> bool {
-        self.code(covered).ct_eq(code).into()
+        self.auth_code(covered).ct_eq(code).into()
     }
 
     fn build(
@@ -169,12 +169,13 @@ impl ClusterSecret {
         &self,
         entropy: &mut dyn Entropy,
         context: HandshakeContext,
-        own: Hello,
+        local_hello: Hello,
     ) -> Option<(PendingHandshake, [u8; NOISE_MESSAGE_BYTES])> {
         let mut noise = self.build(entropy, context, true)?;
         let mut message = [0; NOISE_MESSAGE_BYTES];
-        let n = noise.write_message(&own.bytes(), &mut message).ok()?;
-        (n == NOISE_MESSAGE_BYTES).then_some((PendingHandshake { noise, local_index: own.index }, message))
+        let n = noise.write_message(&local_hello.bytes(), &mut message).ok()?;
+        (n == NOISE_MESSAGE_BYTES)
+            .then_some((PendingHandshake { noise, local_index: local_hello.index }, message))
     }
 
     /// Processes the first handshake message and builds the second.
@@ -182,7 +183,7 @@ impl ClusterSecret {
         &self,
         entropy: &mut dyn Entropy,
         context: HandshakeContext,
-        own: Hello,
+        local_hello: Hello,
         first: &[u8; NOISE_MESSAGE_BYTES],
     ) -> Option<(SessionKeys, Hello, [u8; NOISE_MESSAGE_BYTES])> {
         let mut noise = self.build(entropy, context, false)?;
@@ -190,10 +191,10 @@ impl ClusterSecret {
         noise.read_message(first, &mut peer_hello).ok().filter(|n| *n == HELLO_BYTES)?;
         let peer_hello = Hello::parse(&peer_hello);
         let mut message = [0; NOISE_MESSAGE_BYTES];
-        noise.write_message(&own.bytes(), &mut message).ok().filter(|n| *n == NOISE_MESSAGE_BYTES)?;
+        noise.write_message(&local_hello.bytes(), &mut message).ok().filter(|n| *n == NOISE_MESSAGE_BYTES)?;
         let noise = noise.into_stateless_transport_mode().ok()?;
         Some((
-            SessionKeys { noise, local_index: own.index, peer_index: peer_hello.index },
+            SessionKeys { noise, local_index: local_hello.index, peer_index: peer_hello.index },
             peer_hello,
             message,
         ))
@@ -255,10 +256,10 @@ impl SessionKeys {
         &self,
         number: u64,
         head: &[u8],
-        sealed: &[u8],
+        ciphertext: &[u8],
         out: &'a mut [u8; DATAGRAM_BYTES_MAX],
     ) -> Option<&'a [u8]> {
-        let n = self.noise.read_message_with_additional_data(number, head, sealed, out).ok()?;
+        let n = self.noise.read_message_with_additional_data(number, head, ciphertext, out).ok()?;
         out.get(..n)
     }
 }

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   bytes:     |------- sent, not all acknowledged -------|---- not sent ----|
-//!   segments:   Flying  Arrived  Lost  Flying  Flying
+//!   segments:   InFlight  Acked  Lost  InFlight  InFlight
 //! ```
 //!
 //! A small message is sent immediately as its own segment. Data that queues while the window is closed is coalesced into full
@@ -58,21 +58,21 @@ struct Segment {
 pub(crate) struct Outgoing {
     bytes: VecDeque<u8>,
     /// The stream offset of `bytes[0]`.
-    base: u64,
+    base_offset: u64,
     segments: VecDeque<Segment>,
     /// The sequence number of `segments[0]`.
-    first: u64,
+    first_sequence: u64,
     in_flight: usize,
     lost_segments: usize,
     order: u64,
     window: usize,
-    /// The slow start threshold, above which the window grows slowly.
-    threshold: usize,
-    credit: usize,
-    /// The window has already been reduced for losses of segments sent up to this position.
-    recovery: u64,
+    /// Above this size, the window grows by only one segment per window of acknowledged segments.
+    slow_start_threshold: usize,
+    acks_since_growth: usize,
+    /// The window has already been reduced for losses of segments up to this position in transmission order.
+    recovery_order: u64,
     /// Up to this sequence number, transmission order differs from sequence order.
-    repeated: u64,
+    reordered_until: u64,
     backoff: u32,
     /// The time at which all segments in flight count as lost.
     retransmit_at: Mono,
@@ -84,17 +84,17 @@ impl Outgoing {
     pub fn new() -> Self {
         Outgoing {
             bytes: VecDeque::new(),
-            base: 0,
+            base_offset: 0,
             segments: VecDeque::new(),
-            first: 0,
+            first_sequence: 0,
             in_flight: 0,
             lost_segments: 0,
             order: 0,
             window: INITIAL_WINDOW,
-            threshold: WINDOW_MAX,
-            credit: 0,
-            recovery: 0,
-            repeated: 0,
+            slow_start_threshold: WINDOW_MAX,
+            acks_since_growth: 0,
+            recovery_order: 0,
+            reordered_until: 0,
             backoff: 0,
             retransmit_at: Mono::NEVER,
             retransmit_count: 0,
@@ -102,7 +102,7 @@ impl Outgoing {
     }
 
     /// Returns the number of bytes that the peer has not acknowledged.
-    pub fn waiting(&self) -> usize {
+    pub fn unacknowledged_bytes(&self) -> usize {
         self.bytes.len()
     }
 
@@ -119,14 +119,14 @@ impl Outgoing {
     }
 
     fn segmented_end(&self) -> u64 {
-        self.segments.back().map_or(self.base, |s| s.start + s.len as u64)
+        self.segments.back().map_or(self.base_offset, |s| s.start + s.len as u64)
     }
 
     /// Whether [`Outgoing::next`] has a segment to send.
     pub fn is_ready(&self) -> bool {
-        let uncut = self.base + self.bytes.len() as u64 > self.segmented_end();
+        let has_unsent_bytes = self.base_offset + self.bytes.len() as u64 > self.segmented_end();
         self.in_flight < self.window
-            && (self.lost_segments > 0 || (uncut && self.segments.len() < WINDOW_MAX))
+            && (self.lost_segments > 0 || (has_unsent_bytes && self.segments.len() < WINDOW_MAX))
     }
 
     /// Copies the next segment to send into `out`, and returns its sequence number.
@@ -138,11 +138,12 @@ impl Outgoing {
             self.lost_segments -= 1;
             self.retransmit_count += 1;
             let index = self.segments.iter().position(|s| s.state == SegmentState::Lost)?;
-            self.repeated = self.first + self.segments.len() as u64;
+            self.reordered_until = self.first_sequence + self.segments.len() as u64;
             index
         } else {
             let start = self.segmented_end();
-            let len = (self.base + self.bytes.len() as u64 - start).min(SEGMENT_BYTES_MAX as u64) as usize;
+            let len =
+                (self.base_offset + self.bytes.len() as u64 - start).min(SEGMENT_BYTES_MAX as u64) as usize;
             self.segments.push_back(Segment { start, len, state: SegmentState::InFlight, order: 0 });
             self.segments.len() - 1
         };
@@ -150,7 +151,7 @@ impl Outgoing {
         self.in_flight += 1;
         let segment = self.segments.get_mut(index)?;
         (segment.state, segment.order) = (SegmentState::InFlight, self.order);
-        let from = (segment.start - self.base) as usize;
+        let from = (segment.start - self.base_offset) as usize;
         let (a, b) = self.bytes.as_slices();
         out.clear();
         let in_a = a.get(from..).unwrap_or_default();
@@ -161,89 +162,89 @@ impl Outgoing {
         if self.retransmit_at == Mono::NEVER {
             self.retransmit_at = now + timeout * (1 << self.backoff);
         }
-        Some(self.first + index as u64)
+        Some(self.first_sequence + index as u64)
     }
 
     /// Processes an acknowledgement. Returns false if it covers segments that were never sent.
-    pub fn acknowledged(&mut self, now: Mono, timeout: Duration, sack: &SelectiveAck) -> bool {
-        let end = self.first + self.segments.len() as u64;
+    pub fn handle_ack(&mut self, now: Mono, timeout: Duration, sack: &SelectiveAck) -> bool {
+        let end = self.first_sequence + self.segments.len() as u64;
         if sack.next > end {
             return false;
         }
-        let (mut newly, mut bytes, mut newest) = (0, 0, 0);
-        while self.first < sack.next {
+        let (mut newly_acked, mut bytes, mut newest_order) = (0, 0, 0);
+        while self.first_sequence < sack.next {
             let Some(segment) = self.segments.pop_front() else { break };
-            self.first += 1;
+            self.first_sequence += 1;
             bytes += segment.len;
-            newest = newest.max(self.account_ack(segment.state, segment.order, &mut newly));
+            newest_order = newest_order.max(self.account_ack(segment.state, segment.order, &mut newly_acked));
         }
         self.bytes.drain(..bytes.min(self.bytes.len()));
-        self.base += bytes as u64;
+        self.base_offset += bytes as u64;
         if self.bytes.is_empty() && self.bytes.capacity() > RETAINED_BUFFER_BYTES {
             self.bytes = VecDeque::new();
         }
-        if sack.next == self.first {
+        if sack.next == self.first_sequence {
             for n in (0..64 * sack.len).filter(|n| sack.bitmap[n / 64] >> (n % 64) & 1 == 1) {
                 let Some(segment) = self.segments.get_mut(n) else { return false };
                 let (state, order) = (segment.state, segment.order);
                 segment.state = SegmentState::Acked;
-                newest = newest.max(self.account_ack(state, order, &mut newly));
+                newest_order = newest_order.max(self.account_ack(state, order, &mut newly_acked));
             }
         }
-        if newly == 0 {
+        if newly_acked == 0 {
             return true;
         }
         self.backoff = 0;
-        self.grow(newly);
-        if sack.len > 0 || self.first < self.repeated {
-            self.detect_losses(newest);
+        self.grow_window(newly_acked);
+        if sack.len > 0 || self.first_sequence < self.reordered_until {
+            self.detect_losses(newest_order);
         }
         self.retransmit_at = if self.in_flight > 0 { now + timeout } else { Mono::NEVER };
         true
     }
 
     /// Accounts for an acknowledged segment. Returns its transmission order, or 0 if it was already acknowledged.
-    fn account_ack(&mut self, state: SegmentState, order: u64, newly: &mut usize) -> u64 {
+    fn account_ack(&mut self, state: SegmentState, order: u64, newly_acked: &mut usize) -> u64 {
         match state {
             SegmentState::InFlight => self.in_flight -= 1,
             SegmentState::Lost => self.lost_segments -= 1,
             SegmentState::Acked => return 0,
         }
-        *newly += 1;
+        *newly_acked += 1;
         order
     }
 
-    fn grow(&mut self, newly: usize) {
+    fn grow_window(&mut self, newly_acked: usize) {
         // An underused window says nothing about the network's capacity.
-        if self.in_flight + newly < self.window / 2 {
+        if self.in_flight + newly_acked < self.window / 2 {
             return;
         }
-        if self.window < self.threshold {
-            self.window += newly;
+        if self.window < self.slow_start_threshold {
+            self.window += newly_acked;
         } else {
-            self.credit += newly;
-            if self.credit >= self.window {
-                self.credit -= self.window;
+            self.acks_since_growth += newly_acked;
+            if self.acks_since_growth >= self.window {
+                self.acks_since_growth -= self.window;
                 self.window += 1;
             }
         }
         self.window = self.window.min(WINDOW_MAX);
     }
 
-    fn detect_losses(&mut self, newest: u64) {
+    fn detect_losses(&mut self, newest_order: u64) {
         let mut is_window_reduced = true;
         for segment in &mut self.segments {
-            if segment.state == SegmentState::InFlight && segment.order + REORDER_THRESHOLD <= newest {
+            if segment.state == SegmentState::InFlight && segment.order + REORDER_THRESHOLD <= newest_order {
                 segment.state = SegmentState::Lost;
                 self.in_flight -= 1;
                 self.lost_segments += 1;
-                is_window_reduced &= segment.order <= self.recovery;
+                is_window_reduced &= segment.order <= self.recovery_order;
             }
         }
         if !is_window_reduced {
-            self.recovery = self.order;
-            self.threshold = (self.window * 7 / 10).max(WINDOW_MIN);
-            self.window = self.threshold;
+            self.recovery_order = self.order;
+            self.slow_start_threshold = (self.window * 7 / 10).max(WINDOW_MIN);
+            self.window = self.slow_start_threshold;
         }
     }
 
@@ -257,7 +258,7 @@ impl Outgoing {
         if now < self.retransmit_at {
             return false;
         }
-        self.threshold = (self.window / 2).max(WINDOW_MIN);
+        self.slow_start_threshold = (self.window / 2).max(WINDOW_MIN);
         self.retransmit_all(WINDOW_MIN);
         self.backoff = (self.backoff + 1).min(BACKOFF_MAX);
         true
@@ -265,7 +266,7 @@ impl Outgoing {
 
     /// Retransmits everything in flight, because the path has changed.
     pub fn handle_path_change(&mut self) {
-        self.threshold = WINDOW_MAX;
+        self.slow_start_threshold = WINDOW_MAX;
         self.retransmit_all(INITIAL_WINDOW);
         self.backoff = 0;
     }
@@ -275,7 +276,7 @@ impl Outgoing {
             segment.state = SegmentState::Lost;
         }
         self.lost_segments += std::mem::take(&mut self.in_flight);
-        (self.window, self.credit, self.recovery) = (window, 0, self.order);
+        (self.window, self.acks_since_growth, self.recovery_order) = (window, 0, self.order);
         self.retransmit_at = Mono::NEVER;
     }
 }

@@ -20,7 +20,7 @@ const RTO_MAX: Duration = Duration::from_millis(250);
 /// If a host refuses datagrams for this long, and for at least two heartbeat intervals, its node has exited.
 const REFUSAL_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// Returns the silence after which a path is abandoned: a few heartbeats, and well before the peer is declared dead.
+/// Returns how long a path may be silent before it is marked down: a few heartbeat intervals, and well below `deadtime`.
 pub(crate) fn path_timeout(timers: &Timers) -> Duration {
     (timers.keepalive * 4).min(timers.deadtime / 2)
 }
@@ -29,24 +29,25 @@ pub(crate) fn path_timeout(timers: &Timers) -> Duration {
 pub(crate) struct Path {
     /// When the last datagram arrived on this path.
     pub last_received: Mono,
-    /// The newest timestamp received, or 0 if there is none. `stamp_received_at` is its arrival time.
+    /// The newest timestamp received, or 0 if there is none.
     stamp: u64,
     stamp_received_at: Mono,
-    /// The newest of our timestamps that the peer has echoed.
+    /// The newest of this end's timestamps that the peer has echoed.
     echo: u64,
     /// The silence that the peer last reported for this path.
     reported_silence: Duration,
     pub is_up: bool,
     /// When a segment timed out on this path. Cleared when a later timestamp is echoed.
-    suspect: Option<Mono>,
-    /// The first and last time that the host refused datagrams on this path since the peer was last heard.
-    refused: Option<(Mono, Mono)>,
-    /// The last time that the path was not good.
+    suspect_since: Option<Mono>,
+    /// The first and last time that the host refused datagrams on this path since the last datagram from the peer.
+    refusals: Option<(Mono, Mono)>,
+    /// The last time that the path was unhealthy.
     last_unhealthy: Mono,
     /// The smoothed round-trip time and its deviation (RFC 6298).
     rtt: Option<(Duration, Duration)>,
-    /// When the next heartbeat is due. `is_heartbeat_due` says whether one must be sent now.
+    /// When the next heartbeat is due.
     pub keepalive_at: Mono,
+    /// Whether a heartbeat must be sent now.
     pub is_heartbeat_due: bool,
 }
 
@@ -60,8 +61,8 @@ impl Path {
             echo: 0,
             reported_silence: Duration::ZERO,
             is_up: false,
-            suspect: None,
-            refused: None,
+            suspect_since: None,
+            refusals: None,
             last_unhealthy: now,
             rtt: None,
             keepalive_at: now,
@@ -78,10 +79,10 @@ impl Path {
         }
         if body.echo > self.echo && body.echo <= now.as_nanos() {
             self.echo = body.echo;
-            let held = Duration::from_micros(u64::from(body.echo_delay_us));
-            self.measure(now.since(Mono::from_nanos(body.echo)).saturating_sub(held));
-            if self.suspect.is_some_and(|since| since.as_nanos() <= body.echo) {
-                self.suspect = None;
+            let echo_delay = Duration::from_micros(u64::from(body.echo_delay_us));
+            self.record_rtt_sample(now.since(Mono::from_nanos(body.echo)).saturating_sub(echo_delay));
+            if self.suspect_since.is_some_and(|since| since.as_nanos() <= body.echo) {
+                self.suspect_since = None;
             }
         }
         self.is_up = self.echo > 0 && self.reported_silence < path_timeout(timers);
@@ -90,12 +91,12 @@ impl Path {
         }
     }
 
-    fn measure(&mut self, sample: Duration) {
+    fn record_rtt_sample(&mut self, sample: Duration) {
         self.rtt = Some(match self.rtt {
             None => (sample, sample / 2),
             Some((rtt, deviation)) => {
-                let off = rtt.abs_diff(sample);
-                ((rtt * 7 + sample) / 8, (deviation * 3 + off) / 4)
+                let difference = rtt.abs_diff(sample);
+                ((rtt * 7 + sample) / 8, (deviation * 3 + difference) / 4)
             }
         });
     }
@@ -112,41 +113,41 @@ impl Path {
 
     /// Returns the retransmission timeout.
     pub fn timeout(&self, timers: &Timers) -> Duration {
-        let known = self.rtt.map_or(timers.keepalive, |(rtt, deviation)| rtt + deviation * 4);
-        known.min(timers.deadtime / 2).min(RTO_MAX).max(RTO_MIN) + ACK_DELAY
+        let estimate = self.rtt.map_or(timers.keepalive, |(rtt, deviation)| rtt + deviation * 4);
+        estimate.min(timers.deadtime / 2).min(RTO_MAX).max(RTO_MIN) + ACK_DELAY
     }
 
     /// Whether the path is fit to carry messages.
     pub fn is_healthy(&self) -> bool {
-        self.is_up && self.suspect.is_none()
+        self.is_up && self.suspect_since.is_none()
     }
 
-    /// Whether the path has been good for `deadtime`.
+    /// Whether the path has been healthy for `deadtime`.
     pub fn is_stable(&self, now: Mono, timers: &Timers) -> bool {
         self.is_healthy() && now.since(self.last_unhealthy) >= timers.deadtime
     }
 
     /// Records that a segment timed out on this path.
-    pub fn suspect(&mut self, now: Mono) {
+    pub fn mark_suspect(&mut self, now: Mono) {
         self.last_unhealthy = now;
-        self.suspect.get_or_insert(now);
+        self.suspect_since.get_or_insert(now);
     }
 
-    /// Records that the peer's host reports that nothing listens on this path. Anyone can forge such a report, so it counts only
+    /// Records a report from the peer's host that nothing listens on this path. Anyone can forge such a report, so it counts only
     /// while the peer is silent.
-    pub fn refused(&mut self, now: Mono) {
-        let (first, _) = self.refused.unwrap_or((now, now));
-        self.refused = Some((first, now));
+    pub fn record_refusal(&mut self, now: Mono) {
+        let (first, _) = self.refusals.unwrap_or((now, now));
+        self.refusals = Some((first, now));
     }
 
-    /// Clears the refusals, because the peer has been heard on some path.
+    /// Clears the refusals, because a datagram from the peer has arrived on some path.
     pub fn clear_refusals(&mut self) {
-        self.refused = None;
+        self.refusals = None;
     }
 
     /// Whether the host has refused datagrams on this path for long enough.
     pub fn is_closed(&self, timers: &Timers) -> bool {
-        self.refused
+        self.refusals
             .is_some_and(|(first, last)| last.since(first) >= REFUSAL_TIMEOUT.max(timers.keepalive * 2))
     }
 
@@ -155,17 +156,16 @@ impl Path {
         (self.is_up, self.last_unhealthy) = (false, now);
     }
 
-    /// Returns the time at which the path is abandoned unless a datagram arrives.
+    /// Returns the time at which the path is marked down unless a datagram arrives.
     pub fn dead_at(&self, timers: &Timers) -> Mono {
         if self.is_up { self.last_received + path_timeout(timers) } else { Mono::NEVER }
     }
 
-    /// Returns the timestamp, the echo and the echo's hold time for the next datagram on this path. That datagram counts as a
-    /// heartbeat.
+    /// Returns the timestamp, the echo and the echo delay for the next datagram on this path. That datagram counts as a heartbeat.
     pub fn stamp_outgoing(&mut self, now: Mono, timers: &Timers) -> (u64, u64, u32) {
         self.is_heartbeat_due = false;
         self.keepalive_at = now + timers.keepalive;
-        let held = now.since(self.stamp_received_at).as_micros();
-        (now.as_nanos().max(1), self.stamp, u32::try_from(held).unwrap_or(u32::MAX))
+        let echo_delay = now.since(self.stamp_received_at).as_micros();
+        (now.as_nanos().max(1), self.stamp, u32::try_from(echo_delay).unwrap_or(u32::MAX))
     }
 }

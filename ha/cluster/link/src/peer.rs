@@ -6,15 +6,15 @@
 //!
 //! ```text
 //!   lower ID                                  higher ID
-//!     │ ◀──────────── Knock ──────────────────── │   it has no association (a hint to send Call)
-//!     │ ───────────── Call (nonce) ────────────▶ │
+//!     │ ◀──────────── Knock ──────────────────── │   it has no association (a hint to send Connect)
+//!     │ ─────────── Connect (nonce) ───────────▶ │
 //!     │ ◀─ Ready (nonce, token, association) ─── │   its current association, if any
-//!     │ ── Begin (token, Noise) ───────────────▶ │   candidate association
+//!     │ ── Initiate (token, Noise) ────────────▶ │   candidate association
 //!     │ ◀─ Accept (token, Noise) ─────────────── │
 //!   Up│ ── an encrypted datagram ──────────────▶ │Up   the candidate replaces any previous association
 //! ```
 //!
-//! Individual messages are not retransmitted. An initiator that gets no result starts again with a new call.
+//! Individual messages are not retransmitted. An initiator that gets no result starts again with a new `Connect`.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -27,7 +27,7 @@ use crate::shared::LinkShared;
 use crate::wire::{CloseReason, DATAGRAM_BYTES_MAX, HandshakePacket};
 use crate::{Cx, LinkEvent, PeerStatus};
 
-/// The interval between calls backs off up to this many heartbeat intervals.
+/// The interval between connection attempts backs off up to this many heartbeat intervals.
 const CONNECT_BACKOFF_KEEPALIVES_MAX: u32 = 4;
 
 #[derive(Debug)]
@@ -38,7 +38,7 @@ pub(crate) struct Peer {
     /// An association that the peer has initiated but not used yet.
     candidate: Option<Box<Association>>,
     /// The highest incarnation of the peer seen so far.
-    highest: Incarnation,
+    highest_incarnation: Incarnation,
     /// An older incarnation that has tried to connect since then.
     refused: Option<Incarnation>,
     /// The nonce that a fresh reply must carry. It changes after each use.
@@ -46,10 +46,11 @@ pub(crate) struct Peer {
     pending_handshake: Option<(PendingHandshake, u64)>,
     last_connect_at: Mono,
     next_connect_at: Mono,
-    interval: Duration,
-    /// The cached next deadline, and in `dead` the association's expiry, as of the last change.
+    connect_interval: Duration,
+    /// The next deadline, as cached by [`Peer::refresh_deadlines`].
     next_deadline: Mono,
-    dead: Mono,
+    /// When the association or candidate expires, as cached by [`Peer::refresh_deadlines`].
+    dead_at: Mono,
 }
 
 impl Peer {
@@ -59,18 +60,18 @@ impl Peer {
             addresses,
             association: None,
             candidate: None,
-            highest: Incarnation(0),
+            highest_incarnation: Incarnation(0),
             refused: None,
             challenge: cx.entropy.next_u64(),
             pending_handshake: None,
             last_connect_at: Mono::ZERO,
             next_connect_at: cx.now,
-            interval: shared.timers.keepalive,
+            connect_interval: shared.timers.keepalive,
             next_deadline: Mono::ZERO,
-            dead: Mono::NEVER,
+            dead_at: Mono::NEVER,
         };
         peer.send_connect(cx.now, shared);
-        peer.changed();
+        peer.refresh_deadlines();
         peer
     }
 
@@ -78,7 +79,7 @@ impl Peer {
         shared.me < self.id
     }
 
-    /// Requests an association on every path, if a call is due.
+    /// Requests an association on every path, if a connection attempt is due.
     fn send_connect(&mut self, now: Mono, shared: &mut LinkShared) {
         if now < self.next_connect_at {
             return;
@@ -92,12 +93,13 @@ impl Peer {
             shared.send_handshake(self.id, path, *to, &handshake_packet);
         }
         self.last_connect_at = now;
-        self.wait(now, shared);
+        self.schedule_next_connect(now, shared);
     }
 
-    fn wait(&mut self, now: Mono, shared: &LinkShared) {
-        self.next_connect_at = now + self.interval;
-        self.interval = (self.interval * 2).min(shared.timers.keepalive * CONNECT_BACKOFF_KEEPALIVES_MAX);
+    fn schedule_next_connect(&mut self, now: Mono, shared: &LinkShared) {
+        self.next_connect_at = now + self.connect_interval;
+        self.connect_interval =
+            (self.connect_interval * 2).min(shared.timers.keepalive * CONNECT_BACKOFF_KEEPALIVES_MAX);
     }
 
     /// Handles a handshake datagram whose authentication code has been verified.
@@ -116,22 +118,28 @@ impl Peer {
                 self.send_connect(cx.now, shared);
             }
             (HandshakePacket::Connect { nonce }, false) => {
-                let held = self.candidate.as_ref().or(self.association.as_ref()).map_or(0, |a| a.id);
-                let ready =
-                    HandshakePacket::Ready { nonce: *nonce, token: self.challenge, association: held };
+                let association_id =
+                    self.candidate.as_ref().or(self.association.as_ref()).map_or(0, |a| a.id);
+                let ready = HandshakePacket::Ready {
+                    nonce: *nonce,
+                    token: self.challenge,
+                    association: association_id,
+                };
                 shared.send_handshake(self.id, path, to, &ready);
             }
             (HandshakePacket::Ready { nonce, token, association }, true) if *nonce == self.challenge => {
                 self.challenge = cx.entropy.next_u64();
                 if self.association.as_ref().is_some_and(|a| a.id == *association) {
-                    (self.next_connect_at, self.interval) = (Mono::NEVER, shared.timers.keepalive);
+                    (self.next_connect_at, self.connect_interval) = (Mono::NEVER, shared.timers.keepalive);
                     return;
                 }
-                let own = shared.hello();
+                let local_hello = shared.hello();
                 shared.handshakes += 1;
                 let context =
                     HandshakeContext { from: shared.me, to: self.id, association: *token, generation: 0 };
-                if let Some((pending_handshake, noise)) = shared.secret.initiate(cx.entropy, context, own) {
+                if let Some((pending_handshake, noise)) =
+                    shared.secret.initiate(cx.entropy, context, local_hello)
+                {
                     self.pending_handshake = Some((pending_handshake, *token));
                     shared.send_handshake(
                         self.id,
@@ -139,18 +147,18 @@ impl Peer {
                         to,
                         &HandshakePacket::Initiate { token: *token, noise },
                     );
-                    self.wait(cx.now, shared);
+                    self.schedule_next_connect(cx.now, shared);
                 }
             }
             (HandshakePacket::Initiate { token, noise }, false) if *token == self.challenge => {
-                let own = shared.hello();
+                let local_hello = shared.hello();
                 shared.handshakes += 1;
                 let context =
                     HandshakeContext { from: self.id, to: shared.me, association: *token, generation: 0 };
-                let accepted = shared.secret.accept(cx.entropy, context, own, noise);
+                let accepted = shared.secret.accept(cx.entropy, context, local_hello, noise);
                 let Some((keys, peer_hello, noise)) = accepted else { return };
                 self.challenge = cx.entropy.next_u64();
-                if self.is_current(shared, (path, to), peer_hello.incarnation) {
+                if self.check_incarnation(shared, (path, to), peer_hello.incarnation) {
                     let paths = self.addresses.len();
                     let peer_hello =
                         Hello { timers: peer_hello.timers.max_per_timer(shared.timers), ..peer_hello };
@@ -171,7 +179,7 @@ impl Peer {
                     return;
                 };
                 let Some((keys, peer_hello)) = pending_handshake.finish(noise) else { return };
-                if self.is_current(shared, (path, to), peer_hello.incarnation) {
+                if self.check_incarnation(shared, (path, to), peer_hello.incarnation) {
                     let paths = self.addresses.len();
                     let peer_hello =
                         Hello { timers: peer_hello.timers.max_per_timer(shared.timers), ..peer_hello };
@@ -179,7 +187,7 @@ impl Peer {
                     self.establish(shared, Box::new(new.into_initiator()));
                 }
             }
-            // A replay either names an incarnation that this node has passed by now, or repeats what is still true.
+            // A replay is harmless: either this node has reached the named incarnation by now, or it is still outdated.
             (HandshakePacket::Outdated { latest }, _) if Incarnation(*latest) > shared.incarnation => {
                 shared.event(LinkEvent::Outdated { peer: self.id, latest: Incarnation(*latest) });
             }
@@ -187,23 +195,30 @@ impl Peer {
         }
     }
 
-    /// Checks the peer's incarnation. Incarnations only increase, so an older one is a leftover or another node with the same ID.
-    fn is_current(
+    /// Returns whether the peer's incarnation is acceptable, and reports it if not. Incarnations only increase, so an older one is
+    /// stale or belongs to another host with the same ID.
+    fn check_incarnation(
         &mut self,
         shared: &mut LinkShared,
         (path, to): (usize, SocketAddr),
         incarnation: Incarnation,
     ) -> bool {
-        let current = incarnation >= self.highest;
-        let refused = (!current).then_some(incarnation);
-        if std::mem::replace(&mut self.refused, refused) != refused && !current {
-            shared.event(LinkEvent::Refused { peer: self.id, incarnation, latest: self.highest });
+        let is_current = incarnation >= self.highest_incarnation;
+        let refused = (!is_current).then_some(incarnation);
+        if std::mem::replace(&mut self.refused, refused) != refused && !is_current {
+            shared.event(LinkEvent::Refused { peer: self.id, incarnation, latest: self.highest_incarnation });
         }
-        // While the later incarnation is connected, the caller is a second host with the same ID, and must not overtake it.
-        if !current && self.association.is_none() {
-            shared.send_handshake(self.id, path, to, &HandshakePacket::Outdated { latest: self.highest.0 });
+        // While the later incarnation is connected, the sender is a second host with the same ID. It gets no reply, so that it
+        // cannot advance its incarnation and displace the first.
+        if !is_current && self.association.is_none() {
+            shared.send_handshake(
+                self.id,
+                path,
+                to,
+                &HandshakePacket::Outdated { latest: self.highest_incarnation.0 },
+            );
         }
-        current
+        is_current
     }
 
     fn establish(&mut self, shared: &mut LinkShared, new: Box<Association>) {
@@ -215,11 +230,11 @@ impl Peer {
             };
             shared.event(LinkEvent::Down { peer: self.id, reason: reason.into() });
         }
-        self.highest = new.incarnation;
+        self.highest_incarnation = new.incarnation;
         shared.event(LinkEvent::Up { peer: self.id, incarnation: new.incarnation });
         self.association = Some(new);
         self.next_connect_at = Mono::NEVER;
-        self.interval = shared.timers.keepalive;
+        self.connect_interval = shared.timers.keepalive;
     }
 
     /// Whether encrypted datagrams with this key index belong to this peer.
@@ -234,13 +249,13 @@ impl Peer {
         shared: &mut LinkShared,
         path: usize,
         (index, number): (u32, u64),
-        (head, sealed): (&[u8], &[u8]),
+        (head, ciphertext): (&[u8], &[u8]),
     ) {
         let mut out = [0; DATAGRAM_BYTES_MAX];
         let is_candidate = self.candidate.as_ref().is_some_and(|a| a.owns(index));
         let slot = if is_candidate { &mut self.candidate } else { &mut self.association };
         let Some(association) = slot else { return };
-        let opened = association.open(cx.now, (index, number), (head, sealed), &mut out);
+        let opened = association.open(cx.now, (index, number), (head, ciphertext), &mut out);
         let Some(body) = opened else { return };
         if is_candidate && let Some(new) = self.candidate.take() {
             self.establish(shared, new);
@@ -252,9 +267,9 @@ impl Peer {
     }
 
     /// Reports that nothing listens at the peer's address on `path`, according to its host.
-    pub fn refused(&mut self, cx: &mut Cx<'_>, shared: &mut LinkShared, path: usize) {
+    pub fn record_refusal(&mut self, cx: &mut Cx<'_>, shared: &mut LinkShared, path: usize) {
         if let Some(association) = &mut self.association
-            && let Err(cause) = association.refused(cx.now, path)
+            && let Err(cause) = association.record_refusal(cx.now, path)
         {
             self.close_association(cx, shared, cause);
         }
@@ -262,8 +277,8 @@ impl Peer {
 
     fn close_association(&mut self, cx: &mut Cx<'_>, shared: &mut LinkShared, cause: CloseCause) {
         let (reason, close_notice) = match cause {
-            CloseCause::TimedOut(silent) => {
-                (format!("no heartbeat for {} ms", silent.as_millis()), Some(CloseReason::TimedOut))
+            CloseCause::TimedOut(silence) => {
+                (format!("no heartbeat for {} ms", silence.as_millis()), Some(CloseReason::TimedOut))
             }
             CloseCause::Closed => {
                 ("its host is reachable, but the daemon has exited".into(), Some(CloseReason::TimedOut))
@@ -288,8 +303,8 @@ impl Peer {
         if self.association.take().is_some() {
             shared.event(LinkEvent::Down { peer: self.id, reason });
         }
-        self.interval = shared.timers.keepalive;
-        self.next_connect_at = self.last_connect_at + self.interval;
+        self.connect_interval = shared.timers.keepalive;
+        self.next_connect_at = self.last_connect_at + self.connect_interval;
         self.send_connect(cx.now, shared);
     }
 
@@ -304,16 +319,16 @@ impl Peer {
 
     /// Returns the time at which the association or candidate expires unless a datagram arrives.
     pub fn dead_at(&self) -> Mono {
-        self.dead
+        self.dead_at
     }
 
-    /// Refreshes the cached deadlines, and must follow every other call. They are cached because there are many peers and only
-    /// one changes at a time.
-    pub fn changed(&mut self) {
+    /// Refreshes the cached deadlines. Call it after every method that changes the peer. The deadlines are cached because there are
+    /// many peers and only one changes at a time.
+    pub fn refresh_deadlines(&mut self) {
         let both = [&self.association, &self.candidate].into_iter().flatten();
-        self.dead = both.map(|a| a.dead_at()).min().unwrap_or(Mono::NEVER);
+        self.dead_at = both.map(|a| a.dead_at()).min().unwrap_or(Mono::NEVER);
         let association = self.association.as_ref().map_or(Mono::NEVER, |a| a.deadline());
-        self.next_deadline = association.min(self.dead).min(self.next_connect_at);
+        self.next_deadline = association.min(self.dead_at).min(self.next_connect_at);
     }
 
     pub fn tick(&mut self, cx: &mut Cx<'_>, shared: &mut LinkShared) {
@@ -332,18 +347,18 @@ impl Peer {
     }
 
     pub fn poll(&mut self, now: Mono, scratch: &mut ScratchBuffers) -> Option<(usize, Vec<u8>)> {
-        let handshake_packet = self.association.as_mut()?.poll(now, scratch)?;
-        self.changed();
-        Some(handshake_packet)
+        let datagram = self.association.as_mut()?.poll(now, scratch)?;
+        self.refresh_deadlines();
+        Some(datagram)
     }
 
     /// Changes the peer's addresses.
     pub fn readdress(&mut self, now: Mono, addresses: Vec<SocketAddr>) {
-        let same: Vec<_> =
+        let is_unchanged: Vec<_> =
             addresses.iter().enumerate().map(|(n, a)| self.addresses.get(n) == Some(a)).collect();
         self.addresses = addresses;
         for association in [&mut self.association, &mut self.candidate].into_iter().flatten() {
-            association.readdress(now, &same);
+            association.readdress(now, &is_unchanged);
         }
     }
 
@@ -355,7 +370,7 @@ impl Peer {
             refused: self.refused,
             deadtime: association.map(|a| a.deadtime()),
             paths: association.map(|a| a.paths()).unwrap_or_default(),
-            waiting_bytes: association.map_or(0, |a| a.outgoing.waiting()),
+            waiting_bytes: association.map_or(0, |a| a.outgoing.unacknowledged_bytes()),
             retransmit_count: association.map_or(0, |a| a.outgoing.retransmit_count),
         }
     }

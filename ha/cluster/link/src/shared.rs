@@ -32,7 +32,7 @@ pub(crate) struct LinkShared {
     pub incarnation: Incarnation,
     pub timers: Timers,
     pub secret: ClusterSecret,
-    /// The number of handshakes computed, including partial ones. They are the expensive operation for a node.
+    /// The number of handshakes computed, including partial ones. A handshake is the most expensive operation of a link.
     pub handshakes: u64,
     /// The most recently assigned key index.
     index: u32,
@@ -86,7 +86,7 @@ impl LinkShared {
         handshake_packet: &HandshakePacket,
     ) {
         let mut bytes = wire::encode_handshake(self.me, peer, handshake_packet);
-        let code = self.secret.code(&bytes);
+        let code = self.secret.auth_code(&bytes);
         bytes.extend(code);
         self.queue(Datagram { path, to, bytes });
     }
@@ -111,15 +111,15 @@ impl LinkShared {
         for datagram in &datagrams {
             self.queue(datagram.clone());
         }
-        self.close_notifications.retain(|p| p.peer != peer);
-        let (again, until) = (now + self.timers.keepalive, now + self.timers.deadtime);
-        self.close_notifications.push(CloseNotification { peer, datagrams, resend_at: again, until });
+        self.close_notifications.retain(|pending| pending.peer != peer);
+        let (resend_at, until) = (now + self.timers.keepalive, now + self.timers.deadtime);
+        self.close_notifications.push(CloseNotification { peer, datagrams, resend_at, until });
     }
 
     pub fn tick(&mut self, now: Mono) {
         let mut close_notifications = std::mem::take(&mut self.close_notifications);
-        close_notifications.retain(|p| now < p.until);
-        for notification in close_notifications.iter_mut().filter(|p| p.resend_at <= now) {
+        close_notifications.retain(|pending| now < pending.until);
+        for notification in close_notifications.iter_mut().filter(|pending| pending.resend_at <= now) {
             notification.resend_at = now + self.timers.keepalive;
             for datagram in &notification.datagrams {
                 self.queue(datagram.clone());
@@ -129,7 +129,11 @@ impl LinkShared {
     }
 
     pub fn deadline(&self) -> Mono {
-        self.close_notifications.iter().map(|p| p.resend_at.min(p.until)).min().unwrap_or(Mono::NEVER)
+        self.close_notifications
+            .iter()
+            .map(|pending| pending.resend_at.min(pending.until))
+            .min()
+            .unwrap_or(Mono::NEVER)
     }
 
     pub fn event(&mut self, event: LinkEvent) {

@@ -1,20 +1,21 @@
-//! The datagram format. All numbers are little-endian.
+//! The datagram format. All numbers are little-endian. The diagram gives each field's size in bytes.
 //!
 //! ```text
 //! handshake:              kind 1 | from 4 | to 4 | fields | code 16        (the code authenticates with the cluster key)
-//!   Knock   "I have no association with you"                               higher ID to lower
-//!   Call    nonce 8                                                        lower ID to higher
-//!   Ready   nonce 8 | token 8 | association 8                              higher to lower
-//!   Begin   token 8 | Noise message 60                                     lower to higher
-//!   Accept  token 8 | Noise message 60                                     higher to lower
+//!   Knock     "I have no association with you"                             higher ID to lower
+//!   Connect   nonce 8                                                      lower ID to higher
+//!   Ready     nonce 8 | token 8 | association 8                            higher to lower
+//!   Initiate  token 8 | Noise message 72                                   lower to higher
+//!   Accept    token 8 | Noise message 72                                   higher to lower
 //!   Outdated  latest incarnation 8                                         to a refused node; earlier releases ignore it
 //!
 //! with session keys:      kind 1 | index 4 | number 8 | encrypted body | tag 16
-//!   body    stamp 8 | echo 8 | held 4 | next 8 | flags 1 | reason 1 or words 8 each | sequence 8 | segment
+//!   body    stamp 8 | echo 8 | echo delay 4 | next 8 | flags 1 | reason 1 or words 8 each | sequence 8 | segment
 //! ```
 //!
 //! A body contains its send time (`stamp`), the peer's last timestamp received on the same path (`echo`), and the microseconds
-//! since that arrived (`held`). It acknowledges all segments before `next`, and those whose bit is set in the words.
+//! since that timestamp arrived (`echo delay`). It acknowledges all segments before `next`, and those whose bit is set in the
+//! bitmap `words`.
 
 use base::NodeId;
 
@@ -52,8 +53,8 @@ const ACCEPT: u8 = 0x55;
 const SEALED: u8 = 0x56;
 const OUTDATED: u8 = 0x57;
 
-const SEGMENT: u8 = 0x80;
-const BYE: u8 = 0x40;
+const FLAG_SEGMENT: u8 = 0x80;
+const FLAG_CLOSE: u8 = 0x40;
 const ACK_WORDS_MASK: u8 = 0x1f;
 
 /// Reads consecutive fields from a byte slice.
@@ -181,11 +182,11 @@ pub(crate) fn encrypted_header(index: u32, number: u64) -> [u8; SEALED_HEADER_BY
 pub(crate) enum CloseReason {
     /// The peer is stopping.
     Closing = 1,
-    /// The peer has not heard from us for `deadtime`.
+    /// The peer has received nothing from this node for `deadtime`.
     TimedOut = 2,
-    /// The peer's configuration no longer lists us.
+    /// The peer's configuration no longer lists this node.
     Removed = 3,
-    /// We violated the protocol.
+    /// This node violated the protocol.
     Violation = 4,
 }
 
@@ -215,9 +216,9 @@ impl<'a> DatagramBody<'a> {
     /// Parses an authenticated body. Returns `None` if the peer speaks a different protocol.
     pub fn parse(bytes: &'a [u8]) -> Option<Self> {
         let mut r = FieldReader(bytes);
-        let (stamp, echo, held_us, next) = (r.u64()?, r.u64()?, r.u32()?, r.u64()?);
+        let (stamp, echo, echo_delay_us, next) = (r.u64()?, r.u64()?, r.u32()?, r.u64()?);
         let flags = r.u8()?;
-        let close_notice = match flags & BYE {
+        let close_notice = match flags & FLAG_CLOSE {
             0 => None,
             _ => Some(match r.u8()? {
                 1 => CloseReason::Closing,
@@ -232,15 +233,15 @@ impl<'a> DatagramBody<'a> {
         for word in sack.bitmap.get_mut(..len)? {
             *word = r.u64()?;
         }
-        let segment = match flags & SEGMENT {
+        let segment = match flags & FLAG_SEGMENT {
             0 if r.0.is_empty() => None,
             0 => return None,
             _ => Some((r.u64()?, r.0)).filter(|(_, s)| !s.is_empty() && s.len() <= SEGMENT_BYTES_MAX),
         };
-        if flags & SEGMENT != 0 && segment.is_none() {
+        if flags & FLAG_SEGMENT != 0 && segment.is_none() {
             return None;
         }
-        Some(DatagramBody { stamp, echo, echo_delay_us: held_us, close_notice, sack, segment })
+        Some(DatagramBody { stamp, echo, echo_delay_us, close_notice, sack, segment })
     }
 
     /// Writes the body to `out`. Returns whether all acknowledgement words fitted alongside the segment.
@@ -254,7 +255,9 @@ impl<'a> DatagramBody<'a> {
         out.extend(self.echo_delay_us.to_le_bytes());
         out.extend(self.sack.next.to_le_bytes());
         out.push(
-            words as u8 | flag(self.close_notice.is_some(), BYE) | flag(self.segment.is_some(), SEGMENT),
+            words as u8
+                | flag(self.close_notice.is_some(), FLAG_CLOSE)
+                | flag(self.segment.is_some(), FLAG_SEGMENT),
         );
         out.extend(self.close_notice.map(|reason| reason as u8));
         self.sack.bitmap[..words].iter().for_each(|word| out.extend(word.to_le_bytes()));

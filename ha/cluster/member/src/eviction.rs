@@ -25,7 +25,7 @@ pub fn release_evicted<E: Display>(
         "this node was evicted from its cluster; ending its iSCSI sessions and forcibly detaching their disks, so file systems on them \
          will get errors"
     );
-    // The others may be taking over already, so a node that cannot release its disks must not count as healthy.
+    // The other nodes may be taking over already, so a node that cannot release its disks must not count as healthy.
     let probe = Probe::new(ProbeSubject {
         name: "the release of this evicted node's disks".into(),
         scope: FailureScope::Node,

@@ -13,7 +13,7 @@ use ha_node::{Cx, Node, NodeEvent, StatusReporter};
 
 use crate::{ClusterMetrics, Membership};
 
-/// How long the status waits for the cluster thread.
+/// How long [`ClusterMember::outages`] waits for the cluster thread.
 const OUTAGES_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a request may wait for the cluster thread.
@@ -40,7 +40,7 @@ pub enum MembershipStatus {
     Out,
     /// The node's partition has no quorum. The explanation starts with "no quorum".
     NoQuorum(String),
-    /// The cluster has quorum, but has not admitted the node yet, because a fencing or its own unfencing is pending.
+    /// The cluster has quorum, but has not admitted the node yet, because a fence or the node's own unfencing is pending.
     AwaitingAdmission,
     /// The node is a member of a quorate view.
     In,
@@ -50,7 +50,7 @@ pub enum MembershipStatus {
 pub trait MemberHost {
     /// The configuration root.
     fn root(&self) -> &Root;
-    /// The node's incarnation.
+    /// The tracker of the node's incarnation.
     fn membership(&self) -> Arc<Membership>;
     /// Returns the services for a new engine, which must include `watcher`.
     fn daemon_services(&self, watcher: EventWatcher) -> DaemonServices;
@@ -107,15 +107,16 @@ impl ClusterMember {
     /// Starts the engine, unless it is running or the node was told to leave.
     pub fn start(&self, host: &impl MemberHost) -> Result<(), SetupError> {
         let mut state = self.state();
-        let idle = match &*state {
+        let should_start = match &*state {
             EngineState::NotStarted => true,
             EngineState::Running(engine) => !engine.is_running(),
             EngineState::Left => false,
         };
-        if idle {
+        if should_start {
             let membership = host.membership();
             let engine = Engine::start(host.root(), host.daemon_services(watcher(Arc::clone(&membership))))?;
-            // Set the incarnation before any session logs in, because the first sessions may lead to the quorum disk.
+            // Set the incarnation before any session logs in, because the quorum disk may be reached through one of the first
+            // sessions.
             match engine.incarnation() {
                 Some(incarnation) => membership.begin_incarnation(&incarnation),
                 None => tracing::error!(
@@ -132,7 +133,7 @@ impl ClusterMember {
         self.engine().map(|engine| engine.problems()).unwrap_or_default()
     }
 
-    /// What keeps the cluster from granting locks and failing over, now or at the next failure.
+    /// Describes the conditions that keep the cluster from granting locks and failing over, now or at the next failure.
     pub fn outages(&self) -> Vec<String> {
         let outages = |node: &mut Node, report: &StatusReporter, cx: &mut Cx<'_>| {
             let (cluster, fencing) = (report.cluster(node), report.fencing(cx, node));
@@ -227,7 +228,8 @@ impl ClusterMember {
         self.start(host).map_err(|error| Failure::new(REFUSED, error))
     }
 
-    /// Leaves the cluster after moving the node's services away. With `force`, they are stopped as the node leaves.
+    /// Leaves the cluster after moving the node's services away. With `force`, the services are stopped instead, as the node
+    /// leaves.
     pub(crate) fn leave(&self, host: &impl MemberHost, request: LeaveRequest) -> Result<(), Failure> {
         if request.force {
             self.leave_now(host, request)

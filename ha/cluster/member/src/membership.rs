@@ -3,7 +3,7 @@
 //! ```text
 //!                   ┌───────────── joins or rejoins the cluster: automatic sessions log in ─────────────┐
 //!                   ▼                                                                                   │
-//!   started ─▶  present  ──evicted, or rejected by the storage──▶  ended  ──sessions end, mounts get errors──▶ released
+//!   started ─▶  current  ──evicted, or rejected by the storage──▶  ended  ──sessions end, mounts get errors──▶ released
 //! ```
 //!
 //! The incarnation is changed on the cluster thread, which must not block. A separate thread performs the [`EvictionAction`]s.
@@ -16,7 +16,7 @@ use initiator_engine::api::{InitiatorError, InitiatorErrorKind, Sid};
 
 /// The initial and maximum delay before a node rejoins if the storage rejects it repeatedly.
 const REJOIN_DELAY_BOUNDS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
-/// The delay is reset after this long without a rejection.
+/// The rejoin delay is reset after this long without a rejection.
 const BACKOFF_RESET_PERIOD: Duration = Duration::from_secs(600);
 
 /// The end of an incarnation, because it was fenced or the other nodes continued without it.
@@ -48,17 +48,17 @@ struct MembershipState {
     current: Option<NodeIncarnation>,
     /// The last incarnation that ended.
     ended: Option<NodeIncarnation>,
-    /// Why and when it ended.
+    /// The most recent eviction.
     evicted: Option<Eviction>,
     /// When the storage last rejected the node, and the resulting delay before rejoining.
-    refused: Option<(Instant, Duration)>,
-    /// Whether that rejection still has to be reported to the cluster.
+    last_refusal: Option<(Instant, Duration)>,
+    /// Whether the last rejection still has to be reported to the cluster.
     is_refusal_unreported: bool,
     /// The incarnation whose resources must be released, and the delay after the release.
     to_release: Option<(NodeIncarnation, Duration)>,
     /// Set if sessions must log in as the current incarnation: true for all automatic sessions, false for only those being
     /// retried.
-    log_in: Option<bool>,
+    pending_login: Option<bool>,
     stopped: bool,
 }
 
@@ -89,7 +89,7 @@ pub fn is_configured(root: &Root) -> bool {
     root.join(ha_engine::CONF_PATH).exists()
 }
 
-/// Whether both belong to the same start of the same node, regardless of epoch.
+/// Whether `a` and `b` belong to the same start of the same node, regardless of epoch.
 fn is_same_node_start(a: &NodeIncarnation, b: &NodeIncarnation) -> bool {
     (&a.cluster, a.node, a.incarnation) == (&b.cluster, b.node, b.incarnation)
 }
@@ -129,10 +129,9 @@ impl Membership {
         let mut state = self.state();
         let has_ended = state.ended.as_ref().is_some_and(|last| incarnation.is_covered_by(last));
         if has_ended
-            || state
-                .current
-                .as_ref()
-                .is_some_and(|p| is_same_node_start(p, incarnation) && p.epoch >= incarnation.epoch)
+            || state.current.as_ref().is_some_and(|current| {
+                is_same_node_start(current, incarnation) && current.epoch >= incarnation.epoch
+            })
         {
             return;
         }
@@ -140,22 +139,22 @@ impl Membership {
         if incarnation.epoch == Epoch(0) {
             return;
         }
-        let rejoined = state.evicted.as_mut().filter(|f| !f.has_rejoined);
+        let rejoined = state.evicted.as_mut().filter(|eviction| !eviction.has_rejoined);
         let all = rejoined.is_some();
         if let Some(evicted) = rejoined {
             tracing::warn!(%incarnation, "this node has rejoined its cluster; logging in its automatic sessions again");
             evicted.has_rejoined = true;
         }
-        state.log_in = Some(all);
+        state.pending_login = Some(all);
         self.changed.notify_all();
     }
 
-    /// Ends the current incarnation, because the other nodes continued without this one. `incarnation` is the node's own current
-    /// identity.
+    /// Ends the current incarnation, because the other nodes continued without this one. `incarnation` is the one that the cluster
+    /// node reports, and is used only if none has been recorded here.
     pub fn end_incarnation(&self, incarnation: NodeIncarnation, reason: &str) {
         let mut state = self.state();
         let is_new_eviction =
-            state.current.is_some() || state.evicted.as_ref().is_none_or(|f| f.has_rejoined);
+            state.current.is_some() || state.evicted.as_ref().is_none_or(|eviction| eviction.has_rejoined);
         // A node that is evicted again while rejoining has nothing new to release, but must still report the release.
         let incarnation = state.current.take().or_else(|| state.ended.clone()).unwrap_or(incarnation);
         if is_new_eviction {
@@ -169,8 +168,8 @@ impl Membership {
         }
         state.ended = Some(incarnation.clone());
         state.is_refusal_unreported = false;
-        state.to_release = Some((incarnation, state.refused.map_or(Duration::ZERO, |(_, delay)| delay)));
-        state.log_in = None;
+        state.to_release = Some((incarnation, state.last_refusal.map_or(Duration::ZERO, |(_, delay)| delay)));
+        state.pending_login = None;
         self.changed.notify_all();
     }
 
@@ -182,11 +181,11 @@ impl Membership {
         {
             return false;
         }
-        let recent = state.refused.filter(|(at, _)| at.elapsed() < BACKOFF_RESET_PERIOD);
+        let recent = state.last_refusal.filter(|(at, _)| at.elapsed() < BACKOFF_RESET_PERIOD);
         let delay = recent.map_or(Duration::ZERO, |(_, delay)| {
             (delay * 2).clamp(REJOIN_DELAY_BOUNDS.0, REJOIN_DELAY_BOUNDS.1)
         });
-        state.refused = Some((Instant::now(), delay));
+        state.last_refusal = Some((Instant::now(), delay));
         state.is_refusal_unreported = true;
         self.changed.notify_all();
         true
@@ -203,8 +202,8 @@ impl Membership {
         self.state().evicted.clone()
     }
 
-    /// Describes the sessions that the storage cannot fence, because they were created outside the cluster or by an earlier
-    /// start.
+    /// Describes the sessions that the storage cannot fence, because they were created outside the cluster or by an earlier start
+    /// of the cluster node.
     pub fn unfenceable(&self, sessions: &[SessionOwner<'_>]) -> Vec<String> {
         let Some(current) = self.state().current.clone() else { return Vec::new() };
         let is_current = |s: &&SessionOwner<'_>| {
@@ -237,7 +236,7 @@ impl Membership {
             if let Some((incarnation, delay)) = state.to_release.take() {
                 return Some(EvictionAction::Release(incarnation, delay));
             }
-            if let Some(all) = state.log_in.take() {
+            if let Some(all) = state.pending_login.take() {
                 return Some(EvictionAction::LogIn { all });
             }
             state = self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
@@ -245,11 +244,11 @@ impl Membership {
         None
     }
 
-    /// Sleeps for `time`. Returns false if `stop` was called first.
-    pub fn wait(&self, time: Duration) -> bool {
+    /// Sleeps for `duration`. Returns false if `stop` was called first.
+    pub fn wait(&self, duration: Duration) -> bool {
         let (state, _) = self
             .changed
-            .wait_timeout_while(self.state(), time, |state| !state.stopped)
+            .wait_timeout_while(self.state(), duration, |state| !state.stopped)
             .unwrap_or_else(PoisonError::into_inner);
         !state.stopped
     }
@@ -263,19 +262,22 @@ mod tests {
         text.parse().unwrap()
     }
 
-    fn names(membership: &Membership) -> Option<String> {
+    fn session_incarnation(membership: &Membership) -> Option<String> {
         membership.for_session().unwrap().map(|incarnation| incarnation.to_string())
     }
 
     #[test]
     fn sessions_carry_the_current_incarnation_and_none_after_eviction() {
         let membership = Membership::default();
-        assert_eq!(names(&membership), None, "not in a cluster");
+        assert_eq!(session_incarnation(&membership), None, "not in a cluster");
         membership.begin_incarnation(&incarnation("c/1/3/0"));
-        assert_eq!((names(&membership), membership.state().log_in), (Some("c/1/3/0".into()), None));
+        assert_eq!(
+            (session_incarnation(&membership), membership.state().pending_login),
+            (Some("c/1/3/0".into()), None)
+        );
         membership.begin_incarnation(&incarnation("c/1/3/7"));
         membership.begin_incarnation(&incarnation("c/1/3/0"));
-        assert_eq!(names(&membership), Some("c/1/3/7".into()));
+        assert_eq!(session_incarnation(&membership), Some("c/1/3/7".into()));
         assert_eq!(membership.next_action(), Some(EvictionAction::LogIn { all: false }));
 
         membership.end_incarnation(incarnation("c/1/3/0"), "the others continued");
@@ -294,7 +296,7 @@ mod tests {
         );
         assert_eq!(membership.evicted().unwrap().reason, "the others continued");
         membership.begin_incarnation(&incarnation("c/1/3/9"));
-        assert_eq!(names(&membership), Some("c/1/3/9".into()));
+        assert_eq!(session_incarnation(&membership), Some("c/1/3/9".into()));
         assert_eq!(membership.next_action(), Some(EvictionAction::LogIn { all: true }));
         assert!(membership.evicted().unwrap().has_rejoined);
     }

@@ -16,7 +16,7 @@ pub struct ClusterMetrics {
     cluster: ClusterStatus,
     counts: NodeCounters,
     victims: usize,
-    waiting: usize,
+    undelivered_messages: usize,
     foreign_datagrams: u64,
     handshakes: u64,
     /// For each peer: its name, whether the link is up, the queued bytes, and the number of retransmitted datagrams.
@@ -35,7 +35,7 @@ impl ClusterMetrics {
             cluster: report.cluster(node),
             counts: node.counts(),
             victims: node.victims(cx).len(),
-            waiting: node.waiting(),
+            undelivered_messages: node.waiting(),
             foreign_datagrams: node.foreign_datagrams(),
             handshakes: node.handshakes(),
         }
@@ -157,7 +157,7 @@ fn gauges(snapshot: &ClusterMetrics) -> Vec<Metric> {
         scalar_metric(
             "cluster_messages_waiting",
             "Messages from this node that have not been delivered yet",
-            snapshot.waiting as f64,
+            snapshot.undelivered_messages as f64,
         ),
         scalar_metric(
             "cluster_fence_victims",
@@ -171,32 +171,36 @@ fn gauges(snapshot: &ClusterMetrics) -> Vec<Metric> {
 type Counter = (&'static str, &'static str, Vec<(Labels, u64)>);
 
 fn counters(snapshot: &ClusterMetrics) -> Vec<Counter> {
-    let one = |n| vec![(Vec::new(), n)];
+    let unlabeled = |n| vec![(Vec::new(), n)];
     let retransmit_count =
         snapshot.links.iter().map(|(name, .., n)| (vec![("node", name.clone())], *n)).collect();
     vec![
-        ("cluster_view_changes", "Views installed on this node", one(snapshot.counts.views)),
-        ("cluster_messages", "Messages delivered to this node in total order", one(snapshot.counts.messages)),
+        ("cluster_view_changes", "Views installed on this node", unlabeled(snapshot.counts.views)),
+        (
+            "cluster_messages",
+            "Messages delivered to this node in total order",
+            unlabeled(snapshot.counts.messages),
+        ),
         ("cluster_link_repetitions", "Datagrams retransmitted on the current link", retransmit_count),
         (
             "cluster_foreign_datagrams",
             "Datagrams received from senders that are not nodes of this cluster",
-            one(snapshot.foreign_datagrams),
+            unlabeled(snapshot.foreign_datagrams),
         ),
         (
             "cluster_handshakes",
             "Handshakes computed with nodes that have the cluster key",
-            one(snapshot.handshakes),
+            unlabeled(snapshot.handshakes),
         ),
         (
             "cluster_fence_attempts",
             "Fence device requests made by this node",
-            one(snapshot.counts.fence_attempts),
+            unlabeled(snapshot.counts.fence_attempts),
         ),
         (
             "cluster_fence_failures",
             "Fence device requests made by this node that failed",
-            one(snapshot.counts.fence_failures),
+            unlabeled(snapshot.counts.fence_failures),
         ),
     ]
 }

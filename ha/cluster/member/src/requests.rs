@@ -20,7 +20,7 @@ use crate::{ClusterMember, MemberHost};
 
 /// The timeout for all members to agree on a cluster.conf and write it.
 const CONFIGURE_TIMEOUT: Duration = Duration::from_secs(45);
-/// The timeout for a fence drill, which tests the devices one at a time, each for up to a minute.
+/// The timeout for a fence drill, which may have to test the devices one at a time, each for up to a minute.
 const DRILL_TIMEOUT: Duration = Duration::from_secs(600);
 
 impl ClusterMember {

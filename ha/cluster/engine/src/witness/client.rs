@@ -46,29 +46,31 @@ pub struct WitnessClient {
 }
 
 /// Returns the time remaining until the deadline.
-fn time_remaining(until: Instant, name: &str) -> Result<Duration, WitnessClientError> {
-    let left = until.saturating_duration_since(Instant::now());
-    if left.is_zero() { Err(WitnessClientError::TimedOut(name.to_owned())) } else { Ok(left) }
+fn time_remaining(deadline: Instant, name: &str) -> Result<Duration, WitnessClientError> {
+    let remaining = deadline.saturating_duration_since(Instant::now());
+    if remaining.is_zero() { Err(WitnessClientError::TimedOut(name.to_owned())) } else { Ok(remaining) }
 }
 
-fn connect(server: &str, until: Instant) -> Result<TcpStream, WitnessClientError> {
+fn connect(server: &str, deadline: Instant) -> Result<TcpStream, WitnessClientError> {
     let invalid_address =
         || WitnessClientError::Name(server.to_owned(), "expected HOST, HOST:PORT or [IPV6]:PORT".into());
     let (host, port) = ha_conf::server(server).ok_or_else(invalid_address)?;
     let port = port.unwrap_or(PORT);
-    // Leave half of the time for connecting to the name's cached address.
-    let all = resolver::find(host, port, time_remaining(until, server)? / 2);
-    let all = all.map_err(|error| WitnessClientError::Name(server.to_owned(), error.to_string()))?;
-    let mut last = io::Error::other("the name has no address");
-    for (n, address) in all.iter().enumerate() {
+    // Give the resolver only half of the time, so that the cached address can still be tried if it hangs.
+    let addresses = resolver::find(host, port, time_remaining(deadline, server)? / 2);
+    let addresses =
+        addresses.map_err(|error| WitnessClientError::Name(server.to_owned(), error.to_string()))?;
+    let mut last_error = io::Error::other("the name has no address");
+    for (n, address) in addresses.iter().enumerate() {
         // Divide the remaining time among the addresses.
-        let part = time_remaining(until, server)? / u32::try_from(all.len() - n).unwrap_or(1);
-        match TcpStream::connect_timeout(address, part) {
+        let attempt_timeout =
+            time_remaining(deadline, server)? / u32::try_from(addresses.len() - n).unwrap_or(1);
+        match TcpStream::connect_timeout(address, attempt_timeout) {
             Ok(socket) => return Ok(socket),
-            Err(e) => last = e,
+            Err(e) => last_error = e,
         }
     }
-    Err(WitnessClientError::Unreachable(server.to_owned(), last, port))
+    Err(WitnessClientError::Unreachable(server.to_owned(), last_error, port))
 }
 
 impl WitnessClient {
@@ -79,38 +81,39 @@ impl WitnessClient {
         key: &ClusterKey,
         timeout: Duration,
     ) -> Result<WitnessClient, WitnessClientError> {
-        let until = Instant::now() + timeout;
-        let mut socket = connect(server, until)?;
-        let broken = |e: io::Error| connection_error(server, &e);
-        socket.set_nodelay(true).map_err(broken)?;
-        let explain = |fault: ChannelError| explain(server, cluster, &fault);
-        let (handshake, first) =
-            ClientHandshake::initiate(cluster, key, &mut SystemEntropy).map_err(explain)?;
-        socket.set_write_timeout(Some(time_remaining(until, server)?)).map_err(broken)?;
-        socket.write_all(&first).map_err(broken)?;
+        let deadline = Instant::now() + timeout;
+        let mut socket = connect(server, deadline)?;
+        let io_error = |e: io::Error| connection_error(server, &e);
+        socket.set_nodelay(true).map_err(io_error)?;
+        let handshake_error = |error: ChannelError| handshake_error(server, cluster, &error);
+        let (handshake, first_message) =
+            ClientHandshake::initiate(cluster, key, &mut SystemEntropy).map_err(handshake_error)?;
+        socket.set_write_timeout(Some(time_remaining(deadline, server)?)).map_err(io_error)?;
+        socket.write_all(&first_message).map_err(io_error)?;
         let mut frames = FrameBuffer::default();
-        let reply = receive(&mut socket, &mut frames, until, server, |f| f.next(MESSAGE_BYTES_MAX))?;
-        let sealed = handshake.finish(&reply).map_err(explain)?;
-        Ok(WitnessClient { socket, frames, cipher: sealed, name: server.to_owned() })
+        let reply = receive(&mut socket, &mut frames, deadline, server, |f| f.next(MESSAGE_BYTES_MAX))?;
+        let cipher = handshake.finish(&reply).map_err(handshake_error)?;
+        Ok(WitnessClient { socket, frames, cipher, name: server.to_owned() })
     }
 
-    /// Sends a request and waits for the reply. After an error, the channel is unusable.
+    /// Sends a request and waits for the reply. After an error, the connection is unusable.
     pub fn request(
         &mut self,
         request: &WitnessRequest,
         timeout: Duration,
     ) -> Result<WitnessReply, WitnessClientError> {
-        let until = Instant::now() + timeout;
+        let deadline = Instant::now() + timeout;
         let name = self.name.clone();
-        let fault = |fault: ChannelError| WitnessClientError::ConnectionLost(name.clone(), fault.to_string());
-        let frame = self.cipher.seal(&request.encode()).map_err(fault)?;
+        let connection_lost =
+            |error: ChannelError| WitnessClientError::ConnectionLost(name.clone(), error.to_string());
+        let frame = self.cipher.seal(&request.encode()).map_err(connection_lost)?;
         self.socket
-            .set_write_timeout(Some(time_remaining(until, &name)?))
+            .set_write_timeout(Some(time_remaining(deadline, &name)?))
             .map_err(|e| connection_error(&name, &e))?;
         self.socket.write_all(&frame).map_err(|e| connection_error(&name, &e))?;
-        let sealed = &mut self.cipher;
-        let reply = receive(&mut self.socket, &mut self.frames, until, &name, |f| sealed.open(f))?;
-        WitnessReply::decode(&reply).ok_or_else(|| fault(ChannelError::Malformed))
+        let cipher = &mut self.cipher;
+        let reply = receive(&mut self.socket, &mut self.frames, deadline, &name, |f| cipher.open(f))?;
+        WitnessReply::decode(&reply).ok_or_else(|| connection_lost(ChannelError::Malformed))
     }
 }
 
@@ -130,7 +133,7 @@ fn connection_error(name: &str, e: &io::Error) -> WitnessClientError {
 fn receive(
     socket: &mut TcpStream,
     frames: &mut FrameBuffer,
-    until: Instant,
+    deadline: Instant,
     name: &str,
     mut next: impl FnMut(&mut FrameBuffer) -> Result<Option<Vec<u8>>, ChannelError>,
 ) -> Result<Vec<u8>, WitnessClientError> {
@@ -142,7 +145,7 @@ fn receive(
             return Ok(message);
         }
         socket
-            .set_read_timeout(Some(time_remaining(until, name)?))
+            .set_read_timeout(Some(time_remaining(deadline, name)?))
             .map_err(|e| connection_error(name, &e))?;
         match socket.read(&mut buffer) {
             Ok(0) => {
@@ -158,12 +161,12 @@ fn receive(
     }
 }
 
-/// Converts a handshake fault to a message that states the problem and the remedy.
-fn explain(server: &str, cluster: &str, fault: &ChannelError) -> WitnessClientError {
+/// Converts a handshake error to a message that states the problem and the remedy.
+fn handshake_error(server: &str, cluster: &str, error: &ChannelError) -> WitnessClientError {
     let remedy = format!(
         "copy /etc/cluster/key from this node to /etc/cluster/keys/{cluster} on that host, and send SIGHUP to its plinthd"
     );
-    WitnessClientError::Key(match fault {
+    WitnessClientError::Key(match error {
         ChannelError::UnknownCluster(_) => format!("{server} has no key for cluster {cluster}: {remedy}"),
         ChannelError::WrongKey(_) => format!("{server} has a different key for cluster {cluster}: {remedy}"),
         ChannelError::UnknownProtocol => {

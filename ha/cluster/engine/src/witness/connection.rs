@@ -1,4 +1,4 @@
-//! A client connection to the witness server.
+//! The witness server's side of a connection from a client.
 
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, TcpStream};
@@ -46,7 +46,7 @@ impl ClientConnection {
         socket.set_nonblocking(true)?;
         socket.set_nodelay(true)?;
         let deadline = now + HANDSHAKE_TIMEOUT;
-        let (frames, sealed, output) = (FrameBuffer::default(), None, Vec::new());
+        let (frames, session, output) = (FrameBuffer::default(), None, Vec::new());
         Ok(ClientConnection {
             socket,
             from,
@@ -54,7 +54,7 @@ impl ClientConnection {
             busy: false,
             is_authenticated: false,
             frames,
-            session: sealed,
+            session,
             output,
         })
     }
@@ -88,11 +88,11 @@ impl ClientConnection {
                 (self.busy, self.is_authenticated, self.deadline) = (true, true, Mono::NEVER);
                 PollOutcome::RequestReceived(cluster, request)
             }
-            Err(fault) => {
+            Err(error) => {
                 // The error message is only a hint for administrators, so drop whatever the socket does not accept now.
-                self.output = fault.refusal_frame().unwrap_or_default();
+                self.output = error.refusal_frame().unwrap_or_default();
                 self.flush();
-                PollOutcome::Closed(Some(fault))
+                PollOutcome::Closed(Some(error))
             }
         }
     }
@@ -100,13 +100,13 @@ impl ClientConnection {
     fn read_request(&mut self, keys: &ClusterKeys) -> Result<Option<(String, WitnessRequest)>, ChannelError> {
         if self.session.is_none() {
             let Some(first) = first(&mut self.frames)? else { return Ok(None) };
-            let (cluster, sealed, reply) = accept(&first, keys, &mut SystemEntropy)?;
-            self.session = Some((cluster, sealed));
+            let (cluster, cipher, reply) = accept(&first, keys, &mut SystemEntropy)?;
+            self.session = Some((cluster, cipher));
             self.output.extend(reply);
             self.flush();
         }
-        let Some((cluster, sealed)) = &mut self.session else { return Ok(None) };
-        let Some(message) = sealed.open(&mut self.frames)? else { return Ok(None) };
+        let Some((cluster, cipher)) = &mut self.session else { return Ok(None) };
+        let Some(message) = cipher.open(&mut self.frames)? else { return Ok(None) };
         // A client must wait for the reply before it sends another request.
         let request = WitnessRequest::decode(&message)
             .filter(|_| self.frames.is_empty())
@@ -116,10 +116,10 @@ impl ClientConnection {
 
     /// Sends the reply to the current request.
     pub fn send_reply(&mut self, now: Mono, reply: &WitnessReply) -> PollOutcome {
-        let Some((_, sealed)) = &mut self.session else { return PollOutcome::Closed(None) };
-        match sealed.seal(&reply.encode()) {
+        let Some((_, cipher)) = &mut self.session else { return PollOutcome::Closed(None) };
+        match cipher.seal(&reply.encode()) {
             Ok(frame) => self.output.extend(frame),
-            Err(fault) => return PollOutcome::Closed(Some(fault)),
+            Err(error) => return PollOutcome::Closed(Some(error)),
         }
         (self.busy, self.deadline) = (false, now + IDLE_TIMEOUT);
         if self.flush() { PollOutcome::Pending } else { PollOutcome::Closed(None) }

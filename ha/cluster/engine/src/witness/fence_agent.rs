@@ -36,7 +36,11 @@ impl From<ParameterError> for FenceAgentError {
 }
 
 /// Splits a comma-separated parameter.
-fn list<'a>(run: &'a FenceRun, name: &'static str, max: usize) -> Result<Vec<&'a str>, ParameterError> {
+fn list_parameter<'a>(
+    run: &'a FenceRun,
+    name: &'static str,
+    max: usize,
+) -> Result<Vec<&'a str>, ParameterError> {
     let text = run.parameters.get(name).map_or("", String::as_str);
     let parts: Vec<&str> = text.split(',').map(str::trim).filter(|p| !p.is_empty()).collect();
     if parts.len() > max {
@@ -51,17 +55,17 @@ fn list<'a>(run: &'a FenceRun, name: &'static str, max: usize) -> Result<Vec<&'a
 /// other concurrently, the first server picks the winner and the loser gets no further, so the remaining servers never refuse
 /// both.
 pub fn fence_plinth(run: &FenceRun, key: &ClusterKey) -> Result<(), FenceAgentError> {
-    let until = Instant::now() + run.limit;
-    let servers = list(run, "ipaddr", SERVERS_MAX)?;
+    let deadline = Instant::now() + run.limit;
+    let servers = list_parameter(run, "ipaddr", SERVERS_MAX)?;
     if servers.is_empty() {
         return Err(ParameterError::NoServer.into());
     }
-    let initiators = list(run, "initiator", INITIATORS_MAX)?;
+    let initiators = list_parameter(run, "initiator", INITIATORS_MAX)?;
     if let Some(name) = initiators.iter().find(|n| n.len() > INITIATOR_BYTES_MAX) {
         return Err(ParameterError::InitiatorTooLong((*name).to_owned()).into());
     }
     for server in servers {
-        send_fence_request(run, key, server, &initiators, until)?;
+        send_fence_request(run, key, server, &initiators, deadline)?;
     }
     Ok(())
 }
@@ -71,18 +75,18 @@ fn send_fence_request(
     key: &ClusterKey,
     server: &str,
     initiators: &[&str],
-    until: Instant,
+    deadline: Instant,
 ) -> Result<(), FenceAgentError> {
-    let left = || until.saturating_duration_since(Instant::now());
+    let remaining = || deadline.saturating_duration_since(Instant::now());
     let failed = |e: WitnessClientError| FenceAgentError::Failed(e.to_string());
-    let mut channel = WitnessClient::open(server, &run.by.cluster, key, left().min(CONNECT_TIMEOUT))
+    let mut client = WitnessClient::open(server, &run.by.cluster, key, remaining().min(CONNECT_TIMEOUT))
         .map_err(|e| match e {
             WitnessClientError::Name(..)
             | WitnessClientError::Unreachable(..)
             | WitnessClientError::TimedOut(_) => FenceAgentError::Unreachable(e.to_string()),
             WitnessClientError::Key(_) | WitnessClientError::ConnectionLost(..) => failed(e),
         })?;
-    let limit = left();
+    let limit = remaining();
     let request = WitnessRequest::Fence {
         by: IncarnationId::from(&run.by),
         verb: run.verb,
@@ -90,7 +94,7 @@ fn send_fence_request(
         initiators: initiators.iter().map(|&i| i.to_owned()).collect(),
         limit_ms: limit.saturating_sub(REPLY_MARGIN).as_millis().try_into().unwrap_or(u32::MAX),
     };
-    match channel.request(&request, limit).map_err(failed)? {
+    match client.request(&request, limit).map_err(failed)? {
         WitnessReply::Done => Ok(()),
         WitnessReply::Refused(reason) if run.verb != DeviceAction::Status => {
             Err(FenceAgentError::Refused(format!("{server}: {reason}")))

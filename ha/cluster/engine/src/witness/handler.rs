@@ -23,7 +23,7 @@ pub type AdmissionError = Box<dyn std::error::Error + Send + Sync>;
 /// The interface through which this host's storage refuses nodes. All methods may block, because they are called on worker
 /// threads.
 pub trait Admission: Send + Sync {
-    /// Permanently refuses `last` and all earlier incarnations, as well as the named initiators if they do not identify their
+    /// Permanently refuses `last` and all earlier incarnations, as well as any sessions of `initiators` that do not identify their
     /// node. Returns `Ok` only once none of their I/O is in flight.
     fn close(
         &self,
@@ -31,8 +31,8 @@ pub trait Admission: Send + Sync {
         initiators: &[String],
         limit: Duration,
     ) -> Result<(), AdmissionError>;
-    /// Readmits the node's initiators, because it has rejoined its cluster as incarnation `back`.
-    fn open(&self, back: &NodeIncarnation) -> Result<(), AdmissionError>;
+    /// Readmits the node's initiators, because it has rejoined its cluster as incarnation `rejoined`.
+    fn open(&self, rejoined: &NodeIncarnation) -> Result<(), AdmissionError>;
     /// Returns the reason if this incarnation is refused.
     fn is_closed(&self, incarnation: &NodeIncarnation) -> Option<String>;
     /// Checks that there is storage on which a node could be fenced.
@@ -41,7 +41,7 @@ pub trait Admission: Send + Sync {
 
 /// The result of handling a request.
 pub(super) enum HandlerResult {
-    Now(WitnessReply),
+    Immediate(WitnessReply),
     /// Work that may wait for a disk, and so runs on a worker thread.
     Deferred(Box<dyn FnOnce() -> WitnessReply + Send>),
 }
@@ -54,13 +54,13 @@ pub(super) struct RequestHandler {
 }
 
 impl RequestHandler {
-    pub fn new(admission: Arc<dyn Admission>, state: PathBuf) -> RequestHandler {
-        let votes = VoteTable { dir: state, leases: Mutex::default(), writing: Mutex::default() };
+    pub fn new(admission: Arc<dyn Admission>, state_dir: PathBuf) -> RequestHandler {
+        let votes = VoteTable { dir: state_dir, leases: Mutex::default(), write_lock: Mutex::default() };
         RequestHandler { admission, fenced: Arc::default(), votes: Arc::new(votes) }
     }
 
-    /// Starts serving these clusters, and loads their persisted state.
-    pub fn serve<'a>(&self, now: Mono, clusters: impl Iterator<Item = &'a String>) {
+    /// Loads the persisted vote state of these clusters, so that they can be served.
+    pub fn load_clusters<'a>(&self, now: Mono, clusters: impl Iterator<Item = &'a String>) {
         self.votes.load(now, clusters);
     }
 
@@ -82,12 +82,12 @@ impl RequestHandler {
             }
             WitnessRequest::Vote(claim) => {
                 match lock(&self.fenced).refusal(&claim.by.to_node_incarnation(cluster)) {
-                    Some(reason) => HandlerResult::Now(WitnessReply::Refused(reason)),
+                    Some(reason) => HandlerResult::Immediate(WitnessReply::Refused(reason)),
                     None => self.votes.claim(now, cluster, &claim),
                 }
             }
             WitnessRequest::ReleaseVote { by, number } => {
-                HandlerResult::Now(self.votes.with(cluster, |lease| {
+                HandlerResult::Immediate(self.votes.with_lease(cluster, |lease| {
                     lease.release(now, by, number);
                     WitnessReply::Done
                 }))
@@ -109,7 +109,7 @@ fn fence(
     initiators: &[String],
     limit: Duration,
 ) -> WitnessReply {
-    let off = matches!(verb, DeviceAction::Off | DeviceAction::Reboot);
+    let is_fencing = matches!(verb, DeviceAction::Off | DeviceAction::Reboot);
     let refused = |reason: String| WitnessReply::Refused(format!("the storage refuses {by}: {reason}"));
     if let Some(reason) = admission.is_closed(by) {
         return refused(reason);
@@ -120,7 +120,7 @@ fn fence(
         if let Some(reason) = fenced.refusal(by) {
             return refused(reason);
         }
-        if off {
+        if is_fencing {
             fenced.closes(last);
         }
     }
@@ -129,7 +129,7 @@ fn fence(
         DeviceAction::On => admission.open(last),
         DeviceAction::Status => admission.check(),
     };
-    if off {
+    if is_fencing {
         lock(fenced).closed(last, result.is_ok());
     }
     match (&result, verb) {
@@ -160,7 +160,7 @@ struct VoteTable {
     /// Each cluster's lease, or the reason why it could not be loaded.
     leases: Mutex<BTreeMap<String, Result<VoteLease, UnreadableVote>>>,
     /// Held while a file is written.
-    writing: Mutex<()>,
+    write_lock: Mutex<()>,
 }
 
 impl VoteTable {
@@ -178,7 +178,7 @@ impl VoteTable {
         }
     }
 
-    fn with(&self, cluster: &str, f: impl FnOnce(&mut VoteLease) -> WitnessReply) -> WitnessReply {
+    fn with_lease(&self, cluster: &str, f: impl FnOnce(&mut VoteLease) -> WitnessReply) -> WitnessReply {
         match lock(&self.leases).get_mut(cluster) {
             Some(Ok(lease)) => f(lease),
             Some(Err(reason)) => WitnessReply::Failed(reason.to_string()),
@@ -187,30 +187,31 @@ impl VoteTable {
     }
 
     fn claim(self: &Arc<Self>, now: Mono, cluster: &str, claim: &VoteRequest) -> HandlerResult {
-        let mut writes = false;
-        let reply = self.with(cluster, |lease| match lease.claim(now, claim) {
-            Ok(first) => {
-                writes = first;
+        let mut must_persist = false;
+        let reply = self.with_lease(cluster, |lease| match lease.claim(now, claim) {
+            Ok(is_write_needed) => {
+                must_persist = is_write_needed;
                 // The current holder already has the record.
                 let memory = if claim.holds_vote { Vec::new() } else { lease.persisted().memory.clone() };
                 WitnessReply::Granted { memory }
             }
             Err(busy) => {
-                let left_ms = busy.remaining.as_millis().try_into().unwrap_or(u32::MAX);
-                WitnessReply::HeldByOther { by: busy.by, remaining_ms: left_ms }
+                let remaining_ms = busy.remaining.as_millis().try_into().unwrap_or(u32::MAX);
+                WitnessReply::HeldByOther { by: busy.by, remaining_ms }
             }
         });
-        if writes { self.persist_then_reply(cluster, reply) } else { HandlerResult::Now(reply) }
+        if must_persist { self.persist_then_reply(cluster, reply) } else { HandlerResult::Immediate(reply) }
     }
 
+    /// Applies `update`, which returns whether the lease accepted the change. An accepted change is persisted before the reply.
     fn update_and_persist(
         self: &Arc<Self>,
         now: Mono,
         cluster: &str,
-        is_taken: impl FnOnce(&mut VoteLease) -> bool,
+        update: impl FnOnce(&mut VoteLease) -> bool,
     ) -> HandlerResult {
-        let reply = self.with(cluster, |lease| {
-            if is_taken(lease) {
+        let reply = self.with_lease(cluster, |lease| {
+            if update(lease) {
                 WitnessReply::Done
             } else {
                 WitnessReply::HeldByOther { by: lease.holder(now), remaining_ms: 0 }
@@ -219,7 +220,7 @@ impl VoteTable {
         if reply == WitnessReply::Done {
             self.persist_then_reply(cluster, reply)
         } else {
-            HandlerResult::Now(reply)
+            HandlerResult::Immediate(reply)
         }
     }
 
@@ -239,7 +240,7 @@ impl VoteTable {
     }
 
     fn write(&self, cluster: &str) -> Result<(), VoteError> {
-        let _guard = lock(&self.writing);
+        let _guard = lock(&self.write_lock);
         let persisted = match lock(&self.leases).get(cluster) {
             Some(Ok(lease)) => lease.persisted().clone(),
             _ => return Err(VoteError::NotServed(cluster.into())),

@@ -1,4 +1,5 @@
-//! Loads the keys of the clusters that this host serves: those for which it is a witness or storage server, and its own.
+//! Loads the keys of the clusters that this host serves: the clusters that use it as a witness or storage server, and the cluster
+//! that it is a node of.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -29,11 +30,11 @@ enum KeyError {
 
 /// Whether any cluster key is configured below `root`.
 pub fn is_configured(root: &Root) -> bool {
-    let named = std::fs::read_dir(root.join(KEYS_DIR)).is_ok_and(|mut dir| dir.next().is_some());
-    named || crate::is_configured(root)
+    let has_key_files = std::fs::read_dir(root.join(KEYS_DIR)).is_ok_and(|mut dir| dir.next().is_some());
+    has_key_files || crate::is_configured(root)
 }
 
-fn key(path: &Path) -> Result<ClusterKey, KeyError> {
+fn read_key_file(path: &Path) -> Result<ClusterKey, KeyError> {
     let bytes = std::fs::read(path).map_err(|error| KeyError::Read { path: path.into(), error })?;
     crate::warn_if_key_exposed(path);
     let length = bytes.len();
@@ -48,8 +49,8 @@ fn local_cluster_key(root: &Root) -> Result<Option<(String, ClusterKey)>, KeyErr
     let path = root.join(CONF_PATH);
     let text =
         std::fs::read_to_string(&path).map_err(|error| KeyError::Read { path: path.clone(), error })?;
-    let conf =
-        ha_conf::parse(&text).map_err(|all| KeyError::Conf { path, problem: all.into_iter().next() })?;
+    let conf = ha_conf::parse(&text)
+        .map_err(|problems| KeyError::Conf { path, problem: problems.into_iter().next() })?;
     Ok(Some((conf.name, read_key(root)?)))
 }
 
@@ -76,7 +77,7 @@ pub fn read(root: &Root) -> (ClusterKeys, Vec<String>) {
             problems.push(format!("{}: the file name must be the name of the cluster", path.display()));
             continue;
         }
-        match key(&entry.path()) {
+        match read_key_file(&entry.path()) {
             Ok(key) => drop(keys.insert(name, key)),
             Err(error) => problems.push(error.to_string()),
         }

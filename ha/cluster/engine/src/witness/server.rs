@@ -2,13 +2,13 @@
 //!
 //! ```text
 //!   clients ◀─TCP─▶ ┌ "witness" thread ┐ ──fence, write──▶ a thread per request
-//!                   │ poll, Callers    │ ◀───result────────┘
+//!                   │ ServerLoop       │ ◀───result────────┘
 //!                   └──────────────────┘
 //! ```
 //!
-//! A client without a key gets a connection for a few seconds, and at most a handshake. The number of unauthenticated connections
-//! is limited. At the limit, the address with the most of them loses its oldest one, so that one host cannot lock out others.
-//! Authenticated connections have a separate limit.
+//! A client without a key can keep a connection for only a few seconds, and gets no further than the handshake. The number of
+//! unauthenticated connections is limited. At the limit, the address with the most of them loses its oldest one, so that one host
+//! cannot lock out others. Authenticated connections have a separate limit.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -43,9 +43,9 @@ const ACCEPT_BATCH: usize = 16;
 /// The minimum interval between log messages about refused clients.
 const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Refused callers cause the key files to be read again at most this often.
+/// The minimum interval between the key reloads that refused clients trigger.
 const KEY_RELOAD_INTERVAL: Duration = Duration::from_secs(1);
-/// The serving thread never blocks, so it is stuck if one iteration takes longer.
+/// The server thread never blocks, so it is stuck if one iteration takes longer.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Reads the current keys. May block.
@@ -63,11 +63,11 @@ pub struct WitnessServerStatus {
 }
 
 struct ServerShared {
-    service: RequestHandler,
+    handler: RequestHandler,
     keys: Mutex<Arc<ClusterKeys>>,
     key_source: OnceLock<KeySource>,
     /// Replies from worker threads, by connection number.
-    done: Mutex<Vec<(u64, WitnessReply)>>,
+    worker_replies: Mutex<Vec<(u64, WitnessReply)>>,
     wake_fd: OwnedFd,
     is_shutting_down: AtomicBool,
     requests: AtomicU64,
@@ -75,7 +75,7 @@ struct ServerShared {
 }
 
 impl ServerShared {
-    /// Replaces the keys of clusters that are already served. Adding or removing a cluster takes [`Server::set_keys`].
+    /// Replaces the keys of clusters that are already served. Use [`Server::set_keys`] to add or remove a cluster.
     fn replace_keys(&self, current: ClusterKeys) {
         let mut served = lock(&self.keys);
         for (name, key) in current {
@@ -100,43 +100,44 @@ pub struct Server {
 }
 
 impl Server {
-    /// Serves the clusters in `keys` at `address`. State that must survive a restart is persisted in the directory `state`.
+    /// Serves the clusters in `keys` at `address`. State that must survive a restart is persisted in the directory `state_dir`.
     pub fn start(
         address: SocketAddr,
         keys: ClusterKeys,
         admission: Arc<dyn Admission>,
-        state: PathBuf,
+        state_dir: PathBuf,
     ) -> io::Result<Server> {
         let listener = TcpListener::bind(address)?;
         listener.set_nonblocking(true)?;
         let address = listener.local_addr()?;
-        let service = RequestHandler::new(admission, state);
-        service.serve(clock::now(), keys.keys());
+        let handler = RequestHandler::new(admission, state_dir);
+        handler.load_clusters(clock::now(), keys.keys());
         let shared = Arc::new(ServerShared {
-            service,
+            handler,
             keys: Mutex::new(Arc::new(keys)),
             key_source: OnceLock::new(),
-            done: Mutex::default(),
+            worker_replies: Mutex::default(),
             wake_fd: eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?,
             is_shutting_down: AtomicBool::new(false),
             requests: AtomicU64::new(0),
             refused: AtomicU64::new(0),
         });
-        let serving = ServerLoop {
+        let server_loop = ServerLoop {
             shared: Arc::clone(&shared),
             listener,
             connections: BTreeMap::new(),
-            last: 0,
+            last_connection_number: 0,
             jobs_in_flight: 0,
             last_warning_at: None,
             key_reload: None,
             accept_retry_at: None,
         };
-        let thread = task::spawn("witness", move || serving.run())?;
+        let thread = task::spawn("witness", move || server_loop.run())?;
         Ok(Server { shared, thread: Some(thread), address })
     }
 
-    /// Calls `source` after a caller was refused, so that a replaced key works without a reload. Only the first source counts.
+    /// Sets the function that rereads the keys after a client was refused, so that a replaced key works without a reload. Only the
+    /// first call has an effect.
     pub fn set_key_source(&self, source: impl Fn() -> ClusterKeys + Send + Sync + 'static) {
         self.shared.key_source.get_or_init(|| Arc::new(source));
     }
@@ -148,14 +149,14 @@ impl Server {
 
     /// Replaces the set of served clusters. Existing connections continue as long as their cluster has any key.
     pub fn set_keys(&self, keys: ClusterKeys) {
-        self.shared.service.serve(clock::now(), keys.keys());
+        self.shared.handler.load_clusters(clock::now(), keys.keys());
         *lock(&self.shared.keys) = Arc::new(keys);
     }
 
     /// Returns the server's status.
     pub fn status(&self) -> WitnessServerStatus {
         let served = Arc::clone(&lock(&self.shared.keys));
-        let mut clusters = self.shared.service.holders(clock::now());
+        let mut clusters = self.shared.handler.holders(clock::now());
         clusters.retain(|name, _| served.contains_key(name));
         let count = |n: &AtomicU64| n.load(Ordering::Relaxed);
         WitnessServerStatus {
@@ -181,10 +182,10 @@ struct ServerLoop {
     listener: TcpListener,
     connections: BTreeMap<u64, ClientConnection>,
     /// The number given to the most recent connection.
-    last: u64,
+    last_connection_number: u64,
     jobs_in_flight: usize,
     last_warning_at: Option<Mono>,
-    /// The last thread that read the keys again, and when it started.
+    /// The most recent key reload thread, and when it started.
     key_reload: Option<(task::Task, Mono)>,
     /// After the system has run out of descriptors, the time at which to try accepting again.
     accept_retry_at: Option<Mono>,
@@ -222,7 +223,7 @@ impl ServerLoop {
     /// Sleeps until there is an event. Returns the ready connections, and whether each has hung up.
     fn sleep(&self) -> io::Result<Vec<(u64, bool)>> {
         let mut numbers = Vec::with_capacity(self.connections.len());
-        let mut all = vec![
+        let mut poll_fds = vec![
             PollFd::from_borrowed_fd(self.shared.wake_fd.as_fd(), PollFlags::IN),
             PollFd::from_borrowed_fd(
                 self.listener.as_fd(),
@@ -230,10 +231,10 @@ impl ServerLoop {
             ),
         ];
         for (&number, connection) in &self.connections {
-            let mut wanted = PollFlags::empty();
-            wanted.set(PollFlags::IN, connection.wants_to_read());
-            wanted.set(PollFlags::OUT, connection.wants_to_write());
-            all.push(PollFd::from_borrowed_fd(connection.socket.as_fd(), wanted));
+            let mut events = PollFlags::empty();
+            events.set(PollFlags::IN, connection.wants_to_read());
+            events.set(PollFlags::OUT, connection.wants_to_write());
+            poll_fds.push(PollFd::from_borrowed_fd(connection.socket.as_fd(), events));
             numbers.push(number);
         }
         let due = self
@@ -243,17 +244,17 @@ impl ServerLoop {
             .chain(self.accept_retry_at)
             .min()
             .unwrap_or(Mono::NEVER);
-        let left = due.since(clock::now());
-        let time = Timespec {
-            tv_sec: left.as_secs().try_into().unwrap_or(i64::MAX),
-            tv_nsec: left.subsec_nanos().into(),
+        let remaining = due.since(clock::now());
+        let timeout = Timespec {
+            tv_sec: remaining.as_secs().try_into().unwrap_or(i64::MAX),
+            tv_nsec: remaining.subsec_nanos().into(),
         };
-        match poll(&mut all, (due != Mono::NEVER).then_some(&time)) {
+        match poll(&mut poll_fds, (due != Mono::NEVER).then_some(&timeout)) {
             Ok(_) | Err(rustix::io::Errno::INTR) => {}
             Err(e) => return Err(e.into()),
         }
         let hung_up = PollFlags::HUP | PollFlags::ERR | PollFlags::NVAL;
-        let ready = all.iter().skip(2).zip(numbers).filter(|(fd, _)| !fd.revents().is_empty());
+        let ready = poll_fds.iter().skip(2).zip(numbers).filter(|(fd, _)| !fd.revents().is_empty());
         Ok(ready.map(|(fd, number)| (number, fd.revents().intersects(hung_up))).collect())
     }
 
@@ -261,8 +262,8 @@ impl ServerLoop {
     fn send_worker_replies(&mut self, now: Mono) {
         // An empty counter is not an error.
         let _ = rustix::io::read(&self.shared.wake_fd, &mut [0; 8]);
-        let done = std::mem::take(&mut *lock(&self.shared.done));
-        for (number, reply) in done {
+        let replies = std::mem::take(&mut *lock(&self.shared.worker_replies));
+        for (number, reply) in replies {
             self.jobs_in_flight -= 1;
             self.send_reply(now, number, &reply);
         }
@@ -280,10 +281,10 @@ impl ServerLoop {
         match outcome {
             PollOutcome::Pending => {}
             PollOutcome::RequestReceived(cluster, request) => self.serve(now, number, &cluster, request),
-            PollOutcome::Closed(fault) => {
+            PollOutcome::Closed(error) => {
                 let connection = self.connections.remove(&number);
-                if let (Some(connection), Some(fault)) = (connection, fault) {
-                    self.log_refusal(now, connection.from, &fault);
+                if let (Some(connection), Some(error)) = (connection, error) {
+                    self.log_refusal(now, connection.from, &error);
                     self.reload_keys(now);
                 }
             }
@@ -297,8 +298,8 @@ impl ServerLoop {
             ));
             return self.send_reply(now, number, &reply);
         }
-        match self.shared.service.handle(now, cluster, request) {
-            HandlerResult::Now(reply) => self.send_reply(now, number, &reply),
+        match self.shared.handler.handle(now, cluster, request) {
+            HandlerResult::Immediate(reply) => self.send_reply(now, number, &reply),
             HandlerResult::Deferred(_) if self.jobs_in_flight >= JOBS_MAX => {
                 let reply = WitnessReply::Failed(format!(
                     "the server is busy: {JOBS_MAX} requests are already in progress"
@@ -309,7 +310,7 @@ impl ServerLoop {
                 let shared = Arc::clone(&self.shared);
                 let body = move || {
                     let reply = work();
-                    lock(&shared.done).push((number, reply));
+                    lock(&shared.worker_replies).push((number, reply));
                     shared.wake();
                 };
                 match task::detach("witness-job", body) {
@@ -339,11 +340,11 @@ impl ServerLoop {
         }
     }
 
-    fn log_refusal(&mut self, now: Mono, from: IpAddr, fault: &ChannelError) {
+    fn log_refusal(&mut self, now: Mono, from: IpAddr, error: &ChannelError) {
         let refused = self.shared.refused.fetch_add(1, Ordering::Relaxed) + 1;
         if self.last_warning_at.is_none_or(|last| last + REFUSAL_LOG_INTERVAL <= now) {
             self.last_warning_at = Some(now);
-            tracing::warn!(client = %from, error = %fault, refused_total = refused, "witness: refused a client");
+            tracing::warn!(client = %from, error = %error, refused_total = refused, "witness: refused a client");
         }
     }
 
@@ -366,8 +367,8 @@ impl ServerLoop {
             };
             self.enforce_connection_limits();
             if let Ok(connection) = ClientConnection::new(socket, from.ip(), now) {
-                self.last += 1;
-                self.connections.insert(self.last, connection);
+                self.last_connection_number += 1;
+                self.connections.insert(self.last_connection_number, connection);
             }
         }
     }
@@ -379,7 +380,10 @@ impl ServerLoop {
             unauthenticated.entry(connection.from).or_default().push(number);
         }
         if unauthenticated.values().map(Vec::len).sum::<usize>() >= UNAUTHENTICATED_MAX {
-            let oldest = unauthenticated.values().max_by_key(|all| all.len()).and_then(|all| all.first());
+            let oldest = unauthenticated
+                .values()
+                .max_by_key(|numbers| numbers.len())
+                .and_then(|numbers| numbers.first());
             oldest.map(|number| self.connections.remove(number));
         }
         let authenticated = || self.connections.iter().filter(|(_, c)| c.is_authenticated);

@@ -100,13 +100,13 @@ fn start_on_all_addresses(start: impl Fn(SocketAddr) -> io::Result<Server>) -> i
 }
 
 /// Describes the changes to the set of served clusters.
-fn describe_changes(before: &[String], now: &[String]) -> Option<String> {
+fn describe_changes(before: &[String], after: &[String]) -> Option<String> {
     let not_in = |all: &[String], other: &[String]| {
         let names: Vec<&str> = all.iter().filter(|name| !other.contains(name)).map(String::as_str).collect();
         (!names.is_empty()).then(|| names.join(", "))
     };
-    let added = not_in(now, before).map(|names| format!("now serving {names}"));
-    let removed = not_in(before, now).map(|names| {
+    let added = not_in(after, before).map(|names| format!("now serving {names}"));
+    let removed = not_in(before, after).map(|names| {
         format!("no longer serving {names}: without a key in {KEYS_DIR}, a cluster's nodes cannot fence through this host or get its vote")
     });
     let changes: Vec<String> = added.into_iter().chain(removed).collect();

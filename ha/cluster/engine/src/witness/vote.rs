@@ -16,13 +16,13 @@ use super::{WitnessClient, WitnessClientError};
 use crate::driver::{Driver, Inbox};
 use crate::enable_realtime;
 use crate::liveness::{Liveness, thread_probe};
-use crate::quorum_device::{QuorumDevice, QuorumDeviceContext};
+use crate::quorum_device::{QuorumDeviceContext, QuorumDeviceHandle};
 
 /// The timeout for connecting and authenticating.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for releasing the vote.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long `stop` waits. It is short because the cluster thread is blocked and must keep sending heartbeats.
+/// How long `stop` waits for the thread. It is short because the caller may be the cluster thread, which must not block for long.
 const STOP_TIMEOUT: Duration = Duration::from_millis(100);
 /// The timeout for a request that waits for the witness's disk.
 const PERSIST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -55,7 +55,7 @@ impl VoteShared {
 pub(crate) struct WitnessThread {
     server: String,
     shared: Arc<VoteShared>,
-    ended: Receiver<()>,
+    exited: Receiver<()>,
 }
 
 impl WitnessThread {
@@ -72,25 +72,25 @@ impl WitnessThread {
             state,
         };
         let shared = Arc::new(VoteShared { state: Mutex::new(vote), changed: Condvar::new() });
-        let (end, ended) = sync_channel(1);
+        let (exit_tx, exited) = sync_channel(1);
         let worker = VoteWorker {
             server: server.to_owned(),
             cluster: node.conf().name.clone(),
             key: context.key.clone(),
             holder: VoteHolder::new(node.me(), &nodes, deadtime),
-            channel: None,
+            client: None,
             shared: Arc::clone(&shared),
             inbox: Arc::clone(&context.inbox),
             liveness: Arc::clone(&context.liveness),
             is_withheld: false,
             last_error: None,
         };
-        if let Err(e) = task::detach("cluster-witness", move || worker.run(&end)) {
+        if let Err(e) = task::detach("cluster-witness", move || worker.run(&exit_tx)) {
             let reason = format!("cannot start the thread that requests the vote: {e}");
             tracing::error!(witness = %server, error = %e, "cannot start the thread that requests the witness's vote");
             shared.lock_state().state = reason;
         }
-        WitnessThread { server: server.to_owned(), shared, ended }
+        WitnessThread { server: server.to_owned(), shared, exited }
     }
 
     fn update_state(&self, f: impl FnOnce(&mut VoteState)) {
@@ -99,13 +99,13 @@ impl WitnessThread {
     }
 }
 
-impl QuorumDevice for WitnessThread {
+impl QuorumDeviceHandle for WitnessThread {
     fn set_partition(&self, partition: LocalPartition, incarnation: NodeIncarnation) {
         self.update_state(|vote| (vote.partition, vote.incarnation) = (Some(partition), incarnation));
     }
 
-    fn store_record(&self, number: u64, memory: Vec<u8>) {
-        self.update_state(|vote| vote.pending_record = Some((number, memory)));
+    fn store_record(&self, number: u64, record: Vec<u8>) {
+        self.update_state(|vote| vote.pending_record = Some((number, record)));
     }
 
     /// Does nothing, because the fenced node's lease expires soon enough.
@@ -124,7 +124,7 @@ impl QuorumDevice for WitnessThread {
     fn stop(self: Box<Self>) {
         self.update_state(|vote| vote.is_stopping = true);
         // The thread may still be in a request. It then finishes shortly, or the lease expires.
-        let _ = self.ended.recv_timeout(STOP_TIMEOUT);
+        let _ = self.exited.recv_timeout(STOP_TIMEOUT);
     }
 }
 
@@ -134,7 +134,7 @@ struct VoteWorker {
     cluster: String,
     key: ClusterKey,
     holder: VoteHolder,
-    channel: Option<WitnessClient>,
+    client: Option<WitnessClient>,
     shared: Arc<VoteShared>,
     inbox: Arc<Inbox>,
     liveness: Arc<Liveness>,
@@ -145,7 +145,7 @@ struct VoteWorker {
 }
 
 impl VoteWorker {
-    fn run(mut self, end: &SyncSender<()>) {
+    fn run(mut self, exit_tx: &SyncSender<()>) {
         enable_realtime();
         // If this thread stalls, the vote expires and the node continues without it.
         let probe = thread_probe(
@@ -153,7 +153,7 @@ impl VoteWorker {
             health::FailureScope::Report,
             STALL_TIMEOUT,
         );
-        while self.listen() {
+        while self.wait_for_work() {
             let _busy = probe.track_request();
             match self.holder.next(clock::now()) {
                 HolderAction::Wait(_) => {}
@@ -166,11 +166,11 @@ impl VoteWorker {
             self.send_release();
         }
         // The caller may have timed out.
-        let _ = end.send(());
+        let _ = exit_tx.send(());
     }
 
     /// Waits until there is work. Returns false when the thread should exit.
-    fn listen(&mut self) -> bool {
+    fn wait_for_work(&mut self) -> bool {
         let shared = Arc::clone(&self.shared);
         let mut vote = shared.lock_state();
         loop {
@@ -209,8 +209,8 @@ impl VoteWorker {
         }));
     }
 
-    /// Runs `work` on the cluster thread and waits for it. If the node has stopped, it is inactive anyway, which serves the same
-    /// purpose.
+    /// Runs `work` on the cluster thread and waits for it. If the node has stopped, `work` is skipped. That is safe, because `work`
+    /// only restricts the use of the vote, and a stopped node does not use it.
     fn run_on_cluster_thread(&self, work: impl FnOnce(&mut Node, &mut Cx<'_>) + Send + 'static) {
         let (done_tx, done_rx) = sync_channel(1);
         self.queue_on_cluster_thread(move |node, cx| {
@@ -221,27 +221,25 @@ impl VoteWorker {
         let _ = done_rx.recv();
     }
 
-    /// Returns the open channel, connecting if necessary.
-    fn channel(&mut self) -> Result<&mut WitnessClient, WitnessClientError> {
-        if self.channel.is_none() {
-            self.channel =
-                Some(WitnessClient::open(&self.server, &self.cluster, &self.key, CONNECT_TIMEOUT)?);
+    /// Returns the client, connecting if necessary.
+    fn connected_client(&mut self) -> Result<&mut WitnessClient, WitnessClientError> {
+        if self.client.is_none() {
+            self.client = Some(WitnessClient::open(&self.server, &self.cluster, &self.key, CONNECT_TIMEOUT)?);
         }
-        self.channel.as_mut().ok_or_else(|| WitnessClientError::TimedOut(self.server.clone()))
+        self.client.as_mut().ok_or_else(|| WitnessClientError::TimedOut(self.server.clone()))
     }
 
     /// Sends one vote request. Returns whether this node claimed to hold the vote, and the reply.
-    fn start_request(&mut self) -> Result<(bool, WitnessReply), WitnessClientError> {
-        self.channel()?;
+    fn send_vote_request(&mut self) -> Result<(bool, WitnessReply), WitnessClientError> {
+        self.connected_client()?;
         if let Some(until) = self.holder.shorten(clock::now()) {
             self.run_on_cluster_thread(move |node, cx| node.set_device(cx, Some(until)));
         }
-        // Build the claim after the handshake, because a restarted witness may trust only a claim that was true while it was
-        // running.
+        // Build the claim after the handshake, because a restarted witness may trust only a claim that was made after its restart.
         let by = self.incarnation();
         let claim = self.holder.claim(clock::now(), by);
         let timeout = self.holder.reply_timeout();
-        Ok((claim.holds_vote, self.channel()?.request(&WitnessRequest::Vote(claim), timeout)?))
+        Ok((claim.holds_vote, self.connected_client()?.request(&WitnessRequest::Vote(claim), timeout)?))
     }
 
     /// Lets the vote expire, so that a healthy node can take it.
@@ -260,23 +258,23 @@ impl VoteWorker {
             return self.let_vote_expire(&problem);
         }
         self.is_withheld = false;
-        let was_connected = self.channel.is_some();
-        let mut result = self.start_request();
+        let was_connected = self.client.is_some();
+        let mut result = self.send_vote_request();
         if was_connected && matches!(result, Err(WitnessClientError::ConnectionLost(..))) {
             // The witness has closed the idle connection, or has restarted.
-            self.channel = None;
-            result = self.start_request();
+            self.client = None;
+            result = self.send_vote_request();
         }
-        let (held, reply) = match result {
+        let (claimed_to_hold, reply) = match result {
             Ok(response) => response,
-            Err(e) => return self.failed(&e.to_string()),
+            Err(e) => return self.record_failure(&e.to_string()),
         };
         match self.holder.handle_reply(clock::now(), reply) {
-            VoteOutcome::Held(until, memory) => {
+            VoteOutcome::Held(until, record) => {
                 self.mark_online("this node holds the vote".into());
                 self.queue_on_cluster_thread(move |node, cx| {
-                    if let Some(memory) = memory {
-                        node.adopt_device_record(cx, &memory);
+                    if let Some(record) = record {
+                        node.adopt_device_record(cx, &record);
                     }
                     node.set_device(cx, Some(until));
                 });
@@ -286,7 +284,7 @@ impl VoteWorker {
                     Some(by) => format!("node {by} holds the vote"),
                     None => "the witness has just started, and is waiting for any earlier lease on its vote to expire".into(),
                 });
-                if held {
+                if claimed_to_hold {
                     self.queue_on_cluster_thread(|node, cx| node.set_device(cx, None));
                 }
             }
@@ -297,7 +295,7 @@ impl VoteWorker {
                     node.refused(cx);
                 });
             }
-            VoteOutcome::Failed(reason) => self.failed(&reason),
+            VoteOutcome::Failed(reason) => self.record_failure(&reason),
         }
     }
 
@@ -306,18 +304,21 @@ impl VoteWorker {
         if !self.holder.holds_vote(clock::now()) {
             return;
         }
-        let Some((number, memory)) = self.shared.lock_state().pending_record.take() else { return };
-        let request =
-            WitnessRequest::StoreRecord { by: self.incarnation(), number: clock::now().as_nanos(), memory };
-        match self.channel().and_then(|c| c.request(&request, PERSIST_TIMEOUT)) {
+        let Some((number, record)) = self.shared.lock_state().pending_record.take() else { return };
+        let request = WitnessRequest::StoreRecord {
+            by: self.incarnation(),
+            number: clock::now().as_nanos(),
+            memory: record,
+        };
+        match self.connected_client().and_then(|c| c.request(&request, PERSIST_TIMEOUT)) {
             Ok(WitnessReply::Done) => {
                 self.queue_on_cluster_thread(move |node, cx| node.record_stored(cx, number));
             }
             // The node repeats the request in the next view that needs it.
             Ok(WitnessReply::HeldByOther { .. }) => {}
-            Ok(WitnessReply::Failed(reason)) => self.failed(&reason),
-            Ok(_) => self.failed("the witness sent a reply that does not match the request"),
-            Err(e) => self.failed(&e.to_string()),
+            Ok(WitnessReply::Failed(reason)) => self.record_failure(&reason),
+            Ok(_) => self.record_failure("the witness sent a reply that does not match the request"),
+            Err(e) => self.record_failure(&e.to_string()),
         }
     }
 
@@ -332,8 +333,8 @@ impl VoteWorker {
         (vote.online, vote.state) = (true, state);
     }
 
-    fn failed(&mut self, reason: &str) {
-        self.channel = None;
+    fn record_failure(&mut self, reason: &str) {
+        self.client = None;
         self.holder.failed(clock::now());
         if self.last_error.as_deref() != Some(reason) {
             tracing::error!(witness = %self.server, error = %reason, "witness request failed");
@@ -355,9 +356,9 @@ impl VoteWorker {
 
     fn send_release(&mut self) {
         let request = WitnessRequest::ReleaseVote { by: self.incarnation(), number: clock::now().as_nanos() };
-        if self.channel().and_then(|c| c.request(&request, RELEASE_TIMEOUT)).is_err() {
+        if self.connected_client().and_then(|c| c.request(&request, RELEASE_TIMEOUT)).is_err() {
             // If the witness did not receive the release, the lease expires instead.
-            self.channel = None;
+            self.client = None;
         }
     }
 }

@@ -11,9 +11,10 @@ use ha_witness::lease::PersistedLease;
 
 use crate::versioned_file::VersionedFile;
 
-/// Longer than any cluster name, and without a dot.
-const DOTTED_NAMES: &str = "clusters-with-dotted-names";
-const _: () = assert!(DOTTED_NAMES.len() > NAME_BYTES_MAX);
+/// The directory for clusters with a dot in their name. Its own name is longer than any cluster name and has no dot, so it cannot
+/// collide with a state file or a companion.
+const DOTTED_NAMES_DIR: &str = "clusters-with-dotted-names";
+const _: () = assert!(DOTTED_NAMES_DIR.len() > NAME_BYTES_MAX);
 
 /// A cluster's state file cannot be read.
 #[derive(Debug, thiserror::Error)]
@@ -23,13 +24,17 @@ const _: () = assert!(DOTTED_NAMES.len() > NAME_BYTES_MAX);
 pub(super) struct UnreadableVote(state::StateError);
 
 fn path(dir: &Path, cluster: &str) -> PathBuf {
-    if cluster.contains('.') { dir.join(DOTTED_NAMES).join(cluster).join("vote") } else { dir.join(cluster) }
+    if cluster.contains('.') {
+        dir.join(DOTTED_NAMES_DIR).join(cluster).join("vote")
+    } else {
+        dir.join(cluster)
+    }
 }
 
 /// Whether the file with this cluster's name is only a companion of another cluster's file.
 fn is_companion(dir: &Path, cluster: &str) -> bool {
     let Some((owner, "spare" | "spare2" | "new")) = cluster.rsplit_once('.') else { return false };
-    // A cluster whose state was stored there has its own spare files.
+    // If the file were this cluster's state file, it would have its own spare file.
     dir.join(owner).is_file() && !dir.join(format!("{cluster}.spare")).exists()
 }
 
@@ -42,7 +47,7 @@ pub(super) fn read(dir: &Path, cluster: &str) -> Result<PersistedLease, Unreadab
     }
     match read(&dir.join(cluster)) {
         Ok(Some(persisted)) => {
-            // Copy it now, before another cluster overwrites it. If that fails, the vote still works until its next write.
+            // Copy the file now, before another cluster overwrites it. If that fails, the vote still works until its next write.
             if let Err(e) = write(dir, cluster, &persisted) {
                 tracing::error!(%cluster, error = %e, "witness: cannot migrate the cluster's vote state");
             }

@@ -12,11 +12,11 @@ use testkit::wait::wait_for_state;
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-fn text(port: u16, version: u64, nodes: u32, more: &str) -> String {
+fn conf_text(port: u16, version: u64, nodes: u32, extra_xml: &str) -> String {
     let node = |n| format!("<clusternode name=\"127.0.0.{n}\" nodeid=\"{n}\" votes=\"1\"/>");
     let nodes: String = (1..=nodes).map(node).collect();
     format!(
-        "<?xml version=\"1.0\"?><cluster name=\"mycluster\" config_version=\"{version}\"><cman port=\"{port}\"/><totem token=\"500\"/>{more}\
+        "<?xml version=\"1.0\"?><cluster name=\"mycluster\" config_version=\"{version}\"><cman port=\"{port}\"/><totem token=\"500\"/>{extra_xml}\
          <clusternodes>{nodes}</clusternodes></cluster>"
     )
 }
@@ -24,7 +24,7 @@ fn text(port: u16, version: u64, nodes: u32, more: &str) -> String {
 fn prepare(dir: &Path, port: u16, id: u32) -> Root {
     let root = Root::new(dir.join(format!("n{id}")));
     std::fs::create_dir_all(root.join("/etc/cluster")).unwrap();
-    std::fs::write(root.join(CONF_PATH), text(port, 1, 3, "")).unwrap();
+    std::fs::write(root.join(CONF_PATH), conf_text(port, 1, 3, "")).unwrap();
     std::fs::write(root.join(KEY_PATH), [9; 32]).unwrap();
     std::fs::write(root.join(NODE_NAME_PATH), format!("127.0.0.{id}\n")).unwrap();
     root
@@ -35,7 +35,7 @@ fn start(root: &Root) -> Engine {
 }
 
 /// Waits until all engines see `count` members and have quorum.
-fn members(engines: &[&Engine], count: usize) {
+fn wait_for_members(engines: &[&Engine], count: usize) {
     let usable = |c: &ClusterStatus| -> Vec<bool> {
         c.nodes.iter().filter(|n| n.standing == NodeStanding::Member).map(|n| n.usable).collect()
     };
@@ -64,20 +64,20 @@ fn configuration_update_applies_to_all_nodes_or_none() {
     let port = reserve_port();
     let roots = [1, 2, 3].map(|id| prepare(dir.path(), port, id));
     let [one, two, three] = [0, 1, 2].map(|n| start(&roots[n]));
-    members(&[&one, &two, &three], 3);
+    wait_for_members(&[&one, &two, &three], 3);
 
-    let second = text(port, 2, 3, "<totem consensus=\"400\"/>");
+    let second = conf_text(port, 2, 3, "<totem consensus=\"400\"/>");
     let change = configure(&one, second.clone()).unwrap();
     assert_eq!((change.from, change.to, change.deferred.len()), (1, 2, 1), "{change:?}");
     for (engine, root) in [&one, &two, &three].into_iter().zip(&roots) {
         wait_for_config(engine, root, &second);
         let old = std::fs::read_to_string(root.join("/etc/cluster/cluster.conf.old")).unwrap();
-        assert_eq!(old, text(port, 1, 3, ""));
+        assert_eq!(old, conf_text(port, 1, 3, ""));
     }
     for (text, kind, expected) in [
         (second.clone(), "not_newer", "Current config_version :: 2"),
-        (text(port, 3, 2, ""), "refused", "127.0.0.3, which is still a member"),
-        (text(port + 1, 3, 3, ""), "refused", "changes this node's address or port"),
+        (conf_text(port, 3, 2, ""), "refused", "127.0.0.3, which is still a member"),
+        (conf_text(port + 1, 3, 3, ""), "refused", "changes this node's address or port"),
         (second.replace("mycluster", "other"), "other_cluster", "<other>"),
         ("<cluster/>".into(), "invalid", "line 1"),
     ] {
@@ -89,24 +89,24 @@ fn configuration_update_applies_to_all_nodes_or_none() {
         );
     }
 
-    // While one node is down, a node that it does not know is added.
+    // Add a fourth node while node 3 is down.
     three.leave(TEST_TIMEOUT).unwrap();
-    members(&[&one, &two], 2);
-    let third = text(port, 3, 4, "");
+    wait_for_members(&[&one, &two], 2);
+    let third = conf_text(port, 3, 4, "");
     assert_eq!(configure(&two, third.clone()).unwrap().to, 3);
     wait_for_config(&one, &roots[0], &third);
     let fourth = prepare(dir.path(), port, 4);
     std::fs::write(fourth.join(CONF_PATH), &third).unwrap();
     let four = start(&fourth);
-    members(&[&one, &two, &four], 3);
+    wait_for_members(&[&one, &two, &four], 3);
     let three = start(&roots[2]);
-    members(&[&one, &two, &three, &four], 4);
+    wait_for_members(&[&one, &two, &three, &four], 4);
     wait_for_config(&three, &roots[2], &third);
 
     // A node that has left can be deleted.
     four.leave(TEST_TIMEOUT).unwrap();
-    members(&[&one, &two, &three], 3);
-    let last = text(port, 4, 3, "");
+    wait_for_members(&[&one, &two, &three], 3);
+    let last = conf_text(port, 4, 3, "");
     assert_eq!(configure(&three, last.clone()).unwrap().from, 3);
     wait_for_config(&two, &roots[1], &last);
     for engine in [one, two, three] {

@@ -27,13 +27,13 @@ fn prepare(dir: &Path, port: u16, id: u32) -> Root {
     configure(dir, port, id, 3, "")
 }
 
-fn configure(dir: &Path, port: u16, id: u32, nodes: u32, more: &str) -> Root {
+fn configure(dir: &Path, port: u16, id: u32, nodes: u32, extra_xml: &str) -> Root {
     let root = Root::new(dir.join(format!("n{id}")));
     let nodes: String = (1..=nodes)
         .map(|n| format!("<clusternode name=\"127.0.0.{n}\" nodeid=\"{n}\" votes=\"1\"/>"))
         .collect();
     let conf = format!(
-        "<?xml version=\"1.0\"?><cluster name=\"mycluster\" config_version=\"1\"><cman port=\"{port}\"/><totem token=\"500\"/>{more}\
+        "<?xml version=\"1.0\"?><cluster name=\"mycluster\" config_version=\"1\"><cman port=\"{port}\"/><totem token=\"500\"/>{extra_xml}\
          <clusternodes>{nodes}</clusternodes></cluster>"
     );
     std::fs::create_dir_all(root.join("/etc/cluster")).unwrap();
@@ -52,17 +52,17 @@ fn status(engine: &Engine) -> ClusterStatus {
 }
 
 /// Waits until the status of every engine satisfies `condition`.
-fn wait(engines: &[&Engine], condition: impl Fn(&ClusterStatus) -> bool) {
+fn wait_for_status(engines: &[&Engine], condition: impl Fn(&ClusterStatus) -> bool) {
     let all = || engines.iter().map(|e| status(e)).collect::<Vec<_>>();
     wait_for_state("the cluster status", all, |all| all.iter().all(&condition));
 }
 
 /// Waits until all engines see `count` members and have quorum.
-fn members(engines: &[&Engine], count: usize) {
+fn wait_for_members(engines: &[&Engine], count: usize) {
     let usable = |c: &ClusterStatus| -> Vec<bool> {
         c.nodes.iter().filter(|n| n.standing == NodeStanding::Member).map(|n| n.usable).collect()
     };
-    wait(engines, |c| c.quorum.quorate && usable(c) == vec![true; count]);
+    wait_for_status(engines, |c| c.quorum.quorate && usable(c) == vec![true; count]);
 }
 
 #[test]
@@ -71,7 +71,7 @@ fn three_nodes_form_cluster_and_one_leaves_and_rejoins() {
     let port = reserve_port();
     let roots = [1, 2, 3].map(|id| prepare(dir.path(), port, id));
     let [one, two, three] = [0, 1, 2].map(|n| start(&roots[n]));
-    members(&[&one, &two, &three], 3);
+    wait_for_members(&[&one, &two, &three], 3);
     let second = start(&roots[0]);
     let error = second.call(TEST_TIMEOUT, |_, _, _| ()).unwrap_err().to_string();
     assert!(
@@ -88,7 +88,7 @@ fn three_nodes_form_cluster_and_one_leaves_and_rejoins() {
     let first = incarnation(&three);
     three.leave(TEST_TIMEOUT).unwrap();
     assert!(!three.is_running() && three.call(TEST_TIMEOUT, |_, _, _| ()).is_err());
-    members(&[&one, &two], 2);
+    wait_for_members(&[&one, &two], 2);
     let domain = one.call(TEST_TIMEOUT, |node, report, cx| report.fencing(cx, node)).unwrap();
     assert!(
         domain.victims.is_empty() && domain.history.is_empty(),
@@ -96,7 +96,7 @@ fn three_nodes_form_cluster_and_one_leaves_and_rejoins() {
     );
 
     let three = start(&roots[2]);
-    members(&[&one, &two, &three], 3);
+    wait_for_members(&[&one, &two, &three], 3);
     assert_eq!(incarnation(&three), first + 1);
     for engine in [one, two, three] {
         engine.leave(TEST_TIMEOUT).unwrap();
@@ -108,22 +108,22 @@ fn group_members_receive_same_events_and_one_leaves() {
     let dir = tempfile::tempdir().unwrap();
     let port = reserve_port();
     let engines = [1, 2].map(|id| start(&configure(dir.path(), port, id, 2, "")));
-    members(&engines.each_ref(), 2);
+    wait_for_members(&engines.each_ref(), 2);
     let groups = engines.each_ref().map(|e| e.join("g", TEST_TIMEOUT).unwrap().unwrap());
     let again = engines[0].join("g", TEST_TIMEOUT).unwrap().map(|_| ());
     assert_eq!(again, Err(GroupJoinError::Joined("g".into())));
     let wait_for_event = |group: &Group, condition: &dyn Fn(&GroupEvent) -> bool| {
-        let until = Instant::now() + TEST_TIMEOUT;
+        let deadline = Instant::now() + TEST_TIMEOUT;
         while !group.next(TEST_TIMEOUT).is_some_and(|event| condition(&event)) {
-            assert!(Instant::now() < until);
+            assert!(Instant::now() < deadline);
         }
     };
-    let both = |event: &GroupEvent| matches!(event, GroupEvent::Members(m) if m.all.len() == 2);
-    groups.iter().for_each(|group| wait_for_event(group, &both));
+    let has_both_members = |event: &GroupEvent| matches!(event, GroupEvent::Members(m) if m.all.len() == 2);
+    groups.iter().for_each(|group| wait_for_event(group, &has_both_members));
     wait_for("valid leases", || groups.iter().all(Group::has_lease));
     groups[0].send(b"hello", TEST_TIMEOUT).unwrap();
-    let hello = |event: &GroupEvent| matches!(event, GroupEvent::Message { from: NodeId(1), bytes } if **bytes == *b"hello");
-    groups.iter().for_each(|group| wait_for_event(group, &hello));
+    let is_hello = |event: &GroupEvent| matches!(event, GroupEvent::Message { from: NodeId(1), bytes } if **bytes == *b"hello");
+    groups.iter().for_each(|group| wait_for_event(group, &is_hello));
     let [one, two] = groups;
     drop(one);
     wait_for_event(
@@ -131,16 +131,16 @@ fn group_members_receive_same_events_and_one_leaves() {
         &|event| matches!(event, GroupEvent::Fenced(incarnation) if incarnation.node == NodeId(1)),
     );
     let [first, second] = engines;
-    let leaves = std::thread::spawn(move || second.leave(TEST_TIMEOUT));
+    let leave_thread = std::thread::spawn(move || second.leave(TEST_TIMEOUT));
     wait_for_event(&two, &|event| matches!(event, GroupEvent::Ended { .. }));
     assert!(
         two.has_lease() && two.send(b"last message", TEST_TIMEOUT).is_ok(),
         "the lease must stay valid while the member releases its resources"
     );
     std::thread::sleep(Duration::from_millis(100));
-    assert!(!leaves.is_finished(), "the leave must wait until the member has released its resources");
+    assert!(!leave_thread.is_finished(), "the leave must wait until the member has released its resources");
     drop(two);
-    leaves.join().unwrap().unwrap();
+    leave_thread.join().unwrap().unwrap();
     first.leave(TEST_TIMEOUT).unwrap();
 }
 
@@ -176,12 +176,12 @@ fn either_of_two_nodes_stays_quorate_with_witness() {
     let roots = [1, 2].map(|id| configure(dir.path(), port, id, 2, &quorumd));
     let [one, two] = [0, 1].map(|n| start(&roots[n]));
     let votes = |total| move |c: &ClusterStatus| c.quorum.quorate && c.quorum.total == total;
-    wait(&[&one, &two], votes(3));
+    wait_for_status(&[&one, &two], votes(3));
     let holder = server.status().clusters["mycluster"];
 
     let (first, second) = if holder == Some(NodeId(1)) { (one, two) } else { (two, one) };
     first.leave(TEST_TIMEOUT).unwrap();
-    wait(&[&second], votes(2));
+    wait_for_status(&[&second], votes(2));
     let other = server.status().clusters["mycluster"];
     assert!(other.is_some() && other != holder, "{other:?}");
     let disk = status(&second).disk.unwrap();
@@ -190,7 +190,7 @@ fn either_of_two_nodes_stays_quorate_with_witness() {
     // The node's lease survives the witness's restart.
     drop(server);
     let server = witness(address);
-    wait(&[&second], |c| {
+    wait_for_status(&[&second], |c| {
         assert!(c.quorum.quorate, "{c:#?}");
         server.status().clusters["mycluster"] == other
     });
@@ -225,22 +225,22 @@ fn quorum_disk_votes_for_its_master() {
         std::os::unix::fs::symlink(&disk, root.join("/dev/sdb")).unwrap();
     }
     let [one, two] = [0, 1].map(|n| start(&roots[n]));
-    let until = |what: &str, engine: &Engine, f: &dyn Fn(&ClusterStatus) -> bool| {
-        wait_for_state(what, || status(engine), f);
+    let wait_until = |description: &str, engine: &Engine, f: &dyn Fn(&ClusterStatus) -> bool| {
+        wait_for_state(description, || status(engine), f);
     };
     for engine in [&one, &two] {
-        until("three votes", engine, &|c| c.quorum.total == 3 && c.quorum.device == Some(1));
-        until("node 1 as master", engine, &|c| c.disk.as_ref().unwrap().master == Some(NodeId(1)));
+        wait_until("three votes", engine, &|c| c.quorum.total == 3 && c.quorum.device == Some(1));
+        wait_until("node 1 as master", engine, &|c| c.disk.as_ref().unwrap().master == Some(NodeId(1)));
     }
-    let shown = status(&two).disk.unwrap();
-    assert!(shown.online && shown.device.ends_with("/dev/sdb"), "{shown:?}");
+    let disk_status = status(&two).disk.unwrap();
+    assert!(disk_status.online && disk_status.device.ends_with("/dev/sdb"), "{disk_status:?}");
     assert_eq!(
-        shown.state,
+        disk_status.state,
         "node 1 is the master, so its partition has the disk's votes; score 2/3, minimum 2"
     );
 
     one.leave(TEST_TIMEOUT).unwrap();
-    until("quorum with the disk's vote", &two, &|c| {
+    wait_until("quorum with the disk's vote", &two, &|c| {
         let q = &c.quorum;
         q.quorate && (q.total, q.quorum, q.device) == (2, 2, Some(1))
     });
@@ -282,9 +282,9 @@ fn joined_node_unfences_itself_at_storage_fence_device() {
     let (run_tx, run_rx) = std::sync::mpsc::channel();
     // The agent fails on its first call.
     let agent = move |run: &FenceRun, _: &str| {
-        let first = run_tx.send(run.clone()).is_ok() && run.verb == DeviceAction::On;
-        let again = FAILED.swap(true, Ordering::Relaxed);
-        Some(if first && !again {
+        let is_on_request = run_tx.send(run.clone()).is_ok() && run.verb == DeviceAction::On;
+        let has_failed_before = FAILED.swap(true, Ordering::Relaxed);
+        Some(if is_on_request && !has_failed_before {
             Err(plinth_ha_engine::FenceAgentError::failed("the device is unreachable"))
         } else {
             Ok(())
@@ -305,7 +305,7 @@ fn joined_node_unfences_itself_at_storage_fence_device() {
 }
 
 /// Starts a witness for `mycluster`, and configures two nodes that use it.
-fn with_witness(dir: &Path) -> (Server, [Root; 2]) {
+fn start_witness(dir: &Path) -> (Server, [Root; 2]) {
     let keys = BTreeMap::from([("mycluster".to_owned(), ClusterKey([9; 32]))]);
     let address = ([127, 0, 0, 9], reserve_port()).into();
     let server = Server::start(address, keys, Arc::new(NoStorage), dir.join("witness")).unwrap();
@@ -316,7 +316,7 @@ fn with_witness(dir: &Path) -> (Server, [Root; 2]) {
 #[test]
 fn witness_vote_moves_away_from_an_unhealthy_or_stuck_node() {
     let dir = tempfile::tempdir().unwrap();
-    let (server, roots) = with_witness(dir.path());
+    let (server, roots) = start_witness(dir.path());
     let unhealthy = Arc::new(AtomicU32::new(2));
     let engines = [1, 2].map(|id| {
         let unhealthy = Arc::clone(&unhealthy);
@@ -326,22 +326,23 @@ fn witness_vote_moves_away_from_an_unhealthy_or_stuck_node() {
         Engine::start(&roots[id as usize - 1], DaemonServices { node_problem, ..DaemonServices::default() })
             .unwrap()
     });
-    let holds = |id| wait_for("the vote", || server.status().clusters["mycluster"] == Some(NodeId(id)));
-    holds(1);
-    members(&engines.each_ref(), 2);
+    let wait_for_holder =
+        |id| wait_for("the vote", || server.status().clusters["mycluster"] == Some(NodeId(id)));
+    wait_for_holder(1);
+    wait_for_members(&engines.each_ref(), 2);
     unhealthy.store(1, Ordering::Relaxed);
-    holds(2);
+    wait_for_holder(2);
 
     let (resume, resumed) = std::sync::mpsc::channel::<()>();
-    let (stuck, is_stuck) = std::sync::mpsc::channel();
+    let (stuck_tx, stuck_rx) = std::sync::mpsc::channel();
     let block = move |_: &mut ha_node::Node, _: &ha_node::StatusReporter, _: &mut ha_node::Cx<'_>| {
-        stuck.send(()).unwrap();
+        stuck_tx.send(()).unwrap();
         resumed.recv()
     };
     assert!(engines[1].call(Duration::ZERO, block).is_err());
-    is_stuck.recv().unwrap();
+    stuck_rx.recv().unwrap();
     unhealthy.store(0, Ordering::Relaxed);
-    holds(1);
+    wait_for_holder(1);
     drop(resume);
     engines.iter().for_each(|engine| engine.leave(TEST_TIMEOUT).unwrap());
 }
@@ -367,11 +368,11 @@ fn fence_device_that_cannot_fence_is_reported_until_it_works() {
         });
         Engine::start(&root, DaemonServices { agent, ..DaemonServices::default() }).unwrap()
     });
-    wait(&engines.each_ref(), |c| {
+    wait_for_status(&engines.each_ref(), |c| {
         c.problems.iter().any(|p| p.contains("san cannot fence: the target is not running"))
     });
     works.store(true, Ordering::Relaxed);
-    wait(&engines.each_ref(), |c| c.problems.is_empty());
+    wait_for_status(&engines.each_ref(), |c| c.problems.is_empty());
     engines.iter().for_each(|engine| engine.leave(TEST_TIMEOUT).unwrap());
 }
 
@@ -384,9 +385,9 @@ fn reinstalled_node_joins_after_a_restart_although_its_clock_is_behind() {
     std::fs::create_dir_all(state.parent().unwrap()).unwrap();
     std::fs::write(&state, r#"{"life":99000000000,"epoch":0,"knowledge":[],"views":[]}"#).unwrap();
     let [one, two] = roots.each_ref().map(start);
-    members(&[&one, &two], 2);
+    wait_for_members(&[&one, &two], 2);
     two.leave(TEST_TIMEOUT).unwrap();
-    // The last write of a node can follow its departure.
+    // A node may still be writing its state after it has left, so take the directory lock first.
     let lock = File::open(state.parent().unwrap()).unwrap();
     lock.lock().unwrap();
     std::fs::remove_file(&state).unwrap();
@@ -397,7 +398,7 @@ fn reinstalled_node_joins_after_a_restart_although_its_clock_is_behind() {
     two.leave(TEST_TIMEOUT).unwrap();
     let two = start(&roots[1]);
     wait_for("the restart", || two.call(TEST_TIMEOUT, |_, _, _| ()).is_ok());
-    members(&[&one, &two], 2);
+    wait_for_members(&[&one, &two], 2);
     [one, two].iter().for_each(|engine| engine.leave(TEST_TIMEOUT).unwrap());
 }
 
@@ -414,7 +415,7 @@ fn member_without_quorum_disk_is_reported_by_peer() {
     }
     std::os::unix::fs::symlink(&disk, roots[0].join("/dev/sdb")).unwrap();
     let [one, two] = roots.each_ref().map(start);
-    wait(&[&one], |c| {
+    wait_for_status(&[&one], |c| {
         c.problems.iter().any(|p| p.starts_with("127.0.0.2 is not writing to the quorum disk"))
     });
     [two, one].iter().for_each(|engine| engine.leave(TEST_TIMEOUT).unwrap());

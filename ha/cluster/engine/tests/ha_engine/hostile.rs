@@ -26,11 +26,11 @@ const FLOOD_MAX: u64 = 1_000_000;
 type StateSnapshot = (u64, u64, bool, u64);
 
 fn snapshot(engine: &Engine) -> StateSnapshot {
-    let seen = engine.call(TEST_TIMEOUT, |node, _, _| {
+    let result = engine.call(TEST_TIMEOUT, |node, _, _| {
         let epoch = node.view().map_or(0, |v| v.id.epoch.0);
         (node.counts().views, epoch, node.quorum().quorate, node.handshakes())
     });
-    seen.unwrap()
+    result.unwrap()
 }
 
 fn foreign_datagrams(engine: &Engine) -> u64 {
@@ -133,12 +133,12 @@ fn traffic_without_cluster_key_has_no_effect() {
 
     let before = [0, 1].map(|n: usize| snapshot(&engines[n]));
     let assert_unchanged =
-        |what: &str| assert_eq!(before, [0, 1].map(|n: usize| snapshot(&engines[n])), "{what}");
+        |context: &str| assert_eq!(before, [0, 1].map(|n: usize| snapshot(&engines[n])), "{context}");
     let targets = [1, 2].map(|id| SocketAddr::from(([127, 0, 0, id], port)));
 
-    let mut other = ThirdNode::new(port, [8; 32]);
-    (0..100).for_each(|_| assert_eq!(other.exchange(), 0, "connected with a wrong key"));
-    drop(other);
+    let mut wrong_key_node = ThirdNode::new(port, [8; 32]);
+    (0..100).for_each(|_| assert_eq!(wrong_key_node.exchange(), 0, "connected with a wrong key"));
+    drop(wrong_key_node);
     assert_unchanged("a wrong key");
 
     let unauthenticated = UdpSocket::bind("127.0.0.4:0").unwrap();
@@ -160,10 +160,13 @@ fn traffic_without_cluster_key_has_no_effect() {
     }
     assert_unchanged("random and oversized datagrams");
 
-    let counted = engines.iter().map(foreign_datagrams).sum::<u64>();
+    let foreign_before = engines.iter().map(foreign_datagrams).sum::<u64>();
     std::thread::scope(|scope| (0..FLOODERS).for_each(|_| drop(scope.spawn(|| flood(&targets)))));
     assert_unchanged("a flood");
-    assert!(engines.iter().map(foreign_datagrams).sum::<u64>() > counted, "the flood must reach the nodes");
+    assert!(
+        engines.iter().map(foreign_datagrams).sum::<u64>() > foreign_before,
+        "the flood must reach the nodes"
+    );
     assert!(unauthenticated.recv_from(&mut [0; 64]).is_err(), "a node replied to an unauthenticated sender");
     for engine in engines {
         engine.leave(TEST_TIMEOUT).unwrap();

@@ -20,13 +20,13 @@ use testkit::wait::wait_for;
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 const KEY: [u8; 32] = [7; 32];
 
-/// Mock storage that records its requests, and closes access only when `drains` is false.
+/// Mock storage that records its requests, and completes `close` only when `is_draining` is false.
 #[derive(Default)]
 struct MockStorage {
     closed: Mutex<Vec<NodeIncarnation>>,
     initiators: Mutex<Vec<String>>,
     /// `close` blocks while this is true.
-    drains: Mutex<bool>,
+    is_draining: Mutex<bool>,
     drained: Condvar,
 }
 
@@ -38,15 +38,16 @@ impl Admission for MockStorage {
         limit: Duration,
     ) -> Result<(), AdmissionError> {
         self.initiators.lock().unwrap().extend_from_slice(initiators);
-        let drains = self.drains.lock().unwrap();
-        let drained = self.drained.wait_timeout_while(drains, limit, |drains| *drains).unwrap();
+        let is_draining = self.is_draining.lock().unwrap();
+        let drained =
+            self.drained.wait_timeout_while(is_draining, limit, |is_draining| *is_draining).unwrap();
         if drained.1.timed_out() {
             return Err("writes are still in flight".into());
         }
         self.closed.lock().unwrap().push(last.clone());
         Ok(())
     }
-    fn open(&self, _back: &NodeIncarnation) -> Result<(), AdmissionError> {
+    fn open(&self, _rejoined: &NodeIncarnation) -> Result<(), AdmissionError> {
         Ok(())
     }
     fn is_closed(&self, incarnation: &NodeIncarnation) -> Option<String> {
@@ -93,7 +94,7 @@ impl World {
         WitnessClient::open(&self.name(), "mycluster", &ClusterKey(KEY), TEST_TIMEOUT).unwrap()
     }
 
-    fn run(&self, by: u32, node: u32, verb: DeviceAction) -> FenceRun {
+    fn fence_request(&self, by: u32, node: u32, verb: DeviceAction) -> FenceRun {
         let parameters = BTreeMap::from([
             ("ipaddr".to_owned(), self.name()),
             ("initiator".to_owned(), "iqn.a, iqn.b".to_owned()),
@@ -117,7 +118,7 @@ impl World {
     }
 
     fn fence(&self, by: u32, node: u32) -> Result<(), FenceAgentError> {
-        fence_plinth(&self.run(by, node, DeviceAction::Off), &ClusterKey(KEY))
+        fence_plinth(&self.fence_request(by, node, DeviceAction::Off), &ClusterKey(KEY))
     }
 }
 
@@ -131,26 +132,26 @@ fn node_incarnation(node: u32, incarnation: u64) -> NodeIncarnation {
 }
 
 /// Returns an increasing request number.
-fn number() -> u64 {
+fn next_request_number() -> u64 {
     static LAST: AtomicU64 = AtomicU64::new(0);
     LAST.fetch_add(1, Ordering::Relaxed) + 1
 }
 
-fn claim(node: u32, holds: bool) -> WitnessRequest {
+fn claim(node: u32, holds_vote: bool) -> WitnessRequest {
     let by = IncarnationId::from(&node_incarnation(node, 1));
     WitnessRequest::Vote(VoteRequest {
         by,
-        number: number(),
+        number: next_request_number(),
         lease_ms: 60_000,
         handover_ms: 0,
-        holds_vote: holds,
+        holds_vote,
     })
 }
 
 #[test]
 fn fenced_node_is_locked_out_and_cannot_fence_others() {
     let world = world();
-    assert_eq!(fence_plinth(&world.run(1, 2, DeviceAction::Status), &ClusterKey(KEY)), Ok(()));
+    assert_eq!(fence_plinth(&world.fence_request(1, 2, DeviceAction::Status), &ClusterKey(KEY)), Ok(()));
     assert_eq!(world.fence(1, 2), Ok(()));
     assert_eq!(*world.storage.closed.lock().unwrap(), [node_incarnation(2, u64::MAX)]);
     assert_eq!(*world.storage.initiators.lock().unwrap(), ["iqn.a", "iqn.b"]);
@@ -159,21 +160,21 @@ fn fenced_node_is_locked_out_and_cannot_fence_others() {
         matches!(&refused, FenceAgentError::Refused(reason) if reason.contains("was fenced")),
         "{refused}"
     );
-    let drill = fence_plinth(&world.run(2, 1, DeviceAction::Status), &ClusterKey(KEY)).unwrap_err();
+    let drill = fence_plinth(&world.fence_request(2, 1, DeviceAction::Status), &ClusterKey(KEY)).unwrap_err();
     assert!(matches!(drill, FenceAgentError::Failed(_)), "a drill must not evict the node: {drill}");
 }
 
 #[test]
 fn mutual_fencing_has_only_one_winner() {
     let world = world();
-    *world.storage.drains.lock().unwrap() = true;
+    *world.storage.is_draining.lock().unwrap() = true;
     std::thread::scope(|scope| {
         let first = scope.spawn(|| world.fence(1, 2));
         wait_for("the first fence request", || !world.storage.initiators.lock().unwrap().is_empty());
         // The first fence request is still in progress, so its victim is not yet locked out.
         let second = world.fence(2, 1);
         assert!(matches!(second, Err(FenceAgentError::Refused(_))), "{second:?}");
-        *world.storage.drains.lock().unwrap() = false;
+        *world.storage.is_draining.lock().unwrap() = false;
         world.storage.drained.notify_all();
         assert_eq!(first.join().unwrap(), Ok(()));
     });
@@ -182,8 +183,8 @@ fn mutual_fencing_has_only_one_winner() {
 #[test]
 fn fencing_fails_if_storage_does_not_drain_in_time() {
     let world = world();
-    *world.storage.drains.lock().unwrap() = true;
-    let run = FenceRun { limit: Duration::from_millis(700), ..world.run(1, 2, DeviceAction::Off) };
+    *world.storage.is_draining.lock().unwrap() = true;
+    let run = FenceRun { limit: Duration::from_millis(700), ..world.fence_request(1, 2, DeviceAction::Off) };
     assert!(matches!(fence_plinth(&run, &ClusterKey(KEY)), Err(FenceAgentError::Failed(_))));
 }
 
@@ -204,7 +205,7 @@ fn errors_suggest_the_fix() {
     let unreachable =
         WitnessClient::open(&free, "mycluster", &ClusterKey(KEY), TEST_TIMEOUT).err().unwrap().to_string();
     assert!(unreachable.contains("check that plinthd is running there"), "{unreachable}");
-    let mut run = world.run(1, 2, DeviceAction::Off);
+    let mut run = world.fence_request(1, 2, DeviceAction::Off);
     run.parameters.remove("ipaddr");
     assert!(fence_plinth(&run, &ClusterKey(KEY)).unwrap_err().to_string().contains("ipaddr=\"HOST\""));
 }
@@ -237,16 +238,17 @@ fn record(to: SocketAddr, client: impl FnOnce(String)) -> Vec<u8> {
     let name = listener.local_addr().unwrap().to_string();
     std::thread::scope(|scope| {
         let recorder = scope.spawn(move || {
-            let mut near = listener.accept().unwrap().0;
-            let mut far = TcpStream::connect(to).unwrap();
-            let (mut back, mut from) = (near.try_clone().unwrap(), far.try_clone().unwrap());
-            let replies = std::thread::spawn(move || std::io::copy(&mut from, &mut back));
+            let mut client_side = listener.accept().unwrap().0;
+            let mut server_side = TcpStream::connect(to).unwrap();
+            let (mut to_client, mut from_server) =
+                (client_side.try_clone().unwrap(), server_side.try_clone().unwrap());
+            let replies = std::thread::spawn(move || std::io::copy(&mut from_server, &mut to_client));
             let (mut chunk, mut sent) = ([0; 4096], Vec::new());
-            while let Ok(n @ 1..) = near.read(&mut chunk) {
-                far.write_all(&chunk[..n]).unwrap();
+            while let Ok(n @ 1..) = client_side.read(&mut chunk) {
+                server_side.write_all(&chunk[..n]).unwrap();
                 sent.extend_from_slice(&chunk[..n]);
             }
-            far.shutdown(std::net::Shutdown::Both).unwrap();
+            server_side.shutdown(std::net::Shutdown::Both).unwrap();
             replies.join().unwrap().unwrap();
             sent
         });
@@ -259,7 +261,7 @@ fn record(to: SocketAddr, client: impl FnOnce(String)) -> Vec<u8> {
 fn replayed_request_is_rejected() {
     let world = world();
     let sent = record(world.address(), |name| {
-        let mut run = world.run(1, 2, DeviceAction::Off);
+        let mut run = world.fence_request(1, 2, DeviceAction::Off);
         run.parameters.insert("ipaddr".into(), name);
         assert_eq!(fence_plinth(&run, &ClusterKey(KEY)), Ok(()));
     });
@@ -273,7 +275,7 @@ fn replayed_request_is_rejected() {
 #[test]
 fn idle_unauthenticated_connections_do_not_block_clients() {
     let world = world();
-    let mut known = world.open();
+    let mut client = world.open();
     // Open more connections than the server allows. Some send an incomplete frame.
     let slow: Vec<TcpStream> = (0..300)
         .map(|n| {
@@ -286,12 +288,12 @@ fn idle_unauthenticated_connections_do_not_block_clients() {
     assert_eq!(world.fence(1, 2), Ok(()));
     drop(slow);
     // This connection had sent no request yet, so it counted as unauthenticated. A client that is evicted reconnects.
-    if known.request(&claim(1, false), TEST_TIMEOUT).is_err() {
-        known = world.open();
-        known.request(&claim(1, false), TEST_TIMEOUT).unwrap();
+    if client.request(&claim(1, false), TEST_TIMEOUT).is_err() {
+        client = world.open();
+        client.request(&claim(1, false), TEST_TIMEOUT).unwrap();
     }
     assert_eq!(
-        known.request(&claim(1, true), TEST_TIMEOUT).unwrap(),
+        client.request(&claim(1, true), TEST_TIMEOUT).unwrap(),
         WitnessReply::Granted { memory: Vec::new() }
     );
 }
@@ -299,24 +301,24 @@ fn idle_unauthenticated_connections_do_not_block_clients() {
 #[test]
 fn cluster_is_refused_after_its_key_is_removed() {
     let world = world();
-    let mut channel = world.open();
-    assert!(matches!(channel.request(&claim(1, false), TEST_TIMEOUT), Ok(WitnessReply::Granted { .. })));
+    let mut client = world.open();
+    assert!(matches!(client.request(&claim(1, false), TEST_TIMEOUT), Ok(WitnessReply::Granted { .. })));
     world.server.set_keys(ClusterKeys::new());
     assert!(
-        matches!(channel.request(&claim(1, true), TEST_TIMEOUT), Ok(WitnessReply::Failed(reason)) if reason.contains("its key was removed"))
+        matches!(client.request(&claim(1, true), TEST_TIMEOUT), Ok(WitnessReply::Failed(reason)) if reason.contains("its key was removed"))
     );
     assert!(WitnessClient::open(&world.name(), "mycluster", &ClusterKey(KEY), TEST_TIMEOUT).is_err());
     world.server.set_keys(keys());
-    assert!(matches!(channel.request(&claim(1, true), TEST_TIMEOUT), Ok(WitnessReply::Granted { .. })));
+    assert!(matches!(client.request(&claim(1, true), TEST_TIMEOUT), Ok(WitnessReply::Granted { .. })));
 }
 
 #[test]
 fn concurrent_claims_give_vote_to_one_node() {
     let world = world();
     let count_grants = |node| {
-        let mut channel = world.open();
+        let mut client = world.open();
         let replies: Vec<WitnessReply> =
-            (0..20).map(|_| channel.request(&claim(node, false), TEST_TIMEOUT).unwrap()).collect();
+            (0..20).map(|_| client.request(&claim(node, false), TEST_TIMEOUT).unwrap()).collect();
         replies.iter().filter(|a| matches!(a, WitnessReply::Granted { .. })).count()
     };
     let won: Vec<usize> = std::thread::scope(|scope| {
@@ -339,8 +341,9 @@ fn restarted_witness_keeps_state_and_renews_only_the_holder() {
         WitnessReply::Granted { memory: Vec::new() }
     );
     let by = IncarnationId::from(&node_incarnation(1, 1));
-    let remember = || WitnessRequest::StoreRecord { by, number: number(), memory: vec![1, 2, 3] };
-    assert_eq!(one.request(&remember(), TEST_TIMEOUT).unwrap(), WitnessReply::Done);
+    let store_record =
+        || WitnessRequest::StoreRecord { by, number: next_request_number(), memory: vec![1, 2, 3] };
+    assert_eq!(one.request(&store_record(), TEST_TIMEOUT).unwrap(), WitnessReply::Done);
     let World { server, dir, .. } = world;
     drop(server);
     assert!(one.request(&claim(1, true), TEST_TIMEOUT).is_err());
@@ -351,12 +354,13 @@ fn restarted_witness_keeps_state_and_renews_only_the_holder() {
     assert!(matches!(reply, WitnessReply::HeldByOther { by: None, remaining_ms: 1.. }), "{reply:?}");
     let mut one = world.open();
     assert!(
-        matches!(one.request(&remember(), TEST_TIMEOUT).unwrap(), WitnessReply::HeldByOther { .. }),
+        matches!(one.request(&store_record(), TEST_TIMEOUT).unwrap(), WitnessReply::HeldByOther { .. }),
         "the node must request the vote before it can store a record"
     );
     assert!(matches!(one.request(&claim(1, true), TEST_TIMEOUT).unwrap(), WitnessReply::Granted { .. }));
     assert_eq!(
-        one.request(&WitnessRequest::ReleaseVote { by, number: number() }, TEST_TIMEOUT).unwrap(),
+        one.request(&WitnessRequest::ReleaseVote { by, number: next_request_number() }, TEST_TIMEOUT)
+            .unwrap(),
         WitnessReply::Done
     );
     assert_eq!(

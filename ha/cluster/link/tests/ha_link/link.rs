@@ -60,9 +60,9 @@ fn config(id: u32, incarnation: u64, paths: usize) -> LinkConfig {
 impl Net {
     fn new(configs: [LinkConfig; 2]) -> Net {
         let time = Timeline::starting(Mono::from_nanos(1_000_000_000));
-        let (log, events, cut, closed) = Default::default();
+        let (log, events, blocked_paths, closed) = Default::default();
         let random = SeededRandom::new(1);
-        let mut net = Net { time, random, nodes: [None, None], log, events, blocked_paths: cut, closed };
+        let mut net = Net { time, random, nodes: [None, None], log, events, blocked_paths, closed };
         configs.into_iter().for_each(|config| net.start(config));
         net
     }
@@ -239,7 +239,7 @@ fn wrong_key_cluster_or_node_gets_no_reply() {
         net.run(2000 * MS);
         assert!(net.events.is_empty());
         assert!(
-            net.log.iter().all(|f| f.bytes.len() < 40),
+            net.log.iter().all(|sent| sent.bytes.len() < 40),
             "only the first datagrams of a handshake may be sent"
         );
         assert!(net.nodes.iter().flatten().all(|l| l.foreign_datagrams() > 5));
@@ -265,15 +265,15 @@ fn replayed_or_reflected_datagrams_have_no_effect() {
     assert_eq!(net.changes().len(), 3, "node 1 reports down and up, and the new incarnation reports up");
     let log = std::mem::take(&mut net.log);
     for datagram in &log {
-        let back = InFlightDatagram { from: datagram.to, to: datagram.from, ..datagram.clone() };
-        for again in [datagram, &back] {
-            net.deliver(again);
+        let reflected = InFlightDatagram { from: datagram.to, to: datagram.from, ..datagram.clone() };
+        for replayed in [datagram, &reflected] {
+            net.deliver(replayed);
         }
     }
-    let handshakes = |log: &[InFlightDatagram]| log.iter().filter(|f| f.bytes[0] != SEALED).count();
-    // A replayed call gets a reply, and a replayed knock triggers at most one call per keepalive. Neither needs a key
+    let handshakes = |log: &[InFlightDatagram]| log.iter().filter(|sent| sent.bytes[0] != SEALED).count();
+    // A replayed `Connect` gets a reply, and a replayed `Knock` triggers at most one `Connect` per keepalive. Neither needs a key
     // computation.
-    assert!(net.log.iter().all(|f| f.bytes.len() < 60 || f.bytes[0] == SEALED));
+    assert!(net.log.iter().all(|sent| sent.bytes.len() < 60 || sent.bytes[0] == SEALED));
     assert!(handshakes(&net.log) <= handshakes(&log));
     net.run(1000 * MS);
     assert_eq!(net.changes(), [""; 0]);
@@ -318,9 +318,9 @@ fn silent_peer_is_declared_down_after_deadtime() {
 
 #[test]
 fn one_way_failure_is_detected_by_both_ends_within_deadtime() {
-    for deaf in [1, 2] {
+    for cut_off in [1, 2] {
         let mut net = Net::up(2);
-        net.blocked_paths = vec![(3 - deaf, 0), (3 - deaf, 1)];
+        net.blocked_paths = vec![(3 - cut_off, 0), (3 - cut_off, 1)];
         net.run(500 * MS + 2 * ONE_WAY_DELAY);
         let mut downs: Vec<_> = net.downs().into_iter().map(|(id, _)| id).collect();
         downs.sort_unstable();
@@ -358,19 +358,19 @@ fn node_tracks_last_datagram_its_peer_received() {
 #[test]
 fn paused_node_detects_timeout_before_handling_queued_datagrams() {
     let mut net = Net::up(2);
-    let sleeper = net.nodes[1].take();
-    let asleep = net.now();
+    let paused_node = net.nodes[1].take();
+    let paused_at = net.now();
     net.run(520 * MS);
-    net.nodes[1] = sleeper;
+    net.nodes[1] = paused_node;
     // Datagrams queued in the socket are handled before the tick.
-    let waited: Vec<_> = net.log.iter().filter(|f| f.to == 2 && f.at > asleep).cloned().collect();
-    assert!(waited.len() > 10);
-    net.deliver(&waited[0]);
+    let queued: Vec<_> = net.log.iter().filter(|sent| sent.to == 2 && sent.at > paused_at).cloned().collect();
+    assert!(queued.len() > 10);
+    net.deliver(&queued[0]);
     let down = net.changes().pop().unwrap();
     let silent: u64 =
         down.strip_prefix("2 down: no heartbeat for ").unwrap().replace(" ms", "").parse().unwrap();
     assert!((520..=570).contains(&silent), "the pause, and the time since the last keepalive: {silent}");
-    waited.iter().for_each(|datagram| net.deliver(datagram));
+    queued.iter().for_each(|datagram| net.deliver(datagram));
     assert_eq!(net.changes(), [""; 0]);
     net.run(300 * MS);
     assert_eq!(net.changes().len(), 2, "both ends must reconnect");
@@ -378,13 +378,13 @@ fn paused_node_detects_timeout_before_handling_queued_datagrams() {
 
 #[test]
 fn path_failover_is_transparent() {
-    for both in [false, true] {
+    for is_bidirectional in [false, true] {
         let mut net = Net::up(2);
         let active = |net: &mut Net| {
             net.with(1, |l, _| l.status()[0].paths.iter().position(|path| path.active).unwrap())
         };
         let first = active(&mut net);
-        net.blocked_paths = if both { vec![(1, first), (2, first)] } else { vec![(1, first)] };
+        net.blocked_paths = if is_bidirectional { vec![(1, first), (2, first)] } else { vec![(1, first)] };
         for n in 0..100 {
             net.send(1, &[n]).unwrap();
             net.run(MS);
@@ -393,8 +393,12 @@ fn path_failover_is_transparent() {
         assert!(net.messages(2).into_iter().eq((0..100).map(|n| vec![n])));
         assert_ne!(active(&mut net), first);
         net.run(400 * MS);
-        let left = |(_, _, e): &(Mono, u32, LinkEvent)| matches!(e, LinkEvent::Path { is_up: false, path, .. } if *path == first);
-        assert_eq!(net.events.iter().filter(|e| left(e)).count(), 2, "both ends must report the failed path");
+        let is_path_down = |(_, _, e): &(Mono, u32, LinkEvent)| matches!(e, LinkEvent::Path { is_up: false, path, .. } if *path == first);
+        assert_eq!(
+            net.events.iter().filter(|e| is_path_down(e)).count(),
+            2,
+            "both ends must report the failed path"
+        );
         net.blocked_paths.clear();
         net.run(200 * MS);
         let works = |l: &Links| l.status()[0].paths.iter().all(|path| path.is_up);
@@ -430,8 +434,8 @@ fn rekeying_is_transparent() {
         net.log.clear();
         net.send(1 + n % 2, &n.to_le_bytes()).unwrap();
         net.run(3000 * MS);
-        for f in net.log.iter().filter(|f| f.bytes[0] == SEALED) {
-            indexes[f.from as usize - 1].insert(f.bytes[1..5].to_vec());
+        for sent in net.log.iter().filter(|sent| sent.bytes[0] == SEALED) {
+            indexes[sent.from as usize - 1].insert(sent.bytes[1..5].to_vec());
         }
     }
     assert_eq!(net.messages(1).len() + net.messages(2).len(), 700);
@@ -443,7 +447,8 @@ fn rekeying_is_transparent() {
 fn new_keys_are_used_once_the_peer_has_them() {
     let mut net = Net::up(1);
     let index = |net: &Net| {
-        net.log.iter().rev().find(|f| f.from == 2 && f.bytes[0] == SEALED).unwrap().bytes[1..5].to_vec()
+        net.log.iter().rev().find(|sent| sent.from == 2 && sent.bytes[0] == SEALED).unwrap().bytes[1..5]
+            .to_vec()
     };
     let first = index(&net);
     net.run(599_890 * MS);

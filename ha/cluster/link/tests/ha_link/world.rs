@@ -20,15 +20,19 @@ const DEADTIME: Duration = Duration::from_millis(500);
 const LATENCY_MAX: Duration = Duration::from_millis(5);
 
 /// Returns network conditions with the given rates of loss, duplication and delay, per thousand datagrams.
-fn weather(lost: u64, twice: u64, late: u64) -> NetworkConditions {
-    let least = MS / 10;
+fn network_conditions(
+    loss_per_mille: u64,
+    duplicate_per_mille: u64,
+    delay_per_mille: u64,
+) -> NetworkConditions {
+    let latency_min = MS / 10;
     NetworkConditions {
-        min_latency: least,
-        max_latency: least,
-        lateness: LATENCY_MAX - least,
-        loss_per_mille: lost,
-        delay_per_mille: late,
-        duplicate_per_mille: twice,
+        min_latency: latency_min,
+        max_latency: latency_min,
+        lateness: LATENCY_MAX - latency_min,
+        loss_per_mille,
+        delay_per_mille,
+        duplicate_per_mille,
     }
 }
 
@@ -82,11 +86,11 @@ struct World {
 }
 
 impl World {
-    fn new(n: u32, paths: usize, seed: u64, weather: NetworkConditions, injection_rate: u64) -> World {
+    fn new(n: u32, paths: usize, seed: u64, conditions: NetworkConditions, injection_rate: u64) -> World {
         let start = Mono::ZERO + MS;
         let node = |id| {
             let entropy = SeededRandom::new(seed << 8 | u64::from(id));
-            let (ends, counts, socket) = Default::default();
+            let (associations, counts, socket) = Default::default();
             let node = Node {
                 links: None,
                 entropy,
@@ -94,7 +98,7 @@ impl World {
                 paused: false,
                 resumed: start,
                 socket,
-                associations: ends,
+                associations,
                 counts,
             };
             (NodeId(id), node)
@@ -103,7 +107,7 @@ impl World {
             time: Timeline::starting(start),
             random: SeededRandom::new(seed),
             paths,
-            net: DatagramNetwork::new(paths, weather),
+            net: DatagramNetwork::new(paths, conditions),
             injection_rate,
             nodes: (1..=n).map(node).collect(),
             healed_at: Mono::ZERO,
@@ -121,10 +125,10 @@ impl World {
     }
 
     /// Adds an event to the trace, with the node's ID and numbers that encode `bytes` uniquely.
-    fn record_trace(&mut self, what: &'static str, id: NodeId, bytes: &[u8]) {
+    fn record_trace(&mut self, kind: &'static str, id: NodeId, bytes: &[u8]) {
         let words = bytes.chunks(8).map(|c| c.iter().fold(c.len() as u64, |n, b| n << 8 | u64::from(*b)));
         let numbers: Vec<u64> = std::iter::once(u64::from(id.0)).chain(words).collect();
-        self.trace.record(self.time.now(), what, &numbers);
+        self.trace.record(self.time.now(), kind, &numbers);
     }
 
     fn ids(&self) -> Vec<NodeId> {
@@ -280,8 +284,8 @@ impl World {
             LinkEvent::Outdated { peer, .. } => {
                 panic!("{id}: {peer} has seen a later incarnation of this node")
             }
-            LinkEvent::HeartbeatLate { peer, silence: silent } => {
-                assert!(node.associations.contains_key(&peer) && silent >= 250 * MS);
+            LinkEvent::HeartbeatLate { peer, silence } => {
+                assert!(node.associations.contains_key(&peer) && silence >= 250 * MS);
             }
             LinkEvent::Path { peer, path, .. } => {
                 assert!(node.associations.contains_key(&peer) && path < self.paths);
@@ -295,9 +299,9 @@ impl World {
             let due = |n: &Node| n.links.as_ref().filter(|_| !n.paused).map(Links::next_deadline);
             let due = self.nodes.values().filter_map(due).min().unwrap_or(Mono::NEVER);
             match self.time.next(due, until) {
-                TimelineStep::Event(flight) => self.deliver(flight),
+                TimelineStep::Event(datagram) => self.deliver(datagram),
                 TimelineStep::Deadline => self.tick(),
-                TimelineStep::Finished => return self.check(),
+                TimelineStep::Finished => return self.assert_silence_detected(),
             }
         }
     }
@@ -325,9 +329,9 @@ impl World {
         }
     }
 
-    /// Checks that a node that receives nothing notices within the dead time. The other end gets a few more keepalives, because
-    /// the goodbye may be lost.
-    fn check(&self) {
+    /// Checks that a node that receives nothing notices within the dead time. The other end gets a few more keepalives, because the
+    /// close notification may be lost.
+    fn assert_silence_detected(&self) {
         for (&id, node) in &self.nodes {
             for (&peer, end) in node.associations.iter().filter(|_| !node.paused) {
                 let resumed = node.resumed.max(self.nodes[&peer].resumed);
@@ -341,10 +345,10 @@ impl World {
                 let other = &self.nodes[&peer];
                 let receives = other.links.is_some() && !other.paused && since(peer, id).is_none();
                 if let Some(since) = since(id, peer).filter(|_| receives) {
-                    let again = if self.net.weather.loss_per_mille == 0 { 1 } else { 8 };
+                    let keepalives = if self.net.weather.loss_per_mille == 0 { 1 } else { 8 };
                     let since = since.max(self.healed_at);
-                    let late = since + (2 * LATENCY_MAX + DEADTIME + again * KEEPALIVE);
-                    assert!(self.now() <= late, "{id} does not notice that {peer} receives nothing");
+                    let deadline = since + (2 * LATENCY_MAX + DEADTIME + keepalives * KEEPALIVE);
+                    assert!(self.now() <= deadline, "{id} does not notice that {peer} receives nothing");
                 }
             }
         }
@@ -370,8 +374,8 @@ impl World {
         self.with(id, |links, cx| links.tick(cx));
         let node = &self.nodes[&id];
         for (peer, count) in before.into_iter().filter(|_| time >= DEADTIME) {
-            let same = node.associations.get(&peer).is_some_and(|end| end.count == count);
-            assert!(!same, "{id} was paused for {time:?}, but kept its association with {peer}");
+            let has_survived = node.associations.get(&peer).is_some_and(|end| end.count == count);
+            assert!(!has_survived, "{id} was paused for {time:?}, but kept its association with {peer}");
         }
     }
 
@@ -423,9 +427,9 @@ impl World {
         let others: Vec<_> = ids.into_iter().filter(|id| *id != one).collect();
         let other = self.random.pick(&others);
         let path = self.random.below(self.paths as u64) as usize;
-        let (now, what) = (self.now(), self.random.below(12));
-        self.trace.log(now, format_args!("fault {what}: {one}, {other}, path {path}"));
-        match what {
+        let (now, fault) = (self.now(), self.random.below(12));
+        self.trace.log(now, format_args!("fault {fault}: {one}, {other}, path {path}"));
+        match fault {
             0 | 1 if self.nodes[&one].links.is_some() => {
                 let gracefully = self.random.one_in(2);
                 self.stop(one, gracefully);
@@ -488,11 +492,11 @@ impl World {
     }
 }
 
-fn play(seed: u64) -> (u64, u64) {
+fn run_scenario(seed: u64) -> (u64, u64) {
     let mut random = SeededRandom::new(!seed);
     let (n, paths) = (2 + random.below(3) as u32, 1 + random.below(3) as usize);
-    let weather = weather(random.pick(&[0, 10, 100]), random.below(50), random.below(300));
-    let mut world = World::new(n, paths, seed, weather, random.below(200));
+    let conditions = network_conditions(random.pick(&[0, 10, 100]), random.below(50), random.below(300));
+    let mut world = World::new(n, paths, seed, conditions, random.below(200));
     for _ in 0..12 {
         let until = world.now() + world.random.time(Duration::ZERO, 600 * MS);
         while world.now() < until {
@@ -509,22 +513,22 @@ fn play(seed: u64) -> (u64, u64) {
 fn messages_arrive_once_and_in_order_under_faults() {
     // SEEDS=10000 takes a few minutes.
     let mut delivered = 0;
-    each_seed(200, |seed| delivered += play(seed).1);
+    each_seed(200, |seed| delivered += run_scenario(seed).1);
     assert!(delivered > 50 * seeds(200).count() as u64, "only {delivered} messages arrived");
 }
 
 #[test]
 fn simulation_is_deterministic_per_seed() {
     for seed in 1000..1005 {
-        assert_eq!(play(seed), play(seed), "seed {seed}");
+        assert_eq!(run_scenario(seed), run_scenario(seed), "seed {seed}");
     }
-    assert_ne!(play(1), play(2));
+    assert_ne!(run_scenario(1), run_scenario(2));
 }
 
 #[test]
 fn lossy_network_alone_breaks_no_association() {
     for seed in 0..20 {
-        let mut world = World::new(3, 2, seed, weather(100, 50, 300), 100);
+        let mut world = World::new(3, 2, seed, network_conditions(100, 50, 300), 100);
         world.run(500 * MS);
         let downs = world.downs;
         for _ in 0..200 {
@@ -539,7 +543,7 @@ fn lossy_network_alone_breaks_no_association() {
 #[test]
 fn rekeying_succeeds_on_lossy_network() {
     for seed in 0..8 {
-        let mut world = World::new(2, 1, seed, weather(200, 50, 300), 0);
+        let mut world = World::new(2, 1, seed, network_conditions(200, 50, 300), 0);
         world.run(599_000 * MS);
         let downs = world.downs;
         for _ in 0..300 {

@@ -26,7 +26,7 @@ pub(super) enum ScsiFenceError {
     NoDisks,
     #[error("{}: no such disk on this node", .0.join(", "))]
     MissingDisks(Vec<String>),
-    /// A node without `devices` must not register before startup fencing has finished if it may lack a disk.
+    /// The node may be missing a disk. Without `devices`, it must then not register until startup fencing has finished.
     #[error(
         "a target in `iscsiadm -m node` has no session or a LUN that did not respond, so this node may be missing a disk; log in \
          or rescan, list the disks in \

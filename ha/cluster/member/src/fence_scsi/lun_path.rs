@@ -30,14 +30,18 @@ pub(super) struct LunPath<'a> {
     pub lun: u32,
     pub was_registered: bool,
     /// The number of working paths to the disk.
-    pub paths: usize,
+    pub working_paths: usize,
 }
 
 impl LunPath<'_> {
-    fn send(&self, cdb: Cdb, out: &[u8], response_bytes: u16) -> Result<RawResponse, LunError> {
-        let raw =
-            RawCommand { cdb, out: out.to_vec(), data_in_len: response_bytes.into(), limit: COMMAND_TIMEOUT };
-        let mut last = PathFault::NoPath;
+    fn send(&self, cdb: Cdb, data_out: &[u8], response_bytes: u16) -> Result<RawResponse, LunError> {
+        let raw = RawCommand {
+            cdb,
+            out: data_out.to_vec(),
+            data_in_len: response_bytes.into(),
+            limit: COMMAND_TIMEOUT,
+        };
+        let mut last_fault = PathFault::NoPath;
         for attempts in 1..=ATTEMPTS_MAX {
             let response = self.initiator.command(self.sid, self.lun, raw.clone());
             let response = response.map_err(|e| self.error(LunFault::Path(PathFault::Transport(e))))?;
@@ -57,9 +61,9 @@ impl LunPath<'_> {
                 }
                 (status, _) => return Err(self.error(LunFault::Status(status))),
             }
-            last = PathFault::Retries { status: response.status, sense: response.sense, attempts };
+            last_fault = PathFault::Retries { status: response.status, sense: response.sense, attempts };
         }
-        Err(self.error(LunFault::Path(last)))
+        Err(self.error(LunFault::Path(last_fault)))
     }
 
     fn error(&self, fault: LunFault) -> LunError {
@@ -68,10 +72,10 @@ impl LunPath<'_> {
 
     pub fn keys(&self) -> Result<Vec<u64>, LunError> {
         let response = self.send(cdb::read_keys(KEYS_BYTES), &[], KEYS_BYTES)?;
-        let (keys, all) = parameter_data::parse_read_keys(&response.data)
+        let (keys, full_length) = parameter_data::parse_read_keys(&response.data)
             .ok_or_else(|| self.error(LunFault::ShortResponse))?;
         // Reject a truncated list, because a key that is cut off would appear to have been removed.
-        if all > response.data.len() {
+        if full_length > response.data.len() {
             return Err(self.error(LunFault::TooManyKeys));
         }
         Ok(keys)
@@ -92,11 +96,11 @@ impl LunPath<'_> {
     pub fn reserve(
         &self,
         action: ReserveAction,
-        own: u64,
+        local_key: u64,
         action_key: u64,
         aptpl: bool,
     ) -> Result<(), LunError> {
-        let list = cdb::reserve_list(own, action_key, aptpl);
+        let list = cdb::reserve_list(local_key, action_key, aptpl);
         self.send(cdb::persistent_reserve_out(action), &list, 0).map(drop)
     }
 
@@ -107,9 +111,9 @@ impl LunPath<'_> {
     }
 
     /// Ensures that a reservation exists.
-    pub fn ensure_reserved(&self, own: u64) -> Result<(), LunError> {
+    pub fn ensure_reserved(&self, local_key: u64) -> Result<(), LunError> {
         if self.reservation()?.is_none()
-            && let Err(e) = self.reserve(ReserveAction::Reserve, own, 0, false)
+            && let Err(e) = self.reserve(ReserveAction::Reserve, local_key, 0, false)
             // The failure is harmless if another node reserved the disk first.
             && self.reservation()?.is_none()
         {
@@ -118,26 +122,26 @@ impl LunPath<'_> {
         Ok(())
     }
 
-    fn check_registered(&self, own: u64) -> Result<(), LunError> {
-        if self.keys()?.contains(&own) {
+    fn check_registered(&self, local_key: u64) -> Result<(), LunError> {
+        if self.keys()?.contains(&local_key) {
             return Ok(());
         }
         if self.was_registered {
-            return Err(self.error(LunFault::Fenced(own)));
+            return Err(self.error(LunFault::Fenced(local_key)));
         }
         Err(self.error(LunFault::NotRegistered))
     }
 
     /// Checks that this node could fence another node from the disk.
-    pub fn check(&self, own: u64) -> Result<(), LunError> {
-        // A status request must not evict this node, which a refusal would do.
-        self.check_registered(own).map_err(|error| match error.fault {
+    pub fn check(&self, local_key: u64) -> Result<(), LunError> {
+        // Report `KeyLost` instead of `Fenced`, because `Fenced` would evict this node and a status request must not do that.
+        self.check_registered(local_key).map_err(|error| match error.fault {
             LunFault::Fenced(key) => self.error(LunFault::KeyLost(key)),
             _ => error,
         })?;
-        let registered = self.keys()?.iter().filter(|&&key| key == own).count();
-        if registered < self.paths {
-            return Err(self.error(LunFault::UnregisteredPaths { registered, paths: self.paths }));
+        let registered = self.keys()?.iter().filter(|&&key| key == local_key).count();
+        if registered < self.working_paths {
+            return Err(self.error(LunFault::UnregisteredPaths { registered, paths: self.working_paths }));
         }
         self.check_reserved()
     }
@@ -150,33 +154,33 @@ impl LunPath<'_> {
     }
 
     /// Removes the victim's keys and aborts its outstanding commands.
-    pub fn preempt(&self, own: u64, victim: &VictimKeys, deadline: Instant) -> Result<(), LunError> {
+    pub fn preempt(&self, local_key: u64, victim: &VictimKeys, deadline: Instant) -> Result<(), LunError> {
         // If this node had been fenced, the fencing node would still be registered. An empty list means that the target lost all
         // registrations.
         if self.was_registered && self.keys()?.is_empty() {
             tracing::warn!(lun = %self.name, "fence_scsi: all registrations were lost; registering this node again");
-            self.reserve(ReserveAction::RegisterAndIgnore, 0, own, false)?;
+            self.reserve(ReserveAction::RegisterAndIgnore, 0, local_key, false)?;
         }
-        self.check_registered(own)?;
-        self.ensure_reserved(own)?;
+        self.check_registered(local_key)?;
+        self.ensure_reserved(local_key)?;
         let to_remove = || -> Result<BTreeSet<u64>, LunError> {
             let keys = victim.to_remove(&self.keys()?);
             let mut keys = keys.map_err(|e| self.error(LunFault::Key(e)))?;
-            keys.remove(&own);
+            keys.remove(&local_key);
             Ok(keys)
         };
         for key in to_remove()? {
-            // After the timeout, the cluster lets absent nodes register again.
+            // Remove no key after the deadline, because the cluster then lets absent nodes register again.
             if Instant::now() >= deadline {
                 return Err(self.error(LunFault::TimedOut));
             }
             tracing::info!(lun = %self.name, key = %format_args!("{key:#x}"), "fence_scsi: removing key");
-            self.reserve(ReserveAction::PreemptAndAbort, own, key, false)?;
+            self.reserve(ReserveAction::PreemptAndAbort, local_key, key, false)?;
         }
         if let Some(key) = to_remove()?.first() {
             return Err(self.error(LunFault::StillRegistered(*key)));
         }
-        self.check_registered(own)?;
+        self.check_registered(local_key)?;
         self.check_reserved()
     }
 }

@@ -6,7 +6,7 @@
 //!
 //! | parameter | meaning |
 //! |---|---|
-//! | `devices` | comma-separated disk names; default: all disks that this node has logged in to, which must include those of the others |
+//! | `devices` | comma-separated disk names; default: all disks that this node has logged in to, which must include those of the other nodes |
 //! | `key` | the node's key in hex; default: four digits of the MD5 of the cluster name, followed by the node ID |
 //! | `aptpl` | `0`: registrations are lost if the target loses power |
 
@@ -50,14 +50,15 @@ pub struct ScsiFenceAgent<'a> {
     pub name_of: &'a dyn Fn(&str) -> String,
     /// Whether some of this node's sessions are still logging in.
     pub is_logging_in: &'a dyn Fn() -> bool,
-    /// Whether this node knows of a target to which it has no session, even after the first attempt.
+    /// Whether this node knows of a target to which it has no session, even after the first login attempt.
     pub is_incomplete: &'a dyn Fn() -> bool,
 }
 
 impl ScsiFenceAgent<'_> {
     /// Performs the action that `run` requests.
     pub fn run(&self, run: &FenceRun) -> Result<(), FenceAgentError> {
-        // If a joining node cannot fence because its key is gone, it was an earlier incarnation that was fenced.
+        // If a joining node finds that its key is gone, the fence hit its earlier incarnation, so the node must not be evicted
+        // again.
         let is_earlier_incarnation = run.verb == DeviceAction::Off && run.registrations.is_joining;
         self.perform(run).map_err(|error| match error {
             ScsiFenceError::Lun(LunError { fault: LunFault::Fenced(_), .. }) if !is_earlier_incarnation => {
@@ -75,32 +76,34 @@ impl ScsiFenceAgent<'_> {
             }
             return self.register_all(run, &keys);
         }
-        let (own, deadline) = (self.registered.lock().key, Instant::now() + run.limit);
-        let own = own.map_or_else(|| ScsiInitiator::Plinth.key(run, run.by.node, None), Ok)?;
-        let (disks, missing) = self.find(run)?;
+        let (local_key, deadline) = (self.registered.lock().key, Instant::now() + run.limit);
+        let local_key = local_key.map_or_else(|| ScsiInitiator::Plinth.key(run, run.by.node, None), Ok)?;
+        let (disks, missing) = self.select_disks(run)?;
         if let Some(name) = missing.first() {
             return Err(ScsiFenceError::MissingDisks(vec![name.clone()]));
         }
         match run.verb {
-            DeviceAction::Off if keys.primary == own => Err(ScsiFenceError::FenceSelf),
-            DeviceAction::Off => self.on_each_disk(run, &disks, |lun| lun.preempt(own, &keys, deadline)),
-            DeviceAction::Status => self.on_each_disk(run, &disks, |lun| lun.check(own)),
+            DeviceAction::Off if keys.primary == local_key => Err(ScsiFenceError::FenceSelf),
+            DeviceAction::Off => {
+                self.on_each_disk(run, &disks, |lun| lun.preempt(local_key, &keys, deadline))
+            }
+            DeviceAction::Status => self.on_each_disk(run, &disks, |lun| lun.check(local_key)),
             DeviceAction::Reboot | DeviceAction::On => Err(ScsiFenceError::UnsupportedAction),
         }
     }
 
     /// Returns the selected disks, and the names of those that are missing.
-    fn find(&self, run: &FenceRun) -> Result<(Vec<DiskView>, Vec<String>), ScsiFenceError> {
-        let all = self.initiator.disks()?;
+    fn select_disks(&self, run: &FenceRun) -> Result<(Vec<DiskView>, Vec<String>), ScsiFenceError> {
+        let all_disks = self.initiator.disks()?;
         let names = run.devices();
         if names.is_empty() {
-            return if all.is_empty() { Err(ScsiFenceError::NoDisks) } else { Ok((all, vec![])) };
+            return if all_disks.is_empty() { Err(ScsiFenceError::NoDisks) } else { Ok((all_disks, vec![])) };
         }
         let (mut found, mut missing) = (Vec::new(), Vec::new());
         for name in names {
             let device = (self.name_of)(name);
             let is_named = |d: &&DiskView| d.matches_name(&device) || d.wwid == name;
-            match all.iter().find(is_named) {
+            match all_disks.iter().find(is_named) {
                 Some(disk) => found.push(disk.clone()),
                 None => missing.push(name.to_owned()),
             }
@@ -109,16 +112,16 @@ impl ScsiFenceAgent<'_> {
     }
 
     /// Registers with every disk and claims this node's keys, after waiting for sessions that are still logging in.
-    fn register_all(&self, run: &FenceRun, own: &VictimKeys) -> Result<(), ScsiFenceError> {
-        let end = Instant::now() + run.limit / 2;
-        let named = !run.devices().is_empty();
+    fn register_all(&self, run: &FenceRun, local_keys: &VictimKeys) -> Result<(), ScsiFenceError> {
+        let deadline = Instant::now() + run.limit / 2;
+        let has_device_list = !run.devices().is_empty();
         let disks = loop {
-            let is_overdue = Instant::now() >= end;
+            let is_overdue = Instant::now() >= deadline;
             // Query the sessions before the disks, so that the disks of a login that ends in between are not missed.
-            let needs_all = !named && run.registrations.is_starting && !run.has_seen_all;
+            let needs_all_disks = !has_device_list && run.registrations.is_starting && !run.has_seen_all;
             let (is_logging_in, is_incomplete) =
-                ((self.is_logging_in)(), needs_all && (self.is_incomplete)());
-            match self.find(run) {
+                ((self.is_logging_in)(), needs_all_disks && (self.is_incomplete)());
+            match self.select_disks(run) {
                 Ok((disks, missing)) if missing.is_empty() && (is_overdue || !is_logging_in) => {
                     // A startup fence relies on this node having claimed its key on every disk.
                     if is_incomplete {
@@ -133,17 +136,18 @@ impl ScsiFenceAgent<'_> {
                 _ => std::thread::sleep(RETRY_DELAY),
             }
         };
-        let (key, aptpl, is_joining) = (own.primary, !is_aptpl_off(run), run.registrations.is_joining);
+        let (key, aptpl, is_joining) = (local_keys.primary, !is_aptpl_off(run), run.registrations.is_joining);
         if is_joining {
             self.registered.lock().claimed_disks.retain(|name| disks.iter().all(|disk| disk.device != *name));
         }
         let mut registered = Vec::new();
         for disk in disks {
             let is_claimed = self.registered.lock().claimed_disks.contains(&disk.device);
-            let earlier = if is_claimed { Ok(Vec::new()) } else { self.on_any_path(&disk, |lun| lun.keys()) };
-            match earlier.and_then(|keys| Ok((keys, self.register(&disk, key, aptpl)?))) {
-                Ok((keys, paths)) => registered.push((disk, own.claimed(&keys), paths)),
-                Err(error @ LunError { fault: LunFault::Unsupported, .. }) if !named => {
+            let earlier_keys =
+                if is_claimed { Ok(Vec::new()) } else { self.on_any_path(&disk, |lun| lun.keys()) };
+            match earlier_keys.and_then(|keys| Ok((keys, self.register(&disk, key, aptpl)?))) {
+                Ok((keys, paths)) => registered.push((disk, local_keys.claimed(&keys), paths)),
+                Err(error @ LunError { fault: LunFault::Unsupported, .. }) if !has_device_list => {
                     tracing::info!(%error, "fence_scsi: skipping a disk");
                 }
                 Err(error) => return Err(error.into()),
@@ -153,8 +157,8 @@ impl ScsiFenceAgent<'_> {
         if !is_joining && !registered.is_empty() {
             std::thread::sleep(REGISTRATION_WINDOW);
         }
-        for (disk, earlier, paths) in &registered {
-            claim(paths, own, earlier, aptpl)?;
+        for (disk, earlier_keys, paths) in &registered {
+            claim(paths, local_keys, earlier_keys, aptpl)?;
             // From now on, a missing key means that this node has been fenced.
             self.registered.lock().claimed_disks.insert(disk.device.clone());
             self.on_any_path(disk, |lun| lun.ensure_reserved(key))?;
@@ -164,36 +168,37 @@ impl ScsiFenceAgent<'_> {
 
     /// Registers through all working paths, and returns them.
     fn register(&self, disk: &DiskView, key: u64, aptpl: bool) -> Result<Vec<LunPath<'_>>, LunError> {
-        let mut last = LunError::no_path(&disk.device);
+        let mut last_error = LunError::no_path(&disk.device);
         let mut registered = Vec::new();
         for lun in disk.paths.iter().map(|path| self.lun_path(disk, path)) {
             match lun.register(key, aptpl) {
                 Ok(()) => registered.push(lun),
                 Err(error) if error.is_path_failure() => {
                     tracing::warn!(%error, "fence_scsi: cannot register a path; after it recovers, it cannot write until this node is unfenced again");
-                    last = error;
+                    last_error = error;
                 }
                 Err(error) => return Err(error),
             }
         }
-        if registered.is_empty() { Err(last) } else { Ok(registered) }
+        if registered.is_empty() { Err(last_error) } else { Ok(registered) }
     }
 
-    /// Runs `act` on each disk, through the first path that responds. Without `devices`, that must cover the disks of all other nodes.
+    /// Runs `operation` on each disk, through the first path that responds. Without `devices`, these disks must include those of
+    /// all other nodes.
     fn on_each_disk(
         &self,
         run: &FenceRun,
         disks: &[DiskView],
-        act: impl Fn(&LunPath<'_>) -> Result<(), LunError>,
+        operation: impl Fn(&LunPath<'_>) -> Result<(), LunError>,
     ) -> Result<(), ScsiFenceError> {
-        // Check before the first command too, or this node could preempt the one that is able to fence.
+        // Check the coverage before the first command too. Otherwise this node could preempt the only node that is able to fence.
         check_coverage(run, &disks.iter().map(|disk| disk.id).collect())?;
         let mut covered = BTreeSet::new();
         for disk in disks {
-            match self.on_any_path(disk, &act) {
+            match self.on_any_path(disk, &operation) {
                 Err(LunError { fault: LunFault::Unsupported, .. }) if run.devices().is_empty() => {}
-                done => {
-                    done?;
+                result => {
+                    result?;
                     covered.insert(disk.id);
                 }
             }
@@ -204,15 +209,15 @@ impl ScsiFenceAgent<'_> {
         check_coverage(run, &covered)
     }
 
-    /// Runs `act` through the first path of `disk` that responds.
+    /// Runs `operation` through the first path of `disk` that responds.
     fn on_any_path<T>(
         &self,
         disk: &DiskView,
-        act: impl Fn(&LunPath<'_>) -> Result<T, LunError>,
+        operation: impl Fn(&LunPath<'_>) -> Result<T, LunError>,
     ) -> Result<T, LunError> {
         let mut result = Err(LunError::no_path(&disk.device));
         for path in &disk.paths {
-            result = act(&self.lun_path(disk, path));
+            result = operation(&self.lun_path(disk, path));
             if !result.as_ref().is_err_and(LunError::is_path_failure) {
                 break;
             }
@@ -223,13 +228,20 @@ impl ScsiFenceAgent<'_> {
     fn lun_path<'b>(&'b self, disk: &DiskView, path: &PathView) -> LunPath<'b> {
         let was_registered = self.registered.lock().claimed_disks.contains(&disk.device);
         let name = format!("{} via {}", disk.device, path.portal);
-        let paths = disk.paths.iter().filter(|path| path.is_usable()).count();
-        LunPath { initiator: self.initiator, name, sid: path.sid, lun: path.lun, was_registered, paths }
+        let working_paths = disk.paths.iter().filter(|path| path.is_usable()).count();
+        LunPath {
+            initiator: self.initiator,
+            name,
+            sid: path.sid,
+            lun: path.lun,
+            was_registered,
+            working_paths,
+        }
     }
 }
 
-/// Without `devices`, checks that the disks with the IDs `covered` include those of all other nodes. The victim may have logged in to
-/// any of them since its last report.
+/// Without `devices`, checks that the disks with the IDs `covered` include those of all other nodes. All nodes count because the
+/// victim may have logged in to another node's disk since its last report.
 fn check_coverage(run: &FenceRun, covered: &BTreeSet<u64>) -> Result<(), ScsiFenceError> {
     if !run.devices().is_empty() {
         return Ok(());
@@ -245,9 +257,9 @@ fn check_coverage(run: &FenceRun, covered: &BTreeSet<u64>) -> Result<(), ScsiFen
 
 /// Removes the registrations of `keys` (see [`VictimKeys::claimed`]), except those of `paths`. Every command fails if this node has been
 /// fenced in the meantime.
-fn claim(paths: &[LunPath<'_>], own: &VictimKeys, keys: &[u64], aptpl: bool) -> Result<(), LunError> {
+fn claim(paths: &[LunPath<'_>], local_keys: &VictimKeys, keys: &[u64], aptpl: bool) -> Result<(), LunError> {
     let Some(first) = paths.first().filter(|_| !keys.is_empty()) else { return Ok(()) };
-    let (primary, temporary) = (own.primary, own.temporary());
+    let (primary, temporary) = (local_keys.primary, local_keys.temporary());
     paths.iter().try_for_each(|path| path.reserve(ReserveAction::Register, primary, temporary, aptpl))?;
     let registered = first.keys()?;
     for &key in keys.iter().filter(|key| registered.contains(key)) {
@@ -257,11 +269,11 @@ fn claim(paths: &[LunPath<'_>], own: &VictimKeys, keys: &[u64], aptpl: bool) -> 
     paths.iter().try_for_each(|path| path.reserve(ReserveAction::Register, temporary, primary, aptpl))
 }
 
-/// Whether `devices` names only kernel disks, which Debian's agent of the same name handles.
-pub fn names_only_kernel_disks(run: &FenceRun, is_ours: impl Fn(&str) -> bool) -> bool {
+/// Whether `devices` names only kernel disks, which Debian's `fence_scsi` program handles.
+pub fn names_only_kernel_disks(run: &FenceRun, is_plinth_disk: impl Fn(&str) -> bool) -> bool {
     let is_block = |name: &str| std::fs::metadata(name).is_ok_and(|m| m.file_type().is_block_device());
     let names = run.devices();
-    !names.is_empty() && names.iter().all(|name| !is_ours(name) && is_block(name))
+    !names.is_empty() && names.iter().all(|name| !is_plinth_disk(name) && is_block(name))
 }
 
 impl RegisteredKey {

@@ -67,9 +67,9 @@ pub struct Cluster {
     pub now: u64,
     pub epoch: u64,
     pub broadcasts: VecDeque<(NodeId, Vec<u8>)>,
-    /// A lone node delivers its broadcasts to itself.
+    /// Whether a lone node delivers its broadcasts to itself.
     pub delivers_to_self: bool,
-    /// Broadcasts are held back.
+    /// Whether broadcasts are held back.
     pub holds_broadcasts: bool,
     pub runs: Vec<DeviceRun>,
     pub outputs: Vec<(u32, FenceOutput)>,
@@ -130,10 +130,15 @@ impl Cluster {
     }
 
     pub fn view(&mut self, quorate: bool, members: &[(u32, MemberStanding)]) {
-        self.view_after(quorate, members, &[]);
+        self.view_with_clean_leaves(quorate, members, &[]);
     }
 
-    pub fn view_after(&mut self, quorate: bool, members: &[(u32, MemberStanding)], cleanly: &[u32]) {
+    pub fn view_with_clean_leaves(
+        &mut self,
+        quorate: bool,
+        members: &[(u32, MemberStanding)],
+        left_cleanly: &[u32],
+    ) {
         self.epoch += 1;
         let member = |&(id, standing): &(u32, MemberStanding)| Member {
             id: NodeId(id),
@@ -145,7 +150,7 @@ impl Cluster {
             quorate,
             members: members.iter().map(member).collect(),
             left: Vec::new(),
-            left_cleanly: cleanly.iter().map(|&id| NodeId(id)).collect(),
+            left_cleanly: left_cleanly.iter().map(|&id| NodeId(id)).collect(),
         };
         let (cx, all) = (self.cx(), members.iter().map(|m| NodeId(m.0)).collect::<Vec<_>>());
         self.nodes.retain(|id, _| all.contains(id));
@@ -219,7 +224,7 @@ impl Cluster {
     }
 
     /// Takes the pending device request, and asserts that there is exactly one.
-    pub fn run(&mut self) -> DeviceRun {
+    pub fn take_run(&mut self) -> DeviceRun {
         assert_eq!(self.runs.len(), 1, "{:?}", self.runs);
         self.runs.remove(0)
     }
@@ -231,7 +236,7 @@ impl Cluster {
     }
 
     /// Takes the fencing notifications as pairs of notified node and fenced node.
-    pub fn fenced(&mut self) -> Vec<(u32, u32)> {
+    pub fn take_fenced(&mut self) -> Vec<(u32, u32)> {
         let outputs = std::mem::take(&mut self.outputs);
         let fenced = |(at, output)| match output {
             FenceOutput::Fenced { node, .. } => Some((at, node.0)),
@@ -240,7 +245,7 @@ impl Cluster {
         outputs.into_iter().filter_map(fenced).collect()
     }
 
-    pub fn state(&mut self, at: u32) -> String {
+    pub fn victim_states(&mut self, at: u32) -> String {
         let cx = self.cx();
         self.at(at).victims(cx).into_iter().map(|v| format!("{}: {}", v.node, v.state)).collect()
     }

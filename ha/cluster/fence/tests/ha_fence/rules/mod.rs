@@ -18,22 +18,26 @@ use cluster::{CONTINUING, Cluster, FRESH, conf, device};
 fn failed_member_is_fenced_once_by_lowest_node() {
     let mut c = Cluster::fully_joined(conf(3, &[&["ipmi"]]));
     c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
-    let run = c.run();
+    let run = c.take_run();
     assert_eq!((run.by, run.device.as_str(), run.verb, run.node), (1, "ipmi", DeviceAction::Off, 3));
     let text = format!("{:?}", run.parameters);
     assert_eq!(text, r#"{"agent": "fence_ipmilan", "login": "root", "nodename": "web3"}"#);
-    assert!(c.fenced().is_empty() && !c.at(2).is_settled());
-    assert!(c.state(1).contains("3: waiting for ipmi for up to 60 s: web1, m0 (ipmi)"), "{}", c.state(1));
+    assert!(c.take_fenced().is_empty() && !c.at(2).is_settled());
+    assert!(
+        c.victim_states(1).contains("3: waiting for ipmi for up to 60 s: web1, m0 (ipmi)"),
+        "{}",
+        c.victim_states(1)
+    );
     // While the proof of fencing is in flight, no node runs a device again.
     c.holds_broadcasts = true;
     c.complete(&run, Ok(()));
-    let on = c.run();
+    let on = c.take_run();
     assert_eq!(on.verb, DeviceAction::On);
     c.advance(100);
-    assert!(c.runs.is_empty() && c.fenced().is_empty());
+    assert!(c.runs.is_empty() && c.take_fenced().is_empty());
     c.holds_broadcasts = false;
     c.run_until_idle();
-    assert_eq!(c.fenced(), [(1, 3), (2, 3)]);
+    assert_eq!(c.take_fenced(), [(1, 3), (2, 3)]);
     let logs: Vec<&str> = c.logs.iter().filter(|l| l.0 == 1).map(|l| l.1.as_str()).collect();
     let expected = [
         "web3 not a cluster member after 0 sec post_fail_delay",
@@ -56,32 +60,32 @@ fn fencing_waits_for_victims_lease_to_expire() {
     c.advance(1);
     assert!(c.runs.is_empty());
     c.advance(1);
-    assert_eq!(c.run().node, 3);
+    assert_eq!(c.take_run().node, 3);
 }
 
 #[test]
 fn methods_run_in_order_and_timeout_counts_as_failure() {
     let mut c = Cluster::fully_joined(conf(3, &[&["san"], &["ipmi"]]));
     c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
-    let first = c.run();
+    let first = c.take_run();
     assert_eq!((first.device.as_str(), first.verb), ("san", DeviceAction::Off));
     c.advance(9);
     assert!(c.runs.is_empty());
     c.advance(1);
-    let second = c.run();
+    let second = c.take_run();
     assert_eq!(second.device, "ipmi");
     c.complete(&second, Err("no route to host"));
-    assert!(c.runs.is_empty() && c.fenced().is_empty());
+    assert!(c.runs.is_empty() && c.take_fenced().is_empty());
     c.advance(1);
-    let third = c.run();
+    let third = c.take_run();
     assert_eq!(third.device, "san");
     // The request that timed out succeeds late, and completes the fencing exactly once.
     c.complete(&first, Ok(()));
-    assert_eq!(c.fenced(), [(1, 3), (2, 3)]);
+    assert_eq!(c.take_fenced(), [(1, 3), (2, 3)]);
     c.complete(&third, Ok(()));
     c.complete(&first, Ok(()));
     c.advance(100);
-    assert!(c.fenced().is_empty() && c.runs.is_empty());
+    assert!(c.take_fenced().is_empty() && c.runs.is_empty());
     let cx = c.cx();
     let explanation = c.at(2).explain(cx, NodeId(3)).join(" ");
     assert!(explanation.contains("It was last fenced by web1, m0 (san), completed late"), "{explanation}");
@@ -93,7 +97,7 @@ fn fencing_is_retried_indefinitely_with_backoff() {
     c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     let mut waited = Vec::new();
     for _ in 0..9 {
-        let run = c.run();
+        let run = c.take_run();
         let before = c.now;
         c.complete(&run, Err("no"));
         while c.runs.is_empty() {
@@ -113,11 +117,11 @@ fn node_without_method_requires_manual_acknowledgement() {
     assert_eq!(c.at(1).acknowledge(cx, NodeId(3)), Err(FenceRefusal::NoVictim("web3".into())));
     c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     c.advance(1000);
-    assert!(c.fenced().is_empty() && c.runs.is_empty());
-    assert!(c.state(2).contains("fence_ack_manual web3"), "{}", c.state(2));
+    assert!(c.take_fenced().is_empty() && c.runs.is_empty());
+    assert!(c.victim_states(2).contains("fence_ack_manual web3"), "{}", c.victim_states(2));
     c.at(2).acknowledge(cx, NodeId(3)).unwrap();
     c.run_until_idle();
-    assert_eq!(c.fenced(), [(1, 3), (2, 3)]);
+    assert_eq!(c.take_fenced(), [(1, 3), (2, 3)]);
     assert!(c.at(1).acknowledge(cx, NodeId(3)).is_err());
     assert!(c.logs.iter().any(|l| l.1.contains("overridden by administrator intervention")));
 }
@@ -129,7 +133,7 @@ fn new_configuration_is_tried_immediately() {
     let (cx, better) = (c.cx(), conf(3, &[&["ipmi"]]));
     c.nodes.values_mut().for_each(|n| n.configure(cx, &better));
     c.run_until_idle();
-    assert_eq!(c.run().device, "ipmi");
+    assert_eq!(c.take_run().device, "ipmi");
 }
 
 #[test]
@@ -140,7 +144,7 @@ fn node_that_leaves_cleanly_is_not_fenced() {
     c.run_until_idle();
     assert_eq!(c.outputs, [(4, FenceOutput::Released)]);
     c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, CONTINUING)]);
-    c.view_after(true, &[(1, CONTINUING), (2, CONTINUING)], &[3]);
+    c.view_with_clean_leaves(true, &[(1, CONTINUING), (2, CONTINUING)], &[3]);
     c.advance(100);
     assert!(c.runs.is_empty() && c.at(1).is_settled());
     let cx = c.cx();
@@ -151,7 +155,7 @@ fn node_that_leaves_cleanly_is_not_fenced() {
 fn next_node_takes_over_when_fencing_node_fails() {
     let mut c = Cluster::fully_joined(conf(5, &[&["ipmi"]]));
     c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, CONTINUING), (4, CONTINUING)]);
-    assert_eq!((c.run().by, c.epoch), (1, 2));
+    assert_eq!((c.take_run().by, c.epoch), (1, 2));
     c.view(true, &[(2, CONTINUING), (3, CONTINUING), (4, CONTINUING)]);
     let mut runs: Vec<_> = c.runs.iter().map(|r| (r.by, r.node)).collect();
     runs.sort_unstable();
@@ -162,41 +166,41 @@ fn next_node_takes_over_when_fencing_node_fails() {
 fn view_change_does_not_fence_twice() {
     let mut c = Cluster::fully_joined(conf(5, &[&["ipmi"]]));
     c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, CONTINUING), (4, CONTINUING)]);
-    let run = c.run();
-    c.view_after(true, &[(1, CONTINUING), (2, CONTINUING), (3, CONTINUING)], &[4]);
+    let run = c.take_run();
+    c.view_with_clean_leaves(true, &[(1, CONTINUING), (2, CONTINUING), (3, CONTINUING)], &[4]);
     assert!(c.runs.is_empty());
     c.complete(&run, Ok(()));
-    assert_eq!(c.fenced(), [(1, 5), (2, 5), (3, 5)]);
+    assert_eq!(c.take_fenced(), [(1, 5), (2, 5), (3, 5)]);
 }
 
 #[test]
 fn fencing_needs_quorum_and_repeats_runs_with_unknown_result() {
     let mut c = Cluster::fully_joined(conf(3, &[&["ipmi"]]));
     c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
-    let run = c.run();
+    let run = c.take_run();
     c.view(false, &[(1, CONTINUING)]);
     c.advance(100);
-    assert_eq!(c.run().verb, DeviceAction::On, "a node that may be off must be powered on again");
-    assert!(c.state(1).contains("waiting for quorum"));
+    assert_eq!(c.take_run().verb, DeviceAction::On, "a node that may be off must be powered on again");
+    assert!(c.victim_states(1).contains("waiting for quorum"));
     // The device reports success before quorum returns. All members learn of it once quorum is back.
     c.holds_broadcasts = true;
     c.complete(&run, Ok(()));
-    assert!(c.fenced().is_empty());
+    assert!(c.take_fenced().is_empty());
     c.start(2);
     c.view(true, &[(1, CONTINUING), (2, FRESH)]);
     assert!(c.runs.iter().all(|r| r.node != 3), "{:?}", c.runs);
     c.holds_broadcasts = false;
     c.run_until_idle();
-    assert!(c.fenced().contains(&(1, 3)));
+    assert!(c.take_fenced().contains(&(1, 3)));
 
     let mut c = Cluster::fully_joined(conf(3, &[&["ipmi"]]));
     c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
-    c.run();
+    c.take_run();
     c.view(false, &[(1, CONTINUING), (2, CONTINUING)]);
     c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     assert!(c.runs.is_empty(), "the first request may still take effect: {:?}", c.runs);
     c.advance(60);
-    assert_eq!(c.run().node, 3, "a request with an unknown result must be repeated");
+    assert_eq!(c.take_run().node, 3, "a request with an unknown result must be repeated");
 }
 
 #[test]
@@ -209,14 +213,14 @@ fn fencing_waits_for_more_nodes_after_quorum_returns() {
     c.start(3);
     c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, FRESH)]);
     c.advance(5);
-    assert!(c.runs.is_empty() && c.state(1).contains("post_join_delay"), "{}", c.state(1));
+    assert!(c.runs.is_empty() && c.victim_states(1).contains("post_join_delay"), "{}", c.victim_states(1));
     c.start(4);
     c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, CONTINUING), (4, FRESH)]);
     assert!(c.runs.is_empty(), "{:?}", c.runs);
     assert!(c.at(1).is_usable(NodeId(4)));
     // The wait is bounded, and does not apply to a node that rejoined and then fails.
     c.advance(2);
-    assert_eq!(c.run().node, 5);
+    assert_eq!(c.take_run().node, 5);
     c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, CONTINUING)]);
     assert!(c.runs.iter().any(|r| r.node == 4), "{:?}", c.runs);
 }
@@ -228,7 +232,7 @@ fn node_returning_within_post_fail_delay_is_not_fenced() {
     let mut c = Cluster::fully_joined(conf);
     c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     c.advance(19);
-    assert!(c.runs.is_empty() && c.state(1).contains("post_fail_delay"));
+    assert!(c.runs.is_empty() && c.victim_states(1).contains("post_fail_delay"));
     c.start(3);
     // The node is in the view, but has not yet announced its incarnation.
     c.holds_broadcasts = true;
@@ -238,7 +242,7 @@ fn node_returning_within_post_fail_delay_is_not_fenced() {
     c.holds_broadcasts = false;
     c.run_until_idle();
     assert!(c.runs.is_empty());
-    assert_eq!(c.fenced().len(), 3);
+    assert_eq!(c.take_fenced().len(), 3);
     assert!(c.logs.iter().any(|l| l.1.starts_with("averting fence of node \"web3\"")));
     assert!(c.at(1).is_usable(NodeId(3)));
 }
@@ -248,7 +252,7 @@ fn storage_fences_only_old_incarnation() {
     let mut c = Cluster::fully_joined(conf(3, &[&["ipmi"], &["san"]]));
     c.start(3);
     c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, FRESH)]);
-    let run = c.run();
+    let run = c.take_run();
     assert_eq!((run.device.as_str(), run.verb, run.epoch), ("san", DeviceAction::Off, c.epoch - 1));
     assert!(
         !c.at(1).is_usable(NodeId(3)),
@@ -264,7 +268,7 @@ fn nodes_that_never_joined_are_fenced_after_post_join_delay() {
     c.advance(5);
     assert!(c.runs.is_empty() && !c.at(1).is_settled());
     c.advance(1);
-    let run = c.run();
+    let run = c.take_run();
     assert_eq!((run.by, run.node), (1, 4));
     c.complete(&run, Ok(()));
     assert!(c.at(3).is_settled());
@@ -288,9 +292,9 @@ fn slow_starting_nodes_get_longer_join_delay() {
         c.advance(6);
         c.advance(seconds - 1);
         assert!(c.runs.is_empty() && !c.at(1).is_settled());
-        assert!(c.state(1).contains("waiting 1 s more for it to join"), "{}", c.state(1));
+        assert!(c.victim_states(1).contains("waiting 1 s more for it to join"), "{}", c.victim_states(1));
         c.advance(1);
-        assert_eq!(c.run().node, 4);
+        assert_eq!(c.take_run().node, 4);
     }
     let mut c = start(SlowStartReason::Stopped);
     c.advance(30);
@@ -304,22 +308,22 @@ fn device_delay_is_applied_by_daemon_not_agent() {
     let mut c = Cluster::fully_joined(conf(3, &[&["ipmi delay=15"]]));
     c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     c.advance(14);
-    assert!(c.runs.is_empty() && c.state(1).contains("before running ipmi (delay)"));
+    assert!(c.runs.is_empty() && c.victim_states(1).contains("before running ipmi (delay)"));
     c.advance(1);
-    assert!(!c.run().parameters.contains_key("delay"));
+    assert!(!c.take_run().parameters.contains_key("delay"));
 }
 
 #[test]
 fn invalid_method_is_reported_and_next_is_tried() {
-    let wrong: &[&[&str]] =
+    let invalid: &[&[&str]] =
         &[&["scsi action=reboot"], &["ipmi action=on"], &["none"], &["nothing"], &["ipmi action=melt"]];
-    let mut c = Cluster::fully_joined(conf(3, &[wrong, &[&["scsi"]]].concat()));
+    let mut c = Cluster::fully_joined(conf(3, &[invalid, &[&["scsi"]]].concat()));
     c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
-    let run = c.run();
+    let run = c.take_run();
     assert_eq!((run.device.as_str(), run.verb), ("scsi", DeviceAction::Off));
-    let reason: Vec<String> = c.at(1).history().into_iter().filter_map(|r| r.error).collect();
+    let errors: Vec<String> = c.at(1).history().into_iter().filter_map(|r| r.error).collect();
     assert_eq!(
-        reason,
+        errors,
         [
             "scsi cuts off storage access and cannot reboot a node; use the action off",
             "no device in this method powers off or isolates the node",
@@ -347,7 +351,7 @@ fn node_is_unfenced_before_it_is_usable() {
     c.complete(&two, Err("no such key"));
     c.advance(1);
     assert!(!c.at(1).is_usable(NodeId(2)));
-    let again = c.run();
+    let again = c.take_run();
     c.complete(&again, Ok(()));
     assert!(c.at(1).is_usable(NodeId(2)));
 }
@@ -358,12 +362,12 @@ fn member_can_be_fenced_on_request() {
     let cx = c.cx();
     c.at(3).request(cx, NodeId(2)).unwrap();
     c.run_until_idle();
-    let run = c.run();
+    let run = c.take_run();
     assert_eq!((run.by, run.node), (1, 2));
     assert!(!c.at(1).is_usable(NodeId(2)));
     c.complete(&run, Ok(()));
     assert!(c.outputs.contains(&(2, FenceOutput::Evicted)));
-    assert_eq!(c.fenced().len(), 3);
+    assert_eq!(c.take_fenced().len(), 3);
     // The node discards its state and rejoins.
     c.view(true, &[(1, CONTINUING), (2, FRESH), (3, CONTINUING)]);
     assert!(c.runs.is_empty() && c.at(1).is_usable(NodeId(2)));
@@ -377,7 +381,7 @@ fn member_can_be_fenced_on_request() {
 fn joining_node_receives_fence_history_and_victims() {
     let mut c = Cluster::fully_joined(conf(4, &[&["ipmi"]]));
     c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, CONTINUING)]);
-    let run = c.run();
+    let run = c.take_run();
     c.complete(&run, Err("no"));
     c.start(3);
     c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, FRESH)]);
@@ -416,23 +420,23 @@ fn drill_checks_every_device_without_fencing() {
         (3, "", "no fence method is configured, so fencing would wait for fence_ack_manual"),
     ];
     assert_eq!(found, expected.map(|(n, d, p)| (n, d.to_owned(), p.to_owned())));
-    assert!(c.fenced().is_empty());
+    assert!(c.take_fenced().is_empty());
 }
 
 /// No message from a member causes a panic or unbounded growth.
 #[test]
 fn corrupt_messages_cause_no_panic_or_unbounded_growth() {
     let mut random = SeededRandom::new(7);
-    let mut seen: Vec<Vec<u8>> = Vec::new();
+    let mut samples: Vec<Vec<u8>> = Vec::new();
     for round in 0..300 {
         let mut c = Cluster::fully_joined(conf(3, &[&["ipmi"]]));
         c.holds_broadcasts = true;
         c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
         c.start(3);
         c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, FRESH)]);
-        seen.extend(c.broadcasts.iter().map(|w| w.1.clone()).filter(|_| round == 0));
+        samples.extend(c.broadcasts.iter().map(|broadcast| broadcast.1.clone()).filter(|_| round == 0));
         for _ in 0..50 {
-            let mut bytes = seen[random.below(seen.len() as u64) as usize].clone();
+            let mut bytes = samples[random.below(samples.len() as u64) as usize].clone();
             for _ in 0..random.below(4) {
                 let at = random.below(bytes.len() as u64) as usize;
                 bytes[at] = random.next_u64() as u8;

@@ -18,13 +18,13 @@ fn acknowledgement_ends_startup_wait_only_for_that_node() {
     c.at(3).acknowledge(cx, NodeId(5)).unwrap();
     c.advance(1);
     assert!(c.runs.is_empty() && c.at(1).is_settled(), "{:?}", c.runs);
-    assert_eq!(c.fenced().len(), 6);
+    assert_eq!(c.take_fenced().len(), 6);
 }
 
 #[test]
 fn stopped_node_is_power_cycled_only_at_an_operators_request() {
     let mut c = Cluster::fully_joined(conf(3, &[&["apc1"], &["ipmi"]]));
-    c.view_after(true, &[(1, CONTINUING), (2, CONTINUING)], &[3]);
+    c.view_with_clean_leaves(true, &[(1, CONTINUING), (2, CONTINUING)], &[3]);
     let cx = c.cx();
     assert_eq!(c.at(2).request(cx, NodeId(3)), Err(FenceRefusal::NoMember("web3".into())));
     c.at(2).request_by_operator(cx, NodeId(3)).unwrap();
@@ -34,7 +34,7 @@ fn stopped_node_is_power_cycled_only_at_an_operators_request() {
         ("ipmi", DeviceAction::Off, Ok(())),
         ("ipmi", DeviceAction::On, Ok(())),
     ] {
-        let run = c.run();
+        let run = c.take_run();
         assert_eq!((run.by, run.node, run.device.as_str(), run.verb), (2, 3, name, verb));
         c.complete(&run, result);
     }
@@ -57,18 +57,18 @@ fn members_register_when_reservations_are_added() {
         let cx = c.cx();
         c.at(id).configure(cx, &with_reservations());
         c.run_until_idle();
-        let run = c.run();
+        let run = c.take_run();
         assert_eq!((run.by, run.node, run.verb), (id, id, DeviceAction::On));
         c.complete(&run, Err("no such disk"));
         assert!(c.at(id).unfence_error().is_some() && c.at(1).is_usable(NodeId(id)));
         c.advance(1);
-        let run = c.run();
+        let run = c.take_run();
         c.complete(&run, Ok(()));
         assert_eq!(c.at(id).unfence_error(), None);
     }
     c.advance(100);
     c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
-    assert_eq!(c.run().verb, DeviceAction::Off);
+    assert_eq!(c.take_run().verb, DeviceAction::Off);
 }
 
 #[test]
@@ -133,7 +133,7 @@ fn joining_node_registers_only_after_a_running_startup_fence() {
             c.complete(&run, Ok(()));
         }
         c.advance(6);
-        let (four, five) = (c.runs.remove(0), c.run());
+        let (four, five) = (c.runs.remove(0), c.take_run());
         assert_eq!((four.node, five.node), (4, 5));
         c.complete(&four, Ok(()));
         c.start(4);
@@ -182,7 +182,7 @@ fn reservation_key_cannot_change_until_its_node_is_fenced() {
     }
     c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     assert_eq!(refused(&mut c, "scsi key=b"), Some(NodeId(3)), "it is not fenced yet");
-    let run = c.run();
+    let run = c.take_run();
     c.complete(&run, Ok(()));
     assert_eq!(refused(&mut c, "scsi key=b"), None);
 }
@@ -231,7 +231,7 @@ fn keys_are_registered_only_with_the_configuration_of_the_cluster() {
     let cx = c.cx();
     c.at(3).set_conf_agreed(cx, true);
     c.run_until_idle();
-    assert_eq!(c.run().verb, DeviceAction::On);
+    assert_eq!(c.take_run().verb, DeviceAction::On);
 }
 
 #[test]
@@ -245,7 +245,7 @@ fn keys_are_removed_only_with_the_configuration_of_the_cluster() {
     let cx = c.cx();
     c.nodes.values_mut().for_each(|node| assert!(node.set_conf_agreed(cx, true)));
     c.advance(1);
-    assert_eq!(c.run().verb, DeviceAction::Off);
+    assert_eq!(c.take_run().verb, DeviceAction::Off);
 }
 
 #[test]
@@ -263,7 +263,7 @@ fn fence_waits_for_a_registration_that_could_undo_it() {
     while c.runs.is_empty() {
         c.advance(1);
     }
-    assert_eq!(c.run().verb, DeviceAction::Off);
+    assert_eq!(c.take_run().verb, DeviceAction::Off);
 }
 
 #[test]
@@ -276,7 +276,7 @@ fn rejoin_proves_fencing_only_if_failed_device_is_witness_only() {
         let mut c = Cluster::fully_joined(conf);
         let fail = |c: &mut Cluster| {
             c.advance(2);
-            let (cx, run) = (c.cx(), c.run());
+            let (cx, run) = (c.cx(), c.take_run());
             c.at(1).unused_storage_unreachable(cx, run.id, "no route to host".into());
             c.run_until_idle();
             c.at(1).history().last().is_some_and(|record| record.proof == FenceProof::Returned)

@@ -23,11 +23,11 @@ fn run_alone(c: &mut Cluster) {
     }
 }
 
-/// Starts a fence race: node 1 has lost contact with incarnation `member_incarnation` of node 2.
-fn race(c: &mut Cluster, member_incarnation: u64) {
+/// Starts a fence race: node 1 has lost contact with incarnation `incarnation` of node 2.
+fn race(c: &mut Cluster, incarnation: u64) {
     c.epoch += 1;
     let member = Member { id: NodeId(1), incarnation: Incarnation(1), standing: CONTINUING };
-    let (epoch, left) = (Epoch(c.epoch), vec![(NodeId(2), Incarnation(member_incarnation))]);
+    let (epoch, left) = (Epoch(c.epoch), vec![(NodeId(2), Incarnation(incarnation))]);
     let view = View {
         id: ViewId { epoch, proposer: 1 },
         quorate: true,
@@ -46,13 +46,14 @@ fn complete_alone(c: &mut Cluster, run: &DeviceRun, result: Result<(), &str>) {
     run_alone(c);
 }
 
-/// Node 2 of two is turned off by a switch request that predates its return, and is then fenced by the storage.
-fn turned_off_too_late(restarts: bool) {
+/// Checks that node 2 is powered on again in this sequence: it rejoins, an earlier switch request turns it off, and the storage
+/// then fences it.
+fn assert_late_power_off_is_undone(restarts: bool) {
     let mut c = Cluster::fully_joined(conf(2, &[&["san"], &["ipmi"]]));
     race(&mut c, 1);
-    let san = c.run();
+    let san = c.take_run();
     complete_alone(&mut c, &san, Err("no route to host"));
-    let power = c.run();
+    let power = c.take_run();
     assert_eq!((power.device.as_str(), power.verb), ("ipmi", DeviceAction::Off));
     // The nodes reconnect, node 2 without state, before the switch acts.
     c.view(true, &[(1, CONTINUING), (2, if restarts { CONTINUING } else { MemberStanding::Stale })]);
@@ -64,7 +65,7 @@ fn turned_off_too_late(restarts: bool) {
     c.runs.clear();
     complete_alone(&mut c, &power, Ok(()));
     c.runs.retain(|run| run.verb == DeviceAction::Off);
-    let san = c.run();
+    let san = c.take_run();
     assert_eq!(san.device, "san");
     complete_alone(&mut c, &san, Ok(()));
     assert!(c.runs.iter().any(|run| run.verb == DeviceAction::On), "{:?}", c.runs);
@@ -72,8 +73,8 @@ fn turned_off_too_late(restarts: bool) {
 
 #[test]
 fn node_powered_off_late_is_powered_on_however_it_is_fenced() {
-    turned_off_too_late(true);
-    turned_off_too_late(false);
+    assert_late_power_off_is_undone(true);
+    assert_late_power_off_is_undone(false);
 }
 
 /// Like the previous test, but the node that sent the switch request was itself fenced in the meantime, and returns without
@@ -82,11 +83,11 @@ fn node_powered_off_late_is_powered_on_however_it_is_fenced() {
 fn node_that_lost_its_state_still_powers_its_victim_on() {
     let mut c = Cluster::fully_joined(conf(2, &[&["san"], &["ipmi"]]));
     race(&mut c, 1);
-    let san = c.run();
+    let san = c.take_run();
     complete_alone(&mut c, &san, Err("no route to host"));
-    let power = c.run();
+    let power = c.take_run();
     c.view(true, &[(1, FRESH), (2, CONTINUING)]);
-    let old = c.run();
+    let old = c.take_run();
     assert_eq!((old.by, old.device.as_str(), old.node), (2, "san", 1));
     c.complete(&old, Ok(()));
     assert!(c.at(2).is_usable(NodeId(1)) && c.runs.is_empty());
@@ -100,15 +101,15 @@ fn node_that_lost_its_state_still_powers_its_victim_on() {
 
 #[test]
 fn higher_node_delays_fencing_in_two_node_cluster() {
-    let waits = |two: bool, methods: &[&[&str]], me: u32| {
+    let waits = |two_node: bool, methods: &[&[&str]], me: u32| {
         let mut conf = conf(2, methods);
-        conf.cman.two_node = two;
+        conf.cman.two_node = two_node;
         let mut c = Cluster::fully_joined(conf);
         c.view(true, &[(me, CONTINUING)]);
         c.advance(4);
         let waits = c.runs.is_empty();
         c.advance(1);
-        c.run();
+        c.take_run();
         waits
     };
     assert!(!waits(true, &[&["ipmi"]], 1) && waits(true, &[&["ipmi"]], 2));
@@ -122,13 +123,13 @@ fn higher_node_delays_fencing_in_two_node_cluster() {
 
 #[test]
 fn paused_node_lets_peer_fence_first() {
-    let waits = |me: u32, since_then: u64| {
+    let seconds_until_fence = |me: u32, seconds_since_stall: u64| {
         let mut conf = conf(2, &[&["ipmi"]]);
         conf.cman.two_node = true;
         let mut c = Cluster::fully_joined(conf);
         let cx = c.cx();
         c.at(me).resumed_from_stall(cx);
-        c.advance(since_then);
+        c.advance(seconds_since_stall);
         c.view(true, &[(me, CONTINUING)]);
         (0..20).find(|_| {
             let is_requested = !c.runs.is_empty();
@@ -137,9 +138,9 @@ fn paused_node_lets_peer_fence_first() {
         })
     };
     // However long both nodes were paused, one of them goes first.
-    assert_eq!([waits(1, 0), waits(2, 0)], [Some(5), Some(10)]);
+    assert_eq!([seconds_until_fence(1, 0), seconds_until_fence(2, 0)], [Some(5), Some(10)]);
     assert_eq!(
-        [waits(1, 6), waits(2, 6)],
+        [seconds_until_fence(1, 6), seconds_until_fence(2, 6)],
         [Some(0), Some(5)],
         "the extra delay must expire some time after the pause"
     );
@@ -181,14 +182,18 @@ fn node_starting_alone_powers_peer_off_once() {
     c.advance(10);
     report_peer_unseen(&mut c, Some(20));
     c.advance(15);
-    assert!(c.runs.is_empty() && c.state(1).contains("more for it to join"), "{}", c.state(1));
+    assert!(
+        c.runs.is_empty() && c.victim_states(1).contains("more for it to join"),
+        "{}",
+        c.victim_states(1)
+    );
     c.advance(2);
-    let off = c.run();
+    let off = c.take_run();
     assert_eq!((off.device.as_str(), off.verb, off.node), ("ipmi", DeviceAction::Off, 2));
     assert!(off.power && !c.at(1).is_usable(NodeId(1)));
     c.complete(&off, Ok(()));
-    assert_eq!(c.fenced(), [(1, 2)]);
-    let on = c.run();
+    assert_eq!(c.take_fenced(), [(1, 2)]);
+    let on = c.take_run();
     assert!(on.verb == DeviceAction::On && !on.power);
     c.complete(&on, Ok(()));
     c.delivers_to_self = false;
@@ -206,7 +211,7 @@ fn lone_node_that_cannot_fence_needs_manual_acknowledgement() {
     ];
     for (max_wait, method, reason) in cases {
         let mut conf = conf(2, &[method]);
-        // This device is a network switch port, which unfences the node again.
+        // Listing the device under `unfence` makes it a fabric device, such as a network switch port.
         conf.nodes[1].unfence = vec![device("apc2")];
         let mut c = start_alone_with(conf, max_wait);
         c.advance(600);
@@ -219,7 +224,7 @@ fn lone_node_that_cannot_fence_needs_manual_acknowledgement() {
         let cx = c.cx();
         c.at(1).acknowledge(cx, NodeId(2)).unwrap();
         c.run_until_idle();
-        assert_eq!(c.fenced(), [(1, 2)]);
+        assert_eq!(c.take_fenced(), [(1, 2)]);
     }
 }
 
@@ -241,6 +246,6 @@ fn power_switch_is_required_only_without_storage_fallback() {
         two_nodes.cman.two_node = true;
         let mut c = Cluster::fully_joined(two_nodes);
         race(&mut c, 1);
-        assert_eq!(c.run().power, must_turn_off, "{methods:?}");
+        assert_eq!(c.take_run().power, must_turn_off, "{methods:?}");
     }
 }

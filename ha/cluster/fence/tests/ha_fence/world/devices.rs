@@ -27,7 +27,8 @@ fn device(name: &str, pairs: &[(&str, &str)]) -> MethodDevice {
     MethodDevice { name: name.into(), parameters: parameters(pairs) }
 }
 
-/// Builds one of three kinds of cluster: fenced by storage and then by power, by two power supplies, or by one.
+/// Builds one of three kinds of cluster: with storage fencing followed by power fencing, with two power supplies, or with one power
+/// supply.
 pub fn conf(n: u32, kind: u64) -> ClusterConf {
     let mut devices = BTreeMap::from([("san".to_owned(), parameters(&[("agent", "fence_plinth")]))]);
     for supply in ["a", "b"] {
@@ -72,7 +73,8 @@ impl World {
     ) {
         let member_incarnation = self.nodes[&by].member_incarnation;
         let refused = device == "san" && {
-            let admitted_epoch = self.nodes[&by].dangerous.or(self.nodes[&by].state_epoch).map_or(0, |e| e.0);
+            let admitted_epoch =
+                self.nodes[&by].admitted_epoch.or(self.nodes[&by].state_epoch).map_or(0, |e| e.0);
             self.refused.get(&by).is_some_and(|&r| admitted_epoch <= r)
         };
         let on = match verb {
@@ -85,10 +87,10 @@ impl World {
             DeviceAction::Reboot => panic!("no device is configured to reboot"),
         };
         let behavior = self.behaviors.get(device).copied().unwrap_or(DeviceBehavior::Succeeds);
-        let quick = if device == "san" { 20 * MS } else { 3 * S };
-        let effect = self.random.time(Duration::ZERO, quick);
-        let reply_delay = effect + self.random.time(Duration::ZERO, quick);
-        let lies = self.mutation == Mutation::TimeoutIsSuccess;
+        let latency_max = if device == "san" { 20 * MS } else { 3 * S };
+        let effect_delay = self.random.time(Duration::ZERO, latency_max);
+        let reply_delay = effect_delay + self.random.time(Duration::ZERO, latency_max);
+        let reports_false_success = self.mutation == Mutation::TimeoutIsSuccess;
         let mut reply = |after, result| {
             self.time.after(after, SimEvent::Reply { to: by, member_incarnation, id, result });
         };
@@ -97,7 +99,7 @@ impl World {
             DeviceBehavior::Succeeds => reply(reply_delay, Ok(())),
             DeviceBehavior::Fails => reply(reply_delay, Err("no route to host".to_owned())),
             DeviceBehavior::Late => reply(limit + reply_delay, Ok(())),
-            DeviceBehavior::Hangs if lies => reply(limit - MS, Ok(())),
+            DeviceBehavior::Hangs if reports_false_success => reply(limit - MS, Ok(())),
             DeviceBehavior::Hangs => {}
         }
         if refused {
@@ -114,7 +116,10 @@ impl World {
                     self.powered_off.entry(node).or_default().push((by, member_incarnation));
                 }
             }
-            self.time.after(effect, SimEvent::Effect { device: device.to_owned(), node, on, epoch: epoch.0 });
+            self.time.after(
+                effect_delay,
+                SimEvent::Effect { device: device.to_owned(), node, on, epoch: epoch.0 },
+            );
         }
     }
 
@@ -124,24 +129,25 @@ impl World {
         let view = self.nodes[&by].view.as_ref();
         let healthy = view.and_then(|v| v.members.iter().find(|m| m.id == node));
         let healthy = healthy.is_some_and(|m| {
-            m.standing == MemberStanding::Continuing && self.nodes[&node].dangerous.is_some()
+            m.standing == MemberStanding::Continuing && self.nodes[&node].admitted_epoch.is_some()
         });
-        let back = view
+        let has_rejoined = view
             .is_some_and(|v| v.members.iter().any(|m| m.id == node && m.standing == MemberStanding::Fresh));
-        let is_notified = self.time.now() > self.formed + S && self.nodes[&by].inbox.is_empty();
-        let outstanding = self.outstanding.contains(&node);
+        let is_notified = self.time.now() > self.view_installed_at + S && self.nodes[&by].inbox.is_empty();
+        let is_requested = self.operator_requests.contains(&node);
         assert!(
-            outstanding || !(back && is_notified && device == "ipmi"),
+            is_requested || !(has_rejoined && is_notified && device == "ipmi"),
             "{by} powers off {node}, which has rejoined"
         );
-        let knows = !self.nodes[&by].inbox.iter().any(|entry| matches!(entry, InboxEntry::View(_)));
+        let has_current_view =
+            !self.nodes[&by].inbox.iter().any(|entry| matches!(entry, InboxEntry::View(_)));
         assert!(
-            !(healthy && knows) || outstanding || device == "san",
+            !(healthy && has_current_view) || is_requested || device == "san",
             "{by} powers off {node}, which is healthy"
         );
     }
 
-    pub fn effect(&mut self, device: &str, node: NodeId, on: bool, epoch: u64) {
+    pub fn apply_device_action(&mut self, device: &str, node: NodeId, on: bool, epoch: u64) {
         match device {
             "san" if !on => {
                 let refused = self.refused.entry(node).or_default();
@@ -152,7 +158,7 @@ impl World {
             "san" => return,
             "apc-a" => self.node(node).power[0] = on,
             "apc-b" => self.node(node).power[1] = on,
-            _ => self.node(node).chassis = on,
+            _ => self.node(node).is_chassis_on = on,
         }
         if on {
             let after = self.random.time(S, 11 * S);
@@ -163,15 +169,24 @@ impl World {
         }
     }
 
-    pub fn is_fenced(&mut self, at: NodeId, node: NodeId, incarnation: Option<Incarnation>, epoch: Epoch) {
+    pub fn assert_fenced(
+        &mut self,
+        at: NodeId,
+        node: NodeId,
+        incarnation: Option<Incarnation>,
+        epoch: Epoch,
+    ) {
         self.fenced += 1;
         let victim = &self.nodes[&node];
         let refused = self.refused.get(&node).copied().unwrap_or(0);
-        let dangerous = victim.dangerous.filter(|e| e.0 > refused);
+        let writing_epoch = victim.admitted_epoch.filter(|e| e.0 > refused);
         // Consider the targeted incarnation or one that no member saw, but not one that was admitted later.
-        let meant = dangerous.filter(|&e| incarnation.is_none() || e <= epoch);
-        let known = self.nodes.values().any(|n| n.fenced.contains(&(node, epoch)));
-        assert!(known || meant.is_none(), "{at}: {node} is reported as fenced, but can still write");
+        let targeted = writing_epoch.filter(|&e| incarnation.is_none() || e <= epoch);
+        let is_already_reported = self.nodes.values().any(|n| n.fenced.contains(&(node, epoch)));
+        assert!(
+            is_already_reported || targeted.is_none(),
+            "{at}: {node} is reported as fenced, but can still write"
+        );
         self.node(at).fenced.insert((node, epoch));
         self.ended.insert((node, epoch));
     }

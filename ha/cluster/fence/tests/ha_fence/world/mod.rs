@@ -48,7 +48,7 @@ enum SimEvent {
     /// A node handles the next entry of its inbox.
     Handle(NodeId, u64),
     /// Views are updated to match reachability.
-    Reform,
+    UpdateViews,
     /// A node's next broadcast is assigned its position in the total order.
     Order(NodeId, u64),
     /// A device's action takes effect.
@@ -76,7 +76,7 @@ struct Node {
     /// Whether each of the two power supplies is on.
     power: [bool; 2],
     /// The power state set by the management controller.
-    chassis: bool,
+    is_chassis_on: bool,
     /// The epoch of the quorate view whose state the node holds.
     state_epoch: Option<Epoch>,
     inbox: VecDeque<InboxEntry>,
@@ -84,7 +84,7 @@ struct Node {
     pending: VecDeque<Option<Vec<u8>>>,
     partition: u32,
     /// The epoch at which the node was admitted, if it has not released its resources since and so may still write.
-    dangerous: Option<Epoch>,
+    admitted_epoch: Option<Epoch>,
     /// The latest view delivered to the node.
     view: Option<View>,
     fenced: BTreeSet<(NodeId, Epoch)>,
@@ -92,7 +92,7 @@ struct Node {
 
 impl Node {
     fn is_powered(&self) -> bool {
-        self.chassis && self.power != [false; 2]
+        self.is_chassis_on && self.power != [false; 2]
     }
 }
 
@@ -120,9 +120,9 @@ struct World {
     /// The latest epoch at which no member retained any state.
     state_lost_epoch: Epoch,
     /// When the current view was installed.
-    formed: Mono,
+    view_installed_at: Mono,
     /// The nodes that an operator has asked to fence.
-    outstanding: BTreeSet<NodeId>,
+    operator_requests: BTreeSet<NodeId>,
     off_requests: u32,
     fenced: u32,
     /// The nodes that a switch turned off, each with the incarnations that requested it.
@@ -132,18 +132,18 @@ struct World {
 }
 
 impl World {
-    fn new(n: u32, seed: u64, fault: Mutation) -> World {
+    fn new(n: u32, seed: u64, mutation: Mutation) -> World {
         let node = |id| {
             let node = Node {
                 state_machine: None,
                 member_incarnation: 0,
                 power: [true; 2],
-                chassis: true,
+                is_chassis_on: true,
                 state_epoch: None,
                 inbox: VecDeque::new(),
                 pending: VecDeque::new(),
                 partition: 0,
-                dangerous: None,
+                admitted_epoch: None,
                 view: None,
                 fenced: BTreeSet::new(),
             };
@@ -153,7 +153,7 @@ impl World {
             time: Timeline::default(),
             trace: Trace::from_trace_env(),
             random: SeededRandom::new(seed),
-            mutation: fault,
+            mutation,
             conf: conf(n, seed % 3),
             nodes: (1..=n).map(node).collect(),
             epoch: 0,
@@ -166,8 +166,8 @@ impl World {
             admitted: BTreeSet::new(),
             ended: BTreeSet::new(),
             state_lost_epoch: Epoch(0),
-            formed: Mono::ZERO,
-            outstanding: BTreeSet::new(),
+            view_installed_at: Mono::ZERO,
+            operator_requests: BTreeSet::new(),
             off_requests: 0,
             fenced: 0,
             powered_off: BTreeMap::new(),
@@ -205,15 +205,15 @@ impl World {
         node.member_incarnation += 1;
         node.state_machine = Some(Fence::new(cx, id, &conf));
         node.pending.push_back(None);
-        self.changed();
+        self.schedule_view_change();
     }
 
     fn crash(&mut self, id: NodeId) {
         let node = self.node(id);
         node.state_machine = None;
-        (node.state_epoch, node.dangerous, node.view) = (None, None, None);
+        (node.state_epoch, node.admitted_epoch, node.view) = (None, None, None);
         (node.inbox, node.pending, node.fenced) = Default::default();
-        self.changed();
+        self.schedule_view_change();
     }
 
     fn enqueue(&mut self, id: NodeId, entry: InboxEntry) {
@@ -240,53 +240,53 @@ impl World {
             self.trace.log(self.time.now(), format_args!("{id}: {entry:?}"));
         }
         let cx = self.cx();
-        let keeps = self.mutation == Mutation::KeepsState;
+        let keeps_state = self.mutation == Mutation::KeepsState;
         let node = self.node(id);
-        let machine = node.state_machine.as_mut().unwrap();
+        let fence = node.state_machine.as_mut().unwrap();
         match entry {
-            InboxEntry::Interrupted => machine.interrupted(cx),
+            InboxEntry::Interrupted => fence.interrupted(cx),
             InboxEntry::View(view) => {
                 let stale = view.members.iter().any(|m| m.id == id && m.standing == MemberStanding::Stale);
-                machine.view(cx, view);
+                fence.view(cx, view);
                 if stale {
-                    self.discard_state(id, keeps);
+                    self.discard_state(id, keeps_state);
                 }
             }
-            InboxEntry::Group(members) => machine.group(cx, &members),
+            InboxEntry::Group(members) => fence.group(cx, &members),
             InboxEntry::Broadcast(number, from, bytes) => {
-                machine.delivered(cx, from, &bytes);
-                self.compare(id, number);
+                fence.delivered(cx, from, &bytes);
+                self.assert_state_agreed(id, number);
             }
         }
-        self.outputs(id);
+        self.process_outputs(id);
     }
 
     /// Makes a node release everything and rejoin without state.
-    fn discard_state(&mut self, id: NodeId, keeps: bool) {
+    fn discard_state(&mut self, id: NodeId, keeps_state: bool) {
         let node = self.node(id);
         (node.state_epoch, node.inbox) = (None, VecDeque::new());
         node.pending = VecDeque::from([None]);
-        if !keeps {
-            node.dangerous = None;
+        if !keeps_state {
+            node.admitted_epoch = None;
         }
         // The node takes no further part until the next view.
         node.view = None;
-        self.changed();
+        self.schedule_view_change();
     }
 
     /// Checks that all members that have the shared state agree on it after the same broadcast.
-    fn compare(&mut self, id: NodeId, number: u64) {
-        let machine = self.nodes[&id].state_machine.as_ref().unwrap();
-        let usable: Vec<bool> = self.ids().iter().map(|&n| machine.is_usable(n)).collect();
+    fn assert_state_agreed(&mut self, id: NodeId, number: u64) {
+        let fence = self.nodes[&id].state_machine.as_ref().unwrap();
+        let usable: Vec<bool> = self.ids().iter().map(|&n| fence.is_usable(n)).collect();
         if usable.iter().all(|u| !u) {
             return;
         }
-        let local = (machine.history(), usable);
-        let known = self.expected_state.entry(number).or_insert_with(|| local.clone());
-        assert_eq!(*known, local, "{id} disagrees with the other members after broadcast {number}");
+        let local = (fence.history(), usable);
+        let expected = self.expected_state.entry(number).or_insert_with(|| local.clone());
+        assert_eq!(*expected, local, "{id} disagrees with the other members after broadcast {number}");
     }
 
-    fn outputs(&mut self, id: NodeId) {
+    fn process_outputs(&mut self, id: NodeId) {
         while let Some(output) = self.node(id).state_machine.as_mut().and_then(Fence::poll_output) {
             if !matches!(output, FenceOutput::Broadcast(_)) {
                 self.trace.log(self.time.now(), format_args!("{id}: {output:?}"));
@@ -302,7 +302,7 @@ impl World {
                     self.run_device(id, run, &device, verb, node, epoch, limit);
                 }
                 FenceOutput::Fenced { node, incarnation, epoch } => {
-                    self.is_fenced(id, node, incarnation, epoch);
+                    self.assert_fenced(id, node, incarnation, epoch);
                 }
                 FenceOutput::Released => {
                     self.record_clean_exit(id);
@@ -310,7 +310,7 @@ impl World {
                 }
                 FenceOutput::Evicted => self.discard_state(id, false),
                 FenceOutput::Unfenced { node, epoch, .. } if node == id => {
-                    self.node(id).dangerous = Some(epoch);
+                    self.node(id).admitted_epoch = Some(epoch);
                     self.admitted.insert((id, epoch));
                     self.time.after(S, SimEvent::Write(id));
                 }
@@ -320,7 +320,7 @@ impl World {
     }
 
     fn record_clean_exit(&mut self, id: NodeId) {
-        let admitted_epoch = self.nodes[&id].dangerous;
+        let admitted_epoch = self.nodes[&id].admitted_epoch;
         self.admitted.retain(|l| l.0 != id || Some(l.1) != admitted_epoch);
     }
 
@@ -339,12 +339,12 @@ impl World {
     fn tick(&mut self) {
         let cx = self.cx();
         for id in self.running() {
-            let machine = self.node(id).state_machine.as_mut().unwrap();
-            if machine.next_deadline() <= cx.now {
-                machine.tick(cx);
-                assert!(machine.next_deadline() > cx.now, "{id}: the deadline did not advance after a tick");
+            let fence = self.node(id).state_machine.as_mut().unwrap();
+            if fence.next_deadline() <= cx.now {
+                fence.tick(cx);
+                assert!(fence.next_deadline() > cx.now, "{id}: the deadline did not advance after a tick");
             }
-            self.outputs(id);
+            self.process_outputs(id);
         }
     }
 
@@ -363,22 +363,24 @@ impl World {
                 self.order_next_broadcast(id);
             }
             SimEvent::Handle(..) | SimEvent::Order(..) => {}
-            SimEvent::Reform => self.reform(),
-            SimEvent::Effect { device, node, on, epoch } => self.effect(&device, node, on, epoch),
+            SimEvent::UpdateViews => self.update_views(),
+            SimEvent::Effect { device, node, on, epoch } => {
+                self.apply_device_action(&device, node, on, epoch);
+            }
             SimEvent::Reply { to, member_incarnation, id, result } => {
                 let cx = self.cx();
                 let node = self.node(to);
                 if node.member_incarnation == member_incarnation
-                    && let Some(machine) = &mut node.state_machine
+                    && let Some(fence) = &mut node.state_machine
                 {
-                    machine.device_done(cx, id, result);
-                    self.outputs(to);
+                    fence.device_done(cx, id, result);
+                    self.process_outputs(to);
                 }
             }
             SimEvent::Boot(id) => self.boot(id),
             SimEvent::Write(id) => {
                 let refused = self.refused.get(&id).copied().unwrap_or(0);
-                if self.nodes[&id].dangerous.is_some_and(|admitted_epoch| admitted_epoch.0 <= refused) {
+                if self.nodes[&id].admitted_epoch.is_some_and(|admitted_epoch| admitted_epoch.0 <= refused) {
                     self.discard_state(id, false);
                 }
             }
@@ -386,11 +388,11 @@ impl World {
     }
 }
 
-fn play(n: u32, seed: u64, fault: Mutation) -> World {
-    let mut world = World::new(n, seed, fault);
+fn run_scenario(n: u32, seed: u64, mutation: Mutation) -> World {
+    let mut world = World::new(n, seed, mutation);
     for _ in 0..25 {
-        let most = if world.random.one_in(3) { 40 * S } else { 2 * S };
-        let pause = world.random.time(Duration::ZERO, most);
+        let pause_max = if world.random.one_in(3) { 40 * S } else { 2 * S };
+        let pause = world.random.time(Duration::ZERO, pause_max);
         world.run(pause);
         world.inject_fault();
     }
@@ -403,38 +405,38 @@ fn play(n: u32, seed: u64, fault: Mutation) -> World {
         }
     }
     if world.running().is_empty() {
-        (world.node(NodeId(1)).power, world.node(NodeId(1)).chassis) = ([true; 2], true);
+        (world.node(NodeId(1)).power, world.node(NodeId(1)).is_chassis_on) = ([true; 2], true);
         world.boot(NodeId(1));
     }
     world.run(300 * S);
     let running = world.running();
     if running.len() * 2 > n as usize {
         for &(node, admitted_epoch) in world.admitted.iter().filter(|l| l.1 > world.state_lost_epoch) {
-            let incarnations = world.nodes[&node].dangerous == Some(admitted_epoch);
+            let is_still_running = world.nodes[&node].admitted_epoch == Some(admitted_epoch);
             let ended = world.ended.range((node, admitted_epoch)..).next().is_some_and(|e| e.0 == node);
             assert!(
-                incarnations || ended,
+                is_still_running || ended,
                 "the incarnation of {node} that was admitted at epoch {admitted_epoch} was never fenced"
             );
         }
         for (node, requesters) in &world.powered_off {
-            let Node { chassis, power, .. } = world.nodes[node];
-            let knows = |&(by, member_incarnation): &(NodeId, u64)| {
+            let Node { is_chassis_on, power, .. } = world.nodes[node];
+            let is_requester_running = |&(by, member_incarnation): &(NodeId, u64)| {
                 world.nodes[&by].state_machine.is_some()
                     && world.nodes[&by].member_incarnation == member_incarnation
             };
-            let on = chassis && power == [true; 2];
+            let on = is_chassis_on && power == [true; 2];
             assert!(
-                on || world.stuck_off.contains(node) || !requesters.iter().all(knows),
+                on || world.stuck_off.contains(node) || !requesters.iter().all(is_requester_running),
                 "{node} was powered off by {requesters:?} and not powered on again"
             );
         }
         for id in &running {
-            let machine = world.nodes[id].state_machine.as_ref().unwrap();
-            let victims = machine.victims(world.cx());
-            assert!(machine.is_settled(), "{id}: {victims:?}");
+            let fence = world.nodes[id].state_machine.as_ref().unwrap();
+            let victims = fence.victims(world.cx());
+            assert!(fence.is_settled(), "{id}: {victims:?}");
             for other in &running {
-                assert!(machine.is_usable(*other), "{id}: {other} is not usable");
+                assert!(fence.is_usable(*other), "{id}: {other} is not usable");
             }
         }
     }
@@ -450,7 +452,7 @@ fn simulated_clusters_fence_only_with_proof() {
     let (mut off_requests, mut fenced) = (0, 0);
     each_seed(300, |seed| {
         for &n in &sizes {
-            let world = play(n, seed, Mutation::None);
+            let world = run_scenario(n, seed, Mutation::None);
             (off_requests, fenced) = (off_requests + world.off_requests, fenced + world.fenced);
         }
     });
@@ -470,7 +472,7 @@ fn two_node_fence_race_leaves_one_survivor() {
         assert!(world.running().len() == 2 && world.off_requests == 0);
         world.node(NodeId(2)).partition = 1;
         for _ in 0..2 {
-            world.changed();
+            world.schedule_view_change();
         }
         world.run(20 * S);
         world.heal();
@@ -485,15 +487,16 @@ fn two_node_fence_race_leaves_one_survivor() {
 fn simulator_detects_every_mutation() {
     let hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(|_| {}));
-    let faults = [
+    let mutations = [
         Mutation::TimeoutIsSuccess,
         Mutation::EverybodyQuorate,
         Mutation::Disorder,
         Mutation::KeepsState,
         Mutation::DropsBroadcasts,
     ];
-    let finds = |fault| (1..1000).any(|seed| catch_panic(|| play(3, seed, fault)).is_err());
-    let missed: Vec<Mutation> = faults.into_iter().filter(|&fault| !finds(fault)).collect();
+    let is_detected =
+        |mutation| (1..1000).any(|seed| catch_panic(|| run_scenario(3, seed, mutation)).is_err());
+    let missed: Vec<Mutation> = mutations.into_iter().filter(|&mutation| !is_detected(mutation)).collect();
     std::panic::set_hook(hook);
     assert!(missed.is_empty(), "undetected mutations: {missed:?}");
 }

@@ -10,34 +10,34 @@ use super::{InboxEntry, MS, Mutation, SimEvent, World};
 
 impl World {
     /// Schedules new views shortly after a node starts or stops, or reachability changes.
-    pub fn changed(&mut self) {
+    pub fn schedule_view_change(&mut self) {
         let after = self.random.time(20 * MS, 900 * MS);
-        self.time.after(after, SimEvent::Reform);
+        self.time.after(after, SimEvent::UpdateViews);
     }
 
     /// Installs a new view for each partition whose view is out of date.
-    pub fn reform(&mut self) {
-        let sides: BTreeSet<u32> = self.running().iter().map(|id| self.nodes[id].partition).collect();
-        for side in sides {
+    pub fn update_views(&mut self) {
+        let partition_ids: BTreeSet<u32> = self.running().iter().map(|id| self.nodes[id].partition).collect();
+        for partition_id in partition_ids {
             let partition: Vec<NodeId> =
-                self.running().into_iter().filter(|id| self.nodes[id].partition == side).collect();
+                self.running().into_iter().filter(|id| self.nodes[id].partition == partition_id).collect();
             let incarnations: Vec<_> =
                 partition.iter().map(|id| (*id, Incarnation(self.nodes[id].member_incarnation))).collect();
-            let fits = |id: &NodeId| {
+            let has_current_view = |id: &NodeId| {
                 let view = self.nodes[id].view.as_ref();
-                let clean = |m: &Member| {
+                let is_current = |m: &Member| {
                     m.standing != MemberStanding::Stale || self.nodes[&m.id].state_epoch.is_some()
                 };
                 view.is_some_and(|v| {
                     v.members.iter().map(|m| (m.id, m.incarnation)).eq(incarnations.iter().copied())
-                        && v.members.iter().all(clean)
+                        && v.members.iter().all(is_current)
                 })
             };
-            let same = partition.iter().all(|id| {
+            let is_same_epoch = partition.iter().all(|id| {
                 let epoch = |id: &NodeId| self.nodes[id].view.as_ref().map(|v| v.id.epoch);
                 epoch(id) == epoch(&partition[0])
             });
-            if !(same && partition.iter().all(fits)) {
+            if !(is_same_epoch && partition.iter().all(has_current_view)) {
                 self.install(&partition);
             }
             // Resend even if the view is unchanged, because broadcasts made while the nodes were disconnected are still pending.
@@ -74,9 +74,10 @@ impl World {
         let has_continuing_member = members.iter().any(|m| m.standing == MemberStanding::Continuing);
         let quorate = active.len() * 2 > n || (n == 2 && has_continuing_member);
         let before = latest.map(|e| self.quorate[&e].clone());
-        let gone = |m: &&Member| !members.iter().any(|n| (n.id, n.incarnation) == (m.id, m.incarnation));
-        let was = before.iter().flat_map(|(v, _)| &v.members).filter(|m| m.standing != MemberStanding::Stale);
-        let left: Vec<_> = was.filter(gone).map(|m| (m.id, m.incarnation)).collect();
+        let has_left = |m: &&Member| !members.iter().any(|n| (n.id, n.incarnation) == (m.id, m.incarnation));
+        let previous_members =
+            before.iter().flat_map(|(v, _)| &v.members).filter(|m| m.standing != MemberStanding::Stale);
+        let left: Vec<_> = previous_members.filter(has_left).map(|m| (m.id, m.incarnation)).collect();
         let epoch = Epoch(self.epoch);
         let id = ViewId { epoch, proposer: 1 };
         let view = View { id, quorate, members, left, left_cleanly: Vec::new() };
@@ -98,12 +99,12 @@ impl World {
             }
             self.node(id).view = Some(view.clone());
         }
-        self.formed = self.time.now();
+        self.view_installed_at = self.time.now();
         if quorate {
-            let knows = |id: &NodeId| continues(id) && self.nodes[id].dangerous.is_some();
+            let has_state = |id: &NodeId| continues(id) && self.nodes[id].admitted_epoch.is_some();
             // Nodes that were left behind and later form a view on their own know nothing of the views that they missed.
-            let behind = latest != self.quorate.keys().next_back().copied();
-            if behind || !active.iter().any(knows) {
+            let is_behind = latest != self.quorate.keys().next_back().copied();
+            if is_behind || !active.iter().any(has_state) {
                 self.state_lost_epoch = epoch;
             }
             self.quorate.insert(epoch, (view, group));
@@ -113,14 +114,14 @@ impl World {
     /// Orders and delivers a node's next broadcast, if its view is still current.
     pub fn order_next_broadcast(&mut self, id: NodeId) {
         let Some(view) = self.nodes[&id].view.clone().filter(|v| v.quorate) else { return };
-        let in_it = |m: &Member| {
+        let is_in_view = |m: &Member| {
             let node = &self.nodes[&m.id];
             node.state_machine.is_some()
                 && Incarnation(node.member_incarnation) == m.incarnation
                 && node.partition == self.nodes[&id].partition
                 && node.view.as_ref().map(|v| v.id.epoch) == Some(view.id.epoch)
         };
-        if self.nodes[&id].state_epoch != Some(view.id.epoch) || !view.members.iter().all(in_it) {
+        if self.nodes[&id].state_epoch != Some(view.id.epoch) || !view.members.iter().all(is_in_view) {
             return;
         }
         let Some(next) = self.node(id).pending.pop_front() else { return };
