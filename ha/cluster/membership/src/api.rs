@@ -24,15 +24,16 @@ pub trait QuorumJudge {
     fn encoded_state(&self) -> Vec<u8>;
 
     /// Decides on the proposer whether a view would be quorate.
-    fn evaluate(&mut self, case: &QuorumInput<'_>) -> QuorumVerdict;
+    fn evaluate(&mut self, input: &QuorumInput<'_>) -> QuorumVerdict;
 
-    /// Adopts `knowledge`, because the view may be installed. It is persisted before any node acts on it.
-    fn adopt_state(&mut self, knowledge: &[u8]);
+    /// Adopts the quorum state of an accepted view, because that view may be installed. The state is persisted before any node acts
+    /// on it.
+    fn adopt_state(&mut self, state: &[u8]);
 
     /// Reports that the view has been installed.
     fn installed(&mut self, view: &View);
 
-    /// Whether the view that this node judged last contains only itself, and may continue because all other nodes are proven
+    /// Whether the view that this node judged last contains only this node, and may continue because all other nodes are proven
     /// fenced. Those nodes may have been in later views than this node knows of.
     fn outlives_fenced_peers(&self) -> bool {
         false
@@ -76,11 +77,11 @@ pub struct MembershipConfig {
     pub settle_delay: Duration,
     /// The maximum difference between the times at which two nodes notice that a third is lost.
     pub detection_skew: Duration,
-    /// The silence after which a node is declared lost.
+    /// How long a node may be silent before it is declared dead.
     pub silence: Duration,
     /// How long newly started nodes wait for others before they form a view.
     pub join: Duration,
-    /// The number of configured nodes. Once all are present, there is no further wait.
+    /// The number of configured nodes. Once all are present, the `join` wait ends early.
     pub nodes: usize,
 }
 
@@ -92,8 +93,8 @@ pub struct PersistedMembership {
     /// The judge's encoded state.
     #[serde(rename = "knowledge")]
     pub quorum_state: Vec<u8>,
-    /// The encoded quorate views that this node has seen and that others may depend on. From these, a node that holds the state
-    /// of an earlier view learns that it is stale, even after a restart.
+    /// The encoded quorate views that this node has seen and that other nodes may depend on. They survive a restart of this node,
+    /// and tell any node that holds the state of an earlier view that its state is stale.
     pub views: Vec<u8>,
 }
 
@@ -101,8 +102,9 @@ impl PersistedMembership {
     /// Whether this is a valid state that a node could have written.
     #[must_use]
     pub fn is_valid(&self) -> bool {
-        let views = self.views.is_empty() || !decode_views(&self.views).is_empty() || self.views == [0];
-        views && self.epoch.0 < EPOCH_MAX
+        let are_views_valid =
+            self.views.is_empty() || !decode_views(&self.views).is_empty() || self.views == [0];
+        are_views_valid && self.epoch.0 < EPOCH_MAX
     }
 
     /// Whether the node has never seen a quorate view: it is new, or was reinstalled.
@@ -124,8 +126,8 @@ impl PersistedMembership {
 /// An action for the node to perform. Actions must be performed in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MembershipOutput {
-    /// Send a message over the peer's link. If the link is down, the message is lost, and the state machine is told about the
-    /// link.
+    /// Send a message over the peer's link. If the link is down, the message is lost, and the node reports the link failure with
+    /// `peer_down`.
     Send {
         /// The recipient.
         to: NodeId,

@@ -1,4 +1,4 @@
-//! Derives from all participants' promises which nodes continue and where the log is cut.
+//! Uses the participants' promises to decide which nodes continue and where the log is cut.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,21 +13,22 @@ pub(crate) struct ViewDecision {
     pub standing: BTreeMap<NodeId, MemberStanding>,
     pub log_cut: u64,
     /// The members of the base view, and the nodes whose loss in that view was never announced.
-    pub before: Vec<MemberIncarnation>,
+    pub previous_members: Vec<MemberIncarnation>,
 }
 
 /// The base view: the quorate view that the next one builds on.
 struct BaseView {
     view: ViewId,
-    /// The view's members and, if no participant was told about them, the nodes that were lost with it.
+    /// The view's members. If no participant has installed the view, this also includes the nodes that were lost in the change to
+    /// it.
     members: Vec<MemberIncarnation>,
     /// The view's log cut, if no participant has installed the view.
     log_cut: Option<u64>,
 }
 
 /// Decides the standings and the log cut. `latest_claimed` is the latest quorate view that any node has ever claimed to hold. If no
-/// participant has accepted that view, other nodes continued without all of them, and every participant that holds state must
-/// discard it.
+/// participant has accepted that view, other nodes have continued without the participants, and every participant that holds state
+/// must discard it.
 pub(crate) fn decide(
     participants: &[MemberIncarnation],
     promises: &BTreeMap<NodeId, Promise>,
@@ -37,29 +38,29 @@ pub(crate) fn decide(
         let standing = participants.iter().map(|p| (p.0, MemberStanding::Fresh)).collect();
         return ViewDecision { standing, ..ViewDecision::default() };
     };
-    let missed = latest_claimed.is_some_and(|claimed| claimed > base_view.view);
+    let has_missed_view = latest_claimed.is_some_and(|claimed| claimed > base_view.view);
     let mut standing = BTreeMap::new();
-    let mut shortest = u64::MAX;
+    let mut shortest_log = u64::MAX;
     for &(id, _) in participants {
         let Some(promise) = promises.get(&id) else { continue };
-        let installed = promise.installed.as_ref().filter(|h| h.view == base_view.view).map(|h| h.have);
+        let installed = promise.installed.as_ref().filter(|v| v.view == base_view.view).map(|v| v.have);
         // A node that accepted the view but did not install it has none of its log.
         let accepted = promise.attempts.iter().find(|a| a.view == base_view.view).map(|a| a.log_cut);
         let member_standing = match (&promise.installed, installed.or(accepted)) {
             (None, _) => MemberStanding::Fresh,
             (Some(_), None) => MemberStanding::Stale,
-            (Some(_), Some(have)) => {
-                shortest = shortest.min(have);
-                if missed { MemberStanding::Stale } else { MemberStanding::Continuing }
+            (Some(_), Some(log_end)) => {
+                shortest_log = shortest_log.min(log_end);
+                if has_missed_view { MemberStanding::Stale } else { MemberStanding::Continuing }
             }
         };
         standing.insert(id, member_standing);
     }
-    let cut = base_view.log_cut.unwrap_or(shortest);
+    let log_cut = base_view.log_cut.unwrap_or(shortest_log);
     // If no participant has state, the missing nodes do not count as lost from this partition.
     let has_state = promises.values().any(|p| p.installed.is_some());
-    let before = if has_state { base_view.members } else { Vec::new() };
-    ViewDecision { standing, log_cut: cut, before }
+    let previous_members = if has_state { base_view.members } else { Vec::new() };
+    ViewDecision { standing, log_cut, previous_members }
 }
 
 /// Returns the views that a participant has accepted in any incarnation.
@@ -69,8 +70,8 @@ fn accepted_views(promise: &Promise) -> impl Iterator<Item = &AcceptedView> {
 
 /// Returns the latest quorate view that some node has installed or may have installed.
 fn base_view(participants: &[MemberIncarnation], promises: &BTreeMap<NodeId, Promise>) -> Option<BaseView> {
-    let installed = promises.values().filter_map(|p| p.installed.as_ref()).max_by_key(|h| h.view);
-    let latest = installed.map(|h| h.view).unwrap_or_default();
+    let installed = promises.values().filter_map(|p| p.installed.as_ref()).max_by_key(|v| v.view);
+    let latest = installed.map(|v| v.view).unwrap_or_default();
     let mut attempts: BTreeMap<ViewId, _> = BTreeMap::new();
     for attempt in promises.values().flat_map(accepted_views).filter(|a| a.view > latest) {
         attempts.insert(attempt.view, attempt);
@@ -80,13 +81,13 @@ fn base_view(participants: &[MemberIncarnation], promises: &BTreeMap<NodeId, Pro
         let accepted =
             |id: NodeId| promises.get(&id).is_some_and(|p| accepted_views(p).any(|a| a.view == view));
         // If a member of the view is present and has not accepted it, no node can have installed it.
-        let void = attempt.members.iter().any(|m| present.contains(m) && !accepted(m.0));
-        if !void {
+        let is_void = attempt.members.iter().any(|m| present.contains(m) && !accepted(m.0));
+        if !is_void {
             let members = attempt.members.iter().chain(&attempt.lost).copied().collect();
             return Some(BaseView { view, members, log_cut: Some(attempt.log_cut) });
         }
     }
-    installed.map(|h| BaseView { view: h.view, members: h.members.clone(), log_cut: None })
+    installed.map(|v| BaseView { view: v.view, members: v.members.clone(), log_cut: None })
 }
 
 #[cfg(test)]
@@ -116,7 +117,7 @@ mod tests {
         };
         let promises = two.iter().map(|m| (m.0, promise.clone())).collect();
         let decision = decide(&two, &promises, Some(view(2)));
-        assert!(decision.before.contains(&member(3)), "{decision:?}");
+        assert!(decision.previous_members.contains(&member(3)), "{decision:?}");
         assert_eq!((decision.log_cut, decision.standing.len()), (5, 2));
         assert!(decision.standing.values().all(|s| *s == MemberStanding::Continuing));
 

@@ -25,8 +25,8 @@ impl QuorumJudge for Majority {
         Vec::new()
     }
 
-    fn evaluate(&mut self, case: &QuorumInput<'_>) -> QuorumVerdict {
-        QuorumVerdict { quorate: case.members.len() >= 2, encoded_state: Vec::new() }
+    fn evaluate(&mut self, input: &QuorumInput<'_>) -> QuorumVerdict {
+        QuorumVerdict { quorate: input.members.len() >= 2, encoded_state: Vec::new() }
     }
 
     fn adopt_state(&mut self, _: &[u8]) {}
@@ -45,11 +45,11 @@ struct CorrectNode {
 
 struct World {
     now: Mono,
-    honest: [CorrectNode; 2],
+    correct_nodes: [CorrectNode; 2],
     /// The third node, until it turns faulty.
     third: Option<Membership>,
     /// The messages in flight, in order.
-    wire: VecDeque<(NodeId, NodeId, Vec<u8>)>,
+    in_flight: VecDeque<(NodeId, NodeId, Vec<u8>)>,
 }
 
 fn config(me: NodeId) -> MembershipConfig {
@@ -75,18 +75,19 @@ impl World {
         let now = Mono::from_nanos(1_000_000_000);
         let start = |id| {
             let mut cx = Cx { now, judge: &mut Majority };
-            let mut machine = Membership::new(&mut cx, config(id));
-            machine.join(&mut cx, GROUP);
-            machine
+            let mut membership = Membership::new(&mut cx, config(id));
+            membership.join(&mut cx, GROUP);
+            membership
         };
-        let honest = [1, 2].map(|id| CorrectNode {
+        let correct_nodes = [1, 2].map(|id| CorrectNode {
             id: NodeId(id),
             state_machine: start(NodeId(id)),
             delivered: Vec::new(),
             epoch: Epoch(0),
             views: 0,
         });
-        let mut world = World { now, honest, third: Some(start(FAULTY_NODE)), wire: VecDeque::new() };
+        let mut world =
+            World { now, correct_nodes, third: Some(start(FAULTY_NODE)), in_flight: VecDeque::new() };
         let ids = [NodeId(1), NodeId(2), FAULTY_NODE];
         for (a, b) in ids.iter().flat_map(|&a| ids.map(|b| (a, b))).filter(|(a, b)| a != b) {
             world.with_node(a, |m, cx| m.peer_up(cx, b, Incarnation(1)));
@@ -97,9 +98,9 @@ impl World {
 
     fn with_node(&mut self, id: NodeId, f: impl FnOnce(&mut Membership, &mut Cx<'_>)) {
         let mut cx = Cx { now: self.now, judge: &mut Majority };
-        let honest = self.honest.iter_mut().find(|h| h.id == id).map(|h| &mut h.state_machine);
-        if let Some(machine) = honest.or(self.third.as_mut()) {
-            f(machine, &mut cx);
+        let correct = self.correct_nodes.iter_mut().find(|n| n.id == id).map(|n| &mut n.state_machine);
+        if let Some(membership) = correct.or(self.third.as_mut()) {
+            f(membership, &mut cx);
         }
     }
 
@@ -118,7 +119,7 @@ impl World {
                     self.execute(id, output);
                 }
             }
-            while let Some((from, to, bytes)) = self.wire.pop_front() {
+            while let Some((from, to, bytes)) = self.in_flight.pop_front() {
                 self.with_node(to, |m, cx| m.handle_message(cx, from, &bytes));
             }
             if count == before {
@@ -131,7 +132,7 @@ impl World {
         match output {
             // Drop the messages to the faulty member.
             MembershipOutput::Send { to, bytes } if to != FAULTY_NODE || self.third.is_some() => {
-                self.wire.push_back((id, to, bytes.into()));
+                self.in_flight.push_back((id, to, bytes.into()));
             }
             MembershipOutput::Persist { number, stored } => {
                 assert_eq!(
@@ -141,21 +142,21 @@ impl World {
                 );
                 self.with_node(id, |m, cx| m.persisted(cx, number));
             }
-            MembershipOutput::View { view, .. } => self.viewed(id, &view),
+            MembershipOutput::View { view, .. } => self.check_view(id, &view),
             MembershipOutput::Deliver { from, bytes, .. } => {
-                if let Some(honest) = self.honest.iter_mut().find(|h| h.id == id) {
-                    honest.delivered.push((from, bytes));
+                if let Some(node) = self.correct_nodes.iter_mut().find(|n| n.id == id) {
+                    node.delivered.push((from, bytes));
                 }
             }
             _ => {}
         }
     }
 
-    fn viewed(&mut self, id: NodeId, view: &View) {
-        let Some(honest) = self.honest.iter_mut().find(|h| h.id == id) else { return };
-        assert!(view.id.epoch > honest.epoch, "{:?} after epoch {}", view, honest.epoch);
+    fn check_view(&mut self, id: NodeId, view: &View) {
+        let Some(node) = self.correct_nodes.iter_mut().find(|n| n.id == id) else { return };
+        assert!(view.id.epoch > node.epoch, "{:?} after epoch {}", view, node.epoch);
         assert!(view.members.len() <= NODES_MAX, "{view:?}");
-        (honest.epoch, honest.views) = (view.id.epoch, honest.views + 1);
+        (node.epoch, node.views) = (view.id.epoch, node.views + 1);
         // Like a real node, discard the state when it is stale.
         if view.member(id).is_none_or(|m| m.standing == MemberStanding::Stale) {
             self.with_node(id, |m, cx| m.reset(cx));
@@ -167,7 +168,7 @@ impl World {
         let until = self.now + time;
         self.run_until_idle();
         for _ in 0..OUTPUTS_MAX {
-            let all = self.honest.iter().map(|h| &h.state_machine).chain(&self.third);
+            let all = self.correct_nodes.iter().map(|n| &n.state_machine).chain(&self.third);
             let next = all.map(Membership::next_deadline).min().unwrap_or(Mono::NEVER);
             if next > until {
                 self.now = until;
@@ -184,7 +185,10 @@ impl World {
 
     /// Returns the externally visible state of the correct nodes.
     fn snapshot(&self) -> Vec<(usize, usize, Option<View>)> {
-        self.honest.iter().map(|h| (h.views, h.delivered.len(), h.state_machine.view().cloned())).collect()
+        self.correct_nodes
+            .iter()
+            .map(|n| (n.views, n.delivered.len(), n.state_machine.view().cloned()))
+            .collect()
     }
 
     fn broadcast(&mut self, id: NodeId, bytes: &[u8]) {
@@ -196,14 +200,14 @@ impl World {
     }
 
     /// Checks that the two correct nodes continue together without the faulty one.
-    fn heal(&mut self) {
+    fn check_recovery(&mut self) {
         for id in [1, 2].map(NodeId) {
             self.with_node(id, |m, cx| m.peer_down(cx, FAULTY_NODE));
         }
         self.advance(Duration::from_secs(10));
         self.broadcast(NodeId(2), b"last");
-        let [one, two] = &self.honest;
-        let members = |h: &CorrectNode| h.state_machine.view().map(|v| v.active().collect::<BTreeSet<_>>());
+        let [one, two] = &self.correct_nodes;
+        let members = |n: &CorrectNode| n.state_machine.view().map(|v| v.active().collect::<BTreeSet<_>>());
         assert_eq!(members(one), Some(BTreeSet::from([1, 2].map(NodeId))), "{:?}", one.state_machine.view());
         assert_eq!(one.state_machine.view(), two.state_machine.view());
         assert_eq!(one.delivered, two.delivered, "both nodes must deliver in the same order");
@@ -211,10 +215,10 @@ impl World {
     }
 }
 
-/// Whether a correct member could send this message, so that it may lead the others to a new view or introduce other nodes.
-fn is_plausible(wire: &MembershipMessage) -> bool {
+/// Whether this kind of message may legitimately move the other nodes to a new view, or introduce further nodes.
+fn can_cause_view_change(message: &MembershipMessage) -> bool {
     matches!(
-        wire,
+        message,
         MembershipMessage::Rows(_) | MembershipMessage::Propose { .. } | MembershipMessage::Install(_)
     )
 }
@@ -235,7 +239,7 @@ pub fn fuzz(input: &[u8]) {
         world.snapshot().iter().all(|(.., v)| v.as_ref().is_some_and(|v| v.quorate && v.members.len() == 3))
     );
     world.third = None;
-    let (mut rest, mut led) = (input, false);
+    let (mut rest, mut may_change_view) = (input, false);
     while let Some(([kind, low, high], after)) = rest.split_first_chunk::<3>() {
         let len = usize::from(u16::from_le_bytes([*low, *high]));
         rest = after;
@@ -243,20 +247,23 @@ pub fn fuzz(input: &[u8]) {
             to @ (0 | 1) => {
                 let (bytes, after) = after.split_at(len.min(after.len()));
                 rest = after;
-                let wire = MembershipMessage::decode(bytes);
-                if let Some(wire) = &wire {
+                let message = MembershipMessage::decode(bytes);
+                if let Some(message) = &message {
                     assert_eq!(
-                        MembershipMessage::decode(&wire.encode()).as_ref(),
-                        Some(wire),
+                        MembershipMessage::decode(&message.encode()).as_ref(),
+                        Some(message),
                         "the message must survive a round trip"
                     );
-                    led |= is_plausible(wire);
+                    may_change_view |= can_cause_view_change(message);
                 }
                 let before = world.snapshot();
                 world.with_node(NodeId(u32::from(to) + 1), |m, cx| m.handle_message(cx, FAULTY_NODE, bytes));
-                let followed = world.run_until_idle();
-                if wire.is_none() {
-                    assert!(followed == 0 && world.snapshot() == before, "an invalid message had an effect");
+                let output_count = world.run_until_idle();
+                if message.is_none() {
+                    assert!(
+                        output_count == 0 && world.snapshot() == before,
+                        "an invalid message had an effect"
+                    );
                 }
             }
             2 => world.advance(Duration::from_millis(len as u64 % 2048)),
@@ -270,8 +277,8 @@ pub fn fuzz(input: &[u8]) {
             }
         }
     }
-    if !led {
-        world.heal();
+    if !may_change_view {
+        world.check_recovery();
     }
 }
 

@@ -18,28 +18,28 @@ pub(crate) struct PrimaryView {
     /// Entries after `delivered`.
     pub log: VecDeque<LogEntry>,
     pub delivered: u64,
-    /// All members have all entries up to this position.
+    /// The position up to which all members have all entries.
     pub stable: u64,
     /// On the sequencer: the end of each member's log.
     pub acks: BTreeMap<NodeId, u64>,
     /// Whether an update is pending: `stable` from the sequencer to the members, or `have` from a member to the sequencer.
     pub is_update_pending: bool,
-    /// On the sequencer: the entries that are held back until the groups have been sent.
+    /// On the sequencer: the entries that are held back until the group memberships have been sent to the new members.
     pub held_back: Option<Vec<LogEntry>>,
 }
 
 impl PrimaryView {
-    pub fn new(view: ViewId, members: Vec<MemberIncarnation>, sequencer: NodeId, cut: u64) -> Self {
-        let acks = members.iter().map(|m| (m.0, cut)).collect();
+    pub fn new(view: ViewId, members: Vec<MemberIncarnation>, sequencer: NodeId, log_cut: u64) -> Self {
+        let acks = members.iter().map(|m| (m.0, log_cut)).collect();
         let log = VecDeque::new();
         PrimaryView {
             view,
             members,
             sequencer,
-            start_position: cut,
+            start_position: log_cut,
             log,
-            delivered: cut,
-            stable: cut,
+            delivered: log_cut,
+            stable: log_cut,
             acks,
             is_update_pending: false,
             held_back: None,
@@ -47,12 +47,12 @@ impl PrimaryView {
     }
 
     /// Returns the end of this node's contiguous log.
-    pub fn have(&self) -> u64 {
+    pub fn log_end(&self) -> u64 {
         self.delivered + self.log.len() as u64
     }
 
     pub fn as_installed(&self) -> InstalledView {
-        InstalledView { view: self.view, members: self.members.clone(), have: self.have() }
+        InstalledView { view: self.view, members: self.members.clone(), have: self.log_end() }
     }
 
     /// Describes the view as it is known to a node that has none of its log.
@@ -65,22 +65,22 @@ impl PrimaryView {
         }
     }
 
-    /// Appends the next entry. An entry that is out of sequence cannot be the sequencer's, and is rejected.
+    /// Appends the next entry. Returns false for an entry that is out of sequence, because the sequencer cannot have sent it.
     pub fn push(&mut self, index: u64, entry: LogEntry) -> bool {
-        let next = index == self.have() + 1;
-        if next {
+        let is_next = index == self.log_end() + 1;
+        if is_next {
             self.log.push_back(entry);
         }
-        next
+        is_next
     }
 
     /// On the sequencer: records that `node` has all entries up to `have`.
     pub fn acknowledge(&mut self, node: NodeId, have: u64) {
-        let own = self.have();
+        let local_end = self.log_end();
         if let Some(ack) = self.acks.get_mut(&node) {
-            *ack = (*ack).max(have.min(own));
+            *ack = (*ack).max(have.min(local_end));
         }
-        let stable = self.acks.values().copied().min().unwrap_or(own);
+        let stable = self.acks.values().copied().min().unwrap_or(local_end);
         if stable > self.stable {
             self.stable = stable;
             self.is_update_pending = true;
@@ -99,7 +99,7 @@ impl PrimaryView {
 
     /// Truncates the log at `cut`, and makes everything up to there deliverable. Returns false if `cut` is outside the log.
     pub fn truncate(&mut self, cut: u64) -> bool {
-        if cut < self.delivered || cut > self.have() {
+        if cut < self.delivered || cut > self.log_end() {
             return false;
         }
         self.log.truncate((cut - self.delivered) as usize);

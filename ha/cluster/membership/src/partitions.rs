@@ -4,66 +4,68 @@
 pub type NodeMask = u16;
 
 /// Splits the nodes `0..reach.len()` (at most 16) into partitions. `reach[n]` is the set that node n reaches, and only
-/// bidirectional links count. The first partition is the best by weight, then by the number of its nodes in `before`, then by
-/// having the lowest nodes. Each further one is the best among the remaining nodes.
-pub fn split(reach: &[NodeMask], weight: &[u32], before: NodeMask) -> Vec<NodeMask> {
+/// bidirectional links count. The first partition is the one with the highest weight. Ties are broken by size, then by the number
+/// of nodes in `incumbents` (the members of the latest view), and then in favor of the lowest nodes. Each further partition is
+/// chosen in the same way from the remaining nodes.
+pub fn split(reach: &[NodeMask], weight: &[u32], incumbents: NodeMask) -> Vec<NodeMask> {
     let n = reach.len().min(16);
-    let both = |a: usize, b: usize| a != b && reach[a] & 1 << b != 0 && reach[b] & 1 << a != 0;
-    let peers = |a| (0..n).filter(|&b| both(a, b)).fold(0, |set: NodeMask, b| set | 1 << b);
+    let is_linked = |a: usize, b: usize| a != b && reach[a] & 1 << b != 0 && reach[b] & 1 << a != 0;
+    let peers = |a| (0..n).filter(|&b| is_linked(a, b)).fold(0, |set: NodeMask, b| set | 1 << b);
     let mutual: Vec<NodeMask> = (0..n).map(peers).collect();
     let mut rest: NodeMask = (0..n).fold(0, |set, b| set | 1 << b);
-    let mut parts = Vec::new();
+    let mut partitions = Vec::new();
     while rest != 0 {
-        let part = best(&mutual, weight, before, rest);
-        parts.push(part);
-        rest &= !part;
+        let partition = best_clique(&mutual, weight, incumbents, rest);
+        partitions.push(partition);
+        rest &= !partition;
     }
-    parts
+    partitions
 }
 
 /// Finds the best fully connected set within `rest`. Disconnected components are handled separately, and a node that reaches all
-/// others is always included, so the exhaustive search is needed only for tangled link failures.
-fn best(mutual: &[NodeMask], weight: &[u32], before: NodeMask, rest: NodeMask) -> NodeMask {
+/// others is always included, so the exhaustive search is needed only for complex patterns of link failures.
+fn best_clique(mutual: &[NodeMask], weight: &[u32], incumbents: NodeMask, rest: NodeMask) -> NodeMask {
     if rest == 0 {
         return 0;
     }
-    let connected = connected(mutual, rest);
+    let connected = connected_component(mutual, rest);
     if connected != rest {
-        let one = best(mutual, weight, before, connected);
-        let other = best(mutual, weight, before, rest & !connected);
-        return if is_better(weight, before, other, one) { other } else { one };
+        let one = best_clique(mutual, weight, incumbents, connected);
+        let other = best_clique(mutual, weight, incumbents, rest & !connected);
+        return if is_better(weight, incumbents, other, one) { other } else { one };
     }
     let reaches_all = |n: &usize| rest & 1 << n != 0 && rest & !(1 << n) & !mutual[*n] == 0;
     let universal = (0..mutual.len()).filter(reaches_all).fold(0, |set: NodeMask, n| set | 1 << n);
     if universal != 0 {
-        return universal | best(mutual, weight, before, rest & !universal);
+        return universal | best_clique(mutual, weight, incumbents, rest & !universal);
     }
-    best_maximal_clique(mutual, weight, before, rest)
+    best_maximal_clique(mutual, weight, incumbents, rest)
 }
 
 /// Returns the connected component of the lowest node in `rest`.
-fn connected(mutual: &[NodeMask], rest: NodeMask) -> NodeMask {
-    let mut found: NodeMask = rest & rest.wrapping_neg();
+fn connected_component(mutual: &[NodeMask], rest: NodeMask) -> NodeMask {
+    let mut component: NodeMask = rest & rest.wrapping_neg();
     loop {
-        let near =
-            (0..mutual.len()).filter(|n| found & 1 << n != 0).fold(found, |set, n| set | mutual[n]) & rest;
-        if near == found {
-            return found;
+        let expanded =
+            (0..mutual.len()).filter(|n| component & 1 << n != 0).fold(component, |set, n| set | mutual[n])
+                & rest;
+        if expanded == component {
+            return component;
         }
-        found = near;
+        component = expanded;
     }
 }
 
 /// Compares sets by votes, then by size, then by the number of nodes that were together before. A tie goes to the set with the
-/// lowest nodes, which is the one that has the lowest bit in which they differ.
-fn is_better(weight: &[u32], before: NodeMask, a: NodeMask, b: NodeMask) -> bool {
+/// lowest nodes, that is, the set that contains the lowest node that is not in both.
+fn is_better(weight: &[u32], incumbents: NodeMask, a: NodeMask, b: NodeMask) -> bool {
     let score = |set: NodeMask| {
         let votes = (0..16).filter(|n| set & 1 << n != 0).map(|n| node_score(weight, n)).sum::<u64>();
-        (votes, (set & before).count_ones())
+        (votes, (set & incumbents).count_ones())
     };
     let differs = a ^ b;
-    let lower = differs != 0 && a & 1 << differs.trailing_zeros() != 0;
-    score(a) > score(b) || score(a) == score(b) && lower
+    let has_lowest_node = differs != 0 && a & 1 << differs.trailing_zeros() != 0;
+    score(a) > score(b) || score(a) == score(b) && has_lowest_node
 }
 
 fn node_score(weight: &[u32], n: usize) -> u64 {
@@ -71,35 +73,41 @@ fn node_score(weight: &[u32], n: usize) -> u64 {
 }
 
 /// Tries all maximal cliques.
-fn best_maximal_clique(mutual: &[NodeMask], weight: &[u32], before: NodeMask, rest: NodeMask) -> NodeMask {
+fn best_maximal_clique(
+    mutual: &[NodeMask],
+    weight: &[u32],
+    incumbents: NodeMask,
+    rest: NodeMask,
+) -> NodeMask {
     let mut found = 0;
-    grow(mutual, (0, rest, 0), &mut |set| {
-        if is_better(weight, before, set, found) {
+    enumerate_cliques(mutual, (0, rest, 0), &mut |set| {
+        if is_better(weight, incumbents, set, found) {
             found = set;
         }
     });
     found
 }
 
-/// Enumerates maximal cliques (Bron and Kerbosch, CACM 16, 1973) by extending `set` with nodes from `open`, each of which reaches
-/// all of `set`. Sets that contain nodes of `done` have already been tried.
-fn grow(
+/// Enumerates maximal cliques (Bron and Kerbosch, CACM 16, 1973) by extending `set` with nodes from `candidates`, each of which
+/// reaches all of `set`. Sets that contain nodes of `excluded` have already been tried.
+fn enumerate_cliques(
     mutual: &[NodeMask],
-    (set, mut open, mut done): (NodeMask, NodeMask, NodeMask),
+    (set, mut candidates, mut excluded): (NodeMask, NodeMask, NodeMask),
     on_clique: &mut impl FnMut(NodeMask),
 ) {
-    if open | done == 0 {
+    if candidates | excluded == 0 {
         on_clique(set);
         return;
     }
     // Every maximal clique contains the pivot node or a node that the pivot does not reach.
-    let near = |n: &usize| (mutual[*n] & open).count_ones();
-    let pivot = (0..mutual.len()).filter(|n| (open | done) & 1 << n != 0).max_by_key(near);
+    let neighbor_count = |n: &usize| (mutual[*n] & candidates).count_ones();
+    let pivot =
+        (0..mutual.len()).filter(|n| (candidates | excluded) & 1 << n != 0).max_by_key(neighbor_count);
     let skipped = pivot.map_or(0, |n| mutual[n]);
-    for n in (0..mutual.len()).filter(|n| open & !skipped & 1 << n != 0).collect::<Vec<_>>() {
-        grow(mutual, (set | 1 << n, open & mutual[n], done & mutual[n]), on_clique);
-        open &= !(1 << n);
-        done |= 1 << n;
+    for n in (0..mutual.len()).filter(|n| candidates & !skipped & 1 << n != 0).collect::<Vec<_>>() {
+        enumerate_cliques(mutual, (set | 1 << n, candidates & mutual[n], excluded & mutual[n]), on_clique);
+        candidates &= !(1 << n);
+        excluded |= 1 << n;
     }
 }
 
@@ -138,7 +146,7 @@ mod tests {
     fn best_by_exhaustive_search(
         mutual: &[NodeMask],
         weight: &[u32],
-        before: NodeMask,
+        incumbents: NodeMask,
         rest: NodeMask,
     ) -> NodeMask {
         // Indexed by set: 0 if it is not fully connected, or else its weight plus one.
@@ -153,7 +161,7 @@ mod tests {
                 continue;
             }
             set_weights[usize::from(set)] = others_weight + node_score(weight, lowest);
-            let score = (set_weights[usize::from(set)], (set & before).count_ones());
+            let score = (set_weights[usize::from(set)], (set & incumbents).count_ones());
             let differs: NodeMask = set ^ found.0;
             let lower = differs != 0 && set & 1 << differs.trailing_zeros() != 0;
             if score > found.1 || score == found.1 && lower {
@@ -177,12 +185,12 @@ mod tests {
                 mutual[b] &= !(1 << a);
             }
             let weight: Vec<u32> = (0..n).map(|_| next(3) as u32).collect();
-            let (before, all) = (next(256) as NodeMask, ((1u32 << n) - 1) as NodeMask);
+            let (incumbents, all) = (next(256) as NodeMask, ((1u32 << n) - 1) as NodeMask);
             let (fast, exhaustive) = (
-                best(&mutual, &weight, before, all),
-                best_by_exhaustive_search(&mutual, &weight, before, all),
+                best_clique(&mutual, &weight, incumbents, all),
+                best_by_exhaustive_search(&mutual, &weight, incumbents, all),
             );
-            assert_eq!(fast, exhaustive, "{mutual:?} {weight:?} {before:b}");
+            assert_eq!(fast, exhaustive, "{mutual:?} {weight:?} {incumbents:b}");
         }
     }
 }

@@ -24,9 +24,9 @@ pub struct Membership {
     pub(crate) rows: BTreeMap<NodeId, StatusRow>,
     /// This node's partition, cached until a row changes.
     pub(crate) partition: Option<Vec<MemberIncarnation>>,
-    /// The peers that failed to take part in a round, each with the time until which it counts as unreachable.
+    /// The peers that failed to take part in a round. Each counts as unreachable until the given time.
     pub(crate) unresponsive: BTreeMap<NodeId, Mono>,
-    /// Since when this node has been in contact with a quorate view that it is not part of.
+    /// When this node first made contact with a quorate view that it is not part of.
     pub(crate) joining_since: Option<Mono>,
     pub(crate) view: Option<View>,
     /// Each member's `quorum_request` counter at the time when the view was judged.
@@ -38,19 +38,19 @@ pub struct Membership {
     pub(crate) interrupted: bool,
     pub(crate) phase: ViewChangePhase,
     pub(crate) promised: ViewId,
-    pub(crate) failures: u32,
+    pub(crate) failed_rounds: u32,
     pub(crate) primary: Option<PrimaryView>,
     pub(crate) attempts: Vec<AcceptedView>,
     /// The quorate views that this node has seen but holds no state of.
     pub(crate) past_views: Vec<AcceptedView>,
     /// The writes to stable storage in flight, with their start times.
-    pub(crate) persists: VecDeque<(u64, ViewId, Mono)>,
-    /// Whether those writes have taken too long. This node takes part in nothing until they finish.
+    pub(crate) pending_persists: VecDeque<(u64, ViewId, Mono)>,
+    /// Whether a write to stable storage has timed out. This node stays out of all rounds until its pending writes finish.
     pub(crate) is_storage_stalled: bool,
     pub(crate) persist_number: u64,
-    /// Whether this node continued alone after the others were fenced, and has not met any of them since.
+    /// Whether this node continued alone after the others were fenced, and has not shared a view with any of them since.
     pub(crate) has_continued_alone: bool,
-    /// Whether this node must first form a view later than the others' before it merges with them.
+    /// Whether this node must form a view alone, with a higher epoch than the other nodes have seen, before it merges with them.
     pub(crate) must_renew_view: bool,
     /// This node's undelivered entries, oldest first.
     pub(crate) pending: VecDeque<(u64, EntryBody)>,
@@ -93,11 +93,11 @@ impl Membership {
             interrupted: true,
             phase: ViewChangePhase::Operational,
             promised,
-            failures: 0,
+            failed_rounds: 0,
             primary: None,
             attempts: Vec::new(),
             past_views: decode_views(&config.stored.views),
-            persists: VecDeque::new(),
+            pending_persists: VecDeque::new(),
             is_storage_stalled: false,
             persist_number: 0,
             has_continued_alone: false,
@@ -114,12 +114,12 @@ impl Membership {
         this
     }
 
-    /// Reports a link to this incarnation of `peer`.
+    /// Reports that a link to this incarnation of `peer` is up.
     pub fn peer_up(&mut self, cx: &mut Cx<'_>, peer: NodeId, incarnation: Incarnation) {
         self.links.insert(peer, incarnation);
         let member = self.view.as_ref().and_then(|v| v.member(peer));
         self.has_link_reconnected |= member.is_some_and(|m| m.incarnation == incarnation);
-        // A missing reply may have been lost with the previous link, and the peer responds now.
+        // The peer is responding now. Its missing reply may have been lost with the previous link.
         self.unresponsive.remove(&peer);
         let rows = self.rows.values().cloned().collect();
         self.send(peer, &MembershipMessage::Rows(rows));
@@ -133,14 +133,14 @@ impl Membership {
             return;
         }
         if self.view.as_ref().is_some_and(|v| v.member(peer).is_some()) {
-            // Messages in flight may be lost, so a new link to the same node does not repair the view. Also tell the nodes that
-            // have lost no link, because the lowest node proposes the next view.
+            // Messages in flight may be lost, so a new link to the same node does not repair the view. Notify the nodes whose links
+            // are intact too, because the lowest node proposes the next view and may be one of them.
             self.needs_new_view = true;
             self.interrupt();
             self.update_own_row(|row| row.quorum_request += 1);
         }
-        if self.needs(peer) {
-            // The round could only time out.
+        if self.round_needs(peer) {
+            // Without the peer, the round cannot succeed, so do not wait for its timeout.
             self.abandon_round(cx);
         }
         self.publish_reachability();
@@ -155,30 +155,32 @@ impl Membership {
         match message {
             MembershipMessage::Rows(rows) => {
                 self.merge_rows(peer, rows);
-                if self.is_stranded() {
+                if self.is_round_stranded() {
                     self.abandon_round(cx);
                 }
             }
-            MembershipMessage::Propose { ballot, members } => self.proposed(cx, peer, ballot, &members),
-            MembershipMessage::Reject { ballot, promised } => self.refused(cx, peer, ballot, promised),
+            MembershipMessage::Propose { ballot, members } => self.handle_propose(cx, peer, ballot, &members),
+            MembershipMessage::Reject { ballot, promised } => self.handle_reject(cx, peer, ballot, promised),
             MembershipMessage::Promise { ballot, promise } => {
-                self.handle_view_promise(cx, peer, ballot, promise);
+                self.handle_promise(cx, peer, ballot, promise);
             }
             MembershipMessage::Install(install) => self.handle_install(cx, peer, install),
-            MembershipMessage::Accepted { ballot } => self.handle_view_accepted(cx, peer, ballot),
-            MembershipMessage::Commit { ballot } => self.committed(cx, ballot),
-            MembershipMessage::Data { view, entry } => self.in_view(cx, view, |m| m.number(peer, entry)),
-            MembershipMessage::Ordered { view, index, entry, stable } => {
-                self.in_view(cx, view, |m| m.ordered(peer, index, entry, stable));
+            MembershipMessage::Accepted { ballot } => self.handle_accepted(cx, peer, ballot),
+            MembershipMessage::Commit { ballot } => self.handle_commit(cx, ballot),
+            MembershipMessage::Data { view, entry } => {
+                self.if_current_view(cx, view, |m| m.sequence_entry(peer, entry));
             }
-            MembershipMessage::Have { view, have } => self.in_view(cx, view, |m| {
+            MembershipMessage::Ordered { view, index, entry, stable } => {
+                self.if_current_view(cx, view, |m| m.handle_ordered(peer, index, entry, stable));
+            }
+            MembershipMessage::Have { view, have } => self.if_current_view(cx, view, |m| {
                 if let Some(primary) = m.primary.as_mut().filter(|p| p.sequencer == m.config.me) {
                     primary.acknowledge(peer, have);
                 }
             }),
-            MembershipMessage::Stable { view, stable } => self.in_view(cx, view, |m| {
+            MembershipMessage::Stable { view, stable } => self.if_current_view(cx, view, |m| {
                 if let Some(primary) = m.primary.as_mut().filter(|p| p.sequencer == peer) {
-                    primary.stable = stable.min(primary.have()).max(primary.stable);
+                    primary.stable = stable.min(primary.log_end()).max(primary.stable);
                 }
             }),
         }
@@ -186,10 +188,10 @@ impl Membership {
         self.evaluate_view(cx);
     }
 
-    /// Runs `then` if `view` is current and not frozen. A message from a view that this node has accepted proves that some node
-    /// has installed it, and so that all members have accepted it.
-    fn in_view(&mut self, cx: &mut Cx<'_>, view: ViewId, then: impl FnOnce(&mut Self)) {
-        self.committed(cx, view);
+    /// Runs `then` if `view` is current and not frozen. If this node has only accepted `view`, it installs the view first. A
+    /// message sent in a view proves that the sender has installed it, which means that all members have accepted it.
+    fn if_current_view(&mut self, cx: &mut Cx<'_>, view: ViewId, then: impl FnOnce(&mut Self)) {
+        self.handle_commit(cx, view);
         if self.is_flowing() && self.primary.as_ref().is_some_and(|p| p.view == view) {
             then(self);
         }
@@ -197,28 +199,28 @@ impl Membership {
 
     /// Whether messages flow: the view is quorate, this node takes part in it, and no view change is in progress.
     fn is_flowing(&self) -> bool {
-        let present = self.view.as_ref().filter(|v| v.quorate).map(|v| v.id);
-        let active = present.is_some() && self.primary.as_ref().map(|p| p.view) == present;
-        active
+        let quorate_view = self.view.as_ref().filter(|v| v.quorate).map(|v| v.id);
+        let is_active = quorate_view.is_some() && self.primary.as_ref().map(|p| p.view) == quorate_view;
+        is_active
             && !self.needs_new_view
             && matches!(self.phase, ViewChangePhase::Operational | ViewChangePhase::Gather { .. })
     }
 
     /// On the sequencer: assigns an entry its position in the log.
-    fn number(&mut self, from: NodeId, entry: LogEntry) {
+    fn sequence_entry(&mut self, from: NodeId, entry: LogEntry) {
         let me = self.config.me;
         let Some(primary) = self.primary.as_mut().filter(|p| p.sequencer == me) else { return };
         if entry.from != from || !primary.members.iter().any(|m| m.0 == from) {
             return;
         }
-        let early = match &mut primary.held_back {
-            Some(early) if !matches!(entry.body, EntryBody::Groups(_)) => {
-                early.push(entry);
+        let held_back = match &mut primary.held_back {
+            Some(held_back) if !matches!(entry.body, EntryBody::Groups(_)) => {
+                held_back.push(entry);
                 return;
             }
-            early => early.take(),
+            held_back => held_back.take(),
         };
-        let index = primary.have() + 1;
+        let index = primary.log_end() + 1;
         primary.push(index, entry.clone());
         let (view, stable) = (primary.view, primary.stable);
         let others: Vec<NodeId> = primary.members.iter().map(|m| m.0).filter(|&m| m != me).collect();
@@ -229,10 +231,10 @@ impl Membership {
         if let Some(primary) = &mut self.primary {
             primary.acknowledge(me, index);
         }
-        early.into_iter().flatten().for_each(|entry| self.number(entry.from, entry));
+        held_back.into_iter().flatten().for_each(|entry| self.sequence_entry(entry.from, entry));
     }
 
-    fn ordered(&mut self, from: NodeId, index: u64, entry: LogEntry, stable: u64) {
+    fn handle_ordered(&mut self, from: NodeId, index: u64, entry: LogEntry, stable: u64) {
         let Some(primary) = self.primary.as_mut().filter(|p| p.sequencer == from) else { return };
         if primary.push(index, entry) {
             primary.stable = stable.min(index).max(primary.stable);
@@ -264,17 +266,18 @@ impl Membership {
                 }
             }
             EntryBody::Join(group) => {
-                let was = self.groups.get_mut(&group).is_some_and(|g| g.remove(&entry.from));
-                if was && entry.from != self.config.me {
-                    // That was the node's previous incarnation, which ended in a view that no current member installed.
+                let was_member = self.groups.get_mut(&group).is_some_and(|g| g.remove(&entry.from));
+                if was_member && entry.from != self.config.me {
+                    // The existing group member was the node's previous incarnation, which ended in a view that no current member
+                    // installed.
                     self.notify_group(&group, Vec::new(), vec![entry.from]);
                 }
                 self.groups.entry(group.clone()).or_default().insert(entry.from);
                 self.notify_group(&group, vec![entry.from], Vec::new());
             }
             EntryBody::Leave(group) => {
-                let was = self.groups.get_mut(&group).is_some_and(|g| g.remove(&entry.from));
-                if was {
+                let was_member = self.groups.get_mut(&group).is_some_and(|g| g.remove(&entry.from));
+                if was_member {
                     self.notify_group(&group, Vec::new(), vec![entry.from]);
                 }
             }
@@ -292,12 +295,12 @@ impl Membership {
     }
 
     /// Removes nodes from all groups.
-    pub(crate) fn drop_from_groups(&mut self, gone: &BTreeSet<NodeId>) {
+    pub(crate) fn drop_from_groups(&mut self, departed: &BTreeSet<NodeId>) {
         let names: Vec<String> = self.groups.keys().cloned().collect();
         for name in names {
             let Some(group) = self.groups.get_mut(&name) else { continue };
-            let left: Vec<NodeId> = group.intersection(gone).copied().collect();
-            group.retain(|n| !gone.contains(n));
+            let left: Vec<NodeId> = group.intersection(departed).copied().collect();
+            group.retain(|n| !departed.contains(n));
             if !left.is_empty() {
                 self.notify_group(&name, Vec::new(), left);
             }
@@ -319,7 +322,7 @@ impl Membership {
     /// Joins a named group. [`MembershipOutput::Group`] follows. Group membership survives view changes but not restarts.
     pub fn join(&mut self, cx: &mut Cx<'_>, group: &str) {
         if group.len() <= GROUP_BYTES_MAX && self.joined.insert(group.to_owned()) {
-            self.offer(EntryBody::Join(group.to_owned()));
+            self.enqueue(EntryBody::Join(group.to_owned()));
             self.evaluate_view(cx);
         }
     }
@@ -327,7 +330,7 @@ impl Membership {
     /// Leaves a group.
     pub fn leave(&mut self, cx: &mut Cx<'_>, group: &str) {
         if self.joined.remove(group) {
-            self.offer(EntryBody::Leave(group.to_owned()));
+            self.enqueue(EntryBody::Leave(group.to_owned()));
             self.evaluate_view(cx);
         }
     }
@@ -349,12 +352,12 @@ impl Membership {
         if self.pending.len() >= PENDING_MAX {
             return Err(BroadcastError::Full);
         }
-        self.offer(EntryBody::Message { group: group.to_owned(), bytes });
+        self.enqueue(EntryBody::Message { group: group.to_owned(), bytes });
         self.evaluate_view(cx);
         Ok(())
     }
 
-    fn offer(&mut self, body: EntryBody) {
+    fn enqueue(&mut self, body: EntryBody) {
         let local = self.next_local;
         self.next_local += 1;
         self.pending.push_back((local, body.clone()));
@@ -370,7 +373,7 @@ impl Membership {
         let Some((view, to)) = self.primary.as_ref().map(|p| (p.view, p.sequencer)) else { return };
         let entry = LogEntry { from: me, local, body };
         if to == me {
-            self.number(me, entry);
+            self.sequence_entry(me, entry);
         } else {
             self.send(to, &MembershipMessage::Data { view, entry });
         }
@@ -390,8 +393,10 @@ impl Membership {
         }
         self.needs_new_view = true;
         self.interrupt();
-        let last = self.promised;
-        self.update_own_row(|row| (row.forfeits, row.quorum_request) = (Some(last), row.quorum_request + 1));
+        let promised = self.promised;
+        self.update_own_row(|row| {
+            (row.forfeits, row.quorum_request) = (Some(promised), row.quorum_request + 1)
+        });
         self.evaluate_view(cx);
     }
 
@@ -405,15 +410,16 @@ impl Membership {
         }
     }
 
-    /// Adopts the state that a quorum device, which is a voter but not a node, has stored. From now on, this node speaks for the
-    /// device.
+    /// Adopts the state stored on a quorum device, which is a voter but not a node. From now on, this node represents the device in
+    /// view changes.
     pub fn adopt_device_state(&mut self, stored: &PersistedMembership) {
         if stored.epoch > self.promised.epoch && stored.is_valid() {
             self.promised = ViewId { epoch: stored.epoch, proposer: u32::MAX };
         }
-        let (own, seen) = ((self.config.me, self.config.incarnation), self.known_views());
-        // A view that lists this incarnation, but that it never accepted, was never installed.
-        let is_new = |a: &AcceptedView| !a.members.contains(&own) && !seen.iter().any(|s| s.view == a.view);
+        let (local_member, known) = ((self.config.me, self.config.incarnation), self.known_views());
+        // If a view lists this incarnation and this incarnation never accepted it, the view was never installed.
+        let is_new =
+            |a: &AcceptedView| !a.members.contains(&local_member) && !known.iter().any(|s| s.view == a.view);
         self.past_views.extend(decode_views(&stored.views).into_iter().filter(is_new));
         self.past_views.drain(..self.past_views.len().saturating_sub(ATTEMPTS_MAX));
     }
@@ -453,8 +459,8 @@ impl Membership {
         self.outputs.pop_front()
     }
 
-    /// Sends one acknowledgement for each batch of entries: the end of the log to the sequencer or, from the sequencer, the
-    /// stable position to the members.
+    /// Sends one acknowledgement for each batch of entries. A member sends the end of its log to the sequencer, and the sequencer
+    /// sends the stable position to the members.
     fn send_pending_updates(&mut self) {
         let (me, is_flowing) = (self.config.me, self.is_flowing());
         let Some(primary) = self.primary.as_mut().filter(|p| p.is_update_pending && is_flowing) else {
@@ -469,7 +475,7 @@ impl Membership {
                 self.send(to, &MembershipMessage::Stable { view, stable });
             }
         } else {
-            let (to, have) = (primary.sequencer, primary.have());
+            let (to, have) = (primary.sequencer, primary.log_end());
             self.send(to, &MembershipMessage::Have { view, have });
         }
     }
@@ -494,7 +500,7 @@ impl Membership {
         self.rows.values().filter_map(|r| r.state_view).max() > self.view.as_ref().map(|v| v.id)
     }
 
-    /// Whether stable storage hangs. This node takes part in nothing until it responds.
+    /// Whether stable storage hangs. This node stays out of the cluster until the storage responds.
     pub fn is_storage_stalled(&self) -> bool {
         self.is_storage_stalled
     }
@@ -524,8 +530,8 @@ impl Membership {
 
     /// Returns the quorate views that this node knows of.
     fn known_views(&self) -> Vec<AcceptedView> {
-        let held = self.primary.as_ref().map(PrimaryView::as_accepted);
-        let all = self.past_views.iter().cloned().chain(held).chain(self.attempts.iter().cloned());
+        let installed = self.primary.as_ref().map(PrimaryView::as_accepted);
+        let all = self.past_views.iter().cloned().chain(installed).chain(self.attempts.iter().cloned());
         let mut all: Vec<AcceptedView> = all.collect();
         all.drain(..all.len().saturating_sub(ATTEMPTS_MAX));
         all
@@ -542,7 +548,7 @@ impl Membership {
     pub(crate) fn persist(&mut self, cx: &mut Cx<'_>, ballot: ViewId) {
         self.persist_number += 1;
         let number = self.persist_number;
-        self.persists.push_back((number, ballot, cx.now));
+        self.pending_persists.push_back((number, ballot, cx.now));
         let views = encode_views(&self.known_views());
         let stored =
             PersistedMembership { epoch: self.promised.epoch, quorum_state: cx.judge.encoded_state(), views };

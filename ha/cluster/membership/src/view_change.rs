@@ -46,8 +46,8 @@ pub(crate) struct ProposalRound {
     accepted: BTreeSet<NodeId>,
     /// When to check which members have not replied.
     until: Mono,
-    /// The deadline for members that are still connected.
-    limit: Mono,
+    /// The limit up to which `until` is extended for members that are still connected.
+    hard_deadline: Mono,
     /// Whether the wait for slow members has been logged.
     is_wait_logged: bool,
 }
@@ -66,21 +66,21 @@ impl Membership {
     /// Returns the latest time at which [`Membership::tick`] must be called.
     pub fn next_deadline(&self) -> Mono {
         let unresponsive = self.unresponsive.values().copied().min().unwrap_or(Mono::NEVER);
-        let own = self.rows.get(&self.config.me);
-        let waits = own.is_some_and(|r| r.is_waiting);
-        // During a round, this timer is checked afterwards. A node that is leaving no longer checks it.
-        let stays = !own.is_some_and(|r| r.is_leaving) && !self.is_storage_stalled;
-        let checks_join_wait = waits
-            && stays
+        let own_row = self.rows.get(&self.config.me);
+        let is_waiting = own_row.is_some_and(|r| r.is_waiting);
+        // The join wait is not checked during a round, or once this node is leaving.
+        let is_eligible = !own_row.is_some_and(|r| r.is_leaving) && !self.is_storage_stalled;
+        let checks_join_wait = is_waiting
+            && is_eligible
             && matches!(self.phase, ViewChangePhase::Operational | ViewChangePhase::Gather { .. });
         let join_deadline = self
             .joining_since
             .filter(|_| checks_join_wait)
             .map_or(Mono::NEVER, |since| since + self.config.join);
-        unresponsive.min(join_deadline).min(self.store_deadline()).min(match &self.phase {
+        unresponsive.min(join_deadline).min(self.persist_deadline()).min(match &self.phase {
             ViewChangePhase::Operational => Mono::NEVER,
             // A leaving node no longer proposes, and a waiting node does not propose yet.
-            ViewChangePhase::Gather { .. } if waits || !stays => Mono::NEVER,
+            ViewChangePhase::Gather { .. } if is_waiting || !is_eligible => Mono::NEVER,
             ViewChangePhase::Gather { since, members } => *since + self.proposal_delay(members),
             ViewChangePhase::Proposing(round) => round.until,
             ViewChangePhase::Promised { until, .. } | ViewChangePhase::Accepted { until, .. } => *until,
@@ -95,11 +95,11 @@ impl Membership {
         if self.unresponsive.len() != unresponsive {
             self.publish_reachability();
         }
-        if self.store_deadline() <= now {
+        if self.persist_deadline() <= now {
             self.announce_storage_stall(cx);
         }
-        let late = match &self.phase {
-            ViewChangePhase::Proposing(round) if round.until <= now => self.wait_for_disks(now),
+        let timed_out = match &self.phase {
+            ViewChangePhase::Proposing(round) if round.until <= now => self.extend_round(now),
             ViewChangePhase::Promised { until, .. } | ViewChangePhase::Accepted { until, .. }
                 if *until <= now =>
             {
@@ -107,9 +107,10 @@ impl Membership {
             }
             _ => None,
         };
-        if let Some(silent) = late {
-            let pause = now + self.config.consensus * 4;
-            self.unresponsive.extend(silent.into_iter().filter(|&n| n != self.config.me).map(|n| (n, pause)));
+        if let Some(silent) = timed_out {
+            let retry_at = now + self.config.consensus * 4;
+            self.unresponsive
+                .extend(silent.into_iter().filter(|&n| n != self.config.me).map(|n| (n, retry_at)));
             self.publish_reachability();
             self.abandon_round(cx);
         }
@@ -117,14 +118,14 @@ impl Membership {
     }
 
     /// Returns the deadline for this node's write to stable storage in the current round.
-    fn store_deadline(&self) -> Mono {
-        let now = match &self.phase {
+    fn persist_deadline(&self) -> Mono {
+        let current = match &self.phase {
             ViewChangePhase::Operational | ViewChangePhase::Gather { .. } => return Mono::NEVER,
             ViewChangePhase::Proposing(round) => round.ballot,
             ViewChangePhase::Promised { ballot, .. } => *ballot,
             ViewChangePhase::Accepted { install, .. } => install.view.id,
         };
-        let write = self.persists.iter().find(|(_, ballot, _)| *ballot == now);
+        let write = self.pending_persists.iter().find(|(_, ballot, _)| *ballot == current);
         write.map_or(Mono::NEVER, |&(_, _, since)| since + self.config.persist_timeout)
     }
 
@@ -139,17 +140,17 @@ impl Membership {
         self.abandon_round(cx);
     }
 
-    /// Extends the round for a while, because a connected member that has not replied has a slow disk. Once the time is up,
-    /// returns the nodes to exclude from the next round.
-    fn wait_for_disks(&mut self, now: Mono) -> Option<Vec<NodeId>> {
+    /// Extends the round, because a member that is connected but has not replied is waiting for a slow disk. If the round cannot be
+    /// extended any further, returns the nodes to exclude from the next round.
+    fn extend_round(&mut self, now: Mono) -> Option<Vec<NodeId>> {
         let ViewChangePhase::Proposing(round) = &mut self.phase else { return None };
         let silent = round.unresponsive_members();
         // A proposer that was paused does not know what the others have done in the meantime.
         let was_paused = now >= round.until + self.config.consensus / 2;
-        if was_paused || now >= round.limit {
+        if was_paused || now >= round.hard_deadline {
             return Some(silent);
         }
-        round.until = (now + self.config.consensus).min(round.limit);
+        round.until = (now + self.config.consensus).min(round.hard_deadline);
         if !std::mem::replace(&mut round.is_wait_logged, true) {
             let names: Vec<String> = silent.iter().map(ToString::to_string).collect();
             self.log(&format!("[TOTEM] waiting for stable storage on node {}", names.join(", ")));
@@ -158,10 +159,10 @@ impl Membership {
     }
 
     /// Whether the round is waiting for a node that no longer reaches this one.
-    pub(crate) fn is_stranded(&self) -> bool {
-        let own = (self.config.me, self.config.incarnation);
+    pub(crate) fn is_round_stranded(&self) -> bool {
+        let local = (self.config.me, self.config.incarnation);
         let lost =
-            |id: NodeId| id != own.0 && self.rows.get(&id).is_some_and(|row| !row.reaches.contains(&own));
+            |id: NodeId| id != local.0 && self.rows.get(&id).is_some_and(|row| !row.reaches.contains(&local));
         match &self.phase {
             ViewChangePhase::Operational | ViewChangePhase::Gather { .. } => false,
             ViewChangePhase::Proposing(round) => round.unresponsive_members().into_iter().any(lost),
@@ -171,7 +172,7 @@ impl Membership {
     }
 
     /// Whether the current round cannot finish without `peer`, as far as this node knows.
-    pub(crate) fn needs(&self, peer: NodeId) -> bool {
+    pub(crate) fn round_needs(&self, peer: NodeId) -> bool {
         match &self.phase {
             ViewChangePhase::Proposing(round) => round.members.iter().any(|m| m.0 == peer),
             ViewChangePhase::Promised { ballot, .. } => ballot.proposer == peer.0,
@@ -191,44 +192,44 @@ impl Membership {
                 (install.view.id, vec![NodeId(install.view.id.proposer)])
             }
         };
-        let refuse = MembershipMessage::Reject { ballot, promised: self.promised.epoch };
+        let reject = MembershipMessage::Reject { ballot, promised: self.promised.epoch };
         let linked = |id: &NodeId| self.links.contains_key(id);
         others
             .into_iter()
             .filter(linked)
             .collect::<Vec<_>>()
             .into_iter()
-            .for_each(|to| self.send(to, &refuse));
+            .for_each(|to| self.send(to, &reject));
     }
 
-    /// Whether this node must refuse a proposal from `to`. The view that it has accepted may be installed at any moment, and a
-    /// round that began before then would not be ordered after it.
-    fn is_bound(&self, to: NodeId) -> bool {
+    /// Whether this node must refuse a proposal from `from`. A view that this node has accepted may be installed at any moment, and
+    /// a round that began earlier would not be ordered after that view.
+    fn must_reject_proposal(&self, from: NodeId) -> bool {
         match &self.phase {
             ViewChangePhase::Proposing(round) => round.install.is_some(),
-            ViewChangePhase::Accepted { install, .. } => install.view.id.proposer != to.0,
+            ViewChangePhase::Accepted { install, .. } => install.view.id.proposer != from.0,
             _ => false,
         }
     }
 
-    /// Abandons the current round. Whatever the round froze stays frozen until another round succeeds.
+    /// Abandons the current round. Message delivery stays suspended until another round succeeds.
     pub(crate) fn abandon_round(&mut self, cx: &Cx<'_>) {
         self.leave_round();
-        self.failures = self.failures.saturating_add(1);
+        self.failed_rounds = self.failed_rounds.saturating_add(1);
         self.needs_new_view = true;
         self.phase = ViewChangePhase::Gather { since: cx.now, members: Vec::new() };
     }
 
-    /// Reports that an [`MembershipOutput::Persist`] has completed.
+    /// Reports that a [`MembershipOutput::Persist`] has completed.
     pub fn persisted(&mut self, cx: &mut Cx<'_>, number: u64) {
-        while let Some(&(first, ballot, _)) = self.persists.front() {
+        while let Some(&(first, ballot, _)) = self.pending_persists.front() {
             if first > number {
                 break;
             }
-            self.persists.pop_front();
+            self.pending_persists.pop_front();
             self.continue_after_persist(cx, ballot);
         }
-        if self.is_storage_stalled && self.persists.is_empty() {
+        if self.is_storage_stalled && self.pending_persists.is_empty() {
             self.log("[TOTEM] local stable storage is responding again");
             self.is_storage_stalled = false;
             self.publish_reachability();
@@ -240,7 +241,7 @@ impl Membership {
     fn continue_after_persist(&mut self, cx: &mut Cx<'_>, ballot: ViewId) {
         let me = self.config.me;
         match &mut self.phase {
-            ViewChangePhase::Promised { ballot: now, .. } if *now == ballot => {
+            ViewChangePhase::Promised { ballot: current, .. } if *current == ballot => {
                 let promise = self.own_promise(cx);
                 self.send(NodeId(ballot.proposer), &MembershipMessage::Promise { ballot, promise });
             }
@@ -249,10 +250,10 @@ impl Membership {
             }
             ViewChangePhase::Proposing(round) if round.ballot == ballot => {
                 if round.install.is_some() {
-                    self.handle_view_accepted(cx, me, ballot);
+                    self.handle_accepted(cx, me, ballot);
                 } else {
                     let promise = self.own_promise(cx);
-                    self.handle_view_promise(cx, me, ballot, promise);
+                    self.handle_promise(cx, me, ballot, promise);
                 }
             }
             _ => {}
@@ -289,15 +290,15 @@ impl Membership {
         let reached =
             |(node, _): &MemberIncarnation| !self.is_storage_stalled && !self.unresponsive.contains_key(node);
         let reaches = self.links.iter().map(|(&n, &i)| (n, i)).filter(reached).collect();
-        let holds = self.primary.as_ref().map(|p| p.view);
-        let settled = self.view.is_some();
+        let state_view = self.primary.as_ref().map(|p| p.view);
+        let has_had_view = self.view.is_some();
         self.update_own_row(|row| {
-            (row.reaches, row.state_view, row.has_had_view) = (reaches, holds, settled);
+            (row.reaches, row.state_view, row.has_had_view) = (reaches, state_view, has_had_view);
         });
     }
 
-    /// Merges newer rows, and forwards them to the peers that do not get them from the row's node. A node sends its row to every
-    /// peer that the row lists. If that fails, its next row omits the peer.
+    /// Merges newer rows, and forwards each to the peers that do not receive it directly. A node sends its own row to every peer
+    /// that the row lists. If a link fails, the node's next row omits that peer.
     pub(crate) fn merge_rows(&mut self, from: NodeId, rows: Vec<StatusRow>) {
         let mut updated = Vec::new();
         for row in rows.into_iter().take(NODES_MAX) {
@@ -343,12 +344,12 @@ impl Membership {
         }
         let is_unlinked = |r: &&StatusRow| r.node != me && r.state_view == latest && !linked(r);
         let is_reachable = |r: &StatusRow| {
-            self.rows.values().filter(linked).any(|by| by.reaches.contains(&(r.node, r.incarnation)))
+            self.rows.values().filter(linked).any(|peer| peer.reaches.contains(&(r.node, r.incarnation)))
         };
         let is_within_join_wait = self.joining_since.is_some_and(|since| now < since + self.config.join);
-        let waits = is_within_join_wait && self.rows.values().filter(is_unlinked).any(is_reachable);
-        self.update_own_row(|row| row.is_waiting = waits);
-        waits
+        let is_waiting = is_within_join_wait && self.rows.values().filter(is_unlinked).any(is_reachable);
+        self.update_own_row(|row| row.is_waiting = is_waiting);
+        is_waiting
     }
 
     /// Computes this node's partition from the connectivity that all nodes report.
@@ -361,32 +362,32 @@ impl Membership {
             rows.iter().map(|r| r.reaches.iter().filter_map(bit).fold(0, |set, n| set | 1 << n)).collect();
         let weight: Vec<u32> = rows.iter().map(|r| r.votes).collect();
         let latest = rows.iter().filter_map(|r| r.state_view).max();
-        let before = (0..rows.len())
+        let incumbents = (0..rows.len())
             .filter(|&n| rows[n].state_view == latest)
             .fold(0, |set: NodeMask, n| set | 1 << n);
-        let own = rows.iter().position(|r| r.node == me).unwrap_or(0);
-        let part = split(&reach, &weight, before).into_iter().find(|p| p & 1 << own != 0).unwrap_or(0);
-        (0..rows.len()).filter(|n| part & 1 << n != 0).map(|n| (rows[n].node, rows[n].incarnation)).collect()
+        let index = rows.iter().position(|r| r.node == me).unwrap_or(0);
+        let mask = split(&reach, &weight, incumbents).into_iter().find(|p| p & 1 << index != 0).unwrap_or(0);
+        (0..rows.len()).filter(|n| mask & 1 << n != 0).map(|n| (rows[n].node, rows[n].incarnation)).collect()
     }
 
     /// Whether the current view needs to be replaced.
-    fn is_outdated(&self, part: &[MemberIncarnation]) -> bool {
+    fn is_outdated(&self, partition: &[MemberIncarnation]) -> bool {
         let Some(view) = self.view.as_ref().filter(|_| !self.needs_new_view) else { return true };
         let members = view.members.iter().map(|m| (m.id, m.incarnation));
         let needs_new_view = |m: &Member| {
             let row = self.rows.get(&m.id);
             let judged = self.quorum_requests.get(&m.id).copied().unwrap_or(0);
             // A stale member has discarded its state.
-            let clean = m.standing == MemberStanding::Stale && row.is_some_and(|r| r.state_view.is_none());
-            clean || row.is_some_and(|r| r.quorum_request > judged)
+            let reset = m.standing == MemberStanding::Stale && row.is_some_and(|r| r.state_view.is_none());
+            reset || row.is_some_and(|r| r.quorum_request > judged)
         };
-        !members.eq(part.iter().copied()) || view.members.iter().any(needs_new_view)
+        !members.eq(partition.iter().copied()) || view.members.iter().any(needs_new_view)
     }
 
     /// Schedules a view of this node alone with an epoch above `seen`, before it merges with other nodes. A node that continued
     /// alone after the others were fenced may meet one whose earlier incarnations saw later views. Those views would make this
     /// node's state look stale.
-    fn renew(&mut self, cx: &Cx<'_>, seen: Epoch) {
+    fn schedule_solo_view(&mut self, cx: &Cx<'_>, seen: Epoch) {
         if !matches!(self.phase, ViewChangePhase::Operational | ViewChangePhase::Gather { .. }) {
             self.abandon_round(cx);
         }
@@ -399,21 +400,21 @@ impl Membership {
     /// Whether this node continued alone after the others were fenced, and a participant has seen a view at least as late as this
     /// node's.
     fn is_view_superseded(&self, promises: &BTreeMap<NodeId, Promise>) -> bool {
-        let Some(own) = self.primary.as_ref().map(|p| p.view).filter(|_| self.has_continued_alone) else {
+        let Some(local) = self.primary.as_ref().map(|p| p.view).filter(|_| self.has_continued_alone) else {
             return false;
         };
         let others = promises.iter().filter(|(id, _)| **id != self.config.me);
         let mut seen = others.flat_map(|(_, p)| p.past_views.iter().chain(&p.attempts));
-        seen.any(|attempt| attempt.view >= own)
+        seen.any(|attempt| attempt.view >= local)
     }
 
     /// Immediately proposes a view of the reachable nodes, because this node's judge knows something that the others' judges do
     /// not.
     pub fn force_view_proposal(&mut self, cx: &mut Cx<'_>) {
-        let free = matches!(self.phase, ViewChangePhase::Operational | ViewChangePhase::Gather { .. });
-        if free && !self.is_storage_stalled && !self.must_renew_view {
-            let part = self.compute_partition();
-            self.propose(cx, part);
+        let is_idle = matches!(self.phase, ViewChangePhase::Operational | ViewChangePhase::Gather { .. });
+        if is_idle && !self.is_storage_stalled && !self.must_renew_view {
+            let partition = self.compute_partition();
+            self.propose(cx, partition);
         }
     }
 
@@ -421,32 +422,33 @@ impl Membership {
     /// propose only if it does not.
     fn proposal_delay(&self, members: &[MemberIncarnation]) -> Duration {
         let rank = members.iter().position(|m| m.0 == self.config.me).unwrap_or(0) as u32;
-        let backoff = self.config.settle_delay * self.failures.min(16);
-        // A connected member that is left out may simply not have noticed yet which node is lost. A node that lost all its links
-        // regains them one at a time.
+        let backoff = self.config.settle_delay * self.failed_rounds.min(16);
+        // A connected member may be missing from `members` only because it has not detected the failed node yet. Also, a node that
+        // lost all its links regains them one at a time.
         let view = self.view.as_ref();
-        let out = |m: &&Member| !members.contains(&(m.id, m.incarnation));
+        let is_left_out = |m: &&Member| !members.contains(&(m.id, m.incarnation));
         let stays = |m: &Member| self.rows.get(&m.id).is_some_and(|r| !r.is_leaving);
         // If this node has lost a member that the others still reach, this node may be the faulty one.
-        let others_have = |m: &Member| {
-            let others = members.iter().filter(|by| by.0 != self.config.me);
-            let mut rows = others.filter_map(|by| self.rows.get(&by.0));
+        let others_reach = |m: &Member| {
+            let others = members.iter().filter(|peer| peer.0 != self.config.me);
+            let mut rows = others.filter_map(|peer| self.rows.get(&peer.0));
             rows.any(|r| r.reaches.contains(&(m.id, m.incarnation)))
         };
         let linked = |m: &Member| self.links.get(&m.id) == Some(&m.incarnation);
-        let near = |m: &Member| self.has_link_reconnected || linked(m) || others_have(m);
-        let torn = view.is_some_and(|v| v.members.iter().filter(out).any(|m| stays(m) && near(m)));
-        let spread = match (torn, self.has_vote_majority(members)) {
-            // A faulty node loses all its links within one `spread`. If it recovers before that, it regains them within a second
-            // one. This applies to every round, because the same node may have made the previous round fail. If the node is dead,
-            // the wait ends once all have noticed.
+        let may_be_alive = |m: &Member| self.has_link_reconnected || linked(m) || others_reach(m);
+        let omits_live_member =
+            view.is_some_and(|v| v.members.iter().filter(is_left_out).any(|m| stays(m) && may_be_alive(m)));
+        let skew_delay = match (omits_live_member, self.has_vote_majority(members)) {
+            // A faulty node loses all its links within one `detection_skew`. If it recovers sooner, it regains them within one
+            // more. This applies to every round, because the same node may have made the previous round fail. If the node is dead,
+            // the wait ends once all members have noticed.
             (true, true) => self.config.detection_skew * 2,
-            // A minority can hardly continue on its own. The faulty node may tell one peer that it cannot hear it and then fall
-            // silent, so the others find out only by a timeout.
+            // A minority is unlikely to get quorum, so it can wait longer. The faulty node may tell one peer that it cannot hear it
+            // and then fall silent, so the others find out only by a timeout.
             (true, false) => self.config.detection_skew + self.config.silence,
             _ => Duration::ZERO,
         };
-        self.config.settle_delay + backoff + spread + self.config.consensus * rank
+        self.config.settle_delay + backoff + skew_delay + self.config.consensus * rank
     }
 
     /// Whether `members` holds more than half of the current view's votes.
@@ -459,8 +461,8 @@ impl Membership {
 
     /// Starts, continues or ends the search for a new view, depending on the current state.
     pub(crate) fn evaluate_view(&mut self, cx: &mut Cx<'_>) {
-        let leaves = self.rows.get(&self.config.me).is_some_and(|r| r.is_leaving);
-        if leaves
+        let is_leaving = self.rows.get(&self.config.me).is_some_and(|r| r.is_leaving);
+        if is_leaving
             || self.is_storage_stalled
             || !matches!(self.phase, ViewChangePhase::Operational | ViewChangePhase::Gather { .. })
         {
@@ -474,9 +476,9 @@ impl Membership {
         if self.wait_for_view_members(cx.now) {
             return;
         }
-        let part = self.partition.take().unwrap_or_else(|| self.compute_partition());
-        self.partition = Some(part.clone());
-        if !self.is_outdated(&part) {
+        let partition = self.partition.take().unwrap_or_else(|| self.compute_partition());
+        self.partition = Some(partition.clone());
+        if !self.is_outdated(&partition) {
             self.phase = ViewChangePhase::Operational;
             return;
         }
@@ -484,18 +486,18 @@ impl Membership {
             self.log("[TOTEM] entering GATHER state");
         }
         let since = match &self.phase {
-            ViewChangePhase::Gather { since, members } if *members == part => *since,
+            ViewChangePhase::Gather { since, members } if *members == partition => *since,
             _ => cx.now,
         };
         // If no node has had a view yet, all of them have just started.
-        let settled = part.iter().any(|m| self.rows.get(&m.0).is_some_and(|r| r.has_had_view));
-        let complete = part.len() >= self.config.nodes;
-        let begin = if settled || complete { Mono::ZERO } else { self.started + self.config.join };
-        let since = since.max(begin);
-        if cx.now >= since + self.proposal_delay(&part) {
-            self.propose(cx, part);
+        let any_had_view = partition.iter().any(|m| self.rows.get(&m.0).is_some_and(|r| r.has_had_view));
+        let all_present = partition.len() >= self.config.nodes;
+        let earliest = if any_had_view || all_present { Mono::ZERO } else { self.started + self.config.join };
+        let since = since.max(earliest);
+        if cx.now >= since + self.proposal_delay(&partition) {
+            self.propose(cx, partition);
         } else {
-            self.phase = ViewChangePhase::Gather { since, members: part };
+            self.phase = ViewChangePhase::Gather { since, members: partition };
         }
     }
 
@@ -512,36 +514,36 @@ impl Membership {
             install: None,
             accepted: BTreeSet::new(),
             until: cx.now + self.config.consensus,
-            limit: cx.now + self.member_reply_timeout(),
+            hard_deadline: cx.now + self.member_reply_timeout(),
             is_wait_logged: false,
         }));
         self.persist(cx, ballot);
     }
 
-    pub(crate) fn proposed(
+    pub(crate) fn handle_propose(
         &mut self,
         cx: &mut Cx<'_>,
         from: NodeId,
         ballot: ViewId,
         members: &[MemberIncarnation],
     ) {
-        let own = (self.config.me, self.config.incarnation);
-        let reached = |m: &MemberIncarnation| *m == own || self.links.get(&m.0) == Some(&m.1);
-        let leaves = self.rows.get(&own.0).is_some_and(|r| r.is_leaving);
-        let fits = members.len() <= NODES_MAX && members.contains(&own) && members.iter().all(reached);
-        let follows = ballot.epoch > self.promised.epoch && self.is_plausible_epoch(ballot.epoch);
+        let local = (self.config.me, self.config.incarnation);
+        let reached = |m: &MemberIncarnation| *m == local || self.links.get(&m.0) == Some(&m.1);
+        let is_leaving = self.rows.get(&local.0).is_some_and(|r| r.is_leaving);
+        let is_valid = members.len() <= NODES_MAX && members.contains(&local) && members.iter().all(reached);
+        let is_newer = ballot.epoch > self.promised.epoch && self.is_plausible_epoch(ballot.epoch);
         if from.0 != ballot.proposer
-            || leaves
+            || is_leaving
             || self.is_storage_stalled
-            || self.is_bound(from)
-            || !fits
-            || !follows
+            || self.must_reject_proposal(from)
+            || !is_valid
+            || !is_newer
         {
             self.send(from, &MembershipMessage::Reject { ballot, promised: self.promised.epoch });
             return;
         }
         if self.has_continued_alone || self.must_renew_view {
-            self.renew(cx, ballot.epoch);
+            self.schedule_solo_view(cx, ballot.epoch);
             self.send(from, &MembershipMessage::Reject { ballot, promised: self.promised.epoch });
             return;
         }
@@ -553,7 +555,7 @@ impl Membership {
         self.persist(cx, ballot);
     }
 
-    /// Returns how long a proposer waits for members. A member whose storage is stuck reports that sooner.
+    /// Returns how long a proposer waits for members. A member whose storage hangs reports the stall before then.
     fn member_reply_timeout(&self) -> Duration {
         self.config.persist_timeout + self.config.consensus
     }
@@ -567,9 +569,9 @@ impl Membership {
         epoch.0 <= self.promised.epoch.0.saturating_add(MISSED_VIEWS_MAX)
     }
 
-    /// Handles a refusal: a node does not take part in the round of `ballot`, or its proposer has cancelled it.
-    pub(crate) fn refused(&mut self, cx: &Cx<'_>, from: NodeId, ballot: ViewId, promised: Epoch) {
-        let present = match &self.phase {
+    /// Handles a rejection: either a member refuses to take part in the round of `ballot`, or the proposer has cancelled the round.
+    pub(crate) fn handle_reject(&mut self, cx: &Cx<'_>, from: NodeId, ballot: ViewId, promised: Epoch) {
+        let current = match &self.phase {
             ViewChangePhase::Operational | ViewChangePhase::Gather { .. } => None,
             ViewChangePhase::Proposing(round) => Some(round.ballot),
             ViewChangePhase::Promised { ballot, .. } => Some(*ballot).filter(|b| b.proposer == from.0),
@@ -580,20 +582,14 @@ impl Membership {
         if promised > self.promised.epoch && self.is_plausible_epoch(promised) {
             self.promised = ViewId { epoch: promised, proposer: u32::MAX };
         }
-        if present == Some(ballot) {
+        if current == Some(ballot) {
             self.abandon_round(cx);
-            // The epoch that the refusing node promised may be that of a view that it was in.
+            // The rejecting node may have been in a view with the epoch that it promised.
             self.must_renew_view |= self.has_continued_alone;
         }
     }
 
-    pub(crate) fn handle_view_promise(
-        &mut self,
-        cx: &mut Cx<'_>,
-        from: NodeId,
-        ballot: ViewId,
-        promise: Promise,
-    ) {
+    pub(crate) fn handle_promise(&mut self, cx: &mut Cx<'_>, from: NodeId, ballot: ViewId, promise: Promise) {
         let ViewChangePhase::Proposing(round) = &mut self.phase else { return };
         let is_participant = round.members.iter().any(|m| m.0 == from);
         if round.ballot != ballot || round.install.is_some() || !is_participant {
@@ -605,24 +601,24 @@ impl Membership {
         }
         let (members, promises) = (round.members.clone(), round.promises.clone());
         if self.is_view_superseded(&promises) {
-            self.renew(cx, ballot.epoch);
+            self.schedule_solo_view(cx, ballot.epoch);
             return;
         }
         let latest_claimed = self.rows.values().filter_map(|r| r.state_view).max();
         let decision = decide(&members, &promises, latest_claimed);
-        let install = self.compose(cx, ballot, &members, &promises, &decision);
+        let install = self.compose_view(cx, ballot, &members, &promises, &decision);
         self.log("[TOTEM] entering COMMIT state");
         self.send_all(&members, &MembershipMessage::Install(install.clone()));
         let limit = cx.now + self.member_reply_timeout();
         if let ViewChangePhase::Proposing(round) = &mut self.phase {
             round.install = Some(install.clone());
-            (round.until, round.limit) = (cx.now + self.config.consensus, limit);
+            (round.until, round.hard_deadline) = (cx.now + self.config.consensus, limit);
         }
         self.accept(cx, &install);
     }
 
     /// Builds the view that results from all promises.
-    fn compose(
+    fn compose_view(
         &self,
         cx: &mut Cx<'_>,
         id: ViewId,
@@ -635,12 +631,16 @@ impl Membership {
             .iter()
             .map(|&(id, incarnation)| Member { id, incarnation, standing: standing(id) })
             .collect();
-        let left: Vec<MemberIncarnation> =
-            decision.before.iter().copied().filter(|member| !participants.contains(member)).collect();
-        let leaves =
+        let left: Vec<MemberIncarnation> = decision
+            .previous_members
+            .iter()
+            .copied()
+            .filter(|member| !participants.contains(member))
+            .collect();
+        let is_leaving =
             |l: &MemberIncarnation| self.rows.get(&l.0).is_some_and(|r| r.is_leaving && r.incarnation == l.1);
-        let left_cleanly: Vec<NodeId> = left.iter().filter(|l| leaves(l)).map(|l| l.0).collect();
-        let known: Vec<(NodeId, Vec<u8>)> =
+        let left_cleanly: Vec<NodeId> = left.iter().filter(|l| is_leaving(l)).map(|l| l.0).collect();
+        let states: Vec<(NodeId, Vec<u8>)> =
             promises.iter().map(|(&id, p)| (id, p.quorum_state.clone())).collect();
         let mut view = View { id, quorate: false, members, left, left_cleanly };
         let active: Vec<NodeId> = view.active().collect();
@@ -649,19 +649,19 @@ impl Membership {
         let verdict = cx.judge.evaluate(&QuorumInput {
             members: &active,
             left_cleanly,
-            reported_states: &known,
+            reported_states: &states,
             continues,
         });
         view.quorate = verdict.quorate;
         let quorum_requests = promises.iter().map(|(&id, p)| (id, p.quorum_request)).collect();
-        let knows = |m: &&Member| {
+        let has_groups = |m: &&Member| {
             m.standing == MemberStanding::Continuing && promises.get(&m.id).is_some_and(|p| p.has_groups)
         };
         let mut active = view.members.iter().filter(|m| m.standing != MemberStanding::Stale);
-        // A continuing member that does not know the groups yet may learn them as the old view ends, like all continuing members.
+        // A continuing member that does not know the groups yet may still learn them from the rest of the old view's log.
         let continuing = active.clone().find(|m| m.standing == MemberStanding::Continuing);
-        let groups_sender = active.clone().find(knows).or(continuing).map(|m| m.id);
-        let groups_sender = groups_sender.filter(|_| !active.all(|m| knows(&m)));
+        let groups_sender = active.clone().find(has_groups).or(continuing).map(|m| m.id);
+        let groups_sender = groups_sender.filter(|_| !active.all(|m| has_groups(&m)));
         Install {
             view,
             log_cut: decision.log_cut,
@@ -673,7 +673,7 @@ impl Membership {
 
     pub(crate) fn handle_install(&mut self, cx: &mut Cx<'_>, from: NodeId, install: Install) {
         let ballot = install.view.id;
-        let promised = matches!(self.phase, ViewChangePhase::Promised { ballot: now, .. } if now == ballot);
+        let promised = matches!(self.phase, ViewChangePhase::Promised { ballot: b, .. } if b == ballot);
         if !promised || from.0 != ballot.proposer || install.view.member(self.config.me).is_none() {
             self.send(from, &MembershipMessage::Reject { ballot, promised: self.promised.epoch });
             return;
@@ -689,18 +689,18 @@ impl Membership {
             let incarnations = install.view.members.iter().map(|m| (m.id, m.incarnation));
             let members = incarnations.filter(|m| active.contains(&m.0)).collect();
             let is_participating = active.contains(&self.config.me);
-            let seen = if is_participating { &mut self.attempts } else { &mut self.past_views };
-            if seen.len() >= ATTEMPTS_MAX {
-                seen.remove(0);
+            let views = if is_participating { &mut self.attempts } else { &mut self.past_views };
+            if views.len() >= ATTEMPTS_MAX {
+                views.remove(0);
             }
             let lost = install.view.left.clone();
-            seen.push(AcceptedView { view: install.view.id, members, lost, log_cut: install.log_cut });
+            views.push(AcceptedView { view: install.view.id, members, lost, log_cut: install.log_cut });
         }
         cx.judge.adopt_state(&install.quorum_state);
         self.persist(cx, install.view.id);
     }
 
-    pub(crate) fn handle_view_accepted(&mut self, cx: &mut Cx<'_>, from: NodeId, ballot: ViewId) {
+    pub(crate) fn handle_accepted(&mut self, cx: &mut Cx<'_>, from: NodeId, ballot: ViewId) {
         let ViewChangePhase::Proposing(round) = &mut self.phase else { return };
         if round.ballot != ballot || !round.members.iter().any(|m| m.0 == from) {
             return;
@@ -722,7 +722,7 @@ impl Membership {
     }
 
     /// Installs the view of `ballot`, which all members have accepted.
-    pub(crate) fn committed(&mut self, cx: &mut Cx<'_>, ballot: ViewId) {
+    pub(crate) fn handle_commit(&mut self, cx: &mut Cx<'_>, ballot: ViewId) {
         if matches!(&self.phase, ViewChangePhase::Accepted { install, .. } if install.view.id == ballot)
             && let ViewChangePhase::Accepted { install, .. } =
                 std::mem::replace(&mut self.phase, ViewChangePhase::Operational)
@@ -733,15 +733,15 @@ impl Membership {
 
     fn install(&mut self, cx: &mut Cx<'_>, install: Install) {
         self.log("[TOTEM] entering RECOVERY state");
-        let Install { view, log_cut: cut, quorum_requests, groups_sender, .. } = install;
-        let own = view.member(self.config.me).map(|m| m.standing);
-        if view.quorate && own != Some(MemberStanding::Stale) {
-            self.step(&view, cut, own == Some(MemberStanding::Continuing));
+        let Install { view, log_cut, quorum_requests, groups_sender, .. } = install;
+        let standing = view.member(self.config.me).map(|m| m.standing);
+        if view.quorate && standing != Some(MemberStanding::Stale) {
+            self.switch_log(&view, log_cut, standing == Some(MemberStanding::Continuing));
         }
-        let gone: BTreeSet<NodeId> = self.absent_group_members(&view);
+        let departed: BTreeSet<NodeId> = self.absent_group_members(&view);
         self.log("[TOTEM] entering OPERATIONAL state");
         self.phase = ViewChangePhase::Operational;
-        (self.needs_new_view, self.has_link_reconnected, self.failures) = (false, false, 0);
+        (self.needs_new_view, self.has_link_reconnected, self.failed_rounds) = (false, false, 0);
         self.quorum_requests = quorum_requests.into_iter().collect();
         cx.judge.installed(&view);
         if view.quorate {
@@ -752,20 +752,20 @@ impl Membership {
         }
         self.outputs
             .push_back(MembershipOutput::View { view: view.clone(), position: self.delivered_position() });
-        let is_flowing = view.quorate && own != Some(MemberStanding::Stale);
-        // A node that accepted the view is reachable after all.
+        let is_flowing = view.quorate && standing != Some(MemberStanding::Stale);
+        // A node that has accepted the view is responsive again.
         self.unresponsive.retain(|&node, _| view.member(node).is_none());
         self.view = Some(view);
         if is_flowing {
             self.interrupted = false;
-            self.drop_from_groups(&gone);
-            self.resume(groups_sender);
+            self.drop_from_groups(&departed);
+            self.resubmit_pending(groups_sender);
         }
         self.publish_reachability();
-        let own = (self.config.me, self.config.incarnation);
+        let local = (self.config.me, self.config.incarnation);
         let incarnations = self.view.iter().flat_map(|v| &v.members).map(|m| (m.id, m.incarnation));
         if incarnations
-            .filter(|member| *member != own)
+            .filter(|member| *member != local)
             .any(|(id, incarnation)| self.links.get(&id) != Some(&incarnation))
         {
             // A member was lost while the view was being agreed on.
@@ -776,11 +776,11 @@ impl Membership {
     }
 
     /// Ends the old quorate view's log and starts the new view's.
-    fn step(&mut self, view: &View, cut: u64, continues: bool) {
+    fn switch_log(&mut self, view: &View, cut: u64, continues: bool) {
         if continues && let Some(primary) = &mut self.primary {
             // The cut is never beyond the log of a member that continues.
-            let reached = primary.truncate(cut);
-            debug_assert!(reached, "cut at {cut}, log from {} to {}", primary.delivered, primary.have());
+            let in_log = primary.truncate(cut);
+            debug_assert!(in_log, "cut at {cut}, log from {} to {}", primary.delivered, primary.log_end());
             self.deliver();
         } else {
             self.groups.clear();
@@ -802,8 +802,8 @@ impl Membership {
         self.groups.values().flatten().copied().filter(|id| !continues(id)).collect()
     }
 
-    /// Sends the entries that were waiting for a quorate view. If any member does not know the groups, those are sent first.
-    fn resume(&mut self, groups_sender: Option<NodeId>) {
+    /// Sends the entries that were waiting for a quorate view. If any member lacks the group memberships, they are sent first.
+    fn resubmit_pending(&mut self, groups_sender: Option<NodeId>) {
         let me = self.config.me;
         if let Some(primary) = self.primary.as_mut().filter(|p| groups_sender.is_some() && p.sequencer == me)
         {
@@ -812,7 +812,7 @@ impl Membership {
         if groups_sender == Some(me) {
             self.submit(0, EntryBody::Groups(self.groups.clone()));
         }
-        // Without a teacher, there are no groups to learn.
+        // If no member sends the groups, there is nothing to wait for.
         self.has_groups |= groups_sender.is_none();
         for (local, body) in self.pending.clone() {
             self.submit(local, body);

@@ -36,7 +36,8 @@ pub(crate) struct StatusRow {
     /// Increases when the node wants quorum to be judged again.
     #[serde(rename = "wish")]
     pub quorum_request: u64,
-    /// The node has stopped in all views up to this one, and their other members must stop too.
+    /// The latest view that the node has forfeited. The node no longer acts in that view or any earlier one, and the other members
+    /// must stop too.
     pub forfeits: Option<ViewId>,
     /// The node's votes.
     #[serde(rename = "weight")]

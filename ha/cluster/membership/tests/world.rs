@@ -22,8 +22,8 @@ impl QuorumJudge for Majority {
     fn encoded_state(&self) -> Vec<u8> {
         Vec::new()
     }
-    fn evaluate(&mut self, case: &QuorumInput<'_>) -> QuorumVerdict {
-        QuorumVerdict { quorate: case.members.len() * 2 > self.0, encoded_state: Vec::new() }
+    fn evaluate(&mut self, input: &QuorumInput<'_>) -> QuorumVerdict {
+        QuorumVerdict { quorate: input.members.len() * 2 > self.0, encoded_state: Vec::new() }
     }
     fn adopt_state(&mut self, _: &[u8]) {}
     fn installed(&mut self, _: &View) {}
@@ -53,26 +53,26 @@ struct Node {
     delivered: Vec<u64>,
     seen_messages: BTreeSet<u64>,
     sent: BTreeSet<u64>,
-    highest: Epoch,
+    highest_epoch: Epoch,
 }
 
 struct World {
     time: Timeline<SimEvent>,
     random: SeededRandom,
     nodes: BTreeMap<NodeId, Node>,
-    /// Writes may take longer than a round's timeout.
+    /// Whether writes may take longer than a round's timeout.
     disks_hang: bool,
     /// Pairs of nodes that cannot communicate.
     blocked_pairs: BTreeSet<(NodeId, NodeId)>,
     /// Link ends that have not yet noticed that their link is down.
     closing: BTreeSet<(NodeId, NodeId)>,
     /// The latest arrival time for each link and direction, which keeps links ordered. `None` if nothing more arrives.
-    last: BTreeMap<(u64, NodeId), Option<Mono>>,
+    last_arrival: BTreeMap<(u64, NodeId), Option<Mono>>,
     next_link: u64,
     next_message: u64,
     /// The messages that continuing members delivered between two quorate views.
     delivered_between_views: BTreeMap<(ViewId, ViewId), Vec<u64>>,
-    quorate: BTreeMap<Epoch, View>,
+    quorate_views: BTreeMap<Epoch, View>,
 }
 
 impl World {
@@ -90,7 +90,7 @@ impl World {
                 delivered: Vec::new(),
                 seen_messages: BTreeSet::new(),
                 sent: BTreeSet::new(),
-                highest: Epoch(0),
+                highest_epoch: Epoch(0),
             };
             (NodeId(id), node)
         };
@@ -101,11 +101,11 @@ impl World {
             disks_hang: true,
             blocked_pairs: BTreeSet::new(),
             closing: BTreeSet::new(),
-            last: BTreeMap::new(),
+            last_arrival: BTreeMap::new(),
             next_link: 1,
             next_message: 1,
             delivered_between_views: BTreeMap::new(),
-            quorate: BTreeMap::new(),
+            quorate_views: BTreeMap::new(),
         };
         for id in world.ids() {
             world.start(id);
@@ -117,13 +117,13 @@ impl World {
         self.nodes.keys().copied().collect()
     }
 
-    fn with(&mut self, id: NodeId, f: impl FnOnce(&mut Membership, &mut Cx<'_>)) {
+    fn with_node(&mut self, id: NodeId, f: impl FnOnce(&mut Membership, &mut Cx<'_>)) {
         let mut judge = Majority(self.nodes.len());
         let now = self.time.now();
         let node = self.nodes.get_mut(&id).unwrap();
-        let Some(machine) = &mut node.state_machine else { return };
-        f(machine, &mut Cx { now, judge: &mut judge });
-        self.outputs(id);
+        let Some(membership) = &mut node.state_machine else { return };
+        f(membership, &mut Cx { now, judge: &mut judge });
+        self.execute_outputs(id);
     }
 
     fn start(&mut self, id: NodeId) {
@@ -148,7 +148,7 @@ impl World {
         node.state_machine = Some(Membership::new(&mut Cx { now, judge: &mut judge }, config));
         (node.view, node.primary) = (None, None);
         (node.delivered, node.seen_messages, node.sent) = Default::default();
-        self.with(id, |m, cx| m.join(cx, "all"));
+        self.with_node(id, |m, cx| m.join(cx, "all"));
         for peer in self.ids() {
             self.connect(id, peer);
         }
@@ -172,7 +172,7 @@ impl World {
         for (node, peer) in [(a, b), (b, a)] {
             self.nodes.get_mut(&node).unwrap().links.insert(peer, link);
             let at = self.time.now() + self.random.time(Duration::ZERO, 3 * MS);
-            self.last.insert((link, node), Some(at));
+            self.last_arrival.insert((link, node), Some(at));
             self.time.at(at, SimEvent::Up { node, peer, link });
         }
     }
@@ -181,7 +181,7 @@ impl World {
     fn disconnect(&mut self, a: NodeId, b: NodeId) {
         for (node, peer) in [(a, b), (b, a)] {
             if let Some(link) = self.nodes.get_mut(&node).unwrap().links.remove(&peer) {
-                self.last.insert((link, node), None);
+                self.last_arrival.insert((link, node), None);
                 self.closing.insert((node, peer));
                 self.time.after(self.random.time(Duration::ZERO, 30 * MS), SimEvent::Down { node, peer });
             }
@@ -199,31 +199,32 @@ impl World {
         node.view = None;
     }
 
-    fn outputs(&mut self, id: NodeId) {
+    fn execute_outputs(&mut self, id: NodeId) {
         while let Some(output) =
             self.nodes.get_mut(&id).unwrap().state_machine.as_mut().and_then(|m| m.poll_output())
         {
             match output {
                 MembershipOutput::Send { to, bytes } => {
                     let Some(&link) = self.nodes[&id].links.get(&to) else { continue };
-                    let last = self.last.get(&(link, to)).copied().unwrap_or(Some(Mono::ZERO));
+                    let last = self.last_arrival.get(&(link, to)).copied().unwrap_or(Some(Mono::ZERO));
                     let Some(last) = last else { continue };
-                    let slow = if self.random.one_in(50) { 20 * MS } else { MS };
-                    let at = last.max(self.time.now() + self.random.time(Duration::ZERO, slow));
-                    self.last.insert((link, to), Some(at));
+                    let max_delay = if self.random.one_in(50) { 20 * MS } else { MS };
+                    let at = last.max(self.time.now() + self.random.time(Duration::ZERO, max_delay));
+                    self.last_arrival.insert((link, to), Some(at));
                     self.time.at(at, SimEvent::Message { from: id, to, link, bytes: bytes.into() });
                 }
                 MembershipOutput::Persist { number, stored } => {
-                    let slow = if self.disks_hang && self.random.one_in(100) { 500 * MS } else { 4 * MS };
-                    let done = self.time.now() + self.random.time(Duration::ZERO, slow);
+                    let max_delay =
+                        if self.disks_hang && self.random.one_in(100) { 500 * MS } else { 4 * MS };
+                    let completes_at = self.time.now() + self.random.time(Duration::ZERO, max_delay);
                     let node = self.nodes.get_mut(&id).unwrap();
-                    node.write_completes_at = node.write_completes_at.max(done);
+                    node.write_completes_at = node.write_completes_at.max(completes_at);
                     self.time.at(
                         node.write_completes_at,
                         SimEvent::Persisted { node: id, incarnation: node.incarnation, number, stored },
                     );
                 }
-                MembershipOutput::View { view, .. } => self.viewed(id, &view),
+                MembershipOutput::View { view, .. } => self.check_view(id, &view),
                 MembershipOutput::Deliver { from, bytes, .. } => {
                     let message = u64::from_le_bytes(bytes.try_into().unwrap());
                     assert_eq!(message >> 32, u64::from(from.0));
@@ -244,37 +245,47 @@ impl World {
         }
     }
 
-    fn viewed(&mut self, id: NodeId, view: &View) {
+    fn check_view(&mut self, id: NodeId, view: &View) {
         let node = self.nodes.get_mut(&id).unwrap();
-        assert!(view.id.epoch > node.highest, "{id}: epoch {} after {}", view.id.epoch, node.highest);
-        node.highest = view.id.epoch;
-        let own = view.member(id).unwrap().standing;
+        assert!(
+            view.id.epoch > node.highest_epoch,
+            "{id}: epoch {} after {}",
+            view.id.epoch,
+            node.highest_epoch
+        );
+        node.highest_epoch = view.id.epoch;
+        let standing = view.member(id).unwrap().standing;
         node.view = Some(view.clone());
-        if view.quorate && own != MemberStanding::Stale {
+        if view.quorate && standing != MemberStanding::Stale {
             let delivered = std::mem::take(&mut node.delivered);
             let before = node.primary.replace(view.clone());
-            let whole = std::mem::replace(
+            let was_in_group = std::mem::replace(
                 &mut node.was_in_group,
-                own == MemberStanding::Continuing
+                standing == MemberStanding::Continuing
                     && node.state_machine.as_ref().unwrap().group("all").contains(&id),
             );
-            if let Some(before) = before.filter(|_| own == MemberStanding::Continuing) {
-                let step = (before.id, view.id);
-                let same = match self.delivered_between_views.get(&step) {
-                    Some(same) if whole => *same == delivered,
+            if let Some(before) = before.filter(|_| standing == MemberStanding::Continuing) {
+                let transition = (before.id, view.id);
+                let same = match self.delivered_between_views.get(&transition) {
+                    Some(same) if was_in_group => *same == delivered,
                     Some(same) => same.ends_with(&delivered),
-                    None if whole => self.delivered_between_views.insert(step, delivered).is_none(),
+                    None if was_in_group => {
+                        self.delivered_between_views.insert(transition, delivered).is_none()
+                    }
                     None => true,
                 };
-                assert!(same, "{id}: delivered different messages than the other nodes within {step:?}");
+                assert!(
+                    same,
+                    "{id}: delivered different messages than the other nodes within {transition:?}"
+                );
             }
         }
         if view.quorate {
-            let same = self.quorate.entry(view.id.epoch).or_insert_with(|| view.clone());
+            let same = self.quorate_views.entry(view.id.epoch).or_insert_with(|| view.clone());
             assert_eq!(same, view, "two quorate views have the same epoch");
         }
-        if own == MemberStanding::Stale {
-            self.with(id, |m, cx| m.reset(cx));
+        if standing == MemberStanding::Stale {
+            self.with_node(id, |m, cx| m.reset(cx));
         }
     }
 
@@ -286,7 +297,7 @@ impl World {
             match self.time.next(due.min().unwrap_or(Mono::NEVER), until) {
                 TimelineStep::Event(event) => self.dispatch(event),
                 TimelineStep::Deadline => self.ids().into_iter().for_each(|id| {
-                    self.with(id, |m, cx| {
+                    self.with_node(id, |m, cx| {
                         if m.next_deadline() <= cx.now {
                             m.tick(cx);
                         }
@@ -301,25 +312,25 @@ impl World {
         match event {
             SimEvent::Message { from, to, link, bytes } => {
                 if self.nodes[&to].links.get(&from) == Some(&link) {
-                    self.with(to, |m, cx| m.handle_message(cx, from, &bytes));
+                    self.with_node(to, |m, cx| m.handle_message(cx, from, &bytes));
                 }
             }
             SimEvent::Persisted { node, incarnation, number, stored } => {
                 let n = self.nodes.get_mut(&node).unwrap();
                 if n.incarnation == incarnation && n.state_machine.is_some() {
                     n.stored = stored;
-                    self.with(node, |m, cx| m.persisted(cx, number));
+                    self.with_node(node, |m, cx| m.persisted(cx, number));
                 }
             }
             SimEvent::Up { node, peer, link } => {
                 if self.nodes[&node].links.get(&peer) == Some(&link) {
                     let incarnation = self.nodes[&peer].incarnation;
-                    self.with(node, |m, cx| m.peer_up(cx, peer, Incarnation(incarnation)));
+                    self.with_node(node, |m, cx| m.peer_up(cx, peer, Incarnation(incarnation)));
                 }
             }
             SimEvent::Down { node, peer } => {
                 self.closing.remove(&(node, peer));
-                self.with(node, |m, cx| m.peer_down(cx, peer));
+                self.with_node(node, |m, cx| m.peer_down(cx, peer));
             }
         }
     }
@@ -364,11 +375,11 @@ impl World {
             if self.nodes[&id].state_machine.is_some() && self.random.one_in(one_in) {
                 let message = u64::from(id.0) << 32 | self.next_message;
                 self.next_message += 1;
-                let mut taken = false;
-                self.with(id, |m, cx| {
-                    taken = m.broadcast(cx, "all", message.to_le_bytes().to_vec()).is_ok();
+                let mut is_accepted = false;
+                self.with_node(id, |m, cx| {
+                    is_accepted = m.broadcast(cx, "all", message.to_le_bytes().to_vec()).is_ok();
                 });
-                if taken {
+                if is_accepted {
                     self.nodes.get_mut(&id).unwrap().sent.insert(message);
                 }
             }
@@ -376,7 +387,7 @@ impl World {
     }
 }
 
-fn play(n: u32, seed: u64) {
+fn simulate(n: u32, seed: u64) {
     let mut world = World::new(n, seed);
     for _ in 0..40 {
         let until = world.time.now() + world.random.time(Duration::ZERO, 300 * MS);
@@ -407,9 +418,9 @@ fn play(n: u32, seed: u64) {
     world.broadcast_randomly(1);
     world.run(200 * MS);
     for (id, node) in &world.nodes {
-        let own = node.sent.iter().max().unwrap();
+        let last_sent = node.sent.iter().max().unwrap();
         assert!(
-            world.nodes.values().all(|n| n.seen_messages.contains(own)),
+            world.nodes.values().all(|n| n.seen_messages.contains(last_sent)),
             "not all nodes received the last message of {id}"
         );
     }
@@ -417,12 +428,12 @@ fn play(n: u32, seed: u64) {
 
 #[test]
 fn clusters_of_all_sizes_agree() {
-    each_seed(60, |seed| [1, 2, 3, 4, 5].into_iter().for_each(|n| play(n, seed)));
+    each_seed(60, |seed| [1, 2, 3, 4, 5].into_iter().for_each(|n| simulate(n, seed)));
 }
 
 #[test]
 fn sixteen_nodes_agree() {
     for seed in 1..4 {
-        play(16, seed);
+        simulate(16, seed);
     }
 }

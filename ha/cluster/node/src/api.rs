@@ -73,8 +73,8 @@ pub struct ConfigureReply {
 
 impl From<crate::ConfChange> for ConfigureReply {
     fn from(change: crate::ConfChange) -> Self {
-        let crate::ConfChange { from, to, deferred: later } = change;
-        ConfigureReply { from, to, deferred: later }
+        let crate::ConfChange { from, to, deferred } = change;
+        ConfigureReply { from, to, deferred }
     }
 }
 
@@ -112,7 +112,7 @@ pub struct ClusterStatus {
     pub quorum: Quorum,
     /// Whether `two_node` is set, so that the survivor of two nodes continues.
     pub two_node: bool,
-    /// Whether the node was in a quorate view and still holds its state from there.
+    /// Whether the node was in a quorate view and still holds state from that view.
     pub has_state: bool,
     /// The names of the groups that use the cluster on this node.
     pub subsystems: Vec<String>,
@@ -147,7 +147,7 @@ pub struct QuorumDeviceStatus {
 pub enum NodeStanding {
     /// The node is an active member.
     Member,
-    /// The node is present with stale state, and becomes active once it has discarded that.
+    /// The node is present with stale state, and becomes active once it has discarded that state.
     Stale,
     /// The node is absent.
     #[serde(rename = "away")]

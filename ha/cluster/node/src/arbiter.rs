@@ -1,10 +1,10 @@
 //! Judges views by quorum, and arbitrates the fence races of two-node clusters.
 //!
-//! Neither of two nodes is a majority. When they lose contact, each may try to fence the other, and the one that succeeds is
-//! quorate. If they reconnect before a device has been run, both continue as before. After that point, one of them may be powered
-//! off at any time. The judges' state therefore records who was in a *fence race*, and both nodes agree on which one discards its
-//! state: the one that is proven fenced, or else the only one against which fencing was started, or else the one with the higher
-//! ID.
+//! In a two-node cluster, neither node is a majority. When the nodes lose contact, each may try to fence the other, and the one
+//! that succeeds is quorate. If they reconnect before a fence device has been run, both continue as before. After that point, one
+//! of them may be powered off at any time. The judges' state therefore records who was in a *fence race*, and both nodes agree on
+//! which one discards its state: the one that is proven fenced, or else the only one against which fencing was started, or else the
+//! one with the higher ID.
 //!
 //! A node that *starts* alone also enters a fence race ([`crate::startup`]), because its peer may be running and quorate.
 //!
@@ -13,7 +13,8 @@
 //! view that is quorate only through the device ends before another partition can get the device:
 //!
 //! 1. The holder releases the device, or its lease expires on its own clock, before it does anything else. It immediately stops
-//!    in the view, and in any round that relies on its promise ([`ha_membership::Membership::revoke_view_quorum`]). Nothing more is agreed
+//! acting in the view, and leaves any round that relies on its promise ([`ha_membership::Membership::revoke_view_quorum`]). Nothing
+//! more is agreed
 //!    in that view, because every message needs all members.
 //! 2. The other members stop as soon as the holder tells them, or when they lose their links to it, which also covers a failed
 //!    holder. A view that is being agreed on at that time ends as soon as it begins. [`crate::Timing::handover`] bounds this
@@ -21,9 +22,10 @@
 //! 3. The next holder waits until the lease has expired on every clock, and then for the handover time, before it claims the
 //!    device (`ha_quorum::disk`).
 //!
-//! The device is a voter like the nodes. Whatever the holder stores for a view that needs the device, the device must persist
-//! before the holder replies ([`crate::NodeOutput::StoreRecord`]), and each new holder starts from that state ([`crate::Node::recall`]).
-//! The next partition therefore knows the last epoch, whose votes count, and that its own state is stale.
+//! The device is a voter like the nodes. If a view needs the device, the device must persist the holder's state for that view
+//! before the holder replies ([`crate::NodeOutput::StoreRecord`]), and each new holder starts from that state
+//! ([`crate::Node::adopt_device_record`]). The next partition therefore knows the last epoch and the set of voters, and can tell
+//! that its own state is stale.
 //!
 //! *The versions of cluster.conf* that have been issued are propagated in the same way ([`HighestVersion`]). A partition that never
 //! received the latest text may continue, and must not reuse its version number.
@@ -55,40 +57,40 @@ struct FenceRace {
 struct ArbiterState {
     quorum: Vec<u8>,
     races: Vec<FenceRace>,
-    /// The holder of the quorum device. A participant reports only itself, and a view's state has the result from all
-    /// participants.
+    /// The holder of the quorum device. In a participant's report, this can only be the participant itself. In a view's state, it
+    /// is whichever participant reported that it holds the device.
     device: Option<NodeId>,
     /// Whether the view would not be quorate without the device.
-    needed: bool,
+    #[serde(rename = "needed")]
+    needs_device: bool,
     #[serde(rename = "taken")]
     highest_version: HighestVersion,
 }
 
 fn decode(bytes: &[u8]) -> ArbiterState {
     match postcard::take_from_bytes(bytes) {
-        Ok((knowledge, [])) => knowledge,
+        Ok((state, [])) => state,
         _ => ArbiterState::default(),
     }
 }
 
 /// Whether `stored` is an intact encoded judge state, or is empty.
 pub fn is_valid_arbiter_state(stored: &[u8]) -> bool {
-    let is_valid = |k: &ArbiterState| k.quorum.is_empty() || ha_quorum::is_valid_state(&k.quorum);
-    stored.is_empty()
-        || matches!(postcard::take_from_bytes(stored), Ok((knowledge, [])) if is_valid(&knowledge))
+    let is_valid = |s: &ArbiterState| s.quorum.is_empty() || ha_quorum::is_valid_state(&s.quorum);
+    stored.is_empty() || matches!(postcard::take_from_bytes(stored), Ok((state, [])) if is_valid(&state))
 }
 
-fn encode(knowledge: &ArbiterState) -> Vec<u8> {
-    let encoded = postcard::to_stdvec(knowledge);
+fn encode(state: &ArbiterState) -> Vec<u8> {
+    let encoded = postcard::to_stdvec(state);
     debug_assert!(encoded.is_ok(), "serializing into a vector cannot fail");
     encoded.unwrap_or_default()
 }
 
 /// Returns the judge's state without the older half of its unconfirmed history, or `None` if there is nothing to drop.
-pub(crate) fn shorter(knowledge: &[u8]) -> Option<Vec<u8>> {
-    let knowledge = decode(knowledge);
-    let quorum = ha_quorum::shorter(&knowledge.quorum)?;
-    Some(encode(&ArbiterState { quorum, ..knowledge }))
+pub(crate) fn drop_oldest_attempts(encoded: &[u8]) -> Option<Vec<u8>> {
+    let state = decode(encoded);
+    let quorum = ha_quorum::drop_oldest_attempts(&state.quorum)?;
+    Some(encode(&ArbiterState { quorum, ..state }))
 }
 
 /// The judge that combines quorum, fence races and the quorum device.
@@ -112,19 +114,19 @@ pub(crate) struct Arbiter {
     loser: Option<NodeId>,
     /// Whether this node holds the quorum device.
     pub holds_device: bool,
-    /// The device's holder in the pending view and in the current view.
+    /// The quorum device's holder in the pending view (`.0`) and in the current view (`.1`).
     device: (Option<NodeId>, Option<NodeId>),
     /// Whether the pending view needs the device.
-    needed: bool,
+    needs_device: bool,
     /// The highest cluster.conf version among those that the views' judges reported and the one that this node uses.
     pub highest_version: HighestVersion,
     /// The highest cluster.conf version that this node may vote for, or has voted for without knowing the outcome.
-    open: HighestVersion,
+    highest_pending_version: HighestVersion,
 }
 
 impl Arbiter {
     pub fn new(me: NodeId, rules: QuorumRules, stored: &[u8]) -> Self {
-        let ArbiterState { quorum, highest_version: taken, .. } = decode(stored);
+        let ArbiterState { quorum, highest_version, .. } = decode(stored);
         let quorum = Quorum::new(rules, &quorum);
         Arbiter {
             me,
@@ -138,28 +140,28 @@ impl Arbiter {
             loser: None,
             holds_device: false,
             device: (None, None),
-            needed: false,
-            highest_version: taken,
-            open: HighestVersion::default(),
+            needs_device: false,
+            highest_version,
+            highest_pending_version: HighestVersion::default(),
         }
     }
 
     /// Records the cluster.conf versions that this node currently knows of.
     pub fn record_versions(&mut self, configuration: &Configuration) {
-        self.highest_version = self.highest_version.and(configuration.valid());
-        self.open = configuration.open();
+        self.highest_version = self.highest_version.merge(configuration.highest_used());
+        self.highest_pending_version = configuration.highest_pending();
     }
 
     /// Adopts the state that the quorum device has stored.
-    pub fn adopt_device_state(&mut self, knowledge: &[u8]) {
-        let ArbiterState { quorum, highest_version: taken, .. } = decode(knowledge);
+    pub fn adopt_device_state(&mut self, encoded: &[u8]) {
+        let ArbiterState { quorum, highest_version, .. } = decode(encoded);
         self.quorum.adopt_device_state(&quorum);
-        self.highest_version = self.highest_version.and(taken);
+        self.highest_version = self.highest_version.merge(highest_version);
     }
 
     /// Whether the pending view relies on this node holding the quorum device.
     pub fn view_relies_on_device(&self) -> bool {
-        self.needed && self.device.0 == Some(self.me)
+        self.needs_device && self.device.0 == Some(self.me)
     }
 
     /// Returns the holder of the quorum device, if the current view has the device's votes.
@@ -177,8 +179,8 @@ impl Arbiter {
         self.is_starting
     }
 
-    /// Returns the member of the current view that lost a fence race. Although membership admits it, it takes part in nothing
-    /// until it has discarded its state.
+    /// Returns the member of the current view that lost a fence race. The membership layer admits that member, but the member stays
+    /// inactive until it has discarded its state.
     pub fn loser(&self) -> Option<NodeId> {
         self.loser
     }
@@ -199,9 +201,9 @@ impl Arbiter {
     }
 
     /// Picks the member that must discard its state, from the fence races that participants brought into the view.
-    fn decide(&self, view: &View) -> Option<NodeId> {
-        let begun = self.offered_races.iter().filter(|f| f.has_run_device || f.won);
-        let winner = begun.max_by_key(|f| (f.won, std::cmp::Reverse(f.by)))?;
+    fn pick_loser(&self, view: &View) -> Option<NodeId> {
+        let started = self.offered_races.iter().filter(|race| race.has_run_device || race.won);
+        let winner = started.max_by_key(|race| (race.won, std::cmp::Reverse(race.by)))?;
         let continuing =
             |id: NodeId| view.member(id).is_some_and(|m| m.standing == MemberStanding::Continuing);
         let loser = view.members.iter().map(|m| m.id).find(|&id| id != winner.by && continuing(id));
@@ -217,48 +219,52 @@ impl QuorumJudge for Arbiter {
             quorum,
             races,
             device,
-            needed: false,
-            highest_version: self.highest_version.and(self.open),
+            needs_device: false,
+            highest_version: self.highest_version.merge(self.highest_pending_version),
         })
     }
 
-    fn evaluate(&mut self, case: &QuorumInput<'_>) -> QuorumVerdict {
-        let all: Vec<(NodeId, ArbiterState)> =
-            case.reported_states.iter().map(|(id, b)| (*id, decode(b))).collect();
-        let known: Vec<(NodeId, Vec<u8>)> = all.iter().map(|(id, k)| (*id, k.quorum.clone())).collect();
-        let device = all.iter().find(|(id, k)| k.device == Some(*id)).map(|(id, _)| *id);
-        let judged = |device| self.quorum.evaluate(&QuorumInput { reported_states: &known, ..*case }, device);
+    fn evaluate(&mut self, input: &QuorumInput<'_>) -> QuorumVerdict {
+        let states: Vec<(NodeId, ArbiterState)> =
+            input.reported_states.iter().map(|(id, b)| (*id, decode(b))).collect();
+        let quorum_states: Vec<(NodeId, Vec<u8>)> =
+            states.iter().map(|(id, s)| (*id, s.quorum.clone())).collect();
+        let device = states.iter().find(|(id, s)| s.device == Some(*id)).map(|(id, _)| *id);
+        let judged =
+            |device| self.quorum.evaluate(&QuorumInput { reported_states: &quorum_states, ..*input }, device);
         let decision = judged(device.is_some());
-        let needed = decision.quorate && device.is_some() && !judged(false).quorate;
-        (self.may_fence, self.is_starting) = (decision.may_fence && !decision.quorate, !case.continues);
+        let needs_device = decision.quorate && device.is_some() && !judged(false).quorate;
+        (self.may_fence, self.is_starting) = (decision.may_fence && !decision.quorate, !input.continues);
         self.outlives_fenced_peers = decision.outlives_fenced_peers;
         // Count only each participant's report of its own race, so a restarted node's race does not count.
-        let own = |(id, k): &(NodeId, ArbiterState)| k.races.iter().copied().find(|f| f.by == *id);
-        let races = all.iter().filter_map(own).collect();
-        let taken = all.iter().fold(HighestVersion::default(), |taken, (_, k)| taken.and(k.highest_version));
-        let knowledge = encode(&ArbiterState {
+        let own_race = |(id, s): &(NodeId, ArbiterState)| s.races.iter().copied().find(|f| f.by == *id);
+        let races = states.iter().filter_map(own_race).collect();
+        let highest_version = states.iter().fold(HighestVersion::default(), |highest_version, (_, s)| {
+            highest_version.merge(s.highest_version)
+        });
+        let encoded_state = encode(&ArbiterState {
             quorum: decision.encoded_state,
             races,
             device,
-            needed,
-            highest_version: taken,
+            needs_device,
+            highest_version,
         });
-        QuorumVerdict { quorate: decision.quorate, encoded_state: knowledge }
+        QuorumVerdict { quorate: decision.quorate, encoded_state }
     }
 
-    fn adopt_state(&mut self, knowledge: &[u8]) {
-        let knowledge = decode(knowledge);
-        self.quorum.adopt_state(&knowledge.quorum);
-        self.highest_version = self.highest_version.and(knowledge.highest_version);
-        (self.offered_races, self.device.0, self.needed) =
-            (knowledge.races, knowledge.device, knowledge.needed);
+    fn adopt_state(&mut self, state: &[u8]) {
+        let state = decode(state);
+        self.quorum.adopt_state(&state.quorum);
+        self.highest_version = self.highest_version.merge(state.highest_version);
+        (self.offered_races, self.device.0, self.needs_device) =
+            (state.races, state.device, state.needs_device);
     }
 
     fn installed(&mut self, view: &View) {
         let members: Vec<NodeId> = view.active().collect();
         self.device.1 = self.device.0.take();
         self.quorum.installed(&members, view.quorate, self.device.1.is_some());
-        self.loser = self.decide(view);
+        self.loser = self.pick_loser(view);
         self.offered_races.clear();
         self.is_alone = view.id.proposer == self.me.0 && members == [self.me];
         if view.quorate {
@@ -295,12 +301,12 @@ mod tests {
         let (newer, mut older) = (arbiter(1, 3), arbiter(2, 1));
         let other = ConfVersion::of(3, "another text");
         assert!(older.highest_version.allows(other));
-        let known = [(NodeId(1), newer.encoded_state()), (NodeId(2), older.encoded_state())];
+        let states = [(NodeId(1), newer.encoded_state()), (NodeId(2), older.encoded_state())];
         let members = [NodeId(1), NodeId(2)];
         let verdict = older.evaluate(&QuorumInput {
             members: &members,
             left_cleanly: &[],
-            reported_states: &known,
+            reported_states: &states,
             continues: true,
         });
         older.adopt_state(&verdict.encoded_state);

@@ -26,7 +26,7 @@ pub struct NodeCounters {
 #[derive(Debug, Default)]
 pub(crate) struct CounterTracker {
     pub counts: NodeCounters,
-    /// When each silent or lost node was last heard.
+    /// When the last heartbeat from each silent or lost node arrived.
     last_received: BTreeMap<NodeId, Mono>,
     /// The device requests that are outstanding.
     outstanding_requests: BTreeSet<u64>,
@@ -34,27 +34,27 @@ pub(crate) struct CounterTracker {
 
 impl CounterTracker {
     /// Records that a node has been silent for the given time.
-    pub fn record_late_heartbeat(&mut self, now: Mono, node: NodeId, silent: Duration) {
-        let silent = u64::try_from(silent.as_nanos()).unwrap_or(u64::MAX);
-        self.last_received.insert(node, Mono::from_nanos(now.as_nanos().saturating_sub(silent)));
+    pub fn record_late_heartbeat(&mut self, now: Mono, node: NodeId, silence: Duration) {
+        let silence = u64::try_from(silence.as_nanos()).unwrap_or(u64::MAX);
+        self.last_received.insert(node, Mono::from_nanos(now.as_nanos().saturating_sub(silence)));
     }
 
-    /// Records that the link to a node has ended. If the node fell silent, this happens `dead` after its last heartbeat.
-    pub fn down(&mut self, now: Mono, node: NodeId, dead: Duration) {
+    /// Records that the link to a node has ended. If the node fell silent, this happens `deadtime` after its last heartbeat.
+    pub fn record_link_down(&mut self, now: Mono, node: NodeId, deadtime: Duration) {
         let last_received = self.last_received.entry(node).or_insert(now);
-        // The node was late earlier, and has been heard since.
-        if now.since(*last_received) > dead * 2 {
+        // The entry is from an earlier late heartbeat, and the node has sent heartbeats since.
+        if now.since(*last_received) > deadtime * 2 {
             *last_received = now;
         }
     }
 
     /// Records that the link to a node is up again.
-    pub fn up(&mut self, node: NodeId) {
+    pub fn record_link_up(&mut self, node: NodeId) {
         self.last_received.remove(&node);
     }
 
     /// Records a new view.
-    pub fn viewed(&mut self, now: Mono, view: &View) {
+    pub fn record_view(&mut self, now: Mono, view: &View) {
         self.counts.views += 1;
         if !view.quorate {
             return;
@@ -100,15 +100,15 @@ mod tests {
         let mut tracker = CounterTracker::default();
         tracker.record_late_heartbeat(at(100), NodeId(2), ms(50));
         tracker.record_late_heartbeat(at(1250), NodeId(2), ms(250));
-        tracker.down(at(1500), NodeId(2), ms(500));
-        tracker.viewed(at(1520), &view(&[2], &[]));
+        tracker.record_link_down(at(1500), NodeId(2), ms(500));
+        tracker.record_view(at(1520), &view(&[2], &[]));
         assert_eq!((tracker.counts.views, tracker.counts.failover), (1, Some(ms(520))));
-        tracker.down(at(2000), NodeId(3), ms(500));
-        tracker.viewed(at(2010), &view(&[3], &[3]));
+        tracker.record_link_down(at(2000), NodeId(3), ms(500));
+        tracker.record_view(at(2010), &view(&[3], &[3]));
         assert_eq!(tracker.counts.failover, Some(ms(520)), "a clean leave is not a failover");
         tracker.record_late_heartbeat(at(3000), NodeId(4), ms(250));
-        tracker.down(at(9000), NodeId(4), ms(500));
-        tracker.viewed(at(9005), &view(&[4], &[]));
+        tracker.record_link_down(at(9000), NodeId(4), ms(500));
+        tracker.record_view(at(9005), &view(&[4], &[]));
         assert_eq!(tracker.counts.failover, Some(ms(5)), "the node sent heartbeats in between");
     }
 }

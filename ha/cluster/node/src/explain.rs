@@ -26,8 +26,8 @@ pub fn explain(cx: &Cx<'_>, node: &Node, about: Option<NodeId>) -> Vec<String> {
     };
     lines.extend(explain_absence(node, id));
     lines.extend(node.explain_fencing(cx, id));
-    lines.extend(explain_own_failure(node, id));
-    lines.extend(explain_own_fencing(node, id));
+    lines.extend(explain_failure_impact(node, id));
+    lines.extend(explain_fence_methods(node, id));
     lines
 }
 
@@ -45,7 +45,7 @@ fn explain_absence(node: &Node, id: NodeId) -> Option<String> {
     }
     let links = node.links();
     let link = links.iter().find(|l| l.id == id);
-    let all: Vec<String> =
+    let addresses: Vec<String> =
         node.addresses().get(&id).into_iter().flatten().map(|a| a.ip().to_string()).collect();
     Some(match link {
         Some(link) if link.incarnation.is_some() => {
@@ -59,7 +59,7 @@ fn explain_absence(node: &Node, id: NodeId) -> Option<String> {
         ),
         _ => format!(
             "{peer} is absent: no packets with this cluster's key arrive from {}. It is powered off, unreachable, or has a different key.",
-            all.join(" or ")
+            addresses.join(" or ")
         ),
     })
 }
@@ -82,8 +82,8 @@ fn explain_missing_votes(node: &Node) -> Option<String> {
     Some(format!("Missing votes: {missing}. They can come from {}.", absent.join(", ")))
 }
 
-/// Explains what the other members could do if this one died now.
-fn explain_own_failure(node: &Node, id: NodeId) -> Option<String> {
+/// Explains what the other members could do if member `id` failed now.
+fn explain_failure_impact(node: &Node, id: NodeId) -> Option<String> {
     let (conf, quorum) = (node.conf(), node.quorum());
     let name = &conf.node(id)?.name;
     let view = node.view()?;
@@ -100,40 +100,41 @@ fn explain_own_failure(node: &Node, id: NodeId) -> Option<String> {
     // The node's own votes are lost immediately. If it holds the device, so are the device's votes, until another member takes
     // it.
     let device = quorum.device.unwrap_or(0);
-    let later = quorum.total.saturating_sub(conf.node(id)?.votes);
-    let rest = if node.device_holder() == Some(id) { later.saturating_sub(device) } else { later };
-    let half = quorum.expected.is_multiple_of(2) && rest == quorum.expected / 2;
+    let after_takeover = quorum.total.saturating_sub(conf.node(id)?.votes);
+    let remaining =
+        if node.device_holder() == Some(id) { after_takeover.saturating_sub(device) } else { after_takeover };
+    let is_half = quorum.expected.is_multiple_of(2) && remaining == quorum.expected / 2;
     let lowest = conf.nodes.iter().filter(|n| n.votes > 0).map(|n| n.id).min();
-    let tie = conf.cman.auto_tie_breaker && half && lowest.is_some_and(|l| others.contains(&l));
-    let outcome = if rest >= quorum.quorum || tie {
-        format!("{rest} of {} votes would remain, and the other nodes would continue", quorum.expected)
-    } else if later >= quorum.quorum {
+    let tie = conf.cman.auto_tie_breaker && is_half && lowest.is_some_and(|l| others.contains(&l));
+    let outcome = if remaining >= quorum.quorum || tie {
+        format!("{remaining} of {} votes would remain, and the other nodes would continue", quorum.expected)
+    } else if after_takeover >= quorum.quorum {
         "the other nodes would continue as soon as one of them holds the quorum device".into()
     } else if conf.cman.two_node {
         "its peer would continue after fencing it".into()
     } else {
         format!(
-            "{rest} of {} votes would remain, but {} are needed, so the cluster would block",
+            "{remaining} of {} votes would remain, but {} are needed, so the cluster would block",
             quorum.expected, quorum.quorum
         )
     };
     Some(format!("If {name} failed now, {outcome}."))
 }
 
-/// Explains how the other members would fence this one.
-fn explain_own_fencing(node: &Node, id: NodeId) -> Option<String> {
-    let known = node.conf().node(id)?;
+/// Explains how the other members would fence member `id`.
+fn explain_fence_methods(node: &Node, id: NodeId) -> Option<String> {
+    let entry = node.conf().node(id)?;
     node.view().filter(|v| v.quorate && v.active().any(|m| m == id) && v.active().count() > 1)?;
     let devices = |m: &ha_conf::Method| {
-        let mut all: Vec<&str> = m.devices.iter().map(|d| d.name.as_str()).collect();
-        all.dedup();
-        format!("{} ({})", m.name, all.join(", "))
+        let mut names: Vec<&str> = m.devices.iter().map(|d| d.name.as_str()).collect();
+        names.dedup();
+        format!("{} ({})", m.name, names.join(", "))
     };
-    let methods: Vec<String> = known.methods.iter().map(devices).collect();
+    let methods: Vec<String> = entry.methods.iter().map(devices).collect();
     Some(if methods.is_empty() {
         format!(
             "It has no fence method, so takeover of its resources would wait until you run `fence_ack_manual {}`.",
-            known.name
+            entry.name
         )
     } else {
         format!(

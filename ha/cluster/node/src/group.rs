@@ -4,24 +4,24 @@
 //!   Node::join ──▶ Members, Active ──▶ Node::send ──▶ Message: delivered to every member in the same total order
 //!                     │      │
 //!                     │      └── no quorum ──▶ Suspended ──▶ Active again, or Evicted ──▶ Node::released ──▶ Members, without state
-//!                     └── a member departs ──▶ Members ─ ─ ─ ─ ─▶ Harmless: its resources may be taken over
+//!                     └── a member departs ──▶ Members ─ ─ ─ ─ ─▶ Fenced: its resources may be taken over
 //! ```
 //!
-//! From the time they join, all members receive the same [`GroupEvent::Members`], [`GroupEvent::Fenced`] and [`GroupEvent::Message`] events in
-//! the same order. A state that changes only through these events is therefore the same everywhere, and needs no leader. A member
-//! that joins later gets that state in a message from the existing members. `tests/group.rs` builds a three-node lock in this
-//! way, which survives the failure of its holder.
+//! From the time they join, all members receive the same [`GroupEvent::Members`], [`GroupEvent::Fenced`] and
+//! [`GroupEvent::Message`] events in the same order. A state that changes only through these events is therefore the same
+//! everywhere, and needs no leader. A member that joins later gets that state in a message from the existing members.
+//! `tests/group.rs` builds a three-node lock in this way, which survives the failure of its holder.
 //!
 //! *The lease.* A node may act (write to shared storage, grant a lock, reply to a client) from [`GroupEvent::Active`] to
-//! [`GroupEvent::Suspended`], and at any moment only until [`crate::Node::acts_until`]. This lease runs from the last heartbeat that
-//! every other member is known to have received, and expires before any of them can declare the node dead. It therefore also
-//! covers a node that was paused, and one that receives but cannot send. A node that is heard but is still left out of a view
-//! stops when it learns of that view. No device fences it before its silence would have timed out.
+//! [`GroupEvent::Suspended`], and at any moment only until [`crate::Node::lease_expiry`]. This lease runs from the last heartbeat
+//! that every other member is known to have received, and expires before any of them can declare the node dead. It therefore also
+//! covers a node that was paused, and one that receives but cannot send. A node that is left out of a view even though its
+//! heartbeats arrive stops when it learns of that view. No fence device is run against it until its lease must have expired.
 //!
 //! *Takeover.* Another node's resources may be taken over at [`GroupEvent::Fenced`], never earlier, because a departed node may still
-//! write. The event follows immediately if the member left voluntarily, and after fencing if it was lost. It names an
-//! incarnation, and all members receive it for the same incarnations, whether or not those were in the group, because the agreed
-//! fencing state determines them. [`GroupMembers::awaiting_fence`] lists the incarnations for which it is still pending.
+//! write. The event follows immediately if the member left voluntarily, and after fencing if it was lost. Each event names an
+//! incarnation, which need not have been in the group. All members receive the same events, because the events are derived from the
+//! agreed fencing state. [`GroupMembers::awaiting_fence`] lists the incarnations for which the event is still pending.
 //!
 //! *Admission.* A node becomes a member once it has been unfenced and its earlier incarnations are fenced. Until then,
 //! [`crate::Node::join`] and the node's messages wait. At cluster startup, every missing node must be fenced first, because it
@@ -32,7 +32,7 @@
 //! so that they can flush and hand over.
 //!
 //! *Messages* pass through every node of the view, whichever groups it is in. Each starts with its format version ([`VERSION`]).
-//! A node from a release without groups stores and forwards them as it always did, but is a member of no group. The other nodes'
+//! A node from a release without groups stores and forwards them, but is a member of no group. The other nodes'
 //! groups work as if it were absent, and none of their resources can move to it. A message with an unknown version is not
 //! delivered. A later release may send such messages once all members have announced support for them.
 
@@ -49,9 +49,9 @@ pub const GROUPS_MAX: usize = 64;
 pub const MESSAGE_BYTES_MAX: usize = 128 * 1024;
 /// The maximum total size of a node's undelivered messages, across all its groups.
 pub const IN_FLIGHT_BYTES_MAX: usize = 512 * 1024;
-/// The maximum number of those messages, which leaves capacity for fencing and cluster.conf.
+/// The maximum number of a node's undelivered group messages. The limit leaves capacity for fencing and cluster.conf.
 pub const IN_FLIGHT_MAX: usize = ha_membership::PENDING_MAX / 2;
-// All nodes may send to all others at the same moment, and the link queues must hold that.
+// All nodes may send to all others at the same moment, and the link queues must hold all those messages.
 const _: () = assert!(IN_FLIGHT_BYTES_MAX * NODES_MAX * 2 <= ha_link::QUEUE_BYTES_MAX);
 
 /// An event that a group member receives. Events arrive in order.
@@ -83,9 +83,9 @@ pub enum GroupEvent {
         /// A human-readable reason.
         reason: String,
     },
-    /// The last event. The member must release whatever it still holds and then leave the group ([`crate::Node::part`]), after
-    /// which this node leaves the cluster. A member that was not evicted may still send, and may act until
-    /// [`crate::Node::acts_until`].
+    /// The last event. The member must release whatever it still holds and then leave the group ([`crate::Node::leave_group`]),
+    /// after which this node leaves the cluster. A member that was not evicted may still send, and may act until
+    /// [`crate::Node::lease_expiry`].
     Ended {
         /// A human-readable reason.
         reason: String,
@@ -95,8 +95,8 @@ pub enum GroupEvent {
 /// A group's membership after a change.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupMembers {
-    /// The position in the total order, which is the same on all members. Each join has its own position. A reply to a joining
-    /// node names it, so that a reply to an earlier join of the same node is not mistaken for the current one.
+    /// The position in the total order, which is the same on all members. Each join has its own position. A reply to a joining node
+    /// includes this position, so that a reply to an earlier join of the same node is not mistaken for the current one.
     pub position: u64,
     /// All members, sorted by ID.
     pub all: Vec<NodeId>,
@@ -150,7 +150,7 @@ pub enum GroupSendError {
 pub(crate) trait Fencing {
     /// Returns a member's current incarnation, if it is known and has not ended.
     fn live_incarnation(&self, node: NodeId) -> Option<NodeIncarnation>;
-    /// Returns the nodes that may still cause damage, each with the last such incarnation.
+    /// Returns the nodes that may still write to shared storage, each with the last incarnation that may do so.
     fn awaiting_fence(&self) -> BTreeMap<NodeId, NodeIncarnation>;
 }
 
@@ -193,7 +193,7 @@ pub(crate) struct Groups {
     all: BTreeMap<String, JoinedGroup>,
     /// The pending operations, in request order.
     pending_ops: VecDeque<(String, PendingGroupOp)>,
-    /// The incarnations that may still cause damage, as all members have agreed.
+    /// The incarnations that may still write to shared storage, as all members have agreed.
     awaiting_fence: BTreeMap<NodeId, NodeIncarnation>,
     /// The number and total size of this node's undelivered messages.
     in_flight: (usize, usize),
@@ -229,18 +229,18 @@ impl Groups {
     }
 
     /// Returns the names of the groups that have a user.
-    pub fn used(&self) -> impl Iterator<Item = &str> {
+    pub fn in_use(&self) -> impl Iterator<Item = &str> {
         self.all.iter().filter(|(_, g)| !g.is_leaving).map(|(name, _)| name.as_str())
     }
 
     /// Leaves a group because its user has gone.
     pub fn leave(&mut self, group: &str) {
-        let Some(known) = self.all.get_mut(group).filter(|g| !g.is_leaving) else { return };
-        (known.is_leaving, known.is_release_pending) = (true, false);
-        let waits = |(name, operation): &(String, PendingGroupOp)| {
+        let Some(entry) = self.all.get_mut(group).filter(|g| !g.is_leaving) else { return };
+        (entry.is_leaving, entry.is_release_pending) = (true, false);
+        let is_pending_join = |(name, operation): &(String, PendingGroupOp)| {
             name == group && *operation == PendingGroupOp::Join
         };
-        if self.pending_ops.iter().any(waits) {
+        if self.pending_ops.iter().any(is_pending_join) {
             // The join was never announced.
             self.drop_pending_group_ops(group);
             self.all.remove(group);
@@ -263,15 +263,15 @@ impl Groups {
 
     /// Returns the next operation for the membership layer. A node that is not `admitted` yet joins no group.
     pub fn next_op(&mut self, admitted: bool) -> Option<(String, PendingGroupOp)> {
-        let waits = self
+        let must_wait = self
             .pending_ops
             .front()
             .is_none_or(|(_, operation)| !admitted && *operation == PendingGroupOp::Join);
-        if waits { None } else { self.pending_ops.pop_front() }
+        if must_wait { None } else { self.pending_ops.pop_front() }
     }
 
     /// Requeues an operation that the membership layer has no capacity for yet.
-    pub fn wait(&mut self, operation: (String, PendingGroupOp)) {
+    pub fn requeue(&mut self, operation: (String, PendingGroupOp)) {
         self.pending_ops.push_front(operation);
     }
 
@@ -300,38 +300,38 @@ impl Groups {
     /// Handles a delivered message. Returns false if its version is unknown.
     pub fn delivered(&mut self, group: &str, from: NodeId, bytes: Vec<u8>) -> bool {
         if from == self.me {
-            let (count, waiting) = self.in_flight;
-            self.in_flight = (count.saturating_sub(1), waiting.saturating_sub(bytes.len()));
+            let (count, total_bytes) = self.in_flight;
+            self.in_flight = (count.saturating_sub(1), total_bytes.saturating_sub(bytes.len()));
         }
-        let known = bytes.first() == Some(&VERSION);
+        let is_known_version = bytes.first() == Some(&VERSION);
         let receives_events = |g: &&JoinedGroup| g.receives_events(self.me) && g.members.contains_key(&from);
-        if known && self.all.get(group).filter(receives_events).is_some() {
+        if is_known_version && self.all.get(group).filter(receives_events).is_some() {
             let bytes = Bytes::from(bytes).slice(1..);
             self.pending_events.push((group.to_owned(), GroupEvent::Message { from, bytes }));
         }
-        known
+        is_known_version
     }
 
     /// Handles a group membership change from the membership layer.
-    pub fn changed(
+    pub fn handle_membership_change(
         &mut self,
         fencing: &impl Fencing,
         position: u64,
         group: &str,
         all: &[NodeId],
-        (joined, gone): (&[NodeId], &[NodeId]),
+        (joined, departed): (&[NodeId], &[NodeId]),
     ) {
-        let Some(known) = self.all.get_mut(group) else { return };
-        if known.is_leaving && gone.contains(&self.me) && !joined.contains(&self.me) {
+        let Some(entry) = self.all.get_mut(group) else { return };
+        if entry.is_leaving && departed.contains(&self.me) && !joined.contains(&self.me) {
             self.all.remove(group);
             return;
         }
-        let left: Vec<NodeIncarnation> = gone.iter().filter_map(|id| known.members.remove(id)).collect();
+        let left: Vec<NodeIncarnation> = departed.iter().filter_map(|id| entry.members.remove(id)).collect();
         // A joining node learns of all existing members.
         let new = if joined.contains(&self.me) { all } else { joined };
-        known.members.extend(new.iter().filter_map(|&id| Some((id, fencing.live_incarnation(id)?))));
-        let joined = joined.iter().filter_map(|id| known.members.get(id).cloned()).collect();
-        known.emit_event(
+        entry.members.extend(new.iter().filter_map(|&id| Some((id, fencing.live_incarnation(id)?))));
+        let joined = joined.iter().filter_map(|id| entry.members.get(id).cloned()).collect();
+        entry.emit_events(
             (self.me, group, position),
             (joined, left),
             (&[], &self.awaiting_fence),
@@ -340,19 +340,19 @@ impl Groups {
     }
 
     /// Handles a possible change in the fencing state.
-    pub fn fenced(&mut self, fencing: &impl Fencing, position: u64) {
+    pub fn handle_fencing_change(&mut self, fencing: &impl Fencing, position: u64) {
         let before = std::mem::replace(&mut self.awaiting_fence, fencing.awaiting_fence());
         let fenced: Vec<NodeIncarnation> =
             before.into_values().filter(|l| !self.awaiting_fence.contains_key(&l.node)).collect();
         for (name, group) in &mut self.all {
             // A fenced member's node may still be in the view. It is discarding its state, and storage refuses it.
-            let stays = |incarnation: &NodeIncarnation| {
+            let is_live = |incarnation: &NodeIncarnation| {
                 fencing.live_incarnation(incarnation.node).as_ref() == Some(incarnation)
             };
             let left: Vec<NodeIncarnation> =
-                group.members.values().filter(|incarnation| !stays(incarnation)).cloned().collect();
+                group.members.values().filter(|incarnation| !is_live(incarnation)).cloned().collect();
             group.members.retain(|_, incarnation| !left.contains(incarnation));
-            group.emit_event(
+            group.emit_events(
                 (self.me, name, position),
                 (Vec::new(), left),
                 (&fenced, &self.awaiting_fence),
@@ -361,16 +361,16 @@ impl Groups {
         }
     }
 
-    /// Tells the groups whether the node may act. If it may, `now` holds the epoch at which its incarnation joined and the view's
+    /// Tells the groups whether the node may act. If it may, `epochs` holds the epoch at which its incarnation joined and the view's
     /// epoch.
-    pub fn set_active(&mut self, now: Option<(Epoch, Epoch)>, incarnation: impl Fn() -> NodeIncarnation) {
+    pub fn set_active(&mut self, epochs: Option<(Epoch, Epoch)>, incarnation: impl Fn() -> NodeIncarnation) {
         for (name, group) in &mut self.all {
-            let now = now.filter(|_| group.receives_events(self.me) && !group.is_release_pending);
-            if group.active == now {
+            let epochs = epochs.filter(|_| group.receives_events(self.me) && !group.is_release_pending);
+            if group.active == epochs {
                 continue;
             }
-            group.active = now;
-            let event = now.map_or(GroupEvent::Suspended, |(_, epoch)| GroupEvent::Active {
+            group.active = epochs;
+            let event = epochs.map_or(GroupEvent::Suspended, |(_, epoch)| GroupEvent::Active {
                 incarnation: incarnation(),
                 epoch,
             });
@@ -433,7 +433,7 @@ impl JoinedGroup {
 
     /// Emits the membership change, followed by `Fenced` for everything in `fenced` and for each departed member that is not in
     /// `awaiting_fence`.
-    fn emit_event(
+    fn emit_events(
         &self,
         (me, name, position): (NodeId, &str, u64),
         (joined, left): (Vec<NodeIncarnation>, Vec<NodeIncarnation>),
@@ -492,8 +492,8 @@ mod tests {
 
     impl FakeFencing {
         fn all() -> FakeFencing {
-            let alive = [ME, OTHER, THIRD].map(|id| (id, incarnation_of(id, 1))).into();
-            FakeFencing { live_incarnations: alive, ..FakeFencing::default() }
+            let live_incarnations = [ME, OTHER, THIRD].map(|id| (id, incarnation_of(id, 1))).into();
+            FakeFencing { live_incarnations, ..FakeFencing::default() }
         }
 
         /// Marks the node as lost, so that it may still write.
@@ -525,51 +525,51 @@ mod tests {
     }
 
     /// Joins node `me` to the group as the last member of `all`.
-    fn join_as_last_member(known: &FakeFencing, me: NodeId, all: &[NodeId]) -> Groups {
+    fn join_as_last_member(fencing: &FakeFencing, me: NodeId, all: &[NodeId]) -> Groups {
         let mut groups = Groups::new(me);
-        groups.fenced(known, POSITION);
+        groups.handle_fencing_change(fencing, POSITION);
         groups.join("g").unwrap();
         assert_eq!(
             (groups.next_op(false), groups.next_op(true)),
             (None, Some(("g".into(), PendingGroupOp::Join)))
         );
-        groups.changed(known, POSITION, "g", all, (&[me], &[]));
-        let awaiting_fence: Vec<NodeIncarnation> = known.awaiting_fence.values().cloned().collect();
+        groups.handle_membership_change(fencing, POSITION, "g", all, (&[me], &[]));
+        let awaiting_fence: Vec<NodeIncarnation> = fencing.awaiting_fence.values().cloned().collect();
         assert_eq!(events(&mut groups), [members(all, &[me], &[], &awaiting_fence)]);
         groups
     }
 
     #[test]
     fn joining_member_sees_the_same_pending_fences() {
-        let mut known = FakeFencing::all();
-        let mut old = join_as_last_member(&known, ME, &[ME, OTHER]);
-        known.mark_failed(OTHER);
-        old.fenced(&known, POSITION);
-        old.changed(&known, POSITION, "g", &[ME], (&[], &[OTHER]));
+        let mut fencing = FakeFencing::all();
+        let mut old = join_as_last_member(&fencing, ME, &[ME, OTHER]);
+        fencing.mark_failed(OTHER);
+        old.handle_fencing_change(&fencing, POSITION);
+        old.handle_membership_change(&fencing, POSITION, "g", &[ME], (&[], &[OTHER]));
         assert_eq!(events(&mut old), [members(&[ME], &[], &[OTHER], &[incarnation_of(OTHER, 1)])]);
-        let mut new = join_as_last_member(&known, THIRD, &[ME, THIRD]);
-        old.changed(&known, POSITION, "g", &[ME, THIRD], (&[THIRD], &[]));
+        let mut new = join_as_last_member(&fencing, THIRD, &[ME, THIRD]);
+        old.handle_membership_change(&fencing, POSITION, "g", &[ME, THIRD], (&[THIRD], &[]));
         assert_eq!(events(&mut old), [members(&[ME, THIRD], &[THIRD], &[], &[incarnation_of(OTHER, 1)])]);
-        known.awaiting_fence.clear();
+        fencing.awaiting_fence.clear();
         for groups in [&mut old, &mut new] {
-            groups.fenced(&known, POSITION);
+            groups.handle_fencing_change(&fencing, POSITION);
             assert_eq!(events(groups), [GroupEvent::Fenced(incarnation_of(OTHER, 1))]);
-            groups.fenced(&known, POSITION);
+            groups.handle_fencing_change(&fencing, POSITION);
             assert_eq!(events(groups), [], "once");
         }
     }
 
     #[test]
     fn fenced_incarnation_is_excluded_while_its_node_still_runs() {
-        let mut known = FakeFencing::all();
-        let mut old = join_as_last_member(&known, ME, &[ME, OTHER]);
+        let mut fencing = FakeFencing::all();
+        let mut old = join_as_last_member(&fencing, ME, &[ME, OTHER]);
         // The node is being fenced manually, and is still running.
-        known.awaiting_fence.insert(OTHER, incarnation_of(OTHER, 1));
-        old.fenced(&known, POSITION);
+        fencing.awaiting_fence.insert(OTHER, incarnation_of(OTHER, 1));
+        old.handle_fencing_change(&fencing, POSITION);
         assert_eq!(events(&mut old), []);
-        known = FakeFencing { awaiting_fence: BTreeMap::new(), ..known };
-        known.live_incarnations.remove(&OTHER);
-        old.fenced(&known, POSITION);
+        fencing = FakeFencing { awaiting_fence: BTreeMap::new(), ..fencing };
+        fencing.live_incarnations.remove(&OTHER);
+        old.handle_fencing_change(&fencing, POSITION);
         assert_eq!(
             events(&mut old),
             [members(&[ME], &[], &[OTHER], &[]), GroupEvent::Fenced(incarnation_of(OTHER, 1))]
@@ -579,17 +579,17 @@ mod tests {
         // The membership layer lists the node in the group until it has rejoined.
         let mut new = Groups::new(THIRD);
         new.join("g").unwrap();
-        new.changed(&known, POSITION, "g", &[ME, OTHER, THIRD], (&[THIRD], &[]));
+        new.handle_membership_change(&fencing, POSITION, "g", &[ME, OTHER, THIRD], (&[THIRD], &[]));
         assert_eq!(events(&mut new), [members(&[ME, THIRD], &[THIRD], &[], &[])]);
-        old.changed(&known, POSITION, "g", &[ME], (&[], &[OTHER]));
+        old.handle_membership_change(&fencing, POSITION, "g", &[ME], (&[], &[OTHER]));
         assert_eq!(events(&mut old), []);
     }
 
     #[test]
     fn cleanly_leaving_member_needs_no_fencing() {
-        let known = FakeFencing::all();
-        let mut groups = join_as_last_member(&known, ME, &[ME, OTHER]);
-        groups.changed(&known, POSITION, "g", &[ME], (&[], &[OTHER]));
+        let fencing = FakeFencing::all();
+        let mut groups = join_as_last_member(&fencing, ME, &[ME, OTHER]);
+        groups.handle_membership_change(&fencing, POSITION, "g", &[ME], (&[], &[OTHER]));
         assert_eq!(
             events(&mut groups),
             [members(&[ME], &[], &[OTHER], &[]), GroupEvent::Fenced(incarnation_of(OTHER, 1))]
@@ -602,8 +602,8 @@ mod tests {
         assert_eq!(groups.send("h", b"1"), Err(GroupSendError::NoMember));
         let long = vec![0; MESSAGE_BYTES_MAX + 1];
         assert_eq!(groups.send("g", &long), Err(GroupSendError::TooLong(long.len())));
-        let taken = std::iter::from_fn(|| groups.send("g", &long[1..]).ok()).count();
-        assert_eq!((taken, groups.send("g", &long[1..])), (3, Err(GroupSendError::Full)));
+        let accepted = std::iter::from_fn(|| groups.send("g", &long[1..]).ok()).count();
+        assert_eq!((accepted, groups.send("g", &long[1..])), (3, Err(GroupSendError::Full)));
         let Some((_, PendingGroupOp::Send(bytes))) = groups.next_op(false) else {
             panic!("expected a pending Send")
         };
@@ -643,18 +643,18 @@ mod tests {
 
     #[test]
     fn evicted_node_rejoins_after_all_groups_are_released() {
-        let known = FakeFencing::all();
-        let mut groups = join_as_last_member(&known, ME, &[ME]);
-        let own = || incarnation_of(ME, 1);
-        let now = Some((Epoch(1), Epoch(3)));
-        groups.set_active(now, own);
-        groups.set_active(now, own);
+        let fencing = FakeFencing::all();
+        let mut groups = join_as_last_member(&fencing, ME, &[ME]);
+        let local = || incarnation_of(ME, 1);
+        let epochs = Some((Epoch(1), Epoch(3)));
+        groups.set_active(epochs, local);
+        groups.set_active(epochs, local);
         groups.evict("it was fenced");
-        groups.set_active(None, own);
+        groups.set_active(None, local);
         let evicted = GroupEvent::Evicted { reason: "it was fenced".into() };
         assert_eq!(
             events(&mut groups),
-            [GroupEvent::Active { incarnation: own(), epoch: Epoch(3) }, evicted]
+            [GroupEvent::Active { incarnation: local(), epoch: Epoch(3) }, evicted]
         );
         assert!(groups.is_release_pending() && groups.send("g", b"1") == Err(GroupSendError::NoMember));
         groups.release("g");
@@ -665,8 +665,8 @@ mod tests {
             Some(("g".into(), PendingGroupOp::Join)),
             "the node rejoins as a new member"
         );
-        groups.changed(&known, POSITION, "g", &[ME], (&[ME], &[]));
-        groups.set_active(now, own);
+        groups.handle_membership_change(&fencing, POSITION, "g", &[ME], (&[ME], &[]));
+        groups.set_active(epochs, local);
         assert_eq!(events(&mut groups).len(), 2);
     }
 }

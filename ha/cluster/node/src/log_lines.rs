@@ -17,30 +17,30 @@ fn rings(addresses: &Addresses, node: NodeId) -> String {
 }
 
 /// Describes the changes from the previous view to this one.
-pub(crate) fn configuration(
+pub(crate) fn view_change(
     addresses: &Addresses,
-    before: &[(NodeId, Incarnation)],
+    previous: &[(NodeId, Incarnation)],
     view: &View,
 ) -> Vec<String> {
-    let now: Vec<(NodeId, Incarnation)> = view.members.iter().map(|m| (m.id, m.incarnation)).collect();
+    let current: Vec<(NodeId, Incarnation)> = view.members.iter().map(|m| (m.id, m.incarnation)).collect();
     let without = |all: &[(NodeId, Incarnation)], others: &[(NodeId, Incarnation)]| {
         all.iter().filter(|m| !others.contains(m)).map(|m| m.0).collect::<Vec<_>>()
     };
-    let ids: Vec<String> = now.iter().map(|m| m.0.to_string()).collect();
+    let ids: Vec<String> = current.iter().map(|m| m.0.to_string()).collect();
     let quorate = if view.quorate { "quorate" } else { "not quorate" };
     let mut lines = vec![format!("[TOTEM] view {}: nodes {}, {quorate}", view.id, ids.join(" "))];
     let mut section = |title: &str, nodes: Vec<NodeId>| {
         lines.push(format!("[CLM] {title}:"));
         lines.extend(nodes.into_iter().map(|n| format!("[CLM] \t{}", rings(addresses, n))));
     };
-    section("New Configuration", now.iter().map(|m| m.0).collect());
-    section("Members Left", without(before, &now));
-    section("Members Joined", without(&now, before));
+    section("New Configuration", current.iter().map(|m| m.0).collect());
+    section("Members Left", without(previous, &current));
+    section("Members Joined", without(&current, previous));
     lines
 }
 
 /// Returns the line that says whether this partition provides service.
-pub(crate) fn component(quorate: bool) -> &'static str {
+pub(crate) fn primary_component(quorate: bool) -> &'static str {
     if quorate {
         "[SYNC] This node is within the primary component and will provide service."
     } else {
@@ -62,11 +62,12 @@ pub(crate) const STORAGE_HUNG_REASON: &str =
     "local stable storage is not responding, so this node cannot participate in the cluster";
 
 /// Formats the warning about a late heartbeat.
-pub(crate) fn late_heartbeat(name: &str, silent: Duration) -> String {
-    format!("heartbeat: WARN: Late heartbeat: Node {name}: interval {} ms", silent.as_millis())
+pub(crate) fn late_heartbeat(name: &str, silence: Duration) -> String {
+    format!("heartbeat: WARN: Late heartbeat: Node {name}: interval {} ms", silence.as_millis())
 }
 
-/// Formats the line about a peer that was started with an earlier cluster.conf. New totem timers apply only from its next start.
+/// Formats the line about a peer that still uses the longer deadtime of an earlier cluster.conf. New totem timers apply only after
+/// the peer restarts.
 pub(crate) fn longer_deadtime(name: &str, deadtime: Duration) -> String {
     format!(
         "[TOTEM] {name} was started with a longer token timeout; until it restarts, it is declared dead after {} ms of silence",
@@ -75,7 +76,7 @@ pub(crate) fn longer_deadtime(name: &str, deadtime: Duration) -> String {
 }
 
 /// Returns the reason why this node discards its state.
-pub(crate) fn stale(standing: MemberStanding) -> &'static str {
+pub(crate) fn discard_reason(standing: MemberStanding) -> &'static str {
     match standing {
         MemberStanding::Stale => {
             "the other nodes continued without this node; discarding its state and rejoining"
@@ -87,7 +88,7 @@ pub(crate) fn stale(standing: MemberStanding) -> &'static str {
 }
 
 /// Formats the line about a peer whose incarnation is not later than one already seen.
-pub(crate) fn refused(name: &str, incarnation: Incarnation, latest: Incarnation) -> String {
+pub(crate) fn peer_rejected(name: &str, incarnation: Incarnation, latest: Incarnation) -> String {
     format!(
         "[TOTEM] rejecting {name}: it connected as incarnation {}, but incarnation {} was already seen. Either its \
          /var/lib/plinth/cluster/state is an old copy, or another host claims to be {name}. If it is an old copy, remove that file on \
@@ -97,7 +98,7 @@ pub(crate) fn refused(name: &str, incarnation: Incarnation, latest: Incarnation)
 }
 
 /// Formats the problem that `peer` has seen a later incarnation of this node.
-pub(crate) fn outdated(peer: &str, is_new: bool) -> String {
+pub(crate) fn rejected_by_peer(peer: &str, is_new: bool) -> String {
     let (cause, repair) = if is_new {
         ("this node was reinstalled while its clock was behind", "")
     } else {

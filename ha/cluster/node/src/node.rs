@@ -38,7 +38,7 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LeaveStage {
     /// The node is not leaving.
-    In,
+    Staying,
     /// The node waits for the users of its groups to release their resources and leave.
     LeavingGroups,
     /// The node waits for the others to agree that its votes no longer count.
@@ -62,8 +62,8 @@ pub struct Node {
     membership: Membership,
     arbiter: Arbiter,
     device_lease: QuorumDeviceLease,
-    last_man: LastManStanding,
-    start: StartupState,
+    last_man_standing: LastManStanding,
+    startup: StartupState,
     fence: Fence,
     configuration: Configuration,
     /// The write that must complete before this node may vote for the offered cluster.conf.
@@ -71,10 +71,10 @@ pub struct Node {
     /// The broadcasts for the node's internal groups that the membership layer has not accepted yet.
     queued_broadcasts: VecDeque<(&'static str, Vec<u8>)>,
     /// The members of the last reported view.
-    before: Vec<(NodeId, Incarnation)>,
+    previous_members: Vec<(NodeId, Incarnation)>,
     /// The last reported quorum state and its reason.
     quorate: Option<(bool, String)>,
-    /// Whether the node must discard its state. It takes part in nothing until it has.
+    /// Whether the node must discard its state. It stays inactive until it has done so.
     evicted: bool,
     /// Whether the driver has yet to confirm that the state was discarded.
     is_discard_pending: bool,
@@ -115,12 +115,12 @@ fn rules(conf: &ClusterConf) -> QuorumRules {
         two_node: cman.two_node,
         wait_for_all: cman.wait_for_all.unwrap_or(false),
         auto_tie_breaker: cman.auto_tie_breaker,
-        lower: cman.lower_after_fence.unwrap_or(true),
+        lower_after_fence: cman.lower_after_fence.unwrap_or(true),
     }
 }
 
 /// Configures `last_man_standing`. Its default window is 10 s (votequorum(5)).
-fn last_man(conf: &ClusterConf) -> LastManStanding {
+fn last_man_standing(conf: &ClusterConf) -> LastManStanding {
     let ms = conf.cman.last_man_standing_window.unwrap_or(10_000);
     LastManStanding::new(conf.cman.last_man_standing.then(|| Duration::from_millis(ms.into())))
 }
@@ -137,7 +137,7 @@ impl Node {
     pub fn new(cx: &mut Cx<'_>, config: NodeConfig) -> Self {
         let NodeConfig { me, incarnation, key, conf, addresses, stored, mark, file } = config;
         let timing = Timing::of(&conf);
-        let link = LinkConfig {
+        let link_config = LinkConfig {
             cluster: conf.name.clone(),
             me,
             incarnation,
@@ -145,7 +145,7 @@ impl Node {
             peers: peers(me, &conf, &addresses),
             timers: timing.timers,
         };
-        let member = MembershipConfig {
+        let membership_config = MembershipConfig {
             me,
             incarnation,
             votes: conf.node(me).map_or(0, |n| n.votes),
@@ -162,7 +162,7 @@ impl Node {
         let mut arbiter = Arbiter::new(me, rules(&conf), &stored.quorum_state);
         arbiter.record_versions(&configuration);
         let mut membership_cx = ha_membership::Cx { now: cx.now, judge: &mut arbiter };
-        let mut membership = Membership::new(&mut membership_cx, member);
+        let mut membership = Membership::new(&mut membership_cx, membership_config);
         membership.join(&mut membership_cx, FENCE_GROUP);
         membership.join(&mut membership_cx, CONFIGURATION_GROUP);
         let mut fence = Fence::new(fence_cx(cx), me, &conf);
@@ -171,26 +171,26 @@ impl Node {
             me,
             incarnation,
             timing,
-            links: Links::new(&mut link_cx(cx), link),
+            links: Links::new(&mut link_cx(cx), link_config),
             membership,
             arbiter,
             device_lease: QuorumDeviceLease::default(),
-            last_man: last_man(&conf),
-            start: StartupState::new(mark),
+            last_man_standing: last_man_standing(&conf),
+            startup: StartupState::new(mark),
             fence,
             configuration,
             pending_persist: None,
             conf,
             addresses,
             queued_broadcasts: VecDeque::new(),
-            before: Vec::new(),
+            previous_members: Vec::new(),
             quorate: None,
             evicted: false,
             is_discard_pending: false,
             groups: Groups::new(me),
             lease: None,
             lease_lapsed_in: None,
-            leave_stage: LeaveStage::In,
+            leave_stage: LeaveStage::Staying,
             is_new: stored.is_new(),
             refused_by: BTreeSet::new(),
             counter_tracker: CounterTracker::default(),
@@ -222,24 +222,24 @@ impl Node {
         self.process_outputs(cx);
     }
 
-    /// Reports that an [`NodeOutput::Persist`] is durable.
+    /// Reports that a [`NodeOutput::Persist`] is durable.
     pub fn persisted(&mut self, cx: &mut Cx<'_>, number: u64) {
         self.check_leases(cx);
-        let number = self.device_lease.stored(number);
-        self.stored(cx, number);
+        let number = self.device_lease.mark_stored_locally(number);
+        self.complete_persist(cx, number);
         self.process_outputs(cx);
     }
 
-    fn stored(&mut self, cx: &Cx<'_>, number: Option<u64>) {
+    fn complete_persist(&mut self, cx: &Cx<'_>, number: Option<u64>) {
         if let Some(number) = number {
-            self.member(cx, |m, cx| m.persisted(cx, number));
+            self.with_membership(cx, |m, cx| m.persisted(cx, number));
         }
-        if self.pending_persist.take_if(|number| self.device_lease.has(*number)).is_some() {
+        if self.pending_persist.take_if(|number| self.device_lease.is_durable(*number)).is_some() {
             self.configuration.conf_offer_checked(None);
         }
     }
 
-    /// Reports the result of an [`NodeOutput::Run`]. Pass `Ok` only if the device reported success.
+    /// Reports the result of a [`NodeOutput::Run`]. Pass `Ok` only if the device reported success.
     pub fn device_done(&mut self, cx: &mut Cx<'_>, id: u64, result: Result<(), String>) {
         self.counter_tracker.record_device_result(id, result.is_ok());
         self.check_leases(cx);
@@ -256,7 +256,7 @@ impl Node {
         }
     }
 
-    /// Reports that an [`NodeOutput::Run`] could not reach its storage server, and that this node uses no iSCSI disk.
+    /// Reports that a [`NodeOutput::Run`] could not reach its storage server, and that this node uses no iSCSI disk.
     pub fn unused_storage_unreachable(&mut self, cx: &mut Cx<'_>, id: u64, reason: String) {
         self.counter_tracker.record_device_result(id, false);
         self.check_leases(cx);
@@ -273,7 +273,7 @@ impl Node {
             self.process_outputs(cx);
         }
         if self.membership.next_deadline() <= cx.now {
-            self.member(cx, |m, cx| m.tick(cx));
+            self.with_membership(cx, |m, cx| m.tick(cx));
         }
         if self.fence.next_deadline() <= cx.now {
             self.fence.tick(fence_cx(cx));
@@ -281,8 +281,8 @@ impl Node {
         if self.configuration.next_deadline() <= cx.now {
             self.configuration.tick(cx.now);
         }
-        if let Some(away) = self.last_man.no_longer_expected(cx.now) {
-            self.stop_expecting(cx, &away);
+        if let Some(absent) = self.last_man_standing.no_longer_expected(cx.now) {
+            self.stop_expecting(cx, &absent);
         }
         self.process_outputs(cx);
     }
@@ -293,16 +293,17 @@ impl Node {
             LeaveStage::Resigning(until) | LeaveStage::Requested(until) | LeaveStage::Announcing(until) => {
                 until
             }
-            LeaveStage::In | LeaveStage::LeavingGroups | LeaveStage::Left => Mono::NEVER,
+            LeaveStage::Staying | LeaveStage::LeavingGroups | LeaveStage::Left => Mono::NEVER,
         };
         if self.leave_stage == LeaveStage::Left {
             return self.links.next_deadline();
         }
-        let parts = self.membership.next_deadline().min(self.fence.next_deadline());
-        let parts = parts.min(self.configuration.next_deadline()).min(self.last_man.next_deadline());
+        let earliest = self.membership.next_deadline().min(self.fence.next_deadline());
+        let earliest =
+            earliest.min(self.configuration.next_deadline()).min(self.last_man_standing.next_deadline());
         let renew = self.lease.map_or(Mono::NEVER, |lease| lease.renew);
-        let parts = parts.min(self.device_lease.expiry()).min(renew);
-        leave_deadline.min(parts).min(self.links.next_deadline())
+        let earliest = earliest.min(self.device_lease.expiry()).min(renew);
+        leave_deadline.min(earliest).min(self.links.next_deadline())
     }
 
     /// Returns the next datagram to send. After any other call, call this until it returns `None`.
@@ -315,7 +316,7 @@ impl Node {
         self.outputs.pop_front()
     }
 
-    /// Reports that the storage refuses this node, which has therefore been fenced, possibly without being told.
+    /// Reports that the storage rejects this node. The node has therefore been fenced, possibly without being told.
     pub fn refused(&mut self, cx: &mut Cx<'_>) {
         self.check_leases(cx);
         self.evict("the storage rejects this node, so it has been fenced; discarding its state");
@@ -337,16 +338,16 @@ impl Node {
     /// need not be fenced. [`NodeEvent::Left`] follows.
     pub fn leave(&mut self, cx: &mut Cx<'_>) {
         self.check_leases(cx);
-        if !matches!(self.leave_stage, LeaveStage::In | LeaveStage::Resigning(_)) {
+        if !matches!(self.leave_stage, LeaveStage::Staying | LeaveStage::Resigning(_)) {
             return;
         }
         self.leave_stage = LeaveStage::LeavingGroups;
         self.groups.end_all("this node is leaving the cluster");
-        let waits: Vec<&str> = self.groups.used().collect();
-        if !waits.is_empty() {
+        let groups_in_use: Vec<&str> = self.groups.in_use().collect();
+        if !groups_in_use.is_empty() {
             self.log(format!(
                 "[CPG] waiting to leave these groups before leaving the cluster: {}",
-                waits.join(", ")
+                groups_in_use.join(", ")
             ));
         }
         self.process_outputs(cx);
@@ -369,7 +370,7 @@ impl Node {
         self.check_leases(cx);
         if self.is_active() && self.arbiter.quorum.resign(self.me) {
             self.leave_stage = LeaveStage::Resigning(cx.now + LEAVE_TIMEOUT);
-            self.member(cx, |m, cx| m.force_view_proposal(cx));
+            self.with_membership(cx, |m, cx| m.force_view_proposal(cx));
             self.process_outputs(cx);
         } else {
             self.leave(cx);
@@ -380,7 +381,7 @@ impl Node {
     /// know about the resignation.
     fn continue_resigning(&mut self, cx: &mut Cx<'_>, quorate: bool) {
         if quorate && self.arbiter.quorum.counts(self.me) {
-            self.member(cx, |m, cx| m.force_view_proposal(cx));
+            self.with_membership(cx, |m, cx| m.force_view_proposal(cx));
         } else {
             self.leave(cx);
         }
@@ -391,7 +392,7 @@ impl Node {
         if matches!(self.leave_stage, LeaveStage::Requested(_)) {
             self.log(format!("[CMAN] {} is leaving the cluster", self.name(self.me)));
             self.leave_stage = LeaveStage::Announcing(cx.now + LEAVE_TIMEOUT);
-            self.member(cx, |m, cx| m.shut_down(cx));
+            self.with_membership(cx, |m, cx| m.shut_down(cx));
         }
     }
 
@@ -399,7 +400,7 @@ impl Node {
     pub fn set_expected(&mut self, cx: &mut Cx<'_>, expected: u32) -> Result<(), ExpectedVotesError> {
         self.check_leases(cx);
         self.arbiter.quorum.set_expected(expected)?;
-        self.member(cx, |m, cx| m.reevaluate_quorum(cx));
+        self.with_membership(cx, |m, cx| m.reevaluate_quorum(cx));
         self.process_outputs(cx);
         Ok(())
     }
@@ -428,7 +429,7 @@ impl Node {
         result
     }
 
-    fn member<T>(
+    fn with_membership<T>(
         &mut self,
         cx: &Cx<'_>,
         f: impl FnOnce(&mut Membership, &mut ha_membership::Cx<'_>) -> T,
@@ -462,7 +463,7 @@ impl Node {
             } else if let Some(output) = self.membership.poll_output() {
                 self.handle_membership_output(cx, output);
             } else if let Some(output) = self.fence.poll_output() {
-                self.fenced(cx, output);
+                self.handle_fence_output(cx, output);
             } else if !self.send_queued_broadcast(cx)
                 && !self.submit_next_group_op(cx)
                 && !self.advance_leave_stage(cx)
@@ -477,8 +478,8 @@ impl Node {
     }
 
     fn notify_quorum_change(&mut self, quorate: bool, reason: String) {
-        let before = self.quorate.replace((quorate, reason.clone())).map(|previous| previous.0);
-        if before != Some(quorate) {
+        let was_quorate = self.quorate.replace((quorate, reason.clone())).map(|previous| previous.0);
+        if was_quorate != Some(quorate) {
             self.log(log_lines::quorum(quorate, &reason));
             self.emit_event(NodeEvent::Quorum { quorate, reason });
         }
@@ -489,7 +490,7 @@ impl Node {
         let is_flushed =
             self.groups.has_no_pending_ops() || self.evicted || !self.membership.is_operational();
         match self.leave_stage {
-            LeaveStage::LeavingGroups if self.groups.used().next().is_none() && is_flushed => {
+            LeaveStage::LeavingGroups if self.groups.in_use().next().is_none() && is_flushed => {
                 self.request_clean_leave(cx);
                 true
             }
@@ -512,8 +513,8 @@ impl Node {
             LeaveStage::Announcing(until) if until <= cx.now || self.links.is_flushed() => {
                 self.links.close(&mut link_cx(cx));
                 self.leave_stage = LeaveStage::Left;
-                let others = self.before.iter().map(|(id, _)| *id).filter(|id| *id != self.me);
-                self.outputs.extend(self.start.record_clean_leave(others).map(NodeOutput::Mark));
+                let others = self.previous_members.iter().map(|(id, _)| *id).filter(|id| *id != self.me);
+                self.outputs.extend(self.startup.record_clean_leave(others).map(NodeOutput::Mark));
                 self.emit_event(NodeEvent::Left);
                 true
             }
@@ -528,7 +529,7 @@ impl Node {
             self.fence.deliver_own_broadcast(fence_cx(cx), &bytes);
             return true;
         }
-        match self.member(cx, |m, cx| m.broadcast(cx, group, bytes.clone())) {
+        match self.with_membership(cx, |m, cx| m.broadcast(cx, group, bytes.clone())) {
             Ok(()) => true,
             Err(BroadcastError::Full) => {
                 self.queued_broadcasts.push_front((group, bytes));

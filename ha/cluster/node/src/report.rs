@@ -22,9 +22,9 @@ struct JoinTime {
 /// The information that status replies need in addition to the node's own state.
 #[derive(Debug, Default)]
 pub struct StatusReporter {
-    since: BTreeMap<NodeId, JoinTime>,
+    join_times: BTreeMap<NodeId, JoinTime>,
     has_state: bool,
-    lines: VecDeque<String>,
+    fence_lines: VecDeque<String>,
     /// The current status of the quorum device.
     pub device: Option<QuorumDeviceStatus>,
     /// This host's current problems, one sentence each.
@@ -36,24 +36,25 @@ impl StatusReporter {
     pub fn record_output(&mut self, me: NodeId, unix: u64, output: &NodeOutput) {
         match output {
             NodeOutput::FenceLog(line) => {
-                self.lines.push_back(format!("{unix} {line}"));
-                let surplus = self.lines.len().saturating_sub(LINES_MAX);
-                self.lines.drain(..surplus);
+                self.fence_lines.push_back(format!("{unix} {line}"));
+                let surplus = self.fence_lines.len().saturating_sub(LINES_MAX);
+                self.fence_lines.drain(..surplus);
             }
-            NodeOutput::Event(NodeEvent::View(view)) => self.view(me, unix, view),
+            NodeOutput::Event(NodeEvent::View(view)) => self.record_view(me, unix, view),
             _ => {}
         }
     }
 
-    fn view(&mut self, me: NodeId, unix: u64, view: &View) {
-        self.since.retain(|id, since| view.member(*id).is_some_and(|m| m.incarnation == since.incarnation));
+    fn record_view(&mut self, me: NodeId, unix: u64, view: &View) {
+        self.join_times
+            .retain(|id, joined| view.member(*id).is_some_and(|m| m.incarnation == joined.incarnation));
         for m in &view.members {
-            let now = JoinTime { incarnation: m.incarnation, epoch: view.id.epoch.0, unix };
+            let join_time = JoinTime { incarnation: m.incarnation, epoch: view.id.epoch.0, unix };
             // A member that is fresh or stale takes part only from now on.
             if m.standing == MemberStanding::Continuing {
-                self.since.entry(m.id).or_insert(now);
+                self.join_times.entry(m.id).or_insert(join_time);
             } else {
-                self.since.insert(m.id, now);
+                self.join_times.insert(m.id, join_time);
             }
         }
         let standing = view.member(me).map(|m| m.standing);
@@ -86,31 +87,31 @@ impl StatusReporter {
             has_state: self.has_state,
             subsystems: fence.into_iter().chain(node.groups().map(str::to_owned)).collect(),
             disk: self.device.clone(),
-            nodes: all.into_iter().map(|id| self.node(node, id)).collect(),
+            nodes: all.into_iter().map(|id| self.node_status(node, id)).collect(),
             budget: node.timing().budget().into(),
             problems: self.problems.clone(),
         }
     }
 
-    fn node(&self, node: &Node, id: NodeId) -> api::NodeStatus {
-        let known = node.conf().node(id);
+    fn node_status(&self, node: &Node, id: NodeId) -> api::NodeStatus {
+        let entry = node.conf().node(id);
         let standing = match node.view().and_then(|v| v.member(id)).map(|m| m.standing) {
             None => api::NodeStanding::Absent,
             Some(MemberStanding::Stale) => api::NodeStanding::Stale,
             Some(MemberStanding::Continuing | MemberStanding::Fresh) => api::NodeStanding::Member,
         };
-        let since = self.since.get(&id);
+        let joined = self.join_times.get(&id);
         api::NodeStatus {
             id,
-            name: known.map_or_else(|| format!("Node{id}"), |n| n.name.clone()),
-            votes: known.map_or(0, |n| n.votes),
-            configured: known.is_some(),
+            name: entry.map_or_else(|| format!("Node{id}"), |n| n.name.clone()),
+            votes: entry.map_or(0, |n| n.votes),
+            configured: entry.is_some(),
             standing,
-            joined_unix: since.map(|s| s.unix),
-            joined_at: since.map_or(0, |s| s.epoch),
+            joined_unix: joined.map(|s| s.unix),
+            joined_at: joined.map_or(0, |s| s.epoch),
             usable: node.is_usable(id),
-            methods: known.into_iter().flat_map(|n| n.methods.iter().map(|m| m.name.clone())).collect(),
-            unfence: known.is_some_and(|n| !n.unfence.is_empty()),
+            methods: entry.into_iter().flat_map(|n| n.methods.iter().map(|m| m.name.clone())).collect(),
+            unfence: entry.is_some_and(|n| !n.unfence.is_empty()),
             paths: paths(node, id),
         }
     }
@@ -133,7 +134,7 @@ impl StatusReporter {
 
     /// Builds the reply to `fence.log`.
     pub fn fence_log(&self) -> Vec<String> {
-        self.lines.iter().cloned().collect()
+        self.fence_lines.iter().cloned().collect()
     }
 }
 

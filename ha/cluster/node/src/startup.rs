@@ -1,6 +1,6 @@
 //! Decides how a starting node treats the nodes that it does not find.
 //!
-//! Nodes that were shut down gracefully, or that were still running when this node was, are probably just slow to start, so this
+//! Nodes that were shut down gracefully, or that were still running when this node left, are probably just slow to start, so this
 //! node waits longer for them. That does not prove that they are down, because they may have run without this node in the
 //! meantime.
 //!
@@ -14,7 +14,7 @@
 //! | alone and quorate | fences its peer, which had been fenced or had left |
 //! | together with its peer | fences its peer after a delay, the higher node later than the lower one |
 //! | after it had lost its peer, without having fenced it | waits, because the peer has probably continued |
-//! | before it ever had quorum | waits, because the peer may still be being set up |
+//! | before it ever had quorum | waits, because the peer's setup may not be finished |
 //!
 //! A waiting node continues when its peer joins, or when an operator confirms that the peer is off (`fence_ack_manual`). If the
 //! nodes keep fencing each other anyway because the network stays partitioned, each waits longer after every unclean shutdown.
@@ -26,10 +26,11 @@ use base::cluster::View;
 use base::{Incarnation, NodeId};
 use serde::{Deserialize, Serialize};
 
-/// The head start of a node that was alone over one that was not, and of the lower node over the higher one. It exceeds the
-/// difference in boot time between hosts that are powered on together.
+/// The head start that decides which node fences first. A node that was alone goes before one that was not, and the lower node goes
+/// before the higher one. The head start exceeds the difference in boot time between hosts that are powered on together.
 const HEAD_START: Duration = Duration::from_secs(20);
-/// The delay after a second unclean shutdown in a row, and its maximum. It doubles each time.
+/// The minimum and maximum backoff. The minimum applies after the second unclean shutdown in a row, and doubles with each further
+/// one.
 const RESTART_BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(3600));
 
 /// The last state that a node of a two-node cluster saw.
@@ -57,11 +58,11 @@ pub struct StartupRecord {
     /// The number of consecutive incarnations that ended uncleanly while alone, counting this one as if it ended now.
     #[serde(rename = "falls")]
     pub unclean_shutdowns: u32,
-    /// The nodes that were separated from this one by a clean leave on either side, and that it has not met since.
+    /// The nodes that have not shared a view with this node since either they or this node left cleanly.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     #[serde(rename = "parted")]
     pub separated_cleanly: BTreeSet<NodeId>,
-    /// A peer has seen this incarnation of the node before it was reinstalled: the next start must use a later one.
+    /// An incarnation number that a peer saw before this node was reinstalled. The next start must use a higher one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub used_incarnation: Option<u64>,
 }
@@ -82,11 +83,11 @@ impl StartupRecord {
     }
 }
 
-/// The marks of the previous incarnation and of this one.
+/// The startup records of the previous incarnation and of this one.
 #[derive(Clone, Debug)]
 pub(crate) struct StartupState {
-    before: StartupRecord,
-    now: StartupRecord,
+    previous: StartupRecord,
+    current: StartupRecord,
     /// The number of consecutive unclean shutdowns before this incarnation.
     unclean_shutdowns: u32,
     /// Whether the node has not been in a quorate view since it started.
@@ -94,19 +95,19 @@ pub(crate) struct StartupState {
 }
 
 impl StartupState {
-    pub fn new(before: StartupRecord) -> StartupState {
+    pub fn new(previous: StartupRecord) -> StartupState {
         let unclean_shutdowns =
-            if before.last == LastPeerState::Alone { before.unclean_shutdowns } else { 0 };
-        StartupState { now: before.clone(), before, unclean_shutdowns, is_starting: true }
+            if previous.last == LastPeerState::Alone { previous.unclean_shutdowns } else { 0 };
+        StartupState { current: previous.clone(), previous, unclean_shutdowns, is_starting: true }
     }
 
     /// See [`StartupRecord::max_wait`]. A node that has discarded its state gets `None`, because it was fenced and its peer has continued.
     pub fn max_wait(&self, is_lower: bool) -> Option<Duration> {
-        self.before.max_wait(is_lower).filter(|_| self.is_starting)
+        self.previous.max_wait(is_lower).filter(|_| self.is_starting)
     }
 
-    /// Records a new view. Returns the mark to persist, if it has changed.
-    pub fn viewed(&mut self, last: Option<LastPeerState>) -> Option<StartupRecord> {
+    /// Records the peer's state in a new view. Returns the record to persist, if it has changed.
+    pub fn record_peer_state(&mut self, last: Option<LastPeerState>) -> Option<StartupRecord> {
         let last = last?;
         self.is_starting = false;
         if last == LastPeerState::Both {
@@ -114,39 +115,39 @@ impl StartupState {
         }
         let unclean_shutdowns =
             if last == LastPeerState::Alone { self.unclean_shutdowns.saturating_add(1) } else { 0 };
-        self.update_record(StartupRecord { last, unclean_shutdowns, ..self.now.clone() })
+        self.update_record(StartupRecord { last, unclean_shutdowns, ..self.current.clone() })
     }
 
     /// Records that nodes have joined or left.
     pub fn record_view(&mut self, view: &View) -> Option<StartupRecord> {
-        let mut record = self.now.clone();
+        let mut record = self.current.clone();
         record.separated_cleanly.extend(&view.left_cleanly);
         record.separated_cleanly.retain(|id| view.member(*id).is_none());
         self.update_record(record)
     }
 
     /// Records that a missing node was fenced, so it was not just slow.
-    pub fn fenced(&mut self, node: NodeId) -> Option<StartupRecord> {
-        let mut record = self.now.clone();
+    pub fn record_fenced(&mut self, node: NodeId) -> Option<StartupRecord> {
+        let mut record = self.current.clone();
         record.separated_cleanly.remove(&node);
         self.update_record(record)
     }
 
     /// See [`StartupRecord::used_incarnation`].
-    pub fn outdated(&mut self, latest: Incarnation) -> Option<StartupRecord> {
-        let used_incarnation = self.now.used_incarnation.max(Some(latest.0));
-        self.update_record(StartupRecord { used_incarnation, ..self.now.clone() })
+    pub fn record_used_incarnation(&mut self, latest: Incarnation) -> Option<StartupRecord> {
+        let used_incarnation = self.current.used_incarnation.max(Some(latest.0));
+        self.update_record(StartupRecord { used_incarnation, ..self.current.clone() })
     }
 
     /// Records that this node is leaving `others` cleanly.
     pub fn record_clean_leave(&mut self, others: impl IntoIterator<Item = NodeId>) -> Option<StartupRecord> {
-        let mut record = StartupRecord { unclean_shutdowns: 0, ..self.now.clone() };
+        let mut record = StartupRecord { unclean_shutdowns: 0, ..self.current.clone() };
         record.separated_cleanly.extend(others);
         self.update_record(record)
     }
 
     fn update_record(&mut self, record: StartupRecord) -> Option<StartupRecord> {
-        (std::mem::replace(&mut self.now, record.clone()) != record).then_some(record)
+        (std::mem::replace(&mut self.current, record.clone()) != record).then_some(record)
     }
 }
 
@@ -156,54 +157,66 @@ mod tests {
 
     const S: Duration = Duration::from_secs(1);
 
-    fn next(before: &StartupRecord, seen: &[LastPeerState], leaves: bool) -> StartupRecord {
-        let mut start = StartupState::new(before.clone());
-        for last in seen {
-            start.viewed(Some(*last));
+    fn simulate_incarnation(
+        previous: &StartupRecord,
+        peer_states: &[LastPeerState],
+        leaves: bool,
+    ) -> StartupRecord {
+        let mut state = StartupState::new(previous.clone());
+        for last in peer_states {
+            state.record_peer_state(Some(*last));
         }
         if leaves {
-            start.record_clean_leave([]);
+            state.record_clean_leave([]);
         }
-        start.now
+        state.current
     }
 
     #[test]
     fn startup_wait_depends_on_last_peer_state() {
         let never = StartupRecord::default();
         assert_eq!(never.max_wait(true), None);
-        let both = next(&never, &[LastPeerState::Both], false);
+        let both = simulate_incarnation(&never, &[LastPeerState::Both], false);
         assert_eq!([true, false].map(|lower| both.max_wait(lower)), [Some(20 * S), Some(40 * S)]);
-        assert_eq!(next(&both, &[LastPeerState::Race], false).max_wait(true), None);
-        assert_eq!(next(&both, &[LastPeerState::Race], true).max_wait(true), None);
-        let alone = next(&both, &[LastPeerState::Both, LastPeerState::Race, LastPeerState::Alone], false);
+        assert_eq!(simulate_incarnation(&both, &[LastPeerState::Race], false).max_wait(true), None);
+        assert_eq!(simulate_incarnation(&both, &[LastPeerState::Race], true).max_wait(true), None);
+        let alone = simulate_incarnation(
+            &both,
+            &[LastPeerState::Both, LastPeerState::Race, LastPeerState::Alone],
+            false,
+        );
         assert_eq!(alone.max_wait(false), Some(Duration::ZERO));
         // The node restarts repeatedly, and is alone each time.
         let mut record = alone;
         let backoffs = [60, 120, 240, 480, 960, 1920, 3600, 3600];
         for seconds in backoffs {
-            record = next(&record, &[LastPeerState::Alone], false);
+            record = simulate_incarnation(&record, &[LastPeerState::Alone], false);
             assert_eq!(record.max_wait(true), Some(seconds * S));
         }
         assert_eq!(
-            next(&record, &[LastPeerState::Alone], true).max_wait(true),
+            simulate_incarnation(&record, &[LastPeerState::Alone], true).max_wait(true),
             Some(Duration::ZERO),
             "a clean shutdown resets the backoff"
         );
-        assert_eq!(next(&record, &[LastPeerState::Both, LastPeerState::Alone], false).unclean_shutdowns, 1);
+        assert_eq!(
+            simulate_incarnation(&record, &[LastPeerState::Both, LastPeerState::Alone], false)
+                .unclean_shutdowns,
+            1
+        );
     }
 
     #[test]
     fn startup_fencing_is_disabled_after_a_view_with_the_peer() {
-        let mut start =
+        let mut state =
             StartupState::new(StartupRecord { last: LastPeerState::Alone, ..StartupRecord::default() });
-        assert!(start.max_wait(true).is_some());
-        assert_eq!(start.viewed(None), None);
-        assert!(start.max_wait(true).is_some());
+        assert!(state.max_wait(true).is_some());
+        assert_eq!(state.record_peer_state(None), None);
+        assert!(state.max_wait(true).is_some());
         assert_eq!(
-            start.viewed(Some(LastPeerState::Both)),
+            state.record_peer_state(Some(LastPeerState::Both)),
             Some(StartupRecord { last: LastPeerState::Both, ..StartupRecord::default() })
         );
-        assert_eq!(start.viewed(Some(LastPeerState::Both)), None);
-        assert_eq!(start.max_wait(true), None);
+        assert_eq!(state.record_peer_state(Some(LastPeerState::Both)), None);
+        assert_eq!(state.max_wait(true), None);
     }
 }

@@ -10,11 +10,12 @@ use ha_link::Timers;
 const SETTLE_DELAY: Duration = Duration::from_millis(10);
 /// The timeout for a round of agreement, which includes two writes to stable storage on each member.
 const CONSENSUS_TIMEOUT: Duration = Duration::from_millis(200);
-/// How long such a write may take before the others continue without the member. A busy disk is no reason to be fenced.
+/// How long a member's write to stable storage may take before the other members continue without it. A busy disk is no reason to
+/// be fenced.
 const PERSIST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The maximum default heartbeat interval, whatever the token is, because a failed path is abandoned only after a few missed
-/// heartbeats.
+/// The maximum default heartbeat interval, regardless of the token timeout. The cap exists because a failed path is abandoned only
+/// after a few missed heartbeats.
 const KEEPALIVE_MAX: Duration = Duration::from_millis(250);
 /// The maximum default time for which a newly started node waits for others.
 const JOIN_WAIT_MAX: Duration = Duration::from_secs(2);
@@ -41,28 +42,28 @@ impl Timing {
     /// come from RHCS may stall for a second now and then.
     pub fn of(conf: &ClusterConf) -> Timing {
         let ms = |value: Option<u32>| value.map(|ms| Duration::from_millis(u64::from(ms.max(1))));
-        let given = &conf.timers;
-        let deadtime = Duration::from_millis(given.dead_after().into());
+        let configured = &conf.timers;
+        let deadtime = Duration::from_millis(configured.dead_after().into());
         // A node's lease runs from the last heartbeat that its peers received, so infrequent heartbeats would leave it no time to
         // act.
-        let keepalive = ms(given.keepalive.map(|keepalive| keepalive.min(given.keepalive_max())));
+        let keepalive = ms(configured.keepalive.map(|keepalive| keepalive.min(configured.keepalive_max())));
         let keepalive = keepalive.unwrap_or((deadtime / 10).min(KEEPALIVE_MAX));
-        let warntime = ms(given.warntime).unwrap_or(deadtime / 2);
-        let consensus = ms(given.consensus).unwrap_or(CONSENSUS_TIMEOUT);
+        let warntime = ms(configured.warntime).unwrap_or(deadtime / 2);
+        let consensus = ms(configured.consensus).unwrap_or(CONSENSUS_TIMEOUT);
         let post_fail_delay = Duration::from_secs(u64::from(conf.fence_daemon.post_fail_delay));
         Timing {
             timers: Timers { keepalive, warntime, deadtime },
             consensus,
             persist_timeout: consensus.max(PERSIST_TIMEOUT),
             settle_delay: SETTLE_DELAY,
-            join: ms(given.initdead).unwrap_or((deadtime * 2).min(JOIN_WAIT_MAX)),
+            join: ms(configured.initdead).unwrap_or((deadtime * 2).min(JOIN_WAIT_MAX)),
             post_fail_delay,
         }
     }
 
     /// Returns the longest time for which a view's other members continue after the quorum device's holder has released it or
     /// fallen silent. They stop when they are told, possibly on the second attempt, or when they lose their links to the holder.
-    /// Earlier releases send ten heartbeats per deadtime.
+    /// The heartbeat interval counts as at least a tenth of the deadtime, which is the interval that earlier releases use.
     pub fn handover(&self) -> Duration {
         self.timers.deadtime + self.timers.keepalive.max(self.timers.deadtime / 10) * 2
     }
@@ -128,8 +129,8 @@ mod tests {
             times("<heartbeat keepalive=\"1\" deadtime=\"30\" initdead=\"60\"/>"),
             [1000, 15_000, 30_000, 60_000]
         );
-        let keepalive_note =
+        let slow_keepalive =
             "<heartbeat keepalive=\"900ms\" deadtime=\"1\" warntime=\"950ms\" initdead=\"2\"/>";
-        assert_eq!(times(keepalive_note), [250, 950, 1000, 2000]);
+        assert_eq!(times(slow_keepalive), [250, 950, 1000, 2000]);
     }
 }

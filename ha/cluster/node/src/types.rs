@@ -40,7 +40,7 @@ pub struct NodeConfig {
     pub addresses: BTreeMap<NodeId, Vec<SocketAddr>>,
     /// The state read from stable storage.
     pub stored: PersistedMembership,
-    /// The mark that the previous incarnation persisted for this start.
+    /// The startup record that the previous incarnation persisted for this start.
     pub mark: StartupRecord,
     /// The text of cluster.conf and its accompanying record.
     pub file: StoredConf,
@@ -56,12 +56,12 @@ pub enum NodeOutput {
         /// The state to write.
         stored: PersistedMembership,
     },
-    /// Persist the mark alongside the state, for the next start. Nothing waits for this write.
+    /// Persist the startup record alongside the membership state, for the next start. Nothing waits for this write.
     Mark(StartupRecord),
-    /// Replace the record on the quorum device, which this node holds, then call `remembered` with the number. The record has at
+    /// Replace the record on the quorum device, which this node holds, then call `record_stored` with the number. The record has at
     /// most [`ha_quorum::disk::RECORD_PAYLOAD_MAX`] bytes.
     StoreRecord {
-        /// The number to pass to `remembered`.
+        /// The number to pass to `record_stored`.
         number: u64,
         /// The record to write.
         memory: Vec<u8>,
@@ -98,8 +98,8 @@ pub struct FenceRun {
     pub verb: DeviceAction,
     /// The target node.
     pub node: NodeId,
-    /// For storage fencing: the storage refuses every incarnation of the node that joined at or before this epoch. It rejects
-    /// requests from a node that it has fenced.
+    /// For storage fencing: the storage refuses every incarnation of the node that joined at or before this epoch. The storage also
+    /// rejects fence requests from a node that it has fenced.
     pub epoch: Epoch,
     /// For storage fencing: later incarnations are unaffected, whatever epoch they claim. `None` covers all incarnations.
     pub incarnation: Option<Incarnation>,
@@ -170,7 +170,7 @@ pub enum NodeEvent {
         epoch: Epoch,
     },
     /// The other nodes have continued without this one. It must release everything that it holds in the cluster (services, locks,
-    /// mounts) and then call [`crate::Node::confirm_state_discarded`]. Until then, it takes part in nothing.
+    /// mounts) and then call [`crate::Node::confirm_state_discarded`]. Until then, it stays inactive.
     Evicted {
         /// A human-readable reason.
         reason: String,

@@ -35,7 +35,7 @@ struct Lock {
 }
 
 /// Returns the prefix of a message that sends the queue to the node that joined at position `position`.
-fn state(position: u64) -> Vec<u8> {
+fn state_prefix(position: u64) -> Vec<u8> {
     [&b"state"[..], &position.to_le_bytes()].concat()
 }
 
@@ -51,17 +51,19 @@ impl Lock {
                 if members.joined.iter().any(|incarnation| incarnation.node == me) =>
             {
                 self.join_position = members.position;
-                let before = members.all.iter().filter(|&&id| id != me);
-                self.state_sources = before
+                let existing = members.all.iter().filter(|&&id| id != me);
+                self.state_sources = existing
                     .copied()
                     .chain(members.awaiting_fence.iter().map(|incarnation| incarnation.node))
                     .collect();
                 self.members.clone_from(&members.all);
             }
-            _ if self.state_sources.is_empty() => return self.change(event).into_iter().collect(),
-            GroupEvent::Message { bytes, .. } if bytes.starts_with(&state(self.join_position)) => {
-                self.queue =
-                    bytes[state(self.join_position).len()..].iter().map(|&id| NodeId(id.into())).collect();
+            _ if self.state_sources.is_empty() => return self.apply(event).into_iter().collect(),
+            GroupEvent::Message { bytes, .. } if bytes.starts_with(&state_prefix(self.join_position)) => {
+                self.queue = bytes[state_prefix(self.join_position).len()..]
+                    .iter()
+                    .map(|&id| NodeId(id.into()))
+                    .collect();
                 return self.catch_up();
             }
             GroupEvent::Fenced(incarnation)
@@ -78,10 +80,10 @@ impl Lock {
     /// Applies the buffered events to the queue as it was when this node joined.
     fn catch_up(&mut self) -> Vec<Vec<u8>> {
         self.state_sources.clear();
-        std::mem::take(&mut self.buffered).into_iter().filter_map(|event| self.change(event)).collect()
+        std::mem::take(&mut self.buffered).into_iter().filter_map(|event| self.apply(event)).collect()
     }
 
-    fn change(&mut self, event: GroupEvent) -> Option<Vec<u8>> {
+    fn apply(&mut self, event: GroupEvent) -> Option<Vec<u8>> {
         match event {
             GroupEvent::Message { from, bytes } if *bytes == *b"want" => self.queue.push_back(from),
             GroupEvent::Message { from, bytes } if *bytes == *b"done" => self.queue.retain(|id| *id != from),
@@ -90,7 +92,7 @@ impl Lock {
             GroupEvent::Members(members) => {
                 self.members = members.all;
                 let queue = self.queue.iter().map(|id| id.0 as u8).collect::<Vec<_>>();
-                return members.joined.first().map(|_| [state(members.position), queue].concat());
+                return members.joined.first().map(|_| [state_prefix(members.position), queue].concat());
             }
             _ => {}
         }
@@ -106,7 +108,7 @@ struct SimHost {
     node: Node,
     lock: Lock,
     /// The node is paused until this time.
-    paused: Mono,
+    paused_until: Mono,
     has_left: bool,
 }
 
@@ -118,7 +120,7 @@ struct World {
     in_flight: VecDeque<(Mono, SocketAddr, SocketAddr, Vec<u8>)>,
     /// Pending requests to the power switch, each with the requesting node.
     fence_requests: Vec<(NodeId, FenceRun)>,
-    /// The power switch is currently not responding.
+    /// Whether the power switch has stopped responding.
     is_switch_stuck: bool,
     /// What each node has on stable storage.
     stored: BTreeMap<NodeId, PersistedMembership>,
@@ -134,7 +136,7 @@ fn addresses() -> Addresses {
     NODES.iter().map(|&id| (id, vec![address(id)])).collect()
 }
 
-fn config(me: NodeId, start: u64, stored: PersistedMembership) -> NodeConfig {
+fn config(me: NodeId, incarnation: u64, stored: PersistedMembership) -> NodeConfig {
     let node = |id: &NodeId| {
         format!(
             "<clusternode name=\"n{id}\" nodeid=\"{id}\"><fence><method name=\"power\"><device name=\"pdu\" port=\"{id}\"/>\
@@ -149,7 +151,7 @@ fn config(me: NodeId, start: u64, stored: PersistedMembership) -> NodeConfig {
     let conf = ha_conf::parse(&text).unwrap();
     NodeConfig {
         me,
-        incarnation: Incarnation(start),
+        incarnation: Incarnation(incarnation),
         key: ClusterKey([1; 32]),
         addresses: addresses(),
         stored,
@@ -176,17 +178,19 @@ impl World {
         for &id in members {
             world.join(id);
         }
-        let whole =
-            |m: &SimHost| m.lock.active && m.lock.members == members && m.lock.state_sources.is_empty();
-        world.until(|w| members.iter().all(|id| whole(&w.hosts[id])));
+        let is_ready = |host: &SimHost| {
+            host.lock.active && host.lock.members == members && host.lock.state_sources.is_empty()
+        };
+        world.run_until(|w| members.iter().all(|id| is_ready(&w.hosts[id])));
         world
     }
 
-    fn start(&mut self, id: NodeId, start: u64) {
+    fn start(&mut self, id: NodeId, incarnation: u64) {
         let stored = self.stored.get(&id).cloned().unwrap_or_default();
         let mut cx = Cx { now: self.now, unix: 0, entropy: &mut self.random };
-        let node = Node::new(&mut cx, config(id, start, stored));
-        self.hosts.insert(id, SimHost { node, lock: Lock::default(), paused: Mono::ZERO, has_left: false });
+        let node = Node::new(&mut cx, config(id, incarnation, stored));
+        self.hosts
+            .insert(id, SimHost { node, lock: Lock::default(), paused_until: Mono::ZERO, has_left: false });
     }
 
     fn join(&mut self, id: NodeId) {
@@ -233,8 +237,8 @@ impl World {
         while !self.is_switch_stuck
             && let Some((by, run)) = self.fence_requests.pop()
         {
-            if let Some(off) = self.hosts.remove(&run.node) {
-                let lease = off.node.lease_expiry();
+            if let Some(victim) = self.hosts.remove(&run.node) {
+                let lease = victim.node.lease_expiry();
                 assert!(
                     lease.is_none_or(|until| until <= self.now),
                     "the node was fenced while it held a valid lease"
@@ -249,7 +253,7 @@ impl World {
         self.now = self.now + MS;
         self.run_power_switch();
         for id in self.hosts.keys().copied().collect::<Vec<_>>() {
-            let due = |m: &SimHost| m.paused <= self.now && m.node.next_deadline() <= self.now;
+            let due = |h: &SimHost| h.paused_until <= self.now && h.node.next_deadline() <= self.now;
             if self.hosts.get(&id).is_some_and(due) {
                 self.with_node(id, |node, cx| node.tick(cx));
             }
@@ -257,7 +261,7 @@ impl World {
         while self.in_flight.front().is_some_and(|first| first.0 <= self.now) {
             let Some((_, from, to, bytes)) = self.in_flight.pop_front() else { return };
             let to = NODES.into_iter().find(|&id| address(id) == to).unwrap();
-            if self.hosts.get(&to).is_some_and(|m| m.paused <= self.now) {
+            if self.hosts.get(&to).is_some_and(|h| h.paused_until <= self.now) {
                 self.with_node(to, |node, cx| node.handle_datagram(cx, 0, from, &bytes));
             }
         }
@@ -266,15 +270,15 @@ impl World {
 
     /// Checks that no node considers a peer dead while that peer holds a valid lease.
     fn check_leases(&self) {
-        let acts = |m: &&SimHost| m.node.lease_expiry().is_some_and(|until| until > self.now);
-        for node in self.hosts.values().filter(acts).map(|m| &m.node) {
-            let knows =
+        let has_lease = |m: &&SimHost| m.node.lease_expiry().is_some_and(|until| until > self.now);
+        for node in self.hosts.values().filter(has_lease).map(|m| &m.node) {
+            let is_linked =
                 |other: &Node| other.links().iter().any(|l| l.id == node.me() && l.incarnation.is_some());
             for other in node.view().unwrap().members.iter().filter(|m| m.id != node.me()) {
                 let host = self.hosts.get(&other.id).filter(|m| !m.has_left);
                 let same = host.filter(|m| m.node.incarnation().incarnation == other.incarnation);
                 assert!(
-                    same.is_none_or(|m| knows(&m.node)),
+                    same.is_none_or(|m| is_linked(&m.node)),
                     "{} holds a valid lease, but {} has declared it dead",
                     node.me(),
                     other.id
@@ -283,10 +287,10 @@ impl World {
         }
     }
 
-    fn until(&mut self, condition: impl Fn(&World) -> bool) {
+    fn run_until(&mut self, condition: impl Fn(&World) -> bool) {
         let limit = self.now + Duration::from_secs(60);
         while !condition(self) {
-            assert!(self.now < limit, "{:#?}", self.hosts.values().map(|m| &m.lock).collect::<Vec<_>>());
+            assert!(self.now < limit, "{:#?}", self.hosts.values().map(|h| &h.lock).collect::<Vec<_>>());
             self.step();
         }
     }
@@ -309,9 +313,9 @@ impl World {
     /// Makes all nodes request the lock, and returns the queue, holder first.
     fn request_on_all(&mut self) -> Vec<NodeId> {
         NODES.iter().rev().for_each(|&id| self.broadcast(id, b"want"));
-        self.until(|w| w.hosts.values().all(|m| m.lock.queue.len() == NODES.len()));
+        self.run_until(|w| w.hosts.values().all(|h| h.lock.queue.len() == NODES.len()));
         let queue: Vec<NodeId> = self.hosts[&NODES[0]].lock.queue.iter().copied().collect();
-        assert!(self.hosts.values().all(|m| m.lock.queue == queue), "all nodes must have the same queue");
+        assert!(self.hosts.values().all(|h| h.lock.queue == queue), "all nodes must have the same queue");
         queue
     }
 }
@@ -323,17 +327,17 @@ fn lock_passes_on_only_after_the_failed_holder_is_fenced() {
         let [first, second, third] = world.request_on_all()[..] else { panic!("three nodes") };
         let holder = world.hosts.get_mut(&first).unwrap();
         // To the others, a hung node looks dead, but it still believes that it holds the lock.
-        holder.paused = Mono::NEVER;
+        holder.paused_until = Mono::NEVER;
         if dies {
             world.hosts.remove(&first);
         }
-        world.until(|w| !w.hosts[&second].lock.members.contains(&first));
+        world.run_until(|w| !w.hosts[&second].lock.members.contains(&first));
         assert_eq!(world.hosts[&second].lock.holder(), Some(first), "the unfenced holder may still write");
-        world.until(|w| w.holder() == Some(second));
+        world.run_until(|w| w.holder() == Some(second));
         assert!(!world.hosts.contains_key(&first), "the holder must be powered off");
-        world.until(|w| w.hosts[&second].lock.active);
+        world.run_until(|w| w.hosts[&second].lock.active);
         world.broadcast(second, b"done");
-        world.until(|w| w.holder() == Some(third));
+        world.run_until(|w| w.holder() == Some(third));
     }
 }
 
@@ -345,20 +349,20 @@ fn rejoining_node_learns_the_lock_holder() {
         world.hosts.remove(&first);
         // If the node returns before it is fenced, its return proves that its previous incarnation is no longer active.
         if fenced {
-            world.until(|w| w.holder() == Some(second));
+            world.run_until(|w| w.holder() == Some(second));
         }
         world.start(first, 2);
         world.join(first);
-        world.until(|w| {
+        world.run_until(|w| {
             w.hosts[&first].lock.members == NODES && w.hosts[&first].lock.state_sources.is_empty()
         });
         assert_eq!(world.holder(), Some(second), "the old incarnation's queue position must be gone");
-        world.until(|w| w.hosts.values().all(|m| m.lock.active));
+        world.run_until(|w| w.hosts.values().all(|h| h.lock.active));
         world.broadcast(first, b"want");
         world.broadcast(second, b"done");
-        world.until(|w| w.holder() == Some(third));
+        world.run_until(|w| w.holder() == Some(third));
         world.broadcast(third, b"done");
-        world.until(|w| w.holder() == Some(first));
+        world.run_until(|w| w.holder() == Some(first));
     }
 }
 
@@ -367,31 +371,31 @@ fn node_joining_during_fencing_sees_the_lock_handover() {
     let mut world = World::new(&NODES[..2]);
     let [first, second, third] = NODES;
     world.broadcast(first, b"want");
-    world.until(|w| w.holder_at(&[first, second]) == Some(first));
+    world.run_until(|w| w.holder_at(&[first, second]) == Some(first));
     world.broadcast(second, b"want");
     world.hosts.remove(&first);
     world.is_switch_stuck = true;
-    world.until(|w| !w.hosts[&second].lock.members.contains(&first));
+    world.run_until(|w| !w.hosts[&second].lock.members.contains(&first));
     world.join(third);
-    world.until(|w| w.hosts[&third].lock.holder().is_some());
+    world.run_until(|w| w.hosts[&third].lock.holder().is_some());
     assert_eq!(world.holder(), Some(first), "the unfenced holder may still write");
     world.is_switch_stuck = false;
-    world.until(|w| w.holder() == Some(second));
+    world.run_until(|w| w.holder() == Some(second));
 }
 
 impl World {
-    /// Creates a cluster in which the first node failed while holding the lock, and its fencing is stuck. The second node has
-    /// restarted the group.
+    /// Creates a cluster in which the first node failed while holding the lock, and its fencing is stuck. The second node has then
+    /// joined the empty group.
     fn with_failed_holder() -> World {
         let mut world = World::new(&NODES[..1]);
         let [first, second, _] = NODES;
         world.broadcast(first, b"want");
-        world.until(|w| w.hosts[&first].lock.holder() == Some(first));
+        world.run_until(|w| w.hosts[&first].lock.holder() == Some(first));
         world.hosts.remove(&first);
         world.is_switch_stuck = true;
-        world.until(|w| w.hosts[&second].node.view().unwrap().member(first).is_none());
+        world.run_until(|w| w.hosts[&second].node.view().unwrap().member(first).is_none());
         world.join(second);
-        world.until(|w| w.hosts[&second].lock.active);
+        world.run_until(|w| w.hosts[&second].lock.active);
         world
     }
 }
@@ -401,12 +405,12 @@ fn lock_is_not_granted_until_possible_holders_are_fenced() {
     let mut world = World::with_failed_holder();
     let [_, second, third] = NODES;
     world.broadcast(second, b"want");
-    world.until(|w| w.hosts[&second].lock.buffered.len() == 1);
+    world.run_until(|w| w.hosts[&second].lock.buffered.len() == 1);
     world.join(third);
-    world.until(|w| !w.hosts[&third].lock.state_sources.is_empty());
+    world.run_until(|w| !w.hosts[&third].lock.state_sources.is_empty());
     assert_eq!(world.holder(), None);
     world.is_switch_stuck = false;
-    world.until(|w| w.holder() == Some(second));
+    world.run_until(|w| w.holder() == Some(second));
 }
 
 #[test]
@@ -417,17 +421,17 @@ fn leaving_node_releases_the_lock_before_it_passes_on() {
     assert_eq!(world.hosts[&first].lock.members, [], "the member must be notified immediately");
     assert_eq!(world.with_node(first, |node, cx| node.join(cx, "other")), Err(GroupJoinError::Leaving));
     let end = world.now + Duration::from_secs(10);
-    world.until(|w| w.now > end);
+    world.run_until(|w| w.now > end);
     assert_eq!(world.hosts[&second].lock.holder(), Some(first), "the holder has not released the lock yet");
     assert!(
         world.hosts[&first].node.lease_expiry() > Some(world.now),
         "the lease must stay valid so that the holder can flush"
     );
     world.broadcast(first, b"done");
-    world.until(|w| w.hosts[&second].lock.holder() == Some(second));
+    world.run_until(|w| w.hosts[&second].lock.holder() == Some(second));
     world.with_node(first, |node, cx| node.leave_group(cx, GROUP));
     assert_eq!(world.hosts[&first].node.lease_expiry(), None);
-    world.until(|w| w.hosts[&first].has_left);
+    world.run_until(|w| w.hosts[&first].has_left);
     assert!(world.fence_requests.is_empty(), "a node that left cleanly must not be fenced");
 }
 
@@ -437,10 +441,10 @@ fn briefly_paused_node_resumes_once_its_lease_is_renewed() {
     let first = world.request_on_all()[0];
     let lease = world.hosts[&first].node.lease_expiry().unwrap();
     let view = world.hosts[&first].node.view().unwrap().id;
-    world.hosts.get_mut(&first).unwrap().paused = lease;
-    world.until(|w| w.now >= lease);
+    world.hosts.get_mut(&first).unwrap().paused_until = lease;
+    world.run_until(|w| w.now >= lease);
     assert!(!world.hosts[&first].lock.active, "the lease has not been renewed yet");
-    world.until(|w| w.hosts[&first].lock.active);
+    world.run_until(|w| w.hosts[&first].lock.active);
     assert_eq!(world.hosts[&first].node.view().unwrap().id, view);
     assert_eq!(
         (world.hosts.len(), world.holder()),
@@ -455,9 +459,9 @@ fn muted_node_suspends_before_it_is_declared_dead() {
     let [first, second, _] = world.request_on_all()[..] else { panic!("three nodes") };
     // The node still receives from the others throughout.
     world.muted_node = Some(first);
-    world.until(|w| !w.hosts[&first].lock.active);
+    world.run_until(|w| !w.hosts[&first].lock.active);
     assert_eq!(world.hosts[&second].lock.members, NODES);
-    world.until(|w| w.hosts[&second].lock.holder() == Some(second));
+    world.run_until(|w| w.hosts[&second].lock.holder() == Some(second));
 }
 
 #[test]
@@ -467,15 +471,15 @@ fn node_that_leaves_a_group_during_eviction_can_rejoin() {
     world.with_node(first, |node, cx| node.refused(cx));
     world.with_node(first, |node, cx| node.leave_group(cx, GROUP));
     world.with_node(first, |node, cx| node.confirm_state_discarded(cx));
-    world.until(|w| w.hosts[&first].node.is_active() && w.hosts[&first].node.is_usable(first));
+    world.run_until(|w| w.hosts[&first].node.is_active() && w.hosts[&first].node.is_usable(first));
     let end = world.now + Duration::from_secs(5);
-    world.until(|w| w.now > end);
+    world.run_until(|w| w.now > end);
     assert!(
         others.iter().all(|id| world.hosts[id].lock.members == others),
         "the node must no longer be in the group"
     );
     world.join(first);
-    world.until(|w| w.hosts.values().all(|m| m.lock.members == NODES && m.lock.active));
+    world.run_until(|w| w.hosts.values().all(|h| h.lock.members == NODES && h.lock.active));
 }
 
 #[test]
@@ -484,7 +488,7 @@ fn paused_lone_node_stays_inactive_on_any_call_until_a_new_view() {
     let [first, others @ ..] = NODES;
     for id in others {
         world.with_node(id, |node, cx| node.resign(cx));
-        world.until(|w| w.hosts[&id].has_left);
+        world.run_until(|w| w.hosts[&id].has_left);
     }
     let calls: [fn(&mut Node, &mut Cx<'_>); 7] = [
         |node, cx| node.send(cx, GROUP, b"want").unwrap(),
@@ -497,7 +501,7 @@ fn paused_lone_node_stays_inactive_on_any_call_until_a_new_view() {
     ];
     for call in calls {
         let is_alone = |w: &World| w.hosts[&first].node.view().unwrap().members.len() == 1;
-        world.until(|w| w.hosts[&first].lock.active && is_alone(w));
+        world.run_until(|w| w.hosts[&first].lock.active && is_alone(w));
         world.now = world.hosts[&first].node.lease_expiry().unwrap();
         world.with_node(first, call);
         assert_eq!(
@@ -514,21 +518,21 @@ fn rejoining_node_ignores_lock_queue_sent_for_its_earlier_join() {
     let mut world = World::with_failed_holder();
     let [_, second, third] = NODES;
     world.join(third);
-    world.until(|w| w.hosts[&third].lock.active);
+    world.run_until(|w| w.hosts[&third].lock.active);
     world.broadcast(second, b"want");
-    world.until(|w| w.hosts[&third].lock.buffered.len() == 1);
+    world.run_until(|w| w.hosts[&third].lock.buffered.len() == 1);
     world.start(third, 2);
     world.join(third);
-    world.until(|w| w.hosts[&third].lock.active);
+    world.run_until(|w| w.hosts[&third].lock.active);
     assert!(
         [second, third].iter().all(|id| !world.hosts[id].lock.state_sources.is_empty()),
         "both nodes must wait for the queue"
     );
     world.broadcast(third, b"want");
     world.is_switch_stuck = false;
-    world.until(|w| w.hosts.values().all(|m| m.lock.state_sources.is_empty() && m.lock.queue.len() == 2));
+    world.run_until(|w| w.hosts.values().all(|h| h.lock.state_sources.is_empty() && h.lock.queue.len() == 2));
     assert!(
-        world.hosts.values().all(|m| m.lock.queue == [second, third]),
+        world.hosts.values().all(|h| h.lock.queue == [second, third]),
         "all nodes must have the same queue"
     );
 }

@@ -18,23 +18,25 @@ pub struct Voters {
     /// The expected votes, including the device's, if they were set explicitly.
     pub expected: Option<u32>,
     /// The configured nodes whose votes do not count, because they were fenced or left voluntarily.
-    pub out: BTreeSet<NodeId>,
+    #[serde(rename = "out")]
+    pub excluded: BTreeSet<NodeId>,
 }
 
 impl Voters {
     /// Whether the node's votes were removed from the count.
     pub(crate) fn excludes(&self, node: NodeId) -> bool {
-        self.out.contains(&node) && !self.votes.contains_key(&node)
+        self.excluded.contains(&node) && !self.votes.contains_key(&node)
     }
 }
 
 /// A manual override from `cman_tool expected -e`, after which only the present nodes are expected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExpectedOverride {
-    /// The expected votes, which are at least those that were present.
+    /// The expected votes. They are never fewer than the votes that were present when the override was set.
     pub expected: u32,
-    /// Whether the override was set without quorum, so that it decides whether there is quorum. Otherwise it only determines the
-    /// voters from the next view on, because the nodes that received it may lose each other before then.
+    /// Whether the override was set while the partition had no quorum. Such an override counts immediately. Any other override only
+    /// determines the voters from the next view on, because the nodes that received it may lose contact with each other before
+    /// then.
     #[serde(rename = "decides")]
     pub decides_quorum: bool,
 }
@@ -65,15 +67,15 @@ pub struct QuorumRules {
     pub device: u32,
     /// `expected_votes`, if it is configured and differs from the sum.
     pub expected: Option<u32>,
-    /// Two nodes without a device: the survivor continues once it has fenced its peer.
+    /// Whether this is a two-node cluster without a quorum device, in which the survivor continues once it has fenced its peer.
     pub two_node: bool,
-    /// After all nodes have been down, quorum needs all of them to be present once, or an operator's confirmation that the
+    /// Whether the first quorum after a full shutdown requires all nodes to be present, or an operator's confirmation that the
     /// missing ones are off.
     pub wait_for_all: bool,
-    /// Exactly half of the votes suffice for the partition that has the lowest voter.
+    /// Whether exactly half of the votes suffice for the partition that has the lowest voter.
     pub auto_tie_breaker: bool,
     /// Whether the votes of nodes that were fenced or left cleanly are no longer expected.
-    pub lower: bool,
+    pub lower_after_fence: bool,
 }
 
 /// The quorum decision for a view.
@@ -83,8 +85,8 @@ pub struct QuorumDecision {
     pub quorate: bool,
     /// Whether the view may fence the missing nodes, even if it has no quorum yet.
     pub may_fence: bool,
-    /// Whether the view has just started and is quorate because the missing node is proven fenced. That node may have been in
-    /// later views than any member knows of.
+    /// Whether the view's only member has just started, and is quorate because the missing node is proven fenced. That node may
+    /// have been in later views than any member knows of.
     pub outlives_fenced_peers: bool,
     /// The encoded state that all members of the view adopt.
     pub encoded_state: Vec<u8>,

@@ -22,16 +22,16 @@ impl LastManStanding {
         LastManStanding { window, ..LastManStanding::default() }
     }
 
-    /// Reports a new view. `away` holds the expected nodes that are not in it.
-    pub fn viewed(&mut self, now: Mono, quorate: bool, away: BTreeSet<NodeId>) {
-        let Some(window) = self.window.filter(|_| quorate && !away.is_empty()) else {
+    /// Reports a new view. `absent` holds the expected nodes that are not in it.
+    pub fn record_view(&mut self, now: Mono, quorate: bool, absent: BTreeSet<NodeId>) {
+        let Some(window) = self.window.filter(|_| quorate && !absent.is_empty()) else {
             (self.absent, self.expires_at) = (BTreeSet::new(), None);
             return;
         };
-        if !away.is_subset(&self.absent) {
+        if !absent.is_subset(&self.absent) {
             self.expires_at = Some(now + window);
         }
-        self.absent = away;
+        self.absent = absent;
     }
 
     /// Returns the time at which [`LastManStanding::no_longer_expected`] must be called.
@@ -39,7 +39,7 @@ impl LastManStanding {
         self.expires_at.unwrap_or(Mono::NEVER)
     }
 
-    /// Returns the nodes that are no longer expected, once, when the window has passed.
+    /// Returns the nodes that are no longer expected if the window has just expired. Later calls return `None`.
     pub fn no_longer_expected(&mut self, now: Mono) -> Option<BTreeSet<NodeId>> {
         self.expires_at.take_if(|due| *due <= now).map(|_| self.absent.clone())
     }
@@ -53,23 +53,23 @@ mod tests {
     fn window_restarts_at_each_node_loss_and_requires_quorum() {
         let ids = |all: &[u32]| all.iter().map(|&n| NodeId(n)).collect::<BTreeSet<_>>();
         let at = |s| Mono::default() + Duration::from_secs(s);
-        let mut last = LastManStanding::new(Some(Duration::from_secs(10)));
-        last.viewed(at(0), true, ids(&[]));
-        assert_eq!(last.next_deadline(), Mono::NEVER);
-        last.viewed(at(1), true, ids(&[4]));
-        last.viewed(at(5), true, ids(&[3, 4]));
-        last.viewed(at(7), true, ids(&[3]));
-        assert_eq!((last.next_deadline(), last.no_longer_expected(at(14))), (at(15), None));
-        assert_eq!(last.no_longer_expected(at(15)), Some(ids(&[3])));
-        assert_eq!((last.next_deadline(), last.no_longer_expected(at(99))), (Mono::NEVER, None));
+        let mut timer = LastManStanding::new(Some(Duration::from_secs(10)));
+        timer.record_view(at(0), true, ids(&[]));
+        assert_eq!(timer.next_deadline(), Mono::NEVER);
+        timer.record_view(at(1), true, ids(&[4]));
+        timer.record_view(at(5), true, ids(&[3, 4]));
+        timer.record_view(at(7), true, ids(&[3]));
+        assert_eq!((timer.next_deadline(), timer.no_longer_expected(at(14))), (at(15), None));
+        assert_eq!(timer.no_longer_expected(at(15)), Some(ids(&[3])));
+        assert_eq!((timer.next_deadline(), timer.no_longer_expected(at(99))), (Mono::NEVER, None));
 
-        last.viewed(at(100), true, ids(&[2]));
-        last.viewed(at(101), false, ids(&[1, 2]));
-        assert_eq!(last.next_deadline(), Mono::NEVER);
-        last.viewed(at(102), true, ids(&[2]));
-        assert_eq!(last.next_deadline(), at(112));
+        timer.record_view(at(100), true, ids(&[2]));
+        timer.record_view(at(101), false, ids(&[1, 2]));
+        assert_eq!(timer.next_deadline(), Mono::NEVER);
+        timer.record_view(at(102), true, ids(&[2]));
+        assert_eq!(timer.next_deadline(), at(112));
         let mut off = LastManStanding::new(None);
-        off.viewed(at(0), true, ids(&[1]));
+        off.record_view(at(0), true, ids(&[1]));
         assert_eq!(off.next_deadline(), Mono::NEVER);
     }
 }

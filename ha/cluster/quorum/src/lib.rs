@@ -2,14 +2,15 @@
 //!
 //! The set of voters is itself agreed state. A quorate view may remove the votes of nodes that were fenced or left cleanly, so
 //! that the last of four nodes with a quorum disk stays quorate. All members of the view persist the new [`Voters`] before it is
-//! installed. A node does not always know whether a view that it stored was installed. Until it does, that view's voters count in
-//! addition to the earlier ones ([`VoterHistory::attempts`]), and a partition needs a majority of each set. Two partitions therefore
-//! cannot both be quorate: a quorate view's members either are a majority of every voter set that another partition may use, or
-//! have told that partition about a newer set.
+//! installed. A node does not always know whether a view that it stored was installed. Until it finds out, that view's voters count
+//! in addition to the earlier ones ([`VoterHistory::attempts`]), and a partition needs a majority of each set. Two partitions
+//! therefore cannot both be quorate: a quorate view's members either are a majority of every voter set that another partition may
+//! use, or have told that partition about a newer set.
 //!
-//! Neither of two nodes is a majority. The remaining node may fence ([`QuorumDecision::may_fence`]), and becomes quorate only once its
-//! peer is proven fenced, so there are never two quorate partitions. The same applies to a node that starts alone, whatever its
-//! stored state, because its peer may have continued without it and outlived it ([`QuorumDecision::outlives_fenced_peers`]).
+//! In a two-node cluster, neither node is a majority. The remaining node may fence ([`QuorumDecision::may_fence`]), and becomes
+//! quorate only once its peer is proven fenced, so there are never two quorate partitions. The same applies to a node that starts
+//! alone, whatever its stored state, because its peer may have continued without it and outlived it
+//! ([`QuorumDecision::outlives_fenced_peers`]).
 //!
 //! A node that leaves permanently has its votes removed by a view that it is still a member of ([`Quorum::resign`]). The previous
 //! majority thus agrees to the change, and the last node stays quorate.
@@ -25,4 +26,4 @@ pub use api::*;
 #[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
 pub use last_man_standing::LastManStanding;
-pub use votes::{ExpectedVotesError, Quorum, is_valid_state, shorter};
+pub use votes::{ExpectedVotesError, Quorum, drop_oldest_attempts, is_valid_state};

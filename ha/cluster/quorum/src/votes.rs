@@ -6,8 +6,8 @@ use base::NodeId;
 
 use crate::{ExpectedOverride, QuorumDecision, QuorumInput, QuorumRules, QuorumStatus, VoterHistory, Voters};
 
-/// The maximum number of accepted voter sets that are not known to have taken effect. In practice, no more are accepted in a row.
-/// Beyond the limit, the oldest is dropped.
+/// The maximum number of accepted voter sets that are not known to have taken effect. Real clusters stay below this limit. Beyond
+/// it, the oldest set is dropped.
 const ATTEMPTS_MAX: usize = 64;
 
 /// The requested number of expected votes is out of range.
@@ -41,17 +41,18 @@ struct VoteCount {
     expected: u32,
     total: u32,
     /// Whether the partition contains the lowest voter.
-    lowest: bool,
+    has_lowest_voter: bool,
 }
 
 impl VoteCount {
     fn of(voters: &Voters, members: &[NodeId], device: bool) -> VoteCount {
-        let all = voters.votes.values().fold(voters.device, |sum, &v| sum.saturating_add(v));
+        let all_votes = voters.votes.values().fold(voters.device, |sum, &v| sum.saturating_add(v));
         let present = members.iter().filter_map(|m| voters.votes.get(m));
-        let start = if device { voters.device } else { 0 };
-        let total = present.fold(start, |sum, &v| sum.saturating_add(v));
-        let lowest = voters.votes.iter().find(|v| *v.1 > 0).is_some_and(|(id, _)| members.contains(id));
-        VoteCount { expected: voters.expected.unwrap_or(all).max(1), total, lowest }
+        let device_votes = if device { voters.device } else { 0 };
+        let total = present.fold(device_votes, |sum, &v| sum.saturating_add(v));
+        let has_lowest_voter =
+            voters.votes.iter().find(|v| *v.1 > 0).is_some_and(|(id, _)| members.contains(id));
+        VoteCount { expected: voters.expected.unwrap_or(all_votes).max(1), total, has_lowest_voter }
     }
 
     /// Returns the votes needed, which is more than half of those expected.
@@ -61,19 +62,19 @@ impl VoteCount {
 
     fn has_enough_votes(self, tie_breaker: bool) -> bool {
         let tie = tie_breaker && self.expected.is_multiple_of(2) && self.total == self.expected / 2;
-        self.total >= self.quorum() || tie && self.lowest
+        self.total >= self.quorum() || tie && self.has_lowest_voter
     }
 }
 
 impl Quorum {
     /// Creates the state from stable storage. `stored` is empty on a node that has never been in a cluster.
     pub fn new(rules: QuorumRules, stored: &[u8]) -> Self {
-        let known = decode(stored).unwrap_or_default();
+        let history = decode(stored).unwrap_or_default();
         let (fenced, present) = (BTreeSet::new(), Vec::new());
         let no_longer_expected = BTreeSet::new();
         Quorum {
             rules,
-            history: known,
+            history,
             device: false,
             fenced,
             no_longer_expected,
@@ -89,52 +90,53 @@ impl Quorum {
     }
 
     /// Decides whether a view is quorate. `device` says whether one of its members holds the quorum device.
-    pub fn evaluate(&self, case: &QuorumInput<'_>, device: bool) -> QuorumDecision {
-        let mut known = self.merge(case.reported_states.iter().filter_map(|(_, bytes)| decode(bytes)));
-        let has_history = known.installed.generation > 0 || !known.attempts.is_empty();
+    pub fn evaluate(&self, input: &QuorumInput<'_>, device: bool) -> QuorumDecision {
+        let mut history = self.merge(input.reported_states.iter().filter_map(|(_, bytes)| decode(bytes)));
+        let has_history = history.installed.generation > 0 || !history.attempts.is_empty();
         // Use only each node's report about itself, because another node may have missed the view that readmitted it.
         let stateless_nodes = |(id, bytes): &(NodeId, Vec<u8>)| {
-            let own = decode(bytes).unwrap_or_default();
-            (own == VoterHistory::default() || own.stateless_nodes.contains(id)).then_some(*id)
+            let reported = decode(bytes).unwrap_or_default();
+            (reported == VoterHistory::default() || reported.stateless_nodes.contains(id)).then_some(*id)
         };
-        known.stateless_nodes =
-            case.reported_states.iter().filter_map(stateless_nodes).filter(|_| has_history).collect();
-        let voters = self.voters(&known);
-        let missing = |id: &&NodeId| !case.members.contains(id);
-        let complete = !self.rules.votes.keys().any(|id| missing(&id));
+        history.stateless_nodes =
+            input.reported_states.iter().filter_map(stateless_nodes).filter(|_| has_history).collect();
+        let voters = self.voters(&history);
+        let missing = |id: &&NodeId| !input.members.contains(id);
+        let all_present = !self.rules.votes.keys().any(|id| missing(&id));
         // If all members have just started, a missing node may have been the last to write.
-        let is_incomplete_start = !case.continues && !complete;
-        let alone = self.rules.two_node && case.members.len() == 1;
-        let is_fenced_or_left = |id| self.fenced.contains(id) || case.left_cleanly.contains(id);
+        let is_incomplete_start = !input.continues && !all_present;
+        let alone = self.rules.two_node && input.members.len() == 1;
+        let is_fenced_or_left = |id| self.fenced.contains(id) || input.left_cleanly.contains(id);
         let survives = alone && self.rules.votes.keys().filter(missing).all(is_fenced_or_left);
-        // Each of two nodes may know of a view in which it was quorate alone. Only an operator's override outweighs that.
-        let counts = !(is_incomplete_start
-            && (self.rules.wait_for_all || self.rules.two_node && decision(&known).is_none()));
-        let enough = survives || counts && self.has_enough_votes(&known, case.members, device);
+        // In a two-node cluster, each node may remember a view in which it was quorate alone. A node that starts alone therefore
+        // counts its votes only if an operator has overridden the expected votes.
+        let may_count_votes = !(is_incomplete_start
+            && (self.rules.wait_for_all || self.rules.two_node && deciding_override(&history).is_none()));
+        let enough = survives || may_count_votes && self.has_enough_votes(&history, input.members, device);
         // A device's votes alone do not form a quorate view.
-        let quorate = !case.members.is_empty() && enough;
+        let quorate = !input.members.is_empty() && enough;
         let outlives_fenced_peers = quorate && is_incomplete_start && survives;
         if !quorate {
             return QuorumDecision {
                 quorate,
                 may_fence: alone,
                 outlives_fenced_peers,
-                encoded_state: encode(&known),
+                encoded_state: encode(&history),
             };
         }
-        let next = self.next(&known, &voters, case, device);
-        known.attempts.push(next);
-        let surplus = known.attempts.len().saturating_sub(ATTEMPTS_MAX);
-        known.attempts.drain(..surplus);
-        QuorumDecision { quorate, may_fence: true, outlives_fenced_peers, encoded_state: encode(&known) }
+        let next = self.next_voters(&history, &voters, input, device);
+        history.attempts.push(next);
+        let surplus = history.attempts.len().saturating_sub(ATTEMPTS_MAX);
+        history.attempts.drain(..surplus);
+        QuorumDecision { quorate, may_fence: true, outlives_fenced_peers, encoded_state: encode(&history) }
     }
 
     /// Whether `members` have a majority of every voter set that any partition may use. If some members have no stored state, the
     /// others must be numerous enough that no agreement could have been reached without one of them.
-    fn has_enough_votes(&self, known: &VoterHistory, members: &[NodeId], device: bool) -> bool {
-        let silent = |id: &NodeId| !members.contains(id) || known.stateless_nodes.contains(id);
-        let manual_override = decision(known);
-        let has_stateless_members = !known.stateless_nodes.is_empty() && manual_override.is_none();
+    fn has_enough_votes(&self, history: &VoterHistory, members: &[NodeId], device: bool) -> bool {
+        let silent = |id: &NodeId| !members.contains(id) || history.stateless_nodes.contains(id);
+        let manual_override = deciding_override(history);
+        let has_stateless_members = !history.stateless_nodes.is_empty() && manual_override.is_none();
         let enough = |v: &Voters| {
             let counted = Voters { expected: manual_override.or(v.expected), ..v.clone() };
             let silent: Vec<NodeId> = v.votes.keys().copied().filter(silent).collect();
@@ -143,14 +145,14 @@ impl Quorum {
             (count.has_enough_votes(tie) || self.lost_only_the_device(&counted, count, members))
                 && !(has_stateless_members && VoteCount::of(v, &silent, !device).has_enough_votes(tie))
         };
-        enough(&self.voters(known)) && known.attempts.iter().all(enough)
+        enough(&self.voters(history)) && history.attempts.iter().all(enough)
     }
 
     /// Whether the quorum device has been removed from the configuration, all other voters are present, and the device's votes
     /// alone could not give a partition quorum.
     fn lost_only_the_device(&self, voters: &Voters, count: VoteCount, members: &[NodeId]) -> bool {
-        let complete = !voters.votes.is_empty() && voters.votes.keys().all(|id| members.contains(id));
-        self.rules.device == 0 && complete && voters.device < count.quorum()
+        let all_present = !voters.votes.is_empty() && voters.votes.keys().all(|id| members.contains(id));
+        self.rules.device == 0 && all_present && voters.device < count.quorum()
     }
 
     /// Whether the current view's members would be quorate with, or without, the device's votes.
@@ -158,90 +160,107 @@ impl Quorum {
         self.has_enough_votes(&self.history, &self.present, device)
     }
 
-    /// Adopts the device's stored state. From now on, this node speaks for the device too.
-    pub fn adopt_device_state(&mut self, knowledge: &[u8]) {
-        self.history = self.merge(decode(knowledge).into_iter());
+    /// Adopts the device's stored state. From now on, this node also represents the device in view changes.
+    pub fn adopt_device_state(&mut self, state: &[u8]) {
+        self.history = self.merge(decode(state).into_iter());
     }
 
     /// Merges this node's state with `others`.
     fn merge(&self, others: impl Iterator<Item = VoterHistory>) -> VoterHistory {
         let all: Vec<VoterHistory> = others.chain([self.history.clone()]).collect();
-        let settled =
-            all.iter().map(|k| &k.installed).max_by_key(|v| v.generation).cloned().unwrap_or_default();
-        let manual_override = self.history.manual_override.or(all.iter().find_map(|k| k.manual_override));
+        let installed =
+            all.iter().map(|h| &h.installed).max_by_key(|v| v.generation).cloned().unwrap_or_default();
+        let manual_override = self.history.manual_override.or(all.iter().find_map(|h| h.manual_override));
         let stateless_nodes = self.history.stateless_nodes.clone();
-        let mut attempts: Vec<Voters> = all.into_iter().flat_map(|k| k.attempts).collect();
-        attempts.retain(|v| v.generation > settled.generation);
+        let mut attempts: Vec<Voters> = all.into_iter().flat_map(|h| h.attempts).collect();
+        attempts.retain(|v| v.generation > installed.generation);
         attempts.sort_by(|a, b| (a.generation, &a.votes).cmp(&(b.generation, &b.votes)));
         attempts.dedup();
-        VoterHistory { installed: settled, attempts, manual_override, stateless_nodes }
+        VoterHistory { installed, attempts, manual_override, stateless_nodes }
     }
 
     /// Returns the current voters: the agreed ones or, before any agreement, the configured ones. Nodes that were fenced since
     /// then count until a quorate view has agreed to remove them, because another partition may not know about the fence.
-    fn voters(&self, known: &VoterHistory) -> Voters {
-        let mut voters = known.installed.clone();
+    fn voters(&self, history: &VoterHistory) -> Voters {
+        let mut voters = history.installed.clone();
         if voters.generation == 0 {
             (voters.votes, voters.device) = (self.rules.votes.clone(), self.rules.device);
             voters.expected = self.rules.expected;
         }
-        voters.expected = decision(known).or(voters.expected);
+        voters.expected = deciding_override(history).or(voters.expected);
         voters
     }
 
-    /// Returns the voters that apply once this view is installed. The expected votes are never fewer than those that can exist,
-    /// so at most one of two partitions has more than half.
-    fn next(&self, known: &VoterHistory, voters: &Voters, case: &QuorumInput<'_>, holds: bool) -> Voters {
-        let generations = known.attempts.iter().map(|v| v.generation);
-        let latest = generations.fold(known.installed.generation, u64::max);
-        let manual_override = known.manual_override.map(|h| h.expected);
+    /// Returns the voters that apply once this view is installed. The expected votes are never fewer than the sum of the voters'
+    /// votes, so at most one partition can have more than half.
+    fn next_voters(
+        &self,
+        history: &VoterHistory,
+        voters: &Voters,
+        input: &QuorumInput<'_>,
+        holds_device: bool,
+    ) -> Voters {
+        let generations = history.attempts.iter().map(|v| v.generation);
+        let latest = generations.fold(history.installed.generation, u64::max);
+        let manual_override = history.manual_override.map(|o| o.expected);
         let lowered = manual_override.is_some_and(|expected| expected < self.all_votes());
-        let mut out = known.installed.out.clone();
-        if self.rules.lower || self.rules.two_node {
-            out.extend(self.fenced.iter().chain(case.left_cleanly));
+        let mut excluded = history.installed.excluded.clone();
+        if self.rules.lower_after_fence || self.rules.two_node {
+            excluded.extend(self.fenced.iter().chain(input.left_cleanly));
         }
         if lowered {
-            out.extend(self.rules.votes.keys());
+            excluded.extend(self.rules.votes.keys());
         }
-        out.extend(&self.no_longer_expected);
-        out.retain(|id| !case.members.contains(id));
-        out.extend(self.resigned);
-        let mut votes: BTreeMap<_, _> =
-            self.rules.votes.iter().filter(|(id, _)| !out.contains(id)).map(|(&id, &v)| (id, v)).collect();
-        votes.extend(self.retained_voter(&votes, voters, &out).filter(|_| !lowered));
+        excluded.extend(&self.no_longer_expected);
+        excluded.retain(|id| !input.members.contains(id));
+        excluded.extend(self.resigned);
+        let mut votes: BTreeMap<_, _> = self
+            .rules
+            .votes
+            .iter()
+            .filter(|(id, _)| !excluded.contains(id))
+            .map(|(&id, &v)| (id, v))
+            .collect();
+        votes.extend(self.retained_voter(&votes, voters, &excluded).filter(|_| !lowered));
         // A manual override lasts until a voter joins or leaves, and the device counts as a voter.
-        let gone = lowered || voters.device == 0 && voters.expected.is_some();
-        let device = if gone && !holds { 0 } else { self.rules.device };
-        let same = votes == voters.votes && device == voters.device;
-        let all = votes.values().fold(device, |sum, &v| sum.saturating_add(v));
-        let expected = manual_override.or(voters.expected.filter(|_| same)).map(|expected| expected.max(all));
-        Voters { generation: latest + 1, votes, device, expected, out }
+        let may_drop_device = lowered || voters.device == 0 && voters.expected.is_some();
+        let device = if may_drop_device && !holds_device { 0 } else { self.rules.device };
+        let is_unchanged = votes == voters.votes && device == voters.device;
+        let total = votes.values().fold(device, |sum, &v| sum.saturating_add(v));
+        let expected =
+            manual_override.or(voters.expected.filter(|_| is_unchanged)).map(|expected| expected.max(total));
+        Voters { generation: latest + 1, votes, device, expected, excluded }
     }
 
-    /// Keeps the vote of one departed node if that does not raise the quorum. Any two of three nodes can then restart the cluster
-    /// after all were down, not only the last two.
+    /// Keeps the vote of one departed node if that does not raise the quorum. After a full shutdown of a three-node cluster, any
+    /// two nodes can then restart it, not only the two that ran last.
     fn retained_voter(
         &self,
         votes: &BTreeMap<NodeId, u32>,
-        before: &Voters,
-        out: &BTreeSet<NodeId>,
+        previous: &Voters,
+        excluded: &BTreeSet<NodeId>,
     ) -> Option<(NodeId, u32)> {
         let rules = &self.rules;
-        if rules.device > 0 || rules.two_node || rules.auto_tie_breaker || before.expected.is_some() {
+        if rules.device > 0 || rules.two_node || rules.auto_tie_breaker || previous.expected.is_some() {
             return None;
         }
         let is_even = votes.len() > 1 && votes.values().fold(0, |sum: u32, &v| sum.wrapping_add(v)) % 2 == 0;
-        let stays = |id: &NodeId| {
-            out.contains(id) && !self.no_longer_expected.contains(id) && self.resigned != Some(*id)
+        let may_retain = |id: &NodeId| {
+            excluded.contains(id) && !self.no_longer_expected.contains(id) && self.resigned != Some(*id)
         };
         let has_one_vote = |id: &NodeId| rules.votes.get(id) == Some(&1);
-        before.votes.keys().copied().find(|id| is_even && stays(id) && has_one_vote(id)).map(|id| (id, 1))
+        previous
+            .votes
+            .keys()
+            .copied()
+            .find(|id| is_even && may_retain(id) && has_one_vote(id))
+            .map(|id| (id, 1))
     }
 
-    /// Adopts `knowledge`, the state of a view that may be installed.
-    pub fn adopt_state(&mut self, knowledge: &[u8]) {
-        if let Some(known) = decode(knowledge) {
-            self.history = known;
+    /// Adopts `state`, the state of a view that may be installed.
+    pub fn adopt_state(&mut self, state: &[u8]) {
+        if let Some(history) = decode(state) {
+            self.history = history;
         }
     }
 
@@ -283,9 +302,9 @@ impl Quorum {
         all.find(|voters| self.present.iter().any(|id| voters.excludes(*id)))
     }
 
-    /// Stops expecting the nodes in `away` once a quorate view agrees. Returns true if quorum must be judged again.
-    pub fn stop_expecting(&mut self, away: &BTreeSet<NodeId>) -> bool {
-        self.no_longer_expected = away.iter().copied().filter(|id| !self.present.contains(id)).collect();
+    /// Stops expecting the nodes in `absent` once a quorate view agrees. Returns true if quorum must be judged again.
+    pub fn stop_expecting(&mut self, absent: &BTreeSet<NodeId>) -> bool {
+        self.no_longer_expected = absent.iter().copied().filter(|id| !self.present.contains(id)).collect();
         self.quorate && !self.no_longer_expected.is_empty()
     }
 
@@ -330,12 +349,17 @@ impl Quorum {
     /// Returns the status as cman_tool shows it.
     pub fn status(&self) -> QuorumStatus {
         // Without quorum, report the voter set that prevents it.
-        let lacks = |v: &&Voters| {
+        let lacks_quorum = |v: &&Voters| {
             !VoteCount::of(v, &self.present, self.device).has_enough_votes(self.rules.auto_tie_breaker)
         };
-        let settled = self.voters(&self.history);
-        let tried = self.history.attempts.iter().filter(|_| !self.quorate && !lacks(&&settled)).find(lacks);
-        let voters = self.excluding_voters().or(tried).cloned().unwrap_or(settled);
+        let installed = self.voters(&self.history);
+        let attempt = self
+            .history
+            .attempts
+            .iter()
+            .filter(|_| !self.quorate && !lacks_quorum(&&installed))
+            .find(lacks_quorum);
+        let voters = self.excluding_voters().or(attempt).cloned().unwrap_or(installed);
         let count = VoteCount::of(&voters, &self.present, self.device);
         let device = (voters.device > 0).then_some(if self.device { voters.device } else { 0 });
         let (expected, total, quorum) = (count.expected, count.total, count.quorum());
@@ -373,9 +397,9 @@ impl Quorum {
     }
 }
 
-/// Returns the expected votes that an operator has set, knowing that the other nodes are off.
-fn decision(known: &VoterHistory) -> Option<u32> {
-    known.manual_override.filter(|h| h.decides_quorum).map(|h| h.expected)
+/// Returns the expected votes that an operator set while there was no quorum, which confirms that the missing nodes are off.
+fn deciding_override(history: &VoterHistory) -> Option<u32> {
+    history.manual_override.filter(|o| o.decides_quorum).map(|o| o.expected)
 }
 
 /// Whether the stored state can be decoded. A node that starts without its state could make two partitions quorate.
@@ -385,22 +409,22 @@ pub fn is_valid_state(stored: &[u8]) -> bool {
 }
 
 /// Drops the older half of the attempts, for storage that is too small for all of them. Returns `None` if there is at most one.
-pub fn shorter(knowledge: &[u8]) -> Option<Vec<u8>> {
-    let mut known = decode(knowledge)?;
-    let half = known.attempts.len() / 2;
-    known.attempts.drain(..half);
-    (half > 0).then(|| encode(&known))
+pub fn drop_oldest_attempts(state: &[u8]) -> Option<Vec<u8>> {
+    let mut history = decode(state)?;
+    let half = history.attempts.len() / 2;
+    history.attempts.drain(..half);
+    (half > 0).then(|| encode(&history))
 }
 
-pub(crate) fn encode(known: &VoterHistory) -> Vec<u8> {
-    let encoded = postcard::to_stdvec(known);
+pub(crate) fn encode(history: &VoterHistory) -> Vec<u8> {
+    let encoded = postcard::to_stdvec(history);
     debug_assert!(encoded.is_ok(), "serializing into a vector cannot fail");
     encoded.unwrap_or_default()
 }
 
 pub(crate) fn decode(bytes: &[u8]) -> Option<VoterHistory> {
     match postcard::take_from_bytes(bytes) {
-        Ok((known, [])) => Some(known),
+        Ok((history, [])) => Some(history),
         _ => None,
     }
 }

@@ -15,27 +15,27 @@ fn cpu_time_ns() -> f64 {
     text.split(' ').next().unwrap().parse().unwrap()
 }
 
-fn terms(own: u32, cipher: Cipher) -> HandshakeParams {
+fn handshake_params(node: u32, cipher: Cipher) -> HandshakeParams {
     let incarnation = NodeIncarnation {
         cluster: "c".into(),
-        node: NodeId(own),
+        node: NodeId(node),
         incarnation: Incarnation(1),
         epoch: Epoch(1),
     };
     HandshakeParams {
         key: ClusterKey([1; 32]),
-        local: NodeIdentity { incarnation, name: own.to_string() },
-        peer: (NodeId(3 - own), String::new()),
+        local: NodeIdentity { incarnation, name: node.to_string() },
+        peer: (NodeId(3 - node), String::new()),
         ended: None,
         ciphers: vec![cipher],
     }
 }
 
-fn feed(handshake: &mut StreamHandshake, terms: &HandshakeParams, mut bytes: &[u8]) -> HandshakeStep {
+fn feed(handshake: &mut StreamHandshake, params: &HandshakeParams, mut bytes: &[u8]) -> HandshakeStep {
     loop {
-        let (now, rest) = bytes.split_at(handshake.bytes_needed());
+        let (chunk, rest) = bytes.split_at(handshake.bytes_needed());
         bytes = rest;
-        match handshake.received(terms, &mut SeededRandom::new(2), now) {
+        match handshake.received(params, &mut SeededRandom::new(2), chunk) {
             HandshakeStep::NeedInput => {}
             step => return step,
         }
@@ -44,15 +44,15 @@ fn feed(handshake: &mut StreamHandshake, terms: &HandshakeParams, mut bytes: &[u
 
 /// Sets up one direction of a stream.
 fn stream(cipher: Cipher) -> (Sealer, Opener) {
-    let (one, other) = (terms(1, cipher), terms(2, cipher));
-    let (mut calling, call) = StreamHandshake::initiate(&one, &mut SeededRandom::new(1)).unwrap();
-    let mut listening = StreamHandshake::listen();
-    let HandshakeStep::Send(reply) = feed(&mut listening, &other, &call) else { panic!() };
-    let HandshakeStep::Established(established) = feed(&mut calling, &one, &reply) else { panic!() };
+    let (one, other) = (handshake_params(1, cipher), handshake_params(2, cipher));
+    let (mut initiator, initiation) = StreamHandshake::initiate(&one, &mut SeededRandom::new(1)).unwrap();
+    let mut responder = StreamHandshake::listen();
+    let HandshakeStep::Send(response) = feed(&mut responder, &other, &initiation) else { panic!() };
+    let HandshakeStep::Established(established) = feed(&mut initiator, &one, &response) else { panic!() };
     let EstablishedStream { mut sealer, .. } = *established;
     let mut first = packet(1);
     sealer.seal(&mut first).unwrap();
-    let HandshakeStep::Established(established) = feed(&mut listening, &other, &wire(&first)) else {
+    let HandshakeStep::Established(established) = feed(&mut responder, &other, &wire(&first)) else {
         panic!()
     };
     let EstablishedStream { mut opener, .. } = *established;

@@ -17,11 +17,11 @@ fn node_identity(node: u32) -> NodeIdentity {
 }
 
 /// Returns the handshake parameters for one of two nodes.
-pub(crate) fn terms(own: u32) -> HandshakeParams {
+pub(crate) fn handshake_params(node: u32) -> HandshakeParams {
     HandshakeParams {
         key: ClusterKey([3; 32]),
-        local: node_identity(own),
-        peer: (NodeId(3 - own), format!("node{}", 3 - own)),
+        local: node_identity(node),
+        peer: (NodeId(3 - node), format!("node{}", 3 - node)),
         ended: None,
         ciphers: vec![Cipher::Aes256Gcm, Cipher::ChaCha20Poly1305],
     }
@@ -30,18 +30,18 @@ pub(crate) fn terms(own: u32) -> HandshakeParams {
 /// Feeds `bytes` to a handshake, as much as it accepts each time. Returns the result, and leaves the unused input in `bytes`.
 pub(crate) fn feed(
     handshake: &mut StreamHandshake,
-    terms: &HandshakeParams,
+    params: &HandshakeParams,
     random: &mut SeededRandom,
     bytes: &mut &[u8],
-    piece: usize,
+    chunk_len: usize,
 ) -> HandshakeStep {
     loop {
-        let (now, rest) = bytes.split_at(handshake.bytes_needed().min(piece.max(1)).min(bytes.len()));
-        if now.is_empty() {
+        let (chunk, rest) = bytes.split_at(handshake.bytes_needed().min(chunk_len.max(1)).min(bytes.len()));
+        if chunk.is_empty() {
             return HandshakeStep::NeedInput;
         }
         *bytes = rest;
-        match handshake.received(terms, random, now) {
+        match handshake.received(params, random, chunk) {
             HandshakeStep::NeedInput => {}
             step => return step,
         }
@@ -50,27 +50,27 @@ pub(crate) fn feed(
 
 /// Runs a lossless handshake, and returns both ends of the stream.
 pub(crate) fn connect_pair(
-    terms: &[HandshakeParams; 2],
+    params: &[HandshakeParams; 2],
     random: &mut SeededRandom,
-    piece: usize,
+    chunk_len: usize,
 ) -> Result<[EstablishedStream; 2], HandshakeStep> {
-    let [caller, called] = terms;
-    let mut listening = StreamHandshake::listen();
-    let Some((mut calling, call)) = StreamHandshake::initiate(caller, random) else {
+    let [initiator_params, responder_params] = params;
+    let mut responder = StreamHandshake::listen();
+    let Some((mut initiator, initiation)) = StreamHandshake::initiate(initiator_params, random) else {
         return Err(HandshakeStep::NeedInput);
     };
-    let reply = match feed(&mut listening, called, random, &mut &call[..], piece) {
-        HandshakeStep::Send(reply) => reply,
+    let response = match feed(&mut responder, responder_params, random, &mut &initiation[..], chunk_len) {
+        HandshakeStep::Send(response) => response,
         step => return Err(step),
     };
-    let mut one = match feed(&mut calling, caller, random, &mut &reply[..], piece) {
+    let mut one = match feed(&mut initiator, initiator_params, random, &mut &response[..], chunk_len) {
         HandshakeStep::Established(established) => established,
         step => return Err(step),
     };
     let mut first = TxBatch::default();
     first.put(b"first");
-    one.sealer.seal(&mut first).map_err(|fault| HandshakeStep::Failed(fault, Vec::new()))?;
-    match feed(&mut listening, called, random, &mut &wire(&first)[..], piece) {
+    one.sealer.seal(&mut first).map_err(|error| HandshakeStep::Failed(error, Vec::new()))?;
+    match feed(&mut responder, responder_params, random, &mut &wire(&first)[..], chunk_len) {
         HandshakeStep::Established(mut other) => {
             let mut found = [0; 9];
             assert_eq!((other.opener.read(&mut found), &found[..5]), (Ok(5), &b"first"[..]));
@@ -85,13 +85,13 @@ pub(crate) fn wire(batch: &TxBatch) -> Vec<u8> {
     batch.segments.iter().flat_map(|&segment| batch.bytes(segment).to_vec()).collect()
 }
 
-/// Reads everything from a stream, at most `piece` bytes at a time.
+/// Reads everything from a stream, at most `chunk_len` bytes at a time.
 pub(crate) fn drain(
     opener: &mut Opener,
     mut stream: &[u8],
-    piece: usize,
+    chunk_len: usize,
 ) -> Result<Vec<u8>, crate::SecureStreamError> {
-    let (mut all, mut to) = (Vec::new(), vec![0; piece.max(1)]);
+    let (mut all, mut to) = (Vec::new(), vec![0; chunk_len.max(1)]);
     loop {
         let mut received = 0;
         if let Some(mut buffer) = opener.lend_buffer() {
@@ -114,19 +114,20 @@ pub(crate) fn drain(
 }
 
 /// Checks that a sender without the key never gets past the first message.
-fn unauthenticated(bytes: &[u8], random: &mut SeededRandom) {
-    let terms = terms(1);
+fn fuzz_unauthenticated(bytes: &[u8], random: &mut SeededRandom) {
+    let params = handshake_params(1);
     let mut handshakes = vec![StreamHandshake::listen()];
-    handshakes.extend(StreamHandshake::initiate(&terms, random).map(|(handshake, _)| handshake));
+    handshakes.extend(StreamHandshake::initiate(&params, random).map(|(handshake, _)| handshake));
     for mut handshake in handshakes {
-        let step = feed(&mut handshake, &terms, random, &mut &bytes[..], 7);
+        let step = feed(&mut handshake, &params, random, &mut &bytes[..], 7);
         assert!(matches!(step, HandshakeStep::NeedInput | HandshakeStep::Failed(..)), "{step:?}");
     }
 }
 
 /// Sends records of every kind and length, followed by bytes that were never encrypted.
-fn node(bytes: &[u8], random: &mut SeededRandom) {
-    let Ok([mut one, mut other]) = connect_pair(&[terms(1), terms(2)], random, 64) else {
+fn fuzz_records(bytes: &[u8], random: &mut SeededRandom) {
+    let Ok([mut one, mut other]) = connect_pair(&[handshake_params(1), handshake_params(2)], random, 64)
+    else {
         panic!("a lossless handshake must succeed");
     };
     let (mut stream, mut expected) = (Vec::new(), Vec::new());
@@ -157,8 +158,13 @@ pub fn fuzz(input: &[u8]) {
     let Some((kind, bytes)) = input.split_first() else { return };
     let mut random = SeededRandom::new(u64::from(*kind));
     match kind % 3 {
-        0 => unauthenticated(bytes, &mut random),
-        1 => node(bytes, &mut random),
-        _ => crate::handshake::fuzz_handshake_payload(&terms(1), &terms(2), &mut random, bytes),
+        0 => fuzz_unauthenticated(bytes, &mut random),
+        1 => fuzz_records(bytes, &mut random),
+        _ => crate::handshake::fuzz_handshake_payload(
+            &handshake_params(1),
+            &handshake_params(2),
+            &mut random,
+            bytes,
+        ),
     }
 }

@@ -6,7 +6,7 @@ use ha_link::ClusterKey;
 use snow::HandshakeState;
 
 use crate::error::SecureStreamError;
-use crate::identity::{HandshakePayload, NodeIdentity, REASON_BYTES_MAX, readable};
+use crate::identity::{HandshakePayload, NodeIdentity, REASON_BYTES_MAX, sanitize_text};
 use crate::keys::{AUTH_TAG_BYTES, Cipher, DirectionKeys};
 use crate::records::{self, Opener, REFUSAL, Sealer, record_bytes};
 
@@ -21,7 +21,7 @@ const DRBD_MAGICS: [&[u8]; 3] = [&[0x83, 0x74, 0x02, 0x67], &[0x83, 0x5a], &[0x8
 
 const KIND_INITIATION: u8 = 1;
 const KIND_RESPONSE: u8 = 2;
-/// An unauthenticated message with a code that says why there will be no answer.
+/// An unauthenticated message with a code that says why the handshake was refused.
 const KIND_REFUSED: u8 = 3;
 const REFUSED_WRONG_KEY: u8 = 1;
 const REFUSED_VERSION: u8 = 2;
@@ -41,14 +41,14 @@ pub struct HandshakeParams {
     pub local: NodeIdentity,
     /// The expected peer's ID and name.
     pub peer: (NodeId, String),
-    /// The peer's last incarnation that this node knows to have ended. It and all earlier ones are refused.
+    /// The peer's last incarnation that this node knows to have ended. That incarnation and all earlier ones are refused.
     pub ended: Option<NodeIncarnation>,
     /// The acceptable ciphers, in order of preference.
     pub ciphers: Vec<Cipher>,
 }
 
 impl HandshakeParams {
-    fn name(&self) -> String {
+    fn peer_name(&self) -> String {
         self.peer.1.clone()
     }
 
@@ -64,21 +64,18 @@ impl HandshakeParams {
     /// Checks that the peer is the expected node, in an incarnation that may still act.
     fn check(&self, remote: &HandshakePayload) -> Result<(), SecureStreamError> {
         if let Some(reason) = &remote.refusal {
-            return Err(SecureStreamError::Refused(self.name(), reason.clone()));
+            return Err(SecureStreamError::Refused(self.peer_name(), reason.clone()));
         }
         let claimed = &remote.node_identity.incarnation;
         if (&claimed.cluster, claimed.node) != (&self.local.incarnation.cluster, self.peer.0) {
-            let wanted = format!("{} ({}/{})", self.peer.1, self.local.incarnation.cluster, self.peer.0);
-            return Err(SecureStreamError::OtherNode {
-                found: remote.node_identity.to_string(),
-                expected: wanted,
-            });
+            let expected = format!("{} ({}/{})", self.peer.1, self.local.incarnation.cluster, self.peer.0);
+            return Err(SecureStreamError::OtherNode { found: remote.node_identity.to_string(), expected });
         }
         match &self.ended {
             // A node that is in no cluster has no incarnation that could have ended.
             Some(ended) if claimed.incarnation.0 > 0 && claimed.is_covered_by(ended) => {
                 Err(SecureStreamError::IncarnationEnded {
-                    name: self.name(),
+                    name: self.peer_name(),
                     incarnation: claimed.clone().into(),
                     ended: ended.clone().into(),
                 })
@@ -115,11 +112,11 @@ pub struct EstablishedStream {
 }
 
 enum HandshakeStage {
-    /// Waiting for the peer's answer.
+    /// Waiting for the peer's response.
     AwaitingResponse(Box<HandshakeState>),
-    /// Waiting for the peer's call.
+    /// Waiting for the peer's initiation.
     Listening,
-    /// The peer has called, and must prove that the call was not a replay.
+    /// The peer has sent an initiation, and must prove that it was not a replay.
     Unproven(Box<EstablishedStream>),
     Finished,
 }
@@ -138,7 +135,7 @@ impl std::fmt::Debug for StreamHandshake {
 }
 
 fn message(kind: u8, body: &[u8]) -> Vec<u8> {
-    // No body exceeds its limit.
+    // A body has at most `BODY_BYTES_MAX` bytes, so its length always fits.
     let len = u16::try_from(body.len()).unwrap_or(u16::MAX);
     [&MAGIC[..], &[VERSION, kind], &len.to_be_bytes(), body].concat()
 }
@@ -166,18 +163,21 @@ fn establish(
     mut noise: HandshakeState,
     peer: NodeIdentity,
     cipher: Cipher,
-    called: bool,
+    is_initiator: bool,
 ) -> EstablishedStream {
     let (initiator_key, responder_key) = noise.dangerously_get_raw_split();
-    let (own, remote) = if called { (initiator_key, responder_key) } else { (responder_key, initiator_key) };
-    let (sealer, opener) =
-        (Sealer::new(DirectionKeys::new(cipher, &own)), Opener::new(DirectionKeys::new(cipher, &remote)));
+    let (send_key, receive_key) =
+        if is_initiator { (initiator_key, responder_key) } else { (responder_key, initiator_key) };
+    let (sealer, opener) = (
+        Sealer::new(DirectionKeys::new(cipher, &send_key)),
+        Opener::new(DirectionKeys::new(cipher, &receive_key)),
+    );
     EstablishedStream { peer, cipher, sealer, opener }
 }
 
 impl StreamHandshake {
-    /// Starts a handshake as the initiator, and returns the first message to send. Returns `None` only if `entropy` has nothing
-    /// to give.
+    /// Starts a handshake as the initiator, and returns the first message to send. Returns `None` only if the Noise handshake
+    /// cannot be set up.
     pub fn initiate(
         params: &HandshakeParams,
         entropy: &mut dyn Entropy,
@@ -212,7 +212,7 @@ impl StreamHandshake {
         if self.bytes.len() < self.expected_len {
             return HandshakeStep::NeedInput;
         }
-        let step = self.next(params, entropy);
+        let step = self.advance(params, entropy);
         if let Ok(HandshakeStep::Send(_)) = &step {
             self.bytes.clear();
         } else if !matches!(step, Ok(HandshakeStep::NeedInput)) {
@@ -222,22 +222,22 @@ impl StreamHandshake {
         step.unwrap_or_else(|error| HandshakeStep::Failed(error, Vec::new()))
     }
 
-    fn next(
+    fn advance(
         &mut self,
         params: &HandshakeParams,
         entropy: &mut dyn Entropy,
     ) -> Result<HandshakeStep, SecureStreamError> {
         if matches!(self.stage, HandshakeStage::Unproven(_)) {
-            return self.proof(params);
+            return self.verify_initiator(params);
         }
-        let malformed = || SecureStreamError::Malformed(params.name());
+        let malformed = || SecureStreamError::Malformed(params.peer_name());
         let (head, body) = self.bytes.split_first_chunk::<HEADER_BYTES>().ok_or_else(malformed)?;
         let &[m0, m1, m2, m3, version, kind, l0, l1] = head;
         if !is_encrypted(head) {
             let refused = message(KIND_REFUSED, &[REFUSED_PLAINTEXT]);
             let plain = DRBD_MAGICS.iter().any(|magic| head.starts_with(magic));
             return Ok(if plain {
-                HandshakeStep::Failed(SecureStreamError::PeerUnencrypted(params.name()), refused)
+                HandshakeStep::Failed(SecureStreamError::PeerUnencrypted(params.peer_name()), refused)
             } else {
                 HandshakeStep::Failed(SecureStreamError::UnknownProtocol([m0, m1, m2, m3]), Vec::new())
             });
@@ -252,12 +252,12 @@ impl StreamHandshake {
         }
         match (std::mem::replace(&mut self.stage, HandshakeStage::Finished), kind) {
             (_, KIND_REFUSED) => Err(match body.first() {
-                Some(&REFUSED_WRONG_KEY) => SecureStreamError::KeyMismatch(params.name()),
-                Some(&REFUSED_VERSION) => SecureStreamError::Version(params.name(), version),
+                Some(&REFUSED_WRONG_KEY) => SecureStreamError::KeyMismatch(params.peer_name()),
+                Some(&REFUSED_VERSION) => SecureStreamError::Version(params.peer_name(), version),
                 _ => malformed(),
             }),
             _ if version != VERSION => {
-                let error = SecureStreamError::Version(params.name(), version);
+                let error = SecureStreamError::Version(params.peer_name(), version);
                 Ok(HandshakeStep::Failed(error, message(KIND_REFUSED, &[REFUSED_VERSION])))
             }
             (HandshakeStage::AwaitingResponse(noise), KIND_RESPONSE) => handle_response(params, *noise, body),
@@ -275,7 +275,7 @@ impl StreamHandshake {
     }
 
     /// Verifies the initiator's first record.
-    fn proof(&mut self, params: &HandshakeParams) -> Result<HandshakeStep, SecureStreamError> {
+    fn verify_initiator(&mut self, params: &HandshakeParams) -> Result<HandshakeStep, SecureStreamError> {
         let head = self.bytes.first_chunk().ok_or(SecureStreamError::Changed)?;
         let record_len = records::HEADER_BYTES + record_bytes(*head)? + AUTH_TAG_BYTES;
         if self.bytes.len() < record_len {
@@ -290,21 +290,21 @@ impl StreamHandshake {
         stream.opener.push_bytes(&self.bytes);
         match stream.opener.verify_first_record()? {
             Some(reason) => {
-                Err(SecureStreamError::Refused(params.name(), readable(&reason, REASON_BYTES_MAX)))
+                Err(SecureStreamError::Refused(params.peer_name(), sanitize_text(&reason, REASON_BYTES_MAX)))
             }
             None => Ok(HandshakeStep::Established(stream)),
         }
     }
 }
 
-/// Processes the answer to this end's call.
+/// Processes the response to this end's initiation.
 fn handle_response(
     params: &HandshakeParams,
     mut noise: HandshakeState,
     body: &[u8],
 ) -> Result<HandshakeStep, SecureStreamError> {
-    let malformed = || SecureStreamError::Malformed(params.name());
-    let payload = read(&mut noise, body).ok_or_else(|| SecureStreamError::KeyMismatch(params.name()))?;
+    let malformed = || SecureStreamError::Malformed(params.peer_name());
+    let payload = read(&mut noise, body).ok_or_else(|| SecureStreamError::KeyMismatch(params.peer_name()))?;
     let payload = HandshakePayload::decode(&payload).ok_or_else(malformed)?;
     if payload.refusal.is_some() {
         return params.check(&payload).map(|()| HandshakeStep::NeedInput);
@@ -314,31 +314,32 @@ fn handle_response(
     match params.check(&payload) {
         Ok(()) => Ok(HandshakeStep::Established(Box::new(stream))),
         Err(error) => {
-            let last = stream.sealer.record(REFUSAL, error.to_string().as_bytes()).unwrap_or_default();
-            Ok(HandshakeStep::Failed(error, last))
+            let refusal = stream.sealer.record(REFUSAL, error.to_string().as_bytes()).unwrap_or_default();
+            Ok(HandshakeStep::Failed(error, refusal))
         }
     }
 }
 
 type AcceptResult = Result<(EstablishedStream, Vec<u8>), HandshakeStep>;
 
-/// Processes a peer's call, and returns this end's stream and the answer.
+/// Processes a peer's initiation, and returns this end's stream and the response.
 fn handle_initiation(
     params: &HandshakeParams,
     entropy: &mut dyn Entropy,
     body: &[u8],
 ) -> Result<AcceptResult, SecureStreamError> {
-    let malformed = || SecureStreamError::Malformed(params.name());
+    let malformed = || SecureStreamError::Malformed(params.peer_name());
     let mut noise = noise(params, entropy, false).ok_or_else(malformed)?;
     // This verifies the key before any work with ephemeral keys.
     let Some(payload) = read(&mut noise, body) else {
         let refused = message(KIND_REFUSED, &[REFUSED_WRONG_KEY]);
-        return Ok(Err(HandshakeStep::Failed(SecureStreamError::KeyMismatch(params.name()), refused)));
+        return Ok(Err(HandshakeStep::Failed(SecureStreamError::KeyMismatch(params.peer_name()), refused)));
     };
     let payload = HandshakePayload::decode(&payload).ok_or_else(malformed)?;
     let cipher = payload.ciphers.iter().copied().find(|cipher| params.ciphers.contains(cipher));
-    let cipher =
-        params.check(&payload).and_then(|()| cipher.ok_or_else(|| SecureStreamError::Cipher(params.name())));
+    let cipher = params
+        .check(&payload)
+        .and_then(|()| cipher.ok_or_else(|| SecureStreamError::Cipher(params.peer_name())));
     let own_payload = params.encode_payload(cipher.iter().copied().collect(), cipher.as_ref().err());
     let response = message(KIND_RESPONSE, &write(&mut noise, &own_payload).ok_or_else(malformed)?);
     Ok(match cipher {
@@ -350,21 +351,23 @@ fn handle_initiation(
 /// Simulates an initiator that has the key and sends an arbitrary payload.
 #[cfg(feature = "fuzzing")]
 pub(crate) fn fuzz_handshake_payload(
-    called: &HandshakeParams,
-    caller: &HandshakeParams,
+    responder: &HandshakeParams,
+    initiator: &HandshakeParams,
     entropy: &mut dyn Entropy,
     payload: &[u8],
 ) {
     let payload = &payload[..payload.len().min(BODY_BYTES_MAX / 2)];
-    let Some(body) = noise(caller, entropy, true).and_then(|mut noise| write(&mut noise, payload)) else {
+    let Some(body) = noise(initiator, entropy, true).and_then(|mut noise| write(&mut noise, payload)) else {
         return;
     };
-    let (mut handshake, call) = (StreamHandshake::listen(), message(KIND_INITIATION, &body));
-    let (head, body) = call.split_at(HEADER_BYTES);
-    assert!(matches!(handshake.received(called, entropy, head), HandshakeStep::NeedInput));
-    match handshake.received(called, entropy, body) {
+    let (mut handshake, initiation) = (StreamHandshake::listen(), message(KIND_INITIATION, &body));
+    let (head, body) = initiation.split_at(HEADER_BYTES);
+    assert!(matches!(handshake.received(responder, entropy, head), HandshakeStep::NeedInput));
+    match handshake.received(responder, entropy, body) {
         HandshakeStep::Send(_) => {
-            assert!(HandshakePayload::decode(payload).is_some_and(|payload| called.check(&payload).is_ok()));
+            assert!(
+                HandshakePayload::decode(payload).is_some_and(|payload| responder.check(&payload).is_ok())
+            );
         }
         HandshakeStep::Failed(error, _) => assert!(!error.to_string().is_empty()),
         step => panic!("{step:?}"),

@@ -13,10 +13,11 @@ const TAG_NAME: u8 = 2;
 const TAG_CIPHERS: u8 = 3;
 /// The highest version that the sender supports. A later version uses it to detect a downgrade attack.
 const TAG_HIGHEST_VERSION: u8 = 4;
-/// The reason for a refusal, sent instead of an agreement.
+/// The reason why the sender refuses the handshake.
 const TAG_REFUSAL: u8 = 5;
-/// The maximum lengths of a name and of a reason.
+/// The maximum length of a node's name.
 const NAME_BYTES_MAX: usize = 255;
+/// The maximum length of the reason for a refusal.
 pub(crate) const REASON_BYTES_MAX: usize = 500;
 
 /// A node's identity.
@@ -42,8 +43,8 @@ pub(crate) struct HandshakePayload {
     pub refusal: Option<String>,
 }
 
-/// Truncates untrusted bytes to valid text, and replaces control characters so that it is safe to log.
-pub(crate) fn readable(bytes: &[u8], bytes_max: usize) -> String {
+/// Converts at most `bytes_max` untrusted bytes to text, and replaces control characters so that the text is safe to log.
+pub(crate) fn sanitize_text(bytes: &[u8], bytes_max: usize) -> String {
     let text = String::from_utf8_lossy(&bytes[..bytes.len().min(bytes_max)]);
     text.chars().map(|c| if c.is_control() { '?' } else { c }).collect()
 }
@@ -79,9 +80,9 @@ impl HandshakePayload {
                 TAG_INCARNATION => {
                     incarnation = Some(std::str::from_utf8(value).ok()?.parse::<NodeIncarnation>().ok()?);
                 }
-                TAG_NAME => name = readable(value, NAME_BYTES_MAX),
+                TAG_NAME => name = sanitize_text(value, NAME_BYTES_MAX),
                 TAG_CIPHERS => ciphers = value.iter().filter_map(|code| Cipher::from_code(*code)).collect(),
-                TAG_REFUSAL => refusal = Some(readable(value, REASON_BYTES_MAX)),
+                TAG_REFUSAL => refusal = Some(sanitize_text(value, REASON_BYTES_MAX)),
                 _ => {}
             }
         }

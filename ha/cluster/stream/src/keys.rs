@@ -98,11 +98,11 @@ impl DirectionKeys {
         bytes: &mut [u8],
     ) -> Option<[u8; AUTH_TAG_BYTES]> {
         let nonce = nonce(number);
-        let code = match &self.cipher_key {
+        let tag = match &self.cipher_key {
             CipherKey::ChaCha(c) => c.encrypt_inout_detached(&nonce.into(), head, bytes.into()),
             CipherKey::Aes(c) => c.encrypt_inout_detached(&nonce.into(), head, bytes.into()),
         };
-        code.ok().map(Into::into)
+        tag.ok().map(Into::into)
     }
 
     /// Returns the next sequence number. After the last one, it derives a new key from which the previous one cannot be computed
@@ -121,8 +121,8 @@ impl DirectionKeys {
         Some(self.number - 1)
     }
 
-    /// Encrypts the next record in place, and returns its tag. Returns `None` only for input that the cipher rejects, which no
-    /// record is.
+    /// Encrypts the next record in place, and returns its tag. Returns `None` only if the cipher rejects the input, which cannot
+    /// happen for a record.
     pub fn seal(&mut self, head: &[u8], bytes: &mut [u8]) -> Option<[u8; AUTH_TAG_BYTES]> {
         let number = self.next_sequence_number()?;
         self.encrypt_with_sequence(number, head, bytes)
@@ -130,12 +130,12 @@ impl DirectionKeys {
 
     /// Decrypts the next record, in place or into another buffer. Returns false if it is not the record that the peer encrypted
     /// next.
-    pub fn open(&mut self, head: &[u8], bytes: InOutBuf<'_, '_, u8>, code: &[u8; AUTH_TAG_BYTES]) -> bool {
+    pub fn open(&mut self, head: &[u8], bytes: InOutBuf<'_, '_, u8>, tag: &[u8; AUTH_TAG_BYTES]) -> bool {
         let Some(number) = self.next_sequence_number() else { return false };
         let nonce = nonce(number);
         let opened = match &self.cipher_key {
-            CipherKey::ChaCha(c) => c.decrypt_inout_detached(&nonce.into(), head, bytes, code.into()),
-            CipherKey::Aes(c) => c.decrypt_inout_detached(&nonce.into(), head, bytes, code.into()),
+            CipherKey::ChaCha(c) => c.decrypt_inout_detached(&nonce.into(), head, bytes, tag.into()),
+            CipherKey::Aes(c) => c.decrypt_inout_detached(&nonce.into(), head, bytes, tag.into()),
         };
         opened.is_ok()
     }

@@ -3,8 +3,8 @@
 //!
 //! ```text
 //!   initiator                                       responder
-//!     │ ── Call: version, Noise (identity) ─────────▶ │   the key and the node are correct, but this may be a replay
-//!     │ ◀─────────────── Answer: Noise (identity) ─── │
+//!     │ ── initiation: version, Noise (identity) ───▶ │   the key and the node are correct, but this may be a replay
+//!     │ ◀───────────── response: Noise (identity) ─── │
 //!     │ ── records ─────────────────────────────────▶ │   the first record proves that the initiator is live
 //!     │ ◀────────────────────────────────── records ─ │
 //! ```
@@ -16,7 +16,7 @@
 //! If the handshake fails, both ends learn why. Until the keys are proven, the peer's stated reason is only a hint for the log
 //! and has no other effect. In particular, it never causes a fallback to plaintext.
 //!
-//! This version skips what later versions add: unknown handshake fields and unknown record kinds.
+//! Unknown handshake fields and record kinds are skipped, so that later versions can add them.
 //!
 //! | module | purpose |
 //! |---|---|

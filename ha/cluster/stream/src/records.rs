@@ -35,8 +35,9 @@ pub struct SendableSealer(DirectionKeys);
 #[derive(Debug)]
 pub struct SendableOpener {
     keys: DirectionKeys,
-    /// The decrypted bytes that have not been read. `ciphertext` holds those that are still encrypted.
-    open: Vec<u8>,
+    /// The decrypted bytes that have not been read.
+    plaintext: Vec<u8>,
+    /// The received bytes that are still encrypted.
     ciphertext: Vec<u8>,
 }
 
@@ -51,9 +52,9 @@ impl SendableOpener {
     /// Converts this back to an opener for the current thread.
     pub fn into_local(self) -> Opener {
         let mut opener = Opener::new(self.keys);
-        opener.push_bytes(&self.open);
+        opener.push_bytes(&self.plaintext);
         opener.push_bytes(&self.ciphertext);
-        opener.open = self.open.len();
+        opener.plaintext_len = self.plaintext.len();
         opener
     }
 }
@@ -62,7 +63,7 @@ impl SendableOpener {
 #[derive(Debug)]
 pub struct Sealer {
     keys: DirectionKeys,
-    /// Reused as the next batch.
+    /// An empty batch whose allocations the next call to `seal` reuses.
     spare: TxBatch,
 }
 
@@ -81,8 +82,8 @@ impl Sealer {
         let bytes = &bytes[..bytes.len().min(RECORD_BYTES_MAX)];
         let head = head(kind, bytes.len());
         let mut out = [&head, bytes].concat();
-        let code = self.keys.seal(&head, &mut out[HEADER_BYTES..])?;
-        out.extend(code);
+        let tag = self.keys.seal(&head, &mut out[HEADER_BYTES..])?;
+        out.extend(tag);
         Some(out)
     }
 
@@ -97,21 +98,21 @@ impl Sealer {
             };
             let end = (start + len) as usize;
             for at in (start as usize..end).step_by(RECORD_BYTES_MAX) {
-                let piece = at..end.min(at + RECORD_BYTES_MAX);
-                let (len, head) = (piece.len(), head(DATA, piece.len()));
+                let range = at..end.min(at + RECORD_BYTES_MAX);
+                let (len, head) = (range.len(), head(DATA, range.len()));
                 sealed.put(&head);
-                let code = match *segment {
+                let tag = match *segment {
                     Segment::Buf { index, .. } => {
                         sealed.append_buf_range(index, at, len);
-                        self.keys.seal(&head, &mut sealed.bufs[index as usize][piece])
+                        self.keys.seal(&head, &mut sealed.bufs[index as usize][range])
                     }
                     _ => {
                         let offset = sealed.headers.len();
-                        sealed.put(&batch.headers[piece]);
+                        sealed.put(&batch.headers[range]);
                         self.keys.seal(&head, &mut sealed.headers[offset..])
                     }
                 };
-                sealed.put(&code.ok_or(SecureStreamError::Changed)?);
+                sealed.put(&tag.ok_or(SecureStreamError::Changed)?);
             }
         }
         batch.reset();
@@ -128,9 +129,9 @@ pub struct Opener {
     start: usize,
     end: usize,
     /// The number of bytes at `start` that were decrypted in place and have not been read.
-    open: usize,
-    /// The number of bytes of the same record that follow them.
-    tail: usize,
+    plaintext_len: usize,
+    /// The number of bytes to skip after that plaintext, which are the record's authentication tag.
+    trailer_len: usize,
 }
 
 impl std::fmt::Debug for Opener {
@@ -148,21 +149,28 @@ struct CompleteRecord {
 
 impl Opener {
     pub(crate) fn new(keys: DirectionKeys) -> Opener {
-        Opener { keys, buffer: Some(Buf::zeroed(RECEIVE_BUFFER_BYTES)), start: 0, end: 0, open: 0, tail: 0 }
+        Opener {
+            keys,
+            buffer: Some(Buf::zeroed(RECEIVE_BUFFER_BYTES)),
+            start: 0,
+            end: 0,
+            plaintext_len: 0,
+            trailer_len: 0,
+        }
     }
 
     /// Prepares the opener for a move to another thread.
     pub fn into_sendable(self) -> SendableOpener {
         let buffered = self.buffer.as_ref().and_then(|buffer| buffer.get(self.start..self.end));
-        let (open, rest) = buffered.unwrap_or_default().split_at(self.open);
-        let sealed = rest.get(self.tail..).unwrap_or_default();
-        SendableOpener { open: open.to_vec(), ciphertext: sealed.to_vec(), keys: self.keys }
+        let (plaintext, rest) = buffered.unwrap_or_default().split_at(self.plaintext_len);
+        let sealed = rest.get(self.trailer_len..).unwrap_or_default();
+        SendableOpener { plaintext: plaintext.to_vec(), ciphertext: sealed.to_vec(), keys: self.keys }
     }
 
     /// Lends out the buffer for the next receive, until [`Opener::return_buffer`] returns it. Returns `None` if there is data to read,
     /// because reading needs the buffer.
     pub fn lend_buffer(&mut self) -> Option<RxBatch> {
-        if self.open > 0 || !matches!(self.complete_record(), Ok(None)) {
+        if self.plaintext_len > 0 || !matches!(self.complete_record(), Ok(None)) {
             return None;
         }
         if self.start > 0 {
@@ -202,11 +210,11 @@ impl Opener {
     }
 
     /// Decrypts a record in place, and returns its plaintext.
-    fn open_in_place(&mut self, whole: &CompleteRecord) -> Result<&[u8], SecureStreamError> {
+    fn open_in_place(&mut self, record: &CompleteRecord) -> Result<&[u8], SecureStreamError> {
         let buffer = self.buffer.as_mut().ok_or(SecureStreamError::Changed)?;
-        let (bytes, rest) = buffer[self.start + HEADER_BYTES..self.end].split_at_mut(whole.len);
-        let code = rest.first_chunk().ok_or(SecureStreamError::Changed)?;
-        if self.keys.open(&whole.head, (&mut *bytes).into(), code) {
+        let (bytes, rest) = buffer[self.start + HEADER_BYTES..self.end].split_at_mut(record.len);
+        let tag = rest.first_chunk().ok_or(SecureStreamError::Changed)?;
+        if self.keys.open(&record.head, (&mut *bytes).into(), tag) {
             Ok(bytes)
         } else {
             Err(SecureStreamError::Changed)
@@ -215,59 +223,59 @@ impl Opener {
 
     /// Makes a record that was decrypted in place available for reading. Kinds other than data belong to a later version, and are
     /// skipped.
-    fn expose_plaintext(&mut self, whole: &CompleteRecord) {
-        if whole.kind == DATA && whole.len > 0 {
+    fn expose_plaintext(&mut self, record: &CompleteRecord) {
+        if record.kind == DATA && record.len > 0 {
             self.start += HEADER_BYTES;
-            (self.open, self.tail) = (whole.len, AUTH_TAG_BYTES);
+            (self.plaintext_len, self.trailer_len) = (record.len, AUTH_TAG_BYTES);
         } else {
-            self.start += HEADER_BYTES + whole.len + AUTH_TAG_BYTES;
+            self.start += HEADER_BYTES + record.len + AUTH_TAG_BYTES;
         }
     }
 
     /// Decrypts the first record, which proves that the peer is live. Returns the reason if the record is a refusal.
     pub(crate) fn verify_first_record(&mut self) -> Result<Option<Vec<u8>>, SecureStreamError> {
-        let whole = self.complete_record()?.ok_or(SecureStreamError::Changed)?;
-        let bytes = self.open_in_place(&whole)?;
-        if whole.kind == REFUSAL {
+        let record = self.complete_record()?.ok_or(SecureStreamError::Changed)?;
+        let bytes = self.open_in_place(&record)?;
+        if record.kind == REFUSAL {
             return Ok(Some(bytes.to_vec()));
         }
-        self.expose_plaintext(&whole);
+        self.expose_plaintext(&record);
         Ok(None)
     }
 
-    /// Reads the stream's next bytes, from at most one record and as many as fit. Returns 0 if none are available.
+    /// Reads as many of the stream's next bytes as fit in `to`, from at most one record. Returns 0 if none are available.
     pub fn read(&mut self, to: &mut [u8]) -> Result<usize, SecureStreamError> {
         loop {
             if to.is_empty() {
                 return Ok(0);
             }
-            if self.open > 0 {
-                let count = self.open.min(to.len());
+            if self.plaintext_len > 0 {
+                let count = self.plaintext_len.min(to.len());
                 let buffer = self.buffer.as_ref().ok_or(SecureStreamError::Changed)?;
                 to[..count].copy_from_slice(&buffer[self.start..self.start + count]);
-                self.open -= count;
+                self.plaintext_len -= count;
                 self.start += count;
-                if self.open == 0 {
-                    self.start += std::mem::take(&mut self.tail);
+                if self.plaintext_len == 0 {
+                    self.start += std::mem::take(&mut self.trailer_len);
                 }
                 return Ok(count);
             }
-            let Some(whole) = self.complete_record()? else { return Ok(0) };
-            if whole.kind != DATA || whole.len > to.len() || whole.len == 0 {
-                self.open_in_place(&whole)?;
-                self.expose_plaintext(&whole);
+            let Some(record) = self.complete_record()? else { return Ok(0) };
+            if record.kind != DATA || record.len > to.len() || record.len == 0 {
+                self.open_in_place(&record)?;
+                self.expose_plaintext(&record);
                 continue;
             }
             let buffer = self.buffer.as_ref().ok_or(SecureStreamError::Changed)?;
-            let (sealed, rest) = buffer[self.start + HEADER_BYTES..self.end].split_at(whole.len);
-            let code = rest.first_chunk().ok_or(SecureStreamError::Changed)?;
+            let (sealed, rest) = buffer[self.start + HEADER_BYTES..self.end].split_at(record.len);
+            let tag = rest.first_chunk().ok_or(SecureStreamError::Changed)?;
             let buffers =
-                InOutBuf::new(sealed, &mut to[..whole.len]).map_err(|_| SecureStreamError::Changed)?;
-            if !self.keys.open(&whole.head, buffers, code) {
+                InOutBuf::new(sealed, &mut to[..record.len]).map_err(|_| SecureStreamError::Changed)?;
+            if !self.keys.open(&record.head, buffers, tag) {
                 return Err(SecureStreamError::Changed);
             }
-            self.start += HEADER_BYTES + whole.len + AUTH_TAG_BYTES;
-            return Ok(whole.len);
+            self.start += HEADER_BYTES + record.len + AUTH_TAG_BYTES;
+            return Ok(record.len);
         }
     }
 }

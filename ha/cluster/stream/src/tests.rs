@@ -4,7 +4,7 @@ use block::{Buf, TxBatch};
 use ha_link::ClusterKey;
 use proptest::prelude::*;
 
-use crate::fuzz::{connect_pair, drain, feed, terms, wire};
+use crate::fuzz::{connect_pair, drain, feed, handshake_params, wire};
 use crate::{
     Cipher, EstablishedStream, HandshakeParams, HandshakeStep, RECORD_BYTES_MAX, SecureStreamError,
     StreamHandshake,
@@ -14,8 +14,8 @@ fn random() -> SeededRandom {
     SeededRandom::new(5)
 }
 
-fn both() -> [HandshakeParams; 2] {
-    [terms(1), terms(2)]
+fn param_pair() -> [HandshakeParams; 2] {
+    [handshake_params(1), handshake_params(2)]
 }
 
 fn bytes(count: usize, seed: u64) -> Vec<u8> {
@@ -46,14 +46,14 @@ proptest! {
     #[test]
     fn data_round_trips_for_any_split_and_buffer_size(
         sends in prop::collection::vec(prop::collection::vec(0_usize..40_000, 1..5), 1..5),
-        pieces in (1_usize..200, 1_usize..70_000),
+        chunk_lens in (1_usize..200, 1_usize..70_000),
         aes in any::<bool>(),
     ) {
-        let mut terms = both();
+        let mut params = param_pair();
         if !aes {
-            terms[1].ciphers = vec![Cipher::ChaCha20Poly1305];
+            params[1].ciphers = vec![Cipher::ChaCha20Poly1305];
         }
-        let mut ends = connect_pair(&terms, &mut random(), pieces.0).unwrap();
+        let mut ends = connect_pair(&params, &mut random(), chunk_lens.0).unwrap();
         let cipher = if aes { Cipher::Aes256Gcm } else { Cipher::ChaCha20Poly1305 };
         prop_assert!(ends.iter().all(|end| end.cipher == cipher));
         for (n, sizes) in sends.iter().enumerate() {
@@ -70,7 +70,7 @@ proptest! {
                     ..end
                 });
             }
-            let found = drain(&mut ends[1 - n % 2].opener, &stream, pieces.1).unwrap();
+            let found = drain(&mut ends[1 - n % 2].opener, &stream, chunk_lens.1).unwrap();
             prop_assert!(found == parts.concat());
         }
     }
@@ -78,7 +78,7 @@ proptest! {
     /// A changed, repeated or missing byte ends the stream, and no data from the affected record is returned.
     #[test]
     fn tampered_stream_is_rejected(at in 0_usize..3000, kind in 0_u8..3) {
-        let [mut one, mut other] = connect_pair(&both(), &mut random(), 99).unwrap();
+        let [mut one, mut other] = connect_pair(&param_pair(), &mut random(), 99).unwrap();
         let data = bytes(1000, 1);
         let mut records: Vec<Vec<u8>> = Vec::new();
         for _ in 0..3 {
@@ -99,25 +99,29 @@ proptest! {
     }
 }
 
-/// Runs a failing handshake after `change` has altered the terms, of which the first are the caller's. Returns the caller's and
-/// the listener's errors.
+/// Runs a failing handshake after `change` has altered the parameters (the initiator's, then the responder's). Returns the errors
+/// of both ends in the same order.
 fn failing_handshake(change: impl FnOnce(&mut [HandshakeParams; 2])) -> (String, String) {
-    let (mut terms, mut random) = (both(), random());
-    change(&mut terms);
-    let mut listening = StreamHandshake::listen();
-    let (mut calling, call) = StreamHandshake::initiate(&terms[0], &mut random).unwrap();
-    match feed(&mut listening, &terms[1], &mut random, &mut &call[..], 1000) {
-        HandshakeStep::Failed(listener, last) => {
-            match feed(&mut calling, &terms[0], &mut random, &mut &last[..], 1000) {
-                HandshakeStep::Failed(caller, _) => (caller.to_string(), listener.to_string()),
+    let (mut params, mut random) = (param_pair(), random());
+    change(&mut params);
+    let mut responder = StreamHandshake::listen();
+    let (mut initiator, initiation) = StreamHandshake::initiate(&params[0], &mut random).unwrap();
+    match feed(&mut responder, &params[1], &mut random, &mut &initiation[..], 1000) {
+        HandshakeStep::Failed(responder_error, refusal) => {
+            match feed(&mut initiator, &params[0], &mut random, &mut &refusal[..], 1000) {
+                HandshakeStep::Failed(initiator_error, _) => {
+                    (initiator_error.to_string(), responder_error.to_string())
+                }
                 step => panic!("{step:?}"),
             }
         }
-        HandshakeStep::Send(reply) => {
-            match feed(&mut calling, &terms[0], &mut random, &mut &reply[..], 1000) {
-                HandshakeStep::Failed(caller, last) => {
-                    match feed(&mut listening, &terms[1], &mut random, &mut &last[..], 1000) {
-                        HandshakeStep::Failed(listener, _) => (caller.to_string(), listener.to_string()),
+        HandshakeStep::Send(response) => {
+            match feed(&mut initiator, &params[0], &mut random, &mut &response[..], 1000) {
+                HandshakeStep::Failed(initiator_error, refusal) => {
+                    match feed(&mut responder, &params[1], &mut random, &mut &refusal[..], 1000) {
+                        HandshakeStep::Failed(responder_error, _) => {
+                            (initiator_error.to_string(), responder_error.to_string())
+                        }
                         step => panic!("{step:?}"),
                     }
                 }
@@ -130,13 +134,13 @@ fn failing_handshake(change: impl FnOnce(&mut [HandshakeParams; 2])) -> (String,
 
 #[test]
 fn both_ends_report_why_the_handshake_failed() {
-    let (caller, listener) = failing_handshake(|terms| terms[0].key = ClusterKey([9; 32]));
-    assert!(caller.starts_with("node2 has a different cluster key"), "{caller}");
-    assert!(listener.starts_with("node1 has a different cluster key"), "{listener}");
-    // First the caller's incarnation is outdated, and then the listener's.
+    let (initiator_error, responder_error) = failing_handshake(|params| params[0].key = ClusterKey([9; 32]));
+    assert!(initiator_error.starts_with("node2 has a different cluster key"), "{initiator_error}");
+    assert!(responder_error.starts_with("node1 has a different cluster key"), "{responder_error}");
+    // First the initiator's incarnation is outdated, and then the responder's.
     for (old, new) in [(0, 1), (1, 0)] {
-        let errors = failing_handshake(|terms| {
-            terms[new].ended = Some(format!("fuzz/{}/7/9", old + 1).parse().unwrap());
+        let errors = failing_handshake(|params| {
+            params[new].ended = Some(format!("fuzz/{}/7/9", old + 1).parse().unwrap());
         });
         let errors = [errors.0, errors.1];
         assert!(
@@ -145,53 +149,62 @@ fn both_ends_report_why_the_handshake_failed() {
         );
         assert_eq!(errors[old], format!("node{} rejected this node: {}", new + 1, errors[new]));
     }
-    let (caller, listener) = failing_handshake(|terms| terms[0].peer = (NodeId(4), "web4".into()));
+    let (initiator_error, responder_error) =
+        failing_handshake(|params| params[0].peer = (NodeId(4), "web4".into()));
     assert!(
-        caller.contains("identifies itself as node2 (fuzz/2/7/9), but drbd.conf expects web4 (fuzz/4)"),
-        "{caller}"
+        initiator_error
+            .contains("identifies itself as node2 (fuzz/2/7/9), but drbd.conf expects web4 (fuzz/4)"),
+        "{initiator_error}"
     );
-    assert!(listener.starts_with("node1 rejected this node: the peer identifies itself as"), "{listener}");
-    let (_, listener) = failing_handshake(|terms| terms[0].local.incarnation.cluster = "other".into());
-    assert!(listener.contains("identifies itself as node1 (other/1/7/9)"), "{listener}");
+    assert!(
+        responder_error.starts_with("node1 rejected this node: the peer identifies itself as"),
+        "{responder_error}"
+    );
+    let (_, responder_error) =
+        failing_handshake(|params| params[0].local.incarnation.cluster = "other".into());
+    assert!(responder_error.contains("identifies itself as node1 (other/1/7/9)"), "{responder_error}");
 }
 
 #[test]
 fn replayed_handshake_is_rejected() {
-    let (terms, mut random) = (both(), random());
-    let (_, call) = StreamHandshake::initiate(&terms[0], &mut random).unwrap();
-    let mut listening = StreamHandshake::listen();
-    let step = feed(&mut listening, &terms[1], &mut random, &mut &call[..], 1000);
+    let (params, mut random) = (param_pair(), random());
+    let (_, initiation) = StreamHandshake::initiate(&params[0], &mut random).unwrap();
+    let mut responder = StreamHandshake::listen();
+    let step = feed(&mut responder, &params[1], &mut random, &mut &initiation[..], 1000);
     assert!(matches!(step, HandshakeStep::Send(_)), "the key is valid: {step:?}");
-    let step = feed(&mut listening, &terms[1], &mut random, &mut &[0; 40][..], 1000);
+    let step = feed(&mut responder, &params[1], &mut random, &mut &[0; 40][..], 1000);
     assert!(matches!(step, HandshakeStep::Failed(SecureStreamError::Changed, _)), "{step:?}");
 }
 
 #[test]
 fn unencrypted_drbd_peer_is_detected_by_its_first_packet() {
     let hello = [0x83, 0x74, 0x02, 0x67, 0xff, 0xf2, 0, 0];
-    let HandshakeStep::Failed(fault, last) =
-        StreamHandshake::listen().received(&terms(1), &mut random(), &hello)
+    let HandshakeStep::Failed(error, refusal) =
+        StreamHandshake::listen().received(&handshake_params(1), &mut random(), &hello)
     else {
         panic!()
     };
-    assert!(matches!(fault, SecureStreamError::PeerUnencrypted(_)) && crate::is_encrypted(&last), "{fault}");
+    assert!(
+        matches!(error, SecureStreamError::PeerUnencrypted(_)) && crate::is_encrypted(&refusal),
+        "{error}"
+    );
     assert!(!crate::is_encrypted(&hello));
 }
 
 #[test]
 fn version_mismatch_reports_the_supported_version() {
-    let (mut random, terms) = (random(), both());
-    let (mut calling, mut call) = StreamHandshake::initiate(&terms[0], &mut random).unwrap();
-    call[4] = 9;
-    let step = feed(&mut StreamHandshake::listen(), &terms[1], &mut random, &mut &call[..], 1000);
-    let HandshakeStep::Failed(SecureStreamError::Version(_, 9), last) = step else { panic!("{step:?}") };
-    let step = feed(&mut calling, &terms[0], &mut random, &mut &last[..], 1000);
+    let (mut random, params) = (random(), param_pair());
+    let (mut initiator, mut initiation) = StreamHandshake::initiate(&params[0], &mut random).unwrap();
+    initiation[4] = 9;
+    let step = feed(&mut StreamHandshake::listen(), &params[1], &mut random, &mut &initiation[..], 1000);
+    let HandshakeStep::Failed(SecureStreamError::Version(_, 9), refusal) = step else { panic!("{step:?}") };
+    let step = feed(&mut initiator, &params[0], &mut random, &mut &refusal[..], 1000);
     assert!(matches!(step, HandshakeStep::Failed(SecureStreamError::Version(_, 1), _)), "{step:?}");
 }
 
 #[test]
 fn receive_buffer_is_not_reused_until_pending_data_is_read() {
-    let [mut one, mut other] = connect_pair(&both(), &mut random(), 99).unwrap();
+    let [mut one, mut other] = connect_pair(&param_pair(), &mut random(), 99).unwrap();
     let mut batch = batch(&[bytes(100, 1), bytes(100, 2)]);
     one.sealer.seal(&mut batch).unwrap();
     let (stream, mut to) = (wire(&batch), [0; 60]);

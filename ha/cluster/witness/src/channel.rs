@@ -8,9 +8,9 @@
 //!     ◀─────────────── reply ───────────────────
 //! ```
 //!
-//! The handshake is `Noise_NNpsk0` (ha/cluster/link). Its first message proves the key but may be a replay, so it causes only a handshake
-//! on the server. A request is accepted only if it is encrypted with the resulting session keys, which no recording can contain.
-//! A frame is a 2-byte big-endian length followed by that many bytes.
+//! The handshake is `Noise_NNpsk0` (ha/cluster/link). Its first message proves the key but may be a replay, so the server does
+//! nothing but reply to it. A request is accepted only if it is encrypted with the resulting session keys, which no recording can
+//! contain. A frame is a 2-byte big-endian length followed by that many bytes.
 
 use std::collections::BTreeMap;
 
@@ -75,7 +75,7 @@ impl ChannelError {
         }
     }
 
-    /// Returns the last frame to send before closing the connection for this fault.
+    /// Returns the last frame to send before closing the connection because of this error.
     pub fn refusal_frame(&self) -> Option<Vec<u8>> {
         self.code().map(|code| frame(&[code]))
     }
@@ -240,14 +240,14 @@ mod tests {
         seed: u64,
     ) -> Result<(ChannelCipher, ChannelCipher, Vec<u8>), ChannelError> {
         let mut random = SeededRandom::new(seed);
-        let (handshake_state, first) =
+        let (client_handshake, first) =
             ClientHandshake::initiate(cluster, &ClusterKey([key; 32]), &mut random)?;
         let (name, server, second) = accept(&body(&first), &keys(), &mut random)?;
         assert_eq!(name, cluster);
-        Ok((handshake_state.finish(&body(&second))?, server, first))
+        Ok((client_handshake.finish(&body(&second))?, server, first))
     }
 
-    fn opened(end: &mut ChannelCipher, frame: &[u8]) -> Result<Option<Vec<u8>>, ChannelError> {
+    fn open_frame(end: &mut ChannelCipher, frame: &[u8]) -> Result<Option<Vec<u8>>, ChannelError> {
         let mut frames = FrameBuffer::default();
         frames.push_bytes(frame);
         end.open(&mut frames)
@@ -257,15 +257,15 @@ mod tests {
     fn messages_pass_in_both_directions_once_and_in_order() {
         let (mut client, mut server, _) = run_handshake("two", 2, 1).unwrap();
         let (a, b) = (client.seal(b"ask").unwrap(), client.seal(b"again").unwrap());
-        assert_eq!(opened(&mut server, &a), Ok(Some(b"ask".to_vec())));
+        assert_eq!(open_frame(&mut server, &a), Ok(Some(b"ask".to_vec())));
         assert_eq!(
-            opened(&mut server, &a),
+            open_frame(&mut server, &a),
             Err(ChannelError::AuthenticationFailed),
             "a replayed frame is rejected"
         );
-        assert_eq!(opened(&mut server, &b), Ok(Some(b"again".to_vec())));
+        assert_eq!(open_frame(&mut server, &b), Ok(Some(b"again".to_vec())));
         let reply = server.seal(b"answer").unwrap();
-        assert_eq!(opened(&mut client, &reply), Ok(Some(b"answer".to_vec())));
+        assert_eq!(open_frame(&mut client, &reply), Ok(Some(b"answer".to_vec())));
         assert!(client.seal(&[0; MESSAGE_BYTES_MAX + 1]).is_err());
     }
 
@@ -274,9 +274,9 @@ mod tests {
         assert_eq!(run_handshake("one", 2, 1).unwrap_err(), ChannelError::WrongKey("one".into()));
         assert_eq!(run_handshake("three", 2, 1).unwrap_err(), ChannelError::UnknownCluster("three".into()));
         let client_error = |error: ChannelError| {
-            let (handshake_state, _) =
+            let (client_handshake, _) =
                 ClientHandshake::initiate("one", &ClusterKey([1; 32]), &mut SeededRandom::new(3)).unwrap();
-            handshake_state.finish(&body(&error.refusal_frame().unwrap())).unwrap_err()
+            client_handshake.finish(&body(&error.refusal_frame().unwrap())).unwrap_err()
         };
         assert_eq!(client_error(ChannelError::WrongKey("one".into())), ChannelError::WrongKey("one".into()));
         assert_eq!(client_error(ChannelError::UnknownProtocol), ChannelError::UnknownProtocol);
@@ -288,7 +288,7 @@ mod tests {
         let (mut client, _, first) = run_handshake("one", 1, 1).unwrap();
         let request = client.seal(b"fence").unwrap();
         let (_, mut server, _) = accept(&body(&first), &keys(), &mut SeededRandom::new(2)).unwrap();
-        assert_eq!(opened(&mut server, &request), Err(ChannelError::AuthenticationFailed));
+        assert_eq!(open_frame(&mut server, &request), Err(ChannelError::AuthenticationFailed));
     }
 
     #[test]

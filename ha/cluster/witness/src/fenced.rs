@@ -9,35 +9,35 @@ use base::{NodeId, NodeIncarnation};
 pub struct FencedIncarnations {
     /// The incarnations that are being fenced. If two nodes fence each other concurrently, the first request succeeds and the
     /// second is refused.
-    closing: Vec<NodeIncarnation>,
+    fencing: Vec<NodeIncarnation>,
     /// The last fenced incarnation of each node, by cluster. The node gets no vote until it has discarded its state.
-    closed: BTreeMap<(String, NodeId), NodeIncarnation>,
+    fenced: BTreeMap<(String, NodeId), NodeIncarnation>,
 }
 
 impl FencedIncarnations {
-    /// Returns the reason if a node is refused because it was fenced and still has its state from then. A node with epoch 0 has
-    /// no state.
+    /// Returns the reason to refuse a node that was fenced, or is being fenced, and has not discarded its state yet. A node with
+    /// epoch 0 has no state.
     pub fn refusal(&self, by: &NodeIncarnation) -> Option<String> {
-        if by.epoch.0 > 0 && self.closing.iter().any(|last| by.is_covered_by(last)) {
+        if by.epoch.0 > 0 && self.fencing.iter().any(|last| by.is_covered_by(last)) {
             return Some("it is being fenced".into());
         }
-        let last = self.closed.get(&(by.cluster.clone(), by.node))?;
+        let last = self.fenced.get(&(by.cluster.clone(), by.node))?;
         (by.epoch.0 > 0 && by.is_covered_by(last)).then(|| "it was fenced".into())
     }
 
     /// Records that the storage is starting to fence `last` and all earlier incarnations.
     pub fn closes(&mut self, last: &NodeIncarnation) {
-        self.closing.push(last.clone());
+        self.fencing.push(last.clone());
     }
 
-    /// Records the end of that attempt. `done` says whether it succeeded.
-    pub fn closed(&mut self, last: &NodeIncarnation, done: bool) {
-        let at = self.closing.iter().position(|l| l == last);
-        at.map(|at| self.closing.swap_remove(at));
+    /// Records the end of an attempt to fence `last`.
+    pub fn closed(&mut self, last: &NodeIncarnation, succeeded: bool) {
+        let at = self.fencing.iter().position(|l| l == last);
+        at.map(|at| self.fencing.swap_remove(at));
         let node = (last.cluster.clone(), last.node);
         // A delayed request must not replace the record of a later fence.
-        if done && !self.closed.get(&node).is_some_and(|known| last.is_covered_by(known)) {
-            self.closed.insert(node, last.clone());
+        if succeeded && !self.fenced.get(&node).is_some_and(|known| last.is_covered_by(known)) {
+            self.fenced.insert(node, last.clone());
         }
     }
 }

@@ -18,12 +18,12 @@ fn keys() -> ClusterKeys {
     ClusterKeys::from([(CLUSTER.to_owned(), ClusterKey([3; 32]))])
 }
 
-/// Feeds an unauthenticated peer's bytes, in pieces of length `piece`, to both ends of a connection.
-fn unauthenticated(bytes: &[u8], piece: usize) {
+/// Feeds an unauthenticated peer's bytes, in chunks of `chunk_len` bytes, to both ends of a connection.
+fn unauthenticated(bytes: &[u8], chunk_len: usize) {
     let mut random = SeededRandom::new(1);
     let mut frames = FrameBuffer::default();
-    for piece in bytes.chunks(piece.max(1)) {
-        frames.push_bytes(piece);
+    for chunk in bytes.chunks(chunk_len.max(1)) {
+        frames.push_bytes(chunk);
         match first(&mut frames) {
             Ok(None) => {}
             Ok(Some(frame)) => {
@@ -51,12 +51,12 @@ struct World {
 }
 
 impl World {
-    fn request_vote(&mut self, claim: VoteRequest) {
-        let index = claim.by.node.0 as usize % self.node_leases.len();
+    fn request_vote(&mut self, request: VoteRequest) {
+        let index = request.by.node.0 as usize % self.node_leases.len();
         let (until, latest_incarnation) = self.node_leases[index];
         // Incarnations only increase, and a correct node knows whether it holds the vote.
-        let incarnation = claim.by.incarnation.0.max(latest_incarnation);
-        let holds = until > self.now && incarnation == latest_incarnation;
+        let incarnation = request.by.incarnation.0.max(latest_incarnation);
+        let holds_vote = until > self.now && incarnation == latest_incarnation;
         if incarnation > latest_incarnation {
             self.node_leases[index] = (Mono::ZERO, incarnation);
         }
@@ -65,20 +65,22 @@ impl World {
             incarnation: Incarnation(incarnation),
             epoch: Epoch(1),
         };
-        if claim.number.is_multiple_of(4) {
+        if request.number.is_multiple_of(4) {
             // A stale request on an abandoned connection, whose reply nobody receives.
-            let _ = self
-                .lease
-                .claim(self.now, &VoteRequest { by, number: claim.number % 16, holds_vote: false, ..claim });
+            let _ = self.lease.claim(
+                self.now,
+                &VoteRequest { by, number: request.number % 16, holds_vote: false, ..request },
+            );
             return;
         }
         // A node adopts a shorter lease before it requests one.
-        let end = self.now + Duration::from_millis(claim.lease_ms.into());
+        let end = self.now + Duration::from_millis(request.lease_ms.into());
         self.node_leases[index].0 = self.node_leases[index].0.min(end);
-        let number = self.next();
-        if let Ok(store) = self.lease.claim(self.now, &VoteRequest { by, number, holds_vote: holds, ..claim })
+        let number = self.next_number();
+        if let Ok(must_persist) =
+            self.lease.claim(self.now, &VoteRequest { by, number, holds_vote, ..request })
         {
-            if store {
+            if must_persist {
                 self.persisted = self.lease.persisted().clone();
                 self.lease.stored(&self.persisted);
             }
@@ -88,7 +90,7 @@ impl World {
         assert!(holders <= 1, "{holders} nodes hold the vote: {:?}", self.node_leases);
     }
 
-    fn next(&mut self) -> u64 {
+    fn next_number(&mut self) -> u64 {
         self.number += 1;
         self.number
     }
@@ -102,19 +104,19 @@ impl World {
             incarnation: Incarnation(latest_incarnation),
             ..by
         };
-        let number = self.next();
+        let number = self.next_number();
         self.lease.release(self.now, by, number);
     }
 }
 
 /// Interprets `input` as a byte that selects the sender, followed by its data. An even byte selects an unauthenticated client,
 /// which may get only a refusal. An odd byte selects nodes with the key, whose requests each have a two-byte length prefix. A
-/// length of [`PAUSE_LENGTH_BASE`] or more is a pause of the excess in milliseconds, and a one-byte request restarts the witness. Nothing may
-/// panic, and at most one node may hold the vote.
+/// length of [`PAUSE_LENGTH_BASE`] or more encodes a pause, which lasts for the excess over that base in milliseconds. A one-byte
+/// request restarts the witness. Nothing may panic, and at most one node may hold the vote.
 pub fn fuzz_witness(input: &[u8]) {
-    let Some((&who, mut rest)) = input.split_first() else { return };
-    if who % 2 == 0 {
-        return unauthenticated(rest, usize::from(who / 2));
+    let Some((&sender, mut rest)) = input.split_first() else { return };
+    if sender % 2 == 0 {
+        return unauthenticated(rest, usize::from(sender / 2));
     }
     let now = Mono::from_nanos(1_000_000_000);
     let persisted = PersistedLease::default();
@@ -142,7 +144,7 @@ pub fn fuzz_witness(input: &[u8]) {
             "the request must survive a round trip"
         );
         match request {
-            WitnessRequest::Vote(claim) => world.request_vote(claim),
+            WitnessRequest::Vote(vote_request) => world.request_vote(vote_request),
             WitnessRequest::ReleaseVote { by, .. } => world.release_vote(by),
             WitnessRequest::StoreRecord { by, number, memory } => {
                 let _ = world.lease.store_record(world.now, by, number % 16, memory);
@@ -171,12 +173,12 @@ mod tests {
                 };
                 let lease_ms = 1 + random.below(3000) as u32;
                 let (number, handover_ms) = (random.below(16), random.below(500) as u32);
-                let claim = VoteRequest { by, number, lease_ms, handover_ms, holds_vote: false };
+                let request = VoteRequest { by, number, lease_ms, handover_ms, holds_vote: false };
                 let bytes = match random.below(10) {
                     0 => WitnessRequest::ReleaseVote { by, number }.encode(),
                     1 => vec![7],
                     2..5 => Vec::new(),
-                    _ => WitnessRequest::Vote(claim).encode(),
+                    _ => WitnessRequest::Vote(request).encode(),
                 };
                 let length = if bytes.is_empty() {
                     PAUSE_LENGTH_BASE + random.below(3000) as u16

@@ -7,7 +7,7 @@ use ha_quorum::disk::LocalPartition;
 
 use crate::{IncarnationId, LEASE_MS_MAX, VoteRequest, WitnessReply};
 
-/// The lease of a node that no other node can take over from. It is long, so that a slow witness does not cost the node its
+/// The lease duration for a node that is alone in its partition. It is long, so that a slow witness does not cost the node its
 /// quorum.
 const LONE_NODE_LEASE: Duration = Duration::from_secs(10);
 /// The minimum lease.
@@ -34,7 +34,7 @@ pub enum HolderAction {
     ReleaseVote,
 }
 
-/// The meaning of the witness's reply.
+/// The outcome of a vote request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum VoteOutcome {
     /// This node holds the vote until the given time. If it did not hold the vote before, the witness's stored record is
@@ -69,16 +69,16 @@ pub struct VoteHolder {
 impl VoteHolder {
     /// Creates the state machine for `me`, one of `nodes`. A silent node is declared dead after `deadtime`.
     pub fn new(me: NodeId, nodes: &[NodeId], deadtime: Duration) -> VoteHolder {
-        let before = u32::try_from(nodes.iter().filter(|n| **n < me).count()).unwrap_or(u32::MAX);
-        // The lease is twice the time that others need to notice this node's death. Two nodes need the vote only when one is
-        // gone, but then always, so their lease must have expired by the time the survivor asks.
+        let rank = u32::try_from(nodes.iter().filter(|n| **n < me).count()).unwrap_or(u32::MAX);
+        // With more than two nodes, the lease is twice the time that the others need to detect this node's failure. In a two-node
+        // cluster, the survivor always needs the vote, so the lease must have expired by the time the survivor requests it.
         let lease =
             if nodes.len() > 2 { (deadtime * 2).max(LEASE_MIN) } else { deadtime.max(TWO_NODE_LEASE_MIN) };
         VoteHolder {
             lease: lease.min(Duration::from_millis(LEASE_MS_MAX.into())),
             // With two nodes, the one that takes over is all that is left of the previous holder's partition.
             has_more_than_two_nodes: nodes.len() > 2,
-            head_start: HEAD_START * before.min(HEAD_STARTS_MAX),
+            head_start: HEAD_START * rank.min(HEAD_STARTS_MAX),
             partition: LocalPartition::default(),
             until: None,
             next_request: Mono::ZERO,
@@ -88,8 +88,8 @@ impl VoteHolder {
     }
 
     /// Reports a change in this node's partition.
-    pub fn set_partition(&mut self, now: Mono, side: LocalPartition) {
-        self.partition = side;
+    pub fn set_partition(&mut self, now: Mono, partition: LocalPartition) {
+        self.partition = partition;
         match self.until {
             None => self.next_request = self.refused_until.max(now + self.head_start),
             // A node that could take over is now present, and should not have to wait out the long lease of a node that was
@@ -124,12 +124,12 @@ impl VoteHolder {
     }
 
     /// Shortens the current lease if it would outlast the next one, and returns the new expiry. The node must adopt that expiry
-    /// first, because the witness will.
+    /// before it sends the request, because the witness shortens the lease when the request arrives.
     pub fn shorten(&mut self, now: Mono) -> Option<Mono> {
-        let next = now + self.current_lease_duration();
-        let longer = self.until.as_mut().filter(|until| **until > next)?;
-        *longer = next;
-        Some(next)
+        let expiry = now + self.current_lease_duration();
+        let current = self.until.as_mut().filter(|until| **until > expiry)?;
+        *current = expiry;
+        Some(expiry)
     }
 
     /// Builds the vote request. Call this after [`VoteHolder::shorten`], and send the request immediately over a channel that is
@@ -138,15 +138,15 @@ impl VoteHolder {
         let ms = |time: Duration| u32::try_from(time.as_millis()).unwrap_or(LEASE_MS_MAX).min(LEASE_MS_MAX);
         let handover = if self.has_more_than_two_nodes { self.partition.handover } else { Duration::ZERO };
         let (lease_ms, handover_ms) = (ms(self.current_lease_duration()), ms(handover));
-        let claim = VoteRequest {
+        let request = VoteRequest {
             by,
             number: now.as_nanos(),
             lease_ms,
             handover_ms,
             holds_vote: self.holds_vote(now),
         };
-        self.pending_request = Some((now, claim));
-        claim
+        self.pending_request = Some((now, request));
+        request
     }
 
     /// Reports that the witness did not reply.
@@ -157,30 +157,30 @@ impl VoteHolder {
 
     /// Processes the reply to the outstanding request.
     pub fn handle_reply(&mut self, now: Mono, reply: WitnessReply) -> VoteOutcome {
-        let Some((pending_request, claim)) = self.pending_request.take() else {
+        let Some((sent_at, request)) = self.pending_request.take() else {
             return VoteOutcome::Failed("received a reply without a pending request".into());
         };
-        let lease = Duration::from_millis(claim.lease_ms.into());
+        let lease = Duration::from_millis(request.lease_ms.into());
         match reply {
             WitnessReply::Granted { memory } => {
                 // Count from before the request, because the witness counts from a later time.
-                let until = pending_request + lease;
+                let until = sent_at + lease;
                 self.until = Some(until);
                 // Renew at this rate even for a longer lease, because the node may have dropped the vote for a moment.
-                self.next_request = pending_request + self.lease / RENEWAL_DIVISOR;
-                VoteOutcome::Held(until, (!claim.holds_vote).then_some(memory))
+                self.next_request = sent_at + self.lease / RENEWAL_DIVISOR;
+                VoteOutcome::Held(until, (!request.holds_vote).then_some(memory))
             }
-            WitnessReply::HeldByOther { by, remaining_ms: left_ms } => {
+            WitnessReply::HeldByOther { by, remaining_ms } => {
                 self.until = None;
-                let left = Duration::from_millis(left_ms.into());
+                let remaining = Duration::from_millis(remaining_ms.into());
                 // A member of this partition that holds the vote keeps it for all members.
                 let is_local_partition = by.is_some_and(|by| self.partition.members.contains_key(&by));
-                let pause = if is_local_partition {
+                let delay = if is_local_partition {
                     self.lease / 2
                 } else {
-                    left.min(self.lease / RENEWAL_DIVISOR) + self.head_start
+                    remaining.min(self.lease / RENEWAL_DIVISOR) + self.head_start
                 };
-                self.next_request = now + pause.max(Duration::from_millis(1));
+                self.next_request = now + delay.max(Duration::from_millis(1));
                 VoteOutcome::HeldByOther(by)
             }
             WitnessReply::Refused(reason) => {
@@ -242,8 +242,8 @@ mod tests {
         latency: u64,
     ) -> bool {
         if holder.next(at(now)) == HolderAction::Request {
-            let claim = holder.claim(at(now), incarnation_of(me));
-            let reply = match lease.claim(at(now + latency), &claim) {
+            let request = holder.claim(at(now), incarnation_of(me));
+            let reply = match lease.claim(at(now + latency), &request) {
                 Ok(_) => WitnessReply::Granted { memory: Vec::new() },
                 Err(busy) => WitnessReply::HeldByOther {
                     by: busy.by,
@@ -356,8 +356,8 @@ mod tests {
             "the lease has expired when the grant arrives"
         );
         assert!(!two.holds_vote(at(1050)));
-        let claim = two.claim(at(2000), incarnation_of(2));
-        assert!(!claim.holds_vote);
+        let request = two.claim(at(2000), incarnation_of(2));
+        assert!(!request.holds_vote);
         assert_eq!(
             two.handle_reply(at(2001), WitnessReply::Granted { memory: vec![7] }),
             VoteOutcome::Held(at(3000), Some(vec![7]))
@@ -384,25 +384,25 @@ mod tests {
         let mut changes = 0;
         for seed in 0..200 {
             let mut random = base::random::SeededRandom::new(seed);
-            let mut all = nodes.map(|n| VoteHolder::new(n, &nodes, Duration::from_millis(400)));
+            let mut holders = nodes.map(|n| VoteHolder::new(n, &nodes, Duration::from_millis(400)));
             let mut lease = VoteLease::new(at(0), PersistedLease::default());
             let mut in_flight: [Option<(u64, InFlightMessage)>; 3] = [None; 3];
             // The requests whose connections were abandoned.
-            let mut late: Vec<(u64, VoteRequest)> = Vec::new();
+            let mut abandoned: Vec<(u64, VoteRequest)> = Vec::new();
             let mut last = None;
             for now in 1..20_000 {
                 if random.below(4000) == 0 {
                     lease = VoteLease::new(at(now), lease.persisted().clone());
-                    late.clear();
+                    abandoned.clear();
                     for (holder, _) in
-                        all.iter_mut().zip(&mut in_flight).filter_map(|(h, w)| w.take().map(|w| (h, w)))
+                        holders.iter_mut().zip(&mut in_flight).filter_map(|(h, w)| w.take().map(|w| (h, w)))
                     {
                         holder.failed(at(now));
                     }
                 }
                 if random.below(2000) == 0 {
                     let alone = random.below(2) == 0;
-                    all.iter_mut().zip(1..).for_each(|(h, n)| {
+                    holders.iter_mut().zip(1..).for_each(|(h, n)| {
                         h.set_partition(
                             at(now),
                             if alone {
@@ -413,24 +413,24 @@ mod tests {
                         );
                     });
                 }
-                for (_, claim) in late.extract_if(.., |(then, _)| *then <= now) {
+                for (_, request) in abandoned.extract_if(.., |(arrival, _)| *arrival <= now) {
                     // Nobody receives the reply.
-                    let _ = lease.claim(at(now), &claim);
+                    let _ = lease.claim(at(now), &request);
                 }
-                for (n, holder) in all.iter_mut().enumerate() {
+                for (n, holder) in holders.iter_mut().enumerate() {
                     let arrives = now + 1 + random.below(30) * random.below(60);
                     let times_out = random.below(300) == 0;
                     in_flight[n] = match in_flight[n] {
-                        Some((then, InFlightMessage::Request(claim))) if times_out => {
-                            late.push((then + random.below(3000), claim));
+                        Some((arrival, InFlightMessage::Request(request))) if times_out => {
+                            abandoned.push((arrival + random.below(3000), request));
                             holder.failed(at(now));
                             None
                         }
-                        Some((then, InFlightMessage::Request(claim))) if then <= now => {
-                            let by = lease.claim(at(now), &claim).err().map(|b| b.by.unwrap_or(NodeId(0)));
+                        Some((arrival, InFlightMessage::Request(request))) if arrival <= now => {
+                            let by = lease.claim(at(now), &request).err().map(|b| b.by.unwrap_or(NodeId(0)));
                             Some((arrives, InFlightMessage::Reply(by)))
                         }
-                        Some((then, InFlightMessage::Reply(by))) if then <= now => {
+                        Some((arrival, InFlightMessage::Reply(by))) if arrival <= now => {
                             holder.handle_reply(
                                 at(now),
                                 match by {
@@ -450,7 +450,7 @@ mod tests {
                         other => other,
                     };
                 }
-                let held: Vec<usize> = (0..3).filter(|&n| all[n].holds_vote(at(now))).collect();
+                let held: Vec<usize> = (0..3).filter(|&n| holders[n].holds_vote(at(now))).collect();
                 assert!(held.len() <= 1, "seed {seed}, {now} ms: {held:?} have the vote");
                 if held.first().is_some_and(|h| last.replace(*h) != Some(*h)) {
                     changes += 1;

@@ -7,10 +7,10 @@
 //! * The holder's requests are numbered. A request from another connection that arrives after a newer one has no effect.
 //! * The members of the holder's view rely on its vote until they notice that it is gone. The witness also waits for that
 //!   (`handover_ms`) before it grants the vote to another node.
-//! * A witness that has just started does not know who holds the vote. It waits for as long as any node could still rely on it,
-//!   and therefore persists the longest duration that it has ever granted before granting it. Only the current holder gets the
-//!   vote immediately. The holder makes that claim after its handshake with this witness instance, when the previous instance can
-//!   no longer grant the vote to others.
+//! * A witness that has just started does not know who holds the vote. It waits for as long as any node could still rely on the
+//!   vote. To know how long that is, it persists each new longest duration before it grants a lease of that length. Only the
+//!   current holder gets the vote immediately. A node claims to be the holder only after its handshake with this witness instance,
+//!   when the previous instance can no longer grant the vote to others.
 //! * A holder that starts afresh, in a new incarnation or after a release, need not wait for its own lease. It waits only for the
 //!   handover, during which its former partition may continue.
 
@@ -37,7 +37,7 @@ struct LeaseGrant {
     number: u64,
     /// The time from which no node relies on the vote.
     until: Mono,
-    /// The part of that period that follows the end of the holder's own lease.
+    /// The handover time, which runs from the end of the holder's own lease to `until`.
     handover: Duration,
 }
 
@@ -62,14 +62,14 @@ pub struct VoteUnavailable {
 }
 
 /// Returns the time at which `time` has elapsed on every clock, given a drift of 1%.
-fn after(now: Mono, time: Duration) -> Mono {
+fn deadline_with_drift(now: Mono, time: Duration) -> Mono {
     now + time + time / 50
 }
 
 impl VoteLease {
     /// Creates the lease for a witness that has just started, from its persisted state.
     pub fn new(now: Mono, persisted: PersistedLease) -> VoteLease {
-        let unknown_until = after(now, Duration::from_millis(persisted.longest_ms));
+        let unknown_until = deadline_with_drift(now, Duration::from_millis(persisted.longest_ms));
         VoteLease { stored_ms: persisted.longest_ms, persisted, grant: None, unknown_until }
     }
 
@@ -83,74 +83,80 @@ impl VoteLease {
         self.stored_ms = self.stored_ms.max(persisted.longest_ms);
     }
 
-    fn busy(&mut self, now: Mono, claim: &VoteRequest) -> Option<VoteUnavailable> {
+    fn check_availability(&mut self, now: Mono, request: &VoteRequest) -> Option<VoteUnavailable> {
         let busy = |by, until: Mono| (until > now).then(|| VoteUnavailable { by, remaining: until - now });
         match &mut self.grant {
-            Some(t) if t.by.node == claim.by.node && t.by.incarnation <= claim.by.incarnation => {
-                if t.by.incarnation == claim.by.incarnation {
-                    if claim.number <= t.number {
-                        return busy(Some(t.by.node), t.until);
+            Some(grant)
+                if grant.by.node == request.by.node && grant.by.incarnation <= request.by.incarnation =>
+            {
+                if grant.by.incarnation == request.by.incarnation {
+                    if request.number <= grant.number {
+                        return busy(Some(grant.by.node), grant.until);
                     }
-                    t.number = claim.number;
-                    if claim.holds_vote {
+                    grant.number = request.number;
+                    if request.holds_vote {
                         return None;
                     }
                 }
-                t.until = t.until.min(after(now, t.handover));
-                busy(Some(t.by.node), t.until)
+                grant.until = grant.until.min(deadline_with_drift(now, grant.handover));
+                busy(Some(grant.by.node), grant.until)
             }
-            Some(t) => busy(Some(t.by.node), t.until),
-            None if claim.holds_vote => None,
+            Some(grant) => busy(Some(grant.by.node), grant.until),
+            None if request.holds_vote => None,
             None => busy(None, self.unknown_until),
         }
     }
 
     /// Grants or renews the vote for a node, unless it is taken. `Ok(true)` means that the reply must wait until [`VoteLease::persisted`]
     /// is on disk.
-    pub fn claim(&mut self, now: Mono, claim: &VoteRequest) -> Result<bool, VoteUnavailable> {
-        if let Some(busy) = self.busy(now, claim) {
-            return Err(busy);
+    pub fn claim(&mut self, now: Mono, request: &VoteRequest) -> Result<bool, VoteUnavailable> {
+        if let Some(unavailable) = self.check_availability(now, request) {
+            return Err(unavailable);
         }
-        let handover = Duration::from_millis(claim.handover_ms.into());
-        let time = Duration::from_millis(claim.lease_ms.into()) + handover;
-        self.grant =
-            Some(LeaseGrant { by: claim.by, number: claim.number, until: after(now, time), handover });
-        let time_ms = u64::from(claim.lease_ms) + u64::from(claim.handover_ms);
-        self.persisted.longest_ms = self.persisted.longest_ms.max(time_ms);
-        Ok(time_ms > self.stored_ms)
+        let handover = Duration::from_millis(request.handover_ms.into());
+        let duration = Duration::from_millis(request.lease_ms.into()) + handover;
+        self.grant = Some(LeaseGrant {
+            by: request.by,
+            number: request.number,
+            until: deadline_with_drift(now, duration),
+            handover,
+        });
+        let duration_ms = u64::from(request.lease_ms) + u64::from(request.handover_ms);
+        self.persisted.longest_ms = self.persisted.longest_ms.max(duration_ms);
+        Ok(duration_ms > self.stored_ms)
     }
 
     /// Releases the vote, which the holder no longer relies on. The other members of its partition may still do so until the
     /// handover ends.
     pub fn release(&mut self, now: Mono, by: IncarnationId, number: u64) {
         if self.is_newer_request(by, number)
-            && let Some(taken) = &mut self.grant
+            && let Some(grant) = &mut self.grant
         {
-            taken.until = taken.until.min(after(now, taken.handover));
+            grant.until = grant.until.min(deadline_with_drift(now, grant.handover));
         }
     }
 
     /// Whether a request comes from the holder's incarnation and is newer than all its earlier requests.
     fn is_newer_request(&mut self, by: IncarnationId, number: u64) -> bool {
-        let holder = |t: &&mut LeaseGrant| (t.by.node, t.by.incarnation) == (by.node, by.incarnation);
-        let taken = self.grant.as_mut().filter(holder);
-        let Some(taken) = taken.filter(|t| t.number < number) else { return false };
-        taken.number = number;
+        let is_holder = |g: &&mut LeaseGrant| (g.by.node, g.by.incarnation) == (by.node, by.incarnation);
+        let grant = self.grant.as_mut().filter(is_holder);
+        let Some(grant) = grant.filter(|g| g.number < number) else { return false };
+        grant.number = number;
         true
     }
 
     /// Stores the holder's record. Returns false if the sender no longer holds the vote.
-    pub fn store_record(&mut self, now: Mono, by: IncarnationId, number: u64, memory: Vec<u8>) -> bool {
-        let holds = self.is_newer_request(by, number) && self.grant.is_some_and(|t| t.until > now);
-        if holds {
-            self.persisted.memory = memory;
+    pub fn store_record(&mut self, now: Mono, by: IncarnationId, number: u64, record: Vec<u8>) -> bool {
+        let holds_vote = self.is_newer_request(by, number) && self.grant.is_some_and(|g| g.until > now);
+        if holds_vote {
+            self.persisted.memory = record;
         }
-        holds
+        holds_vote
     }
 
     /// Returns the current holder.
     pub fn holder(&self, now: Mono) -> Option<NodeId> {
-        self.grant.filter(|t| t.until > now).map(|t| t.by.node)
+        self.grant.filter(|g| g.until > now).map(|g| g.by.node)
     }
 }
 
@@ -166,7 +172,7 @@ mod tests {
         Mono::ZERO + Duration::from_millis(ms)
     }
 
-    fn next() -> u64 {
+    fn next_number() -> u64 {
         static LAST: std::sync::atomic::AtomicU64 = std::sync::atomic::AtomicU64::new(0);
         LAST.fetch_add(1, std::sync::atomic::Ordering::Relaxed) + 1
     }
@@ -176,10 +182,10 @@ mod tests {
     }
 
     /// Builds a request with a fresh sequence number.
-    fn claim(node: u32) -> VoteRequest {
+    fn request(node: u32) -> VoteRequest {
         VoteRequest {
             by: incarnation_id(node, 1),
-            number: next(),
+            number: next_number(),
             lease_ms: LEASE,
             handover_ms: 0,
             holds_vote: false,
@@ -187,11 +193,11 @@ mod tests {
     }
 
     fn renewal(node: u32) -> VoteRequest {
-        VoteRequest { holds_vote: true, ..claim(node) }
+        VoteRequest { holds_vote: true, ..request(node) }
     }
 
-    fn busy(by: u32, left_ms: u64) -> Result<bool, VoteUnavailable> {
-        Err(VoteUnavailable { by: Some(NodeId(by)), remaining: Duration::from_millis(left_ms) })
+    fn busy(by: u32, remaining_ms: u64) -> Result<bool, VoteUnavailable> {
+        Err(VoteUnavailable { by: Some(NodeId(by)), remaining: Duration::from_millis(remaining_ms) })
     }
 
     fn new() -> VoteLease {
@@ -206,22 +212,22 @@ mod tests {
     #[test]
     fn another_node_gets_the_vote_after_lease_expiry_plus_margin() {
         let mut lease = new();
-        assert_eq!(lease.claim(at(0), &claim(1)), Ok(true), "the longest duration must be persisted first");
+        assert_eq!(lease.claim(at(0), &request(1)), Ok(true), "the longest duration must be persisted first");
         assert_eq!(lease.claim(at(0), &renewal(1)), Ok(true), "the duration is not on disk yet");
         let persisted = lease.persisted().clone();
         lease.stored(&persisted);
-        assert_eq!(lease.claim(at(400), &claim(2)), busy(1, 620));
+        assert_eq!(lease.claim(at(400), &request(2)), busy(1, 620));
         assert_eq!(lease.claim(at(500), &renewal(1)), Ok(false));
-        assert_eq!(lease.claim(at(1519), &claim(2)), busy(1, 1));
-        assert_eq!(lease.claim(at(1520), &claim(2)), Ok(false));
-        assert_eq!(lease.claim(at(1521), &claim(1)), busy(2, 1019));
+        assert_eq!(lease.claim(at(1519), &request(2)), busy(1, 1));
+        assert_eq!(lease.claim(at(1520), &request(2)), Ok(false));
+        assert_eq!(lease.claim(at(1521), &request(1)), busy(2, 1019));
         assert_eq!(lease.holder(at(1521)), Some(NodeId(2)));
     }
 
     #[test]
     fn stale_requests_from_the_holder_are_ignored() {
         let mut lease = persisted_lease();
-        let (old, long) = (renewal(1), VoteRequest { lease_ms: 10_000, ..claim(1) });
+        let (old, long) = (renewal(1), VoteRequest { lease_ms: 10_000, ..request(1) });
         lease.claim(at(0), &long).unwrap();
         assert_eq!(
             lease.claim(at(1), &old),
@@ -230,10 +236,10 @@ mod tests {
         );
         lease.release(at(1), incarnation_id(1, 1), old.number);
         assert!(!lease.store_record(at(1), incarnation_id(1, 1), old.number, vec![1]));
-        assert_eq!(lease.claim(at(1), &claim(2)), busy(1, 10_199));
+        assert_eq!(lease.claim(at(1), &request(2)), busy(1, 10_199));
         assert_eq!(lease.claim(at(100), &renewal(1)), Ok(false));
         assert_eq!(
-            lease.claim(at(100), &claim(2)),
+            lease.claim(at(100), &request(2)),
             busy(1, 1020),
             "the holder has already adopted the shorter lease"
         );
@@ -242,13 +248,13 @@ mod tests {
     #[test]
     fn next_holder_waits_for_the_handover_time() {
         let mut lease = persisted_lease();
-        lease.claim(at(0), &VoteRequest { handover_ms: 500, ..claim(1) }).unwrap();
-        assert_eq!(lease.claim(at(1020), &claim(2)), busy(1, 510));
-        lease.release(at(1000), incarnation_id(2, 1), next());
-        assert_eq!(lease.claim(at(1000), &claim(2)), busy(1, 530), "only the holder can release the vote");
-        lease.release(at(1000), incarnation_id(1, 1), next());
-        assert_eq!(lease.claim(at(1000), &claim(2)), busy(1, 510));
-        assert_eq!(lease.claim(at(1510), &claim(2)), Ok(false));
+        lease.claim(at(0), &VoteRequest { handover_ms: 500, ..request(1) }).unwrap();
+        assert_eq!(lease.claim(at(1020), &request(2)), busy(1, 510));
+        lease.release(at(1000), incarnation_id(2, 1), next_number());
+        assert_eq!(lease.claim(at(1000), &request(2)), busy(1, 530), "only the holder can release the vote");
+        lease.release(at(1000), incarnation_id(1, 1), next_number());
+        assert_eq!(lease.claim(at(1000), &request(2)), busy(1, 510));
+        assert_eq!(lease.claim(at(1510), &request(2)), Ok(false));
     }
 
     #[test]
@@ -256,42 +262,42 @@ mod tests {
         let persisted = || PersistedLease { longest_ms: 5000, memory: Vec::new() };
         let unknown = |left| Err(VoteUnavailable { by: None, remaining: Duration::from_millis(left) });
         let mut lease = VoteLease::new(at(0), persisted());
-        assert_eq!(lease.claim(at(1), &claim(2)), unknown(5099));
+        assert_eq!(lease.claim(at(1), &request(2)), unknown(5099));
         assert_eq!(lease.claim(at(2), &renewal(1)), Ok(false));
-        assert_eq!(lease.claim(at(3), &claim(2)), busy(1, 1019));
+        assert_eq!(lease.claim(at(3), &request(2)), busy(1, 1019));
         assert_eq!(
             lease.claim(at(3), &renewal(2)),
             busy(1, 1019),
             "the renewal contradicts the known holder"
         );
         let mut lease = VoteLease::new(at(0), persisted());
-        assert_eq!(lease.claim(at(5100), &claim(2)), Ok(false));
+        assert_eq!(lease.claim(at(5100), &request(2)), Ok(false));
     }
 
     #[test]
     fn new_incarnation_of_holder_waits_only_for_the_handover_time() {
         let mut lease = persisted_lease();
-        lease.claim(at(0), &VoteRequest { handover_ms: 500, ..claim(1) }).unwrap();
-        let restarted = || VoteRequest { by: incarnation_id(1, 2), ..claim(1) };
+        lease.claim(at(0), &VoteRequest { handover_ms: 500, ..request(1) }).unwrap();
+        let restarted = || VoteRequest { by: incarnation_id(1, 2), ..request(1) };
         assert_eq!(lease.claim(at(100), &restarted()), busy(1, 510));
         assert_eq!(lease.claim(at(200), &restarted()), busy(1, 410), "a retry does not restart the wait");
         assert_eq!(lease.claim(at(610), &restarted()), Ok(false));
         assert_eq!(lease.claim(at(611), &renewal(1)), busy(1, 1019), "the previous incarnation cannot renew");
         let mut lease = persisted_lease();
-        lease.claim(at(0), &claim(1)).unwrap();
+        lease.claim(at(0), &request(1)).unwrap();
         assert_eq!(lease.claim(at(1), &restarted()), Ok(false), "two nodes need no handover time");
     }
 
     #[test]
     fn only_the_current_holder_can_store_state() {
         let mut lease = new();
-        assert!(!lease.store_record(at(0), incarnation_id(1, 1), next(), vec![1]));
-        lease.claim(at(0), &claim(1)).unwrap();
+        assert!(!lease.store_record(at(0), incarnation_id(1, 1), next_number(), vec![1]));
+        lease.claim(at(0), &request(1)).unwrap();
         assert!(
-            lease.store_record(at(1000), incarnation_id(1, 1), next(), vec![1])
-                && !lease.store_record(at(1), incarnation_id(2, 1), next(), vec![2])
+            lease.store_record(at(1000), incarnation_id(1, 1), next_number(), vec![1])
+                && !lease.store_record(at(1), incarnation_id(2, 1), next_number(), vec![2])
         );
-        assert!(!lease.store_record(at(1020), incarnation_id(1, 1), next(), vec![3]));
+        assert!(!lease.store_record(at(1020), incarnation_id(1, 1), next_number(), vec![3]));
         assert_eq!(lease.persisted().memory, [1]);
     }
 }

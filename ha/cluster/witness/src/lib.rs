@@ -25,17 +25,17 @@
 //!   not continue on the strength of the vote. The storage has fenced it, and refuses any writes that were in flight. A virtual
 //!   machine whose clock stopped during the pause does not notice the elapsed time. As with every lease, only the storage then
 //!   protects the data.
-//! * *The witness restarts.* It does not know who holds the vote, and grants it to no node for as long as any might. Only the
-//!   current holder may renew immediately (`lease`). Two nodes that see each other have two of three votes, and are unaffected. A
-//!   node that is alone has a longer lease, so that it survives the restart.
+//! * *The witness restarts.* It does not know who holds the vote, so it grants the vote to no other node until any earlier lease
+//!   must have expired. Only the current holder may renew immediately (`lease`). Two nodes that see each other have two of three
+//!   votes, and are unaffected. A node that is alone has a longer lease, so that it survives the restart.
 //! * *The witness is unreachable.* Two nodes that see each other continue. A node that is alone stops when its lease expires,
-//!   because it cannot know whether its peer is dead or holds the vote. The witness must therefore not be a node, and should not
-//!   be a host that fails together with one.
+//!   because it cannot know whether its peer is dead or holds the vote. The witness must therefore not be a cluster node, and
+//!   should not run on a host that fails together with a node.
 //! * *There are three or more nodes.* The members of the holder's view rely on its vote until they notice that it is gone. The
 //!   witness waits for that time after the lease has expired (`handover_ms`).
-//! * *A node was fenced* and does not know it. The storage that refuses it replies with the reason instead of the vote, and the
-//!   node discards its state. The witness persists what the holders last agreed on, such as whose votes count (`StoreRecord`), and
-//!   each new holder starts from that.
+//! * *A node was fenced* and does not know it. The witness whose storage refuses the node replies with the reason instead of the
+//!   vote, and the node discards its state. The witness persists what the holders last agreed on, such as the set of voters
+//!   (`StoreRecord`), and each new holder starts from that record.
 
 pub mod channel;
 pub mod fenced;

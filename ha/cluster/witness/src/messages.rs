@@ -147,11 +147,11 @@ impl WitnessRequest {
     pub fn decode(bytes: &[u8]) -> Option<WitnessRequest> {
         decode(bytes).filter(|request| match request {
             WitnessRequest::Fence { initiators, .. } => {
-                let named = |name: &String| (1..=INITIATOR_BYTES_MAX).contains(&name.len());
-                initiators.len() <= INITIATORS_MAX && initiators.iter().all(named)
+                let is_valid_name = |name: &String| (1..=INITIATOR_BYTES_MAX).contains(&name.len());
+                initiators.len() <= INITIATORS_MAX && initiators.iter().all(is_valid_name)
             }
-            WitnessRequest::Vote(claim) => {
-                (1..=LEASE_MS_MAX).contains(&claim.lease_ms) && claim.handover_ms <= LEASE_MS_MAX
+            WitnessRequest::Vote(vote) => {
+                (1..=LEASE_MS_MAX).contains(&vote.lease_ms) && vote.handover_ms <= LEASE_MS_MAX
             }
             WitnessRequest::ReleaseVote { .. } => true,
             WitnessRequest::StoreRecord { memory, .. } => memory.len() <= RECORD_BYTES_MAX,
@@ -162,13 +162,13 @@ impl WitnessRequest {
 impl WitnessReply {
     /// Encodes the reply, truncating a long text.
     pub fn encode(&self) -> Vec<u8> {
-        let cut = |text: &str| {
+        let truncate = |text: &str| {
             let fits = text.char_indices().take_while(|(at, c)| at + c.len_utf8() <= TEXT_BYTES_MAX);
             fits.map(|(_, c)| c).collect::<String>()
         };
         match self {
-            WitnessReply::Failed(reason) => encode(&WitnessReply::Failed(cut(reason))),
-            WitnessReply::Refused(reason) => encode(&WitnessReply::Refused(cut(reason))),
+            WitnessReply::Failed(reason) => encode(&WitnessReply::Failed(truncate(reason))),
+            WitnessReply::Refused(reason) => encode(&WitnessReply::Refused(truncate(reason))),
             reply => encode(reply),
         }
     }
@@ -200,13 +200,13 @@ mod tests {
     #[test]
     fn maximum_size_messages_fit_and_oversized_ones_are_rejected() {
         let longest = fence(vec!["i".repeat(INITIATOR_BYTES_MAX); INITIATORS_MAX]);
-        let claim = VoteRequest { by: REQUESTER, number: 1, lease_ms: 1, handover_ms: 0, holds_vote: false };
+        let vote = VoteRequest { by: REQUESTER, number: 1, lease_ms: 1, handover_ms: 0, holds_vote: false };
         let memory =
             WitnessRequest::StoreRecord { by: REQUESTER, number: 1, memory: vec![1; RECORD_BYTES_MAX] };
         for request in [
             longest,
             memory,
-            WitnessRequest::Vote(claim),
+            WitnessRequest::Vote(vote),
             WitnessRequest::ReleaseVote { by: REQUESTER, number: 1 },
         ] {
             let bytes = request.encode();
@@ -220,8 +220,8 @@ mod tests {
             fence(vec![String::new()]),
             fence(vec!["i".repeat(INITIATOR_BYTES_MAX + 1)]),
             WitnessRequest::StoreRecord { by: REQUESTER, number: 1, memory: vec![1; RECORD_BYTES_MAX + 1] },
-            WitnessRequest::Vote(VoteRequest { lease_ms: 0, ..claim }),
-            WitnessRequest::Vote(VoteRequest { handover_ms: LEASE_MS_MAX + 1, ..claim }),
+            WitnessRequest::Vote(VoteRequest { lease_ms: 0, ..vote }),
+            WitnessRequest::Vote(VoteRequest { handover_ms: LEASE_MS_MAX + 1, ..vote }),
         ];
         assert!(wrong.iter().all(|request| WitnessRequest::decode(&request.encode()).is_none()));
     }

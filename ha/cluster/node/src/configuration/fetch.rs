@@ -28,7 +28,7 @@ pub(super) struct Fetch {
 }
 
 impl Fetch {
-    pub fn until(&self) -> Option<Mono> {
+    pub fn deadline(&self) -> Option<Mono> {
         self.outstanding.map(|a| a.2)
     }
 }
@@ -42,7 +42,7 @@ impl Configuration {
     }
 
     /// Reports that the link to `peer` has ended.
-    pub fn unlinked(&mut self, now: Mono, peer: NodeId) {
+    pub fn handle_link_down(&mut self, now: Mono, peer: NodeId) {
         self.fetch.links.remove(&peer);
         self.fetch.outstanding = self.fetch.outstanding.filter(|a| a.0 != peer);
         self.fetch_missing_conf(now);
@@ -58,9 +58,9 @@ impl Configuration {
 
     /// Announces this node's version to all peers, if it has changed.
     pub(super) fn announce(&mut self) {
-        let here = self.local_version();
-        if self.fetch.last_reported.replace(here) != Some(here) {
-            let (version, valid) = here;
+        let announcement = self.local_version();
+        if self.fetch.last_reported.replace(announcement) != Some(announcement) {
+            let (version, valid) = announcement;
             for peer in self.fetch.links.keys().copied().collect::<Vec<_>>() {
                 self.send(peer, &DirectMessage::Announce { version, valid });
             }
@@ -75,19 +75,19 @@ impl Configuration {
                 self.fetch_missing_conf(now);
             }
             Some(DirectMessage::Request(version)) if version == self.file => {
-                for piece in TextChunk::all(&self.text) {
-                    self.send(peer, &DirectMessage::Text { version, chunk: piece });
+                for chunk in TextChunk::split(&self.text) {
+                    self.send(peer, &DirectMessage::Text { version, chunk });
                 }
             }
-            Some(DirectMessage::Text { version, chunk: piece }) => self.handle_chunk(peer, version, &piece),
+            Some(DirectMessage::Text { version, chunk }) => self.handle_chunk(peer, version, &chunk),
             Some(DirectMessage::Request(_)) | None => {}
         }
     }
 
-    /// Returns the version that this node should have but lacks.
+    /// Returns the cluster's version if this node still has to fetch it.
     fn missing_version(&self) -> Option<ConfVersion> {
-        let valid = self.fetch.links.values().flatten().filter(|h| h.1).map(|h| h.0);
-        let current = self.current.or_else(|| valid.max())?;
+        let in_use = self.fetch.links.values().flatten().filter(|h| h.1).map(|h| h.0);
+        let current = self.current.or_else(|| in_use.max())?;
         (current != self.file && current.number >= self.file.number).then_some(current)
     }
 
@@ -104,26 +104,31 @@ impl Configuration {
             return;
         };
         let prepared = self.record.prepared.as_ref().filter(|p| p.version == version);
-        if let Some(Ok(new)) = prepared.map(|p: &PreparedConf| VersionedConf::read(p.text.clone())) {
-            self.run(JobPurpose::CatchUp(new));
+        if let Some(Ok(new)) = prepared.map(|p: &PreparedConf| VersionedConf::parse(p.text.clone())) {
+            self.start_job(JobPurpose::CatchUp(new));
             return;
         }
-        let has = |here: &VersionAnnouncement| *here == Some((version, true));
-        let sources: Vec<NodeId> =
-            self.fetch.links.iter().filter(|(_, here)| has(here)).map(|(&id, _)| id).collect();
+        let has_version = |announced: &VersionAnnouncement| *announced == Some((version, true));
+        let sources: Vec<NodeId> = self
+            .fetch
+            .links
+            .iter()
+            .filter(|(_, announced)| has_version(announced))
+            .map(|(&id, _)| id)
+            .collect();
         if let Some(&from) = sources.get(self.fetch.next_source % sources.len().max(1)) {
             self.fetch.outstanding = Some((from, version, now + FETCH_TIMEOUT));
             self.send(from, &DirectMessage::Request(version));
         }
     }
 
-    fn handle_chunk(&mut self, peer: NodeId, version: ConfVersion, piece: &TextChunk) {
+    fn handle_chunk(&mut self, peer: NodeId, version: ConfVersion, chunk: &TextChunk) {
         if self.fetch.outstanding.is_none_or(|a| (a.0, a.1) != (peer, version)) {
             return;
         }
-        let Some(text) = self.fetch.text_assembler.push_chunk(piece) else { return };
+        let Some(text) = self.fetch.text_assembler.push_chunk(chunk) else { return };
         // If the text is invalid, another member is asked once this request times out.
-        match VersionedConf::read(text) {
+        match VersionedConf::parse(text) {
             Ok(new) if new.conf.node(self.me).is_none() => {
                 self.log("this node is no longer listed in the cluster's cluster.conf".into());
             }
@@ -134,7 +139,7 @@ impl Configuration {
                     "the cluster uses cluster.conf version {}, but this node has version {}; updating from {name}",
                     version.number, self.file.number
                 ));
-                self.run(JobPurpose::CatchUp(new));
+                self.start_job(JobPurpose::CatchUp(new));
             }
             Ok(_) => self.log(format!(
                 "the cluster.conf from {} does not match what that node announced",

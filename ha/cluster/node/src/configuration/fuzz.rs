@@ -46,8 +46,8 @@ impl CorrectNode {
         }
     }
 
-    fn run_job(&mut self, now: Mono, ConfigurationJob { number, kind: work }: ConfigurationJob) {
-        match work {
+    fn run_job(&mut self, now: Mono, ConfigurationJob { number, kind }: ConfigurationJob) {
+        match kind {
             ConfJobKind::Prepare { record, .. } => {
                 self.file.record = record.unwrap_or(self.file.record.clone());
             }
@@ -63,14 +63,14 @@ impl CorrectNode {
             self.file.text
         );
         self.version = version;
-        self.state_machine.done(now, number, Ok(Addresses::new()));
+        self.state_machine.job_done(now, number, Ok(Addresses::new()));
     }
 }
 
 struct World {
     now: Mono,
-    honest: [CorrectNode; 2],
-    order: VecDeque<(NodeId, Vec<u8>)>,
+    correct_nodes: [CorrectNode; 2],
+    broadcasts: VecDeque<(NodeId, Vec<u8>)>,
     links: VecDeque<(NodeId, NodeId, Vec<u8>)>,
 }
 
@@ -79,26 +79,26 @@ impl World {
         let now = Mono::from_nanos(1_000_000_000);
         World {
             now,
-            honest: [CorrectNode::new(1), CorrectNode::new(2)],
-            order: VecDeque::new(),
+            correct_nodes: [CorrectNode::new(1), CorrectNode::new(2)],
+            broadcasts: VecDeque::new(),
             links: VecDeque::new(),
         }
     }
 
     /// Installs a quorate view of three nodes, in which the faulty member claims to have the same file as the others.
-    fn view(&mut self, epoch: u64, continuing: bool) {
+    fn install_view(&mut self, epoch: u64, continuing: bool) {
         let members: Vec<NodeId> = (1..=3).map(NodeId).collect();
         let continuing = if continuing { members.clone() } else { Vec::new() };
-        for h in &mut self.honest {
-            let seen =
+        for node in &mut self.correct_nodes {
+            let view =
                 QuorateView { epoch: Epoch(epoch), members: members.clone(), continuing: continuing.clone() };
-            h.state_machine.view(self.now, Some(seen));
-            h.state_machine.group(&members);
-            members.iter().filter(|m| **m != h.id).for_each(|&m| h.state_machine.handle_link_up(m));
+            node.state_machine.handle_view(self.now, Some(view));
+            node.state_machine.set_group_members(&members);
+            members.iter().filter(|m| **m != node.id).for_each(|&m| node.state_machine.handle_link_up(m));
         }
         let version = ConfVersion::of(7, &text(7));
         let have = super::wire::VersionReport { file: version, ..Default::default() };
-        self.order.push_back((FAULTY_NODE, ConfBroadcast::Have { epoch: Epoch(epoch), have }.encode()));
+        self.broadcasts.push_back((FAULTY_NODE, ConfBroadcast::Have { epoch: Epoch(epoch), have }.encode()));
         self.run_until_idle();
     }
 
@@ -106,27 +106,29 @@ impl World {
         let mut count = 0;
         loop {
             let before = count;
-            for h in &mut self.honest {
-                while let Some(output) = h.state_machine.poll_output() {
+            for node in &mut self.correct_nodes {
+                while let Some(output) = node.state_machine.poll_output() {
                     count += 1;
                     assert!(count < OUTPUTS_MAX, "endless output loop: {output:?}");
                     match output {
-                        ConfOutput::Broadcast(bytes) => self.order.push_back((h.id, bytes)),
+                        ConfOutput::Broadcast(bytes) => self.broadcasts.push_back((node.id, bytes)),
                         ConfOutput::Send { to, bytes } if to != FAULTY_NODE => {
-                            self.links.push_back((h.id, to, bytes));
+                            self.links.push_back((node.id, to, bytes));
                         }
-                        ConfOutput::CheckOffer(_) => h.state_machine.conf_offer_checked(None),
-                        ConfOutput::Job(job) => h.run_job(self.now, job),
+                        ConfOutput::CheckOffer(_) => node.state_machine.conf_offer_checked(None),
+                        ConfOutput::Job(job) => node.run_job(self.now, job),
                         _ => {}
                     }
                 }
             }
-            while let Some((from, bytes)) = self.order.pop_front() {
-                self.honest.iter_mut().for_each(|h| h.state_machine.delivered(self.now, from, &bytes));
+            while let Some((from, bytes)) = self.broadcasts.pop_front() {
+                self.correct_nodes
+                    .iter_mut()
+                    .for_each(|node| node.state_machine.delivered(self.now, from, &bytes));
             }
             while let Some((from, to, bytes)) = self.links.pop_front() {
-                let to = self.honest.iter_mut().filter(|h| h.id == to);
-                to.for_each(|h| h.state_machine.handle_peer_message(self.now, from, &bytes));
+                let to = self.correct_nodes.iter_mut().filter(|node| node.id == to);
+                to.for_each(|node| node.state_machine.handle_peer_message(self.now, from, &bytes));
             }
             if count == before {
                 return count;
@@ -135,7 +137,7 @@ impl World {
     }
 
     fn files(&self) -> Vec<StoredConf> {
-        self.honest.iter().map(|h| h.file.clone()).collect()
+        self.correct_nodes.iter().map(|node| node.file.clone()).collect()
     }
 }
 
@@ -152,7 +154,7 @@ impl World {
 /// | 5 | a new view is installed |
 pub fn fuzz_configuration(input: &[u8]) {
     let mut world = World::new();
-    world.view(1, false);
+    world.install_view(1, false);
     let (mut rest, mut epoch) = (input, 1);
     while let Some(([kind, low, high], after)) = rest.split_first_chunk::<3>() {
         let length = usize::from(u16::from_le_bytes([*low, *high]));
@@ -161,10 +163,10 @@ pub fn fuzz_configuration(input: &[u8]) {
         if kind == 3 {
             world.now = world.now + Duration::from_millis(length as u64);
             let now = world.now;
-            world.honest.iter_mut().for_each(|h| h.state_machine.tick(now));
+            world.correct_nodes.iter_mut().for_each(|node| node.state_machine.tick(now));
         } else if kind == 5 {
             epoch += 1;
-            world.view(epoch, low % 2 == 0);
+            world.install_view(epoch, low % 2 == 0);
         } else {
             let (bytes, after) = after.split_at(length.min(after.len()));
             rest = after;
@@ -179,10 +181,10 @@ fn inject(world: &mut World, kind: u8, epoch: u64, bytes: &[u8]) {
         let text = String::from_utf8_lossy(bytes).into_owned();
         let number = ha_conf::parse(&text).map_or(8, |c| c.version);
         let version = ConfVersion::of(number, &text);
-        for piece in TextChunk::all(&text) {
-            world.order.push_back((
+        for chunk in TextChunk::split(&text) {
+            world.broadcasts.push_back((
                 FAULTY_NODE,
-                ConfBroadcast::Offer { epoch: Epoch(epoch), version, chunk: piece }.encode(),
+                ConfBroadcast::Offer { epoch: Epoch(epoch), version, chunk }.encode(),
             ));
         }
         return;
@@ -193,9 +195,9 @@ fn inject(world: &mut World, kind: u8, epoch: u64, bytes: &[u8]) {
     assert!(broadcast.as_ref().is_none_or(|w| ConfBroadcast::decode(&w.encode()).as_ref() == Some(w)));
     assert!(direct.as_ref().is_none_or(|d| DirectMessage::decode(&d.encode()).as_ref() == Some(d)));
     if kind == 0 {
-        world.order.push_back((FAULTY_NODE, bytes.to_vec()));
+        world.broadcasts.push_back((FAULTY_NODE, bytes.to_vec()));
     } else {
-        world.honest[usize::from(kind) - 1].state_machine.handle_peer_message(now, FAULTY_NODE, bytes);
+        world.correct_nodes[usize::from(kind) - 1].state_machine.handle_peer_message(now, FAULTY_NODE, bytes);
     }
     world.run_until_idle();
     let is_invalid = if kind == 0 { broadcast.is_none() } else { direct.is_none() };
@@ -214,9 +216,9 @@ mod tests {
     fn corrupted_member_messages_do_not_panic() {
         let (epoch, current) = (Epoch(1), ConfVersion::of(7, &text(7)));
         let ballot = Ballot { epoch, number: 1 };
-        let piece = |text: &str| TextChunk { first: true, last: true, text: text.into() };
+        let chunk = |text: &str| TextChunk { first: true, last: true, text: text.into() };
         let next = text(8);
-        let offer = ConfBroadcast::Offer { epoch, version: ConfVersion::of(8, &next), chunk: piece(&next) };
+        let offer = ConfBroadcast::Offer { epoch, version: ConfVersion::of(8, &next), chunk: chunk(&next) };
         let have = VersionReport {
             file: ConfVersion::of(9, "x"),
             prepared: None,
@@ -233,7 +235,7 @@ mod tests {
         let direct = [
             DirectMessage::Announce { version, valid: true },
             DirectMessage::Request(current),
-            DirectMessage::Text { version, chunk: piece("") },
+            DirectMessage::Text { version, chunk: chunk("") },
         ];
         let samples: Vec<(u8, Vec<u8>)> = broadcasts
             .iter()

@@ -9,10 +9,10 @@
 //! Each decision is made at one point in the total order of quorate views, so all members decide alike. A node persists a text
 //! that it has voted for alongside its cluster.conf until it knows the outcome ([`ConfRecord`]).
 //!
-//! *Each quorate view* begins with every member reporting its versions. If any member has followed the previous views, the
-//! cluster keeps that member's version, regardless of what joining nodes have. If none has, because all have just started, the
-//! highest version wins ([`decide`]). That is either a file's version or a prepared one that may have been committed before a
-//! power failure. It is offered to all members again, and is committed once all have it.
+//! *Each quorate view* begins with every member reporting its versions. If any member knows the cluster's version from an earlier
+//! view, the cluster keeps that version, regardless of what joining nodes have. If all members have just started, the highest
+//! version wins ([`decide`]). That is either a file's version or a prepared one that may have been committed before a power
+//! failure. It is offered to all members again, and is committed once all have it.
 //!
 //! *A node that was absent* fetches the text over its link from a member that uses it, before the node is in any view
 //! ([`fetch`]). Otherwise it might not know a node that was added in the meantime, and could never share a view with it.
@@ -76,9 +76,9 @@ impl ConfVersion {
 pub(crate) struct HighestVersion(ConfVersion);
 
 impl HighestVersion {
-    /// Merges two values.
+    /// Returns the higher of two versions.
     #[must_use]
-    pub fn and(self, other: HighestVersion) -> HighestVersion {
+    pub fn merge(self, other: HighestVersion) -> HighestVersion {
         match self.0.number.cmp(&other.0.number) {
             Ordering::Greater => self,
             Ordering::Less => other,
@@ -129,7 +129,7 @@ pub struct PreparedConf {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ConfRecord {
-    /// The last view in which the cluster used the accompanying cluster.conf.
+    /// The epoch of the last view in which the cluster used the accompanying cluster.conf.
     #[serde(rename = "settled")]
     pub last_used_epoch: Epoch,
     /// The prepared text whose outcome this node does not know.
@@ -184,7 +184,7 @@ pub enum ConfJobKind {
     PersistRecord(ConfRecord),
 }
 
-/// The result once every member has agreed to a cluster.conf and uses it.
+/// The result of a successful change, after which every member has agreed to the new cluster.conf.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfChange {
     /// The previous `config_version`.

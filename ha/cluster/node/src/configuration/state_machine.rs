@@ -57,7 +57,7 @@ pub(super) struct VersionedConf {
 }
 
 impl VersionedConf {
-    pub fn read(text: String) -> Result<VersionedConf, UpdateError> {
+    pub fn parse(text: String) -> Result<VersionedConf, UpdateError> {
         let conf = Box::new(ha_conf::parse(&text).map_err(UpdateError::Problems)?);
         Ok(VersionedConf { version: ConfVersion::of(conf.version, &text), text, conf })
     }
@@ -74,11 +74,11 @@ pub(super) enum JobPurpose {
     PersistRecord,
 }
 
-/// A vote of all members on one text.
+/// A round in which all members vote on one text.
 #[derive(Debug)]
 struct VoteRound {
     ballot: Ballot,
-    by: NodeId,
+    proposer: NodeId,
     /// Whether the text is being offered again after all nodes have just started. It may have been committed before, so no member
     /// refuses it.
     is_reoffer: bool,
@@ -98,7 +98,7 @@ enum RequestStage {
     /// The request has timed out, and this node's own rejection is in flight.
     Withdrawn,
     /// All members have agreed, and are writing the file.
-    Valid(ConfChange),
+    Committed(ConfChange),
 }
 
 #[derive(Debug)]
@@ -131,11 +131,11 @@ pub(crate) struct Configuration {
     /// The version that must be agreed on first, after all nodes have just started.
     in_doubt_version: Option<ConfVersion>,
     /// The version of each member's file.
-    has: BTreeMap<NodeId, ConfVersion>,
+    member_versions: BTreeMap<NodeId, ConfVersion>,
     offers: BTreeMap<NodeId, TextAssembler>,
     round: Option<VoteRound>,
     rounds: u64,
-    pending_request: Option<LocalRequest>,
+    request: Option<LocalRequest>,
     last_ticket: u64,
     pub(super) fetch: Fetch,
     jobs: BTreeMap<u64, JobPurpose>,
@@ -162,11 +162,11 @@ impl Configuration {
             highest_version: HighestVersion::default(),
             is_version_agreed: false,
             in_doubt_version: None,
-            has: BTreeMap::new(),
+            member_versions: BTreeMap::new(),
             offers: BTreeMap::new(),
             round: None,
             rounds: 0,
-            pending_request: None,
+            request: None,
             last_ticket: 0,
             fetch: Fetch::default(),
             jobs: BTreeMap::new(),
@@ -181,10 +181,10 @@ impl Configuration {
         &self.text
     }
 
-    /// Whether the member's cluster.conf contradicts the cluster's. Such a member is not used until that is resolved.
+    /// Whether the member's cluster.conf contradicts the cluster's. Such a member is not usable until the conflict is resolved.
     pub fn has_conflicting_conf(&self, node: NodeId) -> bool {
-        let contradicts = |&(has, now): &(ConfVersion, ConfVersion)| has != now && has.number >= now.number;
-        self.has.get(&node).copied().zip(self.current).as_ref().is_some_and(contradicts)
+        let contradicts = |&(a, b): &(ConfVersion, ConfVersion)| a != b && a.number >= b.number;
+        self.member_versions.get(&node).copied().zip(self.current).as_ref().is_some_and(contradicts)
     }
 
     /// Whether this node's fence methods are known to be the cluster's, even if it has not been able to write the latest file.
@@ -199,44 +199,44 @@ impl Configuration {
     }
 
     /// Returns the higher of this node's version and the cluster's.
-    pub fn valid(&self) -> HighestVersion {
-        self.current.into_iter().fold(self.file.into(), |taken: HighestVersion, v| taken.and(v.into()))
+    pub fn highest_used(&self) -> HighestVersion {
+        self.current.into_iter().fold(self.file.into(), |highest: HighestVersion, v| highest.merge(v.into()))
     }
 
-    /// Returns the highest version that may be committed, or may already have been, as far as this node knows.
-    pub fn open(&self) -> HighestVersion {
+    /// Returns the highest version that is being voted on, or that this node has prepared without learning the outcome.
+    pub fn highest_pending(&self) -> HighestVersion {
         let prepared = self.record.prepared.as_ref().map(|p| p.version);
         let all = self.round.iter().map(|r| r.new.version).chain(prepared);
-        all.fold(HighestVersion::default(), |taken, v| taken.and(v.into()))
+        all.fold(HighestVersion::default(), |highest, v| highest.merge(v.into()))
     }
 
     /// Whether `from` may offer `version`. A new text needs a number that has not been issued, but a node may offer the file that
     /// it already has.
-    fn is_free(&self, from: NodeId, version: ConfVersion) -> bool {
-        self.highest_version.allows(version) || self.has.get(&from) == Some(&version)
+    fn may_offer(&self, from: NodeId, version: ConfVersion) -> bool {
+        self.highest_version.allows(version) || self.member_versions.get(&from) == Some(&version)
     }
 
     fn not_newer(&self, version: ConfVersion) -> UpdateError {
         UpdateError::NotNewer { current: self.highest_version.number(), proposed: version.number }
     }
 
-    /// Requests that all members switch to a new cluster.conf. An [`ConfOutput::Reply`] with the returned ticket follows.
+    /// Requests that all members switch to a new cluster.conf. A [`ConfOutput::Reply`] with the returned ticket follows.
     pub fn propose(&mut self, now: Mono, text: String) -> u64 {
         self.last_ticket += 1;
         let ticket = self.last_ticket;
         let checked = ha_conf::update(&self.conf, &text).map_err(ConfRejection::Text);
-        let busy = self.round.as_ref().map(|r| r.by).or(self.pending_request.as_ref().map(|_| self.me));
+        let busy = self.round.as_ref().map(|r| r.proposer).or(self.request.as_ref().map(|_| self.me));
         let new = checked.and_then(|_| match busy {
-            Some(by) => Err(self.busy(by)),
-            None => Ok(VersionedConf::read(text)?),
+            Some(proposer) => Err(self.busy(proposer)),
+            None => Ok(VersionedConf::parse(text)?),
         });
-        let new = new.and_then(|new| match self.is_free(self.me, new.version) {
+        let new = new.and_then(|new| match self.may_offer(self.me, new.version) {
             true => Ok(new),
             false => Err(self.not_newer(new.version).into()),
         });
         match new {
             Ok(new) => {
-                self.pending_request = Some(LocalRequest {
+                self.request = Some(LocalRequest {
                     ticket: Some(ticket),
                     new,
                     until: now + VOTE_TIMEOUT,
@@ -249,19 +249,19 @@ impl Configuration {
         ticket
     }
 
-    fn busy(&self, by: NodeId) -> ConfRejection {
-        ConfRejection::Busy(format!("the members are voting on a cluster.conf from {}", self.name(by)))
+    fn busy(&self, proposer: NodeId) -> ConfRejection {
+        ConfRejection::Busy(format!("the members are voting on a cluster.conf from {}", self.name(proposer)))
     }
 
     fn send_reply(&mut self, result: Result<ConfChange, ConfRejection>) {
-        let Some(pending_request) = self.pending_request.take() else { return };
-        match (pending_request.ticket, result) {
+        let Some(request) = self.request.take() else { return };
+        match (request.ticket, result) {
             (Some(ticket), result) => self.outputs.push_back(ConfOutput::Reply { ticket, result }),
             (None, Ok(_)) => {}
             (None, Err(reason)) => self.log(format!(
                 "this node has cluster.conf version {}, but the cluster uses version {} and rejected this node's file; this node is \
                  not used until you distribute an even higher version with `ccs_tool update`: {reason}",
-                pending_request.new.version.number,
+                request.new.version.number,
                 self.current.unwrap_or_default().number
             )),
         }
@@ -271,59 +271,59 @@ impl Configuration {
         self.send_reply(Err(ConfRejection::Refused(reason)));
     }
 
-    /// Reports a new view. `seen` is `None` if the view is inquorate or this node is not active in it.
-    pub fn view(&mut self, now: Mono, seen: Option<QuorateView>) {
+    /// Reports a new view. `view` is `None` if the view is inquorate or this node is not active in it.
+    pub fn handle_view(&mut self, now: Mono, view: Option<QuorateView>) {
         (self.is_version_agreed, self.is_report_sent, self.in_doubt_version) = (false, false, None);
         self.reports.clear();
         self.offers.clear();
-        match &seen {
-            Some(seen) if seen.continuing.contains(&self.me) => self.carry_over_to_view(seen),
+        match &view {
+            Some(view) if view.continuing.contains(&self.me) => self.carry_over_to_view(view),
             Some(_) => self.discard_cluster_state(),
             // Messages from the previous quorate view may still be delivered.
             None => {}
         }
-        if let Some(seen) = &seen {
-            self.group.retain(|id| seen.continuing.contains(id));
-            self.has.retain(|id, _| seen.members.contains(id));
+        if let Some(view) = &view {
+            self.group.retain(|id| view.continuing.contains(id));
+            self.member_versions.retain(|id, _| view.members.contains(id));
             self.rounds = 0;
         }
-        self.view = seen;
+        self.view = view;
         self.announce();
         self.send_version_report();
         self.fetch_missing_conf(now);
     }
 
     /// Continues from one quorate view to the next. All continuing members have received all messages of the old view.
-    fn carry_over_to_view(&mut self, seen: &QuorateView) {
+    fn carry_over_to_view(&mut self, view: &QuorateView) {
         if self.round.take().is_some_and(|round| !round.is_reoffer) {
             self.drop_prepared();
         }
-        let Some(pending_request) = &mut self.pending_request else { return };
-        let lost: Vec<NodeId> = match &pending_request.stage {
+        let Some(request) = &mut self.request else { return };
+        let lost: Vec<NodeId> = match &request.stage {
             RequestStage::Offered(members) => {
-                members.iter().copied().filter(|m| !seen.members.contains(m)).collect()
+                members.iter().copied().filter(|m| !view.members.contains(m)).collect()
             }
             RequestStage::Withdrawn => {
                 return self.reject_request("not all members agreed in time; nothing was changed".into());
             }
-            RequestStage::Waiting | RequestStage::Valid(_) => return,
+            RequestStage::Waiting | RequestStage::Committed(_) => return,
         };
         if lost.is_empty() {
-            pending_request.stage = RequestStage::Waiting;
+            request.stage = RequestStage::Waiting;
         } else {
             let names = self.names(lost);
             self.reject_request(format!("{names} left before all members had agreed; nothing was changed"));
         }
     }
 
-    /// Forgets the cluster's state, because the others continued without this node or it discarded its state. A text that it
-    /// prepared may or may not have been committed.
+    /// Forgets the cluster's state, because the other nodes continued without this node or this node was evicted. If this node has
+    /// prepared a text, it no longer knows whether that text was committed.
     pub fn discard_cluster_state(&mut self) {
         (self.current, self.round, self.is_version_agreed) = (None, None, false);
-        self.has.clear();
-        match self.pending_request.as_ref().map(|w| &w.stage) {
-            Some(RequestStage::Valid(_)) => {
-                self.close(
+        self.member_versions.clear();
+        match self.request.as_ref().map(|r| &r.stage) {
+            Some(RequestStage::Committed(_)) => {
+                self.reply_with_caveat(
                     "this node lost contact with the cluster before all members had written the file".into(),
                 );
             }
@@ -338,27 +338,27 @@ impl Configuration {
 
     fn drop_prepared(&mut self) {
         if self.record.prepared.take().is_some() {
-            self.run(JobPurpose::PersistRecord);
+            self.start_job(JobPurpose::PersistRecord);
         }
     }
 
     /// Reports a change in the group's members.
-    pub fn group(&mut self, members: &[NodeId]) {
+    pub fn set_group_members(&mut self, members: &[NodeId]) {
         self.group = members.iter().copied().collect();
         self.send_version_report();
     }
 
     /// Broadcasts this node's versions once all members can receive them.
     fn send_version_report(&mut self) {
-        let Some(seen) = self.view.as_ref().filter(|_| !self.is_report_sent) else { return };
-        if seen.members.iter().all(|m| self.group.contains(m)) {
+        let Some(view) = self.view.as_ref().filter(|_| !self.is_report_sent) else { return };
+        if view.members.iter().all(|m| self.group.contains(m)) {
             let have = VersionReport {
                 file: self.file,
                 prepared: self.record.prepared.as_ref().map(|p| (p.ballot, p.version)),
                 last_used_epoch: self.record.last_used_epoch,
                 current: self.current,
             };
-            let broadcast = ConfBroadcast::Have { epoch: seen.epoch, have };
+            let broadcast = ConfBroadcast::Have { epoch: view.epoch, have };
             self.is_report_sent = true;
             self.send_broadcast(&broadcast);
         }
@@ -377,15 +377,15 @@ impl Configuration {
             ));
             return;
         };
-        let present = self.view.as_ref().map(|s| s.epoch);
+        let current = self.view.as_ref().map(|v| v.epoch);
         match broadcast {
-            ConfBroadcast::Have { epoch, have } if Some(epoch) == present && !self.is_version_agreed => {
-                self.has.insert(from, have.file);
+            ConfBroadcast::Have { epoch, have } if Some(epoch) == current && !self.is_version_agreed => {
+                self.member_versions.insert(from, have.file);
                 self.reports.insert(from, have);
                 self.determine_version(now);
             }
-            ConfBroadcast::Offer { epoch, version, chunk: piece } if Some(epoch) == present => {
-                if let Some(text) = self.offers.entry(from).or_default().push_chunk(&piece) {
+            ConfBroadcast::Offer { epoch, version, chunk } if Some(epoch) == current => {
+                if let Some(text) = self.offers.entry(from).or_default().push_chunk(&chunk) {
                     self.handle_offer(from, version, text);
                 }
             }
@@ -397,11 +397,11 @@ impl Configuration {
                 }
             }
             ConfBroadcast::No(ballot, reason) if self.round.as_ref().is_some_and(|r| r.ballot == ballot) => {
-                self.rejected(from, &reason);
+                self.handle_rejection(from, &reason);
             }
             ConfBroadcast::Has(version) => {
-                self.has.insert(from, version);
-                self.finish();
+                self.member_versions.insert(from, version);
+                self.reply_if_complete();
             }
             ConfBroadcast::Have { .. } | ConfBroadcast::Offer { .. } | ConfBroadcast::No(..) => {}
         }
@@ -409,16 +409,16 @@ impl Configuration {
 
     /// Determines the cluster's version once all members have reported. Every member reaches the same result.
     fn determine_version(&mut self, now: Mono) {
-        let all = self.view.iter().flat_map(|s| &s.members).all(|m| self.reports.contains_key(m));
-        if !all {
+        let all_reported = self.view.iter().flat_map(|v| &v.members).all(|m| self.reports.contains_key(m));
+        if !all_reported {
             return;
         }
-        if let Some(current) = self.reports.values().filter_map(|h| h.current).max() {
+        if let Some(current) = self.reports.values().filter_map(|r| r.current).max() {
             self.mark_version_agreed(now, current);
             return;
         }
         let Some((version, holder)) = decide(&self.reports) else { return };
-        if self.reports.values().all(|h| h.file == version) {
+        if self.reports.values().all(|r| r.file == version) {
             self.mark_version_agreed(now, version);
             return;
         }
@@ -437,7 +437,7 @@ impl Configuration {
 
     /// Records that all members know the cluster's version.
     fn mark_version_agreed(&mut self, now: Mono, current: ConfVersion) {
-        let Some(epoch) = self.view.as_ref().map(|s| s.epoch) else { return };
+        let Some(epoch) = self.view.as_ref().map(|v| v.epoch) else { return };
         let has_joined = self.current.replace(current).is_none();
         (self.is_version_agreed, self.in_doubt_version) = (true, None);
         let record = self.record.clone();
@@ -447,19 +447,19 @@ impl Configuration {
             self.record.prepared = None;
         }
         if self.record != record {
-            self.run(JobPurpose::PersistRecord);
+            self.start_job(JobPurpose::PersistRecord);
         }
         self.log_conflicting_confs(current);
         if let Some(warning) = self.used_version_warning().filter(|_| has_joined) {
             self.log(warning);
         }
-        if has_joined && self.file.number > current.number && self.pending_request.is_none() {
+        if has_joined && self.file.number > current.number && self.request.is_none() {
             let new = VersionedConf {
                 version: self.file,
                 text: self.text.clone(),
                 conf: Box::new(self.conf.clone()),
             };
-            self.pending_request = Some(LocalRequest {
+            self.request = Some(LocalRequest {
                 ticket: None,
                 new,
                 until: now + VOTE_TIMEOUT,
@@ -468,16 +468,16 @@ impl Configuration {
         }
         self.announce();
         self.fetch_missing_conf(now);
-        self.finish();
+        self.reply_if_complete();
         self.offer_requested_conf();
     }
 
     /// Returns a warning if absent nodes may have a later cluster.conf than the cluster.
     pub fn used_version_warning(&self) -> Option<String> {
-        let (current, taken) = (self.current?.number, self.highest_version.number());
-        (taken > current).then(|| {
+        let (current, highest) = (self.current?.number, self.highest_version.number());
+        (highest > current).then(|| {
             format!(
-                "the cluster uses cluster.conf version {current}, but absent nodes may have versions up to {taken}; the next version \
+                "the cluster uses cluster.conf version {current}, but absent nodes may have versions up to {highest}; the next version \
                  must be higher than that"
             )
         })
@@ -485,8 +485,9 @@ impl Configuration {
 
     /// Logs an error if members have different texts with the same version number, which is an administrator's mistake.
     fn log_conflicting_confs(&mut self, current: ConfVersion) {
-        let other = |v: &ConfVersion| v.number == current.number && *v != current;
-        let conflicting: Vec<NodeId> = self.has.iter().filter(|(_, v)| other(v)).map(|(&id, _)| id).collect();
+        let conflicts = |v: &ConfVersion| v.number == current.number && *v != current;
+        let conflicting: Vec<NodeId> =
+            self.member_versions.iter().filter(|(_, v)| conflicts(v)).map(|(&id, _)| id).collect();
         if !conflicting.is_empty() {
             self.log(format!(
                 "ERROR: cluster.conf on {} has the cluster's version {} but different content; it is replaced by the cluster's file \
@@ -498,75 +499,66 @@ impl Configuration {
     }
 
     fn offer(&mut self, version: ConfVersion, text: &str) {
-        let Some(epoch) = self.view.as_ref().map(|s| s.epoch) else { return };
-        for piece in TextChunk::all(text) {
-            self.send_broadcast(&ConfBroadcast::Offer { epoch, version, chunk: piece });
+        let Some(epoch) = self.view.as_ref().map(|v| v.epoch) else { return };
+        for chunk in TextChunk::split(text) {
+            self.send_broadcast(&ConfBroadcast::Offer { epoch, version, chunk });
         }
     }
 
     /// Offers the requested text once the cluster's version is known.
     fn offer_requested_conf(&mut self) {
-        let Some(seen) = self.view.as_ref().filter(|_| self.is_version_agreed) else { return };
-        let Some(pending_request) =
-            self.pending_request.as_mut().filter(|w| w.stage == RequestStage::Waiting)
-        else {
+        let Some(view) = self.view.as_ref().filter(|_| self.is_version_agreed) else { return };
+        let Some(request) = self.request.as_mut().filter(|r| r.stage == RequestStage::Waiting) else {
             return;
         };
-        pending_request.stage = RequestStage::Offered(seen.members.clone());
-        let (version, text) = (pending_request.new.version, pending_request.new.text.clone());
+        request.stage = RequestStage::Offered(view.members.clone());
+        let (version, text) = (request.new.version, request.new.text.clone());
         self.offer(version, &text);
     }
 
     /// Handles an offer. The first one starts a round, and concurrent offers are refused.
     fn handle_offer(&mut self, from: NodeId, version: ConfVersion, text: String) {
-        let Some(seen) = &self.view else { return };
-        let again = !self.is_version_agreed;
+        let Some(view) = &self.view else { return };
+        let is_reoffer = !self.is_version_agreed;
         let objection = match (&self.round, self.current) {
-            (Some(round), _) => Some(self.busy(round.by)),
-            (None, Some(current)) if !again && version.number <= current.number => {
+            (Some(round), _) => Some(self.busy(round.proposer)),
+            (None, Some(current)) if !is_reoffer && version.number <= current.number => {
                 let (current, proposed) = (current.number, version.number);
                 Some(UpdateError::NotNewer { current, proposed }.into())
             }
             _ => None,
         };
-        if again && self.in_doubt_version != Some(version) {
+        if is_reoffer && self.in_doubt_version != Some(version) {
             return;
         }
         if let Some(reason) = objection {
-            if from == self.me && !again {
+            if from == self.me && !is_reoffer {
                 self.send_reply(Err(reason));
             }
             return;
         }
         self.rounds += 1;
-        let ballot = Ballot { epoch: seen.epoch, number: self.rounds };
-        let members = seen.members.clone();
+        let ballot = Ballot { epoch: view.epoch, number: self.rounds };
+        let members = view.members.clone();
         let unparsed = VersionedConf { version, text: text.clone(), conf: Box::default() };
-        let (new, problem) = match VersionedConf::read(text) {
+        let (new, problem) = match VersionedConf::parse(text) {
             Ok(new) if new.version == version => {
-                let free = again || self.is_free(from, version);
-                (new, (!free).then(|| self.not_newer(version).to_string()))
+                let is_allowed = is_reoffer || self.may_offer(from, version);
+                (new, (!is_allowed).then(|| self.not_newer(version).to_string()))
             }
             Ok(_) => (unparsed, Some("the file was corrupted in transit".to_owned())),
             Err(reason) => (unparsed, Some(reason.to_string())),
         };
         let conf = new.conf.clone();
-        let yes = BTreeSet::new();
-        self.round = Some(VoteRound {
-            ballot,
-            by: from,
-            is_reoffer: again,
-            new,
-            members,
-            yes_votes: yes,
-            addresses: None,
-        });
+        let yes_votes = BTreeSet::new();
+        self.round =
+            Some(VoteRound { ballot, proposer: from, is_reoffer, new, members, yes_votes, addresses: None });
         if let Some(reason) = problem {
             self.reject(ballot, reason);
-        } else if again && self.file == version {
+        } else if is_reoffer && self.file == version {
             self.send_broadcast(&ConfBroadcast::Yes(ballot));
-        } else if again {
-            self.run(JobPurpose::Vote(ballot));
+        } else if is_reoffer {
+            self.start_job(JobPurpose::Vote(ballot));
         } else {
             self.outputs.push_back(ConfOutput::CheckOffer(conf));
         }
@@ -576,7 +568,7 @@ impl Configuration {
     pub fn conf_offer_checked(&mut self, objection: Option<String>) {
         let Some(ballot) = self.round.as_ref().map(|r| r.ballot) else { return };
         match objection {
-            None => self.run(JobPurpose::Vote(ballot)),
+            None => self.start_job(JobPurpose::Vote(ballot)),
             Some(reason) => self.reject(ballot, reason),
         }
     }
@@ -588,13 +580,12 @@ impl Configuration {
     /// Commits the text, which all members have voted for.
     fn commit_round(&mut self, now: Mono) {
         let Some(round) = self.round.take() else { return };
-        let VoteRound { new, addresses, by, is_reoffer: again, .. } = round;
+        let VoteRound { new, addresses, proposer, is_reoffer, .. } = round;
         let version = new.version;
         let from = self.current.unwrap_or(self.file).number;
-        if let Some(pending_request) = self.pending_request.as_mut().filter(|_| by == self.me && !again) {
-            let later = super::deferred_changes(&self.conf, &new.conf);
-            pending_request.stage =
-                RequestStage::Valid(ConfChange { from, to: version.number, deferred: later });
+        if let Some(request) = self.request.as_mut().filter(|_| proposer == self.me && !is_reoffer) {
+            let deferred = super::deferred_changes(&self.conf, &new.conf);
+            request.stage = RequestStage::Committed(ConfChange { from, to: version.number, deferred });
         }
         self.log(format!(
             "all members agreed to cluster.conf version {} (previously {from})",
@@ -602,15 +593,15 @@ impl Configuration {
         ));
         self.current = Some(version);
         if let Some(addresses) = addresses {
-            self.run(JobPurpose::Install(new, addresses));
+            self.start_job(JobPurpose::Install(new, addresses));
         }
-        if again {
+        if is_reoffer {
             self.mark_version_agreed(now, version);
         }
-        self.finish();
+        self.reply_if_complete();
     }
 
-    fn rejected(&mut self, from: NodeId, reason: &str) {
+    fn handle_rejection(&mut self, from: NodeId, reason: &str) {
         let Some(round) = self.round.take() else { return };
         let reason = format!("{}: {reason}", self.name(from));
         self.log(format!("cluster.conf version {} was rejected: {reason}", round.new.version.number));
@@ -618,28 +609,28 @@ impl Configuration {
             return;
         }
         self.drop_prepared();
-        if round.by == self.me {
+        if round.proposer == self.me {
             self.reject_request(reason);
         }
         self.offer_requested_conf();
     }
 
     /// Replies to the request once all members have written the file.
-    fn finish(&mut self) {
-        let Some(LocalRequest { stage: RequestStage::Valid(change), .. }) = &self.pending_request else {
+    fn reply_if_complete(&mut self) {
+        let Some(LocalRequest { stage: RequestStage::Committed(change), .. }) = &self.request else {
             return;
         };
-        let has = |m: &NodeId| self.has.get(m).is_some_and(|v| v.number >= change.to);
-        if self.is_version_agreed && self.view.iter().flat_map(|s| &s.members).all(has) {
+        let has_written = |m: &NodeId| self.member_versions.get(m).is_some_and(|v| v.number >= change.to);
+        if self.is_version_agreed && self.view.iter().flat_map(|s| &s.members).all(has_written) {
             let change = change.clone();
             self.send_reply(Ok(change));
             self.offer_requested_conf();
         }
     }
 
-    /// Starts the job for `purpose`, unless that is obsolete.
-    pub(super) fn run(&mut self, purpose: JobPurpose) {
-        let work = match &purpose {
+    /// Starts the job for `purpose`, unless the job is no longer needed.
+    pub(super) fn start_job(&mut self, purpose: JobPurpose) {
+        let kind = match &purpose {
             JobPurpose::Vote(ballot) => {
                 let Some(round) = self.round.as_ref().filter(|r| r.ballot == *ballot) else { return };
                 let VersionedConf { version, text, conf } = round.new.clone();
@@ -658,8 +649,8 @@ impl Configuration {
             JobPurpose::Install(new, _) => {
                 let newer = |p: &PreparedConf| p.version.number > new.version.number;
                 self.record.prepared = self.record.prepared.take().filter(newer);
-                if let Some(seen) = self.view.as_ref().filter(|_| self.current == Some(new.version)) {
-                    self.record.last_used_epoch = seen.epoch;
+                if let Some(view) = self.view.as_ref().filter(|_| self.current == Some(new.version)) {
+                    self.record.last_used_epoch = view.epoch;
                 }
                 ConfJobKind::Install { text: new.text.clone(), record: self.record.clone() }
             }
@@ -667,7 +658,7 @@ impl Configuration {
         };
         self.last_job += 1;
         self.jobs.insert(self.last_job, purpose);
-        self.outputs.push_back(ConfOutput::Job(ConfigurationJob { number: self.last_job, kind: work }));
+        self.outputs.push_back(ConfOutput::Job(ConfigurationJob { number: self.last_job, kind }));
     }
 
     /// Returns the configuration with this version, if it is being written.
@@ -682,12 +673,12 @@ impl Configuration {
     }
 
     /// Reports the result of a job. Only a preparation returns addresses.
-    pub fn done(&mut self, now: Mono, number: u64, result: Result<Addresses, String>) {
+    pub fn job_done(&mut self, now: Mono, number: u64, result: Result<Addresses, String>) {
         let Some(purpose) = self.jobs.remove(&number) else { return };
         match (purpose, result) {
-            (JobPurpose::Vote(ballot), result) => self.vote(now, ballot, result),
-            (JobPurpose::CatchUp(new), Ok(addresses)) => self.run(JobPurpose::Install(new, addresses)),
-            (JobPurpose::Install(new, addresses), Ok(_)) => self.installed(now, new, addresses),
+            (JobPurpose::Vote(ballot), result) => self.cast_vote(now, ballot, result),
+            (JobPurpose::CatchUp(new), Ok(addresses)) => self.start_job(JobPurpose::Install(new, addresses)),
+            (JobPurpose::Install(new, addresses), Ok(_)) => self.handle_installed(now, new, addresses),
             (JobPurpose::PersistRecord, Ok(_)) => {}
             (purpose, Err(reason)) => self.retry_job_later(now, purpose, &reason),
         }
@@ -698,7 +689,7 @@ impl Configuration {
         self.retries.push((now + RETRY_DELAY, purpose));
     }
 
-    fn vote(&mut self, now: Mono, ballot: Ballot, result: Result<Addresses, String>) {
+    fn cast_vote(&mut self, now: Mono, ballot: Ballot, result: Result<Addresses, String>) {
         let Some(round) = self.round.as_mut().filter(|r| r.ballot == ballot) else { return };
         match result {
             Ok(addresses) => {
@@ -710,7 +701,7 @@ impl Configuration {
         }
     }
 
-    fn installed(&mut self, now: Mono, new: VersionedConf, addresses: Addresses) {
+    fn handle_installed(&mut self, now: Mono, new: VersionedConf, addresses: Addresses) {
         let VersionedConf { version, text, conf } = new;
         self.log(format!("cluster.conf version {} -> {}", self.file.number, version.number));
         (self.file, self.text, self.conf) = (version, text, (*conf).clone());
@@ -724,9 +715,9 @@ impl Configuration {
 
     /// Returns the latest time at which [`Configuration::tick`] must be called.
     pub fn next_deadline(&self) -> Mono {
-        let again = self.retries.iter().map(|(at, _)| *at);
-        let pending_request = self.pending_request.as_ref().map(|w| w.until);
-        again.chain(pending_request).chain(self.fetch.until()).min().unwrap_or(Mono::NEVER)
+        let retries = self.retries.iter().map(|(at, _)| *at);
+        let request = self.request.as_ref().map(|r| r.until);
+        retries.chain(request).chain(self.fetch.deadline()).min().unwrap_or(Mono::NEVER)
     }
 
     /// Handles expired timers.
@@ -734,29 +725,29 @@ impl Configuration {
         let (due, rest) = std::mem::take(&mut self.retries).into_iter().partition(|(at, _)| *at <= now);
         self.retries = rest;
         let due: Vec<(Mono, JobPurpose)> = due;
-        due.into_iter().for_each(|(_, purpose)| self.run(purpose));
+        due.into_iter().for_each(|(_, purpose)| self.start_job(purpose));
         self.abandon_stalled_request(now);
         self.fetch_missing_conf(now);
     }
 
     fn abandon_stalled_request(&mut self, now: Mono) {
-        let Some(pending_request) = self.pending_request.as_mut().filter(|w| w.until <= now) else { return };
-        match &pending_request.stage {
+        let Some(request) = self.request.as_mut().filter(|req| req.until <= now) else { return };
+        match &request.stage {
             RequestStage::Waiting => {
-                let missing = match (&self.view, &self.in_doubt_version) {
+                let cause = match (&self.view, &self.in_doubt_version) {
                     (None, _) => "there is no quorum",
                     (_, Some(_)) => {
                         "the members are still agreeing on the cluster.conf that they started with"
                     }
                     _ => "the members are not responding",
                 };
-                self.reject_request(format!("{missing}; nothing was changed"));
+                self.reject_request(format!("{cause}; nothing was changed"));
             }
             RequestStage::Offered(_) => {
-                pending_request.stage = RequestStage::Withdrawn;
-                pending_request.until = now + VOTE_TIMEOUT;
-                let own = self.round.as_ref().filter(|r| r.by == self.me);
-                let silent = own.map(|r| {
+                request.stage = RequestStage::Withdrawn;
+                request.until = now + VOTE_TIMEOUT;
+                let own_round = self.round.as_ref().filter(|r| r.proposer == self.me);
+                let silent = own_round.map(|r| {
                     let all = r.members.iter().copied().filter(|m| !r.yes_votes.contains(m));
                     (r.ballot, all.collect())
                 });
@@ -771,18 +762,19 @@ impl Configuration {
                     "the members are not responding; check which version is in use with `cman_tool version`";
                 self.send_reply(Err(ConfRejection::OutcomeUnknown(reason.into())));
             }
-            RequestStage::Valid(change) => {
+            RequestStage::Committed(change) => {
                 let version = change.to;
-                let slow = |m: &NodeId| self.has.get(m).is_none_or(|v| v.number < version);
+                let slow = |m: &NodeId| self.member_versions.get(m).is_none_or(|v| v.number < version);
                 let slow = self.view.iter().flat_map(|s| s.members.iter().copied()).filter(slow).collect();
-                self.close(format!("{} could not write the file yet and will retry", self.names(slow)));
+                let names = self.names(slow);
+                self.reply_with_caveat(format!("{names} could not write the file yet and will retry"));
             }
         }
     }
 
     /// Replies with a caveat, because all members have agreed but not all have written the file.
-    fn close(&mut self, caveat: String) {
-        if let Some(LocalRequest { stage: RequestStage::Valid(change), .. }) = &self.pending_request {
+    fn reply_with_caveat(&mut self, caveat: String) {
+        if let Some(LocalRequest { stage: RequestStage::Committed(change), .. }) = &self.request {
             let mut change = change.clone();
             change.deferred.push(caveat);
             self.send_reply(Ok(change));

@@ -6,15 +6,15 @@ use super::*;
 /// Simulated nodes with a reliable total order, and disks whose speed the test controls.
 struct World {
     nodes: BTreeMap<NodeId, (Configuration, StoredConf)>,
-    order: VecDeque<(NodeId, Vec<u8>)>,
+    broadcasts: VecDeque<(NodeId, Vec<u8>)>,
     links: VecDeque<(NodeId, NodeId, Vec<u8>)>,
     jobs: VecDeque<(NodeId, ConfigurationJob)>,
     results: Vec<Result<ConfChange, ConfRejection>>,
-    lines: Vec<String>,
+    log_lines: Vec<String>,
     /// Each node's objection to the next configuration.
     objections: BTreeMap<NodeId, String>,
-    /// Disk jobs do not complete.
-    slow: bool,
+    /// If set, disk jobs never complete.
+    are_jobs_stalled: bool,
     epoch: u64,
     now: base::Mono,
 }
@@ -35,13 +35,13 @@ impl World {
         let file = |text| StoredConf { text, record: ConfRecord::default() };
         let mut world = World {
             nodes: BTreeMap::new(),
-            order: VecDeque::new(),
+            broadcasts: VecDeque::new(),
             links: VecDeque::new(),
             jobs: VecDeque::new(),
             results: Vec::new(),
-            lines: Vec::new(),
+            log_lines: Vec::new(),
             objections: BTreeMap::new(),
-            slow: false,
+            are_jobs_stalled: false,
             epoch: 0,
             now: base::Mono::default() + Duration::from_secs(1),
         };
@@ -57,7 +57,7 @@ impl World {
 
     /// Simulates a power failure on all nodes.
     fn blackout(&mut self) {
-        self.order.clear();
+        self.broadcasts.clear();
         for (id, (_, file)) in std::mem::take(&mut self.nodes) {
             self.boot(id, file);
         }
@@ -68,14 +68,14 @@ impl World {
     }
 
     /// Installs a quorate view of `members`, of which `continuing` were in the previous view. All other nodes have no view.
-    fn view(&mut self, members: &[u32], continuing: &[u32]) {
+    fn install_view(&mut self, members: &[u32], continuing: &[u32]) {
         self.epoch += 1;
         let (epoch, now) = (base::Epoch(self.epoch), self.now);
         for (id, (node, _)) in &mut self.nodes {
-            let seen = QuorateView { epoch, members: ids(members), continuing: ids(continuing) };
-            node.view(now, members.contains(&id.0).then_some(seen));
+            let view = QuorateView { epoch, members: ids(members), continuing: ids(continuing) };
+            node.handle_view(now, members.contains(&id.0).then_some(view));
             if members.contains(&id.0) {
-                node.group(&ids(members));
+                node.set_group_members(&ids(members));
                 members.iter().filter(|m| **m != id.0).for_each(|&m| node.handle_link_up(NodeId(m)));
             }
         }
@@ -85,11 +85,11 @@ impl World {
     fn run(&mut self) {
         loop {
             self.execute_outputs();
-            if let Some((from, bytes)) = self.order.pop_front() {
+            if let Some((from, bytes)) = self.broadcasts.pop_front() {
                 self.nodes.values_mut().for_each(|(node, _)| node.delivered(self.now, from, &bytes));
             } else if let Some((from, to, bytes)) = self.links.pop_front() {
                 self.nodes.get_mut(&to).unwrap().0.handle_peer_message(self.now, from, &bytes);
-            } else if let Some((id, job)) = self.jobs.pop_front().filter(|_| !self.slow) {
+            } else if let Some((id, job)) = self.jobs.pop_front().filter(|_| !self.are_jobs_stalled) {
                 let (node, file) = self.nodes.get_mut(&id).unwrap();
                 match job.kind {
                     ConfJobKind::Prepare { record, .. } => {
@@ -98,7 +98,7 @@ impl World {
                     ConfJobKind::Install { text, record } => *file = StoredConf { text, record },
                     ConfJobKind::PersistRecord(record) => file.record = record,
                 }
-                node.done(self.now, job.number, Ok(Addresses::new()));
+                node.job_done(self.now, job.number, Ok(Addresses::new()));
             } else {
                 return;
             }
@@ -109,13 +109,13 @@ impl World {
         for (&id, (node, _)) in &mut self.nodes {
             while let Some(output) = node.poll_output() {
                 match output {
-                    ConfOutput::Broadcast(bytes) => self.order.push_back((id, bytes)),
+                    ConfOutput::Broadcast(bytes) => self.broadcasts.push_back((id, bytes)),
                     ConfOutput::Send { to, bytes } => self.links.push_back((id, to, bytes)),
                     ConfOutput::CheckOffer(_) => node.conf_offer_checked(self.objections.get(&id).cloned()),
                     ConfOutput::Job(job) => self.jobs.push_back((id, job)),
                     ConfOutput::Apply { .. } => {}
                     ConfOutput::Reply { result, .. } => self.results.push(result),
-                    ConfOutput::Log(line) => self.lines.push(format!("{id}: {line}")),
+                    ConfOutput::Log(line) => self.log_lines.push(format!("{id}: {line}")),
                 }
             }
         }
@@ -137,7 +137,7 @@ impl World {
 fn config_change_applies_to_all_nodes_or_none() {
     let one = text(1, "");
     let mut world = World::new([one.clone(), one.clone(), one.clone()]);
-    world.view(&[1, 2, 3], &[]);
+    world.install_view(&[1, 2, 3], &[]);
     // Longer than the maximum message size.
     let two = text(2, &"x".repeat(600_000));
     assert_eq!(world.propose(2, &two), Ok(ConfChange { from: 1, to: 2, deferred: vec![] }));
@@ -158,7 +158,7 @@ fn config_change_applies_to_all_nodes_or_none() {
 fn only_one_concurrent_config_change_succeeds() {
     let one = text(1, "");
     let mut world = World::new([one.clone(), one.clone(), one]);
-    world.view(&[1, 2, 3], &[]);
+    world.install_view(&[1, 2, 3], &[]);
     let now = world.now;
     world.node(2).propose(now, text(2, "from web2"));
     world.node(1).propose(now, text(2, "from web1"));
@@ -180,20 +180,20 @@ fn only_one_concurrent_config_change_succeeds() {
 fn change_is_aborted_if_a_member_fails_before_voting() {
     let one = text(1, "");
     let mut world = World::new([one.clone(), one.clone(), one.clone()]);
-    world.view(&[1, 2, 3], &[]);
-    world.slow = true;
+    world.install_view(&[1, 2, 3], &[]);
+    world.are_jobs_stalled = true;
     let now = world.now;
     world.node(1).propose(now, text(2, ""));
     world.run();
-    world.slow = false;
+    world.are_jobs_stalled = false;
     // Node 3's disk stored the proposal in time, but no other node learned of that.
     let prepared = world.nodes[&NodeId(1)].0.record.clone();
     assert!(prepared.prepared.is_some());
-    world.view(&[1, 2], &[1, 2]);
+    world.install_view(&[1, 2], &[1, 2]);
     let message = world.results.pop().unwrap().unwrap_err().to_string();
     assert_eq!(message, "web3 left before all members had agreed; nothing was changed");
     world.boot(NodeId(3), StoredConf { text: one.clone(), record: prepared });
-    world.view(&[1, 2, 3], &[1, 2]);
+    world.install_view(&[1, 2, 3], &[1, 2]);
     assert_eq!(world.texts(), [&one; 3]);
     assert!(world.nodes.values().all(|(_, file)| file.record.prepared.is_none()));
     // This also holds if node 3 returns to nodes that no longer know of the proposal.
@@ -204,19 +204,19 @@ fn change_is_aborted_if_a_member_fails_before_voting() {
 fn prepared_change_is_committed_after_power_failure() {
     let (one, two) = (text(1, ""), text(2, ""));
     let mut world = World::new([one.clone(), one.clone(), one.clone()]);
-    world.view(&[1, 2, 3], &[]);
+    world.install_view(&[1, 2, 3], &[]);
     let ballot = Ballot { epoch: base::Epoch(world.epoch), number: 1 };
     let prepared = Some(PreparedConf { ballot, version: ConfVersion::of(2, &two), text: two.clone() });
-    // Node 1 had installed the new file. Before it returns, the others work out that it may have.
+    // Node 1 had installed the new file. While it is still down, the other nodes conclude that it may have committed the change.
     for (id, file) in [(1, &two), (2, &one), (3, &one)] {
         let record =
             ConfRecord { prepared: prepared.clone().filter(|_| id > 1), last_used_epoch: ballot.epoch };
         world.boot(NodeId(id), StoredConf { text: file.clone(), record });
     }
     world.blackout();
-    world.view(&[2, 3], &[]);
+    world.install_view(&[2, 3], &[]);
     assert_eq!(world.texts()[1..], [&two; 2]);
-    world.view(&[1, 2, 3], &[2, 3]);
+    world.install_view(&[1, 2, 3], &[2, 3]);
     assert_eq!(world.texts(), [&two; 3]);
     assert_eq!(world.propose(1, &text(3, "")).unwrap().from, 2);
 }
@@ -226,26 +226,26 @@ fn manually_edited_configs_are_reconciled() {
     let one = text(1, "");
     // While all nodes were stopped, one of them got the new file.
     let mut world = World::new([one.clone(), one.clone(), text(4, "")]);
-    world.view(&[1, 2, 3], &[]);
+    world.install_view(&[1, 2, 3], &[]);
     assert_eq!(world.texts(), [&text(4, ""); 3]);
 
     // If the version is the same but the text differs, the cluster's text wins.
-    world.view(&[1, 2], &[1, 2]);
+    world.install_view(&[1, 2], &[1, 2]);
     world.boot(NodeId(3), StoredConf { text: text(4, "mine"), record: ConfRecord::default() });
-    world.view(&[1, 2, 3], &[1, 2]);
+    world.install_view(&[1, 2, 3], &[1, 2]);
     assert_eq!(world.texts(), [&text(4, ""); 3]);
     let has_logged = |world: &World, id: u32| {
-        world.lines.iter().any(|l| l.starts_with(&format!("{id}: ERROR: cluster.conf on web3")))
+        world.log_lines.iter().any(|l| l.starts_with(&format!("{id}: ERROR: cluster.conf on web3")))
     };
-    assert!(has_logged(&world, 1) && has_logged(&world, 2) && has_logged(&world, 3), "{:?}", world.lines);
+    assert!(has_logged(&world, 1) && has_logged(&world, 2) && has_logged(&world, 3), "{:?}", world.log_lines);
 
     // A newer file is proposed to all members. If any member rejects it, the node that has it is not used.
-    world.view(&[1, 2], &[1, 2]);
+    world.install_view(&[1, 2], &[1, 2]);
     world.boot(NodeId(3), StoredConf { text: text(9, "mine"), record: ConfRecord::default() });
     world.objections.insert(NodeId(2), "no".into());
-    world.view(&[1, 2, 3], &[1, 2]);
+    world.install_view(&[1, 2, 3], &[1, 2]);
     assert!(world.node(1).has_conflicting_conf(NodeId(3)) && !world.node(1).has_conflicting_conf(NodeId(2)));
-    assert!(world.lines.iter().any(|l| l.starts_with("3: this node has cluster.conf version 9")));
+    assert!(world.log_lines.iter().any(|l| l.starts_with("3: this node has cluster.conf version 9")));
     world.objections.clear();
     assert_eq!(world.propose(1, &text(10, "")).unwrap().from, 4);
     assert_eq!(world.texts(), [&text(10, ""); 3]);
@@ -257,14 +257,14 @@ fn version_used_by_an_absent_node_is_not_reused() {
     let (one, three) = (text(1, ""), text(3, "only on web3"));
     let mut world = World::new([one.clone(), one.clone(), three.clone()]);
     // The other nodes continued, and know only the version of node 3's change.
-    let taken = HighestVersion::from(ConfVersion::of(3, &three));
-    world.node(1).highest_version = taken;
-    world.node(2).highest_version = taken;
-    world.view(&[1, 2], &[1, 2]);
+    let highest = HighestVersion::from(ConfVersion::of(3, &three));
+    world.node(1).highest_version = highest;
+    world.node(2).highest_version = highest;
+    world.install_view(&[1, 2], &[1, 2]);
     assert!(
-        world.lines.iter().any(|l| l.contains("absent nodes may have versions up to 3")),
+        world.log_lines.iter().any(|l| l.contains("absent nodes may have versions up to 3")),
         "{:?}",
-        world.lines
+        world.log_lines
     );
     assert!(world.node(1).used_version_warning().is_some_and(|message| message.contains("up to 3")));
     let not_newer = |proposed| Err(UpdateError::NotNewer { current: 3, proposed }.into());
@@ -279,9 +279,9 @@ fn version_used_by_an_absent_node_is_not_reused() {
     );
     assert_eq!(world.texts()[..2], [&one; 2]);
     // The configuration comes back with node 3.
-    world.node(1).highest_version = taken.and(ConfVersion::of(4, "lost").into());
+    world.node(1).highest_version = highest.merge(ConfVersion::of(4, "lost").into());
     world.node(2).highest_version = world.node(1).highest_version;
-    world.view(&[1, 2, 3], &[1, 2]);
+    world.install_view(&[1, 2, 3], &[1, 2]);
     assert_eq!(world.texts(), [&three; 3]);
     assert_eq!(world.propose(1, &text(5, "")).unwrap().from, 3);
 }
@@ -289,13 +289,13 @@ fn version_used_by_an_absent_node_is_not_reused() {
 #[test]
 fn conflicting_configs_with_one_version_are_both_disallowed() {
     let (a, b, next) = (ConfVersion::of(3, "a"), ConfVersion::of(3, "b"), ConfVersion::of(4, "a"));
-    let taken = HighestVersion::from(a);
-    assert!(taken.allows(a) && !taken.allows(b) && taken.allows(next));
-    let both = taken.and(b.into());
-    assert_eq!(both, HighestVersion::from(b).and(taken));
-    assert_eq!(both.and(taken), both);
+    let highest = HighestVersion::from(a);
+    assert!(highest.allows(a) && !highest.allows(b) && highest.allows(next));
+    let both = highest.merge(b.into());
+    assert_eq!(both, HighestVersion::from(b).merge(highest));
+    assert_eq!(both.merge(highest), both);
     assert!(!both.allows(a) && !both.allows(b) && both.allows(next));
-    assert_eq!(both.and(next.into()), HighestVersion::from(next));
+    assert_eq!(both.merge(next.into()), HighestVersion::from(next));
 }
 
 #[test]
@@ -313,8 +313,8 @@ fn config_change_timeout_reports_its_cause() {
         "there is no quorum; nothing was changed"
     );
 
-    world.view(&[1, 2, 3], &[]);
-    world.slow = true;
+    world.install_view(&[1, 2, 3], &[]);
+    world.are_jobs_stalled = true;
     world.node(1).propose(now, text(2, ""));
     world.run();
     world.now = world.node(1).next_deadline();

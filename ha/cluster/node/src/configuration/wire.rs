@@ -18,10 +18,10 @@ pub(super) struct VersionReport {
     pub file: ConfVersion,
     /// The text that the member prepared without learning the outcome.
     pub prepared: Option<(Ballot, ConfVersion)>,
-    /// See [`super::ConfRecord::settled`].
+    /// See [`super::ConfRecord::last_used_epoch`].
     #[serde(rename = "settled")]
     pub last_used_epoch: Epoch,
-    /// The cluster's version, if the member has followed the previous views.
+    /// The cluster's version, if the member knows it from an earlier view.
     pub current: Option<ConfVersion>,
 }
 
@@ -32,7 +32,7 @@ pub(super) enum ConfBroadcast {
         epoch: Epoch,
         have: VersionReport,
     },
-    /// A piece of a proposed text.
+    /// A chunk of a proposed text.
     Offer {
         epoch: Epoch,
         version: ConfVersion,
@@ -61,7 +61,7 @@ pub(super) enum DirectMessage {
     },
 }
 
-/// A piece of a text.
+/// A chunk of a cluster.conf text.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct TextChunk {
     pub first: bool,
@@ -70,44 +70,44 @@ pub(super) struct TextChunk {
 }
 
 impl TextChunk {
-    /// Splits a text into pieces, in order.
-    pub fn all(text: &str) -> Vec<TextChunk> {
-        let mut pieces = Vec::new();
+    /// Splits a text into chunks, in order.
+    pub fn split(text: &str) -> Vec<TextChunk> {
+        let mut chunks = Vec::new();
         let mut rest = text;
         loop {
             let mut end = rest.len().min(CHUNK_BYTES);
             while !rest.is_char_boundary(end) {
                 end -= 1;
             }
-            let (now, later) = rest.split_at(end);
-            let (first, last) = (pieces.is_empty(), later.is_empty());
-            pieces.push(TextChunk { first, last, text: now.to_owned() });
+            let (head, tail) = rest.split_at(end);
+            let (first, last) = (chunks.is_empty(), tail.is_empty());
+            chunks.push(TextChunk { first, last, text: head.to_owned() });
             if last {
-                return pieces;
+                return chunks;
             }
-            rest = later;
+            rest = tail;
         }
     }
 }
 
-/// Reassembles a text from its pieces.
+/// Reassembles a text from its chunks.
 #[derive(Clone, Debug, Default)]
 pub(super) struct TextAssembler(Option<String>);
 
 impl TextAssembler {
-    /// Adds a piece, and returns the complete text after the last one. A text that is too long or lacks its first piece is
+    /// Adds a chunk, and returns the complete text after the last one. A text that is too long or lacks its first chunk is
     /// dropped.
-    pub fn push_chunk(&mut self, piece: &TextChunk) -> Option<String> {
-        if piece.first {
+    pub fn push_chunk(&mut self, chunk: &TextChunk) -> Option<String> {
+        if chunk.first {
             self.0 = Some(String::new());
         }
         let text = self.0.as_mut()?;
-        if text.len() + piece.text.len() > ha_conf::BYTES_MAX {
+        if text.len() + chunk.text.len() > ha_conf::BYTES_MAX {
             self.0 = None;
             return None;
         }
-        text.push_str(&piece.text);
-        if piece.last { self.0.take() } else { None }
+        text.push_str(&chunk.text);
+        if chunk.last { self.0.take() } else { None }
     }
 }
 
@@ -158,19 +158,19 @@ mod tests {
         for length in [0, 1, CHUNK_BYTES - 1, CHUNK_BYTES, CHUNK_BYTES * 3] {
             let text = format!("ä{}", "€".repeat(length / 3));
             let mut assembler = TextAssembler::default();
-            let pieces = TextChunk::all(&text);
-            assert!(pieces.iter().all(|p| p.text.len() <= CHUNK_BYTES));
-            let got: Vec<Option<String>> = pieces.into_iter().map(|p| assembler.push_chunk(&p)).collect();
+            let chunks = TextChunk::split(&text);
+            assert!(chunks.iter().all(|p| p.text.len() <= CHUNK_BYTES));
+            let got: Vec<Option<String>> = chunks.into_iter().map(|p| assembler.push_chunk(&p)).collect();
             assert_eq!(got.last().unwrap().as_ref(), Some(&text));
             assert!(got[..got.len() - 1].iter().all(Option::is_none));
         }
-        let piece = |first, last| TextChunk { first, last, text: "x".repeat(CHUNK_BYTES) };
+        let chunk = |first, last| TextChunk { first, last, text: "x".repeat(CHUNK_BYTES) };
         let mut assembler = TextAssembler::default();
-        assert_eq!(assembler.push_chunk(&piece(false, true)), None, "the first chunk is missing");
-        assembler.push_chunk(&piece(true, false));
+        assert_eq!(assembler.push_chunk(&chunk(false, true)), None, "the first chunk is missing");
+        assembler.push_chunk(&chunk(true, false));
         for _ in 0..10 {
-            assembler.push_chunk(&piece(false, false));
+            assembler.push_chunk(&chunk(false, false));
         }
-        assert_eq!(assembler.push_chunk(&piece(false, true)), None, "too long");
+        assert_eq!(assembler.push_chunk(&chunk(false, true)), None, "too long");
     }
 }

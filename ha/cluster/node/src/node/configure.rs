@@ -4,12 +4,12 @@ use base::NodeId;
 use ha_conf::ClusterConf;
 use ha_quorum::QuorumInput;
 
-use super::{Node, fence_cx, last_man, link_cx, peers, rules};
+use super::{Node, fence_cx, last_man_standing, link_cx, peers, rules};
 use crate::configuration::{Addresses, ConfOutput};
 use crate::{ConfRejection, Cx, NodeOutput, Timing};
 
 impl Node {
-    /// Proposes a new cluster.conf, which either all members adopt or none. An [`NodeOutput::ProposalResult`] with the returned ticket
+    /// Proposes a new cluster.conf, which either all members adopt or none. A [`NodeOutput::ProposalResult`] with the returned ticket
     /// reports the outcome.
     pub fn propose(&mut self, cx: &mut Cx<'_>, text: String) -> u64 {
         self.check_leases(cx);
@@ -18,25 +18,25 @@ impl Node {
         ticket
     }
 
-    /// Reports the result of an [`NodeOutput::Configure`]: the addresses for a [`crate::ConfJobKind::Prepare`], and an empty map for other
-    /// jobs.
+    /// Reports the result of a [`NodeOutput::Configure`]: the addresses for a [`crate::ConfJobKind::Prepare`], and an empty map for
+    /// other jobs.
     pub fn configured(&mut self, cx: &mut Cx<'_>, number: u64, result: Result<Addresses, String>) {
         self.check_leases(cx);
-        let own = self.addresses.get(&self.me).cloned().unwrap_or_default();
-        let other = |now: &Vec<_>| !now.is_empty() && *now != own;
-        let moved = |a: &Addresses| !a.is_empty() && a.get(&self.me).is_none_or(other);
+        let own_addresses = self.addresses.get(&self.me).cloned().unwrap_or_default();
+        let differs = |resolved: &Vec<_>| !resolved.is_empty() && *resolved != own_addresses;
+        let has_moved = |a: &Addresses| !a.is_empty() && a.get(&self.me).is_none_or(differs);
         let result = match result {
-            Ok(addresses) if moved(&addresses) => {
+            Ok(addresses) if has_moved(&addresses) => {
                 Err("the new configuration changes this node's address or port, which requires a restart with that file".into())
             }
             Ok(mut addresses) => {
                 // This node's own name may not resolve at the moment, so keep its current addresses.
-                addresses.entry(self.me).and_modify(|now| now.clone_from(&own));
+                addresses.entry(self.me).and_modify(|resolved| resolved.clone_from(&own_addresses));
                 Ok(addresses)
             }
             result => result,
         };
-        self.configuration.done(cx.now, number, result);
+        self.configuration.job_done(cx.now, number, result);
         self.process_outputs(cx);
     }
 
@@ -44,8 +44,8 @@ impl Node {
     pub fn update_addresses(&mut self, cx: &mut Cx<'_>, found: Addresses) {
         self.check_leases(cx);
         for (id, addresses) in found.into_iter().filter(|(id, _)| *id != self.me) {
-            if let Some(less) = self.addresses.get_mut(&id).filter(|known| known.len() < addresses.len()) {
-                *less = addresses;
+            if let Some(current) = self.addresses.get_mut(&id).filter(|known| known.len() < addresses.len()) {
+                *current = addresses;
             }
         }
         self.links.set_peers(&mut link_cx(cx), peers(self.me, &self.conf, &self.addresses));
@@ -67,8 +67,8 @@ impl Node {
         let node = name.map_or_else(|| self.conf.node(self.me), |name| self.conf.node_by_name(name));
         let unknown = || format!("cluster.conf has no node {}", name.unwrap_or("entry for this host"));
         let node = node.ok_or_else(|| ConfRejection::Refused(unknown()))?;
-        let taken = self.configuration.highest_version.number();
-        ha_conf::set_votes(self.text(), &node.name, votes, taken)
+        let highest_version = self.configuration.highest_version.number();
+        ha_conf::set_votes(self.text(), &node.name, votes, highest_version)
             .map_err(|e| ConfRejection::Refused(e.to_string()))
     }
 
@@ -86,7 +86,7 @@ impl Node {
                 let objection = self.objection(cx, &conf);
                 // Persist the version first, because any partition that continues later must know that its number is taken.
                 self.pending_persist =
-                    objection.is_none().then(|| self.member(cx, |m, cx| m.persist_quorum_state(cx)));
+                    objection.is_none().then(|| self.with_membership(cx, |m, cx| m.persist_quorum_state(cx)));
                 if objection.is_some() {
                     self.configuration.conf_offer_checked(objection);
                 }
@@ -107,19 +107,19 @@ impl Node {
             self.leave(cx);
             return;
         }
-        let (votes, cman) = (rules(&conf) != rules(&self.conf), self.conf.cman);
+        let (have_rules_changed, old_cman) = (rules(&conf) != rules(&self.conf), self.conf.cman);
         (self.conf, self.addresses) = (conf, addresses);
         self.timing.post_fail_delay = Timing::of(&self.conf).post_fail_delay;
         self.links.set_peers(&mut link_cx(cx), peers(self.me, &self.conf, &self.addresses));
         self.fence.configure(fence_cx(cx), &self.conf);
-        if cman != self.conf.cman {
-            self.last_man = last_man(&self.conf);
+        if old_cman != self.conf.cman {
+            self.last_man_standing = last_man_standing(&self.conf);
             let quorate = matches!(self.quorate, Some((true, _)));
-            self.last_man.viewed(cx.now, quorate, self.arbiter.quorum.absent_nodes());
+            self.last_man_standing.record_view(cx.now, quorate, self.arbiter.quorum.absent_nodes());
         }
-        if votes {
+        if have_rules_changed {
             self.arbiter.quorum.set_rules(rules(&self.conf));
-            self.member(cx, |m, cx| m.reevaluate_quorum(cx));
+            self.with_membership(cx, |m, cx| m.reevaluate_quorum(cx));
         }
     }
 
@@ -155,8 +155,8 @@ impl Node {
                  `cman_tool leave` on {name} first, or wait until it is fenced"
             ));
         }
-        let own = conf.node(self.me).map(|n| &n.name);
-        if own != self.conf.node(self.me).map(|n| &n.name) {
+        let own_name = conf.node(self.me).map(|n| &n.name);
+        if own_name != self.conf.node(self.me).map(|n| &n.name) {
             return Some(
                 "the new configuration renames this node, which requires a restart with that file".into(),
             );
@@ -164,10 +164,10 @@ impl Node {
         self.quorum_loss_objection(conf, &members)
     }
 
-    /// A node whose `fence_scsi` key differs in `next`.
+    /// Returns a node whose `fence_scsi` key differs in `next`.
     fn node_with_changed_key(&self, cx: &Cx<'_>, next: &ClusterConf, members: &[NodeId]) -> Option<NodeId> {
-        // No node has registered the keys of a file that contradicts the cluster's. The other members check the real ones.
-        // If no member knows them, any key of a node that is not fenced yet may be wrong.
+        // If this node's file contradicts the cluster's, its keys were never registered, so the other members check the keys that
+        // are in use. If no member knows those keys, the key of any node that is not fenced yet may be wrong.
         if self.configuration.has_conflicting_conf(self.me) {
             let is_unchecked = members.iter().all(|member| self.configuration.has_conflicting_conf(*member));
             let mut victims = self.fence.victims(fence_cx(cx)).into_iter().map(|victim| victim.node);
@@ -193,9 +193,9 @@ impl Node {
         let device = self.device_holder().is_some();
         // The previous voters judge the first view, whose members then agree on the new voters.
         for _ in 0..2 {
-            let known = [(self.me, quorum.encoded_state())];
-            let case = QuorumInput { members, left_cleanly: &[], reported_states: &known, continues: true };
-            let decision = quorum.evaluate(&case, device);
+            let states = [(self.me, quorum.encoded_state())];
+            let input = QuorumInput { members, left_cleanly: &[], reported_states: &states, continues: true };
+            let decision = quorum.evaluate(&input, device);
             quorum.adopt_state(&decision.encoded_state);
             quorum.installed(members, decision.quorate, device);
         }

@@ -16,51 +16,54 @@ impl Node {
     pub(super) fn handle_link_event(&mut self, cx: &mut Cx<'_>, event: LinkEvent) {
         match event {
             LinkEvent::Up { peer, incarnation } => {
-                self.counter_tracker.up(peer);
+                self.counter_tracker.record_link_up(peer);
                 self.refused_by.remove(&peer);
                 let deadtime = self.links().iter().find(|l| l.id == peer).and_then(|l| l.deadtime);
                 if let Some(longer) = deadtime.filter(|&time| time > self.timing.timers.deadtime) {
                     self.log(log_lines::longer_deadtime(&self.name(peer), longer));
                 }
-                self.member(cx, |m, cx| m.peer_up(cx, peer, incarnation));
+                self.with_membership(cx, |m, cx| m.peer_up(cx, peer, incarnation));
                 self.configuration.handle_link_up(peer);
             }
             LinkEvent::Down { peer, reason } => {
                 self.log(format!("[TOTEM] lost the link to {}: {reason}", self.name(peer)));
-                self.counter_tracker.down(cx.now, peer, self.timing.timers.deadtime);
-                self.member(cx, |m, cx| m.peer_down(cx, peer));
-                self.configuration.unlinked(cx.now, peer);
+                self.counter_tracker.record_link_down(cx.now, peer, self.timing.timers.deadtime);
+                self.with_membership(cx, |m, cx| m.peer_down(cx, peer));
+                self.configuration.handle_link_down(cx.now, peer);
             }
             LinkEvent::Message { peer, bytes } if configuration::is_conf_message(&bytes) => {
                 self.configuration.handle_peer_message(cx.now, peer, &bytes);
             }
             LinkEvent::Message { peer, bytes } => {
-                self.member(cx, |m, cx| m.handle_message(cx, peer, &bytes));
+                self.with_membership(cx, |m, cx| m.handle_message(cx, peer, &bytes));
             }
             LinkEvent::Refused { peer, incarnation, latest } => {
-                self.log(log_lines::refused(&self.name(peer), incarnation, latest));
+                self.log(log_lines::peer_rejected(&self.name(peer), incarnation, latest));
             }
             LinkEvent::Outdated { peer, latest } => {
                 if self.is_new {
-                    self.outputs.extend(self.start.outdated(latest).map(NodeOutput::Mark));
+                    self.outputs.extend(self.startup.record_used_incarnation(latest).map(NodeOutput::Mark));
                 }
                 if self.refused_by.insert(peer) {
-                    self.log(format!("[TOTEM] {}", log_lines::outdated(&self.name(peer), self.is_new)));
+                    self.log(format!(
+                        "[TOTEM] {}",
+                        log_lines::rejected_by_peer(&self.name(peer), self.is_new)
+                    ));
                 }
             }
-            LinkEvent::HeartbeatLate { peer, silence: silent } => {
-                self.counter_tracker.record_late_heartbeat(cx.now, peer, silent);
-                self.log(log_lines::late_heartbeat(&self.name(peer), silent));
+            LinkEvent::HeartbeatLate { peer, silence } => {
+                self.counter_tracker.record_late_heartbeat(cx.now, peer, silence);
+                self.log(log_lines::late_heartbeat(&self.name(peer), silence));
             }
-            LinkEvent::Path { peer, path, is_up: works } => {
-                let state = if works { "up" } else { "down" };
+            LinkEvent::Path { peer, path, is_up } => {
+                let state = if is_up { "up" } else { "down" };
                 self.log(format!("[TOTEM] ring {path} to {} is {state}", self.name(peer)));
             }
         }
     }
 
-    /// Sends a membership message. Either all such messages arrive or the association ends, so a message that the link rejects
-    /// resets the link.
+    /// Sends a membership message. The membership layer requires that every message arrives unless the link goes down. If the link
+    /// cannot accept a message, this node therefore resets the link.
     pub(super) fn send_to(&mut self, cx: &mut Cx<'_>, to: NodeId, bytes: &[u8]) {
         match self.links.send(&mut link_cx(cx), to, bytes) {
             // The membership layer learns of a lost link anyway.
@@ -83,9 +86,9 @@ impl Node {
                 if self.device_lease.until.is_some() {
                     if self.arbiter.view_relies_on_device() {
                         // The other members wait `persist_timeout` for this write. Release the device while they are still waiting.
-                        self.device_lease.wait(cx.now, self.timing.persist_timeout / 2, number);
+                        self.device_lease.await_device_write(cx.now, self.timing.persist_timeout / 2, number);
                     }
-                    let memory = device_lease::memory(stored.clone());
+                    let memory = device_lease::encode_device_record(stored.clone());
                     self.outputs.push_back(NodeOutput::StoreRecord { number, memory });
                 }
                 self.outputs.push_back(NodeOutput::Persist { number, stored });
@@ -94,12 +97,12 @@ impl Node {
                 self.fence.interrupted(fence_cx(cx));
                 self.emit_event(NodeEvent::Interrupted);
             }
-            MembershipOutput::View { view, position } => self.viewed(cx, view, position),
+            MembershipOutput::View { view, position } => self.handle_view(cx, view, position),
             MembershipOutput::Deliver { group, from, bytes, position } if group == FENCE_GROUP => {
                 if !self.evicted {
                     self.fence.delivered(fence_cx(cx), from, &bytes);
                     // Do this here, so that all members of a group learn of it at the same position in the total order.
-                    self.groups.fenced(&self.fence, position);
+                    self.groups.handle_fencing_change(&self.fence, position);
                     self.emit_group_events();
                 }
             }
@@ -109,7 +112,7 @@ impl Node {
                 }
             }
             MembershipOutput::Group { group, members, .. } if group == CONFIGURATION_GROUP => {
-                self.configuration.group(&members);
+                self.configuration.set_group_members(&members);
             }
             MembershipOutput::Group { group, members, joined, .. } if group == FENCE_GROUP => {
                 for node in joined {
@@ -125,7 +128,13 @@ impl Node {
             }
             MembershipOutput::Group { group, members, joined, left, position } => {
                 if !self.evicted {
-                    self.groups.changed(&self.fence, position, &group, &members, (&joined, &left));
+                    self.groups.handle_membership_change(
+                        &self.fence,
+                        position,
+                        &group,
+                        &members,
+                        (&joined, &left),
+                    );
                     self.emit_group_events();
                 }
             }
@@ -133,45 +142,45 @@ impl Node {
         }
     }
 
-    pub(super) fn viewed(&mut self, cx: &mut Cx<'_>, view: View, position: u64) {
-        self.counter_tracker.viewed(cx.now, &view);
-        let lines = log_lines::configuration(&self.addresses, &self.before, &view);
+    pub(super) fn handle_view(&mut self, cx: &mut Cx<'_>, view: View, position: u64) {
+        self.counter_tracker.record_view(cx.now, &view);
+        let lines = log_lines::view_change(&self.addresses, &self.previous_members, &view);
         lines.into_iter().for_each(|line| self.log(line));
-        self.before = view.members.iter().map(|m| (m.id, m.incarnation)).collect();
-        let own = view.member(self.me).map_or(MemberStanding::Stale, |m| m.standing);
-        let must_discard_state = own == MemberStanding::Stale || self.arbiter.loser() == Some(self.me);
+        self.previous_members = view.members.iter().map(|m| (m.id, m.incarnation)).collect();
+        let standing = view.member(self.me).map_or(MemberStanding::Stale, |m| m.standing);
+        let must_discard_state = standing == MemberStanding::Stale || self.arbiter.loser() == Some(self.me);
         let quorate = view.quorate && !must_discard_state;
-        self.log(log_lines::component(quorate).into());
+        self.log(log_lines::primary_component(quorate).into());
         for &(id, incarnation) in &view.left {
-            // A node that does not reply, or whose partition has too few votes, is left out even though it is heard.
+            // A node that does not reply, or whose partition has too few votes, is left out even though its heartbeats arrive.
             if let Some(until) = self.links.dead_at(id, incarnation) {
                 self.fence.record_peer_lease(id, until);
             }
         }
-        let seen = self.view_for_fencing(&view);
+        let fence_view = self.view_for_fencing(&view);
         if self.arbiter.is_in_race() {
-            let alone = self.arbiter.is_starting().then(|| self.lone_start_policy());
-            self.fence.race(fence_cx(cx), seen, alone);
+            let lone_start = self.arbiter.is_starting().then(|| self.lone_start_policy());
+            self.fence.race(fence_cx(cx), fence_view, lone_start);
         } else {
-            self.fence.view(fence_cx(cx), seen);
+            self.fence.view(fence_cx(cx), fence_view);
         }
         if quorate {
-            self.groups.fenced(&self.fence, position);
+            self.groups.handle_fencing_change(&self.fence, position);
             self.emit_group_events();
         }
         self.update_startup_record(&view, quorate);
         (self.configuration.highest_version, self.pending_persist) = (self.arbiter.highest_version, None);
-        self.configuration.view(cx.now, quorate.then(|| self.to_quorate_view(&view)));
-        self.last_man.viewed(cx.now, quorate, self.arbiter.quorum.absent_nodes());
+        self.configuration.handle_view(cx.now, quorate.then(|| self.to_quorate_view(&view)));
+        self.last_man_standing.record_view(cx.now, quorate, self.arbiter.quorum.absent_nodes());
         self.emit_event(NodeEvent::View(view));
         let reason = if must_discard_state {
-            log_lines::stale(own).into()
+            log_lines::discard_reason(standing).into()
         } else {
             self.arbiter.quorum.status().reason
         };
         self.notify_quorum_change(quorate, reason);
         if must_discard_state {
-            self.evict(log_lines::stale(own));
+            self.evict(log_lines::discard_reason(standing));
         }
         match self.leave_stage {
             LeaveStage::Requested(_) if !quorate => self.announce_departure(cx),
@@ -180,37 +189,38 @@ impl Node {
         }
     }
 
-    /// Returns the policy for fencing the peer in a two-node cluster if this node has not met it since starting.
+    /// Returns the policy for fencing the peer in a two-node cluster if this node has had no contact with the peer since it
+    /// started.
     fn lone_start_policy(&self) -> LoneStartPolicy {
-        let waits = self.conf.cman.wait_for_all == Some(true);
+        let waits_for_all = self.conf.cman.wait_for_all == Some(true);
         let is_lower = self.conf.nodes.iter().all(|n| n.id >= self.me);
-        LoneStartPolicy { max_wait: self.start.max_wait(is_lower).filter(|_| !waits) }
+        LoneStartPolicy { max_wait: self.startup.max_wait(is_lower).filter(|_| !waits_for_all) }
     }
 
-    /// Updates the mark that is persisted for the next start.
+    /// Updates the startup record that is persisted for the next start.
     fn update_startup_record(&mut self, view: &View, quorate: bool) {
-        self.outputs.extend(self.start.record_view(view).map(NodeOutput::Mark));
+        self.outputs.extend(self.startup.record_view(view).map(NodeOutput::Mark));
         let alone = view.active().all(|id| id == self.me);
-        let last = match (quorate, alone) {
+        let peer_state = match (quorate, alone) {
             (true, false) => Some(LastPeerState::Both),
             (true, true) => Some(LastPeerState::Alone),
             (false, _) => {
                 (self.arbiter.is_in_race() && !self.arbiter.is_starting()).then_some(LastPeerState::Race)
             }
         };
-        let mark = self.start.viewed(last.filter(|_| self.conf.cman.two_node));
-        self.outputs.extend(mark.map(NodeOutput::Mark));
+        let record = self.startup.record_peer_state(peer_state.filter(|_| self.conf.cman.two_node));
+        self.outputs.extend(record.map(NodeOutput::Mark));
     }
 
     /// Converts a view for the fencing layer, which runs in quorate views and in a fence race.
     pub(super) fn view_for_fencing(&self, view: &View) -> View {
-        let mut seen = view.clone();
-        seen.quorate |= self.arbiter.is_in_race();
-        let loser = seen.members.iter_mut().find(|m| Some(m.id) == self.arbiter.loser());
+        let mut fence_view = view.clone();
+        fence_view.quorate |= self.arbiter.is_in_race();
+        let loser = fence_view.members.iter_mut().find(|m| Some(m.id) == self.arbiter.loser());
         if let Some(loser) = loser {
             loser.standing = MemberStanding::Stale;
         }
-        seen
+        fence_view
     }
 
     /// Stops expecting the votes of the nodes in `absent`. All members do this, and the first one requests a new view.
@@ -222,7 +232,7 @@ impl Node {
                 "[CMAN] last_man_standing: no longer expecting votes from {}",
                 names.join(", ")
             ));
-            self.member(cx, |m, cx| m.reevaluate_quorum(cx));
+            self.with_membership(cx, |m, cx| m.reevaluate_quorum(cx));
         }
     }
 
@@ -248,7 +258,7 @@ impl Node {
         }
     }
 
-    pub(super) fn fenced(&mut self, cx: &mut Cx<'_>, output: ha_fence::FenceOutput) {
+    pub(super) fn handle_fence_output(&mut self, cx: &mut Cx<'_>, output: ha_fence::FenceOutput) {
         match output {
             ha_fence::FenceOutput::Run {
                 id,
@@ -290,12 +300,13 @@ impl Node {
                 // One member requests the new view on behalf of all.
                 let first = self.view().and_then(|v| v.active().next());
                 // Fencing an earlier incarnation proves nothing about the one that was lost.
-                let later = |l: &(NodeId, Incarnation)| l.0 == node && incarnation.is_some_and(|i| l.1 > i);
-                let survives = self.view().is_some_and(|v| v.left.iter().any(later));
-                if !survives && self.arbiter.fenced(node) && first == Some(self.me) {
-                    self.member(cx, |m, cx| m.reevaluate_quorum(cx));
+                let is_later =
+                    |l: &(NodeId, Incarnation)| l.0 == node && incarnation.is_some_and(|i| l.1 > i);
+                let lost_later_incarnation = self.view().is_some_and(|v| v.left.iter().any(is_later));
+                if !lost_later_incarnation && self.arbiter.fenced(node) && first == Some(self.me) {
+                    self.with_membership(cx, |m, cx| m.reevaluate_quorum(cx));
                 }
-                self.outputs.extend(self.start.fenced(node).map(NodeOutput::Mark));
+                self.outputs.extend(self.startup.record_fenced(node).map(NodeOutput::Mark));
                 self.emit_event(NodeEvent::Fenced { node, incarnation, epoch });
             }
             ha_fence::FenceOutput::Unfenced { node, incarnation, epoch } => {

@@ -18,7 +18,7 @@ pub(super) struct GroupLease {
 }
 
 /// Returns the part of a deadtime that a lease may use, leaving a margin for clock drift.
-fn usable(deadtime: Duration) -> Duration {
+fn lease_duration(deadtime: Duration) -> Duration {
     deadtime - deadtime / 50
 }
 
@@ -64,7 +64,7 @@ impl Node {
 
     /// Returns the groups that are in use on this node.
     pub fn groups(&self) -> impl Iterator<Item = &str> {
-        self.groups.used()
+        self.groups.in_use()
     }
 
     /// Returns the expiry of the lease on this node's clock, or `None` if group members may not act. No other member of the view
@@ -80,11 +80,11 @@ impl Node {
         if has_expired && self.view().is_some_and(|v| v.active().all(|id| id == self.me)) {
             self.log("[CPG] this node was paused; its groups are suspended until the next view".into());
             self.lease_lapsed_in = self.view().map(|v| v.id);
-            self.member(cx, |m, cx| m.reevaluate_quorum(cx));
+            self.with_membership(cx, |m, cx| m.reevaluate_quorum(cx));
         }
     }
 
-    /// Rejoins without state once the driver and all group users have released theirs.
+    /// Rejoins without state once the driver and all group users have released their state.
     pub(super) fn rejoin(&mut self, cx: &mut Cx<'_>) {
         if self.evicted && !self.is_discard_pending && !self.groups.is_release_pending() {
             self.evicted = false;
@@ -93,7 +93,7 @@ impl Node {
             let groups = self.membership.joined().filter(|group| !is_internal_group(group));
             let groups: Vec<String> = groups.map(str::to_owned).collect();
             self.groups.reset();
-            self.member(cx, |m, cx| {
+            self.with_membership(cx, |m, cx| {
                 // The groups that are still in use are rejoined once this node is admitted.
                 groups.iter().for_each(|group| m.leave(cx, group));
                 m.reset(cx);
@@ -111,12 +111,12 @@ impl Node {
             self.is_active() && self.fence.is_usable(self.me) && self.fence.is_startup_fencing_done();
         let Some((group, operation)) = self.groups.next_op(admitted) else { return false };
         match &operation {
-            PendingGroupOp::Join => self.member(cx, |m, cx| m.join(cx, &group)),
-            PendingGroupOp::Leave => self.member(cx, |m, cx| m.leave(cx, &group)),
+            PendingGroupOp::Join => self.with_membership(cx, |m, cx| m.join(cx, &group)),
+            PendingGroupOp::Leave => self.with_membership(cx, |m, cx| m.leave(cx, &group)),
             PendingGroupOp::Send(bytes) => {
-                let sent = self.member(cx, |m, cx| m.broadcast(cx, &group, bytes.clone()));
+                let sent = self.with_membership(cx, |m, cx| m.broadcast(cx, &group, bytes.clone()));
                 if sent == Err(BroadcastError::Full) {
-                    self.groups.wait((group, operation));
+                    self.groups.requeue((group, operation));
                     return false;
                 }
             }
@@ -140,16 +140,16 @@ impl Node {
             self.lease = None;
             return;
         }
-        self.lease = self.lease(now);
-        let since = self.fence.since(self.me).unwrap_or_default();
-        let view = self.view().map(|v| v.id.epoch).filter(|_| self.lease.is_some());
+        self.lease = self.compute_lease(now);
+        let join_epoch = self.fence.since(self.me).unwrap_or_default();
+        let view_epoch = self.view().map(|v| v.id.epoch).filter(|_| self.lease.is_some());
         let mut groups = std::mem::replace(&mut self.groups, Groups::new(self.me));
-        groups.set_active(view.map(|epoch| (since, epoch)), || self.incarnation());
+        groups.set_active(view_epoch.map(|epoch| (join_epoch, epoch)), || self.incarnation());
         self.groups = groups;
         self.emit_group_events();
     }
 
-    fn lease(&self, now: Mono) -> Option<GroupLease> {
+    fn compute_lease(&self, now: Mono) -> Option<GroupLease> {
         let view = self.view().filter(|v| self.lease_lapsed_in != Some(v.id))?;
         let is_member =
             self.is_participating() && self.membership.is_operational() && self.is_usable(self.me);
@@ -157,10 +157,10 @@ impl Node {
             return None;
         }
         let timers = self.timing.timers;
-        let mut until = now + usable(timers.deadtime);
+        let mut until = now + lease_duration(timers.deadtime);
         for id in view.active().filter(|&id| id != self.me) {
             let (acked_at, deadtime) = self.links.last_acked_by_peer(id)?;
-            until = until.min(acked_at + usable(deadtime));
+            until = until.min(acked_at + lease_duration(deadtime));
         }
         let renew = until.min(now + timers.keepalive);
         (now < until).then_some(GroupLease { until, renew })

@@ -24,12 +24,12 @@ impl Node {
     /// Whether this node is active in a quorate view that is not being changed. Work that needs quorum may start only while this
     /// is true.
     pub fn is_active(&self) -> bool {
-        self.membership.is_operational() && !self.evicted && self.leave_stage == LeaveStage::In
+        self.membership.is_operational() && !self.evicted && self.leave_stage == LeaveStage::Staying
     }
 
     /// Whether this node is still a full member. A leaving node remains one until the users of its groups have left.
     pub(super) fn is_participating(&self) -> bool {
-        matches!(self.leave_stage, LeaveStage::In | LeaveStage::Resigning(_) | LeaveStage::LeavingGroups)
+        matches!(self.leave_stage, LeaveStage::Staying | LeaveStage::Resigning(_) | LeaveStage::LeavingGroups)
             && !self.evicted
     }
 
@@ -49,7 +49,7 @@ impl Node {
         }
     }
 
-    /// Whether this start of a node and all earlier ones no longer take part in anything. A node that discarded its state is
+    /// Whether this incarnation of a node and all earlier ones have left the cluster. A node that discarded its state is
     /// fenced for its past membership, but keeps running under the same incarnation number.
     pub fn has_incarnation_ended(&self, node: NodeId, incarnation: Option<Incarnation>) -> bool {
         let member = self.view().and_then(|v| v.member(node));
@@ -58,7 +58,7 @@ impl Node {
 
     /// Whether the node is leaving the cluster.
     pub fn is_leaving(&self) -> bool {
-        self.leave_stage != LeaveStage::In
+        self.leave_stage != LeaveStage::Staying
     }
 
     /// Whether `node` has been unfenced, is not being fenced, and has no cluster.conf that contradicts the cluster's.
@@ -66,7 +66,8 @@ impl Node {
         self.fence.is_usable(node) && !self.configuration.has_conflicting_conf(node)
     }
 
-    /// Returns the votes, and whether this node may continue. It may not if the other nodes continue without it.
+    /// Returns the votes, and whether this node may continue. Even with enough votes, it may not continue if the other nodes have
+    /// continued without it.
     pub fn quorum(&self) -> QuorumStatus {
         let status = self.arbiter.quorum.status();
         match &self.quorate {
@@ -84,7 +85,8 @@ impl Node {
 
     /// Returns the problems on this node that need an operator, one sentence each.
     pub fn problems(&self) -> Vec<String> {
-        let refusals = self.refused_by.iter().map(|&peer| log_lines::outdated(&self.name(peer), self.is_new));
+        let refusals =
+            self.refused_by.iter().map(|&peer| log_lines::rejected_by_peer(&self.name(peer), self.is_new));
         let unfence = self.fence.unfence_error().map(|reason| {
             format!("unfencing this node failed and is being retried: {reason}; check the device with `plinth fence --drill`")
         });
@@ -131,7 +133,7 @@ impl Node {
         self.fence.has_been_member(node)
     }
 
-    /// The disks that the other nodes have reported.
+    /// Returns the IDs of the disks that the other nodes have reported.
     pub fn other_disks(&self) -> BTreeMap<NodeId, BTreeSet<u64>> {
         self.fence.other_disks()
     }

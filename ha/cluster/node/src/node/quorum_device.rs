@@ -7,16 +7,16 @@ use super::{Node, fence_cx};
 use crate::{Cx, device_lease};
 
 impl Node {
-    /// Reports that this node holds the quorum device until `until` on its own clock or, with `None`, no longer holds it. At most
-    /// one node may hold the device at a time, and [`crate::Timing::handover`] must pass between holders. Once this returns,
-    /// nothing on this node relies on device votes that it does not have.
+    /// Reports that this node holds the quorum device until `until` on its own clock. `None` means that it no longer holds the
+    /// device. At most one node may hold the device at a time, and [`crate::Timing::handover`] must pass between holders. Once this
+    /// returns, nothing on this node relies on device votes that it does not have.
     pub fn set_device(&mut self, cx: &mut Cx<'_>, until: Option<Mono>) {
         self.check_leases(cx);
         match (self.device_lease.until, until.filter(|until| *until > cx.now)) {
             (None, Some(until)) => {
                 self.device_lease.until = Some(until);
                 self.arbiter.holds_device = true;
-                self.member(cx, |m, cx| m.reevaluate_quorum(cx));
+                self.with_membership(cx, |m, cx| m.reevaluate_quorum(cx));
             }
             (Some(_), None) => self.release_device(cx),
             (_, until) => self.device_lease.until = until,
@@ -25,20 +25,20 @@ impl Node {
     }
 
     /// Adopts the quorum device's record. Call this before [`Node::set_device`] reports that this node holds the device.
-    pub fn adopt_device_record(&mut self, cx: &mut Cx<'_>, memory: &[u8]) {
+    pub fn adopt_device_record(&mut self, cx: &mut Cx<'_>, record: &[u8]) {
         self.check_leases(cx);
-        if let Some(stored) = device_lease::decode_device_record(memory) {
+        if let Some(stored) = device_lease::decode_device_record(record) {
             self.membership.adopt_device_state(&stored);
             self.arbiter.adopt_device_state(&stored.quorum_state);
         }
         self.process_outputs(cx);
     }
 
-    /// Reports that the quorum device has persisted an [`crate::NodeOutput::StoreRecord`] and all earlier ones.
+    /// Reports that the quorum device has persisted a [`crate::NodeOutput::StoreRecord`] and all earlier ones.
     pub fn record_stored(&mut self, cx: &mut Cx<'_>, number: u64) {
         self.check_leases(cx);
         let number = self.device_lease.mark_persisted(number);
-        self.stored(cx, number);
+        self.complete_persist(cx, number);
         self.process_outputs(cx);
     }
 
@@ -64,11 +64,11 @@ impl Node {
         let relies_on_device =
             self.arbiter.holder() == Some(self.me) && !self.arbiter.quorum.would_stay_quorate(false);
         if relies_on_device || !self.membership.is_operational() {
-            self.member(cx, |m, cx| m.revoke_view_quorum(cx));
+            self.with_membership(cx, |m, cx| m.revoke_view_quorum(cx));
         } else {
-            self.member(cx, |m, cx| m.reevaluate_quorum(cx));
+            self.with_membership(cx, |m, cx| m.reevaluate_quorum(cx));
         }
-        self.stored(cx, number);
+        self.complete_persist(cx, number);
     }
 
     /// Returns the partition that would get the quorum device's votes if this node held it, and whether those votes would
@@ -76,7 +76,7 @@ impl Node {
     pub fn local_partition(&self) -> LocalPartition {
         let members = self.view().into_iter().flat_map(|v| v.members.iter().map(|m| (m.id, m.incarnation)));
         let enough = self.is_participating() && self.arbiter.quorum.would_stay_quorate(true);
-        // If peers were started with longer timers, those apply, and their heartbeats are less frequent too.
+        // If a peer was started with a longer deadtime, that deadtime applies, and the peer's heartbeats are less frequent too.
         let slowest = self.links().iter().filter_map(|l| l.deadtime).max().unwrap_or_default();
         let handover = self.timing.handover() + slowest.saturating_sub(self.timing.timers.deadtime) * 2;
         LocalPartition { members: members.collect(), enough, handover }

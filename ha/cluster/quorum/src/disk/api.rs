@@ -27,7 +27,7 @@ pub struct DiskConfig {
     pub incarnation: Incarnation,
     /// The on-disk layout.
     pub layout: Layout,
-    /// The creation time from the disk's header. Records from before then are ignored.
+    /// The creation time from the disk's header. Records from before the disk was last initialized are ignored.
     pub disk_created_s: u64,
     /// The `quorumd` section of cluster.conf.
     pub settings: Quorumd,
@@ -71,13 +71,13 @@ pub enum QdiskOutput {
         /// The latest record that this holder or earlier ones have stored on the disk.
         memory: Vec<u8>,
     },
-    /// This node no longer holds the disk. Call `let_go` once nothing on this node relies on the disk's votes. The other nodes
-    /// are told only after that.
+    /// This node no longer holds the disk. Call `confirm_release` once nothing on this node relies on the disk's votes. The other
+    /// nodes are told only after that.
     ReleaseVote {
         /// A human-readable reason.
         reason: String,
     },
-    /// The record passed to `remember` is on the disk, and this node held the disk throughout.
+    /// The record passed to `store_record` is on the disk, and this node held the disk throughout.
     RecordStored(u64),
     /// This member of the partition has stopped writing, and must be fenced (`allow_kill`).
     Kill(NodeId),

@@ -9,8 +9,12 @@ use super::{Cx, QdiskOutput};
 
 impl Qdisk {
     pub(super) fn score_max(&self) -> u32 {
-        let all = &self.config.settings.heuristics;
-        if all.is_empty() { 1 } else { all.iter().fold(0, |sum, h| sum.saturating_add(h.score)) }
+        let heuristics = &self.config.settings.heuristics;
+        if heuristics.is_empty() {
+            1
+        } else {
+            heuristics.iter().fold(0, |sum, h| sum.saturating_add(h.score))
+        }
     }
 
     pub(super) fn score_needed(&self) -> u32 {
@@ -24,18 +28,18 @@ impl Qdisk {
 
     /// Reports the total score of this node's heuristics.
     pub fn set_heuristic_score(&mut self, cx: Cx, score: u32) {
-        let was_fit = self.meets_min_score();
+        let was_eligible = self.meets_min_score();
         self.score = score;
-        let fit = self.meets_min_score();
-        if fit != was_fit {
+        let is_eligible = self.meets_min_score();
+        if is_eligible != was_eligible {
             let (max, needed) = (self.score_max(), self.score_needed());
             let (verdict, transition) =
-                if fit { ("sufficient", "upgrading") } else { ("insufficient", "downgrading") };
+                if is_eligible { ("sufficient", "upgrading") } else { ("insufficient", "downgrading") };
             let text = format!(
                 "Score {verdict} for master operation ({score}/{max}; required={needed}); {transition}"
             );
             self.log(text.clone());
-            if let (ElectionRole::Master { .. }, false) = (self.role, fit) {
+            if let (ElectionRole::Master { .. }, false) = (self.role, is_eligible) {
                 self.release(text);
             }
             let wait = self.interval * self.config.settings.upgrade_wait;
@@ -63,16 +67,16 @@ impl Qdisk {
     }
 
     /// Advances the election after each read.
-    pub(super) fn decide(&mut self, cx: Cx) {
+    pub(super) fn advance_election(&mut self, cx: Cx) {
         let claims: Vec<(NodeId, DiskClaim)> =
             self.peers.iter().filter_map(|p| Some((p.node, p.claims()?))).collect();
         let master = claims.iter().find(|c| c.1 == DiskClaim::Master).map(|c| c.0);
-        if let Some(last) = self.peers.iter().find(|p| Some(p.node) == master) {
-            self.handover = last.handover().max(self.config.handover);
+        if let Some(slot) = self.peers.iter().find(|p| Some(p.node) == master) {
+            self.handover = slot.handover().max(self.config.handover);
         } else if let ElectionRole::Master { .. } = self.role {
             self.handover = self.own_handover();
-        } else if let Some(last) = self.peers.iter().filter_map(PeerSlot::last_handover).max() {
-            self.handover = last.max(self.config.handover);
+        } else if let Some(published) = self.peers.iter().filter_map(PeerSlot::last_handover).max() {
+            self.handover = published.max(self.config.handover);
         }
         if claims.iter().any(|c| c.1 != DiskClaim::Bid) {
             self.free_since = None;
@@ -81,7 +85,7 @@ impl Qdisk {
         }
         match self.role {
             ElectionRole::None => self.run_non_master_cycle(cx, &claims, master),
-            ElectionRole::Bidding { since } => self.bid(cx, since, &claims, master),
+            ElectionRole::Bidding { since } => self.evaluate_bid(cx, since, &claims, master),
             ElectionRole::Master { since } => {
                 // A fenced master sees this node's claim and releases the disk.
                 let is_fenced = |node| self.peers.iter().any(|p| p.node == node && p.is_proven_fenced());
@@ -93,11 +97,11 @@ impl Qdisk {
 
     /// Makes a bid, or votes on the bids of other nodes.
     fn run_non_master_cycle(&mut self, cx: Cx, claims: &[(NodeId, DiskClaim)], master: Option<NodeId>) {
-        let rival = self.peers.iter().any(|p| p.node < self.config.me && p.is_candidate());
+        let has_lower_candidate = self.peers.iter().any(|p| p.node < self.config.me && p.is_candidate());
         let ready = self.meets_min_score() && self.partition.enough && cx.now >= self.wait_until;
-        if ready && claims.is_empty() && !rival {
+        if ready && claims.is_empty() && !has_lower_candidate {
             self.log("Making bid for master".into());
-            self.bid = self.bid.wrapping_add(1);
+            self.bid_number = self.bid_number.wrapping_add(1);
             self.role = ElectionRole::Bidding { since: cx.now };
             self.run_cycle_now(cx);
             return;
@@ -114,22 +118,27 @@ impl Qdisk {
 
     /// Evaluates this node's bid after a read that began once its claim was on the disk. If two nodes claim the disk
     /// concurrently, at least one sees the other's claim. See the parent module's documentation.
-    fn bid(&mut self, cx: Cx, since: Mono, claims: &[(NodeId, DiskClaim)], master: Option<NodeId>) {
-        let (me, bid) = (self.config.me, self.bid);
+    fn evaluate_bid(&mut self, cx: Cx, since: Mono, claims: &[(NodeId, DiskClaim)], master: Option<NodeId>) {
+        let (me, bid) = (self.config.me, self.bid_number);
         let votes = self.peers.iter().filter(|p| p.up).map(|p| p.vote(me, bid));
         let (mut refused, mut agreed) = (false, true);
         for vote in votes {
             refused |= vote == Some(false);
             agreed &= vote == Some(true);
         }
-        let lower = claims.iter().any(|c| c.1 == DiskClaim::Bid && c.0 < me);
-        if refused || lower || master.is_some() || !self.meets_min_score() || !self.partition.enough {
+        let has_lower_bidder = claims.iter().any(|c| c.1 == DiskClaim::Bid && c.0 < me);
+        if refused
+            || has_lower_bidder
+            || master.is_some()
+            || !self.meets_min_score()
+            || !self.partition.enough
+        {
             self.step_down(cx);
             return;
         }
-        let waited = cx.now >= since + self.interval * self.config.settings.master_wait;
+        let has_waited = cx.now >= since + self.interval * self.config.settings.master_wait;
         let has_handover_passed = self.free_since.is_some_and(|free| cx.now >= free + self.handover);
-        if self.claim_until.is_some() && claims.is_empty() && (agreed || waited) && has_handover_passed {
+        if self.claim_until.is_some() && claims.is_empty() && (agreed || has_waited) && has_handover_passed {
             self.log("Assuming master role".into());
             self.role = ElectionRole::Master { since: cx.now };
             self.begin_term();
@@ -147,13 +156,13 @@ impl Qdisk {
             return;
         }
         // The other nodes have had time to publish their current partitions.
-        let settled = cx.now >= self.partition_changed_at + self.interval;
-        if settled
+        let has_settled = cx.now >= self.partition_changed_at + self.interval;
+        if has_settled
             && !self.partition.enough
-            && let Some(better) = self.peers.iter().find(|p| p.is_candidate()).map(|p| p.node)
+            && let Some(candidate) = self.peers.iter().find(|p| p.is_candidate()).map(|p| p.node)
         {
             let reason = format!(
-                "the disk's votes would give quorum to the partition of node {better}, but not to this one"
+                "the disk's votes would give quorum to the partition of node {candidate}, but not to this one"
             );
             self.log(format!("{reason}: abdicating"));
             self.release(reason);
@@ -162,10 +171,10 @@ impl Qdisk {
         let healthy_since = self.healthy_since.unwrap_or(cx.now).max(since);
         let overdue =
             self.peers.iter_mut().filter(|p| p.is_overdue(healthy_since, cx.now, self.claim_timeout));
-        let overdue: Vec<(NodeId, Option<u64>)> = overdue.map(PeerSlot::notice).collect();
+        let overdue: Vec<(NodeId, Option<u64>)> = overdue.map(PeerSlot::mark_for_eviction).collect();
         for (node, incarnation) in overdue {
-            self.notices.push(node);
-            // The slot says nothing yet about a member that has restarted.
+            self.pending_evictions.push(node);
+            // If the member has restarted, the slot still describes its previous incarnation.
             let member = self.partition.members.get(&node).map(|i| i.0);
             if self.config.settings.allow_kill && member.is_some() && member == incarnation {
                 self.log(format!("Telling the cluster to kill node {node}"));

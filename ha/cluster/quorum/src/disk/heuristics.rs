@@ -19,34 +19,34 @@ pub struct Heuristics(Vec<HeuristicState>);
 
 impl Heuristics {
     /// Creates the state before any heuristic has reported.
-    pub fn new(all: &[Heuristic]) -> Heuristics {
-        let result = |h: &Heuristic| HeuristicState {
+    pub fn new(heuristics: &[Heuristic]) -> Heuristics {
+        let initial_state = |h: &Heuristic| HeuristicState {
             program: h.program.clone(),
             score: h.score,
             tko: h.tko.max(1),
             missed: 0,
             up: false,
         };
-        Heuristics(all.iter().map(result).collect())
+        Heuristics(heuristics.iter().map(initial_state).collect())
     }
 
     /// Records the result of the heuristic at `index`. Returns a log line if its state has changed.
     pub fn ended(&mut self, index: usize, success: bool) -> Option<String> {
-        let result = self.0.get_mut(index)?;
+        let state = self.0.get_mut(index)?;
         if success {
-            result.missed = 0;
-            let was_up = std::mem::replace(&mut result.up, true);
-            return (!was_up).then(|| format!("Heuristic: '{}' UP", result.program));
+            state.missed = 0;
+            let was_up = std::mem::replace(&mut state.up, true);
+            return (!was_up).then(|| format!("Heuristic: '{}' UP", state.program));
         }
-        result.missed = result.missed.saturating_add(1);
-        if !result.up {
+        state.missed = state.missed.saturating_add(1);
+        if !state.up {
             return None;
         }
-        if result.missed >= result.tko {
-            result.up = false;
-            return Some(format!("Heuristic: '{}' DOWN ({}/{})", result.program, result.missed, result.tko));
+        if state.missed >= state.tko {
+            state.up = false;
+            return Some(format!("Heuristic: '{}' DOWN ({}/{})", state.program, state.missed, state.tko));
         }
-        Some(format!("Heuristic: '{}' missed ({}/{})", result.program, result.missed, result.tko))
+        Some(format!("Heuristic: '{}' missed ({}/{})", state.program, state.missed, state.tko))
     }
 
     /// Returns the total score of the heuristics that are up. Without any heuristics, every node scores 1 out of 1.
@@ -65,18 +65,18 @@ mod tests {
     #[test]
     fn heuristic_loses_its_score_after_tko_consecutive_failures() {
         let ping = |score, tko| Heuristic { program: "ping".into(), score, interval: 2, tko };
-        let mut all = Heuristics::new(&[ping(2, 3), ping(1, 1)]);
-        assert_eq!(all.score(), 0);
-        assert_eq!(all.ended(0, false), None, "it was never up");
-        assert_eq!(all.ended(0, true).unwrap(), "Heuristic: 'ping' UP");
-        assert_eq!((all.ended(1, true).is_some(), all.score()), (true, 3));
-        assert_eq!(all.ended(0, false).unwrap(), "Heuristic: 'ping' missed (1/3)");
-        all.ended(0, true);
-        all.ended(0, false);
-        all.ended(0, false);
-        assert_eq!(all.score(), 3);
-        assert_eq!(all.ended(0, false).unwrap(), "Heuristic: 'ping' DOWN (3/3)");
-        assert_eq!((all.score(), all.ended(2, true)), (1, None));
+        let mut heuristics = Heuristics::new(&[ping(2, 3), ping(1, 1)]);
+        assert_eq!(heuristics.score(), 0);
+        assert_eq!(heuristics.ended(0, false), None, "it was never up");
+        assert_eq!(heuristics.ended(0, true).unwrap(), "Heuristic: 'ping' UP");
+        assert_eq!((heuristics.ended(1, true).is_some(), heuristics.score()), (true, 3));
+        assert_eq!(heuristics.ended(0, false).unwrap(), "Heuristic: 'ping' missed (1/3)");
+        heuristics.ended(0, true);
+        heuristics.ended(0, false);
+        heuristics.ended(0, false);
+        assert_eq!(heuristics.score(), 3);
+        assert_eq!(heuristics.ended(0, false).unwrap(), "Heuristic: 'ping' DOWN (3/3)");
+        assert_eq!((heuristics.score(), heuristics.ended(2, true)), (1, None));
         assert_eq!(Heuristics::new(&[]).score(), 1);
     }
 }

@@ -12,18 +12,19 @@
 //!
 //! * A *claim* (a bid, or the master role) is valid for a *lease* of a little more than `tko` intervals, from the start of the
 //!   write that put it in the slot. Each later successful write renews it from that write's start, unless the claim has expired
-//!   by then. Every call of the state machine checks for expiry first, so a paused node does nothing before that check.
-//! * A node becomes the master after a read that began when its claim was already on the disk, and that showed no other claim. If
-//!   two nodes claim the disk concurrently, the one whose write came later sees the other's claim, so at most one proceeds.
-//! * Another node's claim has ended if that node withdrew it, or if a sufficiently late read shows no new write. That read must
-//!   begin more than a lease, plus 3% for clock drift, after the end of the read that showed the node's last write. A renewing
-//!   write arrives within a lease of the previous one, so such a read would show it.
+//!   by then. Every call of the state machine checks for expiry first, so a node that was paused never acts on an expired claim.
+//! * A node becomes the master only after a read shows no other claim. That read must begin after the node's own claim is on the
+//!   disk. If two nodes claim the disk concurrently, the one whose write came later sees the other's claim, so at most one
+//!   proceeds.
+//! * Another node's claim has ended if that node withdrew it, or if a read shows no new write after a wait. The wait starts at
+//!   the end of the read that showed the node's last write, and lasts for more than a lease, plus 3% for clock drift. A renewing
+//!   write arrives within a lease of the previous one, so a read that begins after this wait would show it.
 //! * For a node that is proven fenced, one and a half intervals without a write are enough.
-//! * Only new, intact writes by the node itself count as heartbeats (`beat` in ha_conf). A slot that is torn, or that another
-//!   node has written, counts as a claim until its node has been silent for long enough.
-//! * A master that releases the disk tells the others only after its own node has stopped using the votes (`let_go`). They then
-//!   wait for the `handover` time in its slot before they take over. Within that time, all members of the old master's view have
-//!   been told or have lost their links to it.
+//! * Only new, intact writes by the node itself count as heartbeats (`slot_liveness` in ha_conf). A slot that is torn, or that
+//!   another node has written, counts as a claim until its node has been silent for long enough.
+//! * A master that releases the disk tells the others only after its own node has stopped using the votes (`confirm_release`). They
+//!   then wait for the `handover` time in its slot before they take over. Within that time, all members of the old master's view
+//!   have been told or have lost their links to it.
 //!
 //! The disk is a voter, and like every voter it persists what it has taken part in: the last epoch and the set of voters
 //! ([`ha_conf::qdisk_record`]). All nodes carry forward the newest record that they see, and each new master starts from it.

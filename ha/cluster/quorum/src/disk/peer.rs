@@ -9,8 +9,8 @@ use ha_conf::qdisk::{BlockError, ElectionMessage, SlotLiveness, SlotState, Statu
 pub(super) const INQUORATE_WITH_DISK: u16 = 8;
 /// A slot flag: the node was the master a moment ago. qdiskd has no such flag.
 pub(super) const WAS_MASTER: u16 = 16;
-/// From this bit upwards, such a node's flags hold the time for which its partition may continue without it, in
-/// [`HANDOVER_STEP`]s.
+/// If [`WAS_MASTER`] is set, the flags from this bit upwards hold the handover time, in units of [`HANDOVER_STEP`]. That is how
+/// long the node's partition may continue without it.
 const HANDOVER_SHIFT: u32 = 5;
 const HANDOVER_STEP: Duration = Duration::from_millis(500);
 /// The longest time for which a master's partition may continue without it.
@@ -44,20 +44,20 @@ pub(super) struct PeerSlot {
     /// Whether the slot is torn or was written by another node, so that the node's current status is unknown.
     is_status_unknown: bool,
     /// The end of the read that first showed the latest write. That write began earlier.
-    changed: Mono,
+    changed_at: Mono,
     /// Whether there has been no new write for longer than any claim lasts.
     is_stale: bool,
     /// The number of new writes seen from the current incarnation.
     writes_seen: u32,
     /// Whether enough writes have been seen for the node to count as up.
     pub up: bool,
-    /// Set if the incarnation that wrote last is proven fenced. The value says whether a read has shown its final write since
-    /// then.
+    /// Set if the incarnation that wrote last is proven fenced. The value is true once a read has completed since the fence,
+    /// because that read showed the incarnation's final write.
     fenced: Option<bool>,
     /// Whether the slot holds an eviction notice.
     evicted: bool,
-    /// Whether this node has requested that notice.
-    noticed: bool,
+    /// Whether this node has scheduled an eviction notice for the slot.
+    is_eviction_requested: bool,
     /// Whether the last read was the first to show that the node was the master until a moment ago.
     pub just_resigned: bool,
 }
@@ -69,13 +69,13 @@ impl PeerSlot {
             node,
             last: None,
             is_status_unknown: true,
-            changed: now,
+            changed_at: now,
             is_stale: false,
             writes_seen: 0,
             up: false,
             fenced: None,
             evicted: false,
-            noticed: false,
+            is_eviction_requested: false,
             just_resigned: false,
         }
     }
@@ -89,30 +89,31 @@ impl PeerSlot {
         (claim_timeout, fenced_timeout): (Duration, Duration),
         tko_up: u32,
     ) -> Option<PeerChange> {
-        let before = self.last.as_ref();
-        let own = slot.as_ref().ok().filter(|s| s.updated_by == s.node || s.updated_by == NodeId(0));
-        self.is_status_unknown = own.is_none();
-        let evicted = slot.as_ref().is_ok_and(|s| s.state == SlotState::Evicted && own.is_none());
-        let liveness = own.map_or(SlotLiveness::NoHeartbeat, |now| slot_liveness(before, &Ok(now.clone())));
+        let previous = self.last.as_ref();
+        let own_status = slot.as_ref().ok().filter(|s| s.updated_by == s.node || s.updated_by == NodeId(0));
+        self.is_status_unknown = own_status.is_none();
+        let evicted = slot.as_ref().is_ok_and(|s| s.state == SlotState::Evicted && own_status.is_none());
+        let liveness = own_status
+            .map_or(SlotLiveness::NoHeartbeat, |status| slot_liveness(previous, &Ok(status.clone())));
         let was_recent_master = |s: &StatusBlock| s.flags & WAS_MASTER != 0;
         self.just_resigned = liveness != SlotLiveness::NoHeartbeat
-            && own.is_some_and(was_recent_master)
-            && !before.is_some_and(was_recent_master);
+            && own_status.is_some_and(was_recent_master)
+            && !previous.is_some_and(was_recent_master);
         // A node that keeps writing was only fenced from some storage, and keeps its claims until it releases them.
         self.fenced =
             self.fenced.filter(|shown| liveness == SlotLiveness::NoHeartbeat || !shown).map(|_| true);
         if liveness != SlotLiveness::NoHeartbeat {
-            let was = before.map_or(SlotState::None, |s| s.state);
+            let previous_state = previous.map_or(SlotState::None, |s| s.state);
             self.writes_seen =
                 if liveness == SlotLiveness::New { 0 } else { self.writes_seen.saturating_add(1) };
-            (self.changed, self.is_stale) = (ended, false);
-            (self.evicted, self.noticed) = (false, false);
-            self.last = own.cloned();
-            return self.handle_new_write(liveness, was, tko_up);
+            (self.changed_at, self.is_stale) = (ended, false);
+            (self.evicted, self.is_eviction_requested) = (false, false);
+            self.last = own_status.cloned();
+            return self.handle_new_write(liveness, previous_state, tko_up);
         }
         // The read began after all claims in the node's last write had expired, and showed nothing new.
         let claim_timeout = if self.fenced.is_some() { fenced_timeout } else { claim_timeout };
-        if !self.is_stale && began >= self.changed + claim_timeout {
+        if !self.is_stale && began >= self.changed_at + claim_timeout {
             self.is_stale = true;
             let was_up = std::mem::take(&mut self.up);
             return was_up.then_some(PeerChange::TimedOut);
@@ -123,7 +124,7 @@ impl PeerSlot {
     fn handle_new_write(
         &mut self,
         liveness: SlotLiveness,
-        was: SlotState,
+        previous_state: SlotState,
         tko_up: u32,
     ) -> Option<PeerChange> {
         let state = self.state();
@@ -135,7 +136,8 @@ impl PeerSlot {
             self.up = true;
             return Some(if state == SlotState::Master { PeerChange::Master } else { PeerChange::Up });
         }
-        (self.up && state == SlotState::Master && was != SlotState::Master).then_some(PeerChange::Master)
+        (self.up && state == SlotState::Master && previous_state != SlotState::Master)
+            .then_some(PeerChange::Master)
     }
 
     fn state(&self) -> SlotState {
@@ -166,13 +168,14 @@ impl PeerSlot {
         }
     }
 
-    /// Returns the time for which the node's partition continues without it, which a master publishes.
+    /// Returns the handover time that a master publishes: how long its partition continues without it.
     pub fn handover(&self) -> Duration {
         let handover_ms = self.last.as_ref().map_or(0, |s| s.argument);
         Duration::from_millis(handover_ms.into()).min(HANDOVER_MAX)
     }
 
-    /// Returns that time for a node that was the master a moment ago. Earlier releases do not publish it, which gives `None`.
+    /// Returns the handover time of a node that has just resigned as master. Returns `None` for earlier releases, which do not
+    /// publish it.
     pub fn last_handover(&self) -> Option<Duration> {
         let flags = self.last.as_ref().filter(|_| self.just_resigned)?.flags;
         Some(HANDOVER_STEP * u32::from(flags >> HANDOVER_SHIFT)).filter(|time| !time.is_zero())
@@ -180,19 +183,21 @@ impl PeerSlot {
 
     /// Whether the node is running, and its partition would be quorate with the disk's votes.
     pub fn is_candidate(&self) -> bool {
-        let fit = |s: &StatusBlock| s.state >= SlotState::Running && s.flags & INQUORATE_WITH_DISK == 0;
-        self.up && !self.is_stale && self.last.as_ref().is_some_and(fit)
+        let is_eligible =
+            |s: &StatusBlock| s.state >= SlotState::Running && s.flags & INQUORATE_WITH_DISK == 0;
+        self.up && !self.is_stale && self.last.as_ref().is_some_and(is_eligible)
     }
 
-    /// Whether the node claimed to be running but has been silent for too long, judged from reads that have worked since `since`.
+    /// Whether the node's slot says that it is running, but the node has been silent for too long. This node's own I/O has been
+    /// working since `since`.
     pub fn is_overdue(&self, since: Mono, now: Mono, claim_timeout: Duration) -> bool {
-        let runs = self.is_stale && self.state() >= SlotState::Initializing;
-        runs && !self.evicted && !self.noticed && now >= since + claim_timeout
+        let stopped_writing = self.is_stale && self.state() >= SlotState::Initializing;
+        stopped_writing && !self.evicted && !self.is_eviction_requested && now >= since + claim_timeout
     }
 
     /// Marks the node for an eviction notice. Returns its ID and the incarnation that wrote last.
-    pub fn notice(&mut self) -> (NodeId, Option<u64>) {
-        self.noticed = true;
+    pub fn mark_for_eviction(&mut self) -> (NodeId, Option<u64>) {
+        self.is_eviction_requested = true;
         (self.node, self.last.as_ref().map(|s| s.incarnation))
     }
 

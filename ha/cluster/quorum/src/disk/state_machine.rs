@@ -34,9 +34,9 @@ enum InFlightIo {
         /// The number of the claim in the slot, if any.
         claim: Option<u16>,
         /// The number of the unsaved record in the slot, if any.
-        memory: Option<u64>,
+        record: Option<u64>,
         /// Whether the slot announces that this node has stopped.
-        last: bool,
+        is_final: bool,
     },
     /// An eviction notice written to another node's slot.
     Notice,
@@ -53,7 +53,7 @@ pub struct Qdisk {
     pub(super) claim_timeout: Duration,
     pub(super) score: u32,
     pub(super) partition: LocalPartition,
-    /// When `side.enough` last changed.
+    /// When `partition.enough` last changed.
     pub(super) partition_changed_at: Mono,
     /// The other nodes' slots. Empty before the first read.
     pub(super) peers: Vec<PeerSlot>,
@@ -61,7 +61,7 @@ pub struct Qdisk {
     /// The expiry of this node's claim, or `None` until the claim is on the disk.
     pub(super) claim_until: Option<Mono>,
     /// The number of this node's latest bid.
-    pub(super) bid: u16,
+    pub(super) bid_number: u16,
     /// This node's vote on another's bid: the bidder, the bid's number, and the vote.
     pub(super) vote: Option<(NodeId, u16, ElectionMessage)>,
     /// The earliest time at which this node may bid.
@@ -75,22 +75,23 @@ pub struct Qdisk {
     /// The time since which reads and writes have worked.
     pub(super) healthy_since: Option<Mono>,
     /// The nodes whose slots need an eviction notice.
-    pub(super) notices: Vec<NodeId>,
+    pub(super) pending_evictions: Vec<NodeId>,
     /// Whether the next cycle starts immediately.
     pub(super) urgent: bool,
     /// The current I/O error, if any.
     io_error: Option<String>,
     records: [QdiskRecord; 2],
     /// The index of the record that is certainly on the disk. A new record replaces the other one.
-    safe: usize,
+    durable_index: usize,
     /// The index of the newest record.
-    newest: usize,
+    newest_index: usize,
     /// The number of the newest record, if it is not on the disk yet.
     unsaved_record: Option<u64>,
     writes: u64,
     io: Option<(InFlightIo, Mono)>,
-    /// When the current cycle began. `next_cycle` is the start of the next one.
-    began: Mono,
+    /// When the current cycle began.
+    cycle_began: Mono,
+    /// When the next cycle starts.
     next_cycle: Mono,
     cycle_last: Duration,
     cycle_average: Duration,
@@ -116,23 +117,23 @@ impl Qdisk {
             peers: Vec::new(),
             role: ElectionRole::None,
             claim_until: None,
-            bid: 0,
+            bid_number: 0,
             vote: None,
             wait_until: Mono::ZERO,
             handover: config.handover,
             free_since: None,
             resigned_at: None,
             healthy_since: None,
-            notices: Vec::new(),
+            pending_evictions: Vec::new(),
             urgent: false,
             io_error: None,
             records: [QdiskRecord::default(), QdiskRecord::default()],
-            safe: 0,
-            newest: 0,
+            durable_index: 0,
+            newest_index: 0,
             unsaved_record: None,
             writes: 0,
             io: None,
-            began: cx.now,
+            cycle_began: cx.now,
             next_cycle: cx.now,
             cycle_last: Duration::ZERO,
             cycle_average: Duration::ZERO,
@@ -148,7 +149,7 @@ impl Qdisk {
 
     /// Handles expired timers.
     pub fn tick(&mut self, cx: Cx) {
-        self.expire(cx);
+        self.expire_claim(cx);
         self.start_next_io(cx);
     }
 
@@ -166,18 +167,18 @@ impl Qdisk {
         self.outputs.pop_front()
     }
 
-    /// Reports the result of an [`QdiskOutput::Read`].
+    /// Reports the result of a [`QdiskOutput::Read`].
     pub fn read_done(&mut self, cx: Cx, result: Result<Vec<u8>, String>) {
-        self.expire(cx);
+        self.expire_claim(cx);
         let Some((InFlightIo::Read, began)) = self.io else { return };
         self.io = None;
-        self.cycle_last = cx.now.since(self.began);
+        self.cycle_last = cx.now.since(self.cycle_began);
         self.cycle_average = (self.cycle_average * 7 + self.cycle_last) / 8;
         if self.cycle_last > self.interval {
             let (limit, took) = (self.interval.as_secs(), self.cycle_last);
-            let s = if limit == 1 { "" } else { "s" };
+            let plural = if limit == 1 { "" } else { "s" };
             self.log(format!(
-                "qdisk cycle took more than {limit} second{s} to complete ({}.{:06})",
+                "qdisk cycle took more than {limit} second{plural} to complete ({}.{:06})",
                 took.as_secs(),
                 took.subsec_micros()
             ));
@@ -195,33 +196,36 @@ impl Qdisk {
             }
             Ok(bytes) => {
                 let reason = format!("read {} bytes, expected {}", bytes.len(), self.slots_bytes());
-                self.fail("reading from", &reason);
+                self.record_io_error("reading from", &reason);
             }
-            Err(reason) => self.fail("reading from", &reason),
+            Err(reason) => self.record_io_error("reading from", &reason),
         }
-        let bids = matches!(self.role, ElectionRole::Bidding { .. });
-        let pause = if bids { self.interval / 4 } else { self.interval };
-        self.next_cycle =
-            if std::mem::take(&mut self.urgent) { cx.now } else { (self.began + pause).max(cx.now) };
+        let is_bidding = matches!(self.role, ElectionRole::Bidding { .. });
+        let cycle_time = if is_bidding { self.interval / 4 } else { self.interval };
+        self.next_cycle = if std::mem::take(&mut self.urgent) {
+            cx.now
+        } else {
+            (self.cycle_began + cycle_time).max(cx.now)
+        };
         self.start_next_io(cx);
     }
 
-    /// Reports the result of an [`QdiskOutput::Write`].
+    /// Reports the result of a [`QdiskOutput::Write`].
     pub fn write_done(&mut self, cx: Cx, result: Result<(), String>) {
-        self.expire(cx);
+        self.expire_claim(cx);
         let Some((operation @ (InFlightIo::Write { .. } | InFlightIo::Notice), began)) = self.io else {
             return;
         };
         self.io = None;
-        let last = matches!(operation, InFlightIo::Write { last: true, .. });
+        let is_final = matches!(operation, InFlightIo::Write { is_final: true, .. });
         match (result, operation) {
-            (Ok(()), InFlightIo::Write { claim, memory, .. }) => {
-                self.handle_write_done(cx, began, claim, memory);
+            (Ok(()), InFlightIo::Write { claim, record, .. }) => {
+                self.handle_write_done(cx, began, claim, record);
             }
             (Ok(()), _) => {}
-            (Err(reason), _) => self.fail("writing to", &reason),
+            (Err(reason), _) => self.record_io_error("writing to", &reason),
         }
-        if last {
+        if is_final {
             self.ended = true;
             self.emit(QdiskOutput::Ended);
         } else if matches!(operation, InFlightIo::Write { .. }) {
@@ -230,42 +234,43 @@ impl Qdisk {
         self.start_next_io(cx);
     }
 
-    /// Handles a successful write of this node's slot, which has its content as of `began`.
-    fn handle_write_done(&mut self, cx: Cx, began: Mono, claim: Option<u16>, memory: Option<u64>) {
-        self.safe = if memory == self.unsaved_record { self.newest } else { self.safe };
-        // The previous claim had not expired, because `expire` would have dropped it at the start of this call.
-        if claim != Some(self.bid) || matches!(self.role, ElectionRole::None | ElectionRole::Leaving) {
+    /// Handles a successful write of this node's slot. The write was started at `began`.
+    fn handle_write_done(&mut self, cx: Cx, began: Mono, claim: Option<u16>, record: Option<u64>) {
+        self.durable_index =
+            if record == self.unsaved_record { self.newest_index } else { self.durable_index };
+        // The previous claim had not expired, because `expire_claim` would have dropped it at the start of this call.
+        if claim != Some(self.bid_number) || matches!(self.role, ElectionRole::None | ElectionRole::Leaving) {
             return;
         }
         let until = began + self.lease;
         self.claim_until = Some(until);
-        self.expire(cx);
+        self.expire_claim(cx);
         if let ElectionRole::Master { .. } = self.role {
-            // The first of these writes contains the start of this node's term.
-            let memory_bytes = self.records[self.newest].bytes.clone();
-            self.emit(QdiskOutput::VoteHeld { until, memory: memory_bytes });
-            if let Some(number) = memory.filter(|n| self.unsaved_record == Some(*n)) {
+            // The master's first write includes the record that starts its term.
+            let memory = self.records[self.newest_index].bytes.clone();
+            self.emit(QdiskOutput::VoteHeld { until, memory });
+            if let Some(number) = record.filter(|n| self.unsaved_record == Some(*n)) {
                 self.unsaved_record = None;
                 self.emit(QdiskOutput::RecordStored(number));
             }
         }
     }
 
-    /// Moves the disk's record into this node's term. Unfinished writes of earlier masters may still arrive, but they have a
-    /// lower order.
+    /// Starts this node's term as master by renumbering the disk's record. Delayed writes from earlier masters may still arrive,
+    /// but their records have a lower `order`.
     pub(super) fn begin_term(&mut self) {
-        let last = &self.records[self.newest];
+        let last = &self.records[self.newest_index];
         let term = QdiskRecord {
             order: ((last.order >> 32) + 1) << 32,
             disk_created_s: self.config.disk_created_s,
             ..last.clone()
         };
-        self.newest = 1 - self.safe;
-        self.records[self.newest] = term;
+        self.newest_index = 1 - self.durable_index;
+        self.records[self.newest_index] = term;
         self.unsaved_record = None;
     }
 
-    fn fail(&mut self, operation: &str, reason: &str) {
+    fn record_io_error(&mut self, operation: &str, reason: &str) {
         self.healthy_since = None;
         let text = format!("Error {operation} quorum disk: {reason}");
         // Log only once until the disk recovers, because reads and writes may fail with different messages.
@@ -276,7 +281,7 @@ impl Qdisk {
     }
 
     /// Drops a claim that was not renewed in time.
-    fn expire(&mut self, cx: Cx) {
+    fn expire_claim(&mut self, cx: Cx) {
         if self.claim_until.is_none_or(|until| until > cx.now) {
             return;
         }
@@ -301,7 +306,7 @@ impl Qdisk {
 
     /// Confirms, in response to [`QdiskOutput::ReleaseVote`], that nothing on this node relies on the disk's votes.
     pub fn confirm_release(&mut self, cx: Cx) {
-        self.expire(cx);
+        self.expire_claim(cx);
         if self.role == ElectionRole::Leaving {
             self.step_down(cx);
         }
@@ -314,15 +319,15 @@ impl Qdisk {
         self.next_cycle = cx.now;
     }
 
-    /// Replaces the disk's record with `memory`. [`QdiskOutput::RecordStored`] follows if this node is still the master by then. A later
-    /// record supersedes earlier ones.
-    pub fn store_record(&mut self, cx: Cx, number: u64, memory: Vec<u8>) {
-        self.expire(cx);
+    /// Replaces the disk's record with `bytes`. [`QdiskOutput::RecordStored`] follows if this node is still the master by then. A
+    /// later record supersedes earlier ones.
+    pub fn store_record(&mut self, cx: Cx, number: u64, bytes: Vec<u8>) {
+        self.expire_claim(cx);
         if matches!(self.role, ElectionRole::Master { .. }) {
-            let order = self.records[self.newest].order + 1;
-            self.newest = 1 - self.safe;
-            self.records[self.newest] =
-                QdiskRecord { disk_created_s: self.config.disk_created_s, order, bytes: memory };
+            let order = self.records[self.newest_index].order + 1;
+            self.newest_index = 1 - self.durable_index;
+            self.records[self.newest_index] =
+                QdiskRecord { disk_created_s: self.config.disk_created_s, order, bytes };
             self.unsaved_record = Some(number);
             self.run_cycle_now(cx);
         }
@@ -330,19 +335,19 @@ impl Qdisk {
     }
 
     /// Reports a change in this node's partition.
-    pub fn set_partition(&mut self, cx: Cx, side: LocalPartition) {
-        self.expire(cx);
-        if side.enough != self.partition.enough {
+    pub fn set_partition(&mut self, cx: Cx, partition: LocalPartition) {
+        self.expire_claim(cx);
+        if partition.enough != self.partition.enough {
             self.partition_changed_at = cx.now;
             self.run_cycle_now(cx);
         }
-        self.partition = side;
+        self.partition = partition;
         self.start_next_io(cx);
     }
 
     /// Reports that an incarnation of `node` and all earlier ones are fenced. `None` means the incarnation that wrote last.
     pub fn fenced(&mut self, cx: Cx, node: NodeId, incarnation: Option<base::Incarnation>) {
-        self.expire(cx);
+        self.expire_claim(cx);
         for peer in self.peers.iter_mut().filter(|p| p.node == node) {
             peer.record_fenced(incarnation.map(|l| l.0));
         }
@@ -352,7 +357,7 @@ impl Qdisk {
 
     /// Announces on the disk that this node has stopped. [`QdiskOutput::Ended`] follows.
     pub fn shut_down(&mut self, cx: Cx) {
-        self.expire(cx);
+        self.expire_claim(cx);
         self.is_stopping = true;
         if let ElectionRole::Master { .. } = self.role {
             self.release("this node is shutting down".into());
@@ -363,7 +368,7 @@ impl Qdisk {
         self.start_next_io(cx);
     }
 
-    /// Gives up the master role: first the node stops using the votes, then the disk is updated.
+    /// Starts to release the master role. The node stops using the votes first, and only then updates the disk.
     pub(super) fn release(&mut self, reason: String) {
         self.role = ElectionRole::Leaving;
         self.emit(QdiskOutput::ReleaseVote { reason });
@@ -371,7 +376,7 @@ impl Qdisk {
 
     /// Starts the next I/O, if one is due.
     fn start_next_io(&mut self, cx: Cx) {
-        if self.io.is_some() || self.ended || cx.now < self.next_cycle && self.notices.is_empty() {
+        if self.io.is_some() || self.ended || cx.now < self.next_cycle && self.pending_evictions.is_empty() {
             return;
         }
         if self.peers.is_empty() {
@@ -380,13 +385,13 @@ impl Qdisk {
                 self.emit(QdiskOutput::Ended);
                 return;
             }
-            self.began = cx.now;
+            self.cycle_began = cx.now;
             self.begin_read(cx);
-        } else if let Some(node) = self.notices.pop() {
+        } else if let Some(node) = self.pending_evictions.pop() {
             self.begin_eviction_notice(cx, node);
         } else {
             self.urgent = false;
-            self.began = cx.now;
+            self.cycle_began = cx.now;
             self.begin_write(cx);
         }
     }
@@ -422,12 +427,12 @@ impl Qdisk {
         let status = self.status_block(cx);
         let mut data = status.encode(self.config.layout);
         data.resize(usize::try_from(self.config.layout.block()).unwrap_or(BLOCK_BYTES), 0);
-        for (index, memory) in self.records.iter().enumerate().filter(|(_, m)| m.order > 0) {
-            memory.write_to(&mut data, index == 1);
+        for (index, record) in self.records.iter().enumerate().filter(|(_, m)| m.order > 0) {
+            record.write_to(&mut data, index == 1);
         }
-        let claim = (self.role != ElectionRole::None).then_some(self.bid);
-        let last = self.is_stopping && self.role == ElectionRole::None;
-        self.io = Some((InFlightIo::Write { claim, memory: self.unsaved_record, last }, cx.now));
+        let claim = (self.role != ElectionRole::None).then_some(self.bid_number);
+        let is_final = self.is_stopping && self.role == ElectionRole::None;
+        self.io = Some((InFlightIo::Write { claim, record: self.unsaved_record, is_final }, cx.now));
         self.emit(QdiskOutput::Write { offset, data });
     }
 
@@ -443,32 +448,32 @@ impl Qdisk {
     fn status_block(&self, cx: Cx) -> StatusBlock {
         let me = self.config.me;
         let (message, sequence, argument) = match (self.role, self.vote) {
-            (ElectionRole::Bidding { .. }, _) => (ElectionMessage::Bid, self.bid, 0),
+            (ElectionRole::Bidding { .. }, _) => (ElectionMessage::Bid, self.bid_number, 0),
             (ElectionRole::None, Some((node, bid, vote_message))) => (vote_message, bid, node.0),
             (ElectionRole::Master { .. } | ElectionRole::Leaving, _) => {
-                (ElectionMessage::None, self.bid, self.handover_ms())
+                (ElectionMessage::None, self.bid_number, self.handover_ms())
             }
-            _ => (ElectionMessage::None, self.bid, 0),
+            _ => (ElectionMessage::None, self.bid_number, 0),
         };
         let kind = match message {
             ElectionMessage::None | ElectionMessage::Mask => 0,
             ElectionMessage::Bid => 3,
             ElectionMessage::Ack | ElectionMessage::Nack => 5,
         };
-        let was_recent_master = self.resigned_at.is_some_and(|left| cx.now < left + self.interval * 3);
-        let mark = |is_set: bool, flag: u16| if is_set { flag } else { 0 };
-        let short = |score: u32| u16::try_from(score).unwrap_or(u16::MAX);
-        let master = matches!(self.role, ElectionRole::Master { .. });
-        let members = self.partition.members.keys().copied().filter(|_| master).collect();
+        let was_recent_master = self.resigned_at.is_some_and(|at| cx.now < at + self.interval * 3);
+        let flag_if = |is_set: bool, flag: u16| if is_set { flag } else { 0 };
+        let saturate = |score: u32| u16::try_from(score).unwrap_or(u16::MAX);
+        let is_master = matches!(self.role, ElectionRole::Master { .. });
+        let members = self.partition.members.keys().copied().filter(|_| is_master).collect();
         StatusBlock {
             updated_by: me,
             writes: self.writes,
             state: self.state(),
             flags: kind
-                | mark(!self.partition.enough, INQUORATE_WITH_DISK)
-                | mark(was_recent_master, was_master_flags(self.own_handover())),
-            score: short(self.score),
-            score_max: short(self.score_max()),
+                | flag_if(!self.partition.enough, INQUORATE_WITH_DISK)
+                | flag_if(was_recent_master, was_master_flags(self.own_handover())),
+            score: saturate(self.score),
+            score_max: saturate(self.score_max()),
             cycle_average: self.cycle_average,
             cycle_last: self.cycle_last,
             incarnation: self.config.incarnation.0,
@@ -493,9 +498,9 @@ impl Qdisk {
 
     /// Processes all slots from a read that started at `began`.
     fn process_slots(&mut self, cx: Cx, began: Mono, bytes: &[u8]) {
-        let (me, first) = (self.config.me, self.peers.is_empty());
-        if first {
-            // Give the other nodes as much time to be seen as this node needs.
+        let (me, is_first_read) = (self.config.me, self.peers.is_empty());
+        if is_first_read {
+            // Wait before bidding, so that the other nodes have time to be seen as up.
             let settings = &self.config.settings;
             self.wait_until = cx.now
                 + self.interval * settings.tko_up.saturating_add(settings.upgrade_wait).saturating_add(1);
@@ -503,19 +508,22 @@ impl Qdisk {
             self.peers = others.map(|n| PeerSlot::new(n, cx.now)).collect();
             self.log("Initialization complete".into());
         }
-        let claim_timeout = (self.claim_timeout, self.interval * 3 / 2);
+        let timeouts = (self.claim_timeout, self.interval * 3 / 2);
         let blocks = bytes.chunks(bytes.len() / SLOTS).zip((1..).map(NodeId));
         let mut changes = Vec::new();
         for (block, node) in blocks {
             let slot = StatusBlock::decode(node, block);
-            if let Some((memory, second)) = QdiskRecord::find(block, self.config.disk_created_s) {
-                self.adopt_record(memory, (node == me && first).then_some(usize::from(second)));
+            if let Some((record, is_second_copy)) = QdiskRecord::find(block, self.config.disk_created_s) {
+                self.adopt_record(
+                    record,
+                    (node == me && is_first_read).then_some(usize::from(is_second_copy)),
+                );
             }
             if node == me {
-                self.process_own_slot(first, slot.ok());
+                self.process_own_slot(is_first_read, slot.ok());
             } else if let Some(peer) = self.peers.iter_mut().find(|p| p.node == node) {
                 let tko_up = self.config.settings.tko_up;
-                let change = peer.read((began, cx.now), &slot, claim_timeout, tko_up);
+                let change = peer.read((began, cx.now), &slot, timeouts, tko_up);
                 changes.extend(change.map(|c| (node, c)));
             }
         }
@@ -528,24 +536,24 @@ impl Qdisk {
                 PeerChange::Master => format!("Node {node} is the master"),
             });
         }
-        self.decide(cx);
+        self.advance_election(cx);
     }
 
     /// Adopts a record from any slot if it is newer. `index` is its position if it is in this node's own slot.
-    fn adopt_record(&mut self, memory: QdiskRecord, index: Option<usize>) {
-        if memory.order <= self.records[self.newest].order {
+    fn adopt_record(&mut self, record: QdiskRecord, index: Option<usize>) {
+        if record.order <= self.records[self.newest_index].order {
             return;
         }
-        self.newest = index.unwrap_or(1 - self.safe);
-        self.safe = index.unwrap_or(self.safe);
-        self.records[self.newest] = memory;
+        self.newest_index = index.unwrap_or(1 - self.durable_index);
+        self.durable_index = index.unwrap_or(self.durable_index);
+        self.records[self.newest_index] = record;
         self.unsaved_record = None;
     }
 
-    fn process_own_slot(&mut self, first: bool, slot: Option<StatusBlock>) {
+    fn process_own_slot(&mut self, is_first_read: bool, slot: Option<StatusBlock>) {
         let Some(slot) = slot else { return };
-        if first {
-            (self.bid, self.writes) = (slot.sequence, slot.writes);
+        if is_first_read {
+            (self.bid_number, self.writes) = (slot.sequence, slot.writes);
         } else if slot.state == SlotState::Evicted && slot.updated_by != self.config.me {
             self.log(format!("this node was evicted by node {}", slot.updated_by));
         }
@@ -553,12 +561,12 @@ impl Qdisk {
 
     /// Returns the status for display.
     pub fn status(&self, cx: Cx) -> DiskStatus {
-        let hangs = self.io.as_ref().is_some_and(|(_, began)| cx.now.since(*began) > self.interval * 2);
+        let is_hung = self.io.as_ref().is_some_and(|(_, began)| cx.now.since(*began) > self.interval * 2);
         let mut online: Vec<NodeId> = self.peers.iter().filter(|p| p.up).map(|p| p.node).collect();
         online.push(self.config.me);
         online.sort_unstable();
         DiskStatus {
-            online: self.io_error.is_none() && !hangs && !self.peers.is_empty(),
+            online: self.io_error.is_none() && !is_hung && !self.peers.is_empty(),
             state: self.state().to_string(),
             master: self.master(),
             score: self.score,
@@ -567,7 +575,7 @@ impl Qdisk {
             nodes: online,
             reason: match &self.io_error {
                 Some(error) => error.clone(),
-                None if hangs => "the disk is not responding".into(),
+                None if is_hung => "the disk is not responding".into(),
                 None => self.explain_role(cx),
             },
         }

@@ -29,8 +29,7 @@ pub struct SimHost {
     incarnation: u64,
     clock: SkewedClock,
     has_io_in_flight: bool,
-    pub paused: Mono,
-    /// The host cannot reach the disk.
+    pub paused_until: Mono,
     pub is_disk_unreachable: bool,
     /// When the host's lease on the disk expires, by its own clock.
     lease_expiry: Option<Mono>,
@@ -45,13 +44,13 @@ pub struct World {
     time: Timeline<IoCompletion>,
     pub random: SeededRandom,
     pub bytes: Vec<u8>,
-    pub all: BTreeMap<u32, SimHost>,
+    pub hosts: BTreeMap<u32, SimHost>,
     /// Whether writes are torn, lost and delayed.
     pub faults: bool,
-    /// The latest number that the disk confirmed as persisted.
+    /// The number of the latest record that the disk has confirmed as persisted.
     last_persisted: u64,
-    /// The latest number that the disk was asked to persist.
-    pub number: u64,
+    /// The number of the latest record that was passed to `store_record`.
+    pub last_submitted: u64,
 }
 
 impl World {
@@ -76,13 +75,13 @@ impl World {
             };
             (id, host)
         };
-        let all = (1..=nodes).map(&mut host).collect();
+        let hosts = (1..=nodes).map(&mut host).collect();
         let time = Timeline::starting(Mono::ZERO + 1000 * MS);
-        World { time, random, bytes, all, faults: false, last_persisted: 0, number: 0 }
+        World { time, random, bytes, hosts, faults: false, last_persisted: 0, last_submitted: 0 }
     }
 
-    pub fn at(&mut self, id: u32) -> &mut SimHost {
-        self.all.get_mut(&id).unwrap()
+    pub fn host(&mut self, id: u32) -> &mut SimHost {
+        self.hosts.get_mut(&id).unwrap()
     }
 
     pub fn now(&self) -> Mono {
@@ -91,111 +90,111 @@ impl World {
 
     pub fn cx(&self, id: u32) -> Cx {
         let unix = 1_000_000 + self.now().as_nanos() / 1_000_000_000;
-        Cx { now: self.all[&id].clock.local(self.now()), unix }
+        Cx { now: self.hosts[&id].clock.local(self.now()), unix }
     }
 
     pub fn start(&mut self, id: u32) {
-        self.stop(id);
+        self.crash(id);
         let cx = self.cx(id);
-        let m = self.at(id);
-        m.incarnation += 1;
+        let host = self.host(id);
+        host.incarnation += 1;
         let config = DiskConfig {
             me: NodeId(id),
-            incarnation: Incarnation(m.incarnation),
+            incarnation: Incarnation(host.incarnation),
             layout: Layout::new(512).unwrap(),
             disk_created_s: 5,
             settings: Quorumd::timed(1, 4),
             handover: HANDOVER,
         };
-        m.disk = Some(Qdisk::new(cx, config));
-        let side = m.partition.clone();
+        host.disk = Some(Qdisk::new(cx, config));
+        let partition = host.partition.clone();
         self.with_qdisk(id, |d, cx| d.set_heuristic_score(cx, 1));
-        self.with_qdisk(id, |d, cx| d.set_partition(cx, side));
+        self.with_qdisk(id, |d, cx| d.set_partition(cx, partition));
     }
 
     /// Crashes a node, and returns the incarnation that ended. Its write in flight may still reach the disk.
-    pub fn stop(&mut self, id: u32) -> u64 {
-        let m = self.at(id);
-        (m.disk, m.lease_expiry, m.ended, m.has_io_in_flight) = (None, None, false, false);
-        m.incarnation
+    pub fn crash(&mut self, id: u32) -> u64 {
+        let host = self.host(id);
+        (host.disk, host.lease_expiry, host.ended, host.has_io_in_flight) = (None, None, false, false);
+        host.incarnation
     }
 
     pub fn with_qdisk(&mut self, id: u32, f: impl FnOnce(&mut Qdisk, Cx)) {
         let cx = self.cx(id);
-        let Some(disk) = self.at(id).disk.as_mut() else { return };
+        let Some(disk) = self.host(id).disk.as_mut() else { return };
         f(disk, cx);
-        while let Some(output) = self.at(id).disk.as_mut().and_then(Qdisk::poll_output) {
+        while let Some(output) = self.host(id).disk.as_mut().and_then(Qdisk::poll_output) {
             self.execute(id, output);
         }
     }
 
     fn execute(&mut self, id: u32, output: QdiskOutput) {
-        let remembered = self.last_persisted;
-        let m = self.at(id);
+        let last_persisted = self.last_persisted;
+        let host = self.host(id);
         match output {
             QdiskOutput::Read { offset, bytes } => self.start_io(id, Io::Read { offset, bytes }),
             QdiskOutput::Write { offset, data } => self.start_io(id, Io::Write { offset, data }),
             QdiskOutput::VoteHeld { until, memory } => {
-                if m.lease_expiry.is_none() {
+                if host.lease_expiry.is_none() {
                     // A new holder must know everything that earlier holders persisted.
                     let last = memory.try_into().map_or(0, u64::from_le_bytes);
-                    assert!(last >= remembered, "node {id} starts from {last}, not {remembered}");
+                    assert!(last >= last_persisted, "node {id} starts from {last}, not {last_persisted}");
                 }
-                m.lease_expiry = Some(until);
+                host.lease_expiry = Some(until);
             }
             QdiskOutput::ReleaseVote { reason } => {
-                m.release_reasons.push(reason);
-                m.lease_expiry = None;
+                host.release_reasons.push(reason);
+                host.lease_expiry = None;
                 self.with_qdisk(id, Qdisk::confirm_release);
             }
             QdiskOutput::RecordStored(number) => {
-                assert!(m.lease_expiry.is_some());
+                assert!(host.lease_expiry.is_some());
                 self.last_persisted = number;
             }
-            QdiskOutput::Kill(node) => m.killed.push(node),
-            QdiskOutput::Log(text) => m.log.push(text),
-            QdiskOutput::Ended => m.ended = true,
+            QdiskOutput::Kill(node) => host.killed.push(node),
+            QdiskOutput::Log(text) => host.log.push(text),
+            QdiskOutput::Ended => host.ended = true,
         }
     }
 
     fn start_io(&mut self, id: u32, io: Io) {
         let hangs = self.faults && self.random.one_in(60);
         let time = self.random.time(MS, if hangs { 12_000 * MS } else { 20 * MS });
-        let m = self.at(id);
-        assert!(!std::mem::replace(&mut m.has_io_in_flight, true), "only one request may be in flight");
-        let done = IoCompletion(id, m.incarnation, io);
+        let host = self.host(id);
+        assert!(!std::mem::replace(&mut host.has_io_in_flight, true), "only one request may be in flight");
+        let done = IoCompletion(id, host.incarnation, io);
         self.time.after(time, done);
     }
 
-    /// Applies a write to the disk: all of it if `whole` is set, otherwise a random subset of its sectors.
-    fn apply_write(&mut self, offset: u64, data: &[u8], whole: bool) {
+    /// Applies a write to the disk: all of it if `is_complete` is set, otherwise a random subset of its sectors.
+    fn apply_write(&mut self, offset: u64, data: &[u8], is_complete: bool) {
         for (n, sector) in data.chunks(512).enumerate() {
-            if whole || self.random.one_in(2) {
+            if is_complete || self.random.one_in(2) {
                 let at = offset as usize + n * 512;
                 self.bytes[at..at + sector.len()].copy_from_slice(sector);
             }
         }
     }
 
-    fn finish(&mut self, IoCompletion(id, incarnation, io): IoCompletion) {
+    fn complete_io(&mut self, IoCompletion(id, incarnation, io): IoCompletion) {
         let now = self.now();
-        let m = self.at(id);
-        if m.disk.is_none() || m.incarnation != incarnation {
+        let host = self.host(id);
+        if host.disk.is_none() || host.incarnation != incarnation {
             // The write of a crashed node may still reach the disk.
             if let Io::Write { offset, data } = io {
-                let whole = !self.random.one_in(3);
-                self.apply_write(offset, &data, whole);
+                let is_complete = !self.random.one_in(3);
+                self.apply_write(offset, &data, is_complete);
             }
             return;
         }
-        if m.paused > now {
-            let paused = m.paused;
-            self.time.at(paused, IoCompletion(id, incarnation, io));
+        if host.paused_until > now {
+            let paused_until = host.paused_until;
+            self.time.at(paused_until, IoCompletion(id, incarnation, io));
             return;
         }
-        m.has_io_in_flight = false;
-        let cut = m.is_disk_unreachable;
-        let fails = cut || self.faults && self.random.one_in(40);
+        host.has_io_in_flight = false;
+        let is_unreachable = host.is_disk_unreachable;
+        let fails = is_unreachable || self.faults && self.random.one_in(40);
         let error = || "I/O error".to_owned();
         match io {
             Io::Read { offset, bytes } => {
@@ -204,7 +203,7 @@ impl World {
             }
             Io::Write { offset, data } => {
                 // After a write error, the data on the disk is undefined.
-                if !cut {
+                if !is_unreachable {
                     self.apply_write(offset, &data, !fails);
                 }
                 self.with_qdisk(id, |d, cx| d.write_done(cx, if fails { Err(error()) } else { Ok(()) }));
@@ -215,10 +214,12 @@ impl World {
     pub fn run(&mut self, time: Duration) {
         let end = self.now() + time;
         loop {
-            let due = |m: &SimHost| Some(m.clock.global(m.disk.as_ref()?.next_deadline()).max(m.paused));
-            let due = self.all.values().filter_map(due).min().unwrap_or(Mono::NEVER);
+            let due = |host: &SimHost| {
+                Some(host.clock.global(host.disk.as_ref()?.next_deadline()).max(host.paused_until))
+            };
+            let due = self.hosts.values().filter_map(due).min().unwrap_or(Mono::NEVER);
             match self.time.next(due, end) {
-                TimelineStep::Event(done) => self.finish(done),
+                TimelineStep::Event(done) => self.complete_io(done),
                 TimelineStep::Deadline => self.tick(),
                 TimelineStep::Finished => return,
             }
@@ -228,26 +229,29 @@ impl World {
     }
 
     fn tick(&mut self) {
-        for id in 1..=self.all.len() as u32 {
-            let (cx, m) = (self.cx(id), &self.all[&id]);
-            if m.paused <= self.now() && m.disk.as_ref().is_some_and(|d| d.next_deadline() <= cx.now) {
+        for id in 1..=self.hosts.len() as u32 {
+            let (cx, host) = (self.cx(id), &self.hosts[&id]);
+            if host.paused_until <= self.now()
+                && host.disk.as_ref().is_some_and(|d| d.next_deadline() <= cx.now)
+            {
                 self.with_qdisk(id, Qdisk::tick);
             }
         }
     }
 
     pub fn holders(&self) -> Vec<u32> {
-        let holds = |m: &SimHost, id: &u32| m.lease_expiry.is_some_and(|until| until > self.cx(*id).now);
-        self.all.iter().filter(|(id, m)| holds(m, id)).map(|(id, _)| *id).collect()
+        let holds =
+            |host: &SimHost, id: &u32| host.lease_expiry.is_some_and(|until| until > self.cx(*id).now);
+        self.hosts.iter().filter(|(id, host)| holds(host, id)).map(|(id, _)| *id).collect()
     }
 
     /// Returns the last log lines of each node.
     pub fn logs(&self) -> BTreeMap<u32, &[String]> {
-        self.all.iter().map(|(id, m)| (*id, &m.log[m.log.len().saturating_sub(12)..])).collect()
+        self.hosts.iter().map(|(id, host)| (*id, &host.log[host.log.len().saturating_sub(12)..])).collect()
     }
 
     /// Waits until node `id` is the master, and returns the elapsed milliseconds.
-    pub fn master(&mut self, id: u32) -> u64 {
+    pub fn wait_for_master(&mut self, id: u32) -> u64 {
         let began = self.now();
         while self.holders() != [id] {
             self.run(Duration::from_millis(10));
@@ -257,6 +261,6 @@ impl World {
     }
 
     pub fn has_logged(&self, id: u32, text: &str) -> bool {
-        self.all[&id].log.iter().any(|line| line == text)
+        self.hosts[&id].log.iter().any(|line| line == text)
     }
 }
