@@ -29,12 +29,12 @@ pub struct Diagnostic {
 }
 
 impl Diagnostic {
-    /// Creates a problem at byte `offset` of `text`.
+    /// Creates a diagnostic at byte `offset` of `text`.
     pub(crate) fn at(text: &str, offset: usize, message: String) -> Diagnostic {
         let before = text.get(..offset).unwrap_or(text);
         let number = |n: usize| u32::try_from(n).unwrap_or(u32::MAX).saturating_add(1);
-        let line = before.rfind('\n').map_or(0, |i| i + 1);
-        let column = before.get(line..).map_or(0, |l| l.chars().count());
+        let line_start = before.rfind('\n').map_or(0, |i| i + 1);
+        let column = before.get(line_start..).map_or(0, |l| l.chars().count());
         Diagnostic {
             line: number(before.matches('\n').count()),
             column: number(column),
@@ -44,7 +44,7 @@ impl Diagnostic {
     }
 }
 
-/// Accumulates problems, notes and warnings.
+/// Accumulates problems (errors), notes and warnings.
 #[derive(Default)]
 pub(crate) struct Diagnostics {
     problems: Vec<(usize, String)>,
@@ -80,11 +80,11 @@ impl Diagnostics {
         }
     }
 
-    /// Returns a hint such as `; is it votes?` if a known word is similar to `name`. Skips the search once the limit on problems
-    /// is reached.
+    /// Returns a hint such as `; did you mean votes?` if a known name is similar to `name`. Skips the search once the limit on
+    /// problems is reached.
     pub fn hint<'a>(&self, name: &str, known: impl Iterator<Item = &'a str>) -> String {
-        let near = if self.problems.len() < PROBLEMS_MAX { nearest(name, known) } else { None };
-        near.map_or(String::new(), |k| format!("; did you mean {k}?"))
+        let closest = if self.problems.len() < PROBLEMS_MAX { nearest(name, known) } else { None };
+        closest.map_or(String::new(), |k| format!("; did you mean {k}?"))
     }
 
     /// Notes that the setting at byte offset `at` has no effect.
@@ -105,7 +105,7 @@ impl Diagnostics {
         }
     }
 
-    /// Returns the notes and warnings, or the problems if there are any, in file order.
+    /// Returns the notes and the warnings, or fails with the problems if there are any. Each list is in file order.
     pub fn finish(mut self, text: &str) -> Result<(Vec<Diagnostic>, Vec<Diagnostic>), Vec<Diagnostic>> {
         let locate = |mut found: Vec<(usize, String)>| -> Vec<Diagnostic> {
             found.sort();
@@ -163,7 +163,7 @@ impl Diagnostics {
     /// Reads an optional integer attribute within `range`.
     pub fn number(&mut self, node: Node, name: &str, range: RangeInclusive<u32>) -> Option<u32> {
         let value = node.attribute(name)?;
-        let number = digits(value.trim()).filter(|n| range.contains(n));
+        let number = parse_digits(value.trim()).filter(|n| range.contains(n));
         if number.is_none() {
             self.invalid_attributes.insert(name.to_owned());
             let (from, to) = range.into_inner();
@@ -202,7 +202,7 @@ impl Diagnostics {
             "m" | "min" => Some(60_000),
             _ => None,
         };
-        let ms = digits(number).zip(factor).and_then(|(n, f)| n.checked_mul(f)).filter(|ms| *ms > 0);
+        let ms = parse_digits(number).zip(factor).and_then(|(n, f)| n.checked_mul(f)).filter(|ms| *ms > 0);
         if ms.is_none() {
             let message = format!(
                 "{name} is {}; expected seconds (\"30\") or milliseconds (\"500ms\")",
@@ -215,7 +215,7 @@ impl Diagnostics {
 }
 
 /// Parses a number that consists only of digits, so `+1` is rejected.
-fn digits(text: &str) -> Option<u32> {
+fn parse_digits(text: &str) -> Option<u32> {
     text.bytes().all(|b| b.is_ascii_digit()).then(|| text.parse().ok()).flatten()
 }
 

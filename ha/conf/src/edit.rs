@@ -93,7 +93,7 @@ pub struct Skeleton {
 
 /// Generates a new cluster.conf. A file without nodes becomes valid after `addnode`.
 pub fn create(skeleton: &Skeleton) -> Result<String, EditError> {
-    texts([Some(skeleton.name.as_str()), skeleton.agent.as_deref()])?;
+    check_xml_text([Some(skeleton.name.as_str()), skeleton.agent.as_deref()])?;
     let mut out = format!(
         "<?xml version=\"1.0\"?>\n<cluster name=\"{}\" config_version=\"1\">\n\n",
         escape(&skeleton.name)
@@ -167,8 +167,8 @@ impl NewNode {
 /// Adds a node.
 pub fn add_node(text: &str, node: &NewNode) -> Result<String, EditError> {
     let (device, parameters) = node.fence.as_ref().map_or((None, None), |(d, p)| (Some(d.as_str()), Some(p)));
-    texts([Some(node.name.as_str()), node.alternative.as_deref(), device])?;
-    texts(parameters.into_iter().flatten().map(|(_, value)| Some(value.as_str())))?;
+    check_xml_text([Some(node.name.as_str()), node.alternative.as_deref(), device])?;
+    check_xml_text(parameters.into_iter().flatten().map(|(_, value)| Some(value.as_str())))?;
     let document = open(text).map_err(EditError::Malformed)?;
     let nodes = section(&document, "clusternodes")?;
     if children_named(nodes, "clusternode").any(|n| n.attribute("name") == Some(&node.name)) {
@@ -191,16 +191,16 @@ pub fn add_node_ids(text: &str, first: u32) -> Result<(String, Vec<(String, u32)
     let document = open(text).map_err(EditError::Malformed)?;
     let nodes = section(&document, "clusternodes")?;
     let id = |n: Node| n.attribute("nodeid").and_then(|id| id.trim().parse::<u32>().ok());
-    let taken: BTreeSet<u32> = children_named(nodes, "clusternode").filter_map(id).collect();
-    let free = (first.max(1)..=i32::MAX as u32).filter(|id| !taken.contains(id));
-    let without = children_named(nodes, "clusternode").filter(|n| !n.has_attribute("nodeid"));
-    let (mut edits, mut given) = (vec![next_version(&document)?], Vec::new());
-    for (node, id) in without.zip(free) {
+    let used_ids: BTreeSet<u32> = children_named(nodes, "clusternode").filter_map(id).collect();
+    let free = (first.max(1)..=i32::MAX as u32).filter(|id| !used_ids.contains(id));
+    let nodes_without_id = children_named(nodes, "clusternode").filter(|n| !n.has_attribute("nodeid"));
+    let (mut edits, mut assigned) = (vec![next_version(&document)?], Vec::new());
+    for (node, id) in nodes_without_id.zip(free) {
         let name = node.attribute_node("name").ok_or_else(|| EditError::NoNode(String::new()))?;
         edits.push((name.range().end..name.range().end, format!(" nodeid=\"{id}\"")));
-        given.push((name.value().to_owned(), id));
+        assigned.push((name.value().to_owned(), id));
     }
-    Ok((apply(text, edits), given))
+    Ok((apply(text, edits), assigned))
 }
 
 /// Removes a node (`ccs_tool delnode`).
@@ -212,8 +212,8 @@ pub fn delete_node(text: &str, name: &str) -> Result<String, EditError> {
     Ok(apply(text, vec![next_version(&document)?, removal(text, node)]))
 }
 
-/// Sets a node's votes (`cman_tool votes`). The new version is greater than both the current one and `taken`.
-pub fn set_votes(text: &str, name: &str, votes: u32, taken: u64) -> Result<String, EditError> {
+/// Sets a node's votes (`cman_tool votes`). The new version is greater than both the current one and `version_in_use`.
+pub fn set_votes(text: &str, name: &str, votes: u32, version_in_use: u64) -> Result<String, EditError> {
     let document = open(text).map_err(EditError::Malformed)?;
     let nodes = section(&document, "clusternodes")?;
     let node = children_named(nodes, "clusternode").find(|n| n.attribute("name") == Some(name));
@@ -223,12 +223,12 @@ pub fn set_votes(text: &str, name: &str, votes: u32, taken: u64) -> Result<Strin
         (None, Some(name)) => (name.range().end..name.range().end, format!(" votes=\"{votes}\"")),
         (None, None) => return Err(EditError::NoNode(name.to_owned())),
     };
-    Ok(apply(text, vec![version_after(&document, taken)?, edit]))
+    Ok(apply(text, vec![version_after(&document, version_in_use)?, edit]))
 }
 
 /// Adds a fence device (`ccs_tool addfence`).
 pub fn add_fence(text: &str, name: &str, agent: &str, parameters: &Parameters) -> Result<String, EditError> {
-    texts([name, agent].into_iter().chain(parameters.values().map(String::as_str)).map(Some))?;
+    check_xml_text([name, agent].into_iter().chain(parameters.values().map(String::as_str)).map(Some))?;
     let document = open(text).map_err(EditError::Malformed)?;
     let devices = section(&document, "fencedevices")?;
     if fence_device(&document, name).is_some() {
@@ -264,9 +264,9 @@ pub fn fence_users(text: &str, name: &str) -> Vec<String> {
     nodes.filter(uses).filter_map(|n| n.attribute("name").map(str::to_owned)).collect()
 }
 
-fn texts<'a>(all: impl IntoIterator<Item = Option<&'a str>>) -> Result<(), EditError> {
-    let bad = all.into_iter().flatten().find(|text| !is_text(text));
-    bad.map_or(Ok(()), |text| Err(EditError::BadText(text.to_owned())))
+fn check_xml_text<'a>(texts: impl IntoIterator<Item = Option<&'a str>>) -> Result<(), EditError> {
+    let invalid = texts.into_iter().flatten().find(|text| !is_text(text));
+    invalid.map_or(Ok(()), |text| Err(EditError::BadText(text.to_owned())))
 }
 
 pub(crate) fn section<'a, 'i>(
@@ -310,17 +310,17 @@ fn next_version(document: &Document) -> Result<TextEdit, EditError> {
     version_after(document, 0)
 }
 
-/// Returns the edit that raises `config_version` above both its current value and `taken`.
-fn version_after(document: &Document, taken: u64) -> Result<TextEdit, EditError> {
+/// Returns the edit that raises `config_version` above both its current value and `version_in_use`.
+fn version_after(document: &Document, version_in_use: u64) -> Result<TextEdit, EditError> {
     let version = document.root_element().attribute_node("config_version").ok_or(EditError::NoVersion)?;
-    let taken = i32::try_from(taken).unwrap_or(i32::MAX);
+    let version_in_use = i32::try_from(version_in_use).unwrap_or(i32::MAX);
     let present = version.value().trim().parse::<i32>().ok().filter(|v| *v >= 0);
-    let next = present.and_then(|v| v.max(taken).checked_add(1));
+    let next = present.and_then(|v| v.max(version_in_use).checked_add(1));
     Ok((version.range_value(), next.ok_or(EditError::NoVersion)?.to_string()))
 }
 
 /// Returns the whitespace before offset `at`, if nothing else precedes `at` on its line.
-fn indent(text: &str, at: usize) -> Option<&str> {
+fn indent_before(text: &str, at: usize) -> Option<&str> {
     let line = text.get(..at)?.rfind('\n').map_or(0, |i| i + 1);
     text.get(line..at).filter(|before| before.trim().is_empty())
 }
@@ -328,20 +328,20 @@ fn indent(text: &str, at: usize) -> Option<&str> {
 /// Returns the edit that appends `lines` to `parent`, indented like its other children.
 fn insertion(text: &str, parent: Node, lines: &IndentedLines) -> TextEdit {
     let range = parent.range();
-    let whole = text.get(range.clone()).unwrap_or_default();
+    let source = text.get(range.clone()).unwrap_or_default();
     let end = if text.contains("\r\n") { "\r\n" } else { "\n" };
-    let outer = indent(text, range.start).unwrap_or_default();
-    let sibling_indent = elements(parent).find_map(|child| indent(text, child.range().start));
+    let outer = indent_before(text, range.start).unwrap_or_default();
+    let sibling_indent = elements(parent).find_map(|child| indent_before(text, child.range().start));
     let step = sibling_indent.and_then(|b| b.strip_prefix(outer)).filter(|step| !step.is_empty());
     let step = step.unwrap_or(if outer.is_empty() { "  " } else { outer });
     let inner = sibling_indent.map_or_else(|| format!("{outer}{step}"), str::to_owned);
     let new = lines.text(&inner, step, end);
-    if let Some(open) = whole.strip_suffix("/>") {
-        let tag = parent_tag(whole);
+    if let Some(open) = source.strip_suffix("/>") {
+        let tag = source_tag_name(source);
         return (range.start + open.trim_end().len()..range.end, format!(">{end}{new}{end}{outer}</{tag}>"));
     }
-    let close = whole.rfind("</").unwrap_or(whole.len());
-    let inside = whole.get(..close).unwrap_or_default();
+    let close = source.rfind("</").unwrap_or(source.len());
+    let inside = source.get(..close).unwrap_or_default();
     let content = inside.trim_end().len();
     let blank = inside.get(content..).unwrap_or_default();
     let tail = if blank.contains('\n') { String::new() } else { format!("{end}{outer}") };
@@ -351,8 +351,8 @@ fn insertion(text: &str, parent: Node, lines: &IndentedLines) -> TextEdit {
 }
 
 /// Returns the element's tag name as written in the source.
-fn parent_tag(whole: &str) -> &str {
-    let name = whole.trim_start_matches('<');
+fn source_tag_name(source: &str) -> &str {
+    let name = source.trim_start_matches('<');
     name.split(|c: char| c.is_whitespace() || c == '/' || c == '>').next().unwrap_or_default()
 }
 
@@ -360,11 +360,11 @@ fn parent_tag(whole: &str) -> &str {
 fn removal(text: &str, node: Node) -> TextEdit {
     let range = node.range();
     let after = text.get(range.end..).unwrap_or_default();
-    let alone = after.trim_start_matches([' ', '\t', '\r']).starts_with('\n');
-    match indent(text, range.start).filter(|_| alone) {
-        Some(blank) => {
-            let line = after.find('\n').map_or(0, |i| i + 1);
-            (range.start - blank.len()..range.end + line, String::new())
+    let is_last_on_line = after.trim_start_matches([' ', '\t', '\r']).starts_with('\n');
+    match indent_before(text, range.start).filter(|_| is_last_on_line) {
+        Some(indent) => {
+            let line_end = after.find('\n').map_or(0, |i| i + 1);
+            (range.start - indent.len()..range.end + line_end, String::new())
         }
         None => (range, String::new()),
     }

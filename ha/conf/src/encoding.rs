@@ -23,8 +23,8 @@ enum Encoding {
 
 impl Encoding {
     fn from_name(name: &str) -> Option<Encoding> {
-        let plain: String = name.chars().filter(|c| !"-_ ".contains(*c)).collect();
-        match plain.to_ascii_lowercase().as_str() {
+        let normalized: String = name.chars().filter(|c| !"-_ ".contains(*c)).collect();
+        match normalized.to_ascii_lowercase().as_str() {
             "utf8" | "usascii" | "ascii" => Some(Encoding::Utf8),
             "iso88591" | "latin1" | "l1" => Some(Encoding::Latin1),
             "iso885915" | "latin9" | "l9" => Some(Encoding::Latin9),
@@ -35,14 +35,14 @@ impl Encoding {
 
     /// Decodes one byte of a single-byte encoding.
     fn decode_byte(self, byte: u8) -> char {
-        let own = match self {
+        let special = match self {
             Encoding::Latin9 => LATIN_9.iter().find(|(b, _)| *b == byte).map(|(_, c)| *c),
             Encoding::Windows if (0x80..0xa0).contains(&byte) => {
                 WINDOWS_1252.chars().nth(usize::from(byte) - 0x80)
             }
             _ => None,
         };
-        own.unwrap_or(char::from(byte))
+        special.unwrap_or(char::from(byte))
     }
 }
 
@@ -57,10 +57,10 @@ pub fn text(bytes: &[u8]) -> Result<String, Diagnostic> {
         [0xff, 0xfe, ..] => return utf16(false),
         _ => {}
     }
-    let declared = declaration(bytes).and_then(|at| std::str::from_utf8(bytes.get(at)?).ok());
+    let declared = encoding_name_range(bytes).and_then(|at| std::str::from_utf8(bytes.get(at)?).ok());
     let encoding = declared.map_or(Some(Encoding::Utf8), Encoding::from_name);
     match encoding {
-        Some(Encoding::Utf8) => utf8(bytes, declared.is_some()),
+        Some(Encoding::Utf8) => decode_utf8(bytes, declared.is_some()),
         Some(other) => {
             Ok(with_utf8_declaration(&bytes.iter().map(|&b| other.decode_byte(b)).collect::<String>()))
         }
@@ -74,7 +74,7 @@ pub fn text(bytes: &[u8]) -> Result<String, Diagnostic> {
     }
 }
 
-fn utf8(bytes: &[u8], declared: bool) -> Result<String, Diagnostic> {
+fn decode_utf8(bytes: &[u8], declared: bool) -> Result<String, Diagnostic> {
     std::str::from_utf8(bytes).map(str::to_owned).map_err(|e| {
         let (before, rest) = bytes.split_at(e.valid_up_to());
         let before = String::from_utf8_lossy(before);
@@ -95,26 +95,26 @@ fn decode_utf16_text(bytes: &[u8], is_big_endian: bool) -> Result<String, Diagno
         if is_big_endian { u16::from_be_bytes(pair) } else { u16::from_le_bytes(pair) }
     };
     let mut text = String::new();
-    for letter in char::decode_utf16(bytes.chunks(2).map(unit)) {
-        let Ok(letter) = letter else {
+    for character in char::decode_utf16(bytes.chunks(2).map(unit)) {
+        let Ok(character) = character else {
             return Err(Diagnostic::at(&text, text.len(), "invalid UTF-16; save the file as UTF-8".into()));
         };
-        text.push(letter);
+        text.push(character);
     }
     Ok(text)
 }
 
 /// Locates the encoding name in the XML declaration.
-fn declaration(bytes: &[u8]) -> Option<Range<usize>> {
+fn encoding_name_range(bytes: &[u8]) -> Option<Range<usize>> {
     let start = if bytes.starts_with("\u{feff}".as_bytes()) { 3 } else { 0 };
     let head = bytes.get(start..bytes.len().min(start + DECLARATION_BYTES_MAX))?;
     let head: Cow<'_, str> = head.iter().map(|&b| if b.is_ascii() { char::from(b) } else { '?' }).collect();
     let end = head.strip_prefix("<?xml").and_then(|_| head.find("?>"))?;
-    let word = head.get(..end)?.find("encoding")? + "encoding".len();
-    let rest = head.get(word..end)?;
+    let after_keyword = head.get(..end)?.find("encoding")? + "encoding".len();
+    let rest = head.get(after_keyword..end)?;
     let open = rest.find(['"', '\''])?;
     let quote = rest.get(open..=open)?;
-    let name = word + open + 1;
+    let name = after_keyword + open + 1;
     let length = head.get(name..end)?.find(quote)?;
     Some(start + name..start + name + length)
 }
@@ -122,7 +122,7 @@ fn declaration(bytes: &[u8]) -> Option<Range<usize>> {
 /// Returns `text` with its declared encoding changed to UTF-8.
 fn with_utf8_declaration(text: &str) -> String {
     let mut text = text.to_owned();
-    if let Some(at) = declaration(text.as_bytes()) {
+    if let Some(at) = encoding_name_range(text.as_bytes()) {
         text.replace_range(at, "UTF-8");
     }
     text

@@ -88,11 +88,11 @@ pub enum AgentInputError {
 /// passed as `nodename` unless `parameters` sets that.
 pub fn input(parameters: &Parameters, action: FenceAction, node: &str) -> Result<String, AgentInputError> {
     let action = action.to_string();
-    let own = parameters.iter().map(|(name, value)| (name.as_str(), value.as_str()));
-    let own = own.filter(|(name, _)| !["action", "option", "nodename"].contains(name));
+    let passed = parameters.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+    let passed = passed.filter(|(name, _)| !["action", "option", "nodename"].contains(name));
     let node = parameters.get("nodename").map_or(node, String::as_str);
     let mut out = String::new();
-    for (name, value) in own.chain([("nodename", node), ("action", action.as_str())]) {
+    for (name, value) in passed.chain([("nodename", node), ("action", action.as_str())]) {
         if !is_name(name) {
             return Err(AgentInputError::Name(name.to_owned()));
         }
@@ -190,7 +190,7 @@ pub struct FenceAgentParameter {
     pub short: String,
     /// The deprecated name that this parameter replaces.
     pub obsoletes: Option<String>,
-    /// Whether this parameter is such a deprecated name.
+    /// Whether this parameter is a deprecated name for another one.
     pub deprecated: bool,
 }
 
@@ -220,46 +220,50 @@ impl FenceAgentMetadata {
         }
         let list = |section, item| children_named(root, section).flat_map(move |s| children_named(s, item));
         Ok(FenceAgentMetadata {
-            name: value(root, "name"),
-            short: value(root, "shortdesc"),
+            name: attribute_or_empty(root, "name"),
+            short: attribute_or_empty(root, "shortdesc"),
             long: child_text(root, "longdesc"),
             parameters: list("parameters", "parameter").map(parameter).collect(),
             actions: list("actions", "action").map(action).collect(),
         })
     }
 
-    fn has(&self, action: &str) -> bool {
+    fn has_action(&self, action: &str) -> bool {
         self.actions.iter().any(|a| a.name.eq_ignore_ascii_case(action))
     }
 
     /// Whether the agent cuts off a node's storage access instead of its power. Such agents have no reboot action
-    /// (FenceAgentAPI.md). The node unfences itself when it returns.
+    /// (FenceAgentAPI.md). The node unfences itself when it rejoins.
     pub fn is_fabric_agent(&self) -> bool {
-        self.has("off") && !self.has("reboot")
+        self.has_action("off") && !self.has_action("reboot")
     }
 
     /// Whether the agent controls power. Fabric agents must not have a `reboot` action.
     pub fn can_reboot(&self) -> bool {
-        self.has("reboot")
+        self.has_action("reboot")
     }
 
-    /// Whether the agent does fabric fencing: it cuts a node off and must later unfence it. An agent without `on` does neither.
-    /// For example, fence_kdump only detects that a node has crashed.
+    /// Like [`Self::is_fabric_agent`], but also requires an `on` action for unfencing. This excludes agents such as fence_kdump,
+    /// which only detects that a node has crashed.
     pub fn is_fabric(&self) -> bool {
-        self.is_fabric_agent() && self.has("on")
+        self.is_fabric_agent() && self.has_action("on")
     }
 
     /// Returns the required parameters that `given` lacks.
     pub fn missing<'a>(&'a self, given: &Parameters) -> Vec<&'a str> {
         let is_satisfied = |p: &FenceAgentParameter| {
-            let old = p.obsoletes.as_ref().is_some_and(|old| given.contains_key(old));
-            p.name == "action" || p.deprecated || p.default.is_some() || given.contains_key(&p.name) || old
+            let has_old_name = p.obsoletes.as_ref().is_some_and(|old| given.contains_key(old));
+            p.name == "action"
+                || p.deprecated
+                || p.default.is_some()
+                || given.contains_key(&p.name)
+                || has_old_name
         };
         self.parameters.iter().filter(|p| p.required && !is_satisfied(p)).map(|p| p.name.as_str()).collect()
     }
 }
 
-fn value(node: Node, name: &str) -> String {
+fn attribute_or_empty(node: Node, name: &str) -> String {
     node.attribute(name).unwrap_or_default().to_owned()
 }
 
@@ -276,14 +280,14 @@ fn parameter(node: Node) -> FenceAgentParameter {
     let content = children_named(node, "content").next();
     let of_content = |name| content.and_then(|c| c.attribute(name)).map(str::to_owned);
     FenceAgentParameter {
-        name: value(node, "name"),
+        name: attribute_or_empty(node, "name"),
         required: is_true(node, "required"),
         kind: of_content("type").unwrap_or_else(|| "string".into()),
         default: of_content("default"),
         options: content
             .into_iter()
             .flat_map(|c| children_named(c, "option"))
-            .map(|o| value(o, "value"))
+            .map(|o| attribute_or_empty(o, "value"))
             .collect(),
         short: child_text(node, "shortdesc"),
         obsoletes: node.attribute("obsoletes").map(str::to_owned),
@@ -293,7 +297,7 @@ fn parameter(node: Node) -> FenceAgentParameter {
 
 fn action(node: Node) -> AgentAction {
     AgentAction {
-        name: value(node, "name"),
+        name: attribute_or_empty(node, "name"),
         on_target: is_true(node, "on_target"),
         automatic: is_true(node, "automatic"),
     }

@@ -12,7 +12,7 @@ use crate::fence_request::{
 use crate::xml::{children_named, open};
 use crate::{ClusterConf, ClusterNode, Diagnostic, MethodDevice, Parameters, read};
 
-/// Attributes that are either not passed to agents or passed to every agent.
+/// Attributes that an agent's metadata need not list, because they are passed either to no agent or to every agent.
 const GENERIC_ATTRIBUTES: [&str; 7] = ["name", "agent", "action", "option", "delay", "nodename", "timeout"];
 /// Parameter names of RHEL 5 agents, and their current equivalents.
 const LEGACY_PARAMETER_NAMES: [(&str, &str); 4] =
@@ -30,10 +30,10 @@ pub enum AgentProbe {
 }
 
 /// Checks a node's fence methods and unfence devices.
-pub(crate) fn node(diagnostics: &mut Diagnostics, xml: Xml, node: &ClusterNode, conf: &ClusterConf) {
+pub(crate) fn check_node(diagnostics: &mut Diagnostics, xml: Xml, node: &ClusterNode, conf: &ClusterConf) {
     let mut names = BTreeSet::new();
     let methods = children_named(xml, "fence").flat_map(|f| children_named(f, "method"));
-    for (method, read) in methods.zip(&node.methods) {
+    for (method, parsed) in methods.zip(&node.methods) {
         let name = method.attribute("name").unwrap_or_default();
         if !names.insert(name) {
             diagnostics.problem(
@@ -44,13 +44,19 @@ pub(crate) fn node(diagnostics: &mut Diagnostics, xml: Xml, node: &ClusterNode, 
         let devices: Vec<Xml> = children_named(method, "device").collect();
         if devices.is_empty() {
             diagnostics.warn(start(method), "a method without a device can never fence");
-        } else if devices.iter().all(|d| action(*d, conf).is_some_and(|a| is_non_fencing_action(&a))) {
+        } else if devices
+            .iter()
+            .all(|d| configured_action(*d, conf).is_some_and(|a| is_non_fencing_action(&a)))
+        {
             diagnostics.problem(start(method), "no action in this method turns the node off");
         }
-        devices.iter().zip(&read.devices).for_each(|(xml, read)| device(diagnostics, *xml, read, conf));
+        devices
+            .iter()
+            .zip(&parsed.devices)
+            .for_each(|(xml, parsed)| check_device(diagnostics, *xml, parsed, conf));
     }
     let unfence_devices = children_named(xml, "unfence").flat_map(|u| children_named(u, "device"));
-    unfence_devices.zip(&node.unfence).for_each(|(xml, read)| device(diagnostics, xml, read, conf));
+    unfence_devices.zip(&node.unfence).for_each(|(xml, parsed)| check_device(diagnostics, xml, parsed, conf));
     for device in node.methods.iter().flat_map(|method| &method.devices) {
         if let Err(error) = conf.check_key(node, device) {
             diagnostics.warn(start(xml), format!("this device can never fence: {error}"));
@@ -62,8 +68,8 @@ pub(crate) fn node(diagnostics: &mut Diagnostics, xml: Xml, node: &ClusterNode, 
     });
 }
 
-/// Warns about devices that cut the node off but are missing from its `<unfence>` section. `fabric_agent` returns the agent's name for a
-/// device that cuts nodes off.
+/// Warns about fabric devices that fence the node but are missing from its `<unfence>` section. `fabric_agent` returns the
+/// agent's name for a fabric device, and `None` for any other.
 fn warn_missing_unfence(
     diagnostics: &mut Diagnostics,
     xml: Xml,
@@ -90,10 +96,10 @@ fn warn_missing_unfence(
 }
 
 /// Returns the action that is configured for the device, if any.
-fn action(device: Xml, conf: &ClusterConf) -> Option<String> {
-    let own = device.attribute("action").or_else(|| device.attribute("option"));
+fn configured_action(device: Xml, conf: &ClusterConf) -> Option<String> {
+    let of_entry = device.attribute("action").or_else(|| device.attribute("option"));
     let of_device = || conf.devices.get(device.attribute("name")?)?.get("action").map(String::as_str);
-    own.or_else(of_device).map(str::to_ascii_lowercase)
+    of_entry.or_else(of_device).map(str::to_ascii_lowercase)
 }
 
 /// Whether `action` leaves the node's power and storage access intact.
@@ -104,7 +110,7 @@ fn is_non_fencing_action(action: &str) -> bool {
     )
 }
 
-fn device(diagnostics: &mut Diagnostics, xml: Xml, device: &MethodDevice, conf: &ClusterConf) {
+fn check_device(diagnostics: &mut Diagnostics, xml: Xml, device: &MethodDevice, conf: &ClusterConf) {
     if conf.devices.contains_key(&device.name) {
         if let Err(error) = conf.request(device) {
             diagnostics.warn(start(xml), format!("this device can never fence: {error}"));
@@ -119,7 +125,7 @@ fn device(diagnostics: &mut Diagnostics, xml: Xml, device: &MethodDevice, conf: 
 }
 
 /// Reports fence devices that no node uses.
-pub(crate) fn unused(diagnostics: &mut Diagnostics, root: Xml, conf: &ClusterConf) {
+pub(crate) fn note_unused_devices(diagnostics: &mut Diagnostics, root: Xml, conf: &ClusterConf) {
     let of_methods =
         conf.nodes.iter().flat_map(|n| n.methods.iter().flat_map(|m| &m.devices).chain(&n.unfence));
     let used: BTreeSet<&str> = of_methods.map(|d| d.name.as_str()).collect();
@@ -158,8 +164,8 @@ pub(crate) fn warn_manual_only_fencing(diagnostics: &mut Diagnostics, section: X
 /// Checks the fence parameters in `text` against the agents' metadata, and reports unknown and missing ones. Calls `probe_agent` once
 /// for each fence device.
 pub fn check_agents(text: &str, mut probe_agent: impl FnMut(&Parameters) -> AgentProbe) -> Vec<Diagnostic> {
-    let (Ok(reading), Ok(document)) = (read(text), open(text)) else { return Vec::new() };
-    let (conf, root, mut diagnostics) = (reading.conf, document.root_element(), Diagnostics::default());
+    let (Ok(parsed), Ok(document)) = (read(text), open(text)) else { return Vec::new() };
+    let (conf, root, mut diagnostics) = (parsed.conf, document.root_element(), Diagnostics::default());
     let mut devices: BTreeMap<String, AgentProbe> = BTreeMap::new();
     for xml in children_named(root, "fencedevices").flat_map(|s| children_named(s, "fencedevice")) {
         let device = MethodDevice {
@@ -212,11 +218,11 @@ pub fn check_agents(text: &str, mut probe_agent: impl FnMut(&Parameters) -> Agen
     diagnostics.finish(text).map_or_else(|problems| problems, |(_, warnings)| warnings)
 }
 
-/// Returns a note for each fence device that will leave a fenced node off, because neither its agent nor `text` says whether it controls
-/// power. Calls `probe_agent` only for devices whose kind is not declared.
+/// Returns a note for each fence device if neither its agent nor `text` says whether it controls power. A node that such a device
+/// fences is not turned on again. Calls `probe_agent` only for devices whose kind is not declared.
 pub fn unknown_agents(text: &str, mut probe_agent: impl FnMut(&Parameters) -> AgentProbe) -> Vec<Diagnostic> {
-    let (Ok(reading), Ok(document)) = (read(text), open(text)) else { return Vec::new() };
-    let (conf, mut diagnostics) = (reading.conf, Diagnostics::default());
+    let (Ok(parsed), Ok(document)) = (read(text), open(text)) else { return Vec::new() };
+    let (conf, mut diagnostics) = (parsed.conf, Diagnostics::default());
     for xml in
         children_named(document.root_element(), "fencedevices").flat_map(|s| children_named(s, "fencedevice"))
     {
@@ -247,10 +253,15 @@ pub fn unknown_agents(text: &str, mut probe_agent: impl FnMut(&Parameters) -> Ag
 }
 
 /// Warns about attributes of an element that its agent does not accept.
-fn warn_unknown_parameters(diagnostics: &mut Diagnostics, xml: Xml, name: &str, agent: &FenceAgentMetadata) {
+fn warn_unknown_parameters(
+    diagnostics: &mut Diagnostics,
+    xml: Xml,
+    name: &str,
+    metadata: &FenceAgentMetadata,
+) {
     // The fence agent library accepts both `-` and `_`.
-    let same = |p: &FenceAgentParameter, name: &str| p.name.replace('-', "_") == name.replace('-', "_");
-    let accepts = |name: &str| agent.parameters.iter().any(|p| same(p, name));
+    let is_named = |p: &FenceAgentParameter, name: &str| p.name.replace('-', "_") == name.replace('-', "_");
+    let accepts = |name: &str| metadata.parameters.iter().any(|p| is_named(p, name));
     for a in xml.attributes().filter(|a| !GENERIC_ATTRIBUTES.contains(&a.name()) && !accepts(a.name())) {
         let current_name = LEGACY_PARAMETER_NAMES
             .iter()
@@ -258,7 +269,7 @@ fn warn_unknown_parameters(diagnostics: &mut Diagnostics, xml: Xml, name: &str, 
             .map(|(_, new)| new);
         let hint = match current_name {
             Some(new) => format!("; it is now called {new}"),
-            None => diagnostics.hint(a.name(), agent.parameters.iter().map(|p| p.name.as_str())),
+            None => diagnostics.hint(a.name(), metadata.parameters.iter().map(|p| p.name.as_str())),
         };
         diagnostics.warn(a.range().start, format!("{name} has no parameter {}{hint}", quote_value(a.name())));
     }

@@ -63,7 +63,7 @@ const STORAGE_FENCE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Agent parameters, in seconds, whose values are added to [`AGENT_TIMEOUT`].
 const TIMEOUT_PARAMETERS: [&str; 5] =
     ["timeout", "power_wait", "power_timeout", "login_timeout", "shell_timeout"];
-/// The cap on that extra time, which is more than any device needs.
+/// The maximum time that [`TIMEOUT_PARAMETERS`] can add, in seconds. It is more than any device needs.
 const EXTRA_TIMEOUT_MAX_S: u32 = 3600;
 
 /// A request to a fence device, with its parameters resolved.
@@ -84,9 +84,10 @@ pub struct FenceDeviceRequest {
 /// How a device fences a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FenceKind {
-    /// It powers the node off, so it may be turned on again.
+    /// The device powers the node off, so it is safe to turn the node on again.
     Power,
-    /// It cuts the node off. The node may still be running, so only the node itself may turn the device on again.
+    /// The device cuts off the node's storage access. The node may still be running, so only the node itself may turn the device
+    /// on again.
     Fabric,
 }
 
@@ -99,8 +100,8 @@ pub fn agent_name(parameters: &Parameters) -> &str {
 /// Whether `agent` is a plain name or an absolute path.
 pub fn is_valid_agent_name(agent: &str) -> bool {
     let name = agent.rsplit('/').next().unwrap_or_default();
-    let plain = !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || "_-.".contains(c));
-    plain && !name.starts_with('.') && (name == agent || agent.starts_with('/')) && !agent.contains("/../")
+    let is_plain = !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || "_-.".contains(c));
+    is_plain && !name.starts_with('.') && (name == agent || agent.starts_with('/')) && !agent.contains("/../")
 }
 
 /// Whether `agent` cuts off a node's storage access instead of its power.
@@ -109,8 +110,8 @@ pub fn is_storage_fence_agent(agent: &str) -> bool {
         || BUILT_IN.iter().any(|built_in| built_in.is_storage_fencing && built_in.name == agent)
 }
 
-/// Whether `agent` is a standard path, as in an RHCS file, of an agent that is built into the daemon.
-fn is_built_in(agent: &str) -> bool {
+/// Whether `agent` is the path of a built-in agent in one of [`AGENT_DIRS`], as RHCS files write it.
+fn is_built_in_path(agent: &str) -> bool {
     let Some((dir, name)) = agent.rsplit_once('/') else { return false };
     AGENT_DIRS.contains(&dir) && BUILT_IN.iter().any(|built_in| built_in.name == name)
 }
@@ -121,7 +122,7 @@ fn seconds(text: &str) -> Option<u32> {
 
 impl ClusterConf {
     /// Whether a node is always powered off before its peer takes over. With `two_node`, a node gains quorum only by fencing the
-    /// other one. If every method powers off its victim, a node that is still running has not been taken over, so it need not
+    /// other one. If every method powers off its victim, a running node knows that its peer has not taken over, so it need not
     /// stop anything. Storage, fabric and manual fencing may leave the victim running.
     ///
     /// This check uses only the agents' names. Before a node fences, it verifies that the agent's metadata does not describe a
@@ -147,15 +148,15 @@ impl ClusterConf {
             .then_some(FenceKind::Power)
     }
 
-    /// Returns the agents that power off `node`, if each of its methods has one. The result is based on their names, so their
-    /// metadata must confirm it.
+    /// Returns the agents that power off `node`, if each of its methods has such an agent. Only the agents' names are checked, so
+    /// the caller must confirm the result with their metadata.
     pub fn assumed_power_agents(&self, node: &ClusterNode) -> Option<Vec<String>> {
         let of_method = |method: &Method| -> Vec<String> {
             method.devices.iter().filter_map(|device| self.assumed_power_agent(device)).collect()
         };
         let methods: Vec<Vec<String>> = node.methods.iter().map(of_method).collect();
-        let has_switches = !methods.is_empty() && methods.iter().all(|agents| !agents.is_empty());
-        (has_switches && node.unfence.is_empty()).then(|| methods.concat())
+        let all_control_power = !methods.is_empty() && methods.iter().all(|agents| !agents.is_empty());
+        (all_control_power && node.unfence.is_empty()).then(|| methods.concat())
     }
 
     /// The agent of `device`, unless its name shows that it does not control power.
@@ -177,7 +178,7 @@ impl ClusterConf {
         if !is_valid_agent_name(agent) {
             return Err(FenceDeviceError::InvalidAgent(agent.into()));
         }
-        if is_built_in(agent) {
+        if is_built_in_path(agent) {
             all.insert("agent".into(), agent_name(&all).to_owned());
         }
         Ok(all)
@@ -208,19 +209,19 @@ impl ClusterConf {
         };
         // Leave non-numeric values for the agent to reject.
         let times = TIMEOUT_PARAMETERS.iter().filter_map(|time| seconds(parameters.get(*time)?));
-        let more = times.fold(0, u32::saturating_add).min(EXTRA_TIMEOUT_MAX_S);
-        let more = Duration::from_secs(more.into());
+        let extra_timeout = times.fold(0, u32::saturating_add).min(EXTRA_TIMEOUT_MAX_S);
+        let extra_timeout = Duration::from_secs(extra_timeout.into());
         let limit = if agent_name(&parameters) == STORAGE_AGENT {
             STORAGE_FENCE_TIMEOUT
         } else {
-            AGENT_TIMEOUT + more
+            AGENT_TIMEOUT + extra_timeout
         };
         Ok(FenceDeviceRequest {
             parameters,
             action,
             delay: Duration::from_secs(delay.into()),
             limit,
-            configured_extra_timeout: more,
+            configured_extra_timeout: extra_timeout,
         })
     }
 }

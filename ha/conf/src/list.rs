@@ -37,10 +37,10 @@ pub fn list_nodes(text: &str, verbose: bool) -> Result<String, EditError> {
         if !verbose {
             continue;
         }
-        if let Some(other) = children_named(node, "altname").next() {
-            let _ = write!(out, " altname name={}", other.attribute("name").unwrap_or_default());
-            let more = properties(other, "", &[]);
-            out += if more.is_empty() { "\n" } else { &more };
+        if let Some(altname) = children_named(node, "altname").next() {
+            let _ = write!(out, " altname name={}", altname.attribute("name").unwrap_or_default());
+            let altname_properties = properties(altname, "", &[]);
+            out += if altname_properties.is_empty() { "\n" } else { &altname_properties };
         }
         out += &properties(node, "  Node properties: ", &["votes", "nodeid"]);
         out += &device.map_or(String::new(), |d| properties(d, "  Fence properties: ", &["agent"]));

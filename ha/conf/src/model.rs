@@ -82,8 +82,8 @@ pub struct Cman {
     /// Milliseconds.
     pub last_man_standing_window: Option<u32>,
     pub auto_tie_breaker: bool,
-    /// Whether quorum is recalculated from the remaining votes after a node is fenced, as published guides show. A Plinth
-    /// extension, on by default.
+    /// Whether quorum is recalculated from the remaining votes after a node is fenced, which is the behavior that published
+    /// guides describe. A Plinth extension, on by default.
     pub lower_after_fence: Option<bool>,
     pub port: Option<u16>,
     /// Overrides the ID that is derived from the cluster name.
@@ -111,17 +111,17 @@ impl Timers {
         self.deadtime.or(self.token).unwrap_or(TOKEN_DEFAULT_MS).max(1)
     }
 
-    /// The longest heartbeat interval that is used, so that three heartbeats may be lost.
+    /// The upper limit for the heartbeat interval. It allows three heartbeats to be lost before a node is declared dead.
     pub fn keepalive_max(&self) -> u32 {
         (self.dead_after() / 4).max(1)
     }
 
-    /// Returns a message if `keepalive` exceeds that longest interval.
+    /// Returns a message if `keepalive` exceeds [`Timers::keepalive_max`].
     pub fn keepalive_warning(&self) -> Option<String> {
-        let (dead, max_interval) = (self.dead_after(), self.keepalive_max());
+        let (dead_after, max_interval) = (self.dead_after(), self.keepalive_max());
         let keepalive = self.keepalive.filter(|&keepalive| keepalive > max_interval)?;
         Some(format!(
-            "keepalive is {keepalive} ms, but a node is declared dead after {dead} ms; heartbeats are sent every {max_interval} ms instead, to \
+            "keepalive is {keepalive} ms, but a node is declared dead after {dead_after} ms; heartbeats are sent every {max_interval} ms instead, to \
              tolerate the loss of some"
         ))
     }
@@ -172,7 +172,7 @@ pub struct Quorumd {
     pub tko_up: u32,
     /// `@upgrade_wait`: intervals with a sufficient score before a node bids to be master.
     pub upgrade_wait: u32,
-    /// `@master_wait`: intervals that a bid waits for the others' votes.
+    /// `@master_wait`: intervals for which a node that bids to be master waits for the other nodes' votes.
     pub master_wait: u32,
     /// `@votes`. Defaults to the number of nodes minus one ([`ClusterConf::device_votes`]).
     pub votes: Option<u32>,
@@ -263,8 +263,8 @@ pub struct Heuristic {
 }
 
 impl Heuristic {
-    /// Returns the default `interval` and `tko`: as many attempts as fit in `tolerance_s`, the number of seconds for which the
-    /// quorum disk tolerates a node that does not write (qdisk(5), 3.2).
+    /// Returns the default `interval` and `tko`, which allow as many attempts as fit in `tolerance_s` seconds. That is how long a
+    /// node may go without writing to the quorum disk (qdisk(5), 3.2).
     pub(crate) fn timed(tolerance_s: u32) -> (u32, u32) {
         let interval = match tolerance_s {
             0..=4 => 1,
@@ -297,10 +297,11 @@ pub fn is_same_host(one: &str, other: &str) -> bool {
     if is_address(one) || is_address(other) {
         return one == other;
     }
-    let [(one, domain), (other, others)] =
+    let [(one, domain), (other, other_domain)] =
         [one, other].map(|name| name.split_once('.').unwrap_or((name, "")));
-    let fits = domain.is_empty() || others.is_empty() || domain.eq_ignore_ascii_case(others);
-    one.eq_ignore_ascii_case(other) && fits
+    let domains_match =
+        domain.is_empty() || other_domain.is_empty() || domain.eq_ignore_ascii_case(other_domain);
+    one.eq_ignore_ascii_case(other) && domains_match
 }
 
 impl ClusterConf {

@@ -1,5 +1,5 @@
-//! Parses cluster.conf. Names are checked against the schema, values as they are read, and their combination by the `validate`
-//! module.
+//! Parses cluster.conf. Names are checked against the schema, and each value is checked as it is read. The `validate` module then
+//! checks combinations of settings.
 
 use std::collections::BTreeSet;
 
@@ -45,14 +45,14 @@ pub fn read(text: &str) -> Result<ParsedConf, Vec<Diagnostic>> {
             format!("the root element is {}; expected cluster", quote_value(root.tag_name().name()));
         return Err(vec![Diagnostic::at(text, start(root), message)]);
     }
-    check(&mut diagnostics, root, &CLUSTER);
+    check_schema(&mut diagnostics, root, &CLUSTER);
     let conf = cluster(&mut diagnostics, root, text);
     validate::check(&mut diagnostics, root, &conf);
     diagnostics.finish(text).map(|(notes, warnings)| ParsedConf { conf, notes, warnings })
 }
 
 /// Checks all element and attribute names in `node` against the schema. Recurses no deeper than the schema.
-fn check(diagnostics: &mut Diagnostics, node: Xml, schema: &ElementSchema) {
+fn check_schema(diagnostics: &mut Diagnostics, node: Xml, schema: &ElementSchema) {
     let element_name = schema.name;
     if matches!(schema.rule, ElementRule::Delegated | ElementRule::Unused(_)) {
         return;
@@ -96,7 +96,7 @@ fn check(diagnostics: &mut Diagnostics, node: Xml, schema: &ElementSchema) {
             continue;
         }
         let name = child.tag_name().name();
-        let Some(inner) = schema.children.iter().find(|c| c.name == name) else {
+        let Some(child_schema) = schema.children.iter().find(|c| c.name == name) else {
             let hint = diagnostics.hint(name, schema.children.iter().map(|c| c.name));
             diagnostics.problem(
                 start(child),
@@ -104,13 +104,13 @@ fn check(diagnostics: &mut Diagnostics, node: Xml, schema: &ElementSchema) {
             );
             continue;
         };
-        match inner.rule {
-            ElementRule::AtMostOnce | ElementRule::Delegated if !seen.insert((inner.name, "")) => {
+        match child_schema.rule {
+            ElementRule::AtMostOnce | ElementRule::Delegated if !seen.insert((child_schema.name, "")) => {
                 diagnostics
                     .problem(start(child), format!("duplicate {name} element; merge it into the first one"));
             }
             ElementRule::Merged => {
-                for a in child.attributes().filter(|a| !seen.insert((inner.name, a.name()))) {
+                for a in child.attributes().filter(|a| !seen.insert((child_schema.name, a.name()))) {
                     let message =
                         format!("duplicate attribute {}: another {name} element already sets it", a.name());
                     diagnostics.problem(a.range().start, message);
@@ -121,7 +121,7 @@ fn check(diagnostics: &mut Diagnostics, node: Xml, schema: &ElementSchema) {
             }
             _ => {}
         }
-        check(diagnostics, child, inner);
+        check_schema(diagnostics, child, child_schema);
     }
 }
 
@@ -146,11 +146,11 @@ fn cluster(diagnostics: &mut Diagnostics, root: Xml, text: &str) -> ClusterConf 
     }
     for device in section("fencedevices").into_iter().flat_map(|s| children_named(s, "fencedevice")) {
         diagnostics.required(device, "agent");
-        let read = fence_device(diagnostics, device);
-        if conf.devices.insert(read.name.clone(), read.parameters).is_some() && !read.name.is_empty() {
+        let parsed = fence_device(diagnostics, device);
+        if conf.devices.insert(parsed.name.clone(), parsed.parameters).is_some() && !parsed.name.is_empty() {
             diagnostics.problem(
                 attribute_offset(device, "name"),
-                format!("duplicate fencedevice {}", quote_value(&read.name)),
+                format!("duplicate fencedevice {}", quote_value(&parsed.name)),
             );
         }
     }
@@ -163,19 +163,19 @@ fn cluster(diagnostics: &mut Diagnostics, root: Xml, text: &str) -> ClusterConf 
 }
 
 fn cman(diagnostics: &mut Diagnostics, root: Xml) -> Cman {
-    let of = |name| child_with_attribute(root, "cman", name);
-    if let Some((cman, which)) =
-        of("auto_tie_breaker_node").map(|c| (c, c.attribute("auto_tie_breaker_node").unwrap_or_default()))
+    let element_with = |name| child_with_attribute(root, "cman", name);
+    if let Some((cman, which)) = element_with("auto_tie_breaker_node")
+        .map(|c| (c, c.attribute("auto_tie_breaker_node").unwrap_or_default()))
         && which != "lowest"
     {
         let message = format!("auto_tie_breaker_node is {}; only lowest is supported", quote_value(which));
         diagnostics.problem(attribute_offset(cman, "auto_tie_breaker_node"), message);
     }
-    let mut number = |name, max| of(name).and_then(|c| diagnostics.number(c, name, 1..=max));
+    let mut number = |name, max| element_with(name).and_then(|c| diagnostics.number(c, name, 1..=max));
     let (port, id) = (number("port", u16::MAX.into()), number("cluster_id", u16::MAX.into()));
     let expected_votes = number("expected_votes", NUMBER_MAX);
     let last_man_standing_window = number("last_man_standing_window", NUMBER_MAX);
-    let mut flag = |name| of(name).and_then(|c| diagnostics.flag(c, name));
+    let mut flag = |name| element_with(name).and_then(|c| diagnostics.flag(c, name));
     Cman {
         expected_votes,
         two_node: flag("two_node").unwrap_or_default(),
@@ -209,13 +209,14 @@ fn timers(diagnostics: &mut Diagnostics, root: Xml) -> Timers {
 
 fn fence_daemon(diagnostics: &mut Diagnostics, root: Xml) -> FenceDaemon {
     let default = FenceDaemon::default();
-    let of = |name| child_with_attribute(root, "fence_daemon", name);
-    let mut seconds = |name| of(name).and_then(|d| diagnostics.number(d, name, 0..=NUMBER_MAX));
-    let is_forever = of("post_join_delay").is_some_and(|d| d.attribute("post_join_delay") == Some("-1"));
+    let element_with = |name| child_with_attribute(root, "fence_daemon", name);
+    let mut seconds = |name| element_with(name).and_then(|d| diagnostics.number(d, name, 0..=NUMBER_MAX));
+    let is_forever =
+        element_with("post_join_delay").is_some_and(|d| d.attribute("post_join_delay") == Some("-1"));
     let post_join_delay = if is_forever { Some(FenceDaemon::FOREVER) } else { seconds("post_join_delay") };
     let post_fail_delay = seconds("post_fail_delay").unwrap_or(default.post_fail_delay);
     let override_time = seconds("override_time").unwrap_or(default.override_time);
-    let mut flag = |name| of(name).and_then(|d| diagnostics.flag(d, name)).unwrap_or_default();
+    let mut flag = |name| element_with(name).and_then(|d| diagnostics.flag(d, name)).unwrap_or_default();
     FenceDaemon {
         post_join_delay: post_join_delay.unwrap_or(default.post_join_delay),
         post_fail_delay,
@@ -232,22 +233,22 @@ fn cluster_node(diagnostics: &mut Diagnostics, node: Xml) -> ClusterNode {
             "clusternode requires nodeid=\"...\", a permanent number of 1 or more; `ccs_tool addnodeids` assigns them",
         );
     }
-    let mut read = ClusterNode::new(
+    let mut parsed = ClusterNode::new(
         diagnostics.number(node, "nodeid", 1..=NUMBER_MAX).unwrap_or_default(),
         diagnostics.required(node, "name").unwrap_or_default(),
     );
-    read.votes = diagnostics.number(node, "votes", 0..=VOTES_MAX).unwrap_or(1);
+    parsed.votes = diagnostics.number(node, "votes", 0..=VOTES_MAX).unwrap_or(1);
     for name in children_named(node, "altname") {
-        read.alternatives.extend(diagnostics.required(name, "name").map(str::to_owned));
+        parsed.alternatives.extend(diagnostics.required(name, "name").map(str::to_owned));
     }
     for method in children_named(node, "fence").next().into_iter().flat_map(|f| children_named(f, "method")) {
         let name = diagnostics.required(method, "name").unwrap_or_default().to_owned();
         let devices = children_named(method, "device").map(|d| fence_device(diagnostics, d)).collect();
-        read.methods.push(Method { name, devices });
+        parsed.methods.push(Method { name, devices });
     }
     let unfence = children_named(node, "unfence").next();
-    read.unfence = unfence.into_iter().flat_map(elements).map(|d| fence_device(diagnostics, d)).collect();
-    read
+    parsed.unfence = unfence.into_iter().flat_map(elements).map(|d| fence_device(diagnostics, d)).collect();
+    parsed
 }
 
 /// Parses a `fencedevice` or `device`. Values must not contain newlines, because the agent reads its parameters line by line.
@@ -285,13 +286,15 @@ fn quorumd(diagnostics: &mut Diagnostics, disk: Xml, token_ms: u32, nodes: usize
     };
     let tko_up = intervals("tko_up", defaults.tko_up, 2, INTERVALS_MAX - 1);
     let upgrade_wait = intervals("upgrade_wait", defaults.upgrade_wait, 1, INTERVALS_MAX);
-    let after = tko_up + 1;
-    let master_wait = intervals("master_wait", defaults.master_wait.max(after), after, INTERVALS_MAX);
+    let master_wait_min = tko_up + 1;
+    let master_wait =
+        intervals("master_wait", defaults.master_wait.max(master_wait_min), master_wait_min, INTERVALS_MAX);
     // qdisk(5): master_wins defaults to on only for two nodes with no heuristics and no explicit disk votes.
-    let simple = nodes == 2 && heuristics.is_empty();
-    let alone = simple && votes.is_none() && disk.attribute("witness").is_none();
+    let is_pair_without_heuristics = nodes == 2 && heuristics.is_empty();
+    let master_wins_by_default =
+        is_pair_without_heuristics && votes.is_none() && disk.attribute("witness").is_none();
     let master_wins = diagnostics.flag(disk, "master_wins");
-    if master_wins == Some(true) && !simple {
+    if master_wins == Some(true) && !is_pair_without_heuristics {
         let message = "master_wins has no effect: it applies only to two nodes without heuristics, and only the master's partition gets the \
                  votes anyway";
         diagnostics.note(attribute_offset(disk, "master_wins"), message);
@@ -305,7 +308,7 @@ fn quorumd(diagnostics: &mut Diagnostics, disk: Xml, token_ms: u32, nodes: usize
         label: diagnostics.optional(disk, "label").map(str::to_owned),
         device: diagnostics.optional(disk, "device").map(str::to_owned),
         witness: diagnostics.optional(disk, "witness").map(str::to_owned),
-        master_wins: master_wins.map_or(alone, |wins| wins && simple),
+        master_wins: master_wins.map_or(master_wins_by_default, |wins| wins && is_pair_without_heuristics),
         allow_kill: diagnostics.flag(disk, "allow_kill").unwrap_or(true),
         reboot: diagnostics.flag(disk, "reboot").unwrap_or(true),
         heuristics,
@@ -313,7 +316,7 @@ fn quorumd(diagnostics: &mut Diagnostics, disk: Xml, token_ms: u32, nodes: usize
     }
 }
 
-/// Parses a heuristic. `tolerance_s` is the number of seconds for which the quorum disk tolerates a node that does not write.
+/// Parses a heuristic. `tolerance_s` is how many seconds a node may go without writing to the quorum disk.
 fn heuristic(diagnostics: &mut Diagnostics, node: Xml, tolerance_s: u32) -> Heuristic {
     let (interval, tko) = Heuristic::timed(tolerance_s);
     Heuristic {

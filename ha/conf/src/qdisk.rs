@@ -105,9 +105,9 @@ fn encode_block(layout: Layout, view: u64, written_s: u64, data: &[u8]) -> Vec<u
     block.extend((data.len() as u32).to_le_bytes());
     block.extend(view.to_le_bytes());
     block.extend(written_s.to_le_bytes());
-    let sum = crc32(&block).to_le_bytes();
+    let header_crc = crc32(&block).to_le_bytes();
     if let Some(field) = block.get_mut(4..8) {
-        field.copy_from_slice(&sum);
+        field.copy_from_slice(&header_crc);
     }
     block.extend(data);
     block.resize(layout.sector(), 0);
@@ -121,15 +121,15 @@ fn decode_block(block: &[u8]) -> Result<(u64, FieldReader<'_>), BlockError> {
         return Err(BlockError::Blank);
     }
     let mut fields = FieldReader(shared);
-    let (magic, sum) = (fields.le32()?, fields.le32()?);
-    let (data_sum, length) = (fields.le32()?, fields.le32()?);
+    let (magic, header_crc) = (fields.le32()?, fields.le32()?);
+    let (data_crc, length) = (fields.le32()?, fields.le32()?);
     let view = u64::from_le_bytes(fields.take()?);
     let (head, tail) = shared.split_at(8);
-    if crc32(&[&head[..4], &[0; 4], tail].concat()) != sum || magic != SHARED_MAGIC {
+    if crc32(&[&head[..4], &[0; 4], tail].concat()) != header_crc || magic != SHARED_MAGIC {
         return Err(BlockError::Header);
     }
     let data = usize::try_from(length).ok().and_then(|length| data.get(..length)).ok_or(BlockError::Data)?;
-    if crc32(data) != data_sum {
+    if crc32(data) != data_crc {
         return Err(BlockError::Data);
     }
     Ok((view, FieldReader(data)))
@@ -356,7 +356,7 @@ pub struct StatusBlock {
     pub writes: u64,
     /// The node's state.
     pub state: SlotState,
-    /// Flags: 1 for a message, 2 for a bid, 4 for a vote.
+    /// Flag bits: 1 for a message, 2 for a bid, 4 for a vote.
     pub flags: u16,
     /// The node's heuristic score.
     pub score: u16,
@@ -434,7 +434,7 @@ impl StatusBlock {
         }
         let updated_by = NodeId(data.be32()?);
         let written_s = data.be64()?;
-        let of = NodeId(data.be32()?);
+        let owner = NodeId(data.be32()?);
         data.be32()?;
         let [state, _] = data.take()?;
         let state = SlotState::ALL
@@ -449,8 +449,8 @@ impl StatusBlock {
             *ElectionMessage::ALL.get(usize::from(data.be16()?)).ok_or(BlockError::UnexpectedContent)?;
         let (sequence, argument) = (data.be16()?, data.be32()?);
         let (online, members) = (u64::from_le_bytes(data.take()?), u64::from_le_bytes(data.take()?));
-        if of != node {
-            return Err(BlockError::OtherNode(of));
+        if owner != node {
+            return Err(BlockError::OtherNode(owner));
         }
         Ok(StatusBlock {
             node,
@@ -506,19 +506,24 @@ pub enum SlotLiveness {
     New,
 }
 
-/// Compares a slot with its last intact content.
-pub fn slot_liveness(before: Option<&StatusBlock>, now: &Result<StatusBlock, BlockError>) -> SlotLiveness {
-    let Ok(now) = now else { return SlotLiveness::NoHeartbeat };
-    match before {
+/// Compares the `current` read of a slot with the `previous` intact one.
+pub fn slot_liveness(
+    previous: Option<&StatusBlock>,
+    current: &Result<StatusBlock, BlockError>,
+) -> SlotLiveness {
+    let Ok(current) = current else { return SlotLiveness::NoHeartbeat };
+    match previous {
         None => SlotLiveness::New,
         // A stale slot from an earlier incarnation has reappeared.
-        Some(before) if before.incarnation > now.incarnation && before.written_s >= now.written_s => {
+        Some(previous)
+            if previous.incarnation > current.incarnation && previous.written_s >= current.written_s =>
+        {
             SlotLiveness::NoHeartbeat
         }
-        Some(before) if before.incarnation != now.incarnation => SlotLiveness::New,
+        Some(previous) if previous.incarnation != current.incarnation => SlotLiveness::New,
         // A node that evicts another also writes the victim's slot.
-        Some(_) if now.updated_by != now.node => SlotLiveness::NoHeartbeat,
-        Some(before) if (now.writes, now.written_s) > (before.writes, before.written_s) => {
+        Some(_) if current.updated_by != current.node => SlotLiveness::NoHeartbeat,
+        Some(previous) if (current.writes, current.written_s) > (previous.writes, previous.written_s) => {
             SlotLiveness::Alive
         }
         Some(_) => SlotLiveness::NoHeartbeat,

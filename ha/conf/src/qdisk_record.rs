@@ -57,10 +57,10 @@ impl QdiskRecord {
     pub fn find(block: &[u8], disk_created_s: u64) -> Option<(QdiskRecord, bool)> {
         let read = |second: bool| {
             let start = FIRST_RECORD_OFFSET + usize::from(second) * RECORD_BYTES;
-            let memory = QdiskRecord::read(block.get(start..start + RECORD_BYTES)?)?;
-            (memory.disk_created_s == disk_created_s).then_some((memory, second))
+            let record = QdiskRecord::read(block.get(start..start + RECORD_BYTES)?)?;
+            (record.disk_created_s == disk_created_s).then_some((record, second))
         };
-        [read(false), read(true)].into_iter().flatten().max_by_key(|(m, _)| m.order)
+        [read(false), read(true)].into_iter().flatten().max_by_key(|(record, _)| record.order)
     }
 
     fn read(area: &[u8]) -> Option<QdiskRecord> {
@@ -85,7 +85,7 @@ impl QdiskRecord {
 mod tests {
     use super::*;
 
-    fn memory(order: u64) -> QdiskRecord {
+    fn record(order: u64) -> QdiskRecord {
         QdiskRecord { disk_created_s: 7, order, bytes: vec![order as u8; 100] }
     }
 
@@ -93,13 +93,13 @@ mod tests {
     fn newer_record_wins_and_torn_record_is_ignored() {
         let mut block = vec![0; BLOCK_BYTES];
         assert_eq!(QdiskRecord::find(&block, 7), None);
-        memory(1).write_to(&mut block, false);
-        memory(2).write_to(&mut block, true);
-        assert_eq!(QdiskRecord::find(&block, 7), Some((memory(2), true)));
+        record(1).write_to(&mut block, false);
+        record(2).write_to(&mut block, true);
+        assert_eq!(QdiskRecord::find(&block, 7), Some((record(2), true)));
         assert_eq!(QdiskRecord::find(&block, 8), None, "a record of another disk is ignored");
         block[2304 + 50] ^= 1;
-        assert_eq!(QdiskRecord::find(&block, 7), Some((memory(1), false)));
-        let mut longest = QdiskRecord { bytes: vec![9; RECORD_PAYLOAD_MAX], ..memory(3) };
+        assert_eq!(QdiskRecord::find(&block, 7), Some((record(1), false)));
+        let mut longest = QdiskRecord { bytes: vec![9; RECORD_PAYLOAD_MAX], ..record(3) };
         longest.write_to(&mut block, true);
         assert_eq!(QdiskRecord::find(&block, 7), Some((longest.clone(), true)));
         longest.bytes.push(9);

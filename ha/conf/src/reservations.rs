@@ -1,4 +1,5 @@
-//! The keys of `fence_scsi`. Removing a key that is not registered succeeds, so a fence with the wrong key would leave its victim writing.
+//! Checks the reservation keys of `fence_scsi`. Removing a key that is not registered succeeds, so a fence with the wrong key
+//! would report success although the victim can still write.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +19,7 @@ pub fn reserved_disks(parameters: &Parameters) -> Vec<&str> {
 pub struct ReservationKeys(BTreeMap<String, ReservationKey>);
 
 impl ReservationKeys {
-    /// Whether `next` would fence `node` with a different key from those that it has registered.
+    /// Whether the configuration `next` would fence `node` with a key other than those that the node has registered.
     pub fn fence_key_differs(&self, next: &ClusterConf, node: NodeId) -> bool {
         let Some(node) = next.node(node) else { return false };
         let mut keys = next.keys_by_device(node.unfence.iter());
@@ -27,7 +28,7 @@ impl ReservationKeys {
         }
         keys.iter().any(|(name, key)| match self.0.get(name) {
             Some(registered) => registered != key,
-            // The device may be a known one under another name.
+            // The device may have been renamed.
             None => self.0.values().any(|registered| registered != key),
         })
     }
@@ -61,11 +62,12 @@ impl ClusterConf {
         let keys_of = |node: &ClusterNode| {
             // A node stays registered if its devices are removed from cluster.conf.
             let devices = node.unfence.iter().chain(node.methods.iter().flat_map(|method| &method.devices));
-            let given = |key| match key {
+            let explicit_key = |key| match key {
                 ReservationKey::Default { .. } => None,
                 ReservationKey::Explicit(digits) => Some(digits),
             };
-            let mut keys: BTreeSet<_> = devices.filter_map(|device| self.key(device)).map(given).collect();
+            let mut keys: BTreeSet<_> =
+                devices.filter_map(|device| self.key(device)).map(explicit_key).collect();
             if keys.is_empty() {
                 keys.insert(None);
             }
@@ -105,7 +107,7 @@ impl ClusterConf {
         self.request(device)
     }
 
-    /// Checks that the key that `device` removes is the one that `node` registers, and that no other node registers it.
+    /// Checks that `node`, and no other node, registers the key that `device` removes.
     pub(crate) fn check_key(
         &self,
         node: &ClusterNode,
@@ -116,13 +118,13 @@ impl ClusterConf {
         if !registered.is_empty() && !registered.contains(&key) {
             return Err(FenceDeviceError::KeyMismatch { device: name.clone(), node: node.name.clone() });
         }
-        let shares_it = |other: &&ClusterNode| {
-            let mut own = other.unfence.iter().filter(|own| own.name == *name);
+        let shares_key = |other: &&ClusterNode| {
+            let mut entries = other.unfence.iter().filter(|entry| entry.name == *name);
             other.id != node.id
                 && matches!(key, ReservationKey::Explicit(_))
-                && own.any(|own| self.key(own).as_ref() == Some(&key))
+                && entries.any(|entry| self.key(entry).as_ref() == Some(&key))
         };
-        match self.nodes.iter().find(shares_it) {
+        match self.nodes.iter().find(shares_key) {
             Some(other) => Err(FenceDeviceError::SharedKey {
                 device: name.clone(),
                 node: node.name.clone(),
@@ -132,11 +134,11 @@ impl ClusterConf {
         }
     }
 
-    /// Returns the keys that `node` registers through the device `name`. If it does not unfence with that device, returns its
-    /// keys for all others.
+    /// Returns the keys that `node` registers through the device `name`. If that device is not in the node's `unfence` section,
+    /// returns the keys of all devices that are.
     fn registered_keys(&self, node: &ClusterNode, name: &str) -> Vec<ReservationKey> {
-        let uses_it = node.unfence.iter().any(|device| device.name == name);
-        let devices = node.unfence.iter().filter(|device| !uses_it || device.name == name);
+        let unfences_with_device = node.unfence.iter().any(|device| device.name == name);
+        let devices = node.unfence.iter().filter(|device| !unfences_with_device || device.name == name);
         devices.filter_map(|device| self.key(device)).collect()
     }
 

@@ -1,5 +1,6 @@
 //! The elements and attributes of cluster.conf, based on RHCS's cluster.rng, cman(5), qdisk(5), fenced(8) and corosync.conf(5).
-//! Lists those that Plinth reads, and those that occur in real files but have no effect, with the reason.
+//! The schema covers the settings that Plinth reads. It also covers those that occur in real files but have no effect, and gives
+//! the reason for each.
 
 /// The schema of one kind of element.
 pub(crate) struct ElementSchema {
@@ -51,12 +52,12 @@ const KEY_NOTE: &str = "all messages are encrypted with the cluster key (`plinth
 const TOTEM_NOTE: &str = "there is no token ring to tune";
 const LINKS_NOTE: &str = "all addresses of a node are used, and a failed one is avoided automatically";
 const IO_TIMEOUT_NOTE: &str = "a node that does not write in time is evicted by the others";
-const PLOCKS_NOTE: &str = "locking is built into the node daemon";
+const LOCKING_NOTE: &str = "locking is built into the node daemon";
 const LOG_NOTE: &str = "the node daemon has a single log";
 const PORT_NOTE: &str = "all messages use cman's port";
 
-static DLM: ElementSchema = unused("dlm", PLOCKS_NOTE);
-static GFS_CONTROLD: ElementSchema = unused("gfs_controld", PLOCKS_NOTE);
+static DLM: ElementSchema = unused("dlm", LOCKING_NOTE);
+static GFS_CONTROLD: ElementSchema = unused("gfs_controld", LOCKING_NOTE);
 static LOGGING: ElementSchema = unused("logging", LOG_NOTE);
 static GROUP: ElementSchema = unused("group", PROCESS_NOTE);
 static CLVMD: ElementSchema = unused("clvmd", PROCESS_NOTE);

@@ -1,5 +1,5 @@
-//! Checks that span several settings of a cluster.conf: contradictions, dangling references, and settings that would give quorum
-//! to two partitions at once, or never to any.
+//! Validates combinations of settings in a cluster.conf. Finds contradictions, dangling references, and settings that would give
+//! quorum to two partitions at once, or never to any.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,30 +21,30 @@ const HEURISTICS_MAX: usize = 10;
 
 pub(crate) fn check(diagnostics: &mut Diagnostics, root: Xml, conf: &ClusterConf) {
     let section = |name| children_named(root, name).next();
-    name(diagnostics, root, &conf.name);
+    check_cluster_name(diagnostics, root, &conf.name);
     match section("clusternodes") {
-        Some(nodes) => cluster_nodes(diagnostics, nodes, conf),
+        Some(nodes) => check_nodes(diagnostics, nodes, conf),
         None => diagnostics
             .problem(start(root), "cluster requires clusternodes, with a clusternode for each node"),
     }
-    fence_devices::unused(diagnostics, root, conf);
-    votes(diagnostics, root, conf);
-    two_nodes(diagnostics, root, conf);
+    fence_devices::note_unused_devices(diagnostics, root, conf);
+    check_expected_votes(diagnostics, root, conf);
+    check_two_node(diagnostics, root, conf);
     check_quorum_options(diagnostics, root, conf);
-    if let (Some(disk), Some(read)) = (section("quorumd"), &conf.quorumd) {
-        if read.witness.is_some() {
-            witness(diagnostics, disk, conf, read);
+    if let (Some(disk), Some(quorumd)) = (section("quorumd"), &conf.quorumd) {
+        if quorumd.witness.is_some() {
+            check_witness(diagnostics, disk, conf, quorumd);
         } else {
-            quorum_disk(diagnostics, disk, conf, read);
-            timings(diagnostics, root, disk, conf, read);
+            check_quorum_disk(diagnostics, disk, conf, quorumd);
+            check_quorum_disk_timings(diagnostics, root, disk, conf, quorumd);
         }
     }
     if let Some(heartbeat) = section("heartbeat") {
-        heartbeats(diagnostics, heartbeat, conf);
+        check_heartbeat(diagnostics, heartbeat, conf);
     }
 }
 
-fn name(diagnostics: &mut Diagnostics, root: Xml, name: &str) {
+fn check_cluster_name(diagnostics: &mut Diagnostics, root: Xml, name: &str) {
     let at = attribute_offset(root, "name");
     if name.len() > NAME_BYTES_MAX {
         diagnostics.problem(
@@ -60,7 +60,7 @@ fn name(diagnostics: &mut Diagnostics, root: Xml, name: &str) {
     }
 }
 
-fn cluster_nodes(diagnostics: &mut Diagnostics, section: Xml, conf: &ClusterConf) {
+fn check_nodes(diagnostics: &mut Diagnostics, section: Xml, conf: &ClusterConf) {
     let nodes: Vec<Xml> = children_named(section, "clusternode").collect();
     if nodes.is_empty() {
         diagnostics.problem(start(section), "a cluster requires at least one clusternode");
@@ -91,7 +91,7 @@ fn cluster_nodes(diagnostics: &mut Diagnostics, section: Xml, conf: &ClusterConf
                 diagnostics.problem(at, format!("duplicate node name or address {}", quote_value(name)));
             }
         }
-        fence_devices::node(diagnostics, *xml, node, conf);
+        fence_devices::check_node(diagnostics, *xml, node, conf);
     }
 }
 
@@ -101,30 +101,30 @@ fn section_attribute_offset(root: Xml, section: &str, name: &str) -> usize {
 }
 
 /// Checks `expected_votes`. Too few would let both halves of a cluster continue, and too many would make quorum impossible.
-fn votes(diagnostics: &mut Diagnostics, root: Xml, conf: &ClusterConf) {
+fn check_expected_votes(diagnostics: &mut Diagnostics, root: Xml, conf: &ClusterConf) {
     let Some(expected) = conf.cman.expected_votes.filter(|_| !conf.cman.two_node) else { return };
     if diagnostics.is_any_invalid(&["votes"]) {
         return;
     }
-    let (at, all) = (section_attribute_offset(root, "cman", "expected_votes"), conf.all_votes());
+    let (at, total) = (section_attribute_offset(root, "cman", "expected_votes"), conf.all_votes());
     let disk = if conf.quorumd.is_some() { " and quorumd" } else { "" };
-    if expected < all {
+    if expected < total {
         let message = format!(
-            "expected_votes has no effect: it is {expected}, but the nodes{disk} have {all} votes, and all are expected; with fewer, \
+            "expected_votes has no effect: it is {expected}, but the nodes{disk} have {total} votes, and all are expected; with fewer, \
              two partitions could have quorum at the same time"
         );
         diagnostics.note(at, message);
-    } else if expected / 2 + 1 > all {
+    } else if expected / 2 + 1 > total {
         let message = format!(
-            "expected_votes is {expected}, but the nodes{disk} have only {all} in total, so the cluster could never have quorum; set \
-             it to {all}, or omit it"
+            "expected_votes is {expected}, but the nodes{disk} have only {total} in total, so the cluster could never have quorum; set \
+             it to {total}, or omit it"
         );
         diagnostics.problem(at, message);
     }
 }
 
 /// Checks `two_node`. See cman(5), Two node clusters; qdisk(5), 1.4; and votequorum(5), two_node.
-fn two_nodes(diagnostics: &mut Diagnostics, root: Xml, conf: &ClusterConf) {
+fn check_two_node(diagnostics: &mut Diagnostics, root: Xml, conf: &ClusterConf) {
     if !conf.cman.two_node {
         return;
     }
@@ -158,9 +158,9 @@ fn two_nodes(diagnostics: &mut Diagnostics, root: Xml, conf: &ClusterConf) {
 
 /// Checks which quorum options may be combined, according to votequorum(5).
 fn check_quorum_options(diagnostics: &mut Diagnostics, root: Xml, conf: &ClusterConf) {
-    let set = &conf.cman;
-    let odd = conf.nodes.len() % 2 == 1;
-    if set.last_man_standing {
+    let cman = &conf.cman;
+    let is_node_count_odd = conf.nodes.len() % 2 == 1;
+    if cman.last_man_standing {
         let at = section_attribute_offset(root, "cman", "last_man_standing");
         if conf.quorumd.is_some() {
             diagnostics.problem(at, "last_man_standing cannot be combined with quorumd");
@@ -168,22 +168,22 @@ fn check_quorum_options(diagnostics: &mut Diagnostics, root: Xml, conf: &Cluster
         if conf.nodes.windows(2).any(|pair| matches!(pair, [a, b] if a.votes != b.votes)) {
             diagnostics.problem(at, "last_man_standing requires all nodes to have the same number of votes");
         }
-        if set.auto_tie_breaker && odd {
+        if cman.auto_tie_breaker && is_node_count_odd {
             diagnostics.problem(
                 at,
                 "last_man_standing cannot be combined with auto_tie_breaker if the number of nodes is odd",
             );
         }
-    } else if set.last_man_standing_window.is_some() {
+    } else if cman.last_man_standing_window.is_some() {
         let at = section_attribute_offset(root, "cman", "last_man_standing_window");
         diagnostics.note(at, "last_man_standing_window has no effect: last_man_standing is off");
     }
-    if set.auto_tie_breaker {
+    if cman.auto_tie_breaker {
         let at = section_attribute_offset(root, "cman", "auto_tie_breaker");
         if conf.quorumd.is_some() {
             diagnostics.problem(at, "auto_tie_breaker cannot be combined with quorumd");
         }
-        if odd && set.wait_for_all != Some(true) && !set.last_man_standing {
+        if is_node_count_odd && cman.wait_for_all != Some(true) && !cman.last_man_standing {
             diagnostics
                 .problem(at, "auto_tie_breaker requires wait_for_all=\"1\" if the number of nodes is odd");
         }
@@ -191,8 +191,8 @@ fn check_quorum_options(diagnostics: &mut Diagnostics, root: Xml, conf: &Cluster
 }
 
 /// Checks the settings of a witness, which is a host outside the cluster that replaces the quorum disk.
-fn witness(diagnostics: &mut Diagnostics, section: Xml, conf: &ClusterConf, read: &Quorumd) {
-    let server = read.witness.as_deref().unwrap_or_default();
+fn check_witness(diagnostics: &mut Diagnostics, section: Xml, conf: &ClusterConf, quorumd: &Quorumd) {
+    let server = quorumd.witness.as_deref().unwrap_or_default();
     let at = attribute_offset(section, "witness");
     match crate::server(server) {
         None => {
@@ -224,20 +224,20 @@ fn witness(diagnostics: &mut Diagnostics, section: Xml, conf: &ClusterConf, read
             "heuristics apply only to a quorum disk, and cannot be combined with witness",
         );
     }
-    device_votes(diagnostics, section, conf, read);
+    check_device_votes(diagnostics, section, conf, quorumd);
 }
 
-/// Checks that the default for the device's votes, the number of nodes minus one, is applicable.
-fn device_votes(diagnostics: &mut Diagnostics, section: Xml, conf: &ClusterConf, read: &Quorumd) {
-    if read.votes.is_none() && conf.nodes.iter().any(|n| n.votes != 1) {
+/// Requires explicit `votes` unless every node has one vote, because the default is the number of nodes minus one.
+fn check_device_votes(diagnostics: &mut Diagnostics, section: Xml, conf: &ClusterConf, quorumd: &Quorumd) {
+    if quorumd.votes.is_none() && conf.nodes.iter().any(|n| n.votes != 1) {
         diagnostics.problem(start(section), "quorumd requires votes=\"...\" unless every node has one vote");
     }
 }
 
 /// Checks the quorum disk's settings. See qdisk(5), 1.4 and 3.1.
-fn quorum_disk(diagnostics: &mut Diagnostics, disk: Xml, conf: &ClusterConf, read: &Quorumd) {
+fn check_quorum_disk(diagnostics: &mut Diagnostics, disk: Xml, conf: &ClusterConf, quorumd: &Quorumd) {
     let at = |name| attribute_offset(disk, name);
-    match (&read.label, &read.device) {
+    match (&quorumd.label, &quorumd.device) {
         // The label wins, as in qdiskd. `ccs --setquorumd` and luci write both attributes.
         (Some(_), Some(_)) => {
             diagnostics.note(at("device"), "device has no effect: label identifies the disk");
@@ -248,7 +248,7 @@ fn quorum_disk(diagnostics: &mut Diagnostics, disk: Xml, conf: &ClusterConf, rea
         }
         _ => {}
     }
-    if read.label.as_ref().is_some_and(|l| l.len() > LABEL_BYTES_MAX) {
+    if quorumd.label.as_ref().is_some_and(|l| l.len() > LABEL_BYTES_MAX) {
         diagnostics.problem(at("label"), format!("label is longer than {LABEL_BYTES_MAX} bytes"));
     }
     if let Some(node) = conf.nodes.iter().find(|n| usize::try_from(n.id.0).is_ok_and(|id| id > SLOTS)) {
@@ -258,15 +258,15 @@ fn quorum_disk(diagnostics: &mut Diagnostics, disk: Xml, conf: &ClusterConf, rea
         );
         diagnostics.problem(start(disk), message);
     }
-    device_votes(diagnostics, disk, conf, read);
+    check_device_votes(diagnostics, disk, conf, quorumd);
     // Without heuristics, every node scores 1 out of 1.
-    let sum = read.heuristics.iter().fold(0u32, |sum, h| sum.saturating_add(h.score)).max(1);
-    if read.heuristics.len() > HEURISTICS_MAX {
+    let sum = quorumd.heuristics.iter().fold(0u32, |sum, h| sum.saturating_add(h.score)).max(1);
+    if quorumd.heuristics.len() > HEURISTICS_MAX {
         let message =
-            format!("too many heuristics ({}); the maximum is {HEURISTICS_MAX}", read.heuristics.len());
+            format!("too many heuristics ({}); the maximum is {HEURISTICS_MAX}", quorumd.heuristics.len());
         diagnostics.problem(start(disk), message);
     }
-    if read.min_score.is_some_and(|needed| needed > sum) && !diagnostics.is_any_invalid(&["score"]) {
+    if quorumd.min_score.is_some_and(|needed| needed > sum) && !diagnostics.is_any_invalid(&["score"]) {
         diagnostics.problem(
             at("min_score"),
             format!("no node can reach min_score: the highest possible score is {sum}"),
@@ -276,25 +276,31 @@ fn quorum_disk(diagnostics: &mut Diagnostics, disk: Xml, conf: &ClusterConf, rea
 
 /// Checks the timings of qdisk(5), 3.3.1. Plinth does not require a new master to be elected within the token timeout, because
 /// nodes that need the disk's votes wait for them.
-fn timings(diagnostics: &mut Diagnostics, root: Xml, disk: Xml, conf: &ClusterConf, read: &Quorumd) {
+fn check_quorum_disk_timings(
+    diagnostics: &mut Diagnostics,
+    root: Xml,
+    disk: Xml,
+    conf: &ClusterConf,
+    quorumd: &Quorumd,
+) {
     if diagnostics.is_any_invalid(&["interval", "tko", "tko_up", "upgrade_wait", "master_wait", "token"]) {
         return;
     }
-    for (name, value) in [("master_wait", read.master_wait), ("upgrade_wait", read.upgrade_wait)] {
-        if disk.attribute(name).is_some() && value > read.tko {
+    for (name, value) in [("master_wait", quorumd.master_wait), ("upgrade_wait", quorumd.upgrade_wait)] {
+        if disk.attribute(name).is_some() && value > quorumd.tko {
             let message = format!(
                 "{name} is {value}, which exceeds tko ({}); electing a new master takes that long",
-                read.tko
+                quorumd.tko
             );
             diagnostics.note(attribute_offset(disk, name), message);
         }
     }
     let Some(token) = conf.timers.token else { return };
-    if u64::from(token) <= read.recovery_ms() {
+    if u64::from(token) <= quorumd.recovery_ms() {
         let message = format!(
             "token is {token} ms, but the quorum disk needs up to {} ms to elect a new master; if the master fails, nodes that need \
              the disk's votes wait that long",
-            read.recovery_ms(),
+            quorumd.recovery_ms(),
         );
         diagnostics.note(section_attribute_offset(root, "totem", "token"), message);
     }
@@ -302,27 +308,29 @@ fn timings(diagnostics: &mut Diagnostics, root: Xml, disk: Xml, conf: &ClusterCo
 
 /// Checks the rules of Heartbeat's ha.cf: the warning about a late heartbeat must come before the node is declared dead, and
 /// `initdead` must be at least twice `deadtime`.
-fn heartbeats(diagnostics: &mut Diagnostics, heartbeat: Xml, conf: &ClusterConf) {
-    let t = &conf.timers;
-    let mut less = |name: &str, a: Option<u32>, than: &str, b: Option<u32>| {
+fn check_heartbeat(diagnostics: &mut Diagnostics, heartbeat: Xml, conf: &ClusterConf) {
+    let timers = &conf.timers;
+    let mut require_less = |name: &str, a: Option<u32>, other_name: &str, b: Option<u32>| {
         if let Some((a, b)) = a.zip(b).filter(|(a, b)| a >= b) {
-            let message = format!("{name} is {a} ms, but must be less than {than} ({b} ms)");
+            let message = format!("{name} is {a} ms, but must be less than {other_name} ({b} ms)");
             diagnostics.problem(attribute_offset(heartbeat, name), message);
         }
     };
-    less("keepalive", t.keepalive, "warntime", t.warntime);
-    less("keepalive", t.keepalive, "deadtime", t.deadtime);
-    less("warntime", t.warntime, "deadtime", t.deadtime);
-    if let Some(message) =
-        t.keepalive_warning().filter(|_| t.deadtime.is_none_or(|dead| t.keepalive < Some(dead)))
+    require_less("keepalive", timers.keepalive, "warntime", timers.warntime);
+    require_less("keepalive", timers.keepalive, "deadtime", timers.deadtime);
+    require_less("warntime", timers.warntime, "deadtime", timers.deadtime);
+    if let Some(message) = timers
+        .keepalive_warning()
+        .filter(|_| timers.deadtime.is_none_or(|dead| timers.keepalive < Some(dead)))
     {
         diagnostics.note(attribute_offset(heartbeat, "keepalive"), message);
     }
-    if let Some((dead, init)) = t.deadtime.zip(t.initdead).filter(|(dead, init)| *init / 2 < *dead) {
+    if let Some((dead, init)) = timers.deadtime.zip(timers.initdead).filter(|(dead, init)| *init / 2 < *dead)
+    {
         let message = format!("initdead is {init} ms, but must be at least twice deadtime ({dead} ms)");
         diagnostics.problem(attribute_offset(heartbeat, "initdead"), message);
     }
-    if t.token.is_some() && t.deadtime.is_some() {
+    if timers.token.is_some() && timers.deadtime.is_some() {
         let at = attribute_offset(heartbeat, "deadtime");
         diagnostics.problem(
             at,

@@ -12,20 +12,20 @@ pub fn write(conf: &ClusterConf) -> String {
     let mut out = "<?xml version=\"1.0\"?>\n".to_owned();
     let _ = writeln!(out, "<cluster name=\"{}\" config_version=\"{}\">", escape(&conf.name), conf.version);
     cman(&mut out, conf);
-    let t = &conf.timers;
+    let timers = &conf.timers;
     let ms = |time: Option<u32>| time.map(|t| format!("{t}ms"));
     element(
         &mut out,
         "totem",
-        &[("token", text(t.token)), ("consensus", text(t.consensus)), ("join", text(t.join))],
+        &[("token", text(timers.token)), ("consensus", text(timers.consensus)), ("join", text(timers.join))],
     );
-    let beats = [
-        ("keepalive", ms(t.keepalive)),
-        ("warntime", ms(t.warntime)),
-        ("deadtime", ms(t.deadtime)),
-        ("initdead", ms(t.initdead)),
+    let heartbeat = [
+        ("keepalive", ms(timers.keepalive)),
+        ("warntime", ms(timers.warntime)),
+        ("deadtime", ms(timers.deadtime)),
+        ("initdead", ms(timers.initdead)),
     ];
-    element(&mut out, "heartbeat", &beats);
+    element(&mut out, "heartbeat", &heartbeat);
     fence_daemon(&mut out, &conf.fence_daemon);
     if let Some(disk) = &conf.quorumd {
         quorumd(&mut out, disk);
@@ -67,18 +67,18 @@ fn element(out: &mut String, name: &str, all: &[(&str, Option<String>)]) {
 }
 
 fn cman(out: &mut String, conf: &ClusterConf) {
-    let set = &conf.cman;
+    let cman = &conf.cman;
     let on = |value: bool| flag(value.then_some(true));
     let attributes = format_set_attributes(&[
-        ("expected_votes", text(set.expected_votes)),
-        ("two_node", on(set.two_node)),
-        ("wait_for_all", flag(set.wait_for_all)),
-        ("last_man_standing", on(set.last_man_standing)),
-        ("last_man_standing_window", text(set.last_man_standing_window)),
-        ("auto_tie_breaker", on(set.auto_tie_breaker)),
-        ("lower_after_fence", flag(set.lower_after_fence)),
-        ("port", text(set.port)),
-        ("cluster_id", text(set.cluster_id)),
+        ("expected_votes", text(cman.expected_votes)),
+        ("two_node", on(cman.two_node)),
+        ("wait_for_all", flag(cman.wait_for_all)),
+        ("last_man_standing", on(cman.last_man_standing)),
+        ("last_man_standing_window", text(cman.last_man_standing_window)),
+        ("auto_tie_breaker", on(cman.auto_tie_breaker)),
+        ("lower_after_fence", flag(cman.lower_after_fence)),
+        ("port", text(cman.port)),
+        ("cluster_id", text(cman.cluster_id)),
     ]);
     match &conf.multicast {
         Some(address) => {

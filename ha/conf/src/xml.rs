@@ -33,11 +33,11 @@ pub(crate) fn open(text: &str) -> Result<Document<'_>, Diagnostic> {
         return Err(Diagnostic::at(text, at, format!("more than {NAMESPACES_MAX} namespaces")));
     }
     let options = ParsingOptions { nodes_limit: NODES_MAX, ..ParsingOptions::default() };
-    Document::parse_with_options(text, options).map_err(|e| explain(text, &e))
+    Document::parse_with_options(text, options).map_err(|e| to_diagnostic(text, &e))
 }
 
-/// Converts a parser error to a problem, separating the position from the message.
-fn explain(text: &str, error: &Error) -> Diagnostic {
+/// Converts a parser error to a diagnostic, separating the position from the message.
+fn to_diagnostic(text: &str, error: &Error) -> Diagnostic {
     let end = text.trim_end().len();
     match error {
         Error::DtdDetected => {

@@ -93,13 +93,13 @@ fn run(
     handler: AgentCommandFn,
     t: &mut Terminal<'_>,
 ) -> i32 {
-    let Some(given) = ParsedArgs::read(args, grammar, t) else { return EXIT_USAGE };
-    if given.has('h') {
+    let Some(parsed) = ParsedArgs::read(args, grammar, t) else { return EXIT_USAGE };
+    if parsed.has('h') {
         t.print(usage);
         return 0;
     }
-    let done = handler(&given, t);
-    t.finish(&args[0], done.map(|()| 0))
+    let result = handler(&parsed, t);
+    t.finish(&args[0], result.map(|()| 0))
 }
 
 pub fn crm_attribute(args: &[String], t: &mut Terminal<'_>) -> i32 {
@@ -119,7 +119,7 @@ pub fn crm_node(args: &[String], t: &mut Terminal<'_>) -> i32 {
     run(args, (&NODE_GRAMMAR, NODE_USAGE), node, t)
 }
 
-fn failed(e: &control::CallError) -> ExitError {
+fn to_exit_error(e: &control::CallError) -> ExitError {
     ExitError::new(if daemon_client::is_not_in_cluster(e) { EXIT_NOT_CONNECTED } else { 1 }, e.to_string())
 }
 
@@ -128,17 +128,17 @@ fn local_node_status(cluster: &ClusterStatus) -> Result<&NodeStatus, ExitError> 
     found.ok_or_else(|| ExitError::new(EXIT_NO_SUCH_OBJECT, "this node is not in cluster.conf"))
 }
 
-/// The name of the addressed resource, without its instance number.
-fn resource(given: &ParsedArgs, t: &Terminal<'_>) -> Result<String, ExitError> {
-    let named = given.option('n').and_then(|name| name.strip_prefix("master-"));
-    if !given.has('p') && named.is_none() {
-        let name = given.option('n').unwrap_or("this");
+/// The name of the resource that the command refers to, without its instance number.
+fn resource(parsed: &ParsedArgs, t: &Terminal<'_>) -> Result<String, ExitError> {
+    let named = parsed.option('n').and_then(|name| name.strip_prefix("master-"));
+    if !parsed.has('p') && named.is_none() {
+        let name = parsed.option('n').unwrap_or("this");
         return Err(ExitError::new(
             EXIT_UNIMPLEMENTED,
             format!("node attribute {name} is not supported; only --promotion is"),
         ));
     }
-    let all = [named, given.option('r'), given.option('p'), t.variable("OCF_RESOURCE_INSTANCE")];
+    let all = [named, parsed.option('r'), parsed.option('p'), t.variable("OCF_RESOURCE_INSTANCE")];
     let name = all.into_iter().flatten().find(|name| !name.is_empty());
     let name = name.ok_or_else(|| {
         ExitError::new(EXIT_USAGE, "no resource specified, and OCF_RESOURCE_INSTANCE is not set")
@@ -150,44 +150,45 @@ fn resource(given: &ParsedArgs, t: &Terminal<'_>) -> Result<String, ExitError> {
         .to_owned())
 }
 
-fn attribute(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+fn attribute(parsed: &ParsedArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     // Accept `-p RESOURCE` as two words, as GLib does.
-    let resource = match (&given.operands[..], given.option('p')) {
-        ([], _) => resource(given, t)?,
+    let resource = match (&parsed.operands[..], parsed.option('p')) {
+        ([], _) => resource(parsed, t)?,
         ([name], Some("")) => name.clone(),
         ([word, ..], _) => {
             return Err(ExitError::new(EXIT_USAGE, format!("unexpected argument '{word}'; see --help")));
         }
     };
-    if let Some(wanted) = given.option('N').or(given.option('U')) {
-        let cluster = daemon_client::cluster(&t.root).map_err(|e| failed(&e))?;
+    if let Some(requested_node) = parsed.option('N').or(parsed.option('U')) {
+        let cluster = daemon_client::cluster(&t.root).map_err(|e| to_exit_error(&e))?;
         let local_name = &local_node_status(&cluster)?.name;
-        if !base::text::same_name(local_name, wanted) {
+        if !base::text::same_name(local_name, requested_node) {
             return Err(ExitError::new(
                 EXIT_UNIMPLEMENTED,
                 format!(
-                    "cannot access the score of {wanted} from {local_name}; run the command on that node"
+                    "cannot access the score of {requested_node} from {local_name}; run the command on that node"
                 ),
             ));
         }
     }
-    let read = |word| {
+    let parse_score = |word| {
         Score::parse(word).ok_or_else(|| {
             ExitError::new(EXIT_USAGE, format!("invalid score '{word}': expected a number or INFINITY"))
         })
     };
-    let score = if given.has('D') { Some(Score::NEVER) } else { given.option('v').map(read).transpose()? };
-    let now: PromotionScore = tool::request::<ha_runner::operations::Score>(
+    let score =
+        if parsed.has('D') { Some(Score::NEVER) } else { parsed.option('v').map(parse_score).transpose()? };
+    let reply: PromotionScore = tool::request::<ha_runner::operations::Score>(
         &t.root,
         &PromotionScore { resource: resource.clone(), score },
         SHORT_REQUEST_TIMEOUT,
     )
-    .map_err(|e| failed(&e))?;
-    let value = now.score.filter(|score| *score != Score::NEVER).map(|score| score.to_string());
-    match value.as_deref().or(given.option('d')) {
-        _ if given.has(JSON) => t.json(&now)?,
+    .map_err(|e| to_exit_error(&e))?;
+    let value = reply.score.filter(|score| *score != Score::NEVER).map(|score| score.to_string());
+    match value.as_deref().or(parsed.option('d')) {
+        _ if parsed.has(JSON) => t.json(&reply)?,
         _ if score.is_some() => {}
-        Some(value) if given.has('q') || given.has('Q') => t.print(&format!("{value}\n")),
+        Some(value) if parsed.has('q') || parsed.has('Q') => t.print(&format!("{value}\n")),
         Some(value) => t.print(&format!("scope=status name=master-{resource} value={value}\n")),
         None => {
             return Err(ExitError::new(EXIT_NO_SUCH_OBJECT, format!("{resource} has no score on this node")));
@@ -196,13 +197,13 @@ fn attribute(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> 
     Ok(())
 }
 
-fn node(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+fn node(parsed: &ParsedArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     let query =
-        given.options.iter().rfind(|(letter, _)| *letter != JSON).filter(|_| given.operands.is_empty());
+        parsed.options.iter().rfind(|(letter, _)| *letter != JSON).filter(|_| parsed.operands.is_empty());
     let (letter, value) = query.ok_or_else(|| {
         ExitError::new(EXIT_USAGE, format!("expected one option and no other arguments\n{NODE_USAGE}"))
     })?;
-    let cluster = daemon_client::cluster(&t.root).map_err(|e| failed(&e))?;
+    let cluster = daemon_client::cluster(&t.root).map_err(|e| to_exit_error(&e))?;
     let is_member = |node: &NodeStatus| node.standing == NodeStanding::Member;
     let line = |node: &NodeStatus| {
         format!("{} {} {}", node.id.0, node.name, if is_member(node) { "member" } else { "lost" })
@@ -223,7 +224,7 @@ fn node(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
             ]
         }
     };
-    if given.has(JSON) {
+    if parsed.has(JSON) {
         return Ok(t.json(&all)?);
     }
     t.print(&format!("{}\n", all.join(if *letter == 'p' { " " } else { "\n" })));

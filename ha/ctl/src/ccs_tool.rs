@@ -154,7 +154,7 @@ The device is removed even if nodes still use it, but `update` rejects the file 
  -c --configfile    Name of configuration file (/etc/cluster/cluster.conf)
  --json             Print the whole configuration as JSON
 ",
-        run: |given, t| list(given, t, ha_conf::list_nodes),
+        run: |invocation, t| list(invocation, t, ha_conf::list_nodes),
     },
     CcsSubcommand {
         name: "lsfence",
@@ -164,7 +164,7 @@ The device is removed even if nodes still use it, but `update` rejects the file 
  -c --configfile    Name of configuration file (/etc/cluster/cluster.conf)
  --json             Print the whole configuration as JSON
 ",
-        run: |given, t| list(given, t, ha_conf::list_fences),
+        run: |invocation, t| list(invocation, t, ha_conf::list_fences),
     },
     CcsSubcommand {
         name: "update",
@@ -230,7 +230,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         return 1;
     };
     let args: Vec<String> = rest.into_iter().cloned().collect();
-    match parse_subcommand_args(&args, command, t).and_then(|given| (command.run)(&given, t)) {
+    match parse_subcommand_args(&args, command, t).and_then(|invocation| (command.run)(&invocation, t)) {
         Ok(()) => 0,
         Err(CcsToolError::Usage) => {
             t.print_stderr(&format!("Usage: ccs_tool {} {}", command.name, command.usage));
@@ -253,12 +253,12 @@ fn parse_subcommand_args(
     t: &mut Terminal<'_>,
 ) -> Result<SubcommandArgs, CcsToolError> {
     let parsed = parse(args, &OptionSpec { long: LONG_OPTIONS, ..OptionSpec::short(command.short) });
-    let mut line = tool::ParsedArgs { operands: parsed.operands, ..tool::ParsedArgs::default() };
+    let mut accepted = tool::ParsedArgs { operands: parsed.operands, ..tool::ParsedArgs::default() };
     for item in parsed.items {
         match item {
             // A subcommand accepts a long option only if it accepts the matching short option.
             ParsedOption::Option(letter, value) if letter == JSON || command.short.contains(letter) => {
-                line.options.push((letter, value.unwrap_or_default()));
+                accepted.options.push((letter, value.unwrap_or_default()));
             }
             ParsedOption::Option(..) => return Err(CcsToolError::Usage),
             ParsedOption::Invalid(message) => {
@@ -267,57 +267,58 @@ fn parse_subcommand_args(
             }
         }
     }
-    if line.has('h') {
+    if accepted.has('h') {
         return Err(CcsToolError::Usage);
     }
-    let config = line.option('c').map_or_else(|| t.root.join(CONFIG_PATH), PathBuf::from);
-    let output = line.option('o').map(str::to_owned);
-    Ok(SubcommandArgs { parsed: line, config, output })
+    let config = accepted.option('c').map_or_else(|| t.root.join(CONFIG_PATH), PathBuf::from);
+    let output = accepted.option('o').map(str::to_owned);
+    Ok(SubcommandArgs { parsed: accepted, config, output })
 }
 
 fn list(
-    given: &SubcommandArgs,
+    invocation: &SubcommandArgs,
     t: &mut Terminal<'_>,
-    text: fn(&str, bool) -> Result<String, EditError>,
+    format_listing: fn(&str, bool) -> Result<String, EditError>,
 ) -> Result<(), CcsToolError> {
-    let conf = read(&given.config)?;
-    if given.parsed.has(JSON) {
+    let conf = read(&invocation.config)?;
+    if invocation.parsed.has(JSON) {
         let conf = ha_conf::parse(&conf)
             .map_err(|p| CcsToolError::Prefixed(UpdateError::Problems(p).to_string()))?;
         return t.json(&conf).map_err(|e| CcsToolError::Prefixed(e.to_string()));
     }
-    let shown = text(&conf, given.parsed.has('v')).map_err(|e| from_edit_error(given, &e))?;
-    t.print(&shown);
+    let listing =
+        format_listing(&conf, invocation.parsed.has('v')).map_err(|e| from_edit_error(invocation, &e))?;
+    t.print(&listing);
     Ok(())
 }
 
-fn from_edit_error(given: &SubcommandArgs, e: &EditError) -> CcsToolError {
-    CcsToolError::Prefixed(e.message(&given.config.display().to_string()))
+fn from_edit_error(invocation: &SubcommandArgs, e: &EditError) -> CcsToolError {
+    CcsToolError::Prefixed(e.message(&invocation.config.display().to_string()))
 }
 
 /// Reads the file, applies `change`, and writes the result to the requested output.
 fn edit(
-    given: &SubcommandArgs,
+    invocation: &SubcommandArgs,
     t: &mut Terminal<'_>,
     change: impl FnOnce(&str) -> Result<String, EditError>,
 ) -> Result<(), CcsToolError> {
-    let _lock = lock(&given.config)?;
-    let text = read(&given.config)?;
-    let text = change(&text).map_err(|e| from_edit_error(given, &e))?;
-    match given.output.as_deref() {
+    let _lock = lock(&invocation.config)?;
+    let text = read(&invocation.config)?;
+    let text = change(&text).map_err(|e| from_edit_error(invocation, &e))?;
+    match invocation.output.as_deref() {
         Some("-") => t.print(&text),
         Some(path) => replace_with_backup(Path::new(path), &text)?,
         None => {
-            replace_with_backup(&given.config, &text)?;
-            remind_to_update(given, t);
+            replace_with_backup(&invocation.config, &text)?;
+            remind_to_update(invocation, t);
         }
     }
     Ok(())
 }
 
 /// Reminds the user to run `update`, because a running cluster does not reread the file.
-fn remind_to_update(given: &SubcommandArgs, t: &mut Terminal<'_>) {
-    if given.config == t.root.join(CONFIG_PATH)
+fn remind_to_update(invocation: &SubcommandArgs, t: &mut Terminal<'_>) {
+    if invocation.config == t.root.join(CONFIG_PATH)
         && let Ok(cluster) = cluster(&t.root)
     {
         t.print_stderr(&format!(
@@ -327,61 +328,61 @@ fn remind_to_update(given: &SubcommandArgs, t: &mut Terminal<'_>) {
     }
 }
 
-fn create(given: &SubcommandArgs, _: &mut Terminal<'_>) -> Result<(), CcsToolError> {
+fn create(invocation: &SubcommandArgs, _: &mut Terminal<'_>) -> Result<(), CcsToolError> {
     let skeleton = Skeleton {
-        name: given.operand(0)?.to_owned(),
-        two_node: given.parsed.has('2'),
-        nodes: given.number('n')?.unwrap_or(0),
-        agent: given.parsed.option('f').map(str::to_owned),
+        name: invocation.operand(0)?.to_owned(),
+        two_node: invocation.parsed.has('2'),
+        nodes: invocation.number('n')?.unwrap_or(0),
+        agent: invocation.parsed.option('f').map(str::to_owned),
     };
-    Ok(install(&given.config, &ha_conf::create(&skeleton)?)?)
+    Ok(install(&invocation.config, &ha_conf::create(&skeleton)?)?)
 }
 
-fn add_node(given: &SubcommandArgs, t: &mut Terminal<'_>) -> Result<(), CcsToolError> {
-    let name = given.operand(0)?.to_owned();
-    let parameters = given.parameters(1)?;
-    let device = given.parsed.option('f').map(str::to_owned);
+fn add_node(invocation: &SubcommandArgs, t: &mut Terminal<'_>) -> Result<(), CcsToolError> {
+    let name = invocation.operand(0)?.to_owned();
+    let parameters = invocation.parameters(1)?;
+    let device = invocation.parsed.option('f').map(str::to_owned);
     if device.is_none() && !parameters.is_empty() {
         return Err(CcsToolError::Prefixed("fence options require -f to name the fence device".into()));
     }
     let node = NewNode {
         name,
-        id: given.number('n')?.ok_or_else(|| CcsToolError::Prefixed("nodeid not specified\n".into()))?,
-        votes: given.number('v')?.unwrap_or(1),
-        alternative: given.parsed.option('a').map(str::to_owned),
+        id: invocation.number('n')?.ok_or_else(|| CcsToolError::Prefixed("nodeid not specified\n".into()))?,
+        votes: invocation.number('v')?.unwrap_or(1),
+        alternative: invocation.parsed.option('a').map(str::to_owned),
         fence: device.map(|d| (d, parameters)),
     };
-    edit(given, t, |text| ha_conf::add_node(text, &node))
+    edit(invocation, t, |text| ha_conf::add_node(text, &node))
 }
 
-fn add_node_ids(given: &SubcommandArgs, t: &mut Terminal<'_>) -> Result<(), CcsToolError> {
-    let first = given.number('n')?.unwrap_or(1);
+fn add_node_ids(invocation: &SubcommandArgs, t: &mut Terminal<'_>) -> Result<(), CcsToolError> {
+    let first = invocation.number('n')?.unwrap_or(1);
     let mut ids = Vec::new();
-    edit(given, t, |text| {
-        let (after, given) = ha_conf::add_node_ids(text, first)?;
-        ids = given;
+    edit(invocation, t, |text| {
+        let (after, assigned) = ha_conf::add_node_ids(text, first)?;
+        ids = assigned;
         Ok(after)
     })?;
-    let reported = ids.iter().filter(|_| given.parsed.has('v'));
+    let reported = ids.iter().filter(|_| invocation.parsed.has('v'));
     reported.for_each(|(name, id)| t.print_stderr(&format!("Node {name} now has id {id}\n")));
     Ok(())
 }
 
-fn delete_node(given: &SubcommandArgs, t: &mut Terminal<'_>) -> Result<(), CcsToolError> {
-    let name = given.operand(0)?;
-    edit(given, t, |text| ha_conf::delete_node(text, name))
+fn delete_node(invocation: &SubcommandArgs, t: &mut Terminal<'_>) -> Result<(), CcsToolError> {
+    let name = invocation.operand(0)?;
+    edit(invocation, t, |text| ha_conf::delete_node(text, name))
 }
 
-fn add_fence(given: &SubcommandArgs, t: &mut Terminal<'_>) -> Result<(), CcsToolError> {
-    let (name, agent) = (given.operand(0)?, given.operand(1)?);
-    let parameters = given.parameters(2)?;
-    edit(given, t, |text| ha_conf::add_fence(text, name, agent, &parameters))
+fn add_fence(invocation: &SubcommandArgs, t: &mut Terminal<'_>) -> Result<(), CcsToolError> {
+    let (name, agent) = (invocation.operand(0)?, invocation.operand(1)?);
+    let parameters = invocation.parameters(2)?;
+    edit(invocation, t, |text| ha_conf::add_fence(text, name, agent, &parameters))
 }
 
-fn delete_fence(given: &SubcommandArgs, t: &mut Terminal<'_>) -> Result<(), CcsToolError> {
-    let name = given.operand(0)?;
+fn delete_fence(invocation: &SubcommandArgs, t: &mut Terminal<'_>) -> Result<(), CcsToolError> {
+    let name = invocation.operand(0)?;
     let mut users = Vec::new();
-    edit(given, t, |text| {
+    edit(invocation, t, |text| {
         let after = ha_conf::delete_fence(text, name)?;
         users = ha_conf::fence_users(text, name);
         Ok(after)
@@ -395,9 +396,9 @@ fn delete_fence(given: &SubcommandArgs, t: &mut Terminal<'_>) -> Result<(), CcsT
     Ok(())
 }
 
-fn update(given: &SubcommandArgs, t: &mut Terminal<'_>) -> Result<(), CcsToolError> {
+fn update(invocation: &SubcommandArgs, t: &mut Terminal<'_>) -> Result<(), CcsToolError> {
     let installed = t.root.join(CONFIG_PATH);
-    let path = given.parsed.operands.first().map_or_else(|| installed.clone(), PathBuf::from);
+    let path = invocation.parsed.operands.first().map_or_else(|| installed.clone(), PathBuf::from);
     let failed =
         |reason: String| CcsToolError::Unprefixed(format!("{reason}\n\nFailed to update config file."));
     let text = read(&path).map_err(|e| failed(e.to_string()))?;
@@ -409,8 +410,8 @@ fn update(given: &SubcommandArgs, t: &mut Terminal<'_>) -> Result<(), CcsToolErr
         &ConfigureRequest { text: text.clone() },
         LONG_REQUEST_TIMEOUT,
     ) {
-        Ok(done) => {
-            print_report(&done, t);
+        Ok(reply) => {
+            print_report(&reply, t);
             Ok(())
         }
         Err(e) if is_not_in_cluster(&e) => update_locally(&installed, &path, &text, t),
@@ -423,10 +424,10 @@ fn update(given: &SubcommandArgs, t: &mut Terminal<'_>) -> Result<(), CcsToolErr
 }
 
 /// Reports that every member has the new configuration.
-pub fn print_report(done: &ConfigureReply, t: &mut Terminal<'_>) {
-    let ConfigureReply { from, to, deferred: later } = done;
+pub fn print_report(reply: &ConfigureReply, t: &mut Terminal<'_>) {
+    let ConfigureReply { from, to, deferred } = reply;
     t.print(&format!("Config file updated from version {from} to {to}\n\nUpdate complete.\n"));
-    later.iter().for_each(|line| t.print_stderr(&format!("Note: {line}\n")));
+    deferred.iter().for_each(|line| t.print_stderr(&format!("Note: {line}\n")));
 }
 
 /// Handles `update` when no cluster runs on this node: checks the file as the cluster would, and installs it locally.
@@ -440,10 +441,10 @@ fn update_locally(
         "this node is not in a cluster, so copy the file to the other nodes before you start them";
     create_directory(installed)?;
     let _lock = lock(installed)?;
-    let same = |a: &Path, b: &Path| {
+    let is_same_file = |a: &Path, b: &Path| {
         std::fs::canonicalize(a).ok().is_some_and(|a| std::fs::canonicalize(b).ok() == Some(a))
     };
-    if same(installed, path) {
+    if is_same_file(installed, path) {
         t.print_stderr(&format!("{}: valid; {copy_hint}\n", path.display()));
         return Ok(());
     }

@@ -36,18 +36,19 @@ const USAGE: &str = "usage: clustat <options>
 
 #[derive(Default)]
 struct ClustatOptions {
-    every: Option<u64>,
+    refresh_seconds: Option<u64>,
     member: Option<String>,
     service: Option<String>,
     long: bool,
     xml: bool,
     json: bool,
-    only: Option<char>,
+    /// `Q` or `I`, if one of these options selects a single query instead of the status display.
+    query_option: Option<char>,
 }
 
 /// Runs the command and returns its exit code.
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
-    let options = match read(args, t) {
+    let options = match parse_options(args, t) {
         Ok(options) => options,
         Err(code) => return code,
     };
@@ -59,7 +60,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
                 return 1;
             }
         };
-        match options.only {
+        match options.query_option {
             Some('Q') => return i32::from(!cluster.quorum.quorate),
             Some(_) => {
                 t.print(&format!("0x{:08x}\n", cluster.me.0));
@@ -67,12 +68,12 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
             }
             None => {}
         }
-        if options.every.is_some() {
+        if options.refresh_seconds.is_some() {
             // Move the cursor to the top left and clear the screen.
             t.print("\x1b[H\x1b[J");
         }
         let code = show(&options, &cluster, t);
-        let Some(seconds) = options.every else { return code };
+        let Some(seconds) = options.refresh_seconds else { return code };
         if t.out.flush().is_err() {
             return code;
         }
@@ -80,24 +81,24 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     }
 }
 
-fn read(args: &[String], t: &mut Terminal<'_>) -> Result<ClustatOptions, i32> {
+fn parse_options(args: &[String], t: &mut Terminal<'_>) -> Result<ClustatOptions, i32> {
     if args.iter().any(|a| a == "--help") {
         t.print(USAGE);
         return Err(0);
     }
-    let Some(given) = ParsedArgs::read(args, &OptionSpec::short("fIls:m:i:xvQh?"), t) else {
+    let Some(parsed) = ParsedArgs::read(args, &OptionSpec::short("fIls:m:i:xvQh?"), t) else {
         t.print(USAGE);
         return Err(1);
     };
     let mut options = ClustatOptions::default();
-    for (letter, value) in given.options {
+    for (letter, value) in parsed.options {
         match letter {
-            'i' => options.every = Some(value.parse().unwrap_or(1).max(1)),
+            'i' => options.refresh_seconds = Some(value.parse().unwrap_or(1).max(1)),
             'm' => options.member = Some(value),
             's' => options.service = Some(value),
             'l' => options.long = true,
             'x' => options.xml = true,
-            'Q' | 'I' => options.only = Some(letter),
+            'Q' | 'I' => options.query_option = Some(letter),
             'v' => {
                 t.print(&format!("clustat (plinth {})\n", env!("CARGO_PKG_VERSION")));
                 return Err(0);
@@ -110,7 +111,7 @@ fn read(args: &[String], t: &mut Terminal<'_>) -> Result<ClustatOptions, i32> {
             _ => {}
         }
     }
-    if options.xml && options.every.is_some() {
+    if options.xml && options.refresh_seconds.is_some() {
         t.print("Error: Options '-i' and '-x' are mutually exclusive\n");
         return Err(1);
     }
@@ -130,7 +131,7 @@ struct MemberRow<'a> {
     manager: bool,
 }
 
-fn node<'a>(c: &ClusterStatus, snapshot: &ServiceSnapshot, n: &'a NodeStatus) -> MemberRow<'a> {
+fn node_row<'a>(c: &ClusterStatus, snapshot: &ServiceSnapshot, n: &'a NodeStatus) -> MemberRow<'a> {
     let is_participating =
         snapshot.node(&n.name).is_some_and(|n| matches!(n.state, NodeState::Online | NodeState::Leaving));
     let up = n.standing == NodeStanding::Member;
@@ -145,7 +146,7 @@ fn node<'a>(c: &ClusterStatus, snapshot: &ServiceSnapshot, n: &'a NodeStatus) ->
     }
 }
 
-fn disk(d: &QuorumDeviceStatus) -> MemberRow<'_> {
+fn disk_row(d: &QuorumDeviceStatus) -> MemberRow<'_> {
     MemberRow {
         name: &d.device,
         id: 0,
@@ -158,7 +159,7 @@ fn disk(d: &QuorumDeviceStatus) -> MemberRow<'_> {
 }
 
 fn rows<'a>(c: &'a ClusterStatus, snapshot: &ServiceSnapshot) -> Vec<MemberRow<'a>> {
-    let all = c.nodes.iter().map(|n| node(c, snapshot, n)).chain(c.disk.iter().map(disk));
+    let all = c.nodes.iter().map(|n| node_row(c, snapshot, n)).chain(c.disk.iter().map(disk_row));
     // Omit nodes that are both offline and absent from cluster.conf.
     all.filter(|row| row.up || !row.estranged).collect()
 }
@@ -198,9 +199,10 @@ fn show(options: &ClustatOptions, cluster: &ClusterStatus, t: &mut Terminal<'_>)
             None => format!("clustat: unknown service {name:?}\n"),
         });
     }
-    let of_member = member.map(|_| rows.first().map_or(EXIT_UNKNOWN_NAME, |row| i32::from(!row.up)));
-    let of_service = service.map(|_| groups.first().map_or(EXIT_UNKNOWN_NAME, ClustatServiceRow::exit_code));
-    let code = of_member.filter(|code| *code != 0).or(of_service).unwrap_or(0);
+    let member_code = member.map(|_| rows.first().map_or(EXIT_UNKNOWN_NAME, |row| i32::from(!row.up)));
+    let service_code =
+        service.map(|_| groups.first().map_or(EXIT_UNKNOWN_NAME, ClustatServiceRow::exit_code));
+    let code = member_code.filter(|code| *code != 0).or(service_code).unwrap_or(0);
     if options.json {
         if snapshot.status.services.is_empty() {
             return t.json(cluster).map_or(1, |()| code);

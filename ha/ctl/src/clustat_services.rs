@@ -14,7 +14,7 @@ const NAME_WIDTH_MIN: usize = 30;
 const STATE_WIDTH: usize = 14;
 
 /// rgmanager's numeric code for a state.
-fn number(state: ServiceState) -> i32 {
+fn state_code(state: ServiceState) -> i32 {
     match state {
         ServiceState::Stopped => 110,
         ServiceState::Starting => 111,
@@ -45,7 +45,7 @@ impl<'a> ClustatServiceRow<'a> {
     pub fn exit_code(&self) -> i32 {
         match self.service_status.state {
             ServiceState::Starting | ServiceState::Started | ServiceState::Stopping => 0,
-            other => number(other),
+            other => state_code(other),
         }
     }
 
@@ -65,7 +65,7 @@ impl<'a> ClustatServiceRow<'a> {
     }
 
     fn last_owner(&self) -> String {
-        // An idle service that still has owners failed on those nodes, or was lost with them.
+        // An idle service that still has owners either failed on those nodes, or was running on them when they failed.
         let stale_owners = (self.is_idle() && !self.service_status.owners.is_empty())
             .then(|| self.service_status.owners.join(","));
         escape_unprintable(
@@ -86,8 +86,8 @@ impl<'a> ClustatServiceRow<'a> {
         let owner = if self.is_idle() { format!("({})", self.last_owner()) } else { self.owner() };
         let letters: String = self.flags.iter().map(|flag| flag.1).collect();
         let flags = if letters.is_empty() { letters } else { format!("[{letters}]") };
-        let (word, w) = (self.service_status.state.as_str(), STATE_WIDTH - flags.len());
-        [escape_unprintable(&self.service_status.name).into_owned(), owner, format!("{word:w$}{flags}")]
+        let (state, w) = (self.service_status.state.as_str(), STATE_WIDTH - flags.len());
+        [escape_unprintable(&self.service_status.name).into_owned(), owner, format!("{state:w$}{flags}")]
     }
 }
 
@@ -110,17 +110,17 @@ pub fn list(groups: &[ClustatServiceRow]) -> String {
 pub fn long(groups: &[ClustatServiceRow]) -> String {
     let mut text = String::from("Service Information\n------- -----------\n\n");
     for group in groups {
-        let (number, word) = (number(group.service_status.state), group.service_status.state.as_str());
+        let (code, state) = (state_code(group.service_status.state), group.service_status.state.as_str());
         let flags = if group.flags.is_empty() { "none".into() } else { group.join_flags(", ") };
         let _ = writeln!(text, "Service Name      : {}", escape_unprintable(&group.service_status.name));
-        for (what, value) in [
-            ("Current State", format!("{word} ({number})")),
+        for (label, value) in [
+            ("Current State", format!("{state} ({code})")),
             ("Flags", format!("{flags} ({})", group.bits())),
             ("Owner", group.owner()),
             ("Last Owner", group.last_owner()),
             ("Last Transition", time::ctime(group.service_status.changed_unix)),
         ] {
-            let _ = writeln!(text, "  {what:15} : {value}");
+            let _ = writeln!(text, "  {label:15} : {value}");
         }
         text.push('\n');
     }
@@ -130,11 +130,11 @@ pub fn long(groups: &[ClustatServiceRow]) -> String {
 /// Formats the services for `-x`.
 pub fn xml(groups: &[ClustatServiceRow]) -> String {
     let line = |group: &ClustatServiceRow| {
-        let (number, word) = (number(group.service_status.state), group.service_status.state.as_str());
+        let (code, state) = (state_code(group.service_status.state), group.service_status.state.as_str());
         let element = Element::new("group")
             .with("name", &group.service_status.name)
-            .with("state", number)
-            .with("state_str", word)
+            .with("state", code)
+            .with("state_str", state)
             .with("flags", group.bits())
             .with("flags_str", group.join_flags(" "))
             .with("owner", group.owner())

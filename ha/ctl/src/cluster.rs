@@ -96,20 +96,20 @@ fn initial_conf(name: String, nodes: &[String], witness: Option<String>) -> anyh
         let node = NewNode { name: name.clone(), id, ..NewNode::default() };
         text = ha_conf::add_node(&text, &node)?;
     }
-    let read = |text: &str| {
+    let parse = |text: &str| {
         let message = |problems: Vec<ha_conf::Diagnostic>| {
             problems.into_iter().map(|p| p.message).collect::<Vec<_>>().join("\n")
         };
         ha_conf::parse(text).map_err(|problems| anyhow!(message(problems)))
     };
-    let mut conf = read(&text)?;
+    let mut conf = parse(&text)?;
     conf.version = 1;
     conf.timers.token = Some(INITIAL_TOKEN_MS);
     conf.cman.two_node = nodes.len() == 2 && witness.is_none();
     conf.cman.expected_votes = conf.cman.two_node.then_some(1);
     conf.quorumd = witness.map(|witness| Quorumd { witness: Some(witness), ..Quorumd::default() });
     let text = ha_conf::write(&conf);
-    read(&text).map(|_| text)
+    parse(&text).map(|_| text)
 }
 
 fn init(

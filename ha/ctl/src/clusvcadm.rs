@@ -92,26 +92,26 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         t.print(USAGE);
         return 0;
     }
-    let Some(given) = ParsedArgs::read(args, &OptionSpec::short("lSue:M:d:r:n:c:m:FvR:s:Z:U:qh?"), t) else {
+    let Some(parsed) = ParsedArgs::read(args, &OptionSpec::short("lSue:M:d:r:n:c:m:FvR:s:Z:U:qh?"), t) else {
         t.print(USAGE);
         return 1;
     };
-    if given.has('h') || given.has('?') {
+    if parsed.has('h') || parsed.has('?') {
         t.print(USAGE);
         return 0;
     }
-    if given.has('v') {
+    if parsed.has('v') {
         t.print(&format!("clusvcadm (plinth {})\n", env!("CARGO_PKG_VERSION")));
         return 0;
     }
-    if given.has('F') && (given.has('m') || given.has('n')) {
+    if parsed.has('F') && (parsed.has('m') || parsed.has('n')) {
         t.print_stderr("Cannot use '-F' with '-n' or '-m'\n");
         return 1;
     }
     let commands: Vec<_> =
-        given.options.iter().filter(|(letter, _)| "edsrMRZUcluS".contains(*letter)).cloned().collect();
-    let ([(letter, name)], []) = (&commands[..], &given.operands[..]) else {
-        match given.operands.first() {
+        parsed.options.iter().filter(|(letter, _)| "edsrMRZUcluS".contains(*letter)).cloned().collect();
+    let ([(letter, name)], []) = (&commands[..], &parsed.operands[..]) else {
+        match parsed.operands.first() {
             Some(operand) => {
                 t.print_stderr(&format!(
                     "clusvcadm: unexpected argument {operand:?}; use -m to specify a node\n"
@@ -123,14 +123,14 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         t.print(USAGE);
         return 1;
     };
-    let mut call = ClusvcadmInvocation { args: given, t };
-    let snapshot = match ServiceSnapshot::fetch(&call.t.root) {
+    let mut invocation = ClusvcadmInvocation { args: parsed, t };
+    let snapshot = match ServiceSnapshot::fetch(&invocation.t.root) {
         Ok(snapshot) => snapshot,
-        Err(e) => return call.fail_with("Could not connect to cluster service", &e.to_string()),
+        Err(e) => return invocation.fail_with("Could not connect to cluster service", &e.to_string()),
     };
     match ACTIONS.iter().find(|(option, _)| option == letter) {
-        Some(&action) => call.service(snapshot, action, name),
-        None => call.lock(snapshot.status, *letter),
+        Some(&action) => invocation.run_service_command(snapshot, action, name),
+        None => invocation.run_lock_command(snapshot.status, *letter),
     }
 }
 
@@ -142,16 +142,17 @@ impl ClusvcadmInvocation<'_, '_> {
         }
     }
 
-    /// Prints `reasons`, or with `--json` adds them to `all` and prints that. Returns the exit code.
+    /// Prints `reasons` and returns the exit code. With `--json`, prints `document` instead, with the result and reasons added.
     fn finish(
         &mut self,
         RgmanagerResult(code, result): RgmanagerResult,
         reasons: &[String],
-        mut all: serde_json::Value,
+        mut document: serde_json::Value,
     ) -> i32 {
         if self.args.has(JSON) {
-            (all["code"], all["result"], all["reasons"]) = (code.into(), result.into(), reasons.into());
-            return self.t.json(&all).map_or(1, |()| code);
+            (document["code"], document["result"], document["reasons"]) =
+                (code.into(), result.into(), reasons.into());
+            return self.t.json(&document).map_or(1, |()| code);
         }
         reasons
             .iter()
@@ -168,8 +169,8 @@ impl ClusvcadmInvocation<'_, '_> {
         tool::request::<Administer>(&self.t.root, request, PROGRESS_TIMEOUT)
     }
 
-    fn lock(&mut self, before: ManagerStatus, letter: char) -> i32 {
-        let (after, failed) = match letter {
+    fn run_lock_command(&mut self, before: ManagerStatus, letter: char) -> i32 {
+        let (after, failure_message) = match letter {
             'l' => (self.send_admin_request(&AdminRequest::Lock), "Lock operation failed"),
             'u' => (self.send_admin_request(&AdminRequest::Unlock), "Unlock operation failed"),
             _ => (Ok(before), "Query operation failed"),
@@ -183,13 +184,13 @@ impl ClusvcadmInvocation<'_, '_> {
                 });
                 self.finish(SUCCESS, &[], json!({ "locked": locked }))
             }
-            Ok(_) => self.fail_with(failed, "a concurrent request reversed the change"),
-            Err(e) => self.fail_with(failed, &e.to_string()),
+            Ok(_) => self.fail_with(failure_message, "a concurrent request reversed the change"),
+            Err(e) => self.fail_with(failure_message, &e.to_string()),
         }
     }
 
     /// Resolves `-m` to a node. It accepts the full name, a prefix, or the name with a domain that cluster.conf omits.
-    fn member(&mut self, snapshot: &ServiceSnapshot) -> Result<Option<String>, i32> {
+    fn resolve_member(&mut self, snapshot: &ServiceSnapshot) -> Result<Option<String>, i32> {
         let Some(name) = self.args.option('m').or(self.args.option('n')).map(str::to_owned) else {
             return Ok(None);
         };
@@ -217,17 +218,22 @@ impl ClusvcadmInvocation<'_, '_> {
         ))
     }
 
-    fn service(&mut self, mut snapshot: ServiceSnapshot, (letter, verb): (char, &str), given: &str) -> i32 {
-        let node = match self.member(&snapshot) {
+    fn run_service_command(
+        &mut self,
+        mut snapshot: ServiceSnapshot,
+        (letter, verb): (char, &str),
+        requested: &str,
+    ) -> i32 {
+        let node = match self.resolve_member(&snapshot) {
             Ok(node) => node,
             Err(code) => return code,
         };
-        let name = match snapshot.service(given) {
+        let name = match snapshot.service(requested) {
             // Restarting a member of a group restarts only that member.
-            Some(_) if letter == 'R' && snapshot.rm.names.contains_key(given) => given.to_owned(),
+            Some(_) if letter == 'R' && snapshot.rm.names.contains_key(requested) => requested.to_owned(),
             Some(service) => service.name.clone(),
-            None if given.contains(':') => given.to_owned(),
-            None => format!("service:{given}"),
+            None if requested.contains(':') => requested.to_owned(),
+            None => format!("service:{requested}"),
         };
         let progress = match (letter, &node) {
             ('r' | 'M', None) => format!("Trying to {verb} {name}"),
@@ -236,27 +242,31 @@ impl ClusvcadmInvocation<'_, '_> {
             (_, Some(node)) => format!("Member {node} {verb} {name}"),
         };
         self.print_progress(&format!("{}...", escape_unprintable(&progress)));
-        let (before, previous) = (active_nodes(&snapshot, &name), snapshot.status.failures.clone());
+        let (nodes_before, old_failures) = (active_nodes(&snapshot, &name), snapshot.status.failures.clone());
         let (outcome, reasons) = match self.execute(&snapshot, letter, &name, node.clone()) {
             Ok(status) => {
                 snapshot.status = status;
-                let outcome = evaluate_outcome(&snapshot, letter, &name, &before);
+                let outcome = evaluate_outcome(&snapshot, letter, &name, &nodes_before);
                 let is_on_other_node =
                     node.as_ref().is_some_and(|node| !active_nodes(&snapshot, &name).contains(node));
-                snapshot.status.failures.retain(|one| outcome != SUCCESS || !previous.contains(one));
-                let explained = outcome != SUCCESS || (is_on_other_node && "er".contains(letter));
-                (outcome, if explained { reasons(&snapshot, &name) } else { Vec::new() })
+                snapshot
+                    .status
+                    .failures
+                    .retain(|failure| outcome != SUCCESS || !old_failures.contains(failure));
+                let needs_reasons = outcome != SUCCESS || (is_on_other_node && "er".contains(letter));
+                (outcome, if needs_reasons { reasons(&snapshot, &name) } else { Vec::new() })
             }
-            Err(refused) => refused,
+            Err(refusal) => refusal,
         };
         self.print_progress(&format!("{}\n", outcome.1));
         if outcome == SUCCESS && "er".contains(letter) {
-            let now = active_nodes(&snapshot, &name);
-            let warning = if node.is_some_and(|node| !now.contains(&node)) { "Warning: " } else { "" };
+            let nodes_after = active_nodes(&snapshot, &name);
+            let warning =
+                if node.is_some_and(|node| !nodes_after.contains(&node)) { "Warning: " } else { "" };
             self.print_progress(&format!(
                 "{warning}{} is now running on {}\n",
                 escape_unprintable(&name),
-                escape_unprintable(&now.join(", "))
+                escape_unprintable(&nodes_after.join(", "))
             ));
         }
         self.finish(outcome, &reasons, json!({ "service": snapshot.service(&name) }))
@@ -341,8 +351,8 @@ fn active_nodes(snapshot: &ServiceSnapshot, name: &str) -> Vec<String> {
         .status
         .instances
         .iter()
-        .filter(|one| Some(&one.resource) == first && one.role == Some(Role::Promoted));
-    let promoted: Vec<String> = promoted.map(|one| one.node.clone()).collect();
+        .filter(|instance| Some(&instance.resource) == first && instance.role == Some(Role::Promoted));
+    let promoted: Vec<String> = promoted.map(|instance| instance.node.clone()).collect();
     if promoted.is_empty() { service.owners.clone() } else { promoted }
 }
 
@@ -351,14 +361,14 @@ fn evaluate_outcome(
     snapshot: &ServiceSnapshot,
     letter: char,
     name: &str,
-    before: &[String],
+    nodes_before: &[String],
 ) -> RgmanagerResult {
     let Some(service @ ServiceStatus { state, frozen, .. }) = snapshot.service(name) else {
         return NO_SERVICE;
     };
     let (is_up, is_down) = (*state == ServiceState::Started, service.owners.is_empty());
     let is_reached = match letter {
-        'r' if is_up && active_nodes(snapshot, name) == before => return RELOCATE_FAILED,
+        'r' if is_up && active_nodes(snapshot, name) == nodes_before => return RELOCATE_FAILED,
         'Z' => *frozen,
         'U' => !frozen,
         'd' => is_down && *state == ServiceState::Disabled,
@@ -376,9 +386,14 @@ fn evaluate_outcome(
 /// Collects the known reasons why the service is not in the requested state.
 fn reasons(snapshot: &ServiceSnapshot, name: &str) -> Vec<String> {
     let Some(service) = snapshot.service(name) else { return Vec::new() };
-    let own = snapshot.rm.resources_by_name(&service.name).map_or(&[][..], |all| &snapshot.rm.resources[all]);
-    let failures = snapshot.status.failures.iter().filter(|one| own.iter().any(|r| r.name == one.resource));
+    let resources =
+        snapshot.rm.resources_by_name(&service.name).map_or(&[][..], |all| &snapshot.rm.resources[all]);
+    let failures = snapshot
+        .status
+        .failures
+        .iter()
+        .filter(|failure| resources.iter().any(|r| r.name == failure.resource));
     let (name, state) = (&service.name, service.state.as_str());
-    let last = format!("{name} is {state}; run `plinth service explain {name}` for the reason");
-    failures.map(mon::failure).chain(snapshot.notices()).chain([last]).collect()
+    let hint = format!("{name} is {state}; run `plinth service explain {name}` for the reason");
+    failures.map(mon::failure).chain(snapshot.notices()).chain([hint]).collect()
 }

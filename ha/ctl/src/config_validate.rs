@@ -1,4 +1,4 @@
-//! Checks a cluster.conf for errors and for fencing setups that can never work. Used by `plinth cluster check`, by RHCS's
+//! Checks a cluster.conf for errors and for fencing settings that can never work. Used by `plinth cluster check`, by RHCS's
 //! `ccs_config_validate`, and by `ccs_tool update` before it distributes a file.
 
 use std::path::{Path, PathBuf};
@@ -103,8 +103,9 @@ Validating XML configuraton files:
 ";
 /// xmllint's exit code for an invalid file.
 const EXIT_INVALID: i32 = 3;
-/// The exit codes for an unusable command line or file, and for a version that is not newer.
+/// The exit code for an invalid command line or an unreadable file.
 const EXIT_UNUSABLE: i32 = 255;
+/// The exit code if the version is not newer than the one given with `-R`.
 const EXIT_OLD_VERSION: i32 = 254;
 
 /// Runs `ccs_config_validate` and returns its exit code.
@@ -113,18 +114,18 @@ pub fn validate(args: &[String], t: &mut Terminal<'_>) -> i32 {
         t.print(USAGE);
         return 0;
     }
-    let Some(given) = ParsedArgs::read(args, &OptionSpec::short("t:hVnC:f:l:rR:ovqu"), t) else {
+    let Some(parsed) = ParsedArgs::read(args, &OptionSpec::short("t:hVnC:f:l:rR:ovqu"), t) else {
         t.print_stderr(USAGE);
         return EXIT_UNUSABLE;
     };
-    if given.has('h') || given.has('V') {
+    if parsed.has('h') || parsed.has('V') {
         let version = format!("ccs_config_validate (plinth {})\n", env!("CARGO_PKG_VERSION"));
-        t.print(if given.has('h') { USAGE } else { &version });
+        t.print(if parsed.has('h') { USAGE } else { &version });
         return 0;
     }
-    let quiet = given.has('q');
+    let quiet = parsed.has('q');
     let path =
-        given.option('f').or(given.option('l')).map_or_else(|| t.root.join(CONFIG_PATH), PathBuf::from);
+        parsed.option('f').or(parsed.option('l')).map_or_else(|| t.root.join(CONFIG_PATH), PathBuf::from);
     let text = match read(&path) {
         Ok(text) => text,
         Err(error) => {
@@ -139,8 +140,8 @@ pub fn validate(args: &[String], t: &mut Terminal<'_>) -> i32 {
             EXIT_INVALID
         }
         Ok(validated) => {
-            let old = given.option('R').and_then(|v| v.parse::<u64>().ok()).unwrap_or(0);
-            if old > 0 && validated.conf.version <= old {
+            let running_version = parsed.option('R').and_then(|v| v.parse::<u64>().ok()).unwrap_or(0);
+            if running_version > 0 && validated.conf.version <= running_version {
                 t.print_stderr("Error: Configuration version is older than running config!\n");
                 return EXIT_OLD_VERSION;
             }

@@ -66,39 +66,39 @@ enum CrmMonFormat {
 
 /// Runs the command and returns its exit code.
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
-    let Some(given) = ParsedArgs::read(args, &GRAMMAR, t) else {
+    let Some(parsed) = ParsedArgs::read(args, &GRAMMAR, t) else {
         t.print_stderr("Run crm_mon --help for a list of options\n");
         return EXIT_USAGE;
     };
-    let done = monitor(&given, &args.join(" "), t);
-    t.finish("crm_mon", done.map(|()| 0))
+    let result = monitor(&parsed, &args.join(" "), t);
+    t.finish("crm_mon", result.map(|()| 0))
 }
 
-fn monitor(given: &ParsedArgs, request: &str, t: &mut Terminal<'_>) -> Result<(), ExitError> {
-    if given.has('?') {
+fn monitor(parsed: &ParsedArgs, request: &str, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+    if parsed.has('?') {
         t.print(USAGE);
         return Ok(());
     }
-    if given.has('$') {
+    if parsed.has('$') {
         t.print(&format!("crm_mon (plinth {})\n", env!("CARGO_PKG_VERSION")));
         return Ok(());
     }
-    if given.has(OPT_UNSUPPORTED) {
+    if parsed.has(OPT_UNSUPPORTED) {
         return Err(ExitError::new(
             EXIT_USAGE,
             "running in the background is not supported; use the metrics and the log of plinthd instead",
         ));
     }
-    if let Some(operand) = given.operands.first() {
+    if let Some(operand) = parsed.operands.first() {
         return Err(ExitError::new(
             EXIT_USAGE,
             format!("unexpected argument {operand:?}; see crm_mon --help"),
         ));
     }
     let layout =
-        MonitorLayout { inactive: given.has('r'), failcounts: given.has('f'), by_node: given.has('n') };
-    let (format, refresh_interval) = (format(given)?, interval(given.option('i').unwrap_or("1"))?);
-    if format == CrmMonFormat::Console && !given.has('1') {
+        MonitorLayout { inactive: parsed.has('r'), failcounts: parsed.has('f'), by_node: parsed.has('n') };
+    let (format, refresh_interval) = (format(parsed)?, interval(parsed.option('i').unwrap_or("1"))?);
+    if format == CrmMonFormat::Console && !parsed.has('1') {
         watch(layout, refresh_interval, t);
         return Ok(());
     }
@@ -133,8 +133,8 @@ fn watch(layout: MonitorLayout, refresh_interval: Duration, t: &mut Terminal<'_>
     }
 }
 
-fn format(given: &ParsedArgs) -> Result<CrmMonFormat, ExitError> {
-    let named = match given.option(OPT_OUTPUT_AS) {
+fn format(parsed: &ParsedArgs) -> Result<CrmMonFormat, ExitError> {
+    let named = match parsed.option(OPT_OUTPUT_AS) {
         None | Some("console") => CrmMonFormat::Console,
         Some("text") => CrmMonFormat::Text,
         Some("xml") => CrmMonFormat::Xml,
@@ -145,7 +145,7 @@ fn format(given: &ParsedArgs) -> Result<CrmMonFormat, ExitError> {
             ));
         }
     };
-    Ok(match (given.has(JSON), given.has('X')) {
+    Ok(match (parsed.has(JSON), parsed.has('X')) {
         (true, _) => CrmMonFormat::Json,
         (_, true) => CrmMonFormat::LegacyXml,
         _ => named,

@@ -28,7 +28,7 @@ fn is_not_joined(kind: &control::FailureKind) -> bool {
     *kind == NOT_JOINED || *kind == Failure::UNKNOWN_OP
 }
 
-/// Whether this host has no cluster member: plinthd is not running, or is not in a cluster.
+/// Whether the error means that this host is not a cluster member: plinthd is not running, or is not in a cluster.
 pub fn is_not_in_cluster(e: &CallError) -> bool {
     match e {
         CallError::NoDaemon { source, .. } => source.kind() != ErrorKind::PermissionDenied,
@@ -44,7 +44,7 @@ pub fn perror_text(e: &CallError) -> String {
             let text = source.to_string();
             text.split(" (os error").next().unwrap_or_default().to_owned()
         }
-        // In this case, cman's socket would not exist.
+        // On a node that has not joined, cman's socket would not exist.
         CallError::Refused(failure) if is_not_joined(&failure.kind) => "No such file or directory".into(),
         other => other.to_string(),
     }

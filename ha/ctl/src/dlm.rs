@@ -99,7 +99,7 @@ fn holders(lockspace: &str, name: &str, as_json: bool, t: &mut Terminal<'_>) -> 
     if as_json {
         return Ok(t.json(&contention)?);
     }
-    t.print(&text(name, &contention));
+    t.print(&format_contention(name, &contention));
     Ok(())
 }
 
@@ -130,7 +130,7 @@ fn format_lockspace_waits(space: &LockspaceWaits, now: u64) -> String {
     }));
     for (name, contention) in &space.contended {
         lines.push(format!("{}:", sanitize_name(name)));
-        lines.extend(text(name, contention).lines().map(|line| format!("  {line}")));
+        lines.extend(format_contention(name, contention).lines().map(|line| format!("  {line}")));
     }
     if space.omitted > 0 {
         lines.push(format!("{} more resources have waiters.", space.omitted));
@@ -171,7 +171,7 @@ fn format_age(seconds: f64) -> String {
 }
 
 /// Describes a resource's holders and waiters in sentences.
-fn text(name: &str, contention: &ResourceContention) -> String {
+fn format_contention(name: &str, contention: &ResourceContention) -> String {
     let mut text = String::new();
     let name = sanitize_name(name);
     let age = |party: &LockParty| format_age(party.seconds);
@@ -223,13 +223,13 @@ mod tests {
 
     #[test]
     fn explanation_lists_holders_and_blockers() {
-        let party = |node, mode, wanted| LockParty {
+        let party = |node, mode, requested| LockParty {
             node,
             pid: 7,
             command: "backup".into(),
             lock: 1,
             mode,
-            requested: wanted,
+            requested,
             seconds: 90.0,
             is_awaiting_fence: node == 2,
             is_orphan: false,
@@ -242,7 +242,7 @@ mod tests {
             is_partial: false,
             omitted: 0,
         };
-        let output = text("vg0", &contention);
+        let output = format_contention("vg0", &contention);
         for part in [
             "vg0 is held as EX by process 7 (backup) on node 2, which has failed and is not fenced yet, for ",
             "vg0 is requested as PR by process 7 (backup) on node 3, waiting for ",
@@ -266,10 +266,10 @@ mod tests {
             assert!(output.contains(part), "{output}");
         }
         contention.holders.clear();
-        assert!(text("vg0", &contention).starts_with("vg0 is requested as PR by process 7"));
+        assert!(format_contention("vg0", &contention).starts_with("vg0 is requested as PR by process 7"));
         contention = ResourceContention { waiters: Vec::new(), blockers: Vec::new(), ..contention };
-        assert!(text("vg0", &contention).starts_with("vg0 has no holders or waiters"));
-        let partial = text("vg0", &ResourceContention { is_partial: true, ..contention });
+        assert!(format_contention("vg0", &contention).starts_with("vg0 has no holders or waiters"));
+        let partial = format_contention("vg0", &ResourceContention { is_partial: true, ..contention });
         assert!(partial.starts_with("Its master, node 1, is not responding"), "{partial}");
     }
 }

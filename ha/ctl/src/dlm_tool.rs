@@ -46,32 +46,32 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         t.print(USAGE);
         return 0;
     }
-    let Some(given) = ParsedArgs::read(args, &OptionSpec::short("MhVnm:e:f:vwsp:"), t) else {
+    let Some(parsed) = ParsedArgs::read(args, &OptionSpec::short("MhVnm:e:f:vwsp:"), t) else {
         t.print_stderr("Please use '-h' for usage.\n");
         return 1;
     };
-    if given.has('h') || given.has('V') {
+    if parsed.has('h') || parsed.has('V') {
         let version = format!("dlm_tool (plinth {})\n", env!("CARGO_PKG_VERSION"));
-        t.print(if given.has('h') { USAGE } else { &version });
+        t.print(if parsed.has('h') { USAGE } else { &version });
         return 0;
     }
-    let mut operands = given.operands.iter().map(String::as_str);
+    let mut operands = parsed.operands.iter().map(String::as_str);
     let (command, name) = (operands.next(), operands.next());
-    let named = || name.ok_or_else(|| ExitError::from(NO_NAME));
+    let required_name = || name.ok_or_else(|| ExitError::from(NO_NAME));
     let result = match command {
         None => {
             t.print(USAGE);
             return 1;
         }
-        Some(command @ ("ls" | "status" | "dump" | "lockdump" | "lockdebug")) if given.has(JSON) => {
-            as_json(command, name, given.has('M'), t)
+        Some(command @ ("ls" | "status" | "dump" | "lockdump" | "lockdebug")) if parsed.has(JSON) => {
+            print_json(command, name, parsed.has('M'), t)
         }
-        Some("ls") => list(name, given.has('n'), t),
+        Some("ls") => list(name, parsed.has('n'), t),
         Some("status") => status(t),
-        Some("lockdump") => named().and_then(|name| dump(name, given.has('M'), t)),
-        Some("lockdebug") => named().and_then(|name| print_by_resource(name, given.has('v'), t)),
-        Some("join") => named().and_then(|name| join_lockspace(name, t)),
-        Some("leave") => named().and_then(|name| leave_lockspace(name, t)),
+        Some("lockdump") => required_name().and_then(|name| dump(name, parsed.has('M'), t)),
+        Some("lockdebug") => required_name().and_then(|name| print_by_resource(name, parsed.has('v'), t)),
+        Some("join") => required_name().and_then(|name| join_lockspace(name, t)),
+        Some("leave") => required_name().and_then(|name| leave_lockspace(name, t)),
         Some("dump") => print_event_log(t),
         Some("fence_ack") => Err(
             "fence_ack is not supported; run `fence_ack_manual NAME` to confirm that a node is powered off"
@@ -83,24 +83,24 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
 }
 
 /// Prints a command's data as JSON, in the form in which the daemon returns it.
-fn as_json(
+fn print_json(
     command: &str,
     name: Option<&str>,
     with_others: bool,
     t: &mut Terminal<'_>,
 ) -> Result<(), ExitError> {
     let shown = match command {
-        "ls" => json!(spaces(name, t)?),
+        "ls" => json!(fetch_lockspaces(name, t)?),
         "status" => {
             let cluster = daemon_client::cluster(&t.root).map_err(|e| e.to_string())?;
             json!({ "cluster": cluster, "fencing": daemon_client::fencing(&t.root).map_err(|e| e.to_string())? })
         }
-        // Pass the reply through, because the daemon may be another release with other fields.
+        // Pass the reply through, because the daemon may run a different release whose events have different fields.
         "dump" => ControlClient::connect(&t.root)
             .and_then(|mut client| client.call(api::ReadEventLog::NAME, &(), LONG_REQUEST_TIMEOUT))
             .map_err(|e| e.to_string())?,
         _ => {
-            let (mut all, me) = (fetch_locks(name.ok_or(NO_NAME)?, t)?, me(t)?);
+            let (mut all, me) = (fetch_locks(name.ok_or(NO_NAME)?, t)?, local_node_id(t)?);
             all.retain(|lock| command == "lockdebug" || with_others || lock.party.node == me);
             json!(all)
         }
@@ -109,7 +109,7 @@ fn as_json(
 }
 
 /// Returns all lockspaces of this node, or only the named one.
-fn spaces(name: Option<&str>, t: &Terminal<'_>) -> Result<Vec<LockspaceStatus>, ExitError> {
+fn fetch_lockspaces(name: Option<&str>, t: &Terminal<'_>) -> Result<Vec<LockspaceStatus>, ExitError> {
     let mut all: Vec<LockspaceStatus> =
         tool::request::<api::ListLockspaces>(&t.root, &(), LONG_REQUEST_TIMEOUT)
             .map_err(|e| e.to_string())?;
@@ -123,19 +123,19 @@ fn spaces(name: Option<&str>, t: &Terminal<'_>) -> Result<Vec<LockspaceStatus>, 
 }
 
 fn list(name: Option<&str>, with_nodes: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
-    let all = spaces(name, t)?;
+    let all = fetch_lockspaces(name, t)?;
     if !all.is_empty() {
         t.print("dlm lockspaces\n");
     }
     for space in &all {
-        let nodes = if with_nodes { nodes(space) } else { String::new() };
-        t.print(&format!("{}{nodes}\n", text(space)));
+        let nodes = if with_nodes { format_nodes(space) } else { String::new() };
+        t.print(&format!("{}{nodes}\n", format_lockspace(space)));
     }
     Ok(())
 }
 
 /// Formats a lockspace like `dlm_tool ls`.
-fn text(s: &LockspaceStatus) -> String {
+fn format_lockspace(s: &LockspaceStatus) -> String {
     let members: String = s.members.iter().map(|id| format!("{id} ")).collect();
     let is_stopped = !s.is_quorate || !s.is_joined || s.changes.0 != s.changes.1;
     let flags = if is_stopped { "0x00000004 kern_stop" } else { "0x00000000 " };
@@ -153,19 +153,20 @@ fn text(s: &LockspaceStatus) -> String {
         escape_name(&s.name),
         s.id
     );
-    let waits_for = match () {
+    let wait_reason = match () {
         () if !s.is_quorate => Some("quorum"),
         () if !s.fencing.is_empty() => Some("fencing"),
         () => None,
     };
-    if let Some(what) = waits_for {
-        let _ = write!(text, "new change    {change}\nnew status    wait {what}\nnew members   {members}\n");
+    if let Some(reason) = wait_reason {
+        let _ =
+            write!(text, "new change    {change}\nnew status    wait {reason}\nnew members   {members}\n");
     }
     text
 }
 
 /// The node list for `-n`. The sequence numbers are 0, because Plinth does not record in which change a node joined.
-fn nodes(s: &LockspaceStatus) -> String {
+fn format_nodes(s: &LockspaceStatus) -> String {
     let mut all: Vec<(u32, bool)> = s.members.iter().map(|id| (*id, true)).collect();
     all.extend(s.fencing.iter().filter(|id| !s.members.contains(id)).map(|id| (*id, false)));
     all.sort_unstable();
@@ -179,15 +180,15 @@ fn nodes(s: &LockspaceStatus) -> String {
     format!("all nodes\n{}", all.into_iter().map(line).collect::<String>())
 }
 
-/// Escapes a name so that, in quotes, it stays one word on one line.
+/// Escapes quotes, backslashes and control characters, so that a quoted name is parsed as one field on one line.
 fn escape_name(name: &str) -> String {
-    let one = |c: char| {
+    let escape_char = |c: char| {
         if c.is_control() || matches!(c, '"' | '\\') { c.escape_default().to_string() } else { c.into() }
     };
-    name.chars().map(one).collect()
+    name.chars().map(escape_char).collect()
 }
 
-/// Times are Unix timestamps, and 0 means never.
+/// Runs `dlm_tool status`. It prints times as Unix timestamps, and 0 means never.
 fn status(t: &mut Terminal<'_>) -> Result<(), ExitError> {
     let cluster = daemon_client::cluster(&t.root).map_err(|e| e.to_string())?;
     let fencing = daemon_client::fencing(&t.root).map_err(|e| e.to_string())?;
@@ -219,9 +220,9 @@ fn print_event_log(t: &mut Terminal<'_>) -> Result<(), ExitError> {
 }
 
 /// Formats a log entry: the Unix timestamp, the lockspace if there is one, and the message.
-fn format_event(line: &EventLogEntry) -> String {
-    let separator = if line.lockspace.is_empty() { "" } else { " " };
-    format!("{} {}{separator}{}\n", line.unix, escape_name(&line.lockspace), escape_name(&line.text))
+fn format_event(event: &EventLogEntry) -> String {
+    let separator = if event.lockspace.is_empty() { "" } else { " " };
+    format!("{} {}{separator}{}\n", event.unix, escape_name(&event.lockspace), escape_name(&event.text))
 }
 
 fn fetch_locks(name: &str, t: &Terminal<'_>) -> Result<Vec<DumpedLock>, ExitError> {
@@ -229,12 +230,12 @@ fn fetch_locks(name: &str, t: &Terminal<'_>) -> Result<Vec<DumpedLock>, ExitErro
     tool::request::<api::DumpLocks>(&t.root, &query, LONG_REQUEST_TIMEOUT).map_err(|e| e.to_string().into())
 }
 
-fn me(t: &Terminal<'_>) -> Result<u32, ExitError> {
+fn local_node_id(t: &Terminal<'_>) -> Result<u32, ExitError> {
     Ok(daemon_client::cluster(&t.root).map_err(|e| e.to_string())?.me.0)
 }
 
-/// An ID that distinguishes current locks, truncated to the eight hex digits that parsers expect.
-fn number(lock: &DumpedLock) -> u32 {
+/// The lock's ID, truncated to the eight hex digits that parsers expect. That is enough to tell current locks apart.
+fn short_lock_id(lock: &DumpedLock) -> u32 {
     lock.party.lock as u32
 }
 
@@ -249,7 +250,7 @@ fn format_lock(lock: &DumpedLock, me: u32) -> String {
     };
     format!(
         "id {:08x} gr {} rq {} pid {} {location} \"{}\"\n",
-        number(lock),
+        short_lock_id(lock),
         mode(party.mode),
         mode(party.requested),
         party.pid,
@@ -258,28 +259,28 @@ fn format_lock(lock: &DumpedLock, me: u32) -> String {
 }
 
 fn dump(name: &str, with_others: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
-    let (all, me) = (fetch_locks(name, t)?, me(t)?);
+    let (all, me) = (fetch_locks(name, t)?, local_node_id(t)?);
     let shown = all.iter().filter(|lock| with_others || lock.party.node == me);
     t.print(&shown.map(|lock| format_lock(lock, me)).collect::<String>());
     Ok(())
 }
 
 /// Formats a lock for the list under its resource: `00000001 EX` or `00000002 -- (PR) Remote:   2 00000007`.
-fn entry(lock: &DumpedLock, me: u32, with_process: bool) -> String {
+fn format_queue_entry(lock: &DumpedLock, me: u32, with_process: bool) -> String {
     let party = &lock.party;
     let held = party.mode.map_or("--", |mode| mode.name());
-    let wanted = party.requested.map_or("    ".to_owned(), |mode| format!("({})", mode.name()));
+    let requested = party.requested.map_or("    ".to_owned(), |mode| format!("({})", mode.name()));
     let location = match (party.node == me, lock.master == me) {
         (true, true) => " ".repeat(20),
-        (true, false) => format!("Master: {:3} {:08x}", lock.master, number(lock)),
-        (false, _) => format!("Remote: {:3} {:08x}", party.node, number(lock)),
+        (true, false) => format!("Master: {:3} {:08x}", lock.master, short_lock_id(lock)),
+        (false, _) => format!("Remote: {:3} {:08x}", party.node, short_lock_id(lock)),
     };
     let process = if with_process { format!(" pid {}", party.pid) } else { String::new() };
-    format!("{:08x} {held} {wanted} {location}{process}\n", number(lock))
+    format!("{:08x} {held} {requested} {location}{process}\n", short_lock_id(lock))
 }
 
 fn print_by_resource(name: &str, with_processes: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
-    let (mut all, me) = (fetch_locks(name, t)?, me(t)?);
+    let (mut all, me) = (fetch_locks(name, t)?, local_node_id(t)?);
     all.sort_by(|a, b| a.name.cmp(&b.name));
     let mut text = String::new();
     for locks in all.chunk_by(|a, b| a.name == b.name) {
@@ -287,8 +288,11 @@ fn print_by_resource(name: &str, with_processes: bool, t: &mut Terminal<'_>) -> 
         let master = if master == me { "Master".to_owned() } else { format!("Master:{master}") };
         let _ = write!(text, "\nResource len {:2}  \"{}\"\n{master:16} \n", name.len(), escape_name(name));
         let mut queue = |title: &str, is_in: fn(&DumpedLock) -> bool| {
-            let lines: String =
-                locks.iter().filter(|lock| is_in(lock)).map(|lock| entry(lock, me, with_processes)).collect();
+            let lines: String = locks
+                .iter()
+                .filter(|lock| is_in(lock))
+                .map(|lock| format_queue_entry(lock, me, with_processes))
+                .collect();
             if !lines.is_empty() {
                 let _ = write!(text, "{title}\n{lines}");
             }
@@ -301,7 +305,11 @@ fn print_by_resource(name: &str, with_processes: bool, t: &mut Terminal<'_>) -> 
     Ok(())
 }
 
-fn order<O: Operation<Request = LockQuery>>(name: &str, t: &Terminal<'_>) -> Result<(), ExitError> {
+/// Sends `O`, the request to join or to leave the lockspace `name`.
+fn change_membership<O: Operation<Request = LockQuery>>(
+    name: &str,
+    t: &Terminal<'_>,
+) -> Result<(), ExitError> {
     let query = LockQuery { lockspace: name.to_owned(), name: String::new() };
     // Allow time for the other nodes to report their locks.
     let limit = LONG_REQUEST_TIMEOUT + std::time::Duration::from_secs(60);
@@ -310,21 +318,21 @@ fn order<O: Operation<Request = LockQuery>>(name: &str, t: &Terminal<'_>) -> Res
 
 fn join_lockspace(name: &str, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     t.print(&format!("Joining lockspace \"{name}\" permission 600 \n"));
-    // Ignore errors here, because the join request reports them next.
+    // Ignore errors here, because the join request below reports them.
     if let Some(cluster) = daemon_client::cluster(&t.root).ok().filter(|cluster| !cluster.quorum.quorate) {
         t.print_stderr(&format!(
             "dlm_tool: no quorum: {}; waiting for up to a minute\n",
             cluster.quorum.reason
         ));
     }
-    order::<api::JoinLockspace>(name, t)?;
+    change_membership::<api::JoinLockspace>(name, t)?;
     t.print("done\n");
     Ok(())
 }
 
 fn leave_lockspace(name: &str, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     t.print(&format!("Leaving lockspace \"{name}\"\n"));
-    order::<api::LeaveLockspace>(name, t)?;
+    change_membership::<api::LeaveLockspace>(name, t)?;
     t.print("done\n");
     Ok(())
 }
@@ -336,18 +344,18 @@ mod tests {
 
     use super::*;
 
-    fn lock(name: &str, node: u32, master: u32, wanted: Option<Mode>) -> DumpedLock {
-        let (mode, command) = (wanted.is_none().then_some(Mode::Ex), String::new());
-        let (is_lost, is_orphan) = (false, false);
+    fn lock(name: &str, node: u32, master: u32, requested: Option<Mode>) -> DumpedLock {
+        let (mode, command) = (requested.is_none().then_some(Mode::Ex), String::new());
+        let (is_awaiting_fence, is_orphan) = (false, false);
         let party = LockParty {
             node,
             pid: 7,
             command,
             lock: 0xd_0000_0002,
             mode,
-            requested: wanted,
+            requested,
             seconds: 1.0,
-            is_awaiting_fence: is_lost,
+            is_awaiting_fence,
             is_orphan,
         };
         DumpedLock { name: name.into(), master, party }
@@ -362,7 +370,7 @@ mod tests {
         );
         assert_eq!(format_lock(&lock("a", 2, 1, None), 1), "id 00000002 gr EX rq IV pid 7 MSTCPY 2 \"a\"\n");
         assert_eq!(
-            entry(&lock("a", 2, 1, Some(Mode::Pr)), 1, true),
+            format_queue_entry(&lock("a", 2, 1, Some(Mode::Pr)), 1, true),
             "00000002 -- (PR) Remote:   2 00000002 pid 7\n"
         );
         let formatted = |lockspace: &str| {
@@ -392,14 +400,15 @@ mod tests {
         };
         let expected = "name          lvm_global\nid            0x12aabd2d\nflags         0x00000000 \n\
                      change        member 2 joined 1 remove 0 failed 0 seq 1,1\nmembers       1 2 \n";
-        assert_eq!(text(&space), expected);
+        assert_eq!(format_lockspace(&space), expected);
         space.fencing = vec![3];
-        assert!(text(&space).contains("new status    wait fencing\n"));
+        assert!(format_lockspace(&space).contains("new status    wait fencing\n"));
         assert!(
-            nodes(&space).ends_with("nodeid 3 member 0 failed 1 start 0 seq_add 0 seq_rem 0 check fence 0\n")
+            format_nodes(&space)
+                .ends_with("nodeid 3 member 0 failed 1 start 0 seq_add 0 seq_rem 0 check fence 0\n")
         );
         space.is_quorate = false;
-        let stopped = text(&space);
+        let stopped = format_lockspace(&space);
         assert!(
             stopped.contains("flags         0x00000004 kern_stop\n") && stopped.contains("wait quorum\n")
         );

@@ -38,8 +38,8 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         );
         return 2;
     }
-    let done = drill(arguments.json, t);
-    t.finish("plinth fence", done)
+    let result = drill(arguments.json, t);
+    t.finish("plinth fence", result)
 }
 
 fn drill(as_json: bool, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
@@ -82,7 +82,7 @@ fn text(cluster_status: &ClusterStatus, checks: &[DrillCheck]) -> String {
     }));
     let mut text = table.to_string();
     // A node can be fenced if all devices of one of its methods work.
-    let works = |c: &&DrillCheck| {
+    let method_works = |c: &&DrillCheck| {
         let method = |other: &&DrillCheck| other.node == c.node && other.method == c.method;
         !c.method.is_empty() && checks.iter().filter(method).all(|other| other.problem.is_none())
     };
@@ -90,7 +90,7 @@ fn text(cluster_status: &ClusterStatus, checks: &[DrillCheck]) -> String {
     nodes.dedup();
     let unfenceable: Vec<String> = nodes
         .iter()
-        .filter(|&&node| !checks.iter().filter(|c| c.node == node).any(|c| works(&c)))
+        .filter(|&&node| !checks.iter().filter(|c| c.node == node).any(|c| method_works(&c)))
         .filter_map(|&node| checks.iter().find(|c| c.node == node).map(name))
         .collect();
     text.push_str(&match unfenceable.as_slice() {

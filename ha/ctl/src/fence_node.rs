@@ -36,36 +36,36 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         t.print(USAGE);
         return 0;
     }
-    let Some(given) = ParsedArgs::read(args, &OptionSpec::short("UvhV"), t) else {
+    let Some(parsed) = ParsedArgs::read(args, &OptionSpec::short("UvhV"), t) else {
         t.print_stderr("Please use '-h' for usage.\n");
         return 1;
     };
-    if given.has('h') || given.has('V') {
+    if parsed.has('h') || parsed.has('V') {
         let version = format!("fence_node (plinth {})\n", env!("CARGO_PKG_VERSION"));
-        t.print(if given.has('h') { USAGE } else { &version });
+        t.print(if parsed.has('h') { USAGE } else { &version });
         return 0;
     }
-    let result = match given.operands.as_slice() {
+    let result = match parsed.operands.as_slice() {
         [_, more, ..] => Err(anyhow!("unknown option {more}")),
-        [] if !given.has('U') => Err(anyhow!("no node name specified")),
-        names => fence_or_unfence(names.first().map(String::as_str), given.has('U'), given.has('v'), t),
+        [] if !parsed.has('U') => Err(anyhow!("no node name specified")),
+        names => fence_or_unfence(names.first().map(String::as_str), parsed.has('U'), parsed.has('v'), t),
     };
     t.finish("fence_node", result.map_err(|e| format!("{e:#}").into()))
 }
 
-fn unreachable(e: &CallError) -> anyhow::Error {
+fn connection_error(e: &CallError) -> anyhow::Error {
     if is_not_in_cluster(e) { anyhow!("cannot connect to cman") } else { anyhow!("{e}") }
 }
 
 /// Finds the named node, or the local node if no name is given.
-fn find<'a>(c: &'a ClusterStatus, name: Option<&str>) -> Result<&'a NodeStatus> {
+fn find_node<'a>(c: &'a ClusterStatus, name: Option<&str>) -> Result<&'a NodeStatus> {
     let found = c.nodes.iter().find(|n| name.map_or(n.id == c.me, |name| n.name == name));
     found.with_context(|| format!("{} is not in cluster.conf", name.unwrap_or("this node")))
 }
 
 fn fence_or_unfence(name: Option<&str>, unfence: bool, verbose: bool, t: &mut Terminal<'_>) -> Result<i32> {
-    let cluster_status = cluster(&t.root).map_err(|e| unreachable(&e))?;
-    let node = find(&cluster_status, name)?;
+    let cluster_status = cluster(&t.root).map_err(|e| connection_error(&e))?;
+    let node = find_node(&cluster_status, name)?;
     let (action, defined) =
         if unfence { ("unfence", node.unfence) } else { ("fence", !node.methods.is_empty()) };
     if !defined {
@@ -79,31 +79,32 @@ fn fence_or_unfence(name: Option<&str>, unfence: bool, verbose: bool, t: &mut Te
 
 /// Waits until the node is unfenced. The cluster unfences members automatically before it uses them.
 fn wait_until_unfenced(node: &NodeStatus, t: &mut Terminal<'_>) -> Result<bool> {
-    let begin = Instant::now();
+    let started = Instant::now();
     loop {
-        let cluster_status = cluster(&t.root).map_err(|e| unreachable(&e))?;
-        if find(&cluster_status, Some(&node.name))?.usable {
+        let cluster_status = cluster(&t.root).map_err(|e| connection_error(&e))?;
+        if find_node(&cluster_status, Some(&node.name))?.usable {
             return Ok(true);
         }
-        if begin.elapsed() >= FENCE_TIMEOUT {
+        if started.elapsed() >= FENCE_TIMEOUT {
             return Ok(false);
         }
         std::thread::sleep(POLL_INTERVAL);
     }
 }
 
-fn last(domain: &FenceDomain, node: NodeId) -> Option<FenceRecord> {
+fn last_record(domain: &FenceDomain, node: NodeId) -> Option<FenceRecord> {
     domain.history.iter().rfind(|r| r.node == node).cloned()
 }
 
 /// Requests fencing and returns the result of the first attempt. After a failure, the cluster keeps trying until the node is
 /// fenced.
 fn fence(node: &NodeStatus, verbose: bool, t: &mut Terminal<'_>) -> Result<bool> {
-    let before = last(&fencing(&t.root).map_err(|e| unreachable(&e))?, node.id);
-    perform::<FenceNode>(&t.root, &NodeRequest { node: node.name.clone() }).map_err(|e| unreachable(&e))?;
-    let begin = Instant::now();
+    let before = last_record(&fencing(&t.root).map_err(|e| connection_error(&e))?, node.id);
+    perform::<FenceNode>(&t.root, &NodeRequest { node: node.name.clone() })
+        .map_err(|e| connection_error(&e))?;
+    let started = Instant::now();
     loop {
-        let after = last(&fencing(&t.root).map_err(|e| unreachable(&e))?, node.id);
+        let after = last_record(&fencing(&t.root).map_err(|e| connection_error(&e))?, node.id);
         if let Some(record) = after.filter(|r| Some(r) != before.as_ref()) {
             if verbose && record.proof == FenceProof::Returned {
                 t.print_stderr(&format!("fence {} averted because {}\n", node.name, record.by));
@@ -113,7 +114,7 @@ fn fence(node: &NodeStatus, verbose: bool, t: &mut Terminal<'_>) -> Result<bool>
             }
             return Ok(record.success);
         }
-        if begin.elapsed() >= FENCE_TIMEOUT {
+        if started.elapsed() >= FENCE_TIMEOUT {
             return Ok(false);
         }
         std::thread::sleep(POLL_INTERVAL);

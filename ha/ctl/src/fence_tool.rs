@@ -36,22 +36,22 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         t.print(USAGE);
         return 0;
     }
-    let Some(given) = ParsedArgs::read(args, &OptionSpec::short("nt:q:m:wVh"), t) else {
+    let Some(parsed) = ParsedArgs::read(args, &OptionSpec::short("nt:q:m:wVh"), t) else {
         t.print_stderr("Please use '-h' for usage.\n");
         return 1;
     };
-    if given.has('h') || given.has('V') {
+    if parsed.has('h') || parsed.has('V') {
         let version = format!("fence_tool (plinth {})\n", env!("CARGO_PKG_VERSION"));
-        t.print(if given.has('h') { USAGE } else { &version });
+        t.print(if parsed.has('h') { USAGE } else { &version });
         return 0;
     }
     // `-w` takes a number in RHCS 3, but not in RHCS 2.
     let is_number = |word: &&String| word.bytes().all(|b| b.is_ascii_digit());
-    let result = match given.operands.iter().rfind(|word| !is_number(word)).map(String::as_str) {
-        Some("ls") => list(given.has('n'), given.has(JSON), t),
-        Some("dump") => dump(given.has(JSON), t),
-        Some("join") => join(given.has('w'), given.option('t'), t),
-        Some("leave") => member("leave", t).map(|_| {
+    let result = match parsed.operands.iter().rfind(|word| !is_number(word)).map(String::as_str) {
+        Some("ls") => list(parsed.has('n'), parsed.has(JSON), t),
+        Some("dump") => dump(parsed.has(JSON), t),
+        Some("join") => join(parsed.has('w'), parsed.option('t'), t),
+        Some("leave") => is_in_fence_domain("leave", t).map(|_| {
             t.print("this node remains in the fence domain until you run cman_tool leave\n");
         }),
         Some(word) => Err(format!("unknown option {word}\n").into()),
@@ -61,21 +61,22 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
 }
 
 /// Whether this node is in the fence domain. Fails if it is not in a cluster.
-fn member(word: &str, t: &Terminal<'_>) -> Result<bool, ExitError> {
+fn is_in_fence_domain(action: &str, t: &Terminal<'_>) -> Result<bool, ExitError> {
     let failed = |e| match daemon_client::is_not_in_cluster(&e) {
-        true => format!("{word}: can't communicate with fenced; run cman_tool join first"),
+        true => format!("{action}: can't communicate with fenced; run cman_tool join first"),
         false => e.to_string(),
     };
     let me = daemon_client::cluster(&t.root).map_err(failed)?.me;
     Ok(daemon_client::fencing(&t.root).map_err(failed)?.members.contains(&me))
 }
 
-/// Exists for RHCS 2 init scripts, and only waits if `-w` is given. `cman_tool join` is what adds a node to the fence domain.
+/// Runs `fence_tool join`, which RHCS 2 init scripts call. It changes nothing, because `cman_tool join` adds the node to the
+/// fence domain. With `-w`, it waits until the node is in the domain.
 fn join(should_wait: bool, seconds: Option<&str>, t: &Terminal<'_>) -> Result<(), ExitError> {
     let limit = seconds.map(|s| s.parse().map(Duration::from_secs)).transpose();
     let limit = limit.map_err(|_| "join: -t requires a number of seconds")?;
     let started = Instant::now();
-    while !member("join", t)? && should_wait {
+    while !is_in_fence_domain("join", t)? && should_wait {
         if limit.is_some_and(|limit| started.elapsed() >= limit) {
             return Err("join: this node is not in the fence domain yet".into());
         }
@@ -94,7 +95,7 @@ fn dump(as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     Ok(())
 }
 
-fn list(all: bool, as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+fn list(with_nodes: bool, as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     let failed = |e| {
         if daemon_client::is_not_in_cluster(&e) {
             "ls: can't communicate with fenced".to_owned()
@@ -106,7 +107,7 @@ fn list(all: bool, as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError>
     if as_json {
         return Ok(t.json(&domain)?);
     }
-    let cluster = all.then(|| daemon_client::cluster(&t.root)).transpose().map_err(failed)?;
+    let cluster = with_nodes.then(|| daemon_client::cluster(&t.root)).transpose().map_err(failed)?;
     t.print(&domain_text(&domain));
     t.print(&cluster.map(|c| format!("all nodes\n{}", node_history_text(&domain, &c))).unwrap_or_default());
     t.print("\n");
@@ -120,15 +121,15 @@ pub fn domain_text(d: &FenceDomain) -> String {
         (true, false) => "fencing",
         (true, true) => "none",
     };
-    let first = |id: Option<u32>| id.unwrap_or(0);
+    let id_or_zero = |id: Option<u32>| id.unwrap_or(0);
     let members: String = d.members.iter().map(|id| format!("{id} ")).collect();
     format!(
         "fence domain\nmember count  {}\nvictim count  {}\nvictim now    {}\nmaster nodeid {}\nwait state    {state}\n\
          members       {members}\n",
         d.members.len(),
         d.victims.len(),
-        first(d.victims.first().map(|v| v.node.0)),
-        first(d.members.first().map(|id| id.0)),
+        id_or_zero(d.victims.first().map(|v| v.node.0)),
+        id_or_zero(d.members.first().map(|id| id.0)),
     )
 }
 

@@ -28,20 +28,20 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         t.print(USAGE);
         return 0;
     }
-    let Some(given) = ParsedArgs::read(&args, &OptionSpec::short("fh"), t) else { return 2 };
-    if given.has('h') {
+    let Some(parsed) = ParsedArgs::read(&args, &OptionSpec::short("fh"), t) else { return 2 };
+    if parsed.has('h') {
         t.print(USAGE);
         return 0;
     }
-    if !given.operands.is_empty() {
+    if !parsed.operands.is_empty() {
         t.print_stderr(USAGE);
         return 2;
     }
-    match generate_key(&t.root, given.has('f')) {
-        Ok(path) if given.has(JSON) => t.json(&serde_json::json!({ "key": path })).map_or(1, |()| 0),
+    match generate_key(&t.root, parsed.has('f')) {
+        Ok(path) if parsed.has(JSON) => t.json(&serde_json::json!({ "key": path })).map_or(1, |()| 0),
         Ok(path) => {
             t.print(&format!("{}\n", path.display()));
-            if given.has('f') && crate::daemon_client::cluster(&t.root).is_ok() {
+            if parsed.has('f') && crate::daemon_client::cluster(&t.root).is_ok() {
                 t.print_stderr(
                     "plinth keygen: the running cluster still uses the old key. Stop plinthd on all nodes before you start any node \
                      with the new key. Otherwise the nodes cannot communicate, and one side will fence the other.\n",
@@ -76,16 +76,16 @@ pub fn generate_key(root: &Root, replace: bool) -> io::Result<PathBuf> {
         return Ok(path);
     }
     // Publish the key with a hard link, which is atomic and never replaces an existing file.
-    let new = dir.join(format!("key.{}.new", std::process::id()));
+    let temporary = dir.join(format!("key.{}.new", std::process::id()));
     // Remove any leftover from an earlier process with the same PID.
-    let _ = std::fs::remove_file(&new);
+    let _ = std::fs::remove_file(&temporary);
     let created =
-        OpenOptions::new().write(true).create_new(true).mode(0o600).open(&new).and_then(|mut file| {
+        OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary).and_then(|mut file| {
             file.write_all(&key)?;
             file.sync_all()?;
-            std::fs::hard_link(&new, &path)
+            std::fs::hard_link(&temporary, &path)
         });
-    let _ = std::fs::remove_file(&new);
+    let _ = std::fs::remove_file(&temporary);
     created?;
     std::fs::File::open(dir)?.sync_all()?;
     Ok(path)

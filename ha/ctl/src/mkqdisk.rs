@@ -16,7 +16,7 @@ use tool::{POLL_INTERVAL, ParsedArgs, Terminal, time};
 
 /// The exit code if no matching disk exists, or the disk cannot be created.
 const EXIT_FAILED: i32 = 255;
-/// If a slot marks its node as running and is at most this old, a running cluster is using the disk.
+/// The disk counts as in use if a running node wrote its slot at most this long ago.
 const IN_USE_SLOT_AGE_MAX: Duration = Duration::from_secs(60);
 /// How long to watch an older slot for updates, in case the clocks differ.
 const SLOT_WATCH_TIME: Duration = Duration::from_secs(3);
@@ -37,23 +37,23 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         t.print(USAGE);
         return 0;
     }
-    let Some(given) = ParsedArgs::read(args, &OptionSpec::short("Ldf:c:l:h"), t) else {
+    let Some(parsed) = ParsedArgs::read(args, &OptionSpec::short("Ldf:c:l:h"), t) else {
         t.print_stderr(USAGE);
         return 1;
     };
-    let as_json = given.has(JSON);
+    let as_json = parsed.has(JSON);
     if !as_json {
         t.print(&format!("mkqdisk v{} (plinth)\n\n", env!("CARGO_PKG_VERSION")));
     }
-    if given.has('h') {
+    if parsed.has('h') {
         t.print(USAGE);
         return 0;
     }
-    let label = given.option('f');
-    if given.has('L') || label.is_some() {
-        return list(label, &given.operands, given.has('d'), as_json, t);
+    let label = parsed.option('f');
+    if parsed.has('L') || label.is_some() {
+        return list(label, &parsed.operands, parsed.has('d'), as_json, t);
     }
-    match (given.option('c'), given.option('l')) {
+    match (parsed.option('c'), parsed.option('l')) {
         (None, None) => {
             t.print(USAGE);
             1
@@ -96,16 +96,16 @@ impl OpenQuorumDisk {
         };
         let before = self.slots();
         let now = time::now();
-        let fresh =
+        let is_fresh =
             |s: &&StatusBlock| is_running(s) && now.abs_diff(s.written_s) <= IN_USE_SLOT_AGE_MAX.as_secs();
-        if let Some(status) = before.iter().flatten().find(fresh) {
+        if let Some(status) = before.iter().flatten().find(is_fresh) {
             return Some(status.node);
         }
         if !before.iter().flatten().any(is_running) {
             return None;
         }
-        let begin = Instant::now();
-        while begin.elapsed() < SLOT_WATCH_TIME {
+        let started = Instant::now();
+        while started.elapsed() < SLOT_WATCH_TIME {
             std::thread::sleep(POLL_INTERVAL);
             for (old, new) in before.iter().zip(self.slots()) {
                 if let (Some(old), Some(new)) = (old, new)
@@ -124,26 +124,29 @@ fn nodes() -> impl Iterator<Item = NodeId> {
 }
 
 fn create_quorum_disk(path: &Path, label: &str, t: &mut Terminal<'_>) -> Result<i32> {
-    let shown = path.display();
+    let device_name = path.display();
     if label.is_empty() || label.len() > LABEL_BYTES_MAX || label.chars().any(char::is_control) {
         bail!("invalid label: expected 1 to {LABEL_BYTES_MAX} bytes and no control characters");
     }
     let disk = OpenQuorumDisk::open(path, true)?;
     let size = disk.0.blocks.geometry().size_bytes;
     if size < disk.0.layout.bytes() {
-        bail!("{shown} is too small: it has {size} bytes, but a quorum disk needs {}", disk.0.layout.bytes());
+        bail!(
+            "{device_name} is too small: it has {size} bytes, but a quorum disk needs {}",
+            disk.0.layout.bytes()
+        );
     }
     if let Ok(header) = disk.0.header()
         && let Some(node) = disk.active_node()
     {
         bail!(
-            "{shown} is in use as quorum disk '{}' of a running cluster: node {node} is writing to it",
+            "{device_name} is in use as quorum disk '{}' of a running cluster: node {node} is writing to it",
             header.label
         );
     }
     let answer = t.prompt(&format!(
-        "Writing new quorum disk label '{label}' to {shown}.\n\
-         WARNING: About to destroy all data on {shown}; proceed [N/y] ? "
+        "Writing new quorum disk label '{label}' to {device_name}.\n\
+         WARNING: About to destroy all data on {device_name}; proceed [N/y] ? "
     ));
     if !answer.is_some_and(|a| a.starts_with('y')) {
         t.print("Good thinking.\n");
@@ -187,7 +190,13 @@ struct QuorumDiskUser {
     score_max: u16,
 }
 
-fn list(label: Option<&str>, operands: &[String], nodes: bool, as_json: bool, t: &mut Terminal<'_>) -> i32 {
+fn list(
+    label: Option<&str>,
+    operands: &[String],
+    with_slots: bool,
+    as_json: bool,
+    t: &mut Terminal<'_>,
+) -> i32 {
     let requested: Vec<PathBuf> = operands.iter().map(PathBuf::from).collect();
     let paths = if requested.is_empty() { block_devices(&t.root) } else { requested };
     let (mut found, scanned) = (Vec::new(), paths.len());
@@ -196,22 +205,23 @@ fn list(label: Option<&str>, operands: &[String], nodes: bool, as_json: bool, t:
             Ok(disk) => disk,
             Err(error) => {
                 // When scanning all devices, stay quiet: every host has some that cannot be opened.
-                if nodes || !operands.is_empty() {
+                if with_slots || !operands.is_empty() {
                     t.print_stderr(&format!("mkqdisk: {error:#}\n"));
                 }
                 continue;
             }
         };
         // A disk that was created for another sector size has its slots at other offsets.
-        let fits = |h: &Header| h.sector.is_none_or(|own| own == disk.0.sector);
-        let Some(header) = disk.0.header().ok().filter(|h| fits(h) && label.is_none_or(|l| l == h.label))
+        let matches_sector_size = |h: &Header| h.sector.is_none_or(|recorded| recorded == disk.0.sector);
+        let Some(header) =
+            disk.0.header().ok().filter(|h| matches_sector_size(h) && label.is_none_or(|l| l == h.label))
         else {
             continue;
         };
         let slots: Vec<StatusBlock> = disk.slots().into_iter().flatten().collect();
         if !as_json {
             t.print(&header.listing(&path.display().to_string(), disk.0.sector, time::ctime));
-            if nodes {
+            if with_slots {
                 slots.iter().for_each(|s| t.print(&s.listing(time::ctime)));
             }
         }

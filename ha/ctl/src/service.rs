@@ -70,9 +70,9 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         Ok(arguments) => arguments,
         Err(code) => return code,
     };
-    let done = match command {
+    let result = match command {
         ServiceCommand::Explain { name, config: Some(path), without } => {
-            print_report(&path, &name, &without, json, t)
+            explain_from_file(&path, &name, &without, json, t)
         }
         ServiceCommand::Explain { name, config: None, without } => {
             explain_from_daemon(&ExplainRequest { service: name, without }, json, t)
@@ -88,7 +88,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
             send_admin_request(&AdminRequest::Release { node }, &line, json, t).map(drop)
         }
     };
-    t.finish("plinth service", done.map(|()| 0))
+    t.finish("plinth service", result.map(|()| 0))
 }
 
 fn explain_from_daemon(
@@ -120,12 +120,12 @@ fn preview(path: Option<&Path>, as_json: bool, t: &mut Terminal<'_>) -> Result<(
     Ok(())
 }
 
-fn detach(wanted: bool, as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
-    tool::request::<Detach>(&t.root, &DetachRequest { detach: wanted }, SHORT_REQUEST_TIMEOUT)?;
+fn detach(detach: bool, as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+    tool::request::<Detach>(&t.root, &DetachRequest { detach }, SHORT_REQUEST_TIMEOUT)?;
     if as_json {
-        return Ok(t.json(&DetachRequest { detach: wanted })?);
+        return Ok(t.json(&DetachRequest { detach })?);
     }
-    let effect = if wanted {
+    let effect = if detach {
         "will keep running, unmonitored until the daemon starts again"
     } else {
         "will move to other nodes"
@@ -168,7 +168,7 @@ fn halt(as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     .into())
 }
 
-fn print_report(
+fn explain_from_file(
     path: &Path,
     name: &str,
     without: &[String],
@@ -184,43 +184,45 @@ fn print_report(
     let explanation = explain(&rm, &state, service);
     let mut nodes: Vec<&String> = explanation.planned.iter().map(|location| &location.node).collect();
     nodes.dedup();
-    let mut deaths = Vec::new();
+    let mut failover_plans = Vec::new();
     for node in nodes {
-        deaths.push((
+        failover_plans.push((
             node.clone(),
             explain(&rm, &simulate_node_failure(&rm, &state, std::slice::from_ref(node))?, service),
         ));
     }
-    show(&ExplainReply { explanation, failover_plans: deaths, budget: None }, all, as_json, t)
+    show(&ExplainReply { explanation, failover_plans, budget: None }, all, as_json, t)
 }
 
 fn show(
     explained: &ExplainReply,
-    mut all: Value,
+    mut document: Value,
     as_json: bool,
     t: &mut Terminal<'_>,
 ) -> Result<(), ExitError> {
-    let ExplainReply { explanation, failover_plans: deaths, budget } = explained;
+    let ExplainReply { explanation, failover_plans, budget } = explained;
     if as_json {
-        all["explanation"] = json!(explanation);
-        all["budget"] = json!(budget);
-        all["deaths"] =
-            deaths.iter().map(|(node, then)| json!({ "node": node, "planned": then.planned })).collect();
-        return Ok(t.json(&all)?);
+        document["explanation"] = json!(explanation);
+        document["budget"] = json!(budget);
+        document["deaths"] = failover_plans
+            .iter()
+            .map(|(node, after_failure)| json!({ "node": node, "planned": after_failure.planned }))
+            .collect();
+        return Ok(t.json(&document)?);
     }
     t.print(&explanation.to_string());
-    if !deaths.is_empty() {
+    if !failover_plans.is_empty() {
         t.print("\nIf a node then failed and the others kept quorum:\n");
     }
-    deaths.iter().for_each(|(node, then)| {
-        t.print(&format!("  without {node} it would run {}\n", then.location_text()));
+    failover_plans.iter().for_each(|(node, after_failure)| {
+        t.print(&format!("  without {node} it would run {}\n", after_failure.location_text()));
     });
     if let Some(FailoverPhases { detect_ms, agree_ms, delay_ms, fence_ms, start_ms }) = *budget {
         let steps = [detect_ms, agree_ms, delay_ms, fence_ms.unwrap_or_default(), start_ms];
         let sum = steps.into_iter().fold(0, u64::saturating_add);
         let delay =
             if delay_ms == 0 { String::new() } else { format!(", plus {delay_ms} ms of post_fail_delay") };
-        let (more, fence) = match fence_ms {
+        let (suffix, fence) = match fence_ms {
             Some(ms) => ("", format!("last time, fencing took {ms} ms and starting took {start_ms} ms")),
             None => (
                 " plus fencing",
@@ -228,7 +230,7 @@ fn show(
             ),
         };
         t.print(&format!(
-            "Failover takes {sum} ms{more}: at most {detect_ms} ms to detect and {agree_ms} ms to agree{delay}; {fence}.\n"
+            "Failover takes {sum} ms{suffix}: at most {detect_ms} ms to detect and {agree_ms} ms to agree{delay}; {fence}.\n"
         ));
     }
     Ok(())
@@ -252,15 +254,15 @@ pub fn services(path: &Path, as_json: bool, t: &mut Terminal<'_>) -> Result<(Rm,
         Ok(ParsedRm { rm, notes, warnings }) => (Some(rm), Vec::new(), notes, warnings),
         Err(problems) => (None, problems, Vec::new(), Vec::new()),
     };
-    let found = json!({ "problems": problems, "notes": notes, "warnings": warnings });
+    let diagnostics = json!({ "problems": problems, "notes": notes, "warnings": warnings });
     if !as_json {
         let mut all: Vec<&Diagnostic> = problems.iter().chain(&notes).chain(&warnings).collect();
         all.sort();
         all.iter().for_each(|problem| t.print_stderr(&format!("{}: {problem}\n", path.display())));
     } else if rm.is_none() {
-        t.json(&found)?;
+        t.json(&diagnostics)?;
     }
-    Ok((rm.ok_or(ExitError::already_reported(1))?, found))
+    Ok((rm.ok_or(ExitError::already_reported(1))?, diagnostics))
 }
 
 /// The index of the service that is named `name` or contains a resource of that name.

@@ -1,6 +1,6 @@
-//! Support for tests and benchmarks: the lock managers of several nodes in one process, with their threads and encrypted
-//! connections, on loopback addresses. There is no real cluster, so the caller declares which nodes are lost and fenced. The
-//! crate also has [`services`]: a generator of random service configurations.
+//! Support for tests and benchmarks. Runs the lock managers of several nodes in one process, with real threads and encrypted
+//! loopback connections. There is no real cluster, so the caller declares which nodes have failed and which are fenced. The crate
+//! also has [`services`]: a generator of random service configurations.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 pub mod services;
@@ -30,7 +30,7 @@ fn incarnation_of(node: NodeId) -> NodeIncarnation {
 struct TotalOrder {
     position: u64,
     groups: BTreeMap<String, BTreeMap<NodeId, Sender<GroupEvent>>>,
-    /// The nodes that are lost but have not been notified.
+    /// The event channels of the failed nodes, through which [`Nodes::evict`] notifies them.
     evicted: Vec<(NodeId, Sender<GroupEvent>)>,
     awaiting_fence: BTreeSet<NodeId>,
 }
@@ -73,7 +73,7 @@ impl GroupMember for MockGroupMember {
     fn next(&self, timeout: Duration) -> Option<GroupEvent> {
         let event = lock(&self.events).recv_timeout(timeout).ok();
         if matches!(event, Some(GroupEvent::Active { .. })) {
-            // On a loaded machine, activation can arrive well after the join. Every test gets that gap.
+            // On a loaded host, activation can arrive well after the join. Delay it, so that every test covers that case.
             std::thread::sleep(Duration::from_millis(20));
         }
         event
@@ -102,7 +102,7 @@ impl Cluster for Node {
     }
 
     fn join(&self, group: &str) -> Result<Arc<dyn GroupMember>, ClusterError> {
-        let (me, (sender, event), mut order) = (self.me, channel(), lock(&self.order));
+        let (me, (sender, receiver), mut order) = (self.me, channel(), lock(&self.order));
         order.groups.entry(group.to_owned()).or_default().insert(me, sender.clone());
         order.publish_membership(group, vec![incarnation_of(me)], Vec::new());
         sender
@@ -112,7 +112,7 @@ impl Cluster for Node {
         Ok(Arc::new(MockGroupMember {
             me,
             group: group.to_owned(),
-            events: Mutex::new(event),
+            events: Mutex::new(receiver),
             order,
             has_released,
         }))
@@ -163,7 +163,7 @@ impl Nodes {
         &self.all[node as usize - 1].0
     }
 
-    /// Makes the others continue without `node`, which is not notified.
+    /// Simulates the failure of `node`: the other nodes continue without it, and it is not notified.
     pub fn lose(&self, node: u32) {
         let (node, mut order) = (NodeId(node), lock(&self.order));
         order.awaiting_fence.insert(node);
@@ -175,9 +175,9 @@ impl Nodes {
         }
     }
 
-    /// Notifies a lost node of its eviction.
+    /// Notifies a failed node of its eviction.
     pub fn evict(&self, node: u32) {
-        for (_, member) in lock(&self.order).evicted.iter().filter(|(lost, _)| lost.0 == node) {
+        for (_, member) in lock(&self.order).evicted.iter().filter(|(failed, _)| failed.0 == node) {
             drop(
                 member.send(GroupEvent::Evicted {
                     reason: "the other nodes continued without this node".into(),
@@ -191,7 +191,7 @@ impl Nodes {
         self.all[node as usize - 1].1.load(Ordering::Acquire)
     }
 
-    /// Reports that a lost node is fenced.
+    /// Reports that a failed node is fenced.
     pub fn fence(&self, node: u32) {
         let mut order = lock(&self.order);
         order.awaiting_fence.remove(&NodeId(node));

@@ -42,32 +42,41 @@ struct ConfGenerator {
 
 /// Generates the configuration for `seed`.
 pub fn random(seed: u64, mix: ServiceMix) -> String {
-    let mut w = ConfGenerator {
+    let mut generator = ConfGenerator {
         random: SeededRandom::new(seed),
         mix,
         text: String::new(),
         services: Vec::new(),
         serial: 0,
     };
-    let is_opt_in = w.one_in(8);
+    let is_opt_in = generator.one_in(8);
     let policies = ["stop", "demote", "ignore", "suicide", "freeze"];
     let policy = [
         if is_opt_in { " symmetric-cluster=\"0\"".to_owned() } else { String::new() },
-        w.maybe(2, "resource-stickiness", &["1", "100", "INFINITY"]),
-        w.maybe(2, "no-quorum-policy", &policies[..4 + usize::from(mix.unmanaged_settings)]),
-        w.maybe(6, "start-failure-is-fatal", &["0"]),
-        w.maybe_unmanaged_setting(20, "maintenance-mode", "1"),
+        generator.maybe_attribute(2, "resource-stickiness", &["1", "100", "INFINITY"]),
+        generator.maybe_attribute(
+            2,
+            "no-quorum-policy",
+            &policies[..4 + usize::from(mix.unmanaged_settings)],
+        ),
+        generator.maybe_attribute(6, "start-failure-is-fatal", &["0"]),
+        generator.maybe_unmanaged_setting(20, "maintenance-mode", "1"),
     ];
-    w.push_line(format!("<rm{}>", policy.concat()));
+    generator.push_line(format!("<rm{}>", policy.concat()));
     for node in 1..=mix.nodes {
-        let state = w.maybe(12, "standby", &["1"]) + &w.maybe_unmanaged_setting(10, "maintenance", "1");
-        w.push_line(format!("<node name=\"n{node}\"{state}/>"));
+        let state = generator.maybe_attribute(12, "standby", &["1"])
+            + &generator.maybe_unmanaged_setting(10, "maintenance", "1");
+        generator.push_line(format!("<node name=\"n{node}\"{state}/>"));
     }
     for index in 0..mix.services {
-        if mix.trees && w.one_in(2) { w.add_resource_tree(index) } else { w.pacemaker(index) }
+        if mix.trees && generator.one_in(2) {
+            generator.add_resource_tree(index);
+        } else {
+            generator.add_pacemaker_service(index);
+        }
     }
-    w.constraints(is_opt_in);
-    cluster(mix.nodes, &(w.text + "</rm>"))
+    generator.add_constraints(is_opt_in);
+    cluster(mix.nodes, &(generator.text + "</rm>"))
 }
 
 impl ConfGenerator {
@@ -80,7 +89,7 @@ impl ConfGenerator {
     }
 
     /// Returns an attribute with one of `values`, with a probability of 1 in `times`.
-    fn maybe(&mut self, times: usize, name: &str, values: &[&str]) -> String {
+    fn maybe_attribute(&mut self, times: usize, name: &str, values: &[&str]) -> String {
         if self.one_in(times) {
             format!(" {name}=\"{}\"", values[self.below(values.len())])
         } else {
@@ -89,7 +98,7 @@ impl ConfGenerator {
     }
 
     fn maybe_unmanaged_setting(&mut self, times: usize, name: &str, value: &str) -> String {
-        if self.mix.unmanaged_settings { self.maybe(times, name, &[value]) } else { String::new() }
+        if self.mix.unmanaged_settings { self.maybe_attribute(times, name, &[value]) } else { String::new() }
     }
 
     fn push_line(&mut self, line: String) {
@@ -97,38 +106,40 @@ impl ConfGenerator {
     }
 
     fn add_resource_tree(&mut self, index: usize) {
-        let flags = ["ordered", "restricted", "nofailback"].map(|flag| self.maybe(2, flag, &["1"])).concat();
+        let flags = ["ordered", "restricted", "nofailback"]
+            .map(|flag| self.maybe_attribute(2, flag, &["1"]))
+            .concat();
         self.push_line(format!("<failoverdomains><failoverdomain name=\"d{index}\"{flags}>"));
         for node in 1..=self.mix.nodes {
             if !self.one_in(3) {
-                let priority = self.maybe(1, "priority", &["1", "2", "3", "100", "0"]);
+                let priority = self.maybe_attribute(1, "priority", &["1", "2", "3", "100", "0"]);
                 self.push_line(format!("<failoverdomainnode name=\"n{node}\"{priority}/>"));
             }
         }
         let mut attributes = [
-            self.maybe(2, "domain", &[&format!("d{index}")]),
-            self.maybe(10, "autostart", &["0"]),
-            self.maybe(3 * self.mix.services, "exclusive", &["1"]),
-            self.maybe(2, "recovery", &["restart", "relocate", "disable", "restart-disable"]),
-            self.maybe(2, "max_restarts", &["1", "2"]),
-            self.maybe(2, "restart_expire_time", &["5", "1m"]),
+            self.maybe_attribute(2, "domain", &[&format!("d{index}")]),
+            self.maybe_attribute(10, "autostart", &["0"]),
+            self.maybe_attribute(3 * self.mix.services, "exclusive", &["1"]),
+            self.maybe_attribute(2, "recovery", &["restart", "relocate", "disable", "restart-disable"]),
+            self.maybe_attribute(2, "max_restarts", &["1", "2"]),
+            self.maybe_attribute(2, "restart_expire_time", &["5", "1m"]),
         ]
         .concat();
         if index > 0 && self.one_in(3) {
             let first = self.below(index);
             attributes += &format!(" depend=\"{}\"", self.services[first].names[0]);
-            attributes += &self.maybe(2, "depend_mode", &["hard", "soft"]);
+            attributes += &self.maybe_attribute(2, "depend_mode", &["hard", "soft"]);
         }
         self.push_line(format!(
             "</failoverdomain></failoverdomains>\n<service name=\"s{index}\"{attributes}>"
         ));
-        self.branches(2);
+        self.add_branches(2);
         self.push_line("</service>".into());
         self.services
             .push(GeneratedService { names: vec![format!("service:s{index}")], is_promotable: false });
     }
 
-    fn branches(&mut self, depth: usize) {
+    fn add_branches(&mut self, depth: usize) {
         for _ in 0..self.below(2 * depth + 1) {
             self.serial += 1;
             let n = self.serial;
@@ -138,28 +149,28 @@ impl ConfGenerator {
                 2 => ("smb", format!("name=\"w{n}\"")),
                 _ => ("script", format!("name=\"x{n}\" file=\"/x{n}\"")),
             };
-            let subtree = self.maybe(4, "__independent_subtree", &["1", "2"])
-                + &self.maybe(4, "__max_restarts", &["1"]);
+            let subtree = self.maybe_attribute(4, "__independent_subtree", &["1", "2"])
+                + &self.maybe_attribute(4, "__max_restarts", &["1"]);
             self.push_line(format!("<{element} {attributes}{subtree}>"));
             let below = if self.one_in(2) { depth - 1 } else { 0 };
-            self.branches(below);
+            self.add_branches(below);
             self.push_line(format!("</{element}>"));
         }
     }
 
-    fn pacemaker(&mut self, index: usize) {
+    fn add_pacemaker_service(&mut self, index: usize) {
         let (is_clone, is_group) = (self.one_in(3), self.one_in(3));
         let is_promotable = is_clone && self.one_in(2);
-        let (mut names, mut priority) = (Vec::new(), self.maybe(6, "priority", &["1", "10"]));
+        let (mut names, mut priority) = (Vec::new(), self.maybe_attribute(6, "priority", &["1", "10"]));
         if is_clone {
             let attributes = [
                 std::mem::take(&mut priority),
-                self.maybe(2, "clone-max", &["1", "2", "3", "5"]),
-                self.maybe(8, "clone-node-max", &["2"]),
-                self.maybe(2, "interleave", &["1"]),
-                self.maybe(4, "ordered", &["1"]),
+                self.maybe_attribute(2, "clone-max", &["1", "2", "3", "5"]),
+                self.maybe_attribute(8, "clone-node-max", &["2"]),
+                self.maybe_attribute(2, "interleave", &["1"]),
+                self.maybe_attribute(4, "ordered", &["1"]),
                 if is_promotable {
-                    self.maybe(4, "promoted-max", &["2"]) + " promotable=\"1\""
+                    self.maybe_attribute(4, "promoted-max", &["2"]) + " promotable=\"1\""
                 } else {
                     String::new()
                 },
@@ -173,7 +184,7 @@ impl ConfGenerator {
         }
         for member in 0..if is_group { 2 + self.below(2) } else { 1 } {
             names.push(format!("p{index}-{member}"));
-            self.primitive(&format!("id=\"p{index}-{member}\"{priority}"), is_promotable);
+            self.add_primitive(&format!("id=\"p{index}-{member}\"{priority}"), is_promotable);
         }
         self.push_line(format!(
             "{}{}",
@@ -184,39 +195,40 @@ impl ConfGenerator {
         self.services.push(GeneratedService { names, is_promotable });
     }
 
-    fn primitive(&mut self, id: &str, is_promotable: bool) {
+    fn add_primitive(&mut self, id: &str, is_promotable: bool) {
         let attributes = [
-            self.maybe(1, "agent", &["ocf:heartbeat:Dummy", "ocf:heartbeat:IPaddr2"]),
-            self.maybe(5, "resource-stickiness", &["0", "30", "200"]),
-            self.maybe(3, "migration-threshold", &["1", "2"]),
-            self.maybe(3, "failure-timeout", &["10s"]),
-            self.maybe(25, "target-role", &["Stopped"]),
+            self.maybe_attribute(1, "agent", &["ocf:heartbeat:Dummy", "ocf:heartbeat:IPaddr2"]),
+            self.maybe_attribute(5, "resource-stickiness", &["0", "30", "200"]),
+            self.maybe_attribute(3, "migration-threshold", &["1", "2"]),
+            self.maybe_attribute(3, "failure-timeout", &["10s"]),
+            self.maybe_attribute(25, "target-role", &["Stopped"]),
             self.maybe_unmanaged_setting(15, "is-managed", "0"),
         ];
         let policies = ["restart", "ignore", "stop", "standby", "fence", "block"];
-        let on_fail = self.maybe(3, "on-fail", &policies[..5 + usize::from(self.mix.unmanaged_settings)]);
+        let on_fail =
+            self.maybe_attribute(3, "on-fail", &policies[..5 + usize::from(self.mix.unmanaged_settings)]);
         let mut ops = format!("<op name=\"monitor\" interval=\"10s\"{on_fail}/>");
         ops += &format!("<op name=\"stop\"{}/>", self.maybe_unmanaged_setting(6, "on-fail", "block"));
         if is_promotable {
-            let on_fail = self.maybe(2, "on-fail", &["demote"]);
+            let on_fail = self.maybe_attribute(2, "on-fail", &["demote"]);
             ops += &format!("<op name=\"monitor\" interval=\"9s\" role=\"Promoted\"{on_fail}/>");
         }
         self.push_line(format!("<primitive {id}{}>{ops}</primitive>", attributes.concat()));
     }
 
-    /// Returns an attribute that refers to `service`, or occasionally to one of its members, possibly followed by an attribute
-    /// for the promoted role.
+    /// Returns the attribute `name`, which refers to `service` or occasionally to one of its members. For a promotable service,
+    /// it may also set the attribute `role` to `promoted`.
     fn constraint_operand(&mut self, service: usize, name: &str, role: &str, promoted: &str) -> String {
         let member = if self.one_in(5) { self.below(self.services[service].names.len()) } else { 0 };
         let role = if self.services[service].is_promotable {
-            self.maybe(2, role, &[promoted])
+            self.maybe_attribute(2, role, &[promoted])
         } else {
             String::new()
         };
         format!(" {name}=\"{}\"{role}", self.services[service].names[member])
     }
 
-    fn constraints(&mut self, is_opt_in: bool) {
+    fn add_constraints(&mut self, is_opt_in: bool) {
         let count = self.services.len();
         for service in 0..count {
             for _ in 0..self.below(3) + if is_opt_in { 2 } else { 0 } {
@@ -225,7 +237,7 @@ impl ConfGenerator {
                     1 + self.below(self.mix.nodes),
                 );
                 let points = (1 + self.below(300)).to_string();
-                let score = self.maybe(
+                let score = self.maybe_attribute(
                     1,
                     "score",
                     &[&points, &points, &points, &points, "-50", "INFINITY", "-INFINITY"],
@@ -233,7 +245,8 @@ impl ConfGenerator {
                 self.push_line(format!("<location{side} node=\"n{node}\"{score}/>"));
             }
         }
-        // Colocations use a different ordering of the services than order constraints do, and neither forms a cycle.
+        // Each constraint refers to an earlier service, so there are no cycles. Colocations use a shuffled sequence, so that they
+        // are independent of the order constraints.
         let mut shuffled: Vec<usize> = (0..count).collect();
         (1..count).for_each(|at| shuffled.swap(at, self.below(at + 1)));
         for later in 1..count {
@@ -241,16 +254,19 @@ impl ConfGenerator {
                 let with = shuffled[self.below(later)];
                 let sides = self.constraint_operand(shuffled[later], "rsc", "rsc-role", "Promoted")
                     + &self.constraint_operand(with, "with-rsc", "with-rsc-role", "Promoted");
-                let score =
-                    self.maybe(1, "score", &["INFINITY", "INFINITY", "INFINITY", "-INFINITY", "500", "-70"]);
+                let score = self.maybe_attribute(
+                    1,
+                    "score",
+                    &["INFINITY", "INFINITY", "INFINITY", "-INFINITY", "500", "-70"],
+                );
                 self.push_line(format!("<colocation{sides}{score}/>"));
             }
             while self.one_in(4) {
                 let first = self.below(later);
                 let sides = self.constraint_operand(first, "first", "first-action", "promote")
                     + &self.constraint_operand(later, "then", "then-action", "promote");
-                let kind =
-                    self.maybe(4, "kind", &["Optional", "Serialize"]) + &self.maybe(6, "symmetrical", &["0"]);
+                let kind = self.maybe_attribute(4, "kind", &["Optional", "Serialize"])
+                    + &self.maybe_attribute(6, "symmetrical", &["0"]);
                 self.push_line(format!("<order{sides}{kind}/>"));
             }
         }

@@ -24,8 +24,8 @@ pub fn constraint_id(constraint: &Element) -> String {
         "colocation" => ["rsc", "with-rsc", "score"],
         _ => ["first", "then", "kind"],
     };
-    let [one, other, how] = parts.map(|name| constraint.get(name).unwrap_or("mandatory"));
-    let id = format!("{}-{one}-{other}-{how}", constraint.tag());
+    let [first, second, qualifier] = parts.map(|name| constraint.get(name).unwrap_or("mandatory"));
+    let id = format!("{}-{first}-{second}-{qualifier}", constraint.tag());
     id.chars().filter(|c| c.is_ascii_alphanumeric() || "_-.".contains(*c)).collect()
 }
 
@@ -37,8 +37,8 @@ impl Draft {
         let mut id = |constraint: &Element| match constraint.get("id") {
             Some(id) => id.to_owned(),
             None => {
-                let plain = constraint_id(constraint);
-                let mut ids = std::iter::once(plain.clone()).chain((1..).map(|n| format!("{plain}-{n}")));
+                let base_id = constraint_id(constraint);
+                let mut ids = std::iter::once(base_id.clone()).chain((1..).map(|n| format!("{base_id}-{n}")));
                 ids.find(|id| used.insert(id.clone())).unwrap_or_default()
             }
         };
@@ -59,17 +59,17 @@ impl Draft {
 
     /// Removes the constraints for which `should_remove` returns true, and returns their IDs.
     pub fn remove_constraints(&mut self, should_remove: impl Fn(&str, &Element) -> bool) -> Vec<String> {
-        let verdicts: Vec<Option<String>> = self
+        let removed_ids: Vec<Option<String>> = self
             .constraints()
             .into_iter()
             .map(|(id, constraint)| should_remove(&id, constraint).then_some(id))
             .collect();
-        if verdicts.iter().any(Option::is_some) {
-            let mut next = verdicts.iter();
+        if removed_ids.iter().any(Option::is_some) {
+            let mut next = removed_ids.iter();
             self.rm_mut()
                 .remove_children(|child| is_constraint(child) && next.next().is_some_and(Option::is_some));
         }
-        verdicts.into_iter().flatten().collect()
+        removed_ids.into_iter().flatten().collect()
     }
 
     pub(super) fn remove_constraints_of(&mut self, resources: &[String]) -> Vec<String> {

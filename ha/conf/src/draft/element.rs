@@ -66,10 +66,10 @@ impl LeadingText {
         }
     }
 
-    fn write(&self, out: &mut String, end: &str, indent: &str) {
+    fn write(&self, out: &mut String, line_ending: &str, indent: &str) {
         match self {
             LeadingText::Verbatim(text) => out.push_str(text),
-            LeadingText::LineBreak => out.extend([end, indent]),
+            LeadingText::LineBreak => out.extend([line_ending, indent]),
         }
     }
 }
@@ -139,11 +139,11 @@ impl Element {
     }
 
     /// Serializes the element. `indent` is its own indentation, `step` is the indentation per level in the enclosing elements,
-    /// and `end` is the line ending.
-    pub(super) fn write(&self, out: &mut String, indent: &str, step: &str, end: &str) {
+    /// and `line_ending` is the line ending.
+    pub(super) fn write(&self, out: &mut String, indent: &str, step: &str, line_ending: &str) {
         out.extend(["<", &self.tag]);
         self.attributes.iter().for_each(|a| out.extend([a.leading_text.as_str(), &a.source_text]));
-        let Some((lead, close)) = &self.close else {
+        let Some((before_end_tag, close)) = &self.close else {
             return out.extend([self.trailing_text.as_str(), "/>"]);
         };
         out.extend([self.trailing_text.as_str(), ">"]);
@@ -152,14 +152,16 @@ impl Element {
         let step =
             sibling_indent.and_then(|b| b.strip_prefix(indent)).filter(|s| !s.is_empty()).unwrap_or(step);
         let inner = sibling_indent.map_or_else(|| format!("{indent}{step}"), str::to_owned);
-        for ChildItem { leading_text: lead, body } in &self.items {
-            lead.write(out, end, &inner);
+        for ChildItem { leading_text, body } in &self.items {
+            leading_text.write(out, line_ending, &inner);
             match body {
-                ItemBody::Element(element) => element.write(out, lead.indent().unwrap_or(&inner), step, end),
+                ItemBody::Element(element) => {
+                    element.write(out, leading_text.indent().unwrap_or(&inner), step, line_ending);
+                }
                 ItemBody::Other(text) => out.push_str(text),
             }
         }
-        lead.write(out, end, indent);
+        before_end_tag.write(out, line_ending, indent);
         out.push_str(close);
     }
 
@@ -170,7 +172,7 @@ impl Element {
 
     /// Returns an attribute's value.
     pub fn get(&self, name: &str) -> Option<&str> {
-        self.attributes().find(|(own, _)| *own == name).map(|(_, value)| value)
+        self.attributes().find(|(key, _)| *key == name).map(|(_, value)| value)
     }
 
     /// Returns an attribute's value, or an empty string if it is absent.
@@ -274,10 +276,11 @@ impl Element {
         if self.close.is_none() && self.trailing_text.trim().is_empty() {
             self.trailing_text.clear();
         }
-        let (lead, _) =
+        let (before_end_tag, _) =
             self.close.get_or_insert_with(|| (LeadingText::LineBreak, format!("</{}>", self.tag)));
-        if matches!(lead, LeadingText::Verbatim(text) if !text.contains('\n') && text.trim().is_empty()) {
-            *lead = LeadingText::LineBreak;
+        if matches!(before_end_tag, LeadingText::Verbatim(text) if !text.contains('\n') && text.trim().is_empty())
+        {
+            *before_end_tag = LeadingText::LineBreak;
         }
         let item = ChildItem {
             leading_text: LeadingText::LineBreak,
@@ -288,29 +291,30 @@ impl Element {
 
     /// Removes and returns the children for which `should_remove` is true. Adjacent comments are preserved.
     pub fn remove_children(&mut self, mut should_remove: impl FnMut(&Element) -> bool) -> Vec<Element> {
-        let (mut taken, mut free_line) = (Vec::new(), None);
-        for ChildItem { leading_text: lead, body } in std::mem::take(&mut self.items) {
+        let (mut removed, mut vacated_line) = (Vec::new(), None);
+        for ChildItem { leading_text, body } in std::mem::take(&mut self.items) {
             match body {
                 ItemBody::Element(element) if should_remove(&element) => {
-                    taken.push(element);
-                    free_line = Some(lead).filter(LeadingText::begins_line).or(free_line);
+                    removed.push(element);
+                    vacated_line = Some(leading_text).filter(LeadingText::begins_line).or(vacated_line);
                 }
                 body => {
                     // An item that followed the removed element on the same line now starts that line.
-                    let lead = free_line.take().filter(|_| !lead.begins_line()).unwrap_or(lead);
-                    self.items.push(ChildItem { leading_text: lead, body });
+                    let leading_text =
+                        vacated_line.take().filter(|_| !leading_text.begins_line()).unwrap_or(leading_text);
+                    self.items.push(ChildItem { leading_text, body });
                 }
             }
         }
-        if self.items.is_empty() && !taken.is_empty() {
+        if self.items.is_empty() && !removed.is_empty() {
             self.close = None;
         }
-        taken
+        removed
     }
 
-    /// Replaces this element with the result of passing it to `new`.
-    pub fn replace(&mut self, new: impl FnOnce(Element) -> Element) {
-        *self = new(std::mem::replace(self, Element::new(""))).without_indentation();
+    /// Replaces this element with the result of passing it to `transform`.
+    pub fn replace(&mut self, transform: impl FnOnce(Element) -> Element) {
+        *self = transform(std::mem::replace(self, Element::new(""))).without_indentation();
     }
 
     /// Discards the original indentation, so that the element is reindented wherever it is written.
@@ -321,18 +325,18 @@ impl Element {
 
     fn reset_indentation(&mut self) {
         self.items.iter_mut().for_each(|item| item.leading_text.reset_indentation());
-        self.close.iter_mut().for_each(|(lead, _)| lead.reset_indentation());
+        self.close.iter_mut().for_each(|(before_end_tag, _)| before_end_tag.reset_indentation());
         self.children_mut().for_each(Element::reset_indentation);
     }
 
     /// Returns the first attribute in this subtree that was set to a name or value that XML does not allow.
     pub(super) fn find_invalid_attribute(&self) -> Option<(&str, &str)> {
-        let is_bad = |a: &&Attribute| {
+        let is_invalid = |a: &&Attribute| {
             let is_name = crate::xml::is_name(&a.name) && a.name != "xmlns";
             !crate::xml::is_text(&a.value) || (a.is_new && !is_name)
         };
-        let own = self.attributes.iter().find(is_bad).map(|a| (a.name.as_str(), a.value.as_str()));
-        own.or_else(|| self.children().find_map(Element::find_invalid_attribute))
+        let invalid = self.attributes.iter().find(is_invalid).map(|a| (a.name.as_str(), a.value.as_str()));
+        invalid.or_else(|| self.children().find_map(Element::find_invalid_attribute))
     }
 }
 

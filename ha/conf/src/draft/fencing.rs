@@ -6,7 +6,7 @@
 
 use super::{Draft, Element};
 
-fn uses(element: &Element, device: &str) -> bool {
+fn refers_to_device(element: &Element, device: &str) -> bool {
     element.tag() == "device" && element.text("name") == device
 }
 
@@ -26,21 +26,22 @@ fn unique_names<'a>(names: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
 /// Returns every entry for `device` from the first method that uses it. Omitting an entry would leave one of the node's power
 /// supplies on.
 fn device_entries<'a>(methods: impl Iterator<Item = &'a Element>, device: &str) -> Vec<Element> {
-    let own =
-        |method: &Element| method.children().filter(|child| uses(child, device)).cloned().collect::<Vec<_>>();
-    methods.map(own).find(|own| !own.is_empty()).unwrap_or_default()
+    let entries_of = |method: &Element| {
+        method.children().filter(|child| refers_to_device(child, device)).cloned().collect::<Vec<_>>()
+    };
+    methods.map(entries_of).find(|entries| !entries.is_empty()).unwrap_or_default()
 }
 
 /// Removes all references to `device` below `element`, and any elements that become empty.
-fn strip(element: &mut Element, device: &str) {
-    fn has(element: &Element, device: &str) -> bool {
-        uses(element, device) || element.children().any(|child| has(child, device))
+fn remove_device_references(element: &mut Element, device: &str) {
+    fn contains_device(element: &Element, device: &str) -> bool {
+        refers_to_device(element, device) || element.children().any(|child| contains_device(child, device))
     }
     fn has_only_device(element: &Element, device: &str) -> bool {
-        has(element, device) && element.children().all(|child| has_only_device(child, device))
+        contains_device(element, device) && element.children().all(|child| has_only_device(child, device))
     }
     element.remove_children(|child| has_only_device(child, device));
-    element.children_mut().for_each(|child| strip(child, device));
+    element.children_mut().for_each(|child| remove_device_references(child, device));
 }
 
 impl Draft {
@@ -67,10 +68,14 @@ impl Draft {
     /// Returns the nodes that a device fences, each with all its entries for the device. A node may use several of the device's
     /// ports.
     pub fn fenced_by(&self, device: &str) -> Vec<(&str, Vec<&Element>)> {
-        let own =
-            |node| methods(node).flat_map(Element::children).filter(|child| uses(child, device)).collect();
-        let all = self.nodes().map(|node| -> (_, Vec<_>) { (node.text("name"), own(node)) });
-        all.filter(|(_, own)| !own.is_empty()).collect()
+        let entries_of = |node| {
+            methods(node)
+                .flat_map(Element::children)
+                .filter(|child| refers_to_device(child, device))
+                .collect()
+        };
+        let all = self.nodes().map(|node| -> (_, Vec<_>) { (node.text("name"), entries_of(node)) });
+        all.filter(|(_, entries)| !entries.is_empty()).collect()
     }
 
     /// Whether any node uses the device for unfencing.
@@ -78,7 +83,7 @@ impl Draft {
         self.nodes()
             .flat_map(|node| node.children_named("unfence"))
             .flat_map(Element::children)
-            .any(|child| uses(child, device))
+            .any(|child| refers_to_device(child, device))
     }
 
     fn node_mut(&mut self, name: &str) -> &mut Element {
@@ -86,43 +91,54 @@ impl Draft {
         self.cluster.section("clusternodes").child_or_insert(|node| node.text("name") == name, new)
     }
 
-    /// Configures a device to fence `node`, and also to unfence it if `unfences` is set. An empty value in `own` removes that
+    /// Configures a device to fence `node`, and also to unfence it if `unfences` is set. An empty value in `parameters` removes that
     /// parameter.
-    pub fn set_node_fence_device(&mut self, node: &str, device: &str, own: &[(&str, &str)], unfences: bool) {
+    pub fn set_node_fence_device(
+        &mut self,
+        node: &str,
+        device: &str,
+        parameters: &[(&str, &str)],
+        unfences: bool,
+    ) {
         let node = self.node_mut(node);
-        let new = || Element::new("device").with("name", device);
+        let new_entry = || Element::new("device").with("name", device);
         let fence = node.section("fence");
-        if !fence.children().flat_map(Element::children).any(|child| uses(child, device)) {
+        if !fence.children().flat_map(Element::children).any(|child| refers_to_device(child, device)) {
             fence
                 .child_or_insert(
                     |method| method.text("name") == device,
                     Element::new("method").with("name", device),
                 )
-                .push(new());
+                .push(new_entry());
         }
         let apply_parameters =
-            |used: &mut Element| own.iter().for_each(|(name, value)| used.assign(name, value));
+            |entry: &mut Element| parameters.iter().for_each(|(name, value)| entry.assign(name, value));
         fence
             .children_mut()
             .flat_map(Element::children_mut)
-            .filter(|child| uses(child, device))
+            .filter(|child| refers_to_device(child, device))
             .for_each(apply_parameters);
         if unfences {
             apply_parameters(
-                node.section("unfence")
-                    .child_or_insert(|child| uses(child, device), new().with("action", "on")),
+                node.section("unfence").child_or_insert(
+                    |child| refers_to_device(child, device),
+                    new_entry().with("action", "on"),
+                ),
             );
         }
     }
 
     /// Removes the device from `node`'s fencing and unfencing configuration.
     pub fn remove_device_from_node(&mut self, node: &str, device: &str) {
-        strip(self.node_mut(node), device);
+        remove_device_references(self.node_mut(node), device);
     }
 
     /// Deletes a device and all nodes' references to it.
     pub fn delete_device(&mut self, name: &str) {
-        self.cluster.section("clusternodes").children_mut().for_each(|node| strip(node, name));
+        self.cluster
+            .section("clusternodes")
+            .children_mut()
+            .for_each(|node| remove_device_references(node, name));
         self.cluster.section("fencedevices").remove_children(|device| device.text("name") == name);
     }
 
@@ -144,26 +160,27 @@ impl Draft {
         let fence = self.node_mut(node).section("fence");
         let mut new = Element::new("method").with("name", &number.to_string());
         for device in unique_names(devices.iter().copied()) {
-            let mut known = device_entries(fence.children(), device);
-            if known.is_empty() {
-                known.push(Element::new("device").with("name", device));
+            let mut entries = device_entries(fence.children(), device);
+            if entries.is_empty() {
+                entries.push(Element::new("device").with("name", device));
             }
-            known.into_iter().for_each(|used| new.push(used));
+            entries.into_iter().for_each(|entry| new.push(entry));
         }
         fence.remove_children(|method| {
             devices.contains(&method.text("name"))
-                && method.children().all(|child| uses(child, method.text("name")))
+                && method.children().all(|child| refers_to_device(child, method.text("name")))
         });
         let at = fence.children().position(|method| level(method).is_none_or(|other| other > number));
         fence.insert(at.unwrap_or(usize::MAX), new);
     }
 
-    /// Removes a fencing level. Each of its devices that no other level uses continues to fence the node, in a separate method.
+    /// Removes a fencing level. If no other method uses one of the level's devices, that device gets a method of its own, so it
+    /// still fences the node.
     pub fn remove_level(&mut self, node: &str, number: u32) {
         let fence = self.node_mut(node).section("fence");
         let removed = fence.remove_children(|method| level(method) == Some(number));
         for name in removed.iter().flat_map(Element::children).map(|device| device.text("name")) {
-            if !fence.children().flat_map(Element::children).any(|child| uses(child, name)) {
+            if !fence.children().flat_map(Element::children).any(|child| refers_to_device(child, name)) {
                 let method = Element::new("method").with("name", name);
                 fence
                     .push(device_entries(removed.iter(), name).into_iter().fold(method, Element::with_child));

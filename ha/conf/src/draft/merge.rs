@@ -18,8 +18,8 @@ fn sibling_keys(parent: &Element) -> Vec<SiblingKey> {
             None => String::new(),
         };
         let name = format!("{} {name}", child.tag()).trim_end().to_owned();
-        let before = *seen.entry(name.clone()).and_modify(|count| *count += 1).or_insert(0);
-        (name, before)
+        let occurrence = *seen.entry(name.clone()).and_modify(|count| *count += 1).or_insert(0);
+        (name, occurrence)
     };
     parent.children().map(key).collect()
 }
@@ -28,27 +28,28 @@ fn by_key(parent: &Element) -> BTreeMap<SiblingKey, &Element> {
     sibling_keys(parent).into_iter().zip(parent.children()).collect()
 }
 
-fn conflict(what: &str) -> DraftError {
-    DraftError::Conflict(what.to_owned())
+fn conflict(subject: &str) -> DraftError {
+    DraftError::Conflict(subject.to_owned())
 }
 
-fn merge(now: &mut Element, old: &Element, new: &Element) -> Result<(), DraftError> {
-    if old == new || now == new {
+/// Applies the changes from `old` to `new` to `current`.
+fn merge(current: &mut Element, old: &Element, new: &Element) -> Result<(), DraftError> {
+    if old == new || current == new {
         return Ok(());
     }
     let names: BTreeSet<&str> = old.attributes().chain(new.attributes()).map(|(name, _)| name).collect();
     for name in names.into_iter().filter(|name| old.get(name) != new.get(name)) {
-        if now.get(name) != old.get(name) && now.get(name) != new.get(name) {
-            return Err(conflict(format!("{name} of {} {}", now.tag(), now.id()).trim_end()));
+        if current.get(name) != old.get(name) && current.get(name) != new.get(name) {
+            return Err(conflict(format!("{name} of {} {}", current.tag(), current.id()).trim_end()));
         }
         match new.get(name) {
-            Some(value) => now.set(name, value),
-            None => drop(now.unset(name)),
+            Some(value) => current.set(name, value),
+            None => drop(current.unset(name)),
         }
     }
-    let (old_children, new_children, current_keys) = (by_key(old), by_key(new), sibling_keys(now));
+    let (old_children, new_children, current_keys) = (by_key(old), by_key(new), sibling_keys(current));
     let empty = Element::new("");
-    for (key, child) in current_keys.iter().zip(now.children_mut()) {
+    for (key, child) in current_keys.iter().zip(current.children_mut()) {
         match (old_children.get(key), new_children.get(key)) {
             (Some(old), Some(new)) => merge(child, old, new)?,
             // Both sides have created this section.
@@ -64,40 +65,42 @@ fn merge(now: &mut Element, old: &Element, new: &Element) -> Result<(), DraftErr
     if let Some(key) = old_children.keys().find(was_removed) {
         return Err(conflict(&key.0));
     }
-    merge_children(now, old, new)
+    merge_children(current, old, new)
 }
 
 /// Applies the additions, removals and reordering of child elements.
-fn merge_children(now: &mut Element, old: &Element, new: &Element) -> Result<(), DraftError> {
-    let (old_keys, new_keys, mut current_keys) = (sibling_keys(old), sibling_keys(new), sibling_keys(now));
-    let [was, wanted]: [BTreeSet<&SiblingKey>; 2] = [&old_keys, &new_keys].map(|all| all.iter().collect());
+fn merge_children(current: &mut Element, old: &Element, new: &Element) -> Result<(), DraftError> {
+    let (old_keys, new_keys, mut current_keys) =
+        (sibling_keys(old), sibling_keys(new), sibling_keys(current));
+    let [old_set, new_set]: [BTreeSet<&SiblingKey>; 2] =
+        [&old_keys, &new_keys].map(|all| all.iter().collect());
     let common = |all: &[SiblingKey]| {
-        all.iter().filter(|key| was.contains(key) && wanted.contains(key)).cloned().collect::<Vec<_>>()
+        all.iter().filter(|key| old_set.contains(key) && new_set.contains(key)).cloned().collect::<Vec<_>>()
     };
-    // The order of `rm`'s direct children is not significant enough to cause a conflict.
-    if common(&old_keys) != common(&new_keys) && now.tag() != "rm" && current_keys != new_keys {
+    // A reordering of `rm`'s direct children is ignored, so it never causes a conflict.
+    if common(&old_keys) != common(&new_keys) && current.tag() != "rm" && current_keys != new_keys {
         if current_keys != old_keys {
-            return Err(conflict(&format!("the order in {} {}", now.tag(), now.id())));
+            return Err(conflict(&format!("the order in {} {}", current.tag(), current.id())));
         }
         let mut all: BTreeMap<SiblingKey, Element> =
-            current_keys.into_iter().zip(now.remove_children(|_| true)).collect();
+            current_keys.into_iter().zip(current.remove_children(|_| true)).collect();
         new_keys
             .iter()
             .zip(new.children())
-            .for_each(|(key, child)| now.push(all.remove(key).unwrap_or_else(|| child.clone())));
+            .for_each(|(key, child)| current.push(all.remove(key).unwrap_or_else(|| child.clone())));
         return Ok(());
     }
-    let is_retained = |key: &SiblingKey| !was.contains(key) || wanted.contains(key);
+    let is_retained = |key: &SiblingKey| !old_set.contains(key) || new_set.contains(key);
     let mut next = current_keys.iter();
-    now.remove_children(|_| !next.next().is_some_and(is_retained));
+    current.remove_children(|_| !next.next().is_some_and(is_retained));
     current_keys.retain(is_retained);
     let mut at = 0;
     for (key, child) in new_keys.iter().zip(new.children()) {
-        match current_keys.iter().position(|own| own == key) {
+        match current_keys.iter().position(|other| other == key) {
             Some(index) => at = index + 1,
-            None if was.contains(key) => {}
+            None if old_set.contains(key) => {}
             None => {
-                now.insert(at, child.clone());
+                current.insert(at, child.clone());
                 current_keys.insert(at, key.clone());
                 at += 1;
             }

@@ -100,7 +100,7 @@ impl Draft {
     pub fn node(&self, name: &str) -> Option<String> {
         self.nodes()
             .map(|node| node.text("name"))
-            .find(|own| base::text::same_name(own, name))
+            .find(|configured| base::text::same_name(configured, name))
             .map(Into::into)
     }
 
@@ -116,18 +116,19 @@ impl Draft {
         if self.is_node_in_mode(name, mode) == on {
             return;
         }
-        let is_it = |node: &Element| node.tag() == "node" && base::text::same_name(node.text("name"), name);
+        let is_this_node =
+            |node: &Element| node.tag() == "node" && base::text::same_name(node.text("name"), name);
         let rm = self.rm_mut();
-        if !rm.children().any(is_it) {
+        if !rm.children().any(is_this_node) {
             rm.insert(
                 rm.children().take_while(|child| child.tag() == "node").count(),
                 Element::new("node").with("name", name),
             );
         }
         rm.children_mut()
-            .filter(|node| is_it(node))
+            .filter(|node| is_this_node(node))
             .for_each(|node| node.assign(mode, if on { "on" } else { "" }));
-        rm.remove_children(|node| is_it(node) && node.attributes().count() == 1);
+        rm.remove_children(|node| is_this_node(node) && node.attributes().count() == 1);
     }
 
     /// Sets an attribute of `op-defaults`, or removes it if `value` is empty.

@@ -1,16 +1,17 @@
-//! A redacted cluster.conf for read-only users. Any agent parameter could be a password, so only attributes known to be safe are
-//! included.
+//! Builds a redacted cluster.conf for read-only users. Any agent parameter could be a password, so only attributes known to be
+//! safe are included.
 
 use super::{Draft, DraftError, Element};
 use crate::rm::{ELEMENTS, ResourceType};
 
-fn with(element: &Element, is_included: impl Fn(&str) -> bool) -> Element {
+/// Returns a copy of `element` that has no children, and only the attributes that `is_included` accepts.
+fn copy_attributes(element: &Element, is_included: impl Fn(&str) -> bool) -> Element {
     let attributes = element.attributes().filter(|(name, _)| is_included(name));
     attributes.fold(Element::new(element.tag()), |new, (name, value)| new.with(name, value))
 }
 
 /// Redacts an rgmanager resource, whose attributes are its parameters.
-fn resource(element: &Element) -> Element {
+fn redact_resource(element: &Element) -> Element {
     let (kind, service) = (ResourceType::of(element.tag()), ResourceType::of("service"));
     let is_included = |name: &str| match element.tag() {
         "action" => true,
@@ -19,29 +20,30 @@ fn resource(element: &Element) -> Element {
             name == kind.primary() || kind.required.contains(&name) || name == "ref" || name.starts_with("__")
         }
     };
-    element.children().map(resource).fold(with(element, is_included), Element::with_child)
+    element.children().map(redact_resource).fold(copy_attributes(element, is_included), Element::with_child)
 }
 
 fn redact_element(element: &Element) -> Element {
     let children = element.children().filter(|child| child.tag() != "params");
     match element.tag() {
-        "resources" | "service" | "vm" => resource(element),
+        "resources" | "service" | "vm" => redact_resource(element),
         // The attributes of a third-party agent's element are parameters. A file with other unknown elements is invalid anyway.
         tag if !ELEMENTS.contains(&tag)
             && !["rm", "op", "failoverdomain", "failoverdomainnode"].contains(&tag) =>
         {
             Element::new(tag).with("name", element.text("name"))
         }
-        _ => children.map(redact_element).fold(with(element, |_| true), Element::with_child),
+        _ => children.map(redact_element).fold(copy_attributes(element, |_| true), Element::with_child),
     }
 }
 
 impl Draft {
     /// Returns a cluster.conf that contains only the nodes' names and the services without their parameters.
     pub fn outline(&self) -> Result<String, DraftError> {
-        let node = |node| with(node, |name| matches!(name, "name" | "nodeid" | "votes"));
+        let node = |node| copy_attributes(node, |name| matches!(name, "name" | "nodeid" | "votes"));
         let nodes = self.nodes().map(node).fold(Element::new("clusternodes"), Element::with_child);
-        let cluster = with(&self.cluster, |name| matches!(name, "name" | "config_version")).with_child(nodes);
+        let cluster = copy_attributes(&self.cluster, |name| matches!(name, "name" | "config_version"))
+            .with_child(nodes);
         let cluster =
             self.cluster.children_named("rm").map(redact_element).fold(cluster, Element::with_child);
         Draft { head: String::new(), cluster, tail: String::new(), ..self.clone() }.text()

@@ -32,11 +32,11 @@ pub fn is_clone_attribute(name: &str) -> bool {
 
 /// Returns the resources nested in `element`, parents before their children.
 pub fn nested_resources(element: &Element) -> Vec<&Element> {
-    let own = element.children().filter(|child| is_resource(child));
-    own.flat_map(|child| std::iter::once(child).chain(nested_resources(child))).collect()
+    let children = element.children().filter(|child| is_resource(child));
+    children.flat_map(|child| std::iter::once(child).chain(nested_resources(child))).collect()
 }
 
-fn is(element: &Element, id: &str) -> bool {
+fn is_resource_with_id(element: &Element, id: &str) -> bool {
     is_resource(element) && element.id() == id
 }
 
@@ -53,20 +53,20 @@ fn find_mut<'a>(element: &'a mut Element, id: &str) -> Option<&'a mut Element> {
 /// Removes a resource from `element` and returns it. Also removes the groups and clones that become empty, and adds their IDs to
 /// `emptied`.
 fn extract(element: &mut Element, id: &str, emptied: &mut Vec<String>) -> Option<Element> {
-    if let Some(taken) = element.remove_children(|child| is(child, id)).pop() {
-        return Some(taken);
+    if let Some(extracted) = element.remove_children(|child| is_resource_with_id(child, id)).pop() {
+        return Some(extracted);
     }
-    let around = element.children_mut().find(|child| contains_resource(child, id))?;
-    let taken = extract(around, id, emptied);
-    if !around.children().any(is_resource) {
-        let empty = around.id().to_owned();
-        element.remove_children(|child| is(child, &empty));
-        emptied.push(empty);
+    let parent = element.children_mut().find(|child| contains_resource(child, id))?;
+    let extracted = extract(parent, id, emptied);
+    if !parent.children().any(is_resource) {
+        let parent_id = parent.id().to_owned();
+        element.remove_children(|child| is_resource_with_id(child, &parent_id));
+        emptied.push(parent_id);
     }
-    taken
+    extracted
 }
 
-fn missing(id: &str) -> DraftError {
+fn unknown_resource(id: &str) -> DraftError {
     DraftError::UnknownResource(id.to_owned())
 }
 
@@ -92,8 +92,8 @@ impl Draft {
 
     /// Looks up a primitive, group or clone for editing.
     pub fn resource_mut(&mut self, id: &str) -> Result<&mut Element, DraftError> {
-        self.resource(id).ok_or_else(|| missing(id))?;
-        find_mut(self.rm_mut(), id).ok_or_else(|| missing(id))
+        self.resource(id).ok_or_else(|| unknown_resource(id))?;
+        find_mut(self.rm_mut(), id).ok_or_else(|| unknown_resource(id))
     }
 
     /// Returns the group or clone that directly contains resource `id`.
@@ -109,23 +109,24 @@ impl Draft {
     /// Whether an rgmanager service is called `name`, with or without its type prefix.
     pub fn has_rgmanager_service(&self, name: &str) -> bool {
         self.rm().children().filter(|child| matches!(child.tag(), "service" | "vm")).any(|tree| {
-            let own = tree.get("name").unwrap_or(tree.text("ref"));
-            name == own || name.split_once(':') == Some((tree.tag(), own))
+            let service_name = tree.get("name").unwrap_or(tree.text("ref"));
+            name == service_name || name.split_once(':') == Some((tree.tag(), service_name))
         })
     }
 
-    /// Whether a resource, service, constraint or fence device has that name.
+    /// Whether a resource, service, constraint or fence device is called `id`.
     pub fn is_used(&self, id: &str) -> bool {
         self.resource(id).is_some()
             || self.has_rgmanager_service(id)
             || self.device(id).is_some()
-            || self.constraints().iter().any(|(own, _)| own == id)
+            || self.constraints().iter().any(|(constraint_id, _)| constraint_id == id)
     }
 
-    /// Returns `wanted`, with a numeric suffix if that ID is already in use.
-    pub fn unused_id(&self, wanted: &str) -> String {
-        let mut all = std::iter::once(wanted.to_owned()).chain((1..).map(|n| format!("{wanted}-{n}")));
-        all.find(|id| !self.is_used(id)).unwrap_or_default()
+    /// Returns `preferred`, with a numeric suffix if that ID is already in use.
+    pub fn unused_id(&self, preferred: &str) -> String {
+        let mut candidates =
+            std::iter::once(preferred.to_owned()).chain((1..).map(|n| format!("{preferred}-{n}")));
+        candidates.find(|id| !self.is_used(id)).unwrap_or_default()
     }
 
     /// Adds a resource after the existing resources and before any trailing constraints.
@@ -139,7 +140,7 @@ impl Draft {
     /// the IDs of the deleted constraints.
     pub fn delete(&mut self, id: &str) -> Result<Vec<String>, DraftError> {
         let mut removed = vec![id.to_owned()];
-        let taken = extract(self.rm_mut(), id, &mut removed).ok_or_else(|| missing(id))?;
+        let taken = extract(self.rm_mut(), id, &mut removed).ok_or_else(|| unknown_resource(id))?;
         removed.extend(nested_resources(&taken).iter().map(|inner| inner.id().to_owned()));
         Ok(self.remove_constraints_of(&removed))
     }
@@ -159,12 +160,12 @@ impl Draft {
         // A placeholder prevents the group from being deleted as empty while all its members are moved.
         self.resource_mut(group)?.push(Element::new("primitive"));
         for id in members {
-            taken.push(extract(self.rm_mut(), id, &mut emptied).ok_or_else(|| missing(id))?);
+            taken.push(extract(self.rm_mut(), id, &mut emptied).ok_or_else(|| unknown_resource(id))?);
         }
         let element = self.resource_mut(group)?;
-        element.remove_children(|member| is(member, ""));
+        element.remove_children(|member| is_resource_with_id(member, ""));
         let index_of = |id: &str| {
-            let index = element.children().position(|member| is(member, id));
+            let index = element.children().position(|member| is_resource_with_id(member, id));
             index.ok_or_else(|| DraftError::NotInGroup { id: id.into(), group: group.into() })
         };
         let at = match position {
@@ -183,19 +184,19 @@ impl Draft {
     /// that became empty.
     pub fn release(&mut self, id: &str) -> Result<Vec<String>, DraftError> {
         let mut emptied = Vec::new();
-        let taken = extract(self.rm_mut(), id, &mut emptied).ok_or_else(|| missing(id))?;
+        let taken = extract(self.rm_mut(), id, &mut emptied).ok_or_else(|| unknown_resource(id))?;
         self.add(taken);
         Ok(self.remove_constraints_of(&emptied))
     }
 
     /// Wraps a resource in `clone`, and redirects the constraints on the wrapped resources to the clone.
     pub fn wrap(&mut self, id: &str, clone: Element) -> Result<(), DraftError> {
-        let own = clone.id().to_owned();
+        let clone_id = clone.id().to_owned();
         let element = self.resource_mut(id)?;
         element.replace(|inner| clone.with_child(inner));
         let inner: Vec<String> =
             nested_resources(element).iter().map(|inner| inner.id().to_owned()).collect();
-        inner.iter().for_each(|id| self.retarget(id, &own));
+        inner.iter().for_each(|id| self.retarget(id, &clone_id));
         Ok(())
     }
 

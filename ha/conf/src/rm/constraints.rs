@@ -1,4 +1,5 @@
-//! Parses the constraints between services and nodes and among services: `location`, `colocation`, `order`, and rgmanager's
+//! Parses the constraints that relate a service to a node or to another service: `location`, `colocation`, `order`, and
+//! rgmanager's
 //! `depend`.
 
 use std::ops::Range;
@@ -28,7 +29,12 @@ pub(super) fn constraint(reader: &mut RmReader, node: Xml) {
 }
 
 fn location(reader: &mut RmReader, node: Xml) -> Option<Location> {
-    ignored::only(reader, node, &[&["id", "rsc", "node", "score", "role", "expires"]], &[ignored::LOCATION]);
+    ignored::check_attributes(
+        reader,
+        node,
+        &[&["id", "rsc", "node", "score", "role", "expires"]],
+        &[ignored::LOCATION],
+    );
     let (resources, host, score) =
         (resources_in_attribute(reader, node, "rsc"), reader.host(node, "node"), score(reader, node));
     let resource = resources?.start;
@@ -50,7 +56,7 @@ fn location(reader: &mut RmReader, node: Xml) -> Option<Location> {
 }
 
 fn colocation(reader: &mut RmReader, node: Xml) -> Option<Colocation> {
-    reader.only(node, &[&["id", "rsc", "with-rsc", "score", "rsc-role", "with-rsc-role"]]);
+    reader.check_attributes(node, &[&["id", "rsc", "with-rsc", "score", "rsc-role", "with-rsc-role"]]);
     let (resources, with, score) = (
         resources_in_attribute(reader, node, "rsc"),
         resources_in_attribute(reader, node, "with-rsc"),
@@ -60,7 +66,7 @@ fn colocation(reader: &mut RmReader, node: Xml) -> Option<Colocation> {
     let [role, with_role] = ["rsc-role", "with-rsc-role"].map(|name| reader.choice(node, name, ROLES));
     let role = supported_role(reader, node, "rsc-role", role, resource)?;
     let with_role = supported_role(reader, node, "with-rsc-role", with_role, with.start)?;
-    let with = if score == Score::ALWAYS { needed(reader, &with) } else { with.start };
+    let with = if score == Score::ALWAYS { required_resource(reader, &with) } else { with.start };
     if reader.rm.resources[resource].service == reader.rm.resources[with].service {
         let service = &reader.rm.service_of(with).name;
         let message = format!(
@@ -74,7 +80,10 @@ fn colocation(reader: &mut RmReader, node: Xml) -> Option<Colocation> {
 }
 
 fn order(reader: &mut RmReader, node: Xml) -> Option<Order> {
-    reader.only(node, &[&["id", "first", "then", "first-action", "then-action", "kind", "symmetrical"]]);
+    reader.check_attributes(
+        node,
+        &[&["id", "first", "then", "first-action", "then-action", "kind", "symmetrical"]],
+    );
     let (first, then) =
         (resources_in_attribute(reader, node, "first"), resources_in_attribute(reader, node, "then"));
     let (first, then) = (first?, then?);
@@ -87,7 +96,7 @@ fn order(reader: &mut RmReader, node: Xml) -> Option<Order> {
     ];
     let order = Order {
         line: reader.line_at(start(node)),
-        needed: needed(reader, &first),
+        needed: required_resource(reader, &first),
         first_role: supported_role(reader, node, "first-action", first_role, first.start)?,
         then_role: supported_role(reader, node, "then-action", then_role, then.start)?,
         first,
@@ -113,13 +122,15 @@ fn order(reader: &mut RmReader, node: Xml) -> Option<Order> {
 pub(super) fn depend(reader: &mut RmReader, node: Xml, service: usize) {
     let symmetrical = reader.choice(node, "depend_mode", [("hard", true), ("soft", false)]).unwrap_or(true);
     for name in reader.diagnostics.optional(node, "depend").into_iter().flat_map(|names| names.split(',')) {
-        let Some(first) = find(reader, attribute_offset(node, "depend"), name.trim()) else { continue };
+        let Some(first) = resolve_name(reader, attribute_offset(node, "depend"), name.trim()) else {
+            continue;
+        };
         if !reader.check_limit(node, reader.rm.orders.len(), CONSTRAINTS_MAX, "constraints") {
             return;
         }
         let order = Order {
             line: reader.line_at(attribute_offset(node, "depend")),
-            needed: needed(reader, &first),
+            needed: required_resource(reader, &first),
             first,
             first_role: Role::Started,
             then: reader.rm.services[service].resources.clone(),
@@ -138,10 +149,10 @@ fn score(reader: &mut RmReader, node: Xml) -> Option<Score> {
 
 fn resources_in_attribute(reader: &mut RmReader, node: Xml, attribute: &str) -> Option<Range<usize>> {
     let name = reader.diagnostics.required(node, attribute)?;
-    find(reader, attribute_offset(node, attribute), name)
+    resolve_name(reader, attribute_offset(node, attribute), name)
 }
 
-fn find(reader: &mut RmReader, at: usize, name: &str) -> Option<Range<usize>> {
+fn resolve_name(reader: &mut RmReader, at: usize, name: &str) -> Option<Range<usize>> {
     let Some(resources) = reader.rm.resources_by_name(name) else {
         let hint = reader.diagnostics.hint(name, reader.rm.names.keys().map(String::as_str));
         reader.diagnostics.problem(at, format!("unknown service or resource {}{hint}", quote_value(name)));
@@ -157,9 +168,9 @@ fn find(reader: &mut RmReader, at: usize, name: &str) -> Option<Range<usize>> {
     Some(resources)
 }
 
-/// Returns the resource that must be running for `resources` to count as running: a group's last member, or a tree's root,
-/// because parts of a tree may be left stopped after failures.
-fn needed(reader: &RmReader, resources: &Range<usize>) -> usize {
+/// Returns the resource that must be running for `resources` to count as running: a group's last member, or a tree's root. The
+/// root suffices because parts of a tree may be left stopped after failures.
+fn required_resource(reader: &RmReader, resources: &Range<usize>) -> usize {
     if reader.rm.service_of(resources.start).tree.is_some() { resources.start } else { resources.end - 1 }
 }
 

@@ -3,7 +3,7 @@
 use super::Role;
 use super::reader::RmReader;
 
-/// `to` comes after `from`, because of the constraint on `line` or the order within a service.
+/// Requires `to` to come after `from`. `line` locates the constraint, and is `None` for an order that a service itself implies.
 struct Edge {
     from: usize,
     to: usize,
@@ -37,8 +37,10 @@ pub(super) fn check(reader: &mut RmReader) {
         to: event(order.then.start, order.then_role),
         line: Some(order.line),
     }));
-    let (services, events) =
-        (sorted(rm.services.len(), &colocation_edges), sorted(2 * rm.resources.len(), &order_edges));
+    let (services, events) = (
+        topological_sort(rm.services.len(), &colocation_edges),
+        topological_sort(2 * rm.resources.len(), &order_edges),
+    );
     if let Err(lines) = services {
         report_cycle(reader, &lines, "colocations", "none of its services can be placed first");
     }
@@ -61,29 +63,29 @@ fn report_cycle(reader: &mut RmReader, lines: &[u32], kind: &str, reason: &str) 
 }
 
 /// Sorts `0..count` topologically, or returns the line numbers of one cycle.
-fn sorted(count: usize, edges: &[Edge]) -> Result<Vec<usize>, Vec<u32>> {
-    let (mut in_degree, mut next) = (vec![0usize; count], vec![Vec::new(); count]);
+fn topological_sort(count: usize, edges: &[Edge]) -> Result<Vec<usize>, Vec<u32>> {
+    let (mut in_degree, mut successors) = (vec![0usize; count], vec![Vec::new(); count]);
     for edge in edges {
         in_degree[edge.to] += 1;
-        next[edge.from].push(edge.to);
+        successors[edge.from].push(edge.to);
     }
-    let mut done: Vec<usize> = (0..count).filter(|&vertex| in_degree[vertex] == 0).collect();
+    let mut sorted: Vec<usize> = (0..count).filter(|&vertex| in_degree[vertex] == 0).collect();
     let mut at = 0;
-    while let Some(&vertex) = done.get(at) {
-        for &to in &next[vertex] {
+    while let Some(&vertex) = sorted.get(at) {
+        for &to in &successors[vertex] {
             in_degree[to] -= 1;
             if in_degree[to] == 0 {
-                done.push(to);
+                sorted.push(to);
             }
         }
         at += 1;
     }
-    let Some(mut vertex) = in_degree.iter().position(|&left| left > 0) else { return Ok(done) };
+    let Some(mut vertex) = in_degree.iter().position(|&left| left > 0) else { return Ok(sorted) };
     // Each remaining vertex has a remaining predecessor, so walking backwards from any of them reaches a cycle.
-    let mut back: Vec<Option<&Edge>> = vec![None; count];
-    edges.iter().filter(|edge| in_degree[edge.from] > 0).for_each(|edge| back[edge.to] = Some(edge));
+    let mut incoming: Vec<Option<&Edge>> = vec![None; count];
+    edges.iter().filter(|edge| in_degree[edge.from] > 0).for_each(|edge| incoming[edge.to] = Some(edge));
     let mut path: Vec<&Edge> = Vec::new();
-    while let Some(edge) = back[vertex].take() {
+    while let Some(edge) = incoming[vertex].take() {
         path.push(edge);
         vertex = edge.from;
     }

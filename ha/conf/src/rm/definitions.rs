@@ -18,12 +18,12 @@ pub(super) struct DefinitionTable<'a, 'i> {
     /// Definition indexes by tag and name.
     pub index: BTreeMap<(&'a str, &'a str), usize>,
     /// The (tag, attribute, value) triples that are in use, for attributes that must be unique.
-    taken: BTreeSet<(&'a str, &'a str, &'a str)>,
+    unique_values: BTreeSet<(&'a str, &'a str, &'a str)>,
 }
 
 pub(super) fn domains(reader: &mut RmReader, section: Xml) {
     for node in reader.children(section, &["failoverdomain"]) {
-        reader.only(node, &[&["name", "ordered", "restricted", "nofailback"]]);
+        reader.check_attributes(node, &[&["name", "ordered", "restricted", "nofailback"]]);
         let Some(name) = reader.name(node, "name") else { continue };
         if !reader.check_limit(node, reader.rm.domains.len(), DOMAINS_MAX, "failover domains") {
             return;
@@ -37,7 +37,11 @@ pub(super) fn domains(reader: &mut RmReader, section: Xml) {
         let [ordered, restricted, nofailback] = ["ordered", "restricted", "nofailback"]
             .map(|flag| reader.diagnostics.flag(node, flag).unwrap_or_default());
         if nofailback && !ordered {
-            reader.unused(node, "nofailback", "without ordered=\"1\", no member is preferred over another");
+            reader.note_no_effect(
+                node,
+                "nofailback",
+                "without ordered=\"1\", no member is preferred over another",
+            );
         }
         let members = members(reader, node, ordered);
         if restricted && members.is_empty() {
@@ -62,7 +66,7 @@ pub(super) fn domains(reader: &mut RmReader, section: Xml) {
 fn members(reader: &mut RmReader, domain: Xml, ordered: bool) -> Vec<(usize, Option<u32>)> {
     let mut members: Vec<(usize, Option<u32>)> = Vec::new();
     for node in reader.children(domain, &["failoverdomainnode"]) {
-        reader.only(node, &[&["name", "priority"]]);
+        reader.check_attributes(node, &[&["name", "priority"]]);
         let Some(name) = reader.diagnostics.required(node, "name") else { continue };
         // A node that was removed from the cluster often remains in its domains, and rgmanager tolerates that.
         let Some(host) = reader.rm.host(name) else {
@@ -90,17 +94,17 @@ fn members(reader: &mut RmReader, domain: Xml, ordered: bool) -> Vec<(usize, Opt
             reader.diagnostics.note(attribute_offset(node, "priority"), message);
         }
         if !ordered && priority.is_some() && members.first().is_some_and(|(_, first)| *first != priority) {
-            reader.unused(node, "priority", "the domain does not have ordered=\"1\"");
+            reader.note_no_effect(node, "priority", "the domain does not have ordered=\"1\"");
         }
         members.push((host, priority));
     }
     members
 }
 
-/// Parses the `resources` section, sorted by type as rgmanager lists it.
-pub(super) fn shared<'a, 'i>(
+/// Parses the `resources` section. The definitions are sorted by type, as rgmanager lists them.
+pub(super) fn resources_section<'a, 'i>(
     reader: &mut RmReader,
-    catalog: &mut DefinitionTable<'a, 'i>,
+    table: &mut DefinitionTable<'a, 'i>,
     section: Xml<'a, 'i>,
 ) {
     let mut all: Vec<Xml> = elements(section).collect();
@@ -115,18 +119,18 @@ pub(super) fn shared<'a, 'i>(
                 ),
             );
         }
-        define(reader, catalog, node, false);
+        define(reader, table, node, false);
     }
 }
 
 /// Parses `node` as a resource definition, and returns its index.
 pub(super) fn define<'a, 'i>(
     reader: &mut RmReader,
-    catalog: &mut DefinitionTable<'a, 'i>,
+    table: &mut DefinitionTable<'a, 'i>,
     node: Xml<'a, 'i>,
     inline: bool,
 ) -> Option<usize> {
-    let (element, index) = (tag(node), catalog.nodes.len());
+    let (element, index) = (tag(node), table.nodes.len());
     if ["primitive", "group", "clone", "master"].contains(&element) {
         reader.diagnostics.problem(
             start(node),
@@ -142,7 +146,7 @@ pub(super) fn define<'a, 'i>(
     if !reader.check_limit(node, index, RESOURCES_MAX, "resources") {
         return None;
     }
-    if catalog.index.contains_key(&(element, name)) {
+    if table.index.contains_key(&(element, name)) {
         let message = format!(
             "duplicate {element} {}; define it once in resources, and refer to it with ref=\"...\"",
             quote_value(name)
@@ -155,25 +159,24 @@ pub(super) fn define<'a, 'i>(
     }
     for &attribute in kind.unique {
         if let Some(value) =
-            node.attribute(attribute).filter(|value| !catalog.taken.insert((element, attribute, value)))
+            node.attribute(attribute).filter(|value| !table.unique_values.insert((element, attribute, value)))
         {
             let message = format!("another {element} already has the {attribute} {}", quote_value(value));
             reader.diagnostics.problem(attribute_offset(node, attribute), message);
         }
     }
     let (attributes, ops) = (attributes(reader, node, kind), actions(reader, node));
-    let (written, named) = (element.to_owned(), name.to_owned());
     reader.rm.definitions.push(ResourceDefinition {
-        element: written,
+        element: element.to_owned(),
         kind,
-        name: named,
+        name: name.to_owned(),
         attributes,
         ops,
         inline,
         uses: 0,
     });
-    catalog.nodes.push(node);
-    catalog.index.insert((element, name), index);
+    table.nodes.push(node);
+    table.index.insert((element, name), index);
     Some(index)
 }
 
@@ -211,7 +214,7 @@ fn attributes(reader: &mut RmReader, node: Xml, kind: &ResourceType) -> Vec<(Str
 pub(super) fn actions(reader: &mut RmReader, resource: Xml) -> Vec<Op> {
     let mut ops = Vec::new();
     for node in children_named(resource, "action") {
-        reader.only(node, &[&["name", "interval", "timeout", "depth"]]);
+        reader.check_attributes(node, &[&["name", "interval", "timeout", "depth"]]);
         reader.diagnostics.required(node, "name");
         let names = [
             ("start", Operation::Start),
@@ -220,7 +223,7 @@ pub(super) fn actions(reader: &mut RmReader, resource: Xml) -> Vec<Op> {
             ("monitor", Operation::Monitor),
         ];
         let Some(operation) = reader.choice(node, "name", names) else { continue };
-        reader.unused(node, "depth", "there is only one check depth");
+        reader.note_no_effect(node, "depth", "there is only one check depth");
         let [interval_ms, timeout_ms] = ["interval", "timeout"].map(|time| reader.duration(node, time));
         if reader.check_limit(node, ops.len(), OPS_MAX, "actions for one resource") {
             ops.push(Op { operation, role: Role::Started, interval_ms, timeout_ms, on_fail: None });

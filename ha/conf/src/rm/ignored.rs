@@ -16,12 +16,12 @@ const fn ignored_group(names: &'static [&'static str], reason: &'static str) -> 
     IgnoredAttributes { names, matching_values: &[], reason }
 }
 
-const ON: &[&str] = &["1", "yes", "on", "true"];
+const TRUE_VALUES: &[&str] = &["1", "yes", "on", "true"];
 const FALSE_VALUES: &[&str] = &["0", "no", "off", "false"];
 
 pub(super) const PROPERTIES: &[IgnoredAttributes] = &[
     IgnoredAttributes {
-        matching_values: ON,
+        matching_values: TRUE_VALUES,
         ..ignored_group(
             &["stonith-enabled"],
             "a failed node's services always wait until it is fenced, or until fence_ack_manual confirms that it is off",
@@ -94,7 +94,7 @@ pub(super) const OP: &[IgnoredAttributes] = &[
         )
     },
     IgnoredAttributes {
-        matching_values: ON,
+        matching_values: TRUE_VALUES,
         ..ignored_group(&["record-pending"], "pending operations are always shown")
     },
 ];
@@ -105,19 +105,24 @@ pub(super) const LOCATION: &[IgnoredAttributes] = &[IgnoredAttributes {
 }];
 
 pub(super) fn names(table: &[IgnoredAttributes]) -> impl Iterator<Item = &'static str> {
-    table.iter().flat_map(|ignored_group| ignored_group.names.iter().copied())
+    table.iter().flat_map(|group| group.names.iter().copied())
 }
 
 /// Checks the attributes of `node` that are not in `known`. Those listed in `tables` get a note that they have no effect, and all
 /// others are errors.
-pub(super) fn only(reader: &mut RmReader, node: Xml, known: &[&[&str]], tables: &[&[IgnoredAttributes]]) {
-    let others: Vec<&str> = tables.iter().flat_map(|table| names(table)).collect();
-    reader.allow_only_attributes(node, known, &others);
-    for ignored_group in tables.iter().flat_map(|table| table.iter()) {
-        for name in ignored_group.names {
+pub(super) fn check_attributes(
+    reader: &mut RmReader,
+    node: Xml,
+    known: &[&[&str]],
+    tables: &[&[IgnoredAttributes]],
+) {
+    let ignored_names: Vec<&str> = tables.iter().flat_map(|table| names(table)).collect();
+    reader.check_attributes_allowing(node, known, &ignored_names);
+    for group in tables.iter().flat_map(|table| table.iter()) {
+        for name in group.names {
             let value = node.attribute(*name).unwrap_or_default().trim();
-            if !ignored_group.matching_values.iter().any(|matching| matching.eq_ignore_ascii_case(value)) {
-                reader.unused(node, name, ignored_group.reason);
+            if !group.matching_values.iter().any(|matching| matching.eq_ignore_ascii_case(value)) {
+                reader.note_no_effect(node, name, group.reason);
             }
         }
     }

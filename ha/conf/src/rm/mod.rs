@@ -7,7 +7,6 @@
 mod constraints;
 mod cycles;
 mod definitions;
-mod foreign;
 mod ignored;
 mod model;
 mod ops;
@@ -16,6 +15,7 @@ mod reader;
 mod resource_types;
 mod score;
 mod stages;
+mod third_party;
 mod trees;
 
 use roxmltree::Node as Xml;
@@ -101,8 +101,8 @@ pub fn is_default(name: &str) -> bool {
     primitives::DEFAULTS.contains(&name) || ignored::names(ignored::META).any(|known| known == name)
 }
 
-/// Parses the services in the cluster.conf `text`. On failure, returns all problems in the services, or those in the rest of the
-/// file if that is invalid.
+/// Parses the services in the cluster.conf `text`. If the rest of the file is invalid, returns its problems. Otherwise an error
+/// lists all problems in the services.
 pub fn read(text: &str) -> Result<ParsedRm, Vec<Diagnostic>> {
     let host =
         |node: crate::ClusterNode| Host { id: node.id, name: node.name, standby: false, maintenance: false };
@@ -113,22 +113,22 @@ pub fn read(text: &str) -> Result<ParsedRm, Vec<Diagnostic>> {
     if let Some(node) = children_named(document.root_element(), "rm").next() {
         section(&mut reader, node);
     }
-    let RmReader { diagnostics: found, rm, .. } = reader;
-    found.finish(text).map(|(notes, warnings)| ParsedRm { rm, notes, warnings })
+    let RmReader { diagnostics, rm, .. } = reader;
+    diagnostics.finish(text).map(|(notes, warnings)| ParsedRm { rm, notes, warnings })
 }
 
 fn section(reader: &mut RmReader, rm: Xml) {
     policy(reader, rm);
     let stopped = reader.diagnostics.flag(rm, "stop-all-resources").unwrap_or_default();
     let defaults = primitives::meta(reader, rm, Meta { stopped, ..Meta::default() });
-    foreign::report(reader, rm);
-    let children = reader.children_except(rm, ELEMENTS, foreign::is_third_party_resource);
-    let mut catalog = DefinitionTable::default();
+    third_party::report(reader, rm);
+    let children = reader.children_except(rm, ELEMENTS, third_party::is_third_party_resource);
+    let mut table = DefinitionTable::default();
     // Parse definitions first, so that the file may refer to them before it defines them.
     for &node in &children {
         match tag(node) {
             "failoverdomains" => definitions::domains(reader, node),
-            "resources" => definitions::shared(reader, &mut catalog, node),
+            "resources" => definitions::resources_section(reader, &mut table, node),
             "node" => host(reader, node),
             "op-defaults" => ops::defaults(reader, node),
             name @ ("events" | "resource-defaults") if node.first_element_child().is_some() => {
@@ -142,7 +142,9 @@ fn section(reader: &mut RmReader, rm: Xml) {
         let index = reader.rm.services.len();
         match tag(node) {
             "service" | "vm" => {
-                trees.extend(trees::service(reader, &mut catalog, node).map(|written| (written, index)));
+                trees.extend(
+                    trees::service(reader, &mut table, node).map(|definition_xml| (definition_xml, index)),
+                );
             }
             "primitive" | "group" | "clone" | "master" => {
                 primitives::service(reader, node, defaults, rm.has_attribute("resource-stickiness"));
@@ -150,7 +152,9 @@ fn section(reader: &mut RmReader, rm: Xml) {
             _ => {}
         }
     }
-    trees.into_iter().for_each(|(written, service)| constraints::depend(reader, written, service));
+    trees
+        .into_iter()
+        .for_each(|(definition_xml, service)| constraints::depend(reader, definition_xml, service));
     for &node in children.iter().filter(|node| matches!(tag(**node), "location" | "colocation" | "order")) {
         constraints::constraint(reader, node);
     }
@@ -158,18 +162,18 @@ fn section(reader: &mut RmReader, rm: Xml) {
 }
 
 fn policy(reader: &mut RmReader, rm: Xml) {
-    let own = &["central_processing", "disabled"];
-    ignored::only(
+    let rgmanager_switches = &["central_processing", "disabled"];
+    ignored::check_attributes(
         reader,
         rm,
-        &[POLICY, primitives::DEFAULTS, LOGGING, TUNING, own],
+        &[POLICY, primitives::DEFAULTS, LOGGING, TUNING, rgmanager_switches],
         &[ignored::PROPERTIES, ignored::META],
     );
-    LOGGING.iter().for_each(|name| reader.unused(rm, name, "the node daemon has a single log"));
+    LOGGING.iter().for_each(|name| reader.note_no_effect(rm, name, "the node daemon has a single log"));
     TUNING
         .iter()
-        .for_each(|name| reader.unused(rm, name, "it configures a daemon that Plinth does not have"));
-    reader.unused(rm, "central_processing", "event scripts are not run");
+        .for_each(|name| reader.note_no_effect(rm, name, "it configures a daemon that Plinth does not have"));
+    reader.note_no_effect(rm, "central_processing", "event scripts are not run");
     let policies = [
         ("stop", NoQuorum::Stop),
         ("freeze", NoQuorum::Freeze),
@@ -191,7 +195,7 @@ fn policy(reader: &mut RmReader, rm: Xml) {
 }
 
 fn host(reader: &mut RmReader, node: Xml) {
-    reader.only(node, &[&["name", "standby", "maintenance"]]);
+    reader.check_attributes(node, &[&["name", "standby", "maintenance"]]);
     reader.children(node, &[]);
     let [standby, maintenance] =
         ["standby", "maintenance"].map(|name| reader.diagnostics.flag(node, name).unwrap_or_default());

@@ -190,7 +190,7 @@ pub struct CloneSettings {
     pub node_max: usize,
     /// `globally-unique`: instances are numbered, and each number runs only once.
     pub unique: bool,
-    /// Whether an order after another clone applies to each node separately.
+    /// Whether an instance that is ordered after another clone waits only for that clone's instance on the same node.
     pub interleave: bool,
     /// Whether instances start and stop one at a time.
     pub ordered: bool,
@@ -216,9 +216,9 @@ pub struct TreeSettings {
 /// `service/@recovery`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Recovery {
-    /// Restart on the same node, and relocate once [`RestartLimit`] are used up.
+    /// Restart on the same node, and relocate once the [`RestartLimit`] is reached.
     Restart,
-    /// Restart on the same node, and disable once the restarts are used up.
+    /// Restart on the same node, and disable once the [`RestartLimit`] is reached.
     RestartDisable,
     /// Restart on another node.
     Relocate,
@@ -255,8 +255,8 @@ pub struct Resource {
     pub agent: String,
     /// The agent's parameters, including inherited values.
     pub parameters: Vec<(String, String)>,
-    /// The resource that this one depends on: its parent in a tree, or the previous member of its group. This resource runs only
-    /// on the same node as that one, and restarts with it.
+    /// The resource that this one depends on: its parent in a tree, or the previous member of its group. A resource runs only on
+    /// the same node as its dependency, and restarts with it.
     pub needs: Option<usize>,
     /// The `op` or `action` elements.
     pub ops: Vec<Op>,
@@ -271,10 +271,10 @@ pub struct Resource {
 impl Resource {
     /// Returns the failure policy for `operation` on an instance in `role`.
     pub fn on_fail(&self, operation: Operation, role: Role) -> OnFail {
-        let fits =
+        let applies =
             |op: &&Op| op.operation == operation && (operation != Operation::Monitor || op.role == role);
-        let usual = if operation == Operation::Stop { OnFail::Fence } else { OnFail::Restart };
-        self.ops.iter().filter(fits).find_map(|op| op.on_fail).unwrap_or(usual)
+        let default_policy = if operation == Operation::Stop { OnFail::Fence } else { OnFail::Restart };
+        self.ops.iter().filter(applies).find_map(|op| op.on_fail).unwrap_or(default_policy)
     }
 }
 

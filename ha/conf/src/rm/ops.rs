@@ -35,7 +35,7 @@ pub(super) struct OpDefaults {
 }
 
 pub(super) fn defaults(reader: &mut RmReader, node: Xml) {
-    ignored::only(reader, node, &[&["timeout", "on-fail"]], &[ignored::OP]);
+    ignored::check_attributes(reader, node, &[&["timeout", "on-fail"]], &[ignored::OP]);
     reader.children(node, &[]);
     let on_fail = reader.choice(node, "on-fail", ON_FAIL_VALUES);
     if matches!(on_fail, Some(OnFail::Ignore | OnFail::Demote)) {
@@ -52,7 +52,7 @@ pub(super) fn defaults(reader: &mut RmReader, node: Xml) {
 }
 
 /// Applies `op-defaults` to a primitive's `ops`. The defaults never add a monitor.
-pub(super) fn complete(reader: &RmReader, ops: &mut Vec<Op>) {
+pub(super) fn apply_defaults(reader: &RmReader, ops: &mut Vec<Op>) {
     let Some(defaults) = reader.op_defaults else { return };
     for operation in [Start, Stop, Promote, Demote] {
         if ops.iter().all(|op| op.operation != operation) {
@@ -67,14 +67,15 @@ pub(super) fn complete(reader: &RmReader, ops: &mut Vec<Op>) {
     }
     for op in ops {
         // A resource that failed to stop may still be running.
-        let fits = |policy: &OnFail| op.operation != Stop || matches!(policy, OnFail::Fence | OnFail::Block);
-        op.on_fail = op.on_fail.or(defaults.on_fail.filter(fits));
+        let is_safe =
+            |policy: &OnFail| op.operation != Stop || matches!(policy, OnFail::Fence | OnFail::Block);
+        op.on_fail = op.on_fail.or(defaults.on_fail.filter(is_safe));
         op.timeout_ms = op.timeout_ms.or(defaults.timeout_ms);
     }
 }
 
 pub(super) fn op(reader: &mut RmReader, node: Xml) -> Option<Op> {
-    ignored::only(
+    ignored::check_attributes(
         reader,
         node,
         &[&["id", "name", "interval", "timeout", "on-fail", "role", "enabled", "description"]],
@@ -126,9 +127,9 @@ pub(super) fn op(reader: &mut RmReader, node: Xml) -> Option<Op> {
     }
     let [interval_ms, timeout_ms] = ["interval", "timeout"].map(|time| reader.duration(node, time));
     if operation != Monitor {
-        reader.unused(node, "role", "only monitors differ by role");
+        reader.note_no_effect(node, "role", "only monitors differ by role");
         if interval_ms.is_some_and(|ms| ms > 0) {
-            reader.unused(node, "interval", "only monitors are repeated");
+            reader.note_no_effect(node, "interval", "only monitors are repeated");
         }
     }
     let enabled = reader.diagnostics.flag(node, "enabled").unwrap_or(true);

@@ -18,12 +18,12 @@ pub(crate) const CLONE: &[&str] =
 pub(crate) const PROMOTABLE: &[&str] =
     &["promoted-max", "promoted-node-max", "master-max", "master-node-max"];
 
-/// Parses a child of `rm` as a service. `defaults` holds the meta attributes of `rm`, and `has_stickiness` says whether `rm` sets
-/// a stickiness.
+/// Parses a child of `rm` as a service. `defaults` holds the meta attributes of `rm`, and `has_stickiness` is true if `rm` sets
+/// `resource-stickiness`.
 pub(super) fn service(reader: &mut RmReader, node: Xml, defaults: Meta, has_stickiness: bool) {
     let first = reader.rm.resources.len();
     let is_clone = matches!(tag(node), "clone" | "master");
-    let clone = is_clone.then(|| instances(reader, node));
+    let clone = is_clone.then(|| clone_settings(reader, node));
     // Clone instances stay on their nodes unless the file says otherwise.
     let stickiness = if is_clone && !has_stickiness { Score::new(1) } else { defaults.stickiness };
     element(reader, node, Meta { stickiness, ..defaults }, first);
@@ -57,18 +57,23 @@ pub(super) fn service(reader: &mut RmReader, node: Xml, defaults: Meta, has_stic
 
 /// Adds the resources in `node` to the service whose first resource is `first`.
 fn element(reader: &mut RmReader, node: Xml, inherited: Meta, first: usize) {
-    let (own, inner): (&[&[&str]], &[&str]) = match tag(node) {
+    let (attributes, child_tags): (&[&[&str]], &[&str]) = match tag(node) {
         "primitive" => (&[&["agent"]], &["params", "op"]),
         "group" => (&[], &["primitive"]),
         _ => (&[CLONE, PROMOTABLE], &["primitive", "group"]),
     };
-    let of_clones = if matches!(tag(node), "primitive" | "group") { ignored::OUTSIDE_CLONES } else { &[] };
-    ignored::only(reader, node, &[own, &[META, DEFAULTS]].concat(), &[ignored::META, of_clones]);
+    let clone_only = if matches!(tag(node), "primitive" | "group") { ignored::OUTSIDE_CLONES } else { &[] };
+    ignored::check_attributes(
+        reader,
+        node,
+        &[attributes, &[META, DEFAULTS]].concat(),
+        &[ignored::META, clone_only],
+    );
     if node.parent_element().is_some_and(|parent| tag(parent) != "rm") {
-        reader.unused(node, "priority", "only the priority of the outermost element is used");
+        reader.note_no_effect(node, "priority", "only the priority of the outermost element is used");
     }
     let (id, meta, children) =
-        (id(reader, node), meta(reader, node, inherited), reader.children(node, inner));
+        (id(reader, node), meta(reader, node, inherited), reader.children(node, child_tags));
     let begin = reader.rm.resources.len();
     match (tag(node), children.as_slice()) {
         ("primitive", _) => primitive(reader, node, &children, meta, first),
@@ -99,7 +104,7 @@ fn id<'a>(reader: &mut RmReader, node: Xml<'a, '_>) -> Option<&'a str> {
 /// so are all its children.
 pub(super) fn meta(reader: &mut RmReader, node: Xml, inherited: Meta) -> Meta {
     let roles = ["Stopped", "Unpromoted", "Slave", "Started", "Promoted", "Master"];
-    let role = reader.choice_index(node, "target-role", &roles).map(|which| roles[which]);
+    let role = reader.choice_index(node, "target-role", &roles).map(|index| roles[index]);
     let threshold = node.attribute("migration-threshold").map(|value| {
         let count = value.trim().parse().ok().filter(|count| (1..=FAIL_COUNT_MAX).contains(count));
         match Score::parse(value) {
@@ -147,7 +152,7 @@ fn primitive(reader: &mut RmReader, node: Xml, children: &[Xml], meta: Meta, fir
             ops.extend(ops::op(reader, child));
         }
     }
-    ops::complete(reader, &mut ops);
+    ops::apply_defaults(reader, &mut ops);
     let agent = agent(reader, node).unwrap_or_default().to_owned();
     if reader.check_resource_limits(node, first) {
         let index = reader.rm.resources.len();
@@ -185,7 +190,7 @@ fn agent<'a>(reader: &mut RmReader, node: Xml<'a, '_>) -> Option<&'a str> {
     Some(agent)
 }
 
-fn instances(reader: &mut RmReader, node: Xml) -> CloneSettings {
+fn clone_settings(reader: &mut RmReader, node: Xml) -> CloneSettings {
     let mut number = |name, min, limit: usize| {
         reader.diagnostics.number(node, name, min..=limit as u32).map(|n| n as usize)
     };
@@ -207,12 +212,12 @@ fn instances(reader: &mut RmReader, node: Xml) -> CloneSettings {
         );
     }
     if notify == Some(true) {
-        reader.unused(node, "notify", "instances are not notified about each other");
+        reader.note_no_effect(node, "notify", "instances are not notified about each other");
     }
     if !promotable {
         PROMOTABLE
             .iter()
-            .for_each(|name| reader.unused(node, name, "the clone does not have promotable=\"1\""));
+            .for_each(|name| reader.note_no_effect(node, name, "the clone does not have promotable=\"1\""));
     }
     CloneSettings {
         max: max.unwrap_or(reader.rm.hosts.len()),

@@ -38,10 +38,10 @@ impl RmReader {
         self.lines[line as usize - 1]
     }
 
-    /// Checks that a list of `count` items can take `node` without exceeding `max`.
-    pub fn check_limit(&mut self, node: Xml, count: usize, max: usize, what: &str) -> bool {
+    /// Whether a list that has `count` entries can take one more without exceeding `max`. If not, reports an error at `node`.
+    pub fn check_limit(&mut self, node: Xml, count: usize, max: usize, items: &str) -> bool {
         if count >= max {
-            self.diagnostics.problem(start(node), format!("more than {max} {what}"));
+            self.diagnostics.problem(start(node), format!("more than {max} {items}"));
         }
         count < max
     }
@@ -54,12 +54,12 @@ impl RmReader {
     }
 
     /// Reports attributes that are not in `known` as errors.
-    pub fn only(&mut self, node: Xml, known: &[&[&str]]) {
-        self.allow_only_attributes(node, known, &[]);
+    pub fn check_attributes(&mut self, node: Xml, known: &[&[&str]]) {
+        self.check_attributes_allowing(node, known, &[]);
     }
 
-    /// Like `only`, but also accepts the attributes in `others`, which are not recommended.
-    pub fn allow_only_attributes(&mut self, node: Xml, known: &[&[&str]], others: &[&str]) {
+    /// Like [`RmReader::check_attributes`], but also accepts the attributes in `others`. Error messages do not list those.
+    pub fn check_attributes_allowing(&mut self, node: Xml, known: &[&[&str]], others: &[&str]) {
         let all = || known.iter().flat_map(|names| names.iter().copied());
         let accepted = || all().chain(others.iter().copied());
         for a in node.attributes().filter(|a| accepted().all(|name| name != a.name())) {
@@ -76,7 +76,7 @@ impl RmReader {
         self.children_except(node, known, |_| false)
     }
 
-    /// Like [`RmReader::children`], but skips the elements that the caller has dealt with.
+    /// Like [`RmReader::children`], but ignores the elements for which `skip` returns true.
     pub fn children_except<'a, 'i>(
         &mut self,
         node: Xml<'a, 'i>,
@@ -84,8 +84,8 @@ impl RmReader {
         skip: fn(Xml) -> bool,
     ) -> Vec<Xml<'a, 'i>> {
         let all = elements(node).filter(|child| !skip(*child));
-        let (good, bad): (Vec<_>, Vec<_>) = all.partition(|child| known.contains(&tag(*child)));
-        for child in bad {
+        let (allowed, unexpected): (Vec<_>, Vec<_>) = all.partition(|child| known.contains(&tag(*child)));
+        for child in unexpected {
             let expected =
                 if known.is_empty() { "no child elements".into() } else { list(known.iter().copied(), "or") };
             let message = format!(
@@ -95,7 +95,7 @@ impl RmReader {
             );
             self.diagnostics.problem(start(child), message);
         }
-        good
+        allowed
     }
 
     /// Reads a required attribute that holds a name.
@@ -134,7 +134,7 @@ impl RmReader {
         node.attributes().map(|a| (a.name().to_owned(), a.value().to_owned())).collect()
     }
 
-    /// Like [`Diagnostics::hint`], but for warnings, of which there may be many more than are reported.
+    /// Like [`Diagnostics::hint`], but for a warning. Skips the search once the limit on warnings is reached.
     pub fn warning_hint<'a>(&self, name: &str, known: impl Iterator<Item = &'a str>) -> String {
         if self.diagnostics.is_below_warning_limit() {
             self.diagnostics.hint(name, known)
@@ -204,8 +204,8 @@ impl RmReader {
             .problem(attribute_offset(node, name), format!("{name} is {value}; expected {expected}"));
     }
 
-    /// Notes that an attribute has no effect, if it is present.
-    pub fn unused(&mut self, node: Xml, name: &str, reason: &str) {
+    /// If the attribute `name` is present, notes that it has no effect.
+    pub fn note_no_effect(&mut self, node: Xml, name: &str, reason: &str) {
         if node.has_attribute(name) {
             self.diagnostics.note(attribute_offset(node, name), format!("{name} has no effect: {reason}"));
         }

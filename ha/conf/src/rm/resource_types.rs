@@ -13,8 +13,8 @@ pub struct ResourceType {
     pub unique: &'static [&'static str],
     /// Mandatory attributes.
     pub required: &'static [&'static str],
-    /// Attributes that are inherited if omitted, each with its source: an attribute of the parent or, with the prefix `TYPE%`, of
-    /// the nearest ancestor of that type.
+    /// Attributes that are inherited if omitted, each with its source. The source `NAME` is an attribute of the parent, and
+    /// `TYPE%NAME` is an attribute of the nearest ancestor of that type.
     pub inherited: &'static [(&'static str, &'static str)],
     /// Whether a resource of this type may be used only once.
     pub is_single_use: bool,
@@ -60,12 +60,12 @@ const fn kind(name: &'static str, attributes: &'static str) -> ResourceType {
     }
 }
 
-const fn open(name: &'static str, attributes: &'static str) -> ResourceType {
+const fn open_type(name: &'static str, attributes: &'static str) -> ResourceType {
     ResourceType { open: true, ..kind(name, attributes) }
 }
 
 const fn server(name: &'static str) -> ResourceType {
-    ResourceType { inherited: SERVICE_NAME, ..open(name, "name service_name") }
+    ResourceType { inherited: SERVICE_NAME, ..open_type(name, "name service_name") }
 }
 
 const SERVICE_NAME: &[(&str, &str)] = &[("service_name", "service%name")];
@@ -74,7 +74,7 @@ const MOUNT: &[&str] = &["mountpoint", "device"];
 const MOUNT_CHILD_LEVELS: &[(&str, u8, u8)] = &[("fs", 1, 3), ("clusterfs", 1, 3), ("nfsexport", 3, 1)];
 
 /// The type of a user-defined agent.
-pub(super) static CUSTOM_TYPE: ResourceType = open("", "name");
+pub(super) static CUSTOM_TYPE: ResourceType = open_type("", "name");
 
 pub(super) static RESOURCE_TYPES: &[ResourceType] = &[
     ResourceType {
@@ -98,7 +98,7 @@ pub(super) static RESOURCE_TYPES: &[ResourceType] = &[
              max_restarts restart_expire_time priority",
         )
     },
-    ResourceType { is_single_use: true, ..open("vm", "name") },
+    ResourceType { is_single_use: true, ..open_type("vm", "name") },
     ResourceType {
         unique: &["address"],
         inherited: NFSLOCK,
@@ -170,7 +170,7 @@ pub(super) static RESOURCE_TYPES: &[ResourceType] = &[
         is_single_use: true,
         ..kind("drbd", "name resource")
     },
-    ResourceType { required: &["mountpoint", "source"], ..open("bind-mount", "name mountpoint source") },
+    ResourceType { required: &["mountpoint", "source"], ..open_type("bind-mount", "name mountpoint source") },
     server("apache"),
     server("mysql"),
     server("named"),
@@ -179,11 +179,11 @@ pub(super) static RESOURCE_TYPES: &[ResourceType] = &[
     server("samba"),
     server("tomcat-5"),
     server("tomcat-6"),
-    ResourceType { is_single_use: true, ..open("oracledb", "name") },
-    open("orainstance", "name"),
-    open("oralistener", "name"),
-    open("oradg", "name"),
-    open("ASEHAagent", "name"),
-    open("SAPDatabase", "SID"),
-    open("SAPInstance", "InstanceName"),
+    ResourceType { is_single_use: true, ..open_type("oracledb", "name") },
+    open_type("orainstance", "name"),
+    open_type("oralistener", "name"),
+    open_type("oradg", "name"),
+    open_type("ASEHAagent", "name"),
+    open_type("SAPDatabase", "SID"),
+    open_type("SAPInstance", "InstanceName"),
 ];

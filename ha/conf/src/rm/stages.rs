@@ -1,7 +1,7 @@
 //! Decides which adjacent resources in a service can start and stop concurrently.
 //!
-//! The configuration puts all resources in sequence, and that order is kept whenever it can matter. Addresses, exports, LUNs and
-//! file systems that are not nested in each other are handled concurrently.
+//! The configuration puts all resources in sequence, and that order is kept whenever it can matter. Adjacent addresses, exports
+//! or LUNs are handled concurrently, and so are file systems that are not nested in each other.
 
 use std::path::Path;
 
@@ -53,7 +53,7 @@ fn can_run_in_parallel(resources: &[Resource], a: &Branch, b: &Branch) -> bool {
             || MOUNT_AGENTS.contains(&agent) && is_outside(a, b) && is_outside(b, a))
 }
 
-/// Whether no path of `inner`, such as its mount point or device, is below the mount point of `outer`.
+/// Whether all paths of `inner`, such as its mount point and device, are outside the mount point of `outer`.
 fn is_outside(inner: &Resource, outer: &Resource) -> bool {
     let mountpoint = outer.parameters.iter().find(|(name, _)| name == "mountpoint" || name == "directory");
     mountpoint

@@ -34,24 +34,23 @@ struct ParsedSubtree {
 /// Parses a `service` or `vm`, and returns the element that holds its attributes.
 pub(super) fn service<'a, 'i>(
     reader: &mut RmReader,
-    catalog: &mut DefinitionTable<'a, 'i>,
+    table: &mut DefinitionTable<'a, 'i>,
     node: Xml<'a, 'i>,
 ) -> Option<Xml<'a, 'i>> {
     let first = reader.rm.resources.len();
-    let ParsedSubtree { start: up, stop: down, .. } = parse_subtree(reader, catalog, node, &mut Vec::new())?;
-    let written = catalog.nodes[reader.rm.resources[first].definition?];
+    let ParsedSubtree { start, stop, .. } = parse_subtree(reader, table, node, &mut Vec::new())?;
+    let definition_xml = table.nodes[reader.rm.resources[first].definition?];
     let (name, resources) = (reader.rm.resources[first].name.clone(), first..reader.rm.resources.len());
     // Do not move a running service just to balance the load.
     reader.rm.resources[first].meta.stickiness = Score::new(1);
     reader.rm.names.insert(name.clone(), resources.clone());
-    let tree = Some(policies(reader, written));
-    let service =
-        Service { name, resources, start: up, stop: down, priority: Score::ZERO, clone: None, tree };
+    let tree = Some(tree_settings(reader, definition_xml));
+    let service = Service { name, resources, start, stop, priority: Score::ZERO, clone: None, tree };
     reader.rm.services.push(service);
-    Some(written)
+    Some(definition_xml)
 }
 
-fn policies(reader: &mut RmReader, node: Xml) -> TreeSettings {
+fn tree_settings(reader: &mut RmReader, node: Xml) -> TreeSettings {
     let domain = reader.diagnostics.optional(node, "domain").and_then(|name| {
         let domain = reader.rm.domains.iter().position(|domain| domain.name == name);
         if domain.is_none() {
@@ -71,17 +70,17 @@ fn policies(reader: &mut RmReader, node: Xml) -> TreeSettings {
         ("disable", Recovery::Disable),
     ];
     let recovery = reader.choice(node, "recovery", recoveries).unwrap_or(Recovery::Restart);
-    let restarts = restarts(reader, node, "max_restarts", "restart_expire_time");
+    let restarts = restart_limit(reader, node, "max_restarts", "restart_expire_time");
     if restarts.max.is_some() && matches!(recovery, Recovery::Relocate | Recovery::Disable) {
-        reader.unused(
+        reader.note_no_effect(
             node,
             "max_restarts",
             "this recovery policy never restarts the service on the same node",
         );
     }
-    reader.unused(node, "hardrecovery", "a node on which a stop fails is always fenced");
-    reader.unused(node, "priority", "it is only for event scripts, which are not run");
-    reader.unused(node, "migrate", "a service is always moved by stopping and starting it");
+    reader.note_no_effect(node, "hardrecovery", "a node on which a stop fails is always fenced");
+    reader.note_no_effect(node, "priority", "it is only for event scripts, which are not run");
+    reader.note_no_effect(node, "migrate", "a service is always moved by stopping and starting it");
     TreeSettings {
         domain,
         autostart: reader.diagnostics.flag(node, "autostart").unwrap_or(true),
@@ -91,7 +90,7 @@ fn policies(reader: &mut RmReader, node: Xml) -> TreeSettings {
     }
 }
 
-fn restarts(reader: &mut RmReader, node: Xml, max: &str, expire: &str) -> RestartLimit {
+fn restart_limit(reader: &mut RmReader, node: Xml, max: &str, expire: &str) -> RestartLimit {
     RestartLimit {
         max: reader
             .diagnostics
@@ -105,7 +104,7 @@ fn restarts(reader: &mut RmReader, node: Xml, max: &str, expire: &str) -> Restar
 /// Adds `node` below `ancestors`, the first of which is the service.
 fn parse_subtree<'a, 'i>(
     reader: &mut RmReader,
-    catalog: &mut DefinitionTable<'a, 'i>,
+    table: &mut DefinitionTable<'a, 'i>,
     node: Xml<'a, 'i>,
     ancestors: &mut Vec<usize>,
 ) -> Option<ParsedSubtree> {
@@ -115,42 +114,42 @@ fn parse_subtree<'a, 'i>(
     {
         return None;
     }
-    let definition = resolve(reader, catalog, node)?;
-    add(reader, node, definition, ancestors)?;
+    let definition = resolve(reader, table, node)?;
+    add_resource(reader, node, definition, ancestors)?;
     let kind = reader.rm.definitions[definition].kind;
     let mut children: Vec<Xml> = elements(node).filter(|child| tag(*child) != "action").collect();
     children.sort_by_key(|child| kind.start_stop_levels(tag(*child)).0);
     ancestors.push(resource);
     let subtrees: Vec<ParsedSubtree> =
-        children.into_iter().filter_map(|child| parse_subtree(reader, catalog, child, ancestors)).collect();
+        children.into_iter().filter_map(|child| parse_subtree(reader, table, child, ancestors)).collect();
     ancestors.pop();
-    let own = Sequence::Resource(resource);
+    let root = Sequence::Resource(resource);
     if subtrees.is_empty() {
-        return Some(ParsedSubtree { resource, start: own.clone(), stop: own });
+        return Some(ParsedSubtree { resource, start: root.clone(), stop: root });
     }
     let resources = &reader.rm.resources;
-    let (up, mut down): (Vec<Branch>, Vec<Branch>) = subtrees
+    let (starts, mut stops): (Vec<Branch>, Vec<Branch>) = subtrees
         .into_iter()
         .map(|ParsedSubtree { resource, start, stop }| {
             (Branch { resource, sequence: start }, Branch { resource, sequence: stop })
         })
         .unzip();
-    down.sort_by_key(|branch| {
+    stops.sort_by_key(|branch| {
         (kind.start_stop_levels(&resources[branch.resource].agent).1, Reverse(branch.resource))
     });
-    let (mut up, mut down) = (staged(resources, up), staged(resources, down));
-    up.insert(0, own.clone());
-    down.push(own);
-    Some(ParsedSubtree { resource, start: Sequence::Sequential(up), stop: Sequence::Sequential(down) })
+    let (mut starts, mut stops) = (staged(resources, starts), staged(resources, stops));
+    starts.insert(0, root.clone());
+    stops.push(root);
+    Some(ParsedSubtree { resource, start: Sequence::Sequential(starts), stop: Sequence::Sequential(stops) })
 }
 
 /// Returns the definition that `node` contains inline or refers to.
 fn resolve<'a, 'i>(
     reader: &mut RmReader,
-    catalog: &mut DefinitionTable<'a, 'i>,
+    table: &mut DefinitionTable<'a, 'i>,
     node: Xml<'a, 'i>,
 ) -> Option<usize> {
-    let Some(name) = node.attribute("ref") else { return define(reader, catalog, node, true) };
+    let Some(name) = node.attribute("ref") else { return define(reader, table, node, true) };
     let element = tag(node);
     for a in node.attributes().filter(|a| a.name() != "ref" && !a.name().starts_with("__")) {
         let message = format!(
@@ -160,8 +159,7 @@ fn resolve<'a, 'i>(
         reader.diagnostics.warn(a.range().start, message);
     }
     let definitions = &reader.rm.definitions;
-    let Some(&index) = catalog.index.get(&(element, name)).filter(|&&index| !definitions[index].inline)
-    else {
+    let Some(&index) = table.index.get(&(element, name)).filter(|&&index| !definitions[index].inline) else {
         let same_type =
             definitions.iter().filter(|d| d.element == element && !d.inline).map(|d| d.name.as_str());
         let hint = reader.diagnostics.hint(name, same_type);
@@ -179,27 +177,27 @@ fn resolve<'a, 'i>(
     Some(index)
 }
 
-fn add(reader: &mut RmReader, node: Xml, definition: usize, ancestors: &[usize]) -> Option<()> {
+fn add_resource(reader: &mut RmReader, node: Xml, definition: usize, ancestors: &[usize]) -> Option<()> {
     reader.rm.definitions[definition].uses += 1;
     let mut ops = if node.has_attribute("ref") { actions(reader, node) } else { Vec::new() };
     let subtree = subtree(reader, node, ancestors.is_empty());
     let (rm, needs) = (&reader.rm, ancestors.last().copied());
-    let written = &rm.definitions[definition];
-    let own = format!("{}:{}", written.element, written.name);
-    let name = needs.map_or_else(|| own.clone(), |parent| format!("{}/{own}", rm.resources[parent].name));
+    let declared = &rm.definitions[definition];
+    let label = format!("{}:{}", declared.element, declared.name);
+    let name = needs.map_or_else(|| label.clone(), |parent| format!("{}/{label}", rm.resources[parent].name));
     if rm.resources[needs.unwrap_or(rm.resources.len())..].iter().any(|other| other.name == name) {
         reader
             .diagnostics
-            .problem(start(node), format!("{} already appears under this parent", quote_value(&own)));
+            .problem(start(node), format!("{} already appears under this parent", quote_value(&label)));
         return None;
     }
     let replaced: Vec<_> = ops.iter().map(|op| op.operation).collect();
-    ops.extend(written.ops.iter().filter(|op| !replaced.contains(&op.operation)));
+    ops.extend(declared.ops.iter().filter(|op| !replaced.contains(&op.operation)));
     let resource = Resource {
         name,
         service: rm.services.len(),
-        agent: written.element.clone(),
-        parameters: parameters(written, &rm.resources, ancestors),
+        agent: declared.element.clone(),
+        parameters: parameters(declared, &rm.resources, ancestors),
         needs,
         ops,
         meta: Meta::default(),
@@ -212,12 +210,12 @@ fn add(reader: &mut RmReader, node: Xml, definition: usize, ancestors: &[usize])
 
 /// Returns the configured parameters and those inherited from `ancestors`.
 fn parameters(
-    written: &ResourceDefinition,
+    definition: &ResourceDefinition,
     resources: &[Resource],
     ancestors: &[usize],
 ) -> Vec<(String, String)> {
-    let mut all = written.attributes.clone();
-    for (name, source) in written.kind.inherited {
+    let mut all = definition.attributes.clone();
+    for (name, source) in definition.kind.inherited {
         let mut nearest = ancestors.iter().rev().map(|&index| &resources[index]);
         let (ancestor, attribute) = match source.split_once('%') {
             Some((element, attribute)) => (nearest.find(|other| other.agent == element), attribute),
@@ -230,7 +228,7 @@ fn parameters(
         }
     }
     all.sort_by_key(|(name, _)| {
-        written.kind.attributes().position(|known| known == name).unwrap_or(usize::MAX)
+        definition.kind.attributes().position(|known| known == name).unwrap_or(usize::MAX)
     });
     all
 }
@@ -245,9 +243,9 @@ fn subtree(reader: &mut RmReader, node: Xml, is_root: bool) -> Option<Subtree> {
             format!("{} has no effect: unknown attribute{hint}", quote_value(a.name())),
         );
     }
-    reader.unused(node, "__enforce_timeouts", "an operation that times out always counts as failed");
+    reader.note_no_effect(node, "__enforce_timeouts", "an operation that times out always counts as failed");
     for name in ["__max_failures", "__failure_expire_time"] {
-        reader.unused(node, name, "every failed check counts as a failure");
+        reader.note_no_effect(node, name, "every failed check counts as a failure");
     }
     let modes = [
         ("0", None),
@@ -258,14 +256,14 @@ fn subtree(reader: &mut RmReader, node: Xml, is_root: bool) -> Option<Subtree> {
         ("non-critical", Some(false)),
     ];
     let critical = reader.choice(node, "__independent_subtree", modes).flatten();
-    let restarts = restarts(reader, node, "__max_restarts", "__restart_expire_time");
+    let restarts = restart_limit(reader, node, "__max_restarts", "__restart_expire_time");
     if is_root {
-        reader.unused(node, "__independent_subtree", "it applies only to resources inside a service");
+        reader.note_no_effect(node, "__independent_subtree", "it applies only to resources inside a service");
     }
     let subtree = critical.filter(|_| !is_root).map(|critical| Subtree { critical, restarts });
     if subtree.is_none() {
         for name in ["__max_restarts", "__restart_expire_time"] {
-            reader.unused(node, name, "it applies only to a resource with __independent_subtree");
+            reader.note_no_effect(node, name, "it applies only to a resource with __independent_subtree");
         }
     }
     subtree

@@ -110,15 +110,21 @@ fn input_is_parsed_like_stock_agents() {
 fn only_exit_code_zero_is_success() {
     for action in ["off", "ON", "Reboot", "status", "monitor", "list", "metadata", "validate-all"] {
         let action: FenceAction = action.parse().unwrap();
-        let off = if matches!(action, FenceAction::Status | FenceAction::Monitor) {
+        let outcome_of_code_2 = if matches!(action, FenceAction::Status | FenceAction::Monitor) {
             FenceOutcome::Off
         } else {
             FenceOutcome::Failed
         };
-        let ends = [Some(0), Some(1), Some(2), Some(255), None].map(|code| outcome(action, code));
+        let outcomes = [Some(0), Some(1), Some(2), Some(255), None].map(|code| outcome(action, code));
         assert_eq!(
-            ends,
-            [FenceOutcome::Done, FenceOutcome::Failed, off, FenceOutcome::Failed, FenceOutcome::Failed],
+            outcomes,
+            [
+                FenceOutcome::Done,
+                FenceOutcome::Failed,
+                outcome_of_code_2,
+                FenceOutcome::Failed,
+                FenceOutcome::Failed
+            ],
             "{action}"
         );
     }

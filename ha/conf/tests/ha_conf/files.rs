@@ -117,9 +117,9 @@ fn two_node_config_parses() {
 fn config_round_trips() {
     for text in [FOUR, TWO] {
         let conf = parse(text).unwrap();
-        let again = read(&write(&conf)).unwrap();
-        assert_eq!(again.conf, conf);
-        assert_eq!(again.notes, []);
+        let reparsed = read(&write(&conf)).unwrap();
+        assert_eq!(reparsed.conf, conf);
+        assert_eq!(reparsed.notes, []);
     }
 }
 
@@ -438,16 +438,16 @@ fn documentation_examples_are_valid() {
     assert!(!examples.is_empty());
     for example in examples {
         // A fragment is placed alongside the `clusternodes` element.
-        let frame = |part| {
+        let wrap_fragment = |part| {
             let node = "<clusternode name=\"web1\" nodeid=\"1\"/>";
             format!(
                 "<cluster name=\"mycluster\" config_version=\"1\">{part}<clusternodes>{node}</clusternodes></cluster>"
             )
         };
-        let whole = example.starts_with("<?xml");
-        let example = if whole { example.to_owned() } else { frame(example) };
-        let reading = read(&example).unwrap_or_else(|p| panic!("{example}\n{:#?}", formatted(&p)));
-        assert_eq!(formatted(&reading.notes), [""; 0], "{example}");
+        let is_whole_file = example.starts_with("<?xml");
+        let example = if is_whole_file { example.to_owned() } else { wrap_fragment(example) };
+        let parsed = read(&example).unwrap_or_else(|p| panic!("{example}\n{:#?}", formatted(&p)));
+        assert_eq!(formatted(&parsed.notes), [""; 0], "{example}");
     }
 }
 

@@ -8,7 +8,7 @@ use plinth_ha_conf::{
 };
 use proptest::prelude::*;
 
-fn first(text: &str) -> String {
+fn first_error(text: &str) -> String {
     parse(text).unwrap_err()[0].to_string()
 }
 
@@ -16,10 +16,10 @@ fn first(text: &str) -> String {
 fn xml_entities_are_not_expanded() {
     let bomb = "<!DOCTYPE c [<!ENTITY a \"ha\"><!ENTITY b \"&a;&a;\">]>\n<cluster name=\"&b;\"/>";
     let expected = "line 1, column 1: a document type declaration is not allowed; remove it";
-    assert_eq!(first(bomb), expected);
+    assert_eq!(first_error(bomb), expected);
     assert_eq!(FenceAgentMetadata::parse(bomb).unwrap_err().to_string(), expected);
     assert!(list_nodes(bomb, false).is_err());
-    assert!(first("<cluster name=\"&b;\"/>").contains("unknown entity reference 'b'"));
+    assert!(first_error("<cluster name=\"&b;\"/>").contains("unknown entity reference 'b'"));
 }
 
 /// Runs on a small stack, to show that stack use does not depend on nesting depth.
@@ -34,12 +34,12 @@ fn deep_nesting_does_not_overflow_stack() {
     };
     let run = move || {
         assert_eq!(
-            first(&deep(40_000)),
+            first_error(&deep(40_000)),
             "line 1, column 1: cluster requires clusternodes, with a clusternode for each node"
         );
-        assert_eq!(first(&deep(120_000)), "line 1, column 1: more than 100000 elements and text nodes");
+        assert_eq!(first_error(&deep(120_000)), "line 1, column 1: more than 100000 elements and text nodes");
         assert_eq!(
-            first(&"<cluster>".repeat(50_000)),
+            first_error(&"<cluster>".repeat(50_000)),
             "line 1, column 450001: the root element is not closed"
         );
     };
@@ -50,13 +50,13 @@ fn deep_nesting_does_not_overflow_stack() {
 fn oversized_input_hits_limits() {
     let wide: String = (0..100_000).map(|i| format!(" a{i}=\"\"")).collect();
     assert_eq!(
-        first(&format!("<cluster>\n<cman{wide}/></cluster>")),
+        first_error(&format!("<cluster>\n<cman{wide}/></cluster>")),
         "line 2, column 1: more than 2048 attributes in one element"
     );
     let names: String = (0..17).map(|i| format!("<a xmlns:n{i}=\"u\">")).collect();
-    assert_eq!(first(&names), "line 1, column 266: more than 16 namespaces");
+    assert_eq!(first_error(&names), "line 1, column 266: more than 16 namespaces");
     assert_eq!(
-        first(&" ".repeat(BYTES_MAX + 1)),
+        first_error(&" ".repeat(BYTES_MAX + 1)),
         "line 1, column 1: the document is too large (1048577 bytes); the maximum is 1048576"
     );
     let devices: String = (0..5000).map(|i| format!("<device name=\"{}{i}\"/>", "n".repeat(60))).collect();

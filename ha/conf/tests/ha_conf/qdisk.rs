@@ -120,24 +120,24 @@ fn torn_slot_is_rejected() {
 fn only_new_writes_count_as_heartbeat() {
     let status = |incarnation, writes, written_s| StatusBlock { incarnation, writes, written_s, ..golden() };
     let before = status(1, 10, 1000);
-    let beats = |now: StatusBlock| slot_liveness(Some(&before), &Ok(now));
-    assert_eq!(beats(status(1, 11, 1000)), SlotLiveness::Alive);
-    assert_eq!(beats(status(1, 11, 500)), SlotLiveness::Alive, "the clock was set back");
-    assert_eq!(beats(status(1, 10, 1000)), SlotLiveness::NoHeartbeat);
-    assert_eq!(beats(status(1, 9, 2000)), SlotLiveness::NoHeartbeat, "an old slot reappeared");
-    assert_eq!(beats(status(2, 11, 2000)), SlotLiveness::New);
+    let liveness = |now: StatusBlock| slot_liveness(Some(&before), &Ok(now));
+    assert_eq!(liveness(status(1, 11, 1000)), SlotLiveness::Alive);
+    assert_eq!(liveness(status(1, 11, 500)), SlotLiveness::Alive, "the clock was set back");
+    assert_eq!(liveness(status(1, 10, 1000)), SlotLiveness::NoHeartbeat);
+    assert_eq!(liveness(status(1, 9, 2000)), SlotLiveness::NoHeartbeat, "an old slot reappeared");
+    assert_eq!(liveness(status(2, 11, 2000)), SlotLiveness::New);
     assert_eq!(
-        beats(status(0, 11, 1000)),
+        liveness(status(0, 11, 1000)),
         SlotLiveness::NoHeartbeat,
         "the slot of an earlier incarnation reappeared"
     );
     assert_eq!(
-        beats(status(0, 1, 1001)),
+        liveness(status(0, 1, 1001)),
         SlotLiveness::New,
         "a node that lost its state restarts its counters"
     );
     assert_eq!(
-        beats(StatusBlock { updated_by: NodeId(1), ..status(1, 11, 1000) }),
+        liveness(StatusBlock { updated_by: NodeId(1), ..status(1, 11, 1000) }),
         SlotLiveness::NoHeartbeat
     );
     assert_eq!(slot_liveness(None, &Ok(status(1, 11, 1000))), SlotLiveness::New);
@@ -190,10 +190,10 @@ proptest! {
 
     #[test]
     fn corrupted_byte_is_detected(status in status(), at in 0usize..112, to in any::<u8>()) {
-        let whole = status.encode(layout());
-        let mut block = whole.clone();
+        let intact = status.encode(layout());
+        let mut block = intact.clone();
         block[at] = to;
-        prop_assert_eq!(StatusBlock::decode(status.node, &block).is_ok(), block == whole);
+        prop_assert_eq!(StatusBlock::decode(status.node, &block).is_ok(), block == intact);
     }
 
     #[test]

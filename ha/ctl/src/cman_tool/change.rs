@@ -11,7 +11,7 @@ use ha_node::api::{
 };
 use tool::{ExitError, LONG_REQUEST_TIMEOUT, POLL_INTERVAL, Terminal, request};
 
-use super::{CmanOperation, CmanToolArgs, unreachable};
+use super::{CmanOperation, CmanToolArgs, connection_error};
 use crate::daemon_client::{cluster, is_not_in_cluster, perform};
 use crate::{ccs_tool, conf_file};
 
@@ -19,29 +19,29 @@ use crate::{ccs_tool, conf_file};
 const EXIT_TIMED_OUT: i32 = 2;
 
 /// Performs `operation`.
-pub fn run(operation: CmanOperation, line: &CmanToolArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+pub fn run(operation: CmanOperation, args: &CmanToolArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     match operation {
-        CmanOperation::Join => join(line, t),
-        CmanOperation::Leave => leave(line, t),
-        CmanOperation::Kill => kill(line, t),
+        CmanOperation::Join => join(args, t),
+        CmanOperation::Leave => leave(args, t),
+        CmanOperation::Kill => kill(args, t),
         CmanOperation::Wait => {
-            cluster(&t.root).map_err(|e| unreachable(&e))?;
-            wait(line, t)
+            cluster(&t.root).map_err(|e| connection_error(&e))?;
+            wait(args, t)
         }
         CmanOperation::Expected => {
-            let votes = line.expected.ok_or("can't set expected votes: specify the number with -e")?;
+            let votes = args.expected.ok_or("can't set expected votes: specify the number with -e")?;
             perform::<SetExpectedVotes>(&t.root, &ExpectedVotesRequest { votes })
                 .map_err(|e| failed("can't set expected votes", &e))
         }
         CmanOperation::Votes => {
-            let votes = line.votes.ok_or("can't set votes: specify the number with -v")?;
-            let body = NodeVotesRequest { node: line.nodes.first().cloned(), votes };
-            let done = request::<SetNodeVotes>(&t.root, &body, LONG_REQUEST_TIMEOUT);
-            done.map(|done| ccs_tool::print_report(&done, t)).map_err(|e| failed("can't set votes", &e))
+            let votes = args.votes.ok_or("can't set votes: specify the number with -v")?;
+            let body = NodeVotesRequest { node: args.nodes.first().cloned(), votes };
+            let reply = request::<SetNodeVotes>(&t.root, &body, LONG_REQUEST_TIMEOUT);
+            reply.map(|reply| ccs_tool::print_report(&reply, t)).map_err(|e| failed("can't set votes", &e))
         }
-        CmanOperation::Version => set_version(line, t),
+        CmanOperation::Version => set_version(args, t),
         _ => {
-            let debug = line.debug != Some(0);
+            let debug = args.debug != Some(0);
             tool::request::<SetLogLevel>(&t.root, &control::LogLevel { debug }, LONG_REQUEST_TIMEOUT)
                 .map(drop)
                 .map_err(|e| failed("can't set the log level", &e))
@@ -49,42 +49,42 @@ pub fn run(operation: CmanOperation, line: &CmanToolArgs, t: &mut Terminal<'_>) 
     }
 }
 
-fn failed(what: &str, e: &CallError) -> ExitError {
-    if is_not_in_cluster(e) { unreachable(e) } else { format!("{what}: {e}").into() }
+fn failed(context: &str, e: &CallError) -> ExitError {
+    if is_not_in_cluster(e) { connection_error(e) } else { format!("{context}: {e}").into() }
 }
 
-fn join(line: &CmanToolArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
-    let other = [('n', !line.nodes.is_empty()), ('v', line.votes.is_some()), ('e', line.expected.is_some())];
+fn join(args: &CmanToolArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+    let other = [('n', !args.nodes.is_empty()), ('v', args.votes.is_some()), ('e', args.expected.is_some())];
     let given = other.iter().filter(|(_, given)| *given).map(|(letter, _)| letter);
-    if let Some(letter) = line.overrides.iter().chain(given).next() {
+    if let Some(letter) = args.overrides.iter().chain(given).next() {
         return Err(format!("-{letter} is not supported because all members use the same cluster.conf; change the setting there").into());
     }
-    if line.timeout.is_some() && !line.wait && !line.quorate {
+    if args.timeout.is_some() && !args.wait && !args.quorate {
         return Err("timeout is only appropriate with wait".into());
     }
     match perform::<JoinCluster>(&t.root, &()) {
         Ok(()) => {}
         // plinthd joins automatically at startup, so this is no error if the caller only wants to wait for membership.
         Err(CallError::Refused(failure)) if failure.kind == JOINED => {
-            if !line.wait && !line.quorate {
+            if !args.wait && !args.quorate {
                 return Err("Node is already active".into());
             }
         }
         Err(e) => return Err(e.to_string().into()),
     }
-    if line.wait || line.quorate { wait(line, t) } else { Ok(()) }
+    if args.wait || args.quorate { wait(args, t) } else { Ok(()) }
 }
 
-/// Polls `done` until it returns true or the `-t` timeout expires.
+/// Polls `is_done` until it returns true or the `-t` timeout expires.
 fn poll_until_done(
-    line: &CmanToolArgs,
+    args: &CmanToolArgs,
     t: &mut Terminal<'_>,
-    mut done: impl FnMut(&mut Terminal<'_>) -> Result<bool, ExitError>,
+    mut is_done: impl FnMut(&mut Terminal<'_>) -> Result<bool, ExitError>,
 ) -> Result<(), ExitError> {
-    let limit = line.timeout.filter(|&s| s > 0).map(|s| Duration::from_secs(s.into()));
-    let begin = Instant::now();
-    while !done(t)? {
-        if limit.is_some_and(|limit| begin.elapsed() >= limit) {
+    let timeout = args.timeout.filter(|&s| s > 0).map(|s| Duration::from_secs(s.into()));
+    let started = Instant::now();
+    while !is_done(t)? {
+        if timeout.is_some_and(|timeout| started.elapsed() >= timeout) {
             t.print_stderr("Timed-out waiting for cluster\n");
             return Err(ExitError::already_reported(EXIT_TIMED_OUT));
         }
@@ -93,31 +93,31 @@ fn poll_until_done(
     Ok(())
 }
 
-fn wait(line: &CmanToolArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
-    poll_until_done(line, t, |t| {
-        let now = cluster(&t.root).map_err(|e| unreachable(&e))?;
-        Ok(now.state == MembershipState::Member && (now.quorum.quorate || !line.quorate))
+fn wait(args: &CmanToolArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+    poll_until_done(args, t, |t| {
+        let status = cluster(&t.root).map_err(|e| connection_error(&e))?;
+        Ok(status.state == MembershipState::Member && (status.quorum.quorate || !args.quorate))
     })
 }
 
-fn leave(line: &CmanToolArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
-    let body = LeaveRequest { remove: line.remove, force: line.force };
-    poll_until_done(line, t, |t| match perform::<LeaveCluster>(&t.root, &body) {
+fn leave(args: &CmanToolArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+    let body = LeaveRequest { remove: args.remove, force: args.force };
+    poll_until_done(args, t, |t| match perform::<LeaveCluster>(&t.root, &body) {
         Ok(()) => Ok(true),
-        Err(CallError::Refused(failure)) if line.wait && failure.kind == Failure::BUSY => Ok(false),
+        Err(CallError::Refused(failure)) if args.wait && failure.kind == Failure::BUSY => Ok(false),
         Err(e) => Err(failed("Error leaving cluster", &e)),
     })
 }
 
-fn kill(line: &CmanToolArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
-    if line.nodes.is_empty() {
+fn kill(args: &CmanToolArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+    if args.nodes.is_empty() {
         return Err("No node name specified\n".into());
     }
     let mut code = 0;
-    for node in &line.nodes {
+    for node in &args.nodes {
         match perform::<KillNode>(&t.root, &NodeRequest { node: node.clone() }) {
             Ok(()) => {}
-            Err(e) if is_not_in_cluster(&e) => return Err(unreachable(&e)),
+            Err(e) if is_not_in_cluster(&e) => return Err(connection_error(&e)),
             Err(e) => {
                 t.print_stderr(&format!("Can't kill node {node} : {e}\n"));
                 code = 1;
@@ -128,7 +128,7 @@ fn kill(line: &CmanToolArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
 }
 
 /// Runs `version -r`, which distributes this node's cluster.conf to all members.
-fn set_version(line: &CmanToolArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+fn set_version(args: &CmanToolArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     let path = t.root.join(conf_file::CONFIG_PATH);
     let refused = |reason: &str| ExitError::from(format!("can't set version: {reason}"));
     let text = conf_file::read(&path).map_err(|reason| refused(&reason.to_string()))?;
@@ -136,10 +136,10 @@ fn set_version(line: &CmanToolArgs, t: &mut Terminal<'_>) -> Result<(), ExitErro
         let all: Vec<String> = problems.iter().map(|p| format!("{}: {p}", path.display())).collect();
         ExitError::from(format!("Not reloading, configuration is not valid\n{}", all.join("\n")))
     })?;
-    if line.version.is_some_and(|v| v != 0 && u64::from(v) != version) {
+    if args.version.is_some_and(|v| v != 0 && u64::from(v) != version) {
         return Err(refused(&format!("{} has config_version {version}", path.display())));
     }
     request::<ConfigureCluster>(&t.root, &ConfigureRequest { text }, LONG_REQUEST_TIMEOUT)
-        .map(|done| ccs_tool::print_report(&done, t))
+        .map(|reply| ccs_tool::print_report(&reply, t))
         .map_err(|e| failed("can't set version", &e))
 }

@@ -70,7 +70,7 @@ struct CmanToolArgs {
 }
 
 /// The error message if the cluster cannot be reached.
-fn unreachable(e: &CallError) -> ExitError {
+fn connection_error(e: &CallError) -> ExitError {
     match e {
         _ if daemon_client::is_not_in_cluster(e) => "Cannot open connection to cman, is it running ?".into(),
         CallError::NoDaemon { .. } => "Cannot open connection to cman, permission denied.".into(),
@@ -80,12 +80,12 @@ fn unreachable(e: &CallError) -> ExitError {
 
 /// Runs the command and returns its exit code.
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
-    let result = read(args, t).and_then(|line| match line.operation {
-        Some(CmanOperation::Status) => show::status(&line, t),
-        Some(CmanOperation::Nodes) => show::nodes(&line, t),
-        Some(CmanOperation::Services) => show::services(&line, t),
-        Some(CmanOperation::Version) if line.version.is_none() => show::version(&line, t),
-        Some(operation) => change::run(operation, &line, t),
+    let result = parse_args(args, t).and_then(|options| match options.operation {
+        Some(CmanOperation::Status) => show::status(&options, t),
+        Some(CmanOperation::Nodes) => show::nodes(&options, t),
+        Some(CmanOperation::Services) => show::services(&options, t),
+        Some(CmanOperation::Version) if options.version.is_none() => show::version(&options, t),
+        Some(operation) => change::run(operation, &options, t),
         None => Err("no operation specified".into()),
     });
     t.finish("cman_tool", result.map(|()| 0))
@@ -103,35 +103,35 @@ fn number(letter: char, text: &str) -> Result<u32, ExitError> {
 fn usage(operation: Option<CmanOperation>) -> String {
     let named = CmanOperation::ALL.iter().find(|(_, op)| Some(*op) == operation);
     let Some((name, _)) = named else { return USAGE.to_owned() };
-    let about = |section: &&str| section.split_whitespace().next() == Some(name);
+    let is_for_operation = |section: &&str| section.split_whitespace().next() == Some(name);
     let mut sections = USAGE.trim_end().split("\n\n");
     let head: Vec<&str> = sections.by_ref().take(3).collect();
-    let all: Vec<&str> = head.into_iter().chain(sections.filter(about)).collect();
+    let all: Vec<&str> = head.into_iter().chain(sections.filter(is_for_operation)).collect();
     format!("{}\n", all.join("\n\n"))
 }
 
-fn read(args: &[String], t: &mut Terminal<'_>) -> Result<CmanToolArgs, ExitError> {
+fn parse_args(args: &[String], t: &mut Terminal<'_>) -> Result<CmanToolArgs, ExitError> {
     let short = |argument: &String| if argument == "--help" { "-h".to_owned() } else { argument.clone() };
-    let Some(given) = ParsedArgs::read(&args.iter().map(short).collect::<Vec<_>>(), &GRAMMAR, t) else {
+    let Some(parsed) = ParsedArgs::read(&args.iter().map(short).collect::<Vec<_>>(), &GRAMMAR, t) else {
         t.print_stderr("Please use '-h' for usage.\n");
         return Err(ExitError::already_reported(1));
     };
-    let (mut line, mut help) = (CmanToolArgs::default(), false);
-    for (letter, value) in given.options {
+    let (mut options, mut help) = (CmanToolArgs::default(), false);
+    for (letter, value) in parsed.options {
         match letter {
-            'n' => line.nodes.push(value),
-            'v' => line.votes = Some(number(letter, &value)?),
-            'e' => line.expected = Some(number(letter, &value)?),
-            'r' if value.is_empty() => line.version = Some(0),
-            'r' => line.version = Some(number(letter, &value)?),
-            'd' if !value.is_empty() => line.debug = Some(number(letter, &value)?),
-            't' => line.timeout = Some(number(letter, &value)?),
-            'F' => line.format = Some(value),
-            'w' => line.wait = true,
-            'q' => line.quorate = true,
-            'a' => line.addresses = true,
-            'f' => line.fencing = true,
-            JSON => line.json = true,
+            'n' => options.nodes.push(value),
+            'v' => options.votes = Some(number(letter, &value)?),
+            'e' => options.expected = Some(number(letter, &value)?),
+            'r' if value.is_empty() => options.version = Some(0),
+            'r' => options.version = Some(number(letter, &value)?),
+            'd' if !value.is_empty() => options.debug = Some(number(letter, &value)?),
+            't' => options.timeout = Some(number(letter, &value)?),
+            'F' => options.format = Some(value),
+            'w' => options.wait = true,
+            'q' => options.quorate = true,
+            'a' => options.addresses = true,
+            'f' => options.fencing = true,
+            JSON => options.json = true,
             'h' | '?' => help = true,
             'V' => {
                 t.print(&format!("cman_tool (plinth {})\n", env!("CARGO_PKG_VERSION")));
@@ -139,30 +139,32 @@ fn read(args: &[String], t: &mut Terminal<'_>) -> Result<CmanToolArgs, ExitError
             }
             // These options need no action: cluster.conf is always validated, and there are no openais services.
             'A' | 'P' | 'D' | 'S' | 'd' => {}
-            other => line.overrides.push(other),
+            other => options.overrides.push(other),
         }
     }
-    for word in given.operands {
+    for word in parsed.operands {
         match CmanOperation::ALL.iter().find(|(name, _)| *name == word) {
-            Some(_) if line.operation.is_some() => {
+            Some(_) if options.operation.is_some() => {
                 return Err("can't specify two operations".into());
             }
-            Some((_, operation)) => line.operation = Some(*operation),
-            None if word == "remove" => line.remove = true,
-            None if word == "force" => line.force = true,
+            Some((_, operation)) => options.operation = Some(*operation),
+            None if word == "remove" => options.remove = true,
+            None if word == "force" => options.force = true,
             // Handles `-r 36`: getopt treats a separate word after an option with an optional argument as an operand.
-            None if line.version == Some(0) && word.parse::<u32>().is_ok() => {
-                line.version = Some(number('r', &word)?);
+            None if options.version == Some(0) && word.parse::<u32>().is_ok() => {
+                options.version = Some(number('r', &word)?);
             }
-            None if line.operation == Some(CmanOperation::Debug) => line.debug = Some(number('d', &word)?),
+            None if options.operation == Some(CmanOperation::Debug) => {
+                options.debug = Some(number('d', &word)?);
+            }
             None => return Err(format!("unknown option {word}").into()),
         }
     }
     if help {
-        t.print(&usage(line.operation));
+        t.print(&usage(options.operation));
         return Err(ExitError::already_reported(0));
     }
-    Ok(line)
+    Ok(options)
 }
 
 const USAGE: &str = "Usage:

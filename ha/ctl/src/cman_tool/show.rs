@@ -5,13 +5,13 @@ use std::fmt::Write;
 use ha_node::api::{ClusterStatus, FenceDomain, FenceProof, MembershipState, NodeStanding, NodeStatus};
 use tool::{ExitError, Terminal, time};
 
-use super::{CMAN_INTERFACE_VERSION, CmanToolArgs, unreachable};
+use super::{CMAN_INTERFACE_VERSION, CmanToolArgs, connection_error};
 use crate::{daemon_client, fence_tool};
 
 /// Runs `cman_tool status`.
-pub fn status(line: &CmanToolArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
-    let cluster = daemon_client::cluster(&t.root).map_err(|e| unreachable(&e))?;
-    if line.json {
+pub fn status(args: &CmanToolArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+    let cluster = daemon_client::cluster(&t.root).map_err(|e| connection_error(&e))?;
+    if args.json {
         return Ok(t.json(&cluster)?);
     }
     t.print(&status_text(&cluster));
@@ -66,39 +66,42 @@ fn status_text(c: &ClusterStatus) -> String {
     text
 }
 
-/// Lists the node's addresses, each followed by `end`.
-fn addresses(node: &NodeStatus, end: &str) -> String {
-    node.paths.iter().map(|p| format!("{}{end}", p.address)).collect()
+/// Lists the node's addresses, each followed by `terminator`.
+fn addresses(node: &NodeStatus, terminator: &str) -> String {
+    node.paths.iter().map(|p| format!("{}{terminator}", p.address)).collect()
 }
 
 /// Runs `cman_tool nodes`.
-pub fn nodes(line: &CmanToolArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
-    let fields = line.format.iter().flat_map(|format| format.split(','));
+pub fn nodes(args: &CmanToolArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+    let fields = args.format.iter().flat_map(|format| format.split(','));
     if let Some(word) = fields.into_iter().find(|word| !FIELDS.contains(word)) {
         return Err(format!("-F: unknown field {word:?}; valid fields: {}", FIELDS.join(", ")).into());
     }
-    let cluster = daemon_client::cluster(&t.root).map_err(|e| unreachable(&e))?;
+    let cluster = daemon_client::cluster(&t.root).map_err(|e| connection_error(&e))?;
     let device = cluster.disk.iter().map(|d| &d.device);
     let names: Vec<&String> = cluster.nodes.iter().map(|n| &n.name).chain(device).collect();
-    if let Some(name) = line.nodes.iter().find(|name| !names.contains(name)) {
+    if let Some(name) = args.nodes.iter().find(|name| !names.contains(name)) {
         return Err(format!("unknown node {name}").into());
     }
-    let fencing =
-        line.fencing.then(|| daemon_client::fencing(&t.root)).transpose().map_err(|e| unreachable(&e))?;
-    if line.json {
-        let wanted: Vec<&NodeStatus> =
-            cluster.nodes.iter().filter(|n| is_node_selected(line, &n.name)).collect();
-        return Ok(t.json(&wanted)?);
+    let fencing = args
+        .fencing
+        .then(|| daemon_client::fencing(&t.root))
+        .transpose()
+        .map_err(|e| connection_error(&e))?;
+    if args.json {
+        let selected: Vec<&NodeStatus> =
+            cluster.nodes.iter().filter(|n| is_node_selected(args, &n.name)).collect();
+        return Ok(t.json(&selected)?);
     }
-    t.print(&nodes_text(line, &cluster, fencing.as_ref()));
+    t.print(&nodes_text(args, &cluster, fencing.as_ref()));
     Ok(())
 }
 
-fn is_node_selected(line: &CmanToolArgs, name: &str) -> bool {
-    line.nodes.is_empty() || line.nodes.iter().any(|n| n == name)
+fn is_node_selected(args: &CmanToolArgs, name: &str) -> bool {
+    args.nodes.is_empty() || args.nodes.iter().any(|n| n == name)
 }
 
-fn nodes_text(line: &CmanToolArgs, c: &ClusterStatus, fencing: Option<&FenceDomain>) -> String {
+fn nodes_text(args: &CmanToolArgs, c: &ClusterStatus, fencing: Option<&FenceDomain>) -> String {
     let mut text = String::new();
     let stale = c.nodes.iter().filter(|n| n.standing == NodeStanding::Stale).count();
     if stale > 0 {
@@ -107,22 +110,22 @@ fn nodes_text(line: &CmanToolArgs, c: &ClusterStatus, fencing: Option<&FenceDoma
             "NOTE: There are {stale} disallowed nodes,\n      members list may seem inconsistent across the cluster"
         );
     }
-    let plain = line.format.is_none();
+    let plain = args.format.is_none();
     if plain {
         text.push_str("Node  Sts   Inc   Joined               Name\n");
     }
     // cman shows the quorum disk as node 0.
-    if let Some(disk) = c.disk.as_ref().filter(|d| plain && is_node_selected(line, &d.device)) {
+    if let Some(disk) = c.disk.as_ref().filter(|d| plain && is_node_selected(args, &d.device)) {
         text.push_str(&row(0, if disk.online { 'M' } else { 'X' }, 0, None, &disk.device));
     }
-    for node in c.nodes.iter().filter(|n| is_node_selected(line, &n.name)) {
-        if let Some(format) = &line.format {
+    for node in c.nodes.iter().filter(|n| is_node_selected(args, &n.name)) {
+        if let Some(format) = &args.format {
             text.push_str(&formatted(c, node, format));
             continue;
         }
         text.push_str(&row(node.id.0, status_letter(node), node.joined_at, node.joined_unix, &node.name));
         text.push_str(&fencing.map(|f| last_fenced(f, node)).unwrap_or_default());
-        if line.addresses && !node.paths.is_empty() {
+        if args.addresses && !node.paths.is_empty() {
             let _ = writeln!(text, "       Addresses: {}", addresses(node, " "));
         }
     }
@@ -188,9 +191,9 @@ fn formatted(c: &ClusterStatus, node: &NodeStatus, format: &str) -> String {
 }
 
 /// Runs `cman_tool services`, which has the same output as `group_tool ls`.
-pub fn services(line: &CmanToolArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
-    let domain = daemon_client::fencing(&t.root).map_err(|e| unreachable(&e))?;
-    if line.json {
+pub fn services(args: &CmanToolArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+    let domain = daemon_client::fencing(&t.root).map_err(|e| connection_error(&e))?;
+    if args.json {
         return Ok(t.json(&domain)?);
     }
     t.print(&fence_tool::domain_text(&domain));
@@ -199,9 +202,9 @@ pub fn services(line: &CmanToolArgs, t: &mut Terminal<'_>) -> Result<(), ExitErr
 }
 
 /// Runs `cman_tool version`.
-pub fn version(line: &CmanToolArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
-    let cluster = daemon_client::cluster(&t.root).map_err(|e| unreachable(&e))?;
-    if line.json {
+pub fn version(args: &CmanToolArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+    let cluster = daemon_client::cluster(&t.root).map_err(|e| connection_error(&e))?;
+    if args.json {
         let version = serde_json::json!({ "version": CMAN_INTERFACE_VERSION, "config_version": cluster.config_version });
         return Ok(t.json(&version)?);
     }

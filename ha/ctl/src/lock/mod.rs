@@ -28,11 +28,11 @@ const EXIT_USAGE: i32 = 2;
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a membership change may delay grants.
 const MEMBERSHIP_CHANGE_GRACE: Duration = Duration::from_secs(1);
-/// How long to wait before reporting the reason for a delay, unless the reason is another holder.
+/// How long to wait before reporting what blocks the lock. Waiting for another holder is not reported.
 const DELAY_REPORT_AFTER: Duration = Duration::from_secs(3);
-/// The interval between checks for such a reason while others hold the lock.
+/// While the request is pending, the interval between checks for a blocker other than a holder.
 const DELAY_POLL_INTERVAL: Duration = Duration::from_secs(10);
-/// Stands for an unlimited timeout. Each request renews it.
+/// The timeout that is sent if the wait is unlimited. It never expires, because each request renews it.
 const FOREVER_MS: u64 = 86_400_000;
 /// The environment variable that holds the lock value block as text. It is unset if the value has been lost.
 const ENV_LOCK_VALUE: &str = "PLINTH_LOCK_VALUE";
@@ -88,15 +88,15 @@ fn unavailable(reason: &impl ToString) -> ExitError {
 }
 
 pub(crate) fn name(word: &str) -> anyhow::Result<String> {
-    text(word, ha_dlm::NAME_BYTES_MAX)
+    validate_name(word, ha_dlm::NAME_BYTES_MAX)
 }
 
 fn lockspace(word: &str) -> anyhow::Result<String> {
-    text(word, ha_dlm::LOCKSPACE_BYTES_MAX)
+    validate_name(word, ha_dlm::LOCKSPACE_BYTES_MAX)
 }
 
 /// Validates a name. It must be UTF-8, because lossy conversion could map two different names to the same lock.
-fn text(word: &str, max_bytes: usize) -> anyhow::Result<String> {
+fn validate_name(word: &str, max_bytes: usize) -> anyhow::Result<String> {
     ensure!(!word.contains(char::REPLACEMENT_CHARACTER), "the name must be valid UTF-8");
     ensure!(
         (1..=max_bytes).contains(&word.len()),
@@ -117,8 +117,8 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         Ok(arguments) => arguments,
         Err(code) => return code,
     };
-    let done = locked(&arguments, t);
-    t.finish("plinth lock", done)
+    let result = run_under_lock(&arguments, t);
+    t.finish("plinth lock", result)
 }
 
 impl LockArgs {
@@ -145,8 +145,8 @@ impl LockArgs {
 
     /// The remaining time to wait for other holders, in milliseconds.
     fn remaining_wait_ms(&self, since: Instant) -> u64 {
-        let all = if self.nonblock { Some(Duration::ZERO) } else { self.timeout };
-        let left = all.map(|all| all.saturating_sub(since.elapsed()).as_millis());
+        let timeout = if self.nonblock { Some(Duration::ZERO) } else { self.timeout };
+        let left = timeout.map(|timeout| timeout.saturating_sub(since.elapsed()).as_millis());
         left.map_or(FOREVER_MS, |left| u64::try_from(left).map_or(FOREVER_MS, |left| left.min(FOREVER_MS)))
     }
 
@@ -158,7 +158,7 @@ impl LockArgs {
         Some(format!("lock {} is blocked pending {}", self.name, contention.blockers.first()?))
     }
 
-    fn refused(&self, e: &CallError, t: &Terminal<'_>) -> ExitError {
+    fn to_exit_error(&self, e: &CallError, t: &Terminal<'_>) -> ExitError {
         match e {
             CallError::Refused(Failure { kind, message, .. }) if *kind == Failure::BUSY => ExitError::new(
                 self.conflict_exit_code,
@@ -178,29 +178,30 @@ impl LockArgs {
     fn acquire(&self, pipes: [i32; 2], t: &mut Terminal<'_>) -> Result<GrantedLock, ExitError> {
         let (started, mut waiter, mut is_reported) = (Instant::now(), Waiter::default(), false);
         let mut next_check = DELAY_REPORT_AFTER;
-        let within = t.variable(ENV_LOCK_PID).and_then(|pid| pid.parse().ok());
+        let enclosing_pid = t.variable(ENV_LOCK_PID).and_then(|pid| pid.parse().ok());
         loop {
             let (lockspace, name) = (self.lockspace.clone(), self.name.clone());
             let (mode, timeout_ms, pid) = (self.mode(), self.remaining_wait_ms(started), std::process::id());
-            let wanted = TakeLockRequest { lockspace, name, mode, timeout_ms, pid };
+            let take_request = TakeLockRequest { lockspace, name, mode, timeout_ms, pid };
             let request = PolledLockRequest {
-                request: wanted,
+                request: take_request,
                 pipes,
-                enclosing_pid: within,
+                enclosing_pid,
                 writes: self.set_value.is_some(),
             };
-            let (reason, limit) = match waiter.poll(&t.root, &request).map_err(|e| self.refused(&e, t))? {
-                PollResult::Granted(held) => return Ok(held),
-                PollResult::Pending if is_reported || started.elapsed() < next_check => continue,
-                PollResult::Pending => {
-                    next_check = started.elapsed() + DELAY_POLL_INTERVAL;
-                    let Some(reason) = self.describe_blocker(t) else { continue };
-                    // In this case, the daemon enforces the timeout.
-                    (reason, Duration::MAX)
-                }
-                PollResult::Joining(reason) => (reason, JOIN_TIMEOUT),
-                PollResult::Suspended(reason) => (reason, MEMBERSHIP_CHANGE_GRACE),
-            };
+            let (reason, limit) =
+                match waiter.poll(&t.root, &request).map_err(|e| self.to_exit_error(&e, t))? {
+                    PollResult::Granted(held) => return Ok(held),
+                    PollResult::Pending if is_reported || started.elapsed() < next_check => continue,
+                    PollResult::Pending => {
+                        next_check = started.elapsed() + DELAY_POLL_INTERVAL;
+                        let Some(reason) = self.describe_blocker(t) else { continue };
+                        // The daemon enforces the timeout of a pending request.
+                        (reason, Duration::MAX)
+                    }
+                    PollResult::Joining(reason) => (reason, JOIN_TIMEOUT),
+                    PollResult::Suspended(reason) => (reason, MEMBERSHIP_CHANGE_GRACE),
+                };
             if self.remaining_wait_ms(started) == 0 && started.elapsed() >= limit {
                 return Err(ExitError::new(EXIT_BUSY, reason));
             }
@@ -220,7 +221,7 @@ fn original_args(command: &[String]) -> Vec<OsString> {
     if is_same { given.to_vec() } else { command.iter().map(OsString::from).collect() }
 }
 
-/// Passes the value that the last holder stored to the command's environment.
+/// Sets an environment variable of the command to the lock value block, which the last holder stored.
 fn export_value_block(name: &str, held: &GrantedLock, command: &mut Command, t: &mut Terminal<'_>) {
     let text =
         held.value.as_ref().map(|value| String::from_utf8_lossy(value).trim_end_matches('\0').to_owned());
@@ -235,46 +236,49 @@ fn export_value_block(name: &str, held: &GrantedLock, command: &mut Command, t: 
     }
 }
 
-fn locked(a: &LockArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
-    a.check()?;
-    // The lock is held as long as this process lives or, as with flock(1), any process that inherited the write end of the second
-    // pipe.
-    let (own_pipe, inherited) =
+fn run_under_lock(args: &LockArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
+    args.check()?;
+    // The lock is held as long as either pipe is open for writing. Only this process holds the private pipe. The command's
+    // processes inherit the other one, so they keep the lock, as with flock(1).
+    let (private_pipe, inherited) =
         (std::io::pipe().map_err(|e| unavailable(&e))?, InheritedPipe::new().map_err(|e| unavailable(&e))?);
-    let held = a.acquire([own_pipe.0.as_raw_fd(), inherited.reads.as_raw_fd()], t)?;
-    let argv = original_args(&a.command);
+    let held = args.acquire([private_pipe.0.as_raw_fd(), inherited.reader.as_raw_fd()], t)?;
+    let argv = original_args(&args.command);
     let mut command = Command::new(&argv[0]);
     command.args(&argv[1..]).env(ENV_LOCK_PID, std::process::id().to_string());
-    export_value_block(&a.name, &held, &mut command, t);
+    export_value_block(&args.name, &held, &mut command, t);
     let _ = t.out.flush();
-    let lock_ref = HeldLockRef { lockspace: a.lockspace.clone(), lock: held.lock, value: None };
+    let lock_ref = HeldLockRef { lockspace: args.lockspace.clone(), lock: held.lock, value: None };
     let running = match SupervisedCommand::start(&mut command, &t.root, &lock_ref, inherited) {
         Ok(running) => running,
         Err(e) => {
             // Ignore errors, because the lock is released anyway when this process exits.
             let _ = tool::request::<api::Unlock>(&t.root, &lock_ref, SHORT_REQUEST_TIMEOUT);
             let code = if e.kind() == std::io::ErrorKind::NotFound { 127 } else { 126 };
-            return Err(ExitError::new(code, format!("{}: {e}", a.command[0])));
+            return Err(ExitError::new(code, format!("{}: {e}", args.command[0])));
         }
     };
     let Some(CommandExit { code, has_descendants }) = running.wait().map_err(|e| unavailable(&e))? else {
         return Err(ExitError::new(
             EXIT_BUSY,
-            format!("lock {} was lost, so {} was terminated", a.name, a.command[0]),
+            format!("lock {} was lost, so {} was terminated", args.name, args.command[0]),
         ));
     };
     if has_descendants {
         // Descendants of the command still hold the pipe, and therefore the lock.
-        if a.set_value.is_some() {
+        if args.set_value.is_some() {
             t.print_stderr(
                 "plinth lock: the value was not stored: processes that the command started are still running and hold the lock\n",
             );
         }
         return Ok(code);
     }
-    let value = a.set_value.as_ref().filter(|_| code == 0).map(|value| value.clone().into_bytes());
+    let value = args.set_value.as_ref().filter(|_| code == 0).map(|value| value.clone().into_bytes());
     let lost = |e: CallError| {
-        ExitError::new(EXIT_BUSY, format!("lock {} was lost before {} exited: {e}", a.name, a.command[0]))
+        ExitError::new(
+            EXIT_BUSY,
+            format!("lock {} was lost before {} exited: {e}", args.name, args.command[0]),
+        )
     };
     tool::request::<api::Unlock>(&t.root, &HeldLockRef { value, ..lock_ref }, SHORT_REQUEST_TIMEOUT)
         .map_err(lost)?;

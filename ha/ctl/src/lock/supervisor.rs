@@ -1,4 +1,4 @@
-//! Supervises the command that runs under a lock: forwards signals, and terminates it if the lock is lost.
+//! Supervises the command that runs under a lock: forwards signals, and terminates the command if the lock is lost.
 
 use std::io::{self, PipeReader, PipeWriter};
 use std::os::fd::OwnedFd;
@@ -28,15 +28,15 @@ pub(super) struct CommandExit {
 
 /// A pipe whose write end child processes inherit.
 pub(super) struct InheritedPipe {
-    pub reads: PipeReader,
-    writes: PipeWriter,
+    pub reader: PipeReader,
+    writer: PipeWriter,
 }
 
 impl InheritedPipe {
     pub fn new() -> io::Result<InheritedPipe> {
-        let (reads, writes) = io::pipe()?;
-        fcntl_setfd(&writes, FdFlags::empty())?;
-        Ok(InheritedPipe { reads, writes })
+        let (reader, writer) = io::pipe()?;
+        fcntl_setfd(&writer, FdFlags::empty())?;
+        Ok(InheritedPipe { reader, writer })
     }
 }
 
@@ -47,9 +47,9 @@ pub(super) struct SupervisedCommand {
     watcher: Task,
 }
 
-/// Catches the signals that would terminate this process but are meant for the command. Ignored signals stay ignored in both, as
-/// nohup(1) intends.
-fn signals() -> io::Result<Signals> {
+/// Catches the signals that would terminate this process but are meant for the command. A signal that is already ignored stays
+/// ignored in this process and in the command, as nohup(1) intends.
+fn catch_signals() -> io::Result<Signals> {
     let status = std::fs::read_to_string("/proc/self/status")?;
     let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     let ignored = ignored.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0);
@@ -77,11 +77,11 @@ impl SupervisedCommand {
         command: &mut Command,
         root: &base::Root,
         lock_ref: &HeldLockRef,
-        InheritedPipe { reads: inherited_pipe, writes }: InheritedPipe,
+        InheritedPipe { reader: inherited_pipe, writer }: InheritedPipe,
     ) -> io::Result<SupervisedCommand> {
-        let (tree, signals) = (ProcessTree::of(&writes, Some(std::process::id()))?, signals()?);
+        let (tree, signals) = (ProcessTree::of(&writer, Some(std::process::id()))?, catch_signals()?);
         let mut child = command.spawn()?;
-        drop(writes);
+        drop(writer);
         let is_lost = Arc::new(AtomicBool::new(false));
         let (root, lock_ref, lost_flag) = (root.clone(), lock_ref.clone(), Arc::clone(&is_lost));
         let start_watchers = || {
@@ -100,7 +100,7 @@ impl SupervisedCommand {
             })
         };
         match start_watchers() {
-            Ok(watch) => Ok(SupervisedCommand { child, inherited_pipe, is_lost, watcher: watch }),
+            Ok(watcher) => Ok(SupervisedCommand { child, inherited_pipe, is_lost, watcher }),
             Err(e) => {
                 // Without the watcher thread, nothing would terminate the command if the lock were lost.
                 child.kill()?;

@@ -1,4 +1,4 @@
-//! The resources, groups and clones with their instances, in the form that the text and XML output share.
+//! Lists the resources, groups and clones with their instances. Both the text and the XML output are built from this list.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -53,7 +53,7 @@ pub struct ServiceListing<'a> {
     /// The service's index, or `None` for an orphan.
     pub service: Option<usize>,
     pub set: Option<CloneSet<'a>>,
-    /// Exactly one unit, unless the service is a clone.
+    /// The service's primitive or group. A clone has one for each instance.
     pub units: Vec<PrimitiveOrGroup>,
     pub disabled: bool,
     pub unmanaged: bool,
@@ -87,8 +87,14 @@ impl ServiceListing<'_> {
 /// Lists the services by priority and then in file order, with orphans last.
 pub fn entries(snapshot: &ServiceSnapshot) -> Vec<ServiceListing<'_>> {
     let mut running: BTreeMap<&str, Vec<&InstanceStatus>> = BTreeMap::new();
-    snapshot.status.instances.iter().for_each(|one| running.entry(&one.resource).or_default().push(one));
-    running.values_mut().for_each(|all| all.sort_by_key(|one| snapshot.node(&one.node).map(|node| node.id)));
+    snapshot
+        .status
+        .instances
+        .iter()
+        .for_each(|instance| running.entry(&instance.resource).or_default().push(instance));
+    running
+        .values_mut()
+        .for_each(|all| all.sort_by_key(|instance| snapshot.node(&instance.node).map(|node| node.id)));
     let status: BTreeMap<&str, &ServiceStatus> =
         snapshot.status.services.iter().map(|s| (&*s.name, s)).collect();
     let mut all = Vec::new();
@@ -120,28 +126,28 @@ fn build_resource_line(
     instances: &[&InstanceStatus],
     promotable: bool,
 ) -> ResourceLine {
-    let highest_role = instances.iter().max_by_key(|one| one.role);
-    let role = highest_role.map_or("Stopped", |one| match (one.in_flight, one.role) {
+    let highest_role = instances.iter().max_by_key(|instance| instance.role);
+    let role = highest_role.map_or("Stopped", |instance| match (instance.in_flight, instance.role) {
         (Some(Operation::Stop), _) => "Stopping",
         (Some(Operation::Start), _) => "Starting",
         (Some(Operation::Promote), _) => "Promoting",
         (Some(Operation::Demote), _) => "Demoting",
         (_, Some(Role::Promoted)) => "Promoted",
-        (_, None) if one.failed.is_none() => "Starting",
+        (_, None) if instance.failed.is_none() => "Starting",
         _ if promotable => "Unpromoted",
         _ => "Started",
     });
     let is_unclean = |name: &str| snapshot.node(name).is_some_and(|node| node.state == NodeState::Unclean);
     ResourceLine {
-        nodes: instances.iter().map(|one| one.node.clone()).collect(),
+        nodes: instances.iter().map(|instance| instance.node.clone()).collect(),
         role,
-        failed: instances.iter().any(|one| one.failed.is_some()),
-        unclean: matches!(instances, [one] if is_unclean(&one.node)),
+        failed: instances.iter().any(|instance| instance.failed.is_some()),
+        unclean: matches!(instances, [instance] if is_unclean(&instance.node)),
         ..ResourceLine::default()
     }
 }
 
-/// The ID of the group that the service is or clones, if any.
+/// The group's ID, if the service is a group or a clone of a group.
 fn group<'a>(rm: &'a Rm, service: &'a Service) -> Option<&'a str> {
     let first = &rm.resources[service.resources.start].name;
     if service.clone.is_none() {
@@ -188,35 +194,38 @@ impl<'a> ListingBuilder<'a> {
         let numbered = |n: usize| group.map(|id| format!("{id}:{n}"));
         let all = || self.members.iter().flat_map(|(_, instances)| instances);
         if clone.unique {
-            let count = all().map(|one| one.number.saturating_add(1)).fold(clone.max, usize::max);
-            let unit = |n| self.build_unit(numbered(n), Some(n), |one| one.number == n);
+            let count = all().map(|instance| instance.number.saturating_add(1)).fold(clone.max, usize::max);
+            let unit = |n| self.build_unit(numbered(n), Some(n), |instance| instance.number == n);
             return ((0..count.min(ha_conf::rm::INSTANCES_MAX)).map(unit).collect(), Vec::new());
         }
-        let mut nodes: Vec<&str> = all().map(|one| one.node.as_str()).collect();
+        let mut nodes: Vec<&str> = all().map(|instance| instance.node.as_str()).collect();
         nodes.sort_by_key(|name| (self.snapshot.node(name).map(|node| node.id), *name));
         nodes.dedup();
-        let unit = |n| self.build_unit(numbered(n), None, |one| nodes.get(n) == Some(&one.node.as_str()));
+        let unit =
+            |n| self.build_unit(numbered(n), None, |instance| nodes.get(n) == Some(&instance.node.as_str()));
         let units = (0..clone.max.max(nodes.len())).map(unit).collect();
-        let free =
+        let nodes_without_instance =
             self.snapshot.rm.hosts.iter().map(|host| host.name.as_str()).filter(|name| !nodes.contains(name));
-        (units, free.filter(|_| nodes.len() < clone.max).collect())
+        (units, nodes_without_instance.filter(|_| nodes.len() < clone.max).collect())
     }
 
     fn build_unit(
         &self,
         group: Option<String>,
         number: Option<usize>,
-        is_in: impl Fn(&InstanceStatus) -> bool,
+        is_in_unit: impl Fn(&InstanceStatus) -> bool,
     ) -> PrimitiveOrGroup {
         let promotable = self.service.clone.is_some_and(|clone| clone.promoted_max.is_some());
         let rm = &self.snapshot.rm;
         let member = |(resource, all): &(&Resource, Vec<&InstanceStatus>)| {
-            let own: Vec<&InstanceStatus> = all.iter().copied().filter(|one| is_in(one)).collect();
-            let is_in_maintenance =
-                |one: &&InstanceStatus| rm.host(&one.node).is_some_and(|host| rm.hosts[host].maintenance);
-            let is_blocked = |one: &&InstanceStatus| {
-                one.failed.is_some_and(|op| {
-                    resource.on_fail(op, one.role.unwrap_or(Role::Started)) == OnFail::Block
+            let selected: Vec<&InstanceStatus> =
+                all.iter().copied().filter(|instance| is_in_unit(instance)).collect();
+            let is_in_maintenance = |instance: &&InstanceStatus| {
+                rm.host(&instance.node).is_some_and(|host| rm.hosts[host].maintenance)
+            };
+            let is_blocked = |instance: &&InstanceStatus| {
+                instance.failed.is_some_and(|op| {
+                    resource.on_fail(op, instance.role.unwrap_or(Role::Started)) == OnFail::Block
                 })
             };
             let unpromoted = resource.meta.unpromoted.then_some("Unpromoted");
@@ -224,9 +233,9 @@ impl<'a> ListingBuilder<'a> {
                 id: number.map_or_else(|| resource.name.clone(), |n| format!("{}:{n}", resource.name)),
                 agent: resource.agent.clone(),
                 target_role: self.is_disabled(resource).then_some("Stopped").or(unpromoted),
-                unmanaged: self.is_unmanaged(resource) || own.iter().any(is_in_maintenance),
-                blocked: own.iter().any(is_blocked),
-                ..build_resource_line(self.snapshot, &own, promotable)
+                unmanaged: self.is_unmanaged(resource) || selected.iter().any(is_in_maintenance),
+                blocked: selected.iter().any(is_blocked),
+                ..build_resource_line(self.snapshot, &selected, promotable)
             }
         };
         let disabled = self.is_resource_disabled(&self.service.name)
@@ -234,8 +243,8 @@ impl<'a> ListingBuilder<'a> {
         PrimitiveOrGroup { group, lines: self.members.iter().map(member).collect(), disabled }
     }
 
-    /// Whether a request, `autostart` or `recovery` disabled the service. The daemon also reports it as disabled if only its
-    /// first member is.
+    /// Whether a request, `autostart` or `recovery` disabled the service. The daemon also reports a service as disabled if only
+    /// its first member is stopped, so that case is excluded here.
     fn is_service_disabled(&self) -> bool {
         self.service_status.is_some_and(|status| status.state == ServiceState::Disabled)
             && !self.members[0].0.meta.stopped
@@ -258,14 +267,14 @@ impl<'a> ListingBuilder<'a> {
 
 /// Counts the configured, disabled and blocked instances.
 pub fn counts(entries: &[ServiceListing]) -> (usize, usize, usize) {
-    let count = |which: fn(&ResourceLine) -> bool| {
-        entries.iter().flat_map(ServiceListing::lines).filter(|line| which(line)).count()
+    let count = |predicate: fn(&ResourceLine) -> bool| {
+        entries.iter().flat_map(ServiceListing::lines).filter(|line| predicate(line)).count()
     };
     (count(|_| true), count(ResourceLine::is_disabled), count(|line| line.blocked))
 }
 
 /// The resources that run on `node`, each with only that node listed.
-pub fn on(entries: &[ServiceListing], node: &str) -> Vec<ResourceLine> {
+pub fn resources_on(entries: &[ServiceListing], node: &str) -> Vec<ResourceLine> {
     let on_node = entries
         .iter()
         .flat_map(ServiceListing::lines)

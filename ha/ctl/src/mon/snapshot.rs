@@ -47,7 +47,7 @@ impl ServiceSnapshot {
     }
 
     pub(crate) fn fetch(root: &Root) -> Result<ServiceSnapshot, CallError> {
-        let mut tries = 1;
+        let mut attempts = 1;
         loop {
             let status: ManagerStatus = tool::query::<GetStatus>(root)?;
             let text: String = match tool::request::<GetConfiguration>(root, &(), SHORT_REQUEST_TIMEOUT) {
@@ -56,10 +56,10 @@ impl ServiceSnapshot {
                 text => text?,
             };
             let differs = ha_conf::parse(&text).is_ok_and(|conf| conf.version != status.config_version);
-            if !differs || tries == FETCH_ATTEMPTS_MAX {
+            if !differs || attempts == FETCH_ATTEMPTS_MAX {
                 return Ok(ServiceSnapshot::of(&text, status));
             }
-            tries += 1;
+            attempts += 1;
         }
     }
 
@@ -68,9 +68,9 @@ impl ServiceSnapshot {
     pub fn of(text: &str, mut status: ManagerStatus) -> ServiceSnapshot {
         let now_unix = time::now();
         match ha_conf::rm::read(text) {
-            Ok(reading) => {
-                let (location_ids, stopped_ids, stops_all) = ids(text).unwrap_or_default();
-                ServiceSnapshot { rm: reading.rm, status, now_unix, location_ids, stopped_ids, stops_all }
+            Ok(parsed) => {
+                let (location_ids, stopped_ids, stops_all) = read_xml_details(text).unwrap_or_default();
+                ServiceSnapshot { rm: parsed.rm, status, now_unix, location_ids, stopped_ids, stops_all }
             }
             Err(problems) => {
                 let first = problems.first().map(ToString::to_string).unwrap_or_default();
@@ -80,7 +80,7 @@ impl ServiceSnapshot {
         }
     }
 
-    /// What an administrator should read first: the daemon's notices, and constraints left by moves. Each is a single line.
+    /// Returns the daemon's notices, and a notice for each constraint that a move left behind. Each is a single line.
     pub fn notices(&self) -> Vec<String> {
         let is_from_move = |(id, location): &(&str, &Location)| {
             location.expires_unix.is_some() || id.starts_with("cli-prefer-") || id.starts_with("cli-ban-")
@@ -105,7 +105,7 @@ impl ServiceSnapshot {
         all.filter(|(_, location)| location.expires_unix.is_none_or(|end| end > self.now_unix))
     }
 
-    /// The name by which a constraint refers to `resource`: the service's name if it is the service's first resource.
+    /// The name by which a constraint refers to `resource`. For a service's first resource, this is the service's name.
     pub(super) fn subject(&self, resource: usize) -> &str {
         let service = self.rm.service_of(resource);
         if service.resources.start == resource { &service.name } else { &self.rm.resources[resource].name }
@@ -113,21 +113,23 @@ impl ServiceSnapshot {
 
     fn describe_leftover_constraint(&self, id: &str, location: &Location) -> String {
         let (name, node) = (self.subject(location.resource), &self.rm.hosts[location.host].name);
-        let what = if location.role == Role::Promoted {
+        let subject = if location.role == Role::Promoted {
             format!("The promoted role of {name}")
         } else {
             name.into()
         };
-        let how = if location.score < Score::ZERO { "away from" } else { "on" };
-        let by = if id.is_empty() {
+        let relation = if location.score < Score::ZERO { "away from" } else { "on" };
+        let constraint = if id.is_empty() {
             format!("the location constraint on line {}", location.line)
         } else {
             id.into()
         };
         match location.expires_unix {
-            Some(end) => format!("{what} is kept {how} {node} by {by} until {}", time::ctime(end)),
+            Some(end) => {
+                format!("{subject} is kept {relation} {node} by {constraint} until {}", time::ctime(end))
+            }
             None => format!(
-                "{what} is kept {how} {node} by {by}, which a move created; run `pcs resource clear {name}` to remove it"
+                "{subject} is kept {relation} {node} by {constraint}, which a move created; run `pcs resource clear {name}` to remove it"
             ),
         }
     }
@@ -145,14 +147,15 @@ impl ServiceSnapshot {
 
     /// Whether a service is started although some of its enabled resources are not running.
     pub(crate) fn is_partial(&self, service: &ServiceStatus) -> bool {
-        let runs = |name: &str| self.status.instances.iter().any(|instance| instance.resource == name);
+        let is_running = |name: &str| self.status.instances.iter().any(|instance| instance.resource == name);
         let all = self.rm.resources_by_name(&service.name).map_or(&[][..], |range| &self.rm.resources[range]);
-        let mut wanted = all.iter().take_while(|resource| !resource.meta.stopped);
-        service.state == ServiceState::Started && wanted.any(|resource| !runs(&resource.name))
+        let mut enabled = all.iter().take_while(|resource| !resource.meta.stopped);
+        service.state == ServiceState::Started && enabled.any(|resource| !is_running(&resource.name))
     }
 }
 
-fn ids(text: &str) -> Option<(Vec<String>, BTreeSet<String>, bool)> {
+/// Reads what [`Rm`] does not record: the snapshot's `location_ids`, `stopped_ids` and `stops_all`.
+fn read_xml_details(text: &str) -> Option<(Vec<String>, BTreeSet<String>, bool)> {
     let document = roxmltree::Document::parse(text).ok()?;
     let rm = document.root_element().children().find(|node| node.has_tag_name("rm"))?;
     let id = |node: roxmltree::Node| node.attribute("id").unwrap_or_default().to_owned();

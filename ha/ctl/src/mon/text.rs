@@ -32,10 +32,10 @@ impl BulletList {
         self.columns(depth, &[text]);
     }
 
-    fn names(&mut self, depth: usize, what: &str, mut names: Vec<&str>) {
+    fn names(&mut self, depth: usize, label: &str, mut names: Vec<&str>) {
         if !names.is_empty() {
             names.sort_by_cached_key(|name| natural_sort_key(name));
-            self.item(depth, &format!("{what}: [ {} ]", names.join(" ")));
+            self.item(depth, &format!("{label}: [ {} ]", names.join(" ")));
         }
     }
 }
@@ -62,7 +62,7 @@ pub fn text(snapshot: &ServiceSnapshot, layout: MonitorLayout) -> String {
         (true, false) => None,
     };
     if let Some((heading, none)) = section {
-        let mut list = listed(
+        let mut list = resource_list(
             all.iter().filter(|entry| !layout.by_node || entries::has_inactive_resources(entry)),
             layout.inactive,
         );
@@ -76,7 +76,7 @@ pub fn text(snapshot: &ServiceSnapshot, layout: MonitorLayout) -> String {
     }
     if !snapshot.status.failures.is_empty() {
         let mut list = BulletList::default();
-        snapshot.status.failures.iter().for_each(|one| list.item(1, &failure(one)));
+        snapshot.status.failures.iter().for_each(|failed| list.item(1, &failure(failed)));
         let _ = write!(text, "\nFailed Resource Actions:\n{}", list.0);
     }
     text
@@ -88,29 +88,29 @@ pub fn summary(snapshot: &ServiceSnapshot) -> String {
     header(snapshot, &all) + &nodes(snapshot, &all)
 }
 
-/// The items of the resource list. `only` restricts the list to those resources, shown within their group or clone.
+/// The items of the resource list. If `only` is given, just those resources are shown, within their group or clone.
 pub fn resources(snapshot: &ServiceSnapshot, inactive: bool, only: Option<Range<usize>>) -> String {
     let mut all = entries(snapshot);
-    if let Some(own @ [first, ..]) = only.map(|only| &snapshot.rm.resources[only]) {
+    if let Some(selected @ [first, ..]) = only.map(|only| &snapshot.rm.resources[only]) {
         // Instances of a unique clone have their number appended to the name.
-        let is_own = |line: &ResourceLine| {
-            own.iter().any(|r| {
+        let is_selected = |line: &ResourceLine| {
+            selected.iter().any(|r| {
                 line.id.strip_prefix(&r.name).is_some_and(|rest| rest.is_empty() || rest.starts_with(':'))
             })
         };
         all.retain(|entry| entry.service == Some(first.service));
-        all.iter_mut().flat_map(|entry| &mut entry.units).for_each(|unit| unit.lines.retain(is_own));
+        all.iter_mut().flat_map(|entry| &mut entry.units).for_each(|unit| unit.lines.retain(is_selected));
     }
-    listed(all.iter(), inactive).0
+    resource_list(all.iter(), inactive).0
 }
 
-fn plural(count: usize, what: &str) -> String {
-    format!("{count} {what}{}", if count == 1 { "" } else { "s" })
+fn plural(count: usize, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
 /// Formats the flags that are set as ` (a, b)`.
 fn flags(all: &[(bool, &str)]) -> String {
-    let names: Vec<&str> = all.iter().filter(|(holds, _)| *holds).map(|(_, word)| *word).collect();
+    let names: Vec<&str> = all.iter().filter(|(is_set, _)| *is_set).map(|(_, name)| *name).collect();
     if names.is_empty() { String::new() } else { format!(" ({})", names.join(", ")) }
 }
 
@@ -146,14 +146,14 @@ fn node_state_label(snapshot: &ServiceSnapshot, all: &[ServiceListing], node: &N
         NodeState::Offline if standby => "OFFLINE (standby)",
         NodeState::Offline if maintenance => "OFFLINE (maintenance)",
         NodeState::Offline => "OFFLINE",
-        _ if standby && entries::on(all, &node.name).is_empty() => "standby",
+        _ if standby && entries::resources_on(all, &node.name).is_empty() => "standby",
         _ if standby => "standby (with active resources)",
         _ if maintenance => "maintenance",
         NodeState::Online | NodeState::Leaving => "online",
     }
 }
 
-fn by_name(snapshot: &ServiceSnapshot) -> Vec<&NodeStatus> {
+fn nodes_by_name(snapshot: &ServiceSnapshot) -> Vec<&NodeStatus> {
     let mut all: Vec<&NodeStatus> = snapshot.status.nodes.iter().collect();
     all.sort_by_cached_key(|node| natural_sort_key(&node.name));
     all
@@ -161,7 +161,7 @@ fn by_name(snapshot: &ServiceSnapshot) -> Vec<&NodeStatus> {
 
 fn nodes(snapshot: &ServiceSnapshot, all: &[ServiceListing]) -> String {
     let (mut list, mut online, mut offline) = (BulletList::default(), Vec::new(), Vec::new());
-    for node in by_name(snapshot) {
+    for node in nodes_by_name(snapshot) {
         match node_state_label(snapshot, all, node) {
             "online" => online.push(node.name.as_str()),
             "OFFLINE" => offline.push(node.name.as_str()),
@@ -175,22 +175,22 @@ fn nodes(snapshot: &ServiceSnapshot, all: &[ServiceListing]) -> String {
 
 fn by_node(snapshot: &ServiceSnapshot, all: &[ServiceListing]) -> String {
     let mut list = BulletList::default();
-    for node in by_name(snapshot) {
+    for node in nodes_by_name(snapshot) {
         list.item(1, &format!("Node {}: {}:", node.name, node_state_label(snapshot, all, node)));
         list.item(2, "Resources:");
-        for one in entries::on(all, &node.name) {
-            add_resource_line(&mut list, 3, &ResourceLine { nodes: Vec::new(), unclean: false, ..one });
+        for line in entries::resources_on(all, &node.name) {
+            add_resource_line(&mut list, 3, &ResourceLine { nodes: Vec::new(), unclean: false, ..line });
         }
     }
     list.0
 }
 
-fn listed<'a>(all: impl Iterator<Item = &'a ServiceListing<'a>>, inactive: bool) -> BulletList {
+fn resource_list<'a>(all: impl Iterator<Item = &'a ServiceListing<'a>>, inactive: bool) -> BulletList {
     let mut list = BulletList::default();
     for entry in all.filter(|entry| inactive || entry.units.iter().any(PrimitiveOrGroup::is_active)) {
         match &entry.set {
-            Some(set) => clone(&mut list, entry, set, inactive),
-            None => entry.units.iter().for_each(|one| add_unit(&mut list, 1, entry, one, inactive)),
+            Some(set) => add_clone_set(&mut list, entry, set, inactive),
+            None => entry.units.iter().for_each(|unit| add_unit(&mut list, 1, entry, unit, inactive)),
         }
     }
     list
@@ -227,9 +227,9 @@ fn add_unit(
     inactive: bool,
 ) {
     let Some(group) = &unit.group else {
-        return unit.lines.iter().for_each(|one| add_resource_line(list, depth, one));
+        return unit.lines.iter().for_each(|line| add_resource_line(list, depth, line));
     };
-    let visible: Vec<&ResourceLine> = unit.lines.iter().filter(|one| inactive || one.is_active()).collect();
+    let visible: Vec<&ResourceLine> = unit.lines.iter().filter(|line| inactive || line.is_active()).collect();
     let hidden = unit.lines.len() - visible.len();
     let notes = flags(&[
         (hidden > 0, &format!("{} inactive", plural(hidden, "member"))),
@@ -237,17 +237,18 @@ fn add_unit(
         (unit.disabled, "disabled"),
     ]);
     list.item(depth, &format!("Resource Group: {group}{notes}:"));
-    visible.into_iter().for_each(|one| add_resource_line(list, depth + 1, one));
+    visible.into_iter().for_each(|line| add_resource_line(list, depth + 1, line));
 }
 
 /// The role of an instance that has no special condition, and so can be listed in short form.
 fn short_form_role(unit: &PrimitiveOrGroup) -> Option<&'static str> {
     let role = unit.lines.first()?.role;
-    let is_plain = |one: &ResourceLine| one.role == role && !(one.failed || one.unmanaged || one.unclean);
+    let is_plain =
+        |line: &ResourceLine| line.role == role && !(line.failed || line.unmanaged || line.unclean);
     (matches!(role, "Started" | "Promoted" | "Unpromoted") && unit.lines.iter().all(is_plain)).then_some(role)
 }
 
-fn clone(list: &mut BulletList, entry: &ServiceListing, set: &CloneSet, inactive: bool) {
+fn add_clone_set(list: &mut BulletList, entry: &ServiceListing, set: &CloneSet, inactive: bool) {
     let unique = set.instances.unique;
     let notes = flags(&[
         (set.instances.promoted_max.is_some(), "promotable"),
@@ -256,10 +257,11 @@ fn clone(list: &mut BulletList, entry: &ServiceListing, set: &CloneSet, inactive
         (entry.disabled, "disabled"),
     ]);
     list.item(1, &format!("Clone Set: {} [{}]{notes}:", set.id, set.of));
-    for one in entry.units.iter().filter(|one| unique || (one.is_active() && short_form_role(one).is_none()))
+    for unit in
+        entry.units.iter().filter(|unit| unique || (unit.is_active() && short_form_role(unit).is_none()))
     {
-        if inactive || one.group.is_none() || one.is_active() {
-            add_unit(list, 2, entry, one, inactive);
+        if inactive || unit.group.is_none() || unit.is_active() {
+            add_unit(list, 2, entry, unit, inactive);
         }
     }
     if unique {
@@ -267,8 +269,8 @@ fn clone(list: &mut BulletList, entry: &ServiceListing, set: &CloneSet, inactive
     }
     let is_kept_unpromoted = set.target_role == Some("Unpromoted");
     for role in ["Promoted", "Unpromoted", "Started"] {
-        let same_role = entry.units.iter().filter(|one| short_form_role(one) == Some(role));
-        let nodes = same_role.flat_map(|one| &one.lines[0].nodes).map(String::as_str).collect();
+        let same_role = entry.units.iter().filter(|unit| short_form_role(unit) == Some(role));
+        let nodes = same_role.flat_map(|unit| &unit.lines[0].nodes).map(String::as_str).collect();
         let note = flags(&[(is_kept_unpromoted && role == "Unpromoted", "target-role")]);
         list.names(2, &format!("{role}{note}"), nodes);
     }
@@ -283,21 +285,24 @@ fn clone(list: &mut BulletList, entry: &ServiceListing, set: &CloneSet, inactive
 
 fn failcounts(snapshot: &ServiceSnapshot) -> BulletList {
     let mut list = BulletList::default();
-    for node in by_name(snapshot) {
-        for (n, one) in snapshot.status.failures.iter().filter(|one| one.node == node.name).enumerate() {
+    for node in nodes_by_name(snapshot) {
+        for (n, failed) in
+            snapshot.status.failures.iter().filter(|failed| failed.node == node.name).enumerate()
+        {
             if n == 0 {
                 list.item(1, &format!("Node: {}:", node.name));
             }
-            let (threshold, last) = (entries::threshold(snapshot, &one.resource), time::ctime(one.unix));
-            let counts = format!("migration-threshold={threshold} fail-count={}", one.count);
-            list.item(2, &format!("{}: {counts} last-failure='{last}'", one.resource));
+            let (threshold, last) =
+                (entries::threshold(snapshot, &failed.resource), time::ctime(failed.unix));
+            let counts = format!("migration-threshold={threshold} fail-count={}", failed.count);
+            list.item(2, &format!("{}: {counts} last-failure='{last}'", failed.resource));
         }
     }
     list
 }
 
 /// Pacemaker's term for an operation that ended without an exit code.
-pub(super) fn unfinished(code: OcfCode) -> Option<&'static str> {
+pub(super) fn abnormal_status(code: OcfCode) -> Option<&'static str> {
     match code {
         OcfCode::TimedOut => Some("Timed Out"),
         OcfCode::Killed => Some("Error"),
@@ -306,20 +311,26 @@ pub(super) fn unfinished(code: OcfCode) -> Option<&'static str> {
 }
 
 /// Describes what failed, on which node, how and when. The agent's message is included verbatim.
-pub fn failure(one: &FailureStatus) -> String {
-    let what = match (one.operation, one.interval_ms) {
+pub fn failure(failed: &FailureStatus) -> String {
+    let action = match (failed.operation, failed.interval_ms) {
         (Operation::Monitor, 0) => "probe".to_owned(),
         (operation, 0) => operation.as_str().to_owned(),
         (operation, ms) => format!("{}-interval {}", interval(ms), operation.as_str()),
     };
-    let how = match (unfinished(one.code), one.reason.as_str()) {
-        (None, "") => format!("returned '{}'", one.code.description()),
-        (None, reason) => format!("returned '{}' ({reason})", one.code.description()),
-        (Some(end), "") => format!("could not be executed ({end})"),
-        (Some(end), reason) => format!("could not be executed ({end}: {reason})"),
+    let outcome = match (abnormal_status(failed.code), failed.reason.as_str()) {
+        (None, "") => format!("returned '{}'", failed.code.description()),
+        (None, reason) => format!("returned '{}' ({reason})", failed.code.description()),
+        (Some(status), "") => format!("could not be executed ({status})"),
+        (Some(status), reason) => format!("could not be executed ({status}: {reason})"),
     };
-    let after = if one.took_ms > 0 { format!(" after {}", interval(one.took_ms)) } else { String::new() };
-    format!("{} {what} on {} {how} at {}{after}", one.resource, one.node, time::ctime(one.unix))
+    let elapsed =
+        if failed.took_ms > 0 { format!(" after {}", interval(failed.took_ms)) } else { String::new() };
+    format!(
+        "{} {action} on {} {outcome} at {}{elapsed}",
+        failed.resource,
+        failed.node,
+        time::ctime(failed.unix)
+    )
 }
 
 /// Formats a duration, such as `1m30.500s`.

@@ -8,7 +8,7 @@ use ha_manager::api::{FailureStatus, InstanceStatus, NodeState, NodeStatus};
 use tool::{ExitError, time};
 
 use super::entries::{self, PrimitiveOrGroup, ResourceLine, ServiceListing, entries};
-use super::text::unfinished;
+use super::text::abnormal_status;
 use super::{EXIT_NOT_CONNECTED, MonitorLayout, STACK_NAME, ServiceSnapshot, VERSION};
 use crate::xml_builder::Element;
 
@@ -113,7 +113,7 @@ fn node(
     with_resources: bool,
 ) -> Element {
     let host = snapshot.rm.host(&node.name).map(|host| &snapshot.rm.hosts[host]);
-    let on_node = entries::on(all, &node.name);
+    let on_node = entries::resources_on(all, &node.name);
     Element::new("node")
         .with("name", &node.name)
         .with("id", node.id.0)
@@ -133,7 +133,7 @@ fn node(
 }
 
 fn entry(snapshot: &ServiceSnapshot, entry: &ServiceListing) -> Vec<Element> {
-    let units = entry.units.iter().flat_map(|one| unit_elements(snapshot, entry, one));
+    let units = entry.units.iter().flat_map(|unit| unit_elements(snapshot, entry, unit));
     let Some(set) = &entry.set else { return units.collect() };
     let clone = Element::new("clone")
         .with("id", set.id)
@@ -179,9 +179,9 @@ fn resource(snapshot: &ServiceSnapshot, line: &ResourceLine) -> Element {
         .with_children(line.nodes.iter().map(node_element))
 }
 
-/// The resources that run or have failed on a node, with the retained operations: the last failure, and the start or promotion.
+/// The history of the resources that run or have failed on a node. Only the last failure and the start or promotion are known.
 fn history(snapshot: &ServiceSnapshot, all: &[ServiceListing], node: &str) -> Option<Element> {
-    let on_node = entries::on(all, node);
+    let on_node = entries::resources_on(all, node);
     let running = snapshot.status.instances.iter().filter(|one| one.node == node);
     let mut known: BTreeMap<&str, Option<&FailureStatus>> =
         running.clone().map(|one| (&*one.resource, None)).collect();
@@ -225,30 +225,31 @@ fn operation(task: Operation, took_ms: u64, code: OcfCode) -> Element {
 
 /// The start or promotion that gave an instance its role. `None` if it was found running, or if a start cannot be distinguished
 /// from a demotion.
-fn role_operation(snapshot: &ServiceSnapshot, one: &InstanceStatus) -> Option<Element> {
-    let clone = snapshot.rm.service_of(snapshot.rm.resources_by_name(&one.resource)?.start).clone;
-    let task = match one.role? {
+fn role_operation(snapshot: &ServiceSnapshot, instance: &InstanceStatus) -> Option<Element> {
+    let clone = snapshot.rm.service_of(snapshot.rm.resources_by_name(&instance.resource)?.start).clone;
+    let task = match instance.role? {
         Role::Promoted => Operation::Promote,
         Role::Started if clone.is_none_or(|clone| clone.promoted_max.is_none()) => Operation::Start,
         Role::Started => return None,
     };
-    (one.took_ms > 0 && one.failed.is_none()).then(|| operation(task, one.took_ms, OcfCode::Ok))
+    (instance.took_ms > 0 && instance.failed.is_none())
+        .then(|| operation(task, instance.took_ms, OcfCode::Ok))
 }
 
-fn failure(one: &FailureStatus) -> Element {
-    let (task, end) = (one.operation.as_str(), unfinished(one.code));
+fn failure(failed: &FailureStatus) -> Element {
+    let (task, status) = (failed.operation.as_str(), abnormal_status(failed.code));
     Element::new("failure")
-        .with("op_key", format!("{}_{task}_{}", one.resource, one.interval_ms))
-        .with("node", &one.node)
-        .with("exitstatus", if end.is_some() { "error" } else { one.code.description() })
-        .with("exitreason", &one.reason)
-        .with("exitcode", one.code.number())
+        .with("op_key", format!("{}_{task}_{}", failed.resource, failed.interval_ms))
+        .with("node", &failed.node)
+        .with("exitstatus", if status.is_some() { "error" } else { failed.code.description() })
+        .with("exitreason", &failed.reason)
+        .with("exitcode", failed.code.number())
         .with("call", 0)
-        .with("status", end.unwrap_or("complete"))
-        .with("last-rc-change", time::iso(one.unix))
+        .with("status", status.unwrap_or("complete"))
+        .with("last-rc-change", time::iso(failed.unix))
         .with("queued", 0)
-        .with("exec", one.took_ms)
-        .with("interval", one.interval_ms)
+        .with("exec", failed.took_ms)
+        .with("interval", failed.interval_ms)
         .with("task", task)
 }
 

@@ -102,7 +102,7 @@ fn ccs_tool_update_sends_configuration_to_cluster() {
     assert_eq!(update(), failure_output(1, &format!("{refusal}\n")));
     assert_eq!(update(), failure_output(1, "web2 does not answer\n\nFailed to update config file.\n"));
 
-    host.queue_reply("cluster.status", json!(four()));
+    host.queue_reply("cluster.status", json!(four_nodes()));
     let next = "The cluster is still using version 36; run `ccs_tool update` to apply this file.\n";
     assert_eq!(host.ccs("addnode web3 -n 3"), failure_output(0, next));
 }
@@ -162,9 +162,9 @@ fn config_checks_report_devices_that_never_fence() {
     assert_eq!(validate("-R 3").0, 0);
     assert_eq!(validate("-R 4").0, 254);
 
-    let whole = host.text(CONF);
-    host.write_file(CONF, &whole.replace("fence_plinth", "fence_nobody_has"));
-    let never = |err: &str| {
+    let original = host.text(CONF);
+    host.write_file(CONF, &original.replace("fence_plinth", "fence_nobody_has"));
+    let has_never_fence_warning = |err: &str| {
         err.contains(
             "this device can never fence: fence agent fence_nobody_has is not installed in /usr/sbin",
         )
@@ -172,13 +172,16 @@ fn config_checks_report_devices_that_never_fence() {
     for (code, _, err) in
         [check(), host.ccs("update"), host.run(config_validate::validate, "ccs_config_validate")]
     {
-        assert!(never(&err) && [0, 3].contains(&code), "{code} {err}");
+        assert!(has_never_fence_warning(&err) && [0, 3].contains(&code), "{code} {err}");
     }
     let (code, output, _) = host.run(cluster::run, "cluster check --json");
     let output: Value = serde_json::from_str(&output).unwrap();
-    assert!(code == 3 && never(output["warnings"][0]["message"].as_str().unwrap()), "{output}");
+    assert!(
+        code == 3 && has_never_fence_warning(output["warnings"][0]["message"].as_str().unwrap()),
+        "{output}"
+    );
 
-    host.write_file(CONF, &whole.replace("nodeid=\"2\"", ""));
+    host.write_file(CONF, &original.replace("nodeid=\"2\"", ""));
     let (code, out, err) = host.run(config_validate::validate, "ccs_config_validate");
     assert_eq!((code, out.as_str()), (3, "Configuration fails to validate\n"));
     assert!(err.contains("`ccs_tool addnodeids` assigns them"), "{err}");
@@ -188,7 +191,7 @@ fn config_checks_report_devices_that_never_fence() {
 
     // The file as an editor on another system saves it: Latin-1 with CRLF.
     let latin1 =
-        whole.replace("\"1.0\"", "\"1.0\" encoding=\"ISO-8859-1\"").replace("<rm>", "<!-- S# --><rm>");
+        original.replace("\"1.0\"", "\"1.0\" encoding=\"ISO-8859-1\"").replace("<rm>", "<!-- S# --><rm>");
     let bytes: Vec<u8> =
         latin1.replace('\n', "\r\n").bytes().map(|b| if b == b'#' { 0xfc } else { b }).collect();
     std::fs::write(host.path(CONF), bytes).unwrap();

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use tool::time::ctime;
 
 use super::service_status::{TREES, configuration, failure, host_with_services, idle, instance, web};
-use super::{JOINED_UNIX, TestHost, domain, four};
+use super::{JOINED_UNIX, TestHost, domain, four_nodes};
 use crate::crm_mon;
 
 const RM: &str = r#"<node name="web3" standby="1"/>
@@ -31,11 +31,14 @@ fn degraded() -> ManagerStatus {
     status.nodes[1].state = NodeState::Unclean;
     status.instances[0].in_flight = Some(Operation::Demote);
     status.instances[1].failed = Some(Operation::Stop);
-    status.instances.retain(|one| one.node == "web2" || !["ip", "lvm"].contains(&&*one.resource));
+    status
+        .instances
+        .retain(|instance| instance.node == "web2" || !["ip", "lvm"].contains(&&*instance.resource));
     status.instances.push(instance("gone", "web3"));
     let (operation, code) = (Operation::Monitor, OcfCode::TimedOut);
-    let late = FailureStatus { operation, code, interval_ms: 90_500, count: 2, ..failure("r0", "web1", "") };
-    status.failures = vec![failure("ip", "web1", "no\t<link>\n\"\u{ffff}"), late];
+    let timed_out =
+        FailureStatus { operation, code, interval_ms: 90_500, count: 2, ..failure("r0", "web1", "") };
+    status.failures = vec![failure("ip", "web1", "no\t<link>\n\"\u{ffff}"), timed_out];
     status
 }
 
@@ -89,7 +92,7 @@ Full List of Resources:
 #[test]
 fn degraded_cluster_shows_failures() {
     let (all, when) = (text(RM, &degraded(), "crm_mon -1f"), ctime(JOINED_UNIX));
-    let end = format!(
+    let expected_end = format!(
         "  * 16 resource instances configured (1 DISABLED, 1 BLOCKED from further action due to failure)
 
 Node List:
@@ -125,7 +128,7 @@ Failed Resource Actions:
   * r0 1m30.500s-interval monitor on web1 could not be executed (Timed Out) at {when} after 12ms
 "
     );
-    assert!(all.ends_with(&end) && all.contains("partition WITHOUT quorum"), "{all}");
+    assert!(all.ends_with(&expected_end) && all.contains("partition WITHOUT quorum"), "{all}");
 }
 
 #[test]
@@ -208,7 +211,7 @@ fn xml_reports_start_duration_and_stop_all_resources() {
 
 #[test]
 fn status_and_configuration_use_same_version() {
-    let host = TestHost::of(&four(), &domain());
+    let host = TestHost::of(&four_nodes(), &domain());
     [ManagerStatus { config_version: 35, ..idle() }, healthy()]
         .iter()
         .for_each(|s| host.queue_reply("services.status", json!(s)));
@@ -229,7 +232,7 @@ fn crm_mon_waits_for_daemon_until_output_closes() {
 
 #[test]
 fn exit_codes_match_pacemaker() {
-    for host in [TestHost::without_daemon(), TestHost::of(&four(), &domain())] {
+    for host in [TestHost::without_daemon(), TestHost::of(&four_nodes(), &domain())] {
         let (code, text, err) = host.run(crm_mon::run, "crm_mon -1");
         assert!(
             code == 102 && text.is_empty() && err.starts_with("crm_mon: Connection to cluster failed: "),

@@ -17,7 +17,7 @@ members       1 2 3 4
 
 #[test]
 fn fence_tool_lists_fence_domain() {
-    let host = TestHost::of(&four(), &domain());
+    let host = TestHost::of(&four_nodes(), &domain());
     assert_eq!(host.run(fence_tool::run, "fence_tool ls"), ok(DOMAIN));
     assert_eq!(host.run(cman_tool::run, "cman_tool services"), ok(DOMAIN));
 
@@ -76,9 +76,9 @@ fn fence_tools_report_unreachable_daemon() {
 }
 
 /// Creates a host whose `fence.status` returns each history in turn. The first is the state before the request.
-fn fencing(histories: &[Vec<FenceRecord>]) -> TestHost {
+fn host_with_fence_histories(histories: &[Vec<FenceRecord>]) -> TestHost {
     let host = TestHost::without_daemon();
-    host.queue_reply("cluster.status", json!(four()));
+    host.queue_reply("cluster.status", json!(four_nodes()));
     for history in histories {
         host.queue_reply("fence.status", json!(FenceDomain { history: history.clone(), ..domain() }));
     }
@@ -94,18 +94,18 @@ fn fence_node_waits_for_result() {
     let new = FenceRecord { unix: old.unix + 9, ..old.clone() };
     let before = vec![old.clone()];
     let other = vec![old.clone(), record(3, true)];
-    let host = fencing(&[before.clone(), before, other, vec![old, new]]);
+    let host = host_with_fence_histories(&[before.clone(), before, other, vec![old, new]]);
     assert_eq!(host.run(fence_node::run, "fence_node web2"), failure_output(0, "fence web2 success\n"));
     assert_eq!(host.take_requests(), [("fence.node".to_owned(), json!({ "node": "web2" }))]);
 
     let expected = "fence web2 by web1, storage (san) result: san: timed out after 60 s\nfence web2 failed\n";
-    let host = fencing(&[vec![], vec![record(2, false)]]);
+    let host = host_with_fence_histories(&[vec![], vec![record(2, false)]]);
     assert_eq!(host.run(fence_node::run, "fence_node -v web2"), failure_output(1, expected));
 }
 
 #[test]
 fn fence_node_fails_without_method_or_valid_node() {
-    let mut cluster = four();
+    let mut cluster = four_nodes();
     cluster.nodes[1].methods.clear();
     cluster.nodes[0].unfence = true;
     let host = TestHost::of(&cluster, &domain());
@@ -136,7 +136,7 @@ fn fence_ack_manual_requires_confirmation() {
 Improper use of this command can cause severe file system damage.
 
 Continue [NO/absolutely]? ";
-    let host = TestHost::of(&four(), &domain());
+    let host = TestHost::of(&four_nodes(), &domain());
     host.queue_reply("fence.acknowledge", json!({}));
     let run = |line: &str, input: &str| host.run_with(fence_ack::run, line, input);
     for answer in ["", "yes\n", "absolutely not\n"] {
@@ -167,7 +167,7 @@ fn drill_reports_which_nodes_can_be_fenced() {
         check(2, "power", "apc", Some("timed out after 20 s")),
         check(2, "storage", "san", None),
     ];
-    let host = TestHost::of(&four(), &domain());
+    let host = TestHost::of(&four_nodes(), &domain());
     host.queue_reply("fence.drill", json!(all[..1]));
     let text = "NODE  METHOD   DEVICE  TOOK   RESULT
 web1  storage  san     12 ms  works
@@ -177,7 +177,7 @@ All nodes can be fenced from this node.
     assert_eq!(host.run(fence_drill::run, "fence --drill"), ok(text));
 
     all.push(check(3, "", "", Some("no method is configured")));
-    let host = TestHost::of(&four(), &domain());
+    let host = TestHost::of(&four_nodes(), &domain());
     host.queue_reply("fence.drill", json!(all));
     let text = "NODE  METHOD   DEVICE  TOOK   RESULT
 web1  storage  san     12 ms  works

@@ -4,7 +4,7 @@ use control::Operation;
 use ha_locks::api;
 use serde_json::{Value, json};
 
-use super::{TestHost, domain, failure_output, four};
+use super::{TestHost, domain, failure_output, four_nodes};
 
 #[test]
 fn lock_refusal_reports_pending_fencing() {
@@ -22,7 +22,7 @@ fn lock_refusal_reports_pending_fencing() {
 
 #[test]
 fn lockspace_join_reports_missing_quorum() {
-    let mut cluster = four();
+    let mut cluster = four_nodes();
     (cluster.quorum.quorate, cluster.quorum.reason) = (false, "1 of 4 votes".into());
     let host = TestHost::of(&cluster, &domain());
     host.queue_reply(api::JoinLockspace::NAME, json!({}));
@@ -32,7 +32,7 @@ fn lockspace_join_reports_missing_quorum() {
 
 #[test]
 fn lockspaces_are_listed_as_json() {
-    let host = TestHost::of(&four(), &domain());
+    let host = TestHost::of(&four_nodes(), &domain());
     let space = |name: &str| {
         json!({
             "name": name, "id": 7, "is_joined": true, "is_quorate": true, "members": [1], "joined": 1, "removed": 0, "failed": 0,

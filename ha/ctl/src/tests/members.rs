@@ -7,7 +7,7 @@ use crate::{clustat, cluster, cman_tool};
 
 #[test]
 fn status_shows_four_nodes_and_quorum_disk() {
-    let host = TestHost::of(&four(), &domain());
+    let host = TestHost::of(&four_nodes(), &domain());
     let text = "Version: 6.2.0
 Config Version: 36
 Cluster Name: mycluster
@@ -31,7 +31,7 @@ Node addresses: 192.168.12.240
 ";
     assert_eq!(host.run(cman_tool::run, "cman_tool status"), ok(text));
     let (code, json, _) = host.run(cman_tool::run, "cman_tool status --json");
-    assert_eq!((code, serde_json::from_str::<ClusterStatus>(&json).unwrap()), (0, four()));
+    assert_eq!((code, serde_json::from_str::<ClusterStatus>(&json).unwrap()), (0, four_nodes()));
     assert_eq!(host.run(cman_tool::run, "cman_tool version"), ok("6.2.0 config 36\n"));
 }
 
@@ -76,7 +76,7 @@ Node  Sts   Inc   Joined               Name
     let (code, one, _) = host.run(cman_tool::run, "cman_tool -n web2 nodes --json");
     assert_eq!((code, serde_json::from_str::<Vec<NodeStatus>>(&one).unwrap()), (0, vec![node(2)]));
 
-    let host = TestHost::of(&four(), &super::domain());
+    let host = TestHost::of(&four_nodes(), &super::domain());
     let one = format!("Node  Sts   Inc   Joined               Name\n   2   M     10   {joined}  web2\n");
     assert_eq!(host.run(cman_tool::run, "cman_tool nodes -n web2"), ok(&one));
     let fields = "cman_tool nodes -n web2 -F id,name,type,addr,votes,exp,state";
@@ -92,7 +92,7 @@ Node  Sts   Inc   Joined               Name
 
 #[test]
 fn cman_tool_commands_send_expected_requests() {
-    let host = TestHost::of(&four(), &domain());
+    let host = TestHost::of(&four_nodes(), &domain());
     for op in ["cluster.join", "cluster.leave", "cluster.expected", "cluster.kill", "log.level"] {
         host.queue_reply(op, json!({}));
     }
@@ -138,13 +138,13 @@ fn waiting_for_quorum_times_out() {
     let timed_out = failure_output(2, "Timed-out waiting for cluster\n");
     assert_eq!(host.run(cman_tool::run, "cman_tool wait -q -t 1"), timed_out);
     // Quorum is gained during the wait.
-    host.queue_reply("cluster.status", json!(four()));
+    host.queue_reply("cluster.status", json!(four_nodes()));
     assert_eq!(host.run(cman_tool::run, "cman_tool wait -q"), ok(""));
 }
 
 #[test]
 fn cman_tool_reports_refused_commands() {
-    let host = TestHost::of(&four(), &domain());
+    let host = TestHost::of(&four_nodes(), &domain());
     host.queue_failure("cluster.join", "joined", "this node is in mycluster");
     host.queue_failure(
         "cluster.expected",
@@ -186,7 +186,7 @@ fn cman_tool_reports_refused_commands() {
 /// plinthd joins automatically at startup, so a join that waits succeeds even if the node is already a member.
 #[test]
 fn join_with_wait_accepts_existing_membership() {
-    let host = TestHost::of(&four(), &domain());
+    let host = TestHost::of(&four_nodes(), &domain());
     host.queue_failure("cluster.join", "joined", "this node is in mycluster");
     assert_eq!(host.run(cman_tool::run, "cman_tool join -w -q"), ok(""));
     let (cluster, domain) = degraded();
@@ -213,16 +213,16 @@ fn cman_tool_prints_usage_per_operation() {
 
 #[test]
 fn tools_report_when_no_cluster_is_running() {
-    let none = "Cannot open connection to cman, is it running ?";
+    let no_connection = "Cannot open connection to cman, is it running ?";
     let ops = ["cluster.status", "fence.status", "cluster.leave"];
-    let out = TestHost::refusing(&ops, "not_joined", "this node is in no cluster");
-    let old = TestHost::refusing(&ops, "unknown_op", "this daemon has no operation `cluster.status`");
-    for host in [TestHost::without_daemon(), out, old] {
+    let not_joined = TestHost::refusing(&ops, "not_joined", "this node is in no cluster");
+    let old_daemon = TestHost::refusing(&ops, "unknown_op", "this daemon has no operation `cluster.status`");
+    for host in [TestHost::without_daemon(), not_joined, old_daemon] {
         for operation in ["status", "nodes", "services", "leave", "wait"] {
             let line = format!("cman_tool {operation}");
             assert_eq!(
                 host.run(cman_tool::run, &line),
-                failure_output(1, &format!("cman_tool: {none}\n")),
+                failure_output(1, &format!("cman_tool: {no_connection}\n")),
                 "{line}"
             );
         }
@@ -235,7 +235,7 @@ fn tools_report_when_no_cluster_is_running() {
 
 #[test]
 fn clustat_shows_members() {
-    let host = TestHost::of(&four(), &domain());
+    let host = TestHost::of(&four_nodes(), &domain());
     let (code, text, err) = host.run(clustat::run, "clustat");
     let (first, rest) = text.split_once('\n').unwrap();
     assert!(first.starts_with("Cluster Status for mycluster @ "), "{first}");
@@ -277,7 +277,7 @@ fn clustat_shows_members() {
 
 #[test]
 fn clustat_prints_xml() {
-    let mut cluster = four();
+    let mut cluster = four_nodes();
     cluster.nodes.truncate(1);
     cluster.nodes[0].name = "a<b".into();
     let row = |name: &str, local: u8, disk: u8| {
@@ -303,7 +303,7 @@ fn clustat_prints_xml() {
 
 #[test]
 fn cluster_status_prints_summary() {
-    let host = TestHost::of(&four(), &domain());
+    let host = TestHost::of(&four_nodes(), &domain());
     let (code, text, _) = host.run(cluster::run, "cluster status");
     let begin = "Cluster mycluster, configuration 36, epoch 12
 quorate: 6 of 6 votes present, 4 needed

@@ -155,7 +155,7 @@ fn node(id: u32) -> NodeStatus {
 }
 
 /// A cluster of four nodes and a quorum disk with two votes, as seen from the first node.
-fn four() -> ClusterStatus {
+fn four_nodes() -> ClusterStatus {
     ClusterStatus {
         name: "mycluster".into(),
         id: 56756,
@@ -215,7 +215,7 @@ fn victim(node: u32) -> VictimStatus {
 
 /// A cluster in which the fourth node has failed and the third has returned with stale state.
 fn degraded() -> (ClusterStatus, FenceDomain) {
-    let (mut cluster, mut domain) = (four(), domain());
+    let (mut cluster, mut domain) = (four_nodes(), domain());
     let (third, fourth) = (2, 3);
     cluster.nodes[third].standing = NodeStanding::Stale;
     cluster.nodes[third].usable = false;

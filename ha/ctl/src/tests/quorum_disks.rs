@@ -34,7 +34,7 @@ impl TestHost {
     }
 
     /// Writes a node's status slot.
-    fn write(&self, node: u32, state: SlotState, written_s: u64) {
+    fn write_slot(&self, node: u32, state: SlotState, written_s: u64) {
         let layout = Layout::new(512).unwrap();
         let status =
             StatusBlock { state, updated_by: NodeId(node), ..StatusBlock::unused(NodeId(node), written_s) };
@@ -68,7 +68,7 @@ WARNING: About to destroy all data on {device}; proceed [N/y] ? Initializing sta
     let other = "mkqdisk: no quorum disk with the label 'other' found (devices scanned: 1)\n";
     assert_eq!(host.mkqdisk("-f other", ""), failure_output(255, other));
 
-    host.write(2, SlotState::Master, 1_234_567_890);
+    host.write_slot(2, SlotState::Master, 1_234_567_890);
     let (_, text, _) = host.mkqdisk("-L -d", "");
     let written = format!(
         "Status block for node 2\n\tLast updated by node 2\n\tLast updated on {}",
@@ -116,15 +116,15 @@ fn mkqdisk_overwrites_data_only_after_confirmation() {
 fn mkqdisk_refuses_disk_of_running_cluster() {
     let host = TestHost::with_disk(SIZE);
     assert_eq!(host.create_quorum_disk("q", "y\n").0, 0);
-    host.write(3, SlotState::Running, time::now());
+    host.write_slot(3, SlotState::Running, time::now());
     let expected = format!(
         "mkqdisk: {} is in use as quorum disk 'q' of a running cluster: node 3 is writing to it\n",
         host.path(DISK).display()
     );
     assert_eq!(host.create_quorum_disk("new", "y\n"), failure_output(255, &expected));
     // A slot that has not been written for years belongs to a dead cluster. A node that left cleanly records that in its slot.
-    host.write(3, SlotState::Running, 1_234_567_890);
-    host.write(4, SlotState::None, time::now());
+    host.write_slot(3, SlotState::Running, 1_234_567_890);
+    host.write_slot(4, SlotState::None, time::now());
     assert_eq!(host.create_quorum_disk("new", "y\n").0, 0);
     assert_eq!(host.mkqdisk("-f new -d", "").0, 0);
 }

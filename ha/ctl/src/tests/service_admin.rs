@@ -80,7 +80,7 @@ fn exit_code_reflects_resulting_service_state() {
     assert!(code == 0 && text.ends_with("Success\nWarning: service:web is now running on web3\n"), "{text}");
     let mut partial = on1.clone();
     partial.instances.pop();
-    for (line, after, wanted) in [
+    for (line, after, expected_code) in [
         ("-e web", &web(Stopped, &[]), 255),
         ("-d web", &web(Failed, &["web1"]), 254),
         ("-d web", &web(Disabled, &["web1"]), 255),
@@ -89,7 +89,10 @@ fn exit_code_reflects_resulting_service_state() {
         ("-c web", &partial, 255),
     ] {
         let (code, _, err) = run_and_record_requests(&on1, line, after).0;
-        assert!(code == wanted && err.contains("plinth service explain service:web"), "{line}: {code} {err}");
+        assert!(
+            code == expected_code && err.contains("plinth service explain service:web"),
+            "{line}: {code} {err}"
+        );
     }
 }
 
@@ -151,7 +154,7 @@ fn resource_groups_can_be_locked_and_unlocked() {
 #[test]
 fn invalid_command_line_sends_no_request() {
     let on = web(Started, &["web1"]);
-    for (line, wanted, message) in [
+    for (line, expected_code, message) in [
         ("", 1, "usage"),
         ("-d web -e web", 1, "specify only one command"),
         ("-r web web2", 1, "use -m to specify a node"),
@@ -162,7 +165,7 @@ fn invalid_command_line_sends_no_request() {
     ] {
         let ((code, text, err), requests) = run_and_record_requests(&on, line, &on);
         assert!(
-            code == wanted && requests.is_empty() && (text + &err).contains(message),
+            code == expected_code && requests.is_empty() && (text + &err).contains(message),
             "{line}: {code} {err}"
         );
     }

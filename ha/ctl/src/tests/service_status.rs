@@ -9,7 +9,7 @@ use ha_manager::api::{
 use serde_json::{Value, json};
 use tool::time::ctime;
 
-use super::{JOINED_UNIX, TestHost, domain, four, ok};
+use super::{JOINED_UNIX, TestHost, domain, four_nodes, ok};
 use crate::clustat;
 
 pub const TREES: &str = r#"<service name="web"><ip address="10.9.0.5"/><script name="log" file="/bin/true"/></service>
@@ -94,7 +94,7 @@ pub fn web(state: ServiceState, owners: &[&str]) -> ManagerStatus {
 }
 
 pub fn host_with_services(rm: &str, status: &ManagerStatus) -> TestHost {
-    let host = TestHost::of(&four(), &domain());
+    let host = TestHost::of(&four_nodes(), &domain());
     host.queue_reply("services.status", json!(status));
     host.queue_reply("services.configuration", json!(configuration(rm)));
     host
@@ -185,7 +185,7 @@ fn inquorate_node_does_not_report_services_as_stopped() {
 
 #[test]
 fn clustat_without_services_matches_output_with_older_daemon() {
-    let (new, old) = (host_with_services("", &idle()), TestHost::of(&four(), &domain()));
+    let (new, old) = (host_with_services("", &idle()), TestHost::of(&four_nodes(), &domain()));
     for line in ["clustat -x", "clustat --json", "clustat -m web1", "clustat -l"] {
         let output = |host: &TestHost| {
             let (code, text, err) = host.run(clustat::run, line);
@@ -193,7 +193,7 @@ fn clustat_without_services_matches_output_with_older_daemon() {
         };
         assert_eq!(output(&new), output(&old), "{line}");
     }
-    let broken = TestHost::of(&four(), &domain());
+    let broken = TestHost::of(&four_nodes(), &domain());
     broken.queue_reply("services.status", json!("zork"));
     let (code, text, err) = broken.run(clustat::run, "clustat");
     assert!(

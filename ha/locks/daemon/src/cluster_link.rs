@@ -20,11 +20,11 @@ const GROUP_SEND_TIMEOUT: Duration = Duration::from_secs(30);
 /// The lock manager's interface to the cluster.
 pub(crate) struct ClusterLink {
     host: Arc<dyn LockHost>,
-    /// The latest incarnation of each node that has ended.
+    /// For each node, the latest incarnation that has ended.
     ended: Arc<Mutex<BTreeMap<NodeId, NodeIncarnation>>>,
 }
 
-/// A membership in a group.
+/// This node's membership in a group. It records the incarnations that the group reports as ended.
 struct GroupMembership {
     group: Group,
     ended: Arc<Mutex<BTreeMap<NodeId, NodeIncarnation>>>,
@@ -92,11 +92,11 @@ impl Cluster for ClusterLink {
     fn terms(&self, peer: NodeId) -> Result<HandshakeParams, ClusterError> {
         let conf = ha_engine::configured(self.host.root()).map_err(engine_error)?;
         let key = ha_engine::read_key(self.host.root()).map_err(engine_error)?;
-        let own = self.host.incarnation()?;
+        let local = self.host.incarnation()?;
         let name = |id| conf.nodes.iter().find(|node| node.id == id).map(|node| node.name.clone());
         Ok(HandshakeParams {
             key,
-            local: NodeIdentity { name: name(own.node).unwrap_or_default(), incarnation: own },
+            local: NodeIdentity { name: name(local.node).unwrap_or_default(), incarnation: local },
             peer: (peer, name(peer).ok_or(ClusterError::UnknownNode(peer))?),
             ended: lock(&self.ended).get(&peer).cloned(),
             ciphers: Cipher::preferred_on_this_host().to_vec(),

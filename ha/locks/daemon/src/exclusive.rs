@@ -1,5 +1,5 @@
-//! Exclusive rights to volumes whose groups have no locking of their own. While the node is in a cluster, each right is a cluster
-//! lock.
+//! Exclusive locks on volumes whose volume groups have no locking of their own. They are cluster locks, so they are taken only
+//! while the node is in a cluster.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -14,15 +14,15 @@ use ha_locks::{ClusterError, LockManager, LockManagerError};
 use crate::host::{LockHost, QuorumState};
 use crate::service::LockService;
 
-/// The lockspace of these locks.
+/// The lockspace of the exclusive locks.
 const LOCKSPACE: &str = "plinth_volumes";
-/// How long to tolerate a suspension. Every membership change suspends a node briefly.
+/// How long to wait while locking is suspended. Every membership change suspends it briefly.
 const SUSPENSION_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the members of a quorate cluster may take to report their locks.
 const LOCKSPACE_JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The reason why this node did not get the exclusive right to a volume.
+/// The reason why this node did not get the exclusive lock on a volume.
 #[derive(Debug, thiserror::Error)]
 pub enum ExclusiveLockError {
     /// Another node holds the lock.
@@ -33,7 +33,7 @@ pub enum ExclusiveLockError {
         /// How long it has held the lock.
         seconds: f64,
     },
-    /// Another node holds the lock, and it is unknown which.
+    /// Another node holds the lock, but its ID is unknown.
     #[error("in use on another node")]
     HeldByUnknown,
     /// The node left its cluster while it was joining the lockspace.
@@ -63,9 +63,9 @@ pub enum ExclusiveLockError {
 
 #[derive(Default)]
 pub(crate) struct ExclusiveLocks {
-    /// The lock ID of each right, by name.
+    /// The ID of each held lock, by name.
     locks: Mutex<BTreeMap<String, u64>>,
-    /// When a background thread started to join the lockspace. That can take as long as the cluster lacks quorum.
+    /// The start time of the background join, if one is in flight. A join blocks for as long as the cluster lacks quorum.
     joining: Mutex<Option<Instant>>,
 }
 
@@ -74,12 +74,12 @@ fn lock_ref(lock: u64) -> HeldLockRef {
 }
 
 /// Starts to join the lockspace in the background, unless a join is already in flight. Returns when that join began.
-fn start_join(manager: &Arc<LockManager>, rights: &Arc<ExclusiveLocks>) -> std::io::Result<Instant> {
-    let mut joining = lock(&rights.joining);
+fn start_join(manager: &Arc<LockManager>, exclusive: &Arc<ExclusiveLocks>) -> std::io::Result<Instant> {
+    let mut joining = lock(&exclusive.joining);
     if let Some(since) = *joining {
         return Ok(since);
     }
-    let (manager, shared) = (Arc::clone(manager), Arc::clone(rights));
+    let (manager, shared) = (Arc::clone(manager), Arc::clone(exclusive));
     task::detach("lock-join", move || {
         if let Err(e) = manager.join(LOCKSPACE) {
             tracing::info!(lockspace = LOCKSPACE, error = %e, "cannot join the lockspace");
@@ -89,17 +89,18 @@ fn start_join(manager: &Arc<LockManager>, rights: &Arc<ExclusiveLocks>) -> std::
     Ok(*joining.insert(Instant::now()))
 }
 
-/// Joins the lockspace. This delays the volumes of other groups, so it waits only while the join can be expected to succeed.
+/// Joins the lockspace. Waiting here also delays the volumes of other volume groups, so this waits only while the join is likely
+/// to succeed.
 fn join(
     host: &dyn LockHost,
     manager: &Arc<LockManager>,
-    rights: &Arc<ExclusiveLocks>,
+    exclusive: &Arc<ExclusiveLocks>,
 ) -> Result<(), ExclusiveLockError> {
     let space = || manager.lockspaces().unwrap_or_default().into_iter().find(|space| space.name == LOCKSPACE);
     if space().is_some_and(|space| space.is_joined && space.is_quorate) {
         return Ok(());
     }
-    let since = start_join(manager, rights).map_err(ExclusiveLockError::Thread)?;
+    let since = start_join(manager, exclusive).map_err(ExclusiveLockError::Thread)?;
     let started_at = Instant::now();
     loop {
         let space = space();
@@ -124,8 +125,8 @@ fn join(
 }
 
 impl LockService {
-    /// Acquires a right unless this node already holds it, waiting up to `timeout` for the current holder. Outside a cluster, it
-    /// always succeeds.
+    /// Acquires the exclusive lock `name` unless this node already holds it, waiting up to `timeout` for the current holder.
+    /// Outside a cluster, it always succeeds.
     pub fn acquire_exclusive(
         &self,
         host: &Arc<dyn LockHost>,
@@ -136,15 +137,15 @@ impl LockService {
             return Ok(());
         }
         let manager = self.manager(host).map_err(ExclusiveLockError::NoLockManager)?;
-        let rights = &self.exclusive;
-        join(&**host, &manager, rights)?;
-        let lock_id = lock(&rights.locks).get(name).copied();
+        let exclusive = &self.exclusive;
+        join(&**host, &manager, exclusive)?;
+        let lock_id = lock(&exclusive.locks).get(name).copied();
         if let Some(lock_id) = lock_id {
             // Keep the lock unless it is certainly gone, because its volume may be active.
             if manager.has(&lock_ref(lock_id)).map_err(ExclusiveLockError::Request)? {
                 return Ok(());
             }
-            lock(&rights.locks).remove(name);
+            lock(&exclusive.locks).remove(name);
         }
         let (lockspace, name, pid) = (LOCKSPACE.to_owned(), name.to_owned(), std::process::id());
         let request =
@@ -157,7 +158,7 @@ impl LockService {
                 {
                     std::thread::sleep(POLL_INTERVAL);
                 }
-                taken => break taken,
+                result => break result,
             }
         };
         let held = held.map_err(|error| match error {
@@ -173,11 +174,11 @@ impl LockService {
             }
             error => ExclusiveLockError::Request(error),
         })?;
-        lock(&rights.locks).insert(request.name, held.lock);
+        lock(&exclusive.locks).insert(request.name, held.lock);
         Ok(())
     }
 
-    /// Releases a right.
+    /// Releases the exclusive lock `name`.
     pub fn release_exclusive(&self, host: &Arc<dyn LockHost>, name: &str) {
         let Some(lock_id) = lock(&self.exclusive.locks).remove(name) else { return };
         if let Err(e) = self.manager(host).and_then(|manager| Ok(manager.unlock(&lock_ref(lock_id))?)) {

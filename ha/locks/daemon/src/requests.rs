@@ -13,7 +13,7 @@ use serde_json::Value;
 use crate::host::{LockHost, QuorumState};
 use crate::service::LockService;
 
-/// Fails without quorum, which is required to join a lockspace.
+/// Fails if this node's partition has no quorum, because joining a lockspace requires quorum.
 fn check_quorum(host: &dyn LockHost) -> Result<(), Failure> {
     match host.quorum() {
         QuorumState::Inquorate(reason) => Err(Failure::new(SUSPENDED, reason)),

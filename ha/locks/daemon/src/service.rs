@@ -16,7 +16,7 @@ enum ManagerState {
     #[default]
     NotStarted,
     Running(Arc<LockManager>),
-    /// The daemon is stopping. A second manager would reuse the lock IDs that the first one's users still hold.
+    /// The daemon is stopping. No new manager may start, because it would reuse lock IDs that clients of the old one still hold.
     Stopped,
 }
 

@@ -11,7 +11,7 @@ use super::reader::{RmReader, tag};
 use crate::diagnostics::{quote_value, start};
 use crate::xml::elements;
 
-/// The maximum number of foreign elements that the status lists.
+/// The maximum number of third-party elements that the status lists.
 const LISTED_MAX: usize = 16;
 /// Attributes that mark a resource or a constraint in Pacemaker's syntax.
 const PACEMAKER_ATTRIBUTES: &[&str] = &["agent", "class", "rsc", "with-rsc", "first", "then", "score"];
