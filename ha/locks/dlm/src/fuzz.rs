@@ -1,4 +1,4 @@
-//! A target for tests/fuzz: a member that has the cluster key and sends arbitrary messages.
+//! A target for tests/fuzz. It simulates a faulty member that has the cluster key and sends arbitrary messages.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ fn incarnation_of(node: NodeId) -> NodeIncarnation {
     NodeIncarnation { cluster: "fuzz".into(), node, incarnation: Incarnation(1), epoch: Epoch(1) }
 }
 
-/// Two honest members, and the events that their users receive.
+/// Two correct members, and the events that their users receive.
 struct World {
     lockspaces: Vec<Lockspace>,
     position: u64,
@@ -27,7 +27,7 @@ struct World {
 }
 
 impl World {
-    /// Makes all three nodes members. Each honest member holds one exclusive lock.
+    /// Makes all three nodes members. Each correct member holds one exclusive lock.
     fn new() -> (World, Vec<LockId>) {
         let mut world = World { lockspaces: Vec::new(), position: 0, events: Vec::new() };
         let mut all = Vec::new();
@@ -47,7 +47,7 @@ impl World {
             }
             world.deliver_all();
         }
-        // The faulty member requests the state as an honest member would, so that its messages are accepted.
+        // The faulty member requests the state as a correct member would, so that its messages are accepted.
         world.deliver(FAULTY_NODE, LockspaceBroadcast::StateRequest { number: 1 }.encode());
         let mut held = Vec::new();
         for (n, name) in [b"one", b"two"].into_iter().enumerate() {
@@ -76,7 +76,7 @@ impl World {
         self.deliver_all();
     }
 
-    /// Delivers messages between the honest members until none are left.
+    /// Delivers messages between the correct members until none are left.
     fn deliver_all(&mut self) {
         let mut outputs = 0;
         let mut moved = true;
@@ -107,9 +107,9 @@ impl World {
     }
 }
 
-/// Reads `input` as messages from the faulty member, each preceded by one byte for the recipient and one for the length. Nothing may
-/// panic, and the honest members must keep their locks. After the faulty member has left and is fenced, they must be able to get a free
-/// lock.
+/// Reads `input` as messages from the faulty member, each preceded by one byte for the recipient and one for the length. Nothing
+/// may panic, and the correct members must keep their locks. After the faulty member has left and is fenced, they must be able to
+/// get a free lock.
 pub fn fuzz(input: &[u8]) {
     let (mut world, held) = World::new();
     let mut rest = input;
@@ -134,8 +134,8 @@ pub fn fuzz(input: &[u8]) {
         world.deliver_all();
     }
     for (lockspace, id) in world.lockspaces.iter().zip(&held) {
-        let mut own = lockspace.dump(NOW).map(|(_, lock)| lock);
-        let holds = own.any(|lock| lock.node == lockspace.me() && lock.lock == id.0 && lock.mode.is_some());
+        let mut locks = lockspace.dump(NOW).map(|(_, lock)| lock);
+        let holds = locks.any(|lock| lock.node == lockspace.me() && lock.lock == id.0 && lock.mode.is_some());
         assert!(holds, "{} lost its lock", lockspace.me());
     }
     world.members(&CORRECT_NODES, Vec::new(), vec![FAULTY_NODE]);
@@ -179,43 +179,33 @@ mod tests {
         let modes = [None, Some(Mode::Ex), Some(Mode::Pr), Some(Mode::Nl)];
         let names: [&[u8]; 4] = [b"one", b"two", b"three", b""];
         let name = names[random.below(4) as usize];
-        let family = if random.below(4) == 0 { u16::MAX } else { crate::name::shard_of(name, 0) };
+        let shard = if random.below(4) == 0 { u16::MAX } else { crate::name::shard_of(name, 0) };
         let (id, op) = (random.below(3), random.below(3) as u32);
-        let [mode, wanted] = [0, 1].map(|_| modes[random.below(4) as usize]);
+        let [mode, requested] = [0, 1].map(|_| modes[random.below(4) as usize]);
         let flags = Flags(1 << random.below(18) | 1 << random.below(18));
         let bytes = [5; crate::VALUE_BYTES];
         let value =
             Some(crate::ValueBlock { number: u64::MAX, valid: true, bytes }).filter(|_| random.below(2) == 0);
         let process = wire::Process { node: NodeId(1 + random.below(3) as u32), pid: 1 };
-        let claim = wire::LockVersion { process, id, op, mode: Mode::Ex };
-        let wait = wire::WaitEdge { waiter: claim, blocker: claim, name: name.to_vec(), age_ms: id };
+        let version = wire::LockVersion { process, id, op, mode: Mode::Ex };
+        let edge = wire::WaitEdge { waiter: version, blocker: version, name: name.to_vec(), age_ms: id };
         let number = random.below(5);
         let message = match random.below(14) {
-            0..3 => Message::Lock {
-                name,
-                id,
-                op,
-                mode,
-                requested: wanted,
-                flags,
-                pid: 0,
-                age_us: u64::MAX,
-                value,
-            },
-            3 => Message::Unlock { shard: family, id, op, value },
+            0..3 => Message::Lock { name, id, op, mode, requested, flags, pid: 0, age_us: u64::MAX, value },
+            3 => Message::Unlock { shard, id, op, value },
             4 => {
                 let status = crate::LockStatus::Granted;
-                Message::Done { shard: family, id, op, status, mode, status_flags: 255, value }
+                Message::Done { shard, id, op, status, mode, status_flags: 255, value }
             }
             5 => Message::LocksReported { epoch: random.below(1 << 22) },
             6 => Message::ResentUnlock { name, id, op, value },
             7 => Message::Search { number },
-            8 => Message::WaitEdges { number, is_last: true, edges: vec![wait], released: vec![id] },
-            9 => Message::Victim { name, waiter: claim },
-            10 => Message::Demoted { shard: family, id },
-            11 => Message::Cancel { shard: family, id, op },
-            12 => Message::Blocks { shard: family, id, mode: Mode::Ex },
-            _ => Message::Convert { shard: family, id, op, requested: Mode::Ex, flags, value },
+            8 => Message::WaitEdges { number, is_last: true, edges: vec![edge], released: vec![id] },
+            9 => Message::Victim { name, waiter: version },
+            10 => Message::Demoted { shard, id },
+            11 => Message::Cancel { shard, id, op },
+            12 => Message::Blocks { shard, id, mode: Mode::Ex },
+            _ => Message::Convert { shard, id, op, requested: Mode::Ex, flags, value },
         };
         let mut encoded = Vec::new();
         wire::append(&mut encoded, &message);

@@ -19,21 +19,21 @@
 //! master, which queues and grants all of its locks. *Every member knows the master of every shard*, because masters change only
 //! through group events, which all members receive in the same order.
 //!
-//! There is no directory to ask. The first request for an unused name goes straight to its master, and is granted without a
+//! There is no resource directory. The first request for an unused name goes straight to its master, and is granted without a
 //! message if that is this node. This is safe for every caller, not only for those that know that a name is new: a shard's master
 //! is the master of every name that the shard will ever contain, so no other node can have granted a lock on it.
 //!
-//! A master hands a shard over to a node that uses it much more than all others. File system nodes use neighbouring block
-//! numbers, so a lockspace can exclude the last bytes of each name from the hash ([`LockspaceConfig::tail`]). Names that differ only in
-//! those bytes share a shard, and a node that creates files there locks them without a message. With 0, which volumes use, each
-//! name is hashed in full.
+//! A master hands a shard over to a node that uses it much more than all others. A node that mounts a file system tends to lock
+//! neighbouring block numbers, so a lockspace can exclude the last bytes of each name from the hash ([`LockspaceConfig::tail`]).
+//! Names that differ only in those bytes share a shard, and a node that creates files there locks them without a message. Volumes
+//! use a `tail` of 0, so each name is hashed in full.
 //!
 //! # Epochs
 //!
-//! Each group event starts an epoch, which all members count alike. A frame carries its sender's epoch. A receiver that has not
-//! reached that epoch buffers the frame until it has. A message about a shard has no effect if it predates the shard's current
-//! master. Together, these rules ensure that sender and receiver always mean the same master, however late either learns of a
-//! change.
+//! Each group event starts an epoch, and all members number the epochs identically. A frame carries its sender's epoch. A
+//! receiver that has not reached that epoch buffers the frame until it has. A message about a shard has no effect if it was sent
+//! before the shard's current master took over. Together, these rules ensure that sender and receiver always mean the same
+//! master, however late either learns of a change.
 //!
 //! # Recovery
 //!
@@ -42,18 +42,18 @@
 //! failed node's locks in them remain until it is fenced. A rebuilt shard also waits for the fencing, because no other node knows
 //! what the previous master had granted to itself.
 //!
-//! Requests in flight are resent to the new master and take effect once, because a reply from the previous master predates the
-//! current one and is ignored. A down-conversion or unlock takes effect on the holder immediately, before any master learns of
+//! Requests in flight are resent to the new master and take effect once, because a reply from the previous master carries an
+//! earlier epoch and is ignored. A down-conversion or unlock takes effect on the holder immediately, before any master learns of
 //! it. A rebuilt master therefore never finds two conflicting modes: each mode that a holder relies on was granted, and was
 //! compatible with all others at that time.
 //!
-//! There are two exceptions, in which the *old* mode ends at the master before the holder learns of it: a conversion between PR
-//! and CW, and a conversion with CONVDEADLK. Until the reply arrives, the holder may rely only on CR in the first case, and on NL
-//! in the second.
+//! There are two exceptions, in which the master takes the *old* mode away before the holder knows: a conversion between PR and
+//! CW, and a conversion with CONVDEADLK. Until the reply arrives, the holder may rely only on CR in the first case, and on NL in
+//! the second.
 //!
 //! A value block survives if the previous master is alive, or if a holder has read it and has excluded writers since. Otherwise
 //! the newest value that any holder knows is used, and readers are told that it may be outdated (VALNOTVALID). A resource without
-//! locks is retained for ten seconds. For the same time after a master fails, a new resource in its shards also reports
+//! locks is retained for ten seconds. For ten seconds after a master fails, a new resource in its shards also reports
 //! VALNOTVALID, because it may not really be new.
 //!
 //! # Guarantees
@@ -69,9 +69,9 @@
 //! # Driving the state machine
 //!
 //! The engine passes in group events, each extension of the lease, and frames. After each call, it polls for frames, group
-//! messages and events. All requests made until then are sent as one batch. Connections between members deliver frames in order.
-//! When a connection ends, the engine calls [`Lockspace::handle_connection_closed`] before it sends or receives anything on the next one, and
-//! the two nodes report their locks to each other again.
+//! messages and events. All requests since the previous poll are sent as one batch. Connections between members deliver frames in
+//! order. When a connection ends, the engine calls [`Lockspace::handle_connection_closed`] before it sends or receives anything
+//! on the next one, and the two nodes report their locks to each other again.
 
 mod core;
 #[cfg(feature = "fuzzing")]

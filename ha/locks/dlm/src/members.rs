@@ -19,7 +19,7 @@ pub(crate) struct Member {
     /// The incarnation, if it has failed.
     pub incarnation: Option<NodeIncarnation>,
     pub has_failed: bool,
-    /// The member knows the master of each shard. Until then, no other member involves it.
+    /// The member knows the master of each shard. Until it does, other members exchange no frames with it and give it no shards.
     pub is_synced: bool,
     /// The member is about to leave, and takes no more shards.
     pub is_leaving: bool,
@@ -47,10 +47,10 @@ pub(crate) struct PeerChannel {
     pub since: Option<u64>,
     /// Frames may have been lost since the link was opened.
     pub is_broken: bool,
-    out: VecDeque<Vec<u8>>,
-    /// The epoch of the last frame.
-    last: u64,
-    /// Frames from later epochs, each with whether the link was still unbroken when it arrived.
+    outgoing: VecDeque<Vec<u8>>,
+    /// The epoch of the last outgoing frame.
+    last_epoch: u64,
+    /// Frames from later epochs. The flag says whether the link was intact when the frame arrived.
     early_frames: VecDeque<(bool, Vec<u8>)>,
     early_frame_bytes: usize,
 }
@@ -59,37 +59,37 @@ impl PeerChannel {
     /// Opens or reopens the link.
     pub fn open(&mut self, epoch: u64) {
         (self.since, self.is_broken) = (Some(epoch), false);
-        self.out.clear();
+        self.outgoing.clear();
     }
 
     /// Stops sending and receiving. Buffered frames are kept, because their sender may already have seen this node's next join.
     pub fn close(&mut self) {
         self.since = None;
-        self.out.clear();
+        self.outgoing.clear();
     }
 
     pub fn send(&mut self, (lockspace, epoch): (u32, u64), message: &Message<'_>) {
         if self.since.is_none() || self.is_broken {
             return;
         }
-        let is_full = self.out.back().is_none_or(|frame| frame.len() >= wire::FRAME_BYTES);
-        if is_full || self.last != epoch {
-            self.out.push_back(wire::head(lockspace, epoch));
-            self.last = epoch;
+        let is_full = self.outgoing.back().is_none_or(|frame| frame.len() >= wire::FRAME_BYTES);
+        if is_full || self.last_epoch != epoch {
+            self.outgoing.push_back(wire::head(lockspace, epoch));
+            self.last_epoch = epoch;
         }
-        if let Some(frame) = self.out.back_mut() {
+        if let Some(frame) = self.outgoing.back_mut() {
             wire::append(frame, message);
         }
     }
 
     pub fn poll_frame(&mut self) -> Option<Vec<u8>> {
-        self.out.pop_front()
+        self.outgoing.pop_front()
     }
 
-    /// Records that the connection has ended. Frames received so far count, but frames on the next connection do not until both
-    /// sides reopen the link.
+    /// Records that the connection has ended. Frames received so far remain valid. Frames on the next connection are ignored
+    /// until both sides reopen the link.
     pub fn handle_disconnect(&mut self) {
-        self.out.clear();
+        self.outgoing.clear();
         self.is_broken = self.since.is_some();
     }
 
@@ -126,8 +126,8 @@ impl PeerChannel {
             }
             let (was_unbroken, frame) = self.early_frames.pop_front()?;
             self.early_frame_bytes -= frame.len();
-            let counts = was_unbroken || !self.is_broken;
-            if counts && wire::epoch(&frame).is_ok_and(|frame_epoch| self.is_open_since(frame_epoch)) {
+            let is_accepted = was_unbroken || !self.is_broken;
+            if is_accepted && wire::epoch(&frame).is_ok_and(|frame_epoch| self.is_open_since(frame_epoch)) {
                 return Some(frame);
             }
         }
@@ -146,18 +146,18 @@ impl MemberTable {
         MemberTable { all: vec![Some(Member::new(me))], links: BTreeMap::new() }
     }
 
-    pub fn get(&self, who: u8) -> Option<&Member> {
-        self.all.get(usize::from(who))?.as_ref()
+    pub fn get(&self, holder: u8) -> Option<&Member> {
+        self.all.get(usize::from(holder))?.as_ref()
     }
 
     /// All members with their holder numbers.
     pub fn iter(&self) -> impl Iterator<Item = (u8, &Member)> {
-        self.all.iter().enumerate().filter_map(|(who, member)| Some((who as u8, member.as_ref()?)))
+        self.all.iter().enumerate().filter_map(|(holder, member)| Some((holder as u8, member.as_ref()?)))
     }
 
     /// The holder number of a node's current incarnation.
     pub fn find(&self, node: NodeId) -> Option<u8> {
-        self.iter().find(|(_, m)| m.node == node && !m.has_failed).map(|(who, _)| who)
+        self.iter().find(|(_, m)| m.node == node && !m.has_failed).map(|(holder, _)| holder)
     }
 
     pub fn find_mut(&mut self, node: NodeId) -> Option<&mut Member> {
@@ -188,16 +188,17 @@ impl MemberTable {
     /// The `synced_members` that may become masters: those that are not leaving, unless all are.
     pub fn eligible_masters(&self) -> Vec<NodeId> {
         let mut all = self.synced_members();
-        let leaves = |id: &NodeId| self.iter().any(|(_, m)| m.node == *id && !m.has_failed && m.is_leaving);
-        if !all.iter().all(leaves) {
-            all.retain(|id| !leaves(id));
+        let is_leaving =
+            |id: &NodeId| self.iter().any(|(_, m)| m.node == *id && !m.has_failed && m.is_leaving);
+        if !all.iter().all(is_leaving) {
+            all.retain(|id| !is_leaving(id));
         }
         all
     }
 
     /// A bitmask of the members that `predicate` selects.
-    pub fn bits(&self, predicate: impl Fn(&Member) -> bool) -> u64 {
-        self.iter().filter(|(_, m)| predicate(m)).fold(0, |bits, (who, _)| bits | 1 << who)
+    pub fn holder_mask(&self, predicate: impl Fn(&Member) -> bool) -> u64 {
+        self.iter().filter(|(_, m)| predicate(m)).fold(0, |bits, (holder, _)| bits | 1 << holder)
     }
 
     pub fn link(&mut self, node: NodeId) -> &mut PeerChannel {

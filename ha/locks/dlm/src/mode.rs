@@ -67,13 +67,13 @@ impl Mode {
         to.conflicts() & !self.conflicts() == 0
     }
 
-    /// The effect on the value block of a change from `held` to `wanted`. `held` is `None` for a new lock.
-    pub const fn value_block_effect(held: Option<Mode>, wanted: Mode) -> ValueBlockEffect {
+    /// The effect on the value block of a change from `held` to `requested`. `held` is `None` for a new lock.
+    pub const fn value_block_effect(held: Option<Mode>, requested: Mode) -> ValueBlockEffect {
         match held {
             Some(Ex) => ValueBlockEffect::Write,
-            Some(Pw) if !matches!(wanted, Ex) => ValueBlockEffect::Write,
-            Some(Pr) if matches!(wanted, Cw) => ValueBlockEffect::Read,
-            Some(held) if (wanted as u8) < held as u8 => ValueBlockEffect::Nothing,
+            Some(Pw) if !matches!(requested, Ex) => ValueBlockEffect::Write,
+            Some(Pr) if matches!(requested, Cw) => ValueBlockEffect::Read,
+            Some(held) if (requested as u8) < held as u8 => ValueBlockEffect::Nothing,
             _ => ValueBlockEffect::Read,
         }
     }
@@ -111,7 +111,7 @@ macro_rules! flags {
 }
 
 flags! {
-    /// If the lock cannot be granted immediately, refuse it with [`crate::LockStatus::Again`].
+    /// If the lock cannot be granted immediately, refuse it with [`crate::LockStatus::WouldBlock`].
     NOQUEUE = 0x1;
     /// Read or write the value block.
     VALBLK = 0x8;
@@ -161,11 +161,11 @@ impl Flags {
         Flags(self.0 & !flags.0)
     }
 
-    /// The alternate mode that these flags accept instead of `wanted`.
-    pub(crate) fn alternate_mode(self, wanted: Mode) -> Option<Mode> {
-        if self.has(Flags::ALTPR) && wanted != Pr {
+    /// The alternate mode that these flags accept instead of `requested`.
+    pub(crate) fn alternate_mode(self, requested: Mode) -> Option<Mode> {
+        if self.has(Flags::ALTPR) && requested != Pr {
             Some(Pr)
-        } else if self.has(Flags::ALTCW) && wanted != Cw {
+        } else if self.has(Flags::ALTCW) && requested != Cw {
             Some(Cw)
         } else {
             None
@@ -213,7 +213,7 @@ mod tests {
     #[test]
     fn value_block_rules_match_vms() {
         let row = |held: Option<Mode>| {
-            let letter = |wanted| match Mode::value_block_effect(held, wanted) {
+            let letter = |requested| match Mode::value_block_effect(held, requested) {
                 ValueBlockEffect::Read => 'r',
                 ValueBlockEffect::Write => 'w',
                 ValueBlockEffect::Nothing => '-',

@@ -84,10 +84,10 @@ mod tests {
     #[test]
     fn names_differing_only_in_suffix_share_a_shard() {
         let name = |n: u32| format!("       2{n:>16x}");
-        let families = |tail| (0..4096).map(|n| shard_of(name(n).as_bytes(), tail)).collect::<BTreeSet<_>>();
-        assert_eq!(families(3).len(), 1);
+        let shards = |tail| (0..4096).map(|n| shard_of(name(n).as_bytes(), tail)).collect::<BTreeSet<_>>();
+        assert_eq!(shards(3).len(), 1);
         // 4096 names in 8192 shards should occupy about 3200 of them.
-        assert!(families(0).len() > 3000, "{}", families(0).len());
+        assert!(shards(0).len() > 3000, "{}", shards(0).len());
         // Nodes of different releases must agree on this mapping.
         assert_eq!([shard_of(b"V_vg0", 0), shard_of(b"x", 4)], [shard_of(b"V_vg0", 0), shard_of(b"x", 0)]);
     }

@@ -45,7 +45,7 @@ pub enum LockspaceJoinError {
 pub struct Dlm {
     me: NodeId,
     all: BTreeMap<u32, (String, Lockspace)>,
-    /// Keeps new lock IDs distinct from those of removed lockspaces, which their users may still present.
+    /// Keeps new lock IDs distinct from those of removed lockspaces, because users may still pass in the old IDs.
     first_generation: u32,
 }
 

@@ -113,7 +113,7 @@ pub enum LockRefusal {
     /// The request came before [`LockEvent::Joined`], or after this node's membership ended.
     #[error("this node is not a member of the lockspace")]
     NoMember,
-    /// Nothing can be granted, for an unknown time.
+    /// Nothing can be granted until this node has quorum again.
     #[error("this node cannot use locks: its partition has no quorum")]
     NoQuorum,
     /// The request's parameters are invalid or contradictory.

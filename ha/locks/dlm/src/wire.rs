@@ -112,7 +112,7 @@ pub enum Message<'a> {
         status: LockStatus,
         /// The mode that the lock now holds.
         mode: Option<Mode>,
-        /// The lock's marks, which say whether the master demoted it or granted its alternate mode.
+        /// The lock's status flags, which say whether the master demoted it or granted its alternate mode.
         #[serde(rename = "marks")]
         status_flags: u8,
         /// The value block.
@@ -391,10 +391,10 @@ mod tests {
 
     fn sample_messages() -> Vec<Message<'static>> {
         let value = Some(ValueBlock { number: 300, valid: true, bytes: [7; 32] });
-        let (id, op, family) = (1 << 40, 3, 77);
+        let (id, op, shard) = (1 << 40, 3, 77);
         let process = Process { node: NodeId(2), pid: 9 };
-        let claim = LockVersion { process, id, op, mode: Mode::Pr };
-        let wait = WaitEdge { waiter: claim, blocker: claim, name: b"r".into(), age_ms: 5 };
+        let version = LockVersion { process, id, op, mode: Mode::Pr };
+        let edge = WaitEdge { waiter: version, blocker: version, name: b"r".into(), age_ms: 5 };
         vec![
             Message::Lock {
                 name: b"V_vg0",
@@ -407,8 +407,8 @@ mod tests {
                 age_us: 0,
                 value,
             },
-            Message::Convert { shard: family, id, op, requested: Mode::Nl, flags: Flags::NONE, value },
-            Message::WaitEdges { number: 1, is_last: true, edges: vec![wait], released: vec![id] },
+            Message::Convert { shard, id, op, requested: Mode::Nl, flags: Flags::NONE, value },
+            Message::WaitEdges { number: 1, is_last: true, edges: vec![edge], released: vec![id] },
             Message::LocksReported { epoch: 5 },
         ]
     }

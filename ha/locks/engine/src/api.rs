@@ -15,26 +15,26 @@ control::operations! {
     PollLock = "lock.hear": LockPoll => PolledLockState;
     /// Releases a lock.
     Unlock = "lock.give": HeldLockRef => Done;
-    /// Waits until a lock is lost. The reply says whether it is.
+    /// Waits for a limited time for the loss of a lock. The reply is true if the lock was lost.
     WatchLock = "lock.watch": HeldLockRef => bool;
     /// Lists this node's lockspaces.
     ListLockspaces = "lock.spaces": () => Vec<LockspaceStatus>;
     /// Lists the holders and waiters of a resource.
     ExplainContention = "lock.why": LockQuery => ResourceContention;
-    /// Lists all locks that this node knows of in a lockspace. The query has no name.
+    /// Lists all locks that this node knows of in a lockspace. The query's `name` is unused.
     DumpLocks = "lock.dump": LockQuery => Vec<DumpedLock>;
     /// Explains the waits in the lockspaces of all nodes.
     ExplainWaits = "lock.explain": () => Vec<LockspaceWaits>;
     /// Returns the lock manager's recent events.
     ReadEventLog = "lock.diary": () => Vec<EventLogEntry>;
-    /// Joins a lockspace. The query has no name.
+    /// Joins a lockspace. The query's `name` is unused.
     JoinLockspace = "lock.join": LockQuery => Done;
-    /// Leaves a lockspace. The query has no name.
+    /// Leaves a lockspace. The query's `name` is unused.
     LeaveLockspace = "lock.leave": LockQuery => Done;
 }
 
-/// The longest time for which one request blocks. If many are blocked, a request returns immediately, and the client repeats it
-/// after [`POLL_INTERVAL_MS`].
+/// The longest time for which one request blocks. If many requests are already blocked, a request returns immediately, and the
+/// client repeats it after [`POLL_INTERVAL_MS`].
 pub const LONG_POLL_MS: u64 = 5_000;
 /// The minimum interval between two polls. See [`LONG_POLL_MS`].
 pub const POLL_INTERVAL_MS: u64 = 250;
@@ -68,13 +68,12 @@ pub struct PolledLockRequest {
     /// The request. Its process is the caller, according to the socket's peer credentials.
     #[serde(rename = "wanted")]
     pub request: TakeLockRequest,
-    /// The caller's descriptors for the read ends of two pipes. The lock is released when the write ends of both are closed
-    /// everywhere.
+    /// The caller's descriptors for the read ends of two pipes. The lock is released when neither pipe has a writer left.
     pub pipes: [i32; 2],
     /// A process that holds a lock and is waiting for the caller. Deadlock detection treats the two as one.
     #[serde(rename = "within")]
     pub enclosing_pid: Option<u32>,
-    /// The caller intends to write the value block. If it ends without doing so, the value is invalidated.
+    /// The caller intends to write the value block. If it exits without doing so, the value is invalidated.
     pub writes: bool,
 }
 
@@ -87,7 +86,7 @@ pub enum PolledLockState {
     /// Others hold the lock. Poll with this number in a [`LockPoll`].
     #[serde(rename = "Waits")]
     Pending(u64),
-    /// The lockspace is not usable yet, for this reason. Repeat the request later.
+    /// The lockspace is not usable yet, for the given reason. Repeat the request later.
     #[serde(rename = "Later")]
     Retry(String),
 }
@@ -162,7 +161,7 @@ pub struct LockspaceStatus {
     pub fencing: Vec<u32>,
     /// The number of locks that this node knows of.
     pub locks: usize,
-    /// How many of those are its own.
+    /// How many of those locks belong to this node.
     #[serde(rename = "own_locks")]
     pub local_locks: usize,
     /// The number of resources that this node knows of.

@@ -23,7 +23,7 @@ pub enum ClusterError {
     /// The peer is not configured.
     #[error("cluster.conf has no node {0}")]
     UnknownNode(NodeId),
-    /// A message of the cluster engine, whose error types are in a higher layer.
+    /// An error from the cluster engine. It is text, because the engine's error types are in a higher layer.
     #[error("{0}")]
     Engine(String),
 }

@@ -1,5 +1,5 @@
-//! Locks for commands that poll for the result. Pipes determine each lock's lifetime: as with flock(1), it lasts as long as any
-//! process has inherited one.
+//! Locks for commands that poll for the result. Such a lock, requested or granted, is called a claim. Two pipes determine its
+//! lifetime: as with flock(1), the lock is held for as long as any process has one of them open for writing.
 
 use std::collections::HashMap;
 use std::os::fd::OwnedFd;
@@ -23,8 +23,9 @@ pub(crate) struct CommandLock {
     /// The resource's name.
     pub name: String,
     pub lock: LockId,
-    /// The requesting process, and the process that stands for it in deadlock detection.
+    /// The requesting process.
     pid: u32,
+    /// The process that represents the requester in deadlock detection.
     deadlock_pid: u32,
     writes: bool,
     /// The request waits for other holders, and not only for its master's reply.
@@ -39,54 +40,45 @@ pub(crate) struct CommandLock {
 pub(crate) type CommandLocks = HashMap<u64, CommandLock>;
 
 impl Driver {
-    /// Requests a lock that is released when the write ends of both `pipes` are closed everywhere. Returns its ticket.
+    /// Requests a lock that is released when neither of the `pipes` has a writer left. Returns its ticket.
     pub fn claim(
         &mut self,
         now: Mono,
         polled: &PolledLockRequest,
         pipes: [OwnedFd; 2],
     ) -> Result<u64, LockManagerError> {
-        let (wanted, ticket) = (&polled.request, self.number());
-        // If the process in `within` no longer has a claim, the caller stands for itself.
-        let party_of =
+        let (params, ticket) = (&polled.request, self.next_number());
+        // If the enclosing process no longer has a claim, deadlock detection uses the caller's own PID.
+        let deadlock_pid_of =
             |pid| self.claims.values().find(|claim| claim.pid == pid).map(|claim| claim.deadlock_pid);
-        let (pid, party) = (wanted.pid, polled.enclosing_pid.and_then(party_of).unwrap_or(wanted.pid));
-        let queue_flags = if wanted.timeout_ms == 0 { Flags::NOQUEUE } else { Flags::NONE };
+        let (pid, deadlock_pid) =
+            (params.pid, polled.enclosing_pid.and_then(deadlock_pid_of).unwrap_or(params.pid));
+        let queue_flags = if params.timeout_ms == 0 { Flags::NOQUEUE } else { Flags::NONE };
         let request = LockRequest {
-            name: wanted.name.as_bytes(),
-            mode: wanted.mode,
+            name: params.name.as_bytes(),
+            mode: params.mode,
             flags: Flags::VALBLK.with(queue_flags),
-            pid: party,
+            pid: deadlock_pid,
             token: ticket,
         };
-        let space = self.dlm.lockspace(&wanted.lockspace).ok_or(LockRefusal::NoMember)?;
+        let space = self.dlm.lockspace(&params.lockspace).ok_or(LockRefusal::NoMember)?;
         let (lock, done) = match space.lock(now, &request)? {
             LockReply::Done(done) => (done.lock, Some(done)),
             LockReply::Pending(lock) => (lock, None),
         };
-        let (lockspace, name) = (wanted.lockspace.clone(), wanted.name.clone());
-        let (writes, queues) = (polled.writes, wanted.timeout_ms > 0);
+        let (lockspace, name) = (params.lockspace.clone(), params.name.clone());
+        let (writes, queues) = (polled.writes, params.timeout_ms > 0);
         let (is_lost, waker) = (Arc::new(AtomicBool::new(false)), None);
         let watched = Arc::clone(&is_lost);
-        let claim = CommandLock {
-            lockspace,
-            name,
-            lock,
-            pid,
-            deadlock_pid: party,
-            writes,
-            queues,
-            is_lost,
-            done,
-            waker,
-        };
+        let claim =
+            CommandLock { lockspace, name, lock, pid, deadlock_pid, writes, queues, is_lost, done, waker };
         self.claims.insert(ticket, claim);
         let inbox = self.inbox.clone();
         if let Err(e) = processes::watch_pipes(pipes, watched, move || {
             drop(inbox.send(DriverInput::LockUsersExited(ticket)));
         }) {
             self.release_claim(now, ticket);
-            return Err(LockFailure::WatchThread(wanted.pid, spawn_errno(&e)).into());
+            return Err(LockFailure::WatchThread(params.pid, spawn_errno(&e)).into());
         }
         Ok(ticket)
     }
@@ -160,20 +152,20 @@ impl Driver {
 impl LockManager {
     /// Requests a lock for a command that polls for the result.
     pub fn claim(&self, polled: &PolledLockRequest) -> Result<PolledLockState, LockManagerError> {
-        let wanted = &polled.request;
-        if !self.start_join(&wanted.lockspace, 0)? {
+        let params = &polled.request;
+        if !self.start_join(&params.lockspace, 0)? {
             let reason =
-                format!("lockspace {}: its members have not reported their locks yet", wanted.lockspace);
+                format!("lockspace {}: its members have not reported their locks yet", params.lockspace);
             return Ok(PolledLockState::Retry(reason));
         }
-        let open = |number| processes::pipe(wanted.pid, number);
+        let open = |number| processes::pipe(params.pid, number);
         let pipes = [open(polled.pipes[0])?, open(polled.pipes[1])?];
-        let (timeout_ms, polled) = (wanted.timeout_ms, polled.clone());
+        let (timeout_ms, polled) = (params.timeout_ms, polled.clone());
         let ticket = self.with_driver(move |driver, now| driver.claim(now, &polled, pipes))??;
         self.poll(LockPoll { ticket, timeout_ms })
     }
 
-    /// Polls for a request's result. Blocks for it unless too many callers already do.
+    /// Polls for a request's result. Blocks until the result is ready, unless too many callers are already blocked.
     pub fn poll(
         &self,
         LockPoll { ticket, timeout_ms }: LockPoll,

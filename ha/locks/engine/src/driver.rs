@@ -14,10 +14,10 @@ use reactor::clock;
 use crate::cluster::Cluster;
 use crate::command_locks::CommandLocks;
 use crate::event_log::{self, LockEventLog};
+use crate::health_probes::HealthProbes;
 use crate::links::{self, EstablishedLink, Link, MessageKind};
 use crate::lockspaces::{LockspaceEntry, LossWatcher};
 use crate::processes;
-use crate::progress::Progress;
 use crate::session::Sessions;
 
 /// How often the node's lease is reread.
@@ -26,8 +26,8 @@ const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const RECONNECT_DELAY: Duration = Duration::from_millis(500);
 /// The number of inputs that are processed before their outputs are sent as one batch.
 const BATCH: usize = 256;
-/// The maximum number of bytes queued for a disconnected member. Beyond that they are dropped, and the locks are reported again
-/// later.
+/// The maximum number of bytes queued for a disconnected member. Beyond this limit, the frames are dropped, and the locks are
+/// reported again later.
 const UNSENT_BYTES_MAX: usize = 16 << 20;
 
 pub(crate) type DriverCall = Box<dyn FnOnce(&mut Driver, Mono) + Send>;
@@ -64,7 +64,7 @@ pub(crate) struct Driver {
     links: BTreeMap<NodeId, Link>,
     pub unsent: BTreeMap<NodeId, (VecDeque<Vec<u8>>, usize)>,
     connecting: BTreeMap<NodeId, String>,
-    serial: u64,
+    last_number: u64,
     /// The callers that wait for a completion, by the token of their request.
     pub waiting: HashMap<u64, SyncSender<Completion>>,
     /// The callers that wait for the loss of a lock.
@@ -77,7 +77,7 @@ pub(crate) struct Driver {
     pub pending_replies: HashMap<u64, SyncSender<Vec<u8>>>,
     pub sessions: Sessions,
     pub log: LockEventLog,
-    progress: Progress,
+    probes: HealthProbes,
 }
 
 impl Driver {
@@ -91,7 +91,7 @@ impl Driver {
             links: BTreeMap::new(),
             unsent: BTreeMap::new(),
             connecting: BTreeMap::new(),
-            serial: 0,
+            last_number: 0,
             waiting: HashMap::new(),
             watchers: Vec::new(),
             watched_pids: BTreeSet::new(),
@@ -100,7 +100,7 @@ impl Driver {
             pending_replies: HashMap::new(),
             sessions: Sessions::default(),
             log: LockEventLog::default(),
-            progress: Progress::new(),
+            probes: HealthProbes::new(),
         }
     }
 
@@ -109,12 +109,12 @@ impl Driver {
             let now = clock::now();
             let next_poll = if self.spaces.is_empty() { Mono::NEVER } else { now + LEASE_POLL_INTERVAL };
             let next_poll = if self.sessions.has_callback_requests() { now } else { next_poll };
-            self.progress.thread.set_oldest(None);
+            self.probes.thread.set_oldest(None);
             let received = inputs.recv_timeout(self.dlm.next_deadline().min(next_poll).since(now));
-            self.progress.thread.set_oldest(Some(Instant::now()));
+            self.probes.thread.set_oldest(Some(Instant::now()));
             match received {
                 Ok(first) => {
-                    self.renew(clock::now());
+                    self.refresh_lease(clock::now());
                     self.handle_input(first);
                     inputs.try_iter().take(BATCH).for_each(|input| self.handle_input(input));
                 }
@@ -122,28 +122,28 @@ impl Driver {
                 Err(RecvTimeoutError::Disconnected) => return,
             }
             let now = clock::now();
-            self.renew(now);
+            self.refresh_lease(now);
             self.detect_quorum_loss(now);
             if self.dlm.next_deadline() <= now {
                 self.dlm.tick(now);
             }
             self.submit_callback_requests(now);
             self.flush_output(now);
-            if self.progress.is_due(now) {
+            if self.probes.is_due(now) {
                 let members = self.dlm.list().into_iter().flat_map(|(.., change)| change.members);
                 let members = members.filter(|node| *node != self.me && !self.links.contains_key(node));
-                self.progress.set_disconnected(now, &members.collect());
+                self.probes.set_disconnected(now, &members.collect());
             }
         }
     }
 
     /// A new number for a request, ticket or connection.
-    pub fn number(&mut self) -> u64 {
-        self.serial += 1;
-        self.serial
+    pub fn next_number(&mut self) -> u64 {
+        self.last_number += 1;
+        self.last_number
     }
 
-    fn renew(&mut self, now: Mono) {
+    fn refresh_lease(&mut self, now: Mono) {
         if let Some(until) = self.spaces.values().map(|space| space.member.lease_expiry()).max() {
             self.dlm.handle_lease(now, until);
         }
@@ -157,7 +157,7 @@ impl Driver {
                 match event {
                     GroupEvent::Active { .. } => {
                         // A request in the same batch needs the new lease.
-                        self.renew(now);
+                        self.refresh_lease(now);
                         self.set_suspended(&name, None);
                     }
                     GroupEvent::Suspended => self.set_suspended(&name, Some(now)),
@@ -228,12 +228,12 @@ impl Driver {
         while let Some((name, event)) = self.dlm.poll_event() {
             if let Some(event) = self.sessions.route_event(event) {
                 let name = name.to_owned();
-                self.event(&name, event);
+                self.handle_lock_event(&name, event);
             }
         }
     }
 
-    pub fn event(&mut self, name: &str, event: LockEvent) {
+    pub fn handle_lock_event(&mut self, name: &str, event: LockEvent) {
         match event {
             LockEvent::Done(done) => {
                 if let Some(waiter) = self.waiting.remove(&done.token) {
@@ -246,7 +246,7 @@ impl Driver {
             // Processes keep their locks until they are done with them.
             LockEvent::Blocks { .. } => {}
             LockEvent::Deadlock(cycle) => {
-                let text = event_log::deadlock(&cycle);
+                let text = event_log::describe_deadlock(&cycle);
                 tracing::warn!(lockspace = %name, "{text}");
                 self.log.record_deadlock(name, text);
             }
@@ -262,7 +262,7 @@ impl Driver {
                 self.log.record(name, format!("this node has lost all of its locks: {reason}"));
                 self.handle_lockspace_lost(name);
             }
-            LockEvent::Retired => self.retire(name),
+            LockEvent::Retired => self.forget_lockspace(name),
         }
     }
 
@@ -281,8 +281,8 @@ impl Driver {
     /// Connects to members with a higher node ID. The node with the lower ID always opens the connection.
     fn connect_to_members(&mut self) {
         let members = self.dlm.list().into_iter().flat_map(|(.., change)| change.members);
-        let wanted: BTreeSet<NodeId> = members.filter(|node| *node > self.me).collect();
-        for peer in wanted {
+        let peers: BTreeSet<NodeId> = members.filter(|node| *node > self.me).collect();
+        for peer in peers {
             if !self.links.contains_key(&peer) && !self.connecting.contains_key(&peer) {
                 self.connect_after(peer, String::new(), Duration::ZERO);
             }
@@ -318,7 +318,7 @@ impl Driver {
         if self.links.contains_key(&peer) {
             self.close_connection(now, peer, "replaced by a newer connection");
         }
-        let number = self.number();
+        let number = self.next_number();
         let (message_inbox, close_inbox) = (self.inbox.clone(), self.inbox.clone());
         let on_message =
             move |kind, body| message_inbox.send(DriverInput::Received { peer, number, kind, body }).is_ok();
@@ -398,7 +398,7 @@ impl Driver {
         }
     }
 
-    /// Whether another node is neither connected nor a member of any shared lockspace.
+    /// Whether `node` is another node that has no connection to this one and shares no lockspace with it.
     pub fn is_unknown_peer(&self, node: NodeId) -> bool {
         let is_member = self.dlm.list().iter().any(|(.., change)| change.members.contains(&node));
         node != self.me && !is_member && !self.links.contains_key(&node)

@@ -88,22 +88,22 @@ pub enum LockFailure {
     /// No reachable node has joined this lockspace.
     #[error("no reachable node is a member of lockspace {0}")]
     NoReachableMember(String),
-    /// The node cannot leave this lockspace, because it has this many locks there.
+    /// The node cannot leave this lockspace, because it still has the given number of locks there.
     #[error("cannot leave lockspace {0}: processes on this node hold {1} locks in it")]
     LockspaceInUse(String, usize),
     /// A lockspace's thread could not be started.
     #[error("{0}")]
     GroupThread(Errno),
-    /// The thread that connects to this node could not be started.
+    /// The thread that connects to the given node could not be started.
     #[error("cannot start a thread to query node {0}: {1}")]
     ConnectThread(NodeId, Errno),
-    /// The thread that waits for the exit of this process could not be started.
+    /// The thread that waits for the exit of the given process could not be started.
     #[error("cannot watch process {0}: {1}")]
     WatchThread(u32, Errno),
-    /// A command's descriptor at this path could not be opened.
+    /// A command's descriptor at the given path could not be opened.
     #[error("{0}: {1}")]
     OpenPipe(String, Errno),
-    /// A command's descriptor at this path is not a pipe.
+    /// A command's descriptor at the given path is not a pipe.
     #[error("{0} is not a pipe")]
     NotAPipe(String),
 }

@@ -55,26 +55,26 @@ impl LockEventLog {
 }
 
 /// Describes a cycle of waits. The first wait is the victim.
-pub(crate) fn deadlock(cycle: &[WaitEdge]) -> String {
+pub(crate) fn describe_deadlock(cycle: &[WaitEdge]) -> String {
     let describe_process =
-        |claim: &LockVersion| format!("process {} on node {}", claim.process.pid, claim.process.node);
-    let describe_wait = |WaitEdge { waiter: waits, blocker: holds, name, .. }: &WaitEdge| {
+        |version: &LockVersion| format!("process {} on node {}", version.process.pid, version.process.node);
+    let describe_wait = |WaitEdge { waiter, blocker, name, .. }: &WaitEdge| {
         let name = String::from_utf8_lossy(name);
         format!(
             "{} requests {name} in mode {} and waits for {}",
-            describe_process(waits),
-            waits.mode.name(),
-            describe_process(holds)
+            describe_process(waiter),
+            waiter.mode.name(),
+            describe_process(blocker)
         )
     };
-    let mut all: Vec<String> = cycle.iter().take(WAITS_MAX).map(describe_wait).collect();
+    let mut parts: Vec<String> = cycle.iter().take(WAITS_MAX).map(describe_wait).collect();
     if cycle.len() > WAITS_MAX {
-        all.push(format!("{} more waits omitted", cycle.len() - WAITS_MAX));
+        parts.push(format!("{} more waits omitted", cycle.len() - WAITS_MAX));
     }
-    all.extend(
+    parts.extend(
         cycle.first().map(|first| format!("{} was chosen as the victim", describe_process(&first.waiter))),
     );
-    format!("deadlock: {}", all.join("; "))
+    format!("deadlock: {}", parts.join("; "))
 }
 
 #[cfg(test)]
@@ -87,19 +87,19 @@ mod tests {
 
     #[test]
     fn deadlock_is_logged_and_retained_until_log_wraps() {
-        let claim = |node| LockVersion {
+        let version = |node| LockVersion {
             process: Process { node: NodeId(node), pid: 7 },
             id: 1,
             op: 1,
             mode: Mode::Ex,
         };
-        let wait = |waits, holds, name: &str| WaitEdge {
-            waiter: claim(waits),
-            blocker: claim(holds),
+        let wait = |waiter, blocker, name: &str| WaitEdge {
+            waiter: version(waiter),
+            blocker: version(blocker),
             name: name.into(),
             age_ms: 1,
         };
-        let text = deadlock(&[wait(1, 2, "left"), wait(2, 1, "right")]);
+        let text = describe_deadlock(&[wait(1, 2, "left"), wait(2, 1, "right")]);
         assert_eq!(
             text,
             "deadlock: process 7 on node 1 requests left in mode EX and waits for process 7 on node 2; process 7 on node 2 requests \

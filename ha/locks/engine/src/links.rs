@@ -29,15 +29,15 @@ const MAGIC: [u8; 4] = *b"PLLK";
 const VERSION: u8 = 1;
 /// The maximum size of a message, whether it is a frame or a reply.
 const MESSAGE_MAX: usize = ha_dlm::wire::FRAME_BYTES_MAX + 1;
-/// The maximum number of bytes queued for a writer. Recovery reports all of a node's locks and values at once, in less than 200
-/// bytes each. With a lower limit, the connection would end, and the next one would fail in the same way. A peer that accepts no
-/// data times out much earlier, after [`IO_TIMEOUT`].
+/// The maximum number of bytes queued for a writer. Recovery queues all of a node's locks and value blocks in one burst, and each
+/// takes less than 200 bytes. With a lower limit, the connection would end, and the next one would fail in the same way. A peer
+/// that accepts no data times out much earlier, after [`IO_TIMEOUT`].
 const WAITING_BYTES_MAX: usize = 200 * (ha_dlm::LOCAL_LOCKS_MAX + ha_dlm::IDLE_RESOURCES_MAX);
 /// The timeout for each step of the handshake, and for the peer to accept data.
 const IO_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A connection ends after the peer has acknowledged nothing for this long, also an idle one. The failed reconnects that follow
-/// show a firewall, which would otherwise stall locks unnoticed.
+/// A connection is closed after the peer has acknowledged nothing for this long, even if the connection is idle. If a firewall is
+/// the cause, the failed reconnects then reveal it. Otherwise it would stall locks unnoticed.
 const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(15);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -69,7 +69,7 @@ pub(crate) enum LinkError {
 /// The type of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MessageKind {
-    /// Shows that the connecting node is really present.
+    /// The connecting node's first message, which proves that it is live.
     Hello = 0,
     /// A frame of the state machine.
     Frame = 1,
@@ -89,7 +89,7 @@ pub(crate) struct EstablishedLink {
 pub(crate) struct Link {
     pub number: u64,
     socket: TcpStream,
-    out: Sender<Vec<u8>>,
+    outgoing: Sender<Vec<u8>>,
     waiting_bytes: Arc<AtomicUsize>,
 }
 
@@ -115,15 +115,15 @@ pub(crate) fn connect(cluster: &dyn Cluster, peer: NodeId) -> Result<Established
     let params = handshake_params(cluster, peer)?;
     let mut error = LinkError::NoAddress(params.peer.1.clone());
     for ip in cluster.addresses(peer) {
-        let at = SocketAddr::new(ip, PORT);
-        match TcpStream::connect_timeout(&at, IO_TIMEOUT).map_err(LinkError::Io).and_then(|socket| {
+        let address = SocketAddr::new(ip, PORT);
+        match TcpStream::connect_timeout(&address, IO_TIMEOUT).map_err(LinkError::Io).and_then(|socket| {
             let preface = [&MAGIC[..], &[VERSION], &params.local.incarnation.node.0.to_be_bytes()].concat();
             let (handshake, first) =
                 StreamHandshake::initiate(&params, &mut SystemEntropy).ok_or(LinkError::NoEntropy)?;
             complete_handshake(socket, &[preface, first].concat(), handshake, &params)
         }) {
-            Ok(made) => return Ok(made),
-            Err(e) => error = LinkError::Connect(at, Box::new(e)),
+            Ok(established) => return Ok(established),
+            Err(e) => error = LinkError::Connect(address, Box::new(e)),
         }
     }
     Err(error)
@@ -202,7 +202,7 @@ impl EstablishedLink {
         sockopt::set_tcp_keepidle(&socket, KEEPALIVE_INTERVAL)?;
         sockopt::set_tcp_keepintvl(&socket, KEEPALIVE_INTERVAL)?;
         sockopt::set_tcp_user_timeout(&socket, DEAD_PEER_TIMEOUT.as_millis() as u32)?;
-        let ((out, waiting), waiting_bytes) = (channel(), Arc::default());
+        let ((outgoing, waiting), waiting_bytes) = (channel(), Arc::default());
         let bytes = Arc::clone(&waiting_bytes);
         let (read_socket, write_socket) = (socket.try_clone()?, socket.try_clone()?);
         task::detach("lock-writer", move || send(write_socket, sealer, &waiting, &bytes))?;
@@ -210,7 +210,7 @@ impl EstablishedLink {
             let error = receive(read_socket, opener, on_message).err();
             on_close(error.map_or_else(|| "closed by this node".into(), |error| error.to_string()));
         })?;
-        Ok(Link { number, socket, out, waiting_bytes })
+        Ok(Link { number, socket, outgoing, waiting_bytes })
     }
 }
 
@@ -219,7 +219,7 @@ impl Link {
     pub fn send(&self, kind: MessageKind, body: &[u8]) -> bool {
         let message = message(kind, body);
         self.waiting_bytes.fetch_add(message.len(), Ordering::Relaxed) < WAITING_BYTES_MAX
-            && self.out.send(message).is_ok()
+            && self.outgoing.send(message).is_ok()
     }
 }
 
@@ -279,24 +279,24 @@ fn receive(
     }
 }
 
-/// Accepts connections on this node's addresses, and passes them to `made`. The listening sockets are bound before this returns.
+/// Accepts connections on this node's addresses, and passes them to `on_established`. The listening sockets are bound before this returns.
 pub(crate) fn listen(
     cluster: &Arc<dyn Cluster>,
-    made: impl Fn(EstablishedLink) -> bool + Clone + Send + 'static,
+    on_established: impl Fn(EstablishedLink) -> bool + Clone + Send + 'static,
 ) -> Result<Vec<SocketAddr>, LockManagerStartError> {
     let me = cluster.me()?;
     let mut bound = Vec::new();
     let mut error = LockManagerStartError::NoAddress(me);
     for ip in cluster.addresses(me) {
-        let at = SocketAddr::new(ip, PORT);
-        match std::net::TcpListener::bind(at) {
+        let address = SocketAddr::new(ip, PORT);
+        match std::net::TcpListener::bind(address) {
             Ok(listener) => {
-                bound.push(at);
-                let (cluster, made) = (Arc::clone(cluster), made.clone());
-                let body = move || accept(&listener, &cluster, &made);
+                bound.push(address);
+                let (cluster, on_established) = (Arc::clone(cluster), on_established.clone());
+                let body = move || accept(&listener, &cluster, &on_established);
                 task::detach("lock-listener", body)?;
             }
-            Err(e) => error = LockManagerStartError::Bind(at, e),
+            Err(e) => error = LockManagerStartError::Bind(address, e),
         }
     }
     if bound.is_empty() { Err(error) } else { Ok(bound) }
@@ -305,7 +305,7 @@ pub(crate) fn listen(
 fn accept(
     listener: &std::net::TcpListener,
     cluster: &Arc<dyn Cluster>,
-    made: &(impl Fn(EstablishedLink) -> bool + Clone + Send + 'static),
+    on_established: &(impl Fn(EstablishedLink) -> bool + Clone + Send + 'static),
 ) {
     let handshakes = Arc::new(());
     for socket in listener.incoming() {
@@ -317,10 +317,11 @@ fn accept(
         if Arc::strong_count(&handshakes) > 2 * base::NODES_MAX {
             continue;
         }
-        let (cluster, made, permit) = (Arc::clone(cluster), made.clone(), Arc::clone(&handshakes));
+        let (cluster, on_established, permit) =
+            (Arc::clone(cluster), on_established.clone(), Arc::clone(&handshakes));
         let body = move || {
             match admit(&*cluster, socket) {
-                Ok(new) => drop(made(new)),
+                Ok(established) => drop(on_established(established)),
                 Err(error) => tracing::debug!(%error, "lock manager: refused a connection"),
             }
             drop(permit);

@@ -15,9 +15,9 @@ use crate::error::{LockFailure, spawn_errno};
 const QUEUED_BROADCASTS_MAX: usize = 4096;
 /// How often to check whether this node has left a group.
 const GROUP_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Members agree on a new view faster than this, even with a slow disk.
+/// A longer suspension counts as a loss of quorum. Members agree on a new view faster than this, even with a slow disk.
 const SUSPENDED_MAX: Duration = Duration::from_secs(3);
-/// How long processes get to stop using lost locks, if nothing else shows when they have.
+/// How long a process is given to stop using its lost locks, if the lock manager cannot observe that it has stopped.
 const LOST_LOCK_GRACE: Duration = Duration::from_secs(2);
 /// The number of checks, about ten seconds' worth, after which lingering users are logged.
 const POLLS_BEFORE_WARNING: u32 = 100;
@@ -31,14 +31,15 @@ pub(crate) struct LockspaceEntry {
     was_active: bool,
     /// The failed incarnations that await fencing and may still hold locks.
     pub awaiting_fence: Vec<base::NodeIncarnation>,
-    /// Since when this node has been suspended.
-    suspended: Option<Mono>,
-    /// When the membership change that is still being recovered began.
+    /// When this node was suspended, or `None` while it is active.
+    suspended_since: Option<Mono>,
+    /// When the current recovery from a membership change began.
     recovering_since: Option<Mono>,
     /// The node is not suspended, or not for long enough to count as a loss of quorum.
     pub is_quorate: bool,
-    /// The callers that wait until the lockspace is usable, and those that wait until it is left.
+    /// The callers that wait until the lockspace is usable.
     pub join_waiters: Vec<SyncSender<()>>,
+    /// The callers that wait until this node has left the lockspace.
     pub leave_waiters: Vec<SyncSender<()>>,
 }
 
@@ -56,7 +57,7 @@ impl LockspaceEntry {
     }
 }
 
-/// A caller that waits for the loss of a lockspace. It expires when the caller stops waiting.
+/// A caller that waits for the loss of a lockspace. The entry expires when the caller stops waiting.
 pub(crate) struct LossWatcher {
     pub lockspace: String,
     pub waker: SyncSender<()>,
@@ -64,11 +65,12 @@ pub(crate) struct LossWatcher {
 }
 
 impl Driver {
-    /// Records since when this node has been suspended, or with `None` that it is active.
-    pub fn set_suspended(&mut self, name: &str, suspended: Option<Mono>) {
+    /// Records when this node was suspended. `None` means that it is active.
+    pub fn set_suspended(&mut self, name: &str, suspended_since: Option<Mono>) {
         if let Some(space) = self.spaces.get_mut(name) {
-            (space.suspended, space.is_quorate) = (suspended, suspended.is_none() || space.is_quorate);
-            space.was_active |= suspended.is_none();
+            (space.suspended_since, space.is_quorate) =
+                (suspended_since, suspended_since.is_none() || space.is_quorate);
+            space.was_active |= suspended_since.is_none();
             space.complete_joins();
         }
     }
@@ -123,7 +125,7 @@ impl Driver {
     /// is lost. It is unknown how long the other nodes will wait, so processes must stop using their locks.
     pub fn detect_quorum_loss(&mut self, now: Mono) {
         let is_expired = |space: &LockspaceEntry| {
-            space.is_quorate && space.suspended.is_some_and(|since| now.since(since) >= SUSPENDED_MAX)
+            space.is_quorate && space.suspended_since.is_some_and(|since| now.since(since) >= SUSPENDED_MAX)
         };
         let lost = self.spaces.iter_mut().filter(|(_, space)| is_expired(space));
         let lost: Vec<String> = lost
@@ -139,8 +141,8 @@ impl Driver {
         }
     }
 
-    /// Handles the loss of all of this node's locks in a lockspace. The other nodes are told once nothing here uses them any
-    /// more.
+    /// Handles the loss of all of this node's locks in a lockspace. The other nodes are notified once nothing on this node uses
+    /// those locks any more.
     pub fn handle_lockspace_lost(&mut self, name: &str) {
         self.notify_lock_loss(name);
         // The unsent frames belong to a membership that has ended.
@@ -186,11 +188,11 @@ impl Driver {
         if self.spaces.get(name).is_some_and(|space| space.is_joined) {
             self.handle_lockspace_lost(name);
         }
-        self.retire(name);
+        self.forget_lockspace(name);
     }
 
-    /// Like `remove_lockspace`, if this node has no locks in the lockspace.
-    pub fn retire(&mut self, name: &str) {
+    /// Like `remove_lockspace`, but for a lockspace in which this node has no locks.
+    pub fn forget_lockspace(&mut self, name: &str) {
         self.notify_lock_loss(name);
         self.drop_claims(name);
         self.sessions.notify_lockspace_lost(name);
@@ -239,7 +241,7 @@ impl Driver {
             }
             let _ = inbox.send(DriverInput::GroupEnded(group, "this node has left the cluster".into()));
         }))?;
-        let (joins, leaves) = (Vec::new(), Vec::new());
+        let (join_waiters, leave_waiters) = (Vec::new(), Vec::new());
         let member = Arc::clone(member);
         let space = LockspaceEntry {
             member,
@@ -247,11 +249,11 @@ impl Driver {
             is_joined: false,
             was_active: false,
             awaiting_fence: Vec::new(),
-            suspended: None,
+            suspended_since: None,
             recovering_since: None,
             is_quorate: true,
-            join_waiters: joins,
-            leave_waiters: leaves,
+            join_waiters,
+            leave_waiters,
         };
         self.spaces.insert(name.to_owned(), space);
         Ok(())

@@ -21,8 +21,9 @@ const INPUTS_MAX: usize = 8192;
 pub(crate) const DRIVER_REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout for joining a lockspace.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
-/// The maximum numbers of callers that block concurrently for a lock, and for the loss of a lock.
+/// The maximum number of callers that block concurrently while they wait for a lock.
 const BLOCKED_POLLS_MAX: usize = 32;
+/// The maximum number of callers that block concurrently while they wait for the loss of a lock.
 const BLOCKED_WATCHES_MAX: usize = 8;
 
 /// Runs `call` on the lock manager's thread, and waits for its result.
@@ -44,7 +45,7 @@ pub struct LockManager {
     /// Serializes joining and leaving lockspaces.
     membership_changes: Mutex<()>,
     pub(crate) poll_permits: BlockingPermits,
-    watches: BlockingPermits,
+    watch_permits: BlockingPermits,
 }
 
 /// A guard that delays the handover of lost locks until it is dropped. See [`LockManager::handover_guard`].
@@ -66,8 +67,8 @@ impl BlockingPermits {
     }
 
     pub fn try_acquire(&self) -> Option<BlockingPermit<'_>> {
-        let another = |taken: usize| (taken < self.max).then_some(taken + 1);
-        let permit = self.in_use.fetch_update(Ordering::AcqRel, Ordering::Acquire, another);
+        let increment = |taken: usize| (taken < self.max).then_some(taken + 1);
+        let permit = self.in_use.fetch_update(Ordering::AcqRel, Ordering::Acquire, increment);
         permit.ok().map(|_| BlockingPermit(&self.in_use))
     }
 }
@@ -87,15 +88,15 @@ impl LockManager {
         links::listen(&cluster, move |link| link_inbox.send(DriverInput::Connected(link)).is_ok())?;
         let driver = Driver::new(me, Arc::clone(&cluster), inbox.clone());
         task::detach("locks", move || driver.run(&inputs))?;
-        let (hears, watches) =
+        let (poll_permits, watch_permits) =
             (BlockingPermits::new(BLOCKED_POLLS_MAX), BlockingPermits::new(BLOCKED_WATCHES_MAX));
         Ok(LockManager {
             inbox,
             cluster,
             me,
             membership_changes: Mutex::default(),
-            poll_permits: hears,
-            watches,
+            poll_permits,
+            watch_permits,
         })
     }
 
@@ -112,7 +113,7 @@ impl LockManager {
     }
 
     pub(crate) fn join_with(&self, lockspace: &str, tail: u8) -> Result<(), LockManagerError> {
-        if self.start_join(lockspace, tail)? { Ok(()) } else { self.joined(lockspace) }
+        if self.start_join(lockspace, tail)? { Ok(()) } else { self.wait_until_joined(lockspace) }
     }
 
     /// Starts joining a lockspace if necessary. Returns whether it is already usable.
@@ -130,7 +131,7 @@ impl LockManager {
         Ok(false)
     }
 
-    fn joined(&self, lockspace: &str) -> Result<(), LockManagerError> {
+    fn wait_until_joined(&self, lockspace: &str) -> Result<(), LockManagerError> {
         let (name, (sender, receiver)) = (lockspace.to_owned(), sync_channel(1));
         self.with_driver(move |driver, _| match driver.spaces.get_mut(&name) {
             Some(space) if !space.is_ready() => space.join_waiters.push(sender),
@@ -156,20 +157,21 @@ impl LockManager {
             space.leave_waiters.push(sender);
             Ok::<_, LockFailure>(Arc::downgrade(&space.member))
         })??;
-        // Leave even if the others do not reply, which loses only value blocks.
+        // Leave even if the other members do not reply. Only value blocks are lost in that case.
         if receiver.recv_timeout(DRIVER_REPLY_TIMEOUT).is_err() {
             let name = lockspace.to_owned();
-            let left = self.with_driver(move |driver, _| {
+            let result = self.with_driver(move |driver, _| {
                 // The node may have lost the lockspace meanwhile, joined it again and granted new locks.
                 driver
                     .dlm
                     .lockspace(&name)
                     .map_or(Ok(()), |locks| check_unused(&name, locks))
-                    .map(|()| driver.retire(&name))
+                    .map(|()| driver.forget_lockspace(&name))
             });
-            left??;
+            result??;
         }
-        // Wait until the last reference to the membership is dropped. Only then has the node left the group, and can it rejoin.
+        // Wait until the last reference to the membership is dropped. Until then, the node is still in the group and cannot
+        // rejoin.
         let until = Instant::now() + DRIVER_REPLY_TIMEOUT;
         while member.strong_count() > 0 && Instant::now() < until {
             std::thread::sleep(Duration::from_millis(10));
@@ -200,7 +202,7 @@ impl LockManager {
         self.join(lockspace)?;
         let (pid, owned_request) = (*pid, lock_request.clone());
         let queue_flags = if *timeout_ms == 0 { Flags::NOQUEUE } else { Flags::NONE };
-        let token = self.with_driver(|driver, _| driver.number())?;
+        let token = self.with_driver(|driver, _| driver.next_number())?;
         let done =
             self.run_request((lockspace, name), Duration::from_millis(*timeout_ms), move |driver, now| {
                 if let Err(e) = driver.watch_process(pid) {
@@ -221,8 +223,8 @@ impl LockManager {
             // The request may still be granted, and the caller would never release it.
             let space = lockspace.clone();
             self.with_driver(move |driver, now| {
-                let is_lost = |process, request| (process, request) == (pid, token);
-                driver.dlm.lockspace(&space).map(|space| space.abandon(now, is_lost))
+                let is_this_request = |process, request| (process, request) == (pid, token);
+                driver.dlm.lockspace(&space).map(|space| space.abandon(now, is_this_request))
             })?;
         }
         to_granted_lock(name, &done?)
@@ -240,7 +242,7 @@ impl LockManager {
         let space = lockspace.to_owned();
         let flags = if timeout.is_zero() { Flags::NOQUEUE } else { Flags::NONE };
         let done = self.run_request((lockspace, name), timeout, move |driver, now| {
-            let token = driver.number();
+            let token = driver.next_number();
             let space = driver.dlm.lockspace(&space).ok_or(LockRefusal::NoMember)?;
             Ok((token, space.convert(now, LockId(lock), (mode, flags), token, None)?))
         })?;
@@ -267,8 +269,10 @@ impl LockManager {
             LockReply::Pending(lock) => lock,
         };
         // A NOQUEUE request completes as soon as its master receives it.
-        let left = until.saturating_duration_since(Instant::now());
-        if let Ok(done) = receiver.recv_timeout(if timeout.is_zero() { DRIVER_REPLY_TIMEOUT } else { left }) {
+        let remaining = until.saturating_duration_since(Instant::now());
+        if let Ok(done) =
+            receiver.recv_timeout(if timeout.is_zero() { DRIVER_REPLY_TIMEOUT } else { remaining })
+        {
             return Ok(done);
         }
         let space = lockspace.to_owned();
@@ -284,23 +288,23 @@ impl LockManager {
     /// Releases a lock.
     pub fn unlock(&self, held_lock: &HeldLockRef) -> Result<(), LockManagerError> {
         let (held_lock, (sender, receiver)) = (held_lock.clone(), sync_channel(1));
-        let waits = self.with_driver(move |driver, now| {
+        let is_pending = self.with_driver(move |driver, now| {
             let value = held_lock.value.as_ref().map(|value| {
                 let mut block = [0; ha_dlm::VALUE_BYTES];
                 block.iter_mut().zip(value).for_each(|(to, from)| *to = *from);
                 block
             });
             let flags = if value.is_some() { Flags::VALBLK } else { Flags::NONE };
-            let token = driver.number();
+            let token = driver.next_number();
             let space = driver.dlm.lockspace(&held_lock.lockspace).ok_or(LockRefusal::NoMember)?;
             let reply = space.unlock(now, LockId(held_lock.lock), flags, token, value.as_ref())?;
-            let waits = matches!(reply, LockReply::Pending(_));
-            if waits {
+            let is_pending = matches!(reply, LockReply::Pending(_));
+            if is_pending {
                 driver.waiting.insert(token, sender);
             }
-            Ok::<bool, LockRefusal>(waits)
+            Ok::<bool, LockRefusal>(is_pending)
         })??;
-        if waits {
+        if is_pending {
             // The lock is already released locally, however long the master takes to reply.
             let _ = receiver.recv_timeout(DRIVER_REPLY_TIMEOUT);
         }
@@ -325,9 +329,9 @@ impl LockManager {
     /// callers are waiting, returns the current state immediately.
     pub fn wait_for_loss(&self, held_lock: &HeldLockRef, limit: Duration) -> Result<bool, LockManagerError> {
         let (name, lock, (sender, receiver)) = (held_lock.lockspace.clone(), held_lock.lock, sync_channel(1));
-        let waits = Arc::new(());
-        let is_awaited = Arc::downgrade(&waits);
-        let permit = self.watches.try_acquire();
+        let alive_guard = Arc::new(());
+        let caller_alive = Arc::downgrade(&alive_guard);
+        let permit = self.watch_permits.try_acquire();
         let limit = if permit.is_some() { limit } else { Duration::ZERO };
         let is_held = self.with_driver(move |driver, _| {
             let is_quorate = driver.spaces.get(&name).is_some_and(|space| space.is_quorate);
@@ -335,16 +339,12 @@ impl LockManager {
             let is_held = is_quorate && space.is_some_and(|space| space.has(LockId(lock)));
             if is_held {
                 driver.watchers.retain(|watcher| watcher.caller_alive.strong_count() > 0);
-                driver.watchers.push(LossWatcher {
-                    lockspace: name,
-                    waker: sender,
-                    caller_alive: is_awaited,
-                });
+                driver.watchers.push(LossWatcher { lockspace: name, waker: sender, caller_alive });
             }
             is_held
         })?;
         let is_lost = !is_held || receiver.recv_timeout(limit).is_ok();
-        drop(waits);
+        drop(alive_guard);
         Ok(is_lost)
     }
 }
@@ -352,7 +352,7 @@ impl LockManager {
 fn check_unused(name: &str, locks: &ha_dlm::Lockspace) -> Result<(), LockFailure> {
     match locks.counts() {
         (_, 0, _) => Ok(()),
-        (_, own, _) => Err(LockFailure::LockspaceInUse(name.to_owned(), own)),
+        (_, local_locks, _) => Err(LockFailure::LockspaceInUse(name.to_owned(), local_locks)),
     }
 }
 

@@ -13,8 +13,9 @@ use crate::processes;
 const PROCESSES_MAX: usize = 1000;
 /// The maximum number of holders, and of waiters, listed for one resource, so that a reply fits in one message.
 const PARTIES_MAX: usize = 200;
-/// The maximum number of resources that a member explains, and of holders and waiters that it lists for each.
+/// The maximum number of resources in a member's reply to `Explain`.
 const CONTENDED_MAX: usize = 20;
+/// The maximum number of holders, and of waiters, listed for each resource in a reply to `Explain`.
 const CONTENDERS_MAX: usize = 10;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -115,8 +116,8 @@ impl Driver {
     }
 }
 
-fn describe_blocker(describe_blocker: &GrantBlocker) -> String {
-    match describe_blocker {
+fn describe_blocker(blocker: &GrantBlocker) -> String {
+    match blocker {
         GrantBlocker::Quorum => "quorum: this partition has no valid lease".to_owned(),
         GrantBlocker::LockReport(node) => format!("the lock report from node {node}"),
         GrantBlocker::Fencing(node) => format!(
@@ -138,26 +139,8 @@ fn to_resource_contention(report: &ha_dlm::ContentionReport, limit: usize) -> Re
 
 /// Converts a holder for a report. The process name is left empty.
 pub(crate) fn to_lock_party(holder: &Holder) -> LockParty {
-    let &Holder {
-        node: NodeId(node),
-        pid,
-        lock,
-        mode,
-        requested: wanted,
-        age,
-        is_awaiting_fence: is_lost,
-        is_orphan,
-    } = holder;
+    let &Holder { node: NodeId(node), pid, lock, mode, requested, age, is_awaiting_fence, is_orphan } =
+        holder;
     let (command, seconds) = (String::new(), age.as_secs_f64());
-    LockParty {
-        node,
-        pid,
-        command,
-        lock,
-        mode,
-        requested: wanted,
-        seconds,
-        is_awaiting_fence: is_lost,
-        is_orphan,
-    }
+    LockParty { node, pid, command, lock, mode, requested, seconds, is_awaiting_fence, is_orphan }
 }

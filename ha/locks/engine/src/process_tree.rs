@@ -42,12 +42,12 @@ impl ProcessTree {
     }
 
     /// Whether a process has the pipe open for writing. plinthd has only the read end.
-    fn inherited(&self, process: &Path) -> bool {
+    fn writes_to_pipe(&self, process: &Path) -> bool {
         let Ok(all) = std::fs::read_dir(process.join("fd")) else { return false };
         all.flatten().any(|fd| {
-            let writes =
+            let is_write_end =
                 |at: &Path| at.symlink_metadata().is_ok_and(|link| link.permissions().mode() & 0o200 != 0);
-            std::fs::read_link(fd.path()).is_ok_and(|to| to == self.pipe) && writes(&fd.path())
+            std::fs::read_link(fd.path()).is_ok_and(|to| to == self.pipe) && is_write_end(&fd.path())
         })
     }
 
@@ -57,7 +57,7 @@ impl ProcessTree {
         let Ok(processes) = std::fs::read_dir("/proc") else { return Vec::new() };
         let processes = processes.flatten().filter_map(|entry| {
             let pid: u32 = entry.file_name().to_str()?.parse().ok()?;
-            Some((pid, (parent(&entry.path())?, self.inherited(&entry.path()))))
+            Some((pid, (parent(&entry.path())?, self.writes_to_pipe(&entry.path()))))
         });
         let all: BTreeMap<u32, (u32, bool)> = processes.collect();
         let belongs = |pid: &u32| {
@@ -107,8 +107,8 @@ impl ProcessTree {
     }
 }
 
-/// Serializes the tests that start processes. Until a child executes its program, it holds the pipes of all other tests, and
-/// would be killed for that.
+/// Serializes the tests that start processes. Until a child executes its program, it holds the pipes of all other tests, so
+/// another test could kill it as part of its own tree.
 #[cfg(test)]
 pub(crate) fn serialize_spawning_tests() -> std::sync::MutexGuard<'static, ()> {
     static STARTS: std::sync::Mutex<()> = std::sync::Mutex::new(());
@@ -123,13 +123,13 @@ mod tests {
 
     #[test]
     fn process_tree_includes_pipe_writers_but_not_readers() {
-        let _alone = serialize_spawning_tests();
-        let (reads, writes) = std::io::pipe().unwrap();
-        let tree = ProcessTree::of(&writes, None).unwrap();
-        let mut writer = Command::new("sleep").arg("60").stdout(writes).spawn().unwrap();
-        let mut reader = Command::new("sleep").arg("60").stdin(reads).spawn().unwrap();
-        let inherited = |pid: u32| tree.inherited(Path::new(&format!("/proc/{pid}")));
-        assert_eq!([inherited(writer.id()), inherited(reader.id())], [true, false]);
+        let _serialized = serialize_spawning_tests();
+        let (read_end, write_end) = std::io::pipe().unwrap();
+        let tree = ProcessTree::of(&write_end, None).unwrap();
+        let mut writer = Command::new("sleep").arg("60").stdout(write_end).spawn().unwrap();
+        let mut reader = Command::new("sleep").arg("60").stdin(read_end).spawn().unwrap();
+        let writes_to_pipe = |pid: u32| tree.writes_to_pipe(Path::new(&format!("/proc/{pid}")));
+        assert_eq!([writes_to_pipe(writer.id()), writes_to_pipe(reader.id())], [true, false]);
         assert!(tree.members().contains(&writer.id()));
         for child in [&mut writer, &mut reader] {
             child.kill().unwrap();

@@ -17,28 +17,28 @@ const PIPE_POLL_TIMEOUT: Timespec = Timespec { tv_sec: 0, tv_nsec: 250_000_000 }
 /// the program that it runs.
 pub(crate) fn command(pid: u32) -> String {
     let read = |file: &str| std::fs::read(format!("/proc/{pid}/{file}")).unwrap_or_default();
-    let (own, line) = (read("comm"), read("cmdline"));
-    let arguments: Vec<&[u8]> = line.split(|byte| *byte == 0).collect();
+    let (comm, cmdline) = (read("comm"), read("cmdline"));
+    let arguments: Vec<&[u8]> = cmdline.split(|byte| *byte == 0).collect();
     let after = |at: Option<usize>| arguments.get(at? + 1).filter(|argument| !argument.is_empty());
-    let program = match own.trim_ascii_end() {
+    let program = match comm.trim_ascii_end() {
         b"plinth" if arguments.contains(&&b"lock"[..]) => {
             after(arguments.iter().position(|argument| *argument == b"--"))
         }
         b"plinth" => after(Some(0)),
         _ => None,
     };
-    let name = program.and_then(|path| path.rsplit(|byte| *byte == b'/').next()).unwrap_or(&own);
+    let name = program.and_then(|path| path.rsplit(|byte| *byte == b'/').next()).unwrap_or(&comm);
     String::from_utf8_lossy(name).trim_end().chars().map(|c| if c.is_control() { '?' } else { c }).collect()
 }
 
 /// Opens the read end of a pipe that a process has open.
 pub(crate) fn pipe(pid: u32, number: i32) -> Result<OwnedFd, LockFailure> {
-    let at = format!("/proc/{pid}/fd/{number}");
-    let pipe = open(&at, OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty())
-        .map_err(|e| LockFailure::OpenPipe(at.clone(), e))?;
-    let mode = fstat(&pipe).map_err(|e| LockFailure::OpenPipe(at.clone(), e))?.st_mode;
+    let path = format!("/proc/{pid}/fd/{number}");
+    let pipe = open(&path, OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty())
+        .map_err(|e| LockFailure::OpenPipe(path.clone(), e))?;
+    let mode = fstat(&pipe).map_err(|e| LockFailure::OpenPipe(path.clone(), e))?.st_mode;
     let is_pipe = FileType::from_raw_mode(mode) == FileType::Fifo;
-    if is_pipe { Ok(pipe) } else { Err(LockFailure::NotAPipe(at)) }
+    if is_pipe { Ok(pipe) } else { Err(LockFailure::NotAPipe(path)) }
 }
 
 fn wait(fd: impl AsFd, events: PollFlags) {
@@ -50,16 +50,16 @@ fn wait(fd: impl AsFd, events: PollFlags) {
 /// its command if the lock is lost. After `plinth lock` has exited, this thread does that instead, for all processes that have
 /// the second pipe.
 pub(crate) fn watch_pipes(
-    [own, inherited]: [OwnedFd; 2],
+    [supervisor, inherited]: [OwnedFd; 2],
     is_lost: Arc<AtomicBool>,
     on_exit: impl FnOnce() + Send + 'static,
 ) -> std::io::Result<()> {
     let body = move || {
-        wait(&own, PollFlags::empty());
-        while !has_ended(&inherited) {
+        wait(&supervisor, PollFlags::empty());
+        while !has_no_writer(&inherited) {
             if is_lost.load(Ordering::Acquire) {
-                let left = ProcessTree::of(&inherited, None).map(|tree| tree.terminate());
-                tracing::warn!(survivors = ?left, "terminated a command that lost its lock");
+                let survivors = ProcessTree::of(&inherited, None).map(|tree| tree.terminate());
+                tracing::warn!(?survivors, "terminated a command that lost its lock");
             }
         }
         drop(is_lost);
@@ -69,7 +69,7 @@ pub(crate) fn watch_pipes(
 }
 
 /// Whether a pipe has no writer left. Waits briefly for that.
-fn has_ended(pipe: &OwnedFd) -> bool {
+fn has_no_writer(pipe: &OwnedFd) -> bool {
     poll(&mut [PollFd::new(pipe, PollFlags::empty())], Some(&PIPE_POLL_TIMEOUT)).is_ok_and(|ready| ready > 0)
 }
 
@@ -96,7 +96,7 @@ mod tests {
 
     #[test]
     fn process_exit_is_reported() {
-        let _alone = crate::process_tree::serialize_spawning_tests();
+        let _serialized = crate::process_tree::serialize_spawning_tests();
         let (piped, mut echo) = (std::process::Stdio::piped, [0]);
         let mut child = std::process::Command::new("cat").stdin(piped()).stdout(piped()).spawn().unwrap();
         // The child gets its name only when it executes its program, shortly after it is spawned.
@@ -118,15 +118,15 @@ mod tests {
 
     #[test]
     fn pipe_watch_ends_when_last_holder_exits() {
-        let _alone = crate::process_tree::serialize_spawning_tests();
-        let (own, others) = (std::io::pipe().unwrap(), std::io::pipe().unwrap());
+        let _serialized = crate::process_tree::serialize_spawning_tests();
+        let (supervisor, inherited) = (std::io::pipe().unwrap(), std::io::pipe().unwrap());
         let open = |end: &std::io::PipeReader| pipe(std::process::id(), end.as_raw_fd());
         let (sender, receiver) = channel();
-        let both = [open(&own.0).unwrap(), open(&others.0).unwrap()];
+        let both = [open(&supervisor.0).unwrap(), open(&inherited.0).unwrap()];
         let is_lost = Arc::new(AtomicBool::new(false));
         watch_pipes(both, Arc::clone(&is_lost), move || sender.send(()).unwrap()).unwrap();
-        let mut child = std::process::Command::new("sleep").arg("60").stdout(others.1).spawn().unwrap();
-        drop(own);
+        let mut child = std::process::Command::new("sleep").arg("60").stdout(inherited.1).spawn().unwrap();
+        drop(supervisor);
         assert!(receiver.try_recv().is_err() && child.try_wait().unwrap().is_none());
         // With `plinth lock` gone, the watcher must terminate the process.
         is_lost.store(true, Ordering::Release);

@@ -64,12 +64,12 @@ impl LockManager {
 
         self.with_driver(move |driver, now| {
             let space = driver.dlm.lockspace(&name)?;
-            let one = |(name, holder): (ha_dlm::ResourceName, ha_dlm::Holder)| DumpedLock {
+            let to_dumped_lock = |(name, holder): (ha_dlm::ResourceName, ha_dlm::Holder)| DumpedLock {
                 master: space.master(name.as_bytes()).0,
                 name: name.to_string(),
                 party: to_lock_party(&holder),
             };
-            Some(space.dump(now).map(one).collect())
+            Some(space.dump(now).map(to_dumped_lock).collect())
         })?
         .ok_or_else(|| LockFailure::NotJoined(lockspace.to_owned()).into())
     }
@@ -85,10 +85,10 @@ impl LockManager {
         let found = self
             .with_driver(move |driver, now| driver.resource_contention(now, &space, &resource))?
             .ok_or_else(missing)?;
-        self.complete((self.me().0, found), lockspace, name)
+        self.complete_from_master((self.me().0, found), lockspace, name)
     }
 
-    /// Like `explain_contention`, for a lockspace that possibly only other `nodes` have joined.
+    /// Like `explain_contention`, but this node need not have joined the lockspace if one of `nodes` has.
     pub fn explain_contention_among(
         &self,
         nodes: &[NodeId],
@@ -105,14 +105,14 @@ impl LockManager {
             if let Some(PeerReply::Contention(Some(found))) =
                 self.query_peers(vec![(member, query)])?.pop().flatten()
             {
-                return self.complete((member, found), lockspace, name);
+                return self.complete_from_master((member, found), lockspace, name);
             }
         }
         Err(LockFailure::NoReachableMember(lockspace.to_owned()).into())
     }
 
     /// Completes one node's report on a resource with what only the master knows, and with the process names from each node.
-    fn complete(
+    fn complete_from_master(
         &self,
         (reporter, mut found): (u32, ResourceContention),
         lockspace: &str,
@@ -162,11 +162,12 @@ impl LockManager {
             merged.deadlocks.sort_by_key(|line| std::cmp::Reverse(line.unix));
             all.push(merged);
         }
-        let silent: BTreeSet<u32> = all.iter().flat_map(|merged| &merged.unresponsive).copied().collect();
+        let unresponsive: BTreeSet<u32> =
+            all.iter().flat_map(|merged| &merged.unresponsive).copied().collect();
         let resources = all.iter_mut().flat_map(|merged| &mut merged.contended);
         let parties = resources
             .flat_map(|(_, contention)| contention.holders.iter_mut().chain(&mut contention.waiters));
-        self.resolve_process_names(parties.filter(|party| !silent.contains(&party.node)).collect())?;
+        self.resolve_process_names(parties.filter(|party| !unresponsive.contains(&party.node)).collect())?;
         Ok(all)
     }
 
@@ -192,12 +193,15 @@ impl LockManager {
         Ok(())
     }
 
-    /// Queries nodes concurrently, which may include this one. A node that does not reply yields `None`.
-    fn query_peers(&self, all: Vec<(u32, PeerQuery)>) -> Result<Vec<Option<PeerReply>>, LockManagerError> {
+    /// Queries nodes concurrently. This node may be one of them. A node that does not reply yields `None`.
+    fn query_peers(
+        &self,
+        queries: Vec<(u32, PeerQuery)>,
+    ) -> Result<Vec<Option<PeerReply>>, LockManagerError> {
         let pending: Vec<(u64, Receiver<Vec<u8>>)> = self.with_driver(move |driver, now| {
-            let one =
+            let send_query =
                 |(node, query): (u32, PeerQuery)| {
-                    let (number, (sender, receiver)) = (driver.number(), sync_channel(1));
+                    let (number, (sender, receiver)) = (driver.next_number(), sync_channel(1));
                     if NodeId(node) == driver.me {
                         drop(sender.try_send(
                             serde_json::to_vec(&driver.handle_query(now, query)).unwrap_or_default(),
@@ -211,7 +215,7 @@ impl LockManager {
                     }
                     (number, receiver)
                 };
-            all.into_iter().map(one).collect()
+            queries.into_iter().map(send_query).collect()
         })?;
         let until = Instant::now() + PEER_REPLY_TIMEOUT;
         let receive = |(_, receiver): &(u64, Receiver<Vec<u8>>)| {

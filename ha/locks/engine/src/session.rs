@@ -65,8 +65,8 @@ pub enum LockSessionEvent {
     AwaitingFence(Vec<NodeId>),
     /// A node has left or was fenced. Delivered before any of its locks is granted.
     Fenced(NodeId),
-    /// A broadcast from a session of that node. Delivered before any grant of a lock that the sender released after it received
-    /// the broadcast itself.
+    /// A broadcast from a session of that node. If the sender receives its own broadcast and then releases a lock, the broadcast
+    /// is delivered before the next grant of that lock.
     Broadcast(NodeId, Vec<u8>),
     /// The session has lost all of its locks, and gets no more. Other nodes can get them once the session is dropped.
     Lost,
@@ -92,7 +92,7 @@ struct OpenSession {
     callback: Callback,
     pending_events: Vec<LockSessionEvent>,
     /// The requests that the callback has made.
-    next: Vec<LockSessionRequest>,
+    callback_requests: Vec<LockSessionRequest>,
     /// The callers that wait for the result of `try_lock`, by token.
     try_lock_waiters: HashMap<u64, SyncSender<Result<Completion, LockRefusal>>>,
 }
@@ -100,16 +100,16 @@ struct OpenSession {
 #[derive(Default)]
 pub(crate) struct Sessions {
     all: BTreeMap<u16, OpenSession>,
-    last: u16,
+    last_number: u16,
 }
 
 impl OpenSession {
-    fn complete_request(&mut self, token: u64, end: Result<Completion, LockRefusal>) {
-        let end = end.map(|done| Completion { token, ..done });
-        let is_tried = !self.try_lock_waiters.is_empty()
-            && self.try_lock_waiters.remove(&token).is_some_and(|sender| sender.try_send(end).is_ok());
-        if !is_tried {
-            self.pending_events.push(end.map_or_else(
+    fn complete_request(&mut self, token: u64, result: Result<Completion, LockRefusal>) {
+        let result = result.map(|done| Completion { token, ..done });
+        let is_delivered = !self.try_lock_waiters.is_empty()
+            && self.try_lock_waiters.remove(&token).is_some_and(|sender| sender.try_send(result).is_ok());
+        if !is_delivered {
+            self.pending_events.push(result.map_or_else(
                 |refusal| LockSessionEvent::Refused { token, reason: refusal },
                 LockSessionEvent::Done,
             ));
@@ -142,14 +142,14 @@ impl Sessions {
     /// Passes the accumulated events to each session's callback.
     pub fn run_session_callbacks(&mut self) {
         for open in self.all.values_mut().filter(|open| !open.pending_events.is_empty()) {
-            (open.callback)(&open.pending_events, &mut open.next);
+            (open.callback)(&open.pending_events, &mut open.callback_requests);
             open.pending_events.clear();
         }
     }
 
     /// Whether any callback has made a request.
     pub fn has_callback_requests(&self) -> bool {
-        self.all.values().any(|open| !open.next.is_empty())
+        self.all.values().any(|open| !open.callback_requests.is_empty())
     }
 
     /// Tells the sessions of a lockspace that it is lost. Returns references that stay alive for as long as those sessions exist.
@@ -171,10 +171,10 @@ impl Sessions {
         }
         // Avoid reusing the number of a session that has just ended, because replies to it may still be in flight.
         loop {
-            self.last = self.last.wrapping_add(1);
-            if self.last != 0 && !self.all.contains_key(&self.last) {
-                self.all.insert(self.last, open);
-                return Ok(self.last);
+            self.last_number = self.last_number.wrapping_add(1);
+            if self.last_number != 0 && !self.all.contains_key(&self.last_number) {
+                self.all.insert(self.last_number, open);
+                return Ok(self.last_number);
             }
         }
     }
@@ -279,10 +279,10 @@ impl Driver {
                 .for_each(|token| open.complete_request(token, Err(LockRefusal::NoMember)));
             return;
         };
-        let (name, pid, mut others) = (open.lockspace.clone(), std::process::id(), Vec::new());
+        let (name, pid, mut unrouted) = (open.lockspace.clone(), std::process::id(), Vec::new());
         let mut take_events = |space: &mut Lockspace, sessions: &mut Sessions| {
             while let Some(event) = space.poll_event() {
-                others.extend(sessions.route_event(event));
+                unrouted.extend(sessions.route_event(event));
             }
         };
         for request in requests {
@@ -306,20 +306,20 @@ impl Driver {
             }
             take_events(space, &mut self.sessions);
         }
-        others.into_iter().for_each(|event| self.event(&name, event));
+        unrouted.into_iter().for_each(|event| self.handle_lock_event(&name, event));
     }
 
     /// Submits the requests that callbacks have made.
     pub fn submit_callback_requests(&mut self, now: Mono) {
-        let pending = self.sessions.all.iter_mut().filter(|(_, open)| !open.next.is_empty());
+        let pending = self.sessions.all.iter_mut().filter(|(_, open)| !open.callback_requests.is_empty());
         let pending: Vec<_> =
-            pending.map(|(number, open)| (*number, std::mem::take(&mut open.next))).collect();
+            pending.map(|(number, open)| (*number, std::mem::take(&mut open.callback_requests))).collect();
         pending
             .into_iter()
             .for_each(|(number, requests)| self.submit_session_requests(now, number, &requests));
     }
 
-    fn close(&mut self, now: Mono, number: u16) {
+    fn close_session(&mut self, now: Mono, number: u16) {
         let Some(open) = self.sessions.all.remove(&number) else { return };
         if let Some(space) = self.dlm.lockspace(&open.lockspace) {
             space.abandon(now, |_, token| token >> TOKEN_BITS == u64::from(number));
@@ -346,7 +346,7 @@ impl LockManager {
             dependent_guard: Arc::downgrade(&guard),
             callback: Box::new(callback),
             pending_events: Vec::new(),
-            next: Vec::new(),
+            callback_requests: Vec::new(),
             try_lock_waiters: HashMap::new(),
         };
         let (number, member) = self.with_driver(move |driver, _| {
@@ -372,8 +372,8 @@ impl Session {
         self.inbox.send(begin).map_err(|_| LockFailure::NoReply.into())
     }
 
-    /// Broadcasts a message to the sessions of all members, including this one, in one total order. A caller with more to send
-    /// should wait until it has received its last message.
+    /// Broadcasts a message to the sessions of all members, including this one, in one total order. Before it sends another
+    /// message, a caller should wait until it has received its previous one.
     pub fn broadcast(&self, bytes: Vec<u8>) -> Result<(), LockManagerError> {
         let number = self.number;
         let broadcast =
@@ -399,7 +399,7 @@ impl Session {
             driver.submit_session_requests(now, number, &[request]);
         };
         self.inbox.send(DriverInput::Call(Box::new(begin))).map_err(|_| LockFailure::NoReply)?;
-        let end = receiver.recv_timeout(DRIVER_REPLY_TIMEOUT).or_else(|_| {
+        let result = receiver.recv_timeout(DRIVER_REPLY_TIMEOUT).or_else(|_| {
             run_on_driver(&self.inbox, move |driver, _| {
                 driver
                     .sessions
@@ -412,9 +412,9 @@ impl Session {
                 .try_recv()
                 .map_err(|_| LockManagerError::from(LockFailure::MasterTimeout(name.to_string())))
         })??;
-        match end.status {
+        match result.status {
             LockStatus::WouldBlock => Ok(None),
-            _ => crate::manager::to_granted_lock(&name.to_string(), &end).map(|_| Some(end)),
+            _ => crate::manager::to_granted_lock(&name.to_string(), &result).map(|_| Some(result)),
         }
     }
 
@@ -428,6 +428,8 @@ impl Drop for Session {
     fn drop(&mut self) {
         let number = self.number;
         // If the thread has gone, there are no locks to release.
-        let _ = self.inbox.send(DriverInput::Call(Box::new(move |driver, now| driver.close(now, number))));
+        let _ = self
+            .inbox
+            .send(DriverInput::Call(Box::new(move |driver, now| driver.close_session(now, number))));
     }
 }

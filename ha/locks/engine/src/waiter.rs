@@ -31,15 +31,15 @@ pub enum PollResult {
     Granted(GrantedLock),
     /// Others hold the lock.
     Pending,
-    /// This node is still joining the lockspace, for this reason.
+    /// This node is still joining the lockspace, for the given reason.
     Joining(String),
-    /// Nothing is being granted at present, for this reason.
+    /// Nothing is being granted at present, for the given reason.
     Suspended(String),
 }
 
 impl Waiter {
-    /// Sends or polls the request to the daemon of `root`, and pauses briefly if there is no result yet. On each call, `request`
-    /// gives the remaining time to wait for other holders.
+    /// Sends the request to the daemon of `root`, or polls it if it is already pending. Pauses briefly if there is no result yet.
+    /// On each call, `request` gives the remaining time to wait for other holders.
     ///
     /// # Errors
     /// If the lock cannot be granted, or the daemon does not reply.
@@ -58,7 +58,7 @@ impl Waiter {
             Ok(PolledLockState::Granted(held)) => return Ok(PollResult::Granted(held)),
             Ok(PolledLockState::Pending(ticket)) => {
                 self.ticket = Some(ticket);
-                // Pause unless the daemon has already blocked, which it does not do if many callers are waiting.
+                // If many callers are waiting, the daemon replies without blocking. Pause here in that case.
                 std::thread::sleep(Duration::from_millis(POLL_INTERVAL_MS).saturating_sub(sent_at.elapsed()));
                 return Ok(PollResult::Pending);
             }

@@ -54,7 +54,8 @@ fn shared_lock_converts_to_exclusive_without_release() {
     );
 }
 
-/// A session that converts a lock to NL, and writes a value, if the lock blocks a request and has the token `YIELDING_TOKEN`.
+/// A session and its events. When a lock with the token `YIELDING_TOKEN` blocks a request, the session converts it to NL and
+/// writes a value.
 struct User(Session, Receiver<LockSessionEvent>);
 
 const YIELDING_TOKEN: u64 = TOKEN_MAX;
@@ -190,9 +191,9 @@ fn non_member_queries_lockspace_without_joining() {
 #[test]
 fn all_nodes_report_locks_blocked_by_failed_node() {
     let nodes = Nodes::start(3).unwrap();
-    let [lost, waiter, _] = [3, 2, 1].map(|node| User::new(nodes.node(node)));
-    lost.request_exclusive(1, 1);
-    lost.done();
+    let [failed, waiter, _] = [3, 2, 1].map(|node| User::new(nodes.node(node)));
+    failed.request_exclusive(1, 1);
+    failed.done();
     waiter.request_exclusive(1, 2);
     let explained = || nodes.node(1).explain(&[]).unwrap().remove(0);
     let (resource, contention) = wait_for_value("a contended resource", || explained().contended.pop());
@@ -200,13 +201,13 @@ fn all_nodes_report_locks_blocked_by_failed_node() {
     assert!(!contention.holders[0].command.is_empty() && contention.holders[0].pid == std::process::id());
     nodes.lose(3);
     wait_for_value("the wait for fencing", || {
-        explained().recovery_blockers.into_iter().find(|what| what.starts_with("the fencing of node 3"))
+        explained().recovery_blockers.into_iter().find(|blocker| blocker.starts_with("the fencing of node 3"))
     });
     nodes.evict(3);
-    wait_for_value("the loss of the lock", || (lost.next() == LockSessionEvent::Lost).then_some(()));
-    assert_eq!(lost.0.try_lock(name(9), Mode::Nl, Flags::NONE, 1), Err(LockRefusal::NoMember.into()));
+    wait_for_value("the loss of the lock", || (failed.next() == LockSessionEvent::Lost).then_some(()));
+    assert_eq!(failed.0.try_lock(name(9), Mode::Nl, Flags::NONE, 1), Err(LockRefusal::NoMember.into()));
     assert!(!nodes.has_released(3), "the session may still use its locks");
-    drop(lost);
+    drop(failed);
     wait_for_value("the release by node 3", || nodes.has_released(3).then_some(()));
     assert!(waiter.1.try_iter().all(|event| matches!(event, LockSessionEvent::Pending { .. })));
     nodes.fence(3);

@@ -37,7 +37,8 @@ pub struct Accelerator {
     attached_interfaces: ProgramAttachments,
     next_hop_tracker: NextHopTracker,
     sweep: SweepProgress,
-    /// Server rows whose connections have yet to be ended. `None` means that the next `end` is the first of a series.
+    /// Server rows whose connections have yet to be ended. `None` means that the next call of `expire_connections` is the first
+    /// of a series, and runs immediately.
     ///
     /// A table walk takes time proportional to the table's size, and a failed host may be a real server of every service. All
     /// later calls in a series therefore share one walk, which runs before the table is next read.
@@ -59,7 +60,7 @@ fn to_plane_error(e: io::Error) -> PlaneError {
 /// Returns the table left by an earlier daemon, if it is compatible.
 fn adopt_existing_maps(hooks: &Hooks, capacity: u32) -> io::Result<Option<(Maps, ServiceIndex)>> {
     let Some(program) = attachments::leftover_programs(hooks)?.into_iter().next() else { return Ok(None) };
-    match Maps::of_program(&program, capacity).and_then(|maps| Ok((ServiceIndex::find(&maps)?, maps))) {
+    match Maps::of_program(&program, capacity).and_then(|maps| Ok((ServiceIndex::load(&maps)?, maps))) {
         Ok((services, maps)) => {
             let (count, entries) = (services.all.len(), maps.global_state.load(0, GLOBAL_STATE.entries()));
             tracing::info!(
@@ -79,8 +80,8 @@ fn adopt_existing_maps(hooks: &Hooks, capacity: u32) -> io::Result<Option<(Maps,
     }
 }
 
-/// Computes the state transition table for [`crate::layout::GlobalState::steps`].
-fn steps() -> [u64; 96] {
+/// Computes the state transition table for [`crate::layout::GlobalState::transitions`].
+fn transitions() -> [u64; 96] {
     std::array::from_fn(|event| {
         let direction = if event < 64 { Direction::Inbound } else { Direction::Outbound };
         let next = |state| lvs_table::next_state(state, direction, event >= 32, TcpFlags(event as u8 % 32));
@@ -93,8 +94,8 @@ fn set_clock(maps: &Maps) {
     let [boot, awake] = [ClockId::Boottime, ClockId::Monotonic].map(clock_gettime);
     let slept_ms =
         ((boot.tv_sec - awake.tv_sec) * 1_000_000_000 + (boot.tv_nsec - awake.tv_nsec)) / 1_000_000;
-    maps.global_state.store(0, GLOBAL_STATE.divisor(), 1_000_000);
-    maps.global_state.store(0, GLOBAL_STATE.ahead(), slept_ms.max(0) as u64);
+    maps.global_state.store(0, GLOBAL_STATE.clock_divisor(), 1_000_000);
+    maps.global_state.store(0, GLOBAL_STATE.clock_offset_ms(), slept_ms.max(0) as u64);
 }
 
 fn set_timeouts(maps: &Maps, timeouts: Timeouts) {
@@ -112,28 +113,28 @@ impl Accelerator {
     ///
     /// The first [`Plane::maintain`] attaches the programs, so that no packet sees a partially loaded table. Until then, the earlier
     /// daemon's programs keep running.
-    pub fn open(settings: &AcceleratorOptions) -> io::Result<Accelerator> {
-        let (hooks, capacity) = (Hooks::open()?, settings.capacity.min(CONNECTIONS_MAX));
+    pub fn open(options: &AcceleratorOptions) -> io::Result<Accelerator> {
+        let (hooks, capacity) = (Hooks::open()?, options.capacity.min(CONNECTIONS_MAX));
         let (maps, services) = if let Some(found) = adopt_existing_maps(&hooks, capacity)? {
             found
         } else {
             let maps = Maps::new(capacity)?;
             set_timeouts(&maps, Timeouts::default());
-            let services = ServiceIndex::find(&maps)?;
+            let services = ServiceIndex::load(&maps)?;
             (maps, services)
         };
         maps.finish_reclaim()?;
-        maps.global_state.write_field(0, GLOBAL_STATE.steps(), &steps());
+        maps.global_state.write_field(0, GLOBAL_STATE.transitions(), &transitions());
         set_clock(&maps);
-        let (control, attachments, next_hops) = (
+        let (control_prog, attachments, next_hops) = (
             ControlProgram::new(&maps)?,
-            ProgramAttachments::new(hooks, settings, &maps)?,
+            ProgramAttachments::new(hooks, options, &maps)?,
             NextHopTracker::open(&maps)?,
         );
         let sweep = SweepProgress::default();
-        let mut new = Accelerator {
+        let mut accelerator = Accelerator {
             maps,
-            control_prog: control,
+            control_prog,
             services,
             attached_interfaces: attachments,
             next_hop_tracker: next_hops,
@@ -142,13 +143,17 @@ impl Accelerator {
             problem: None,
             is_closed: false,
         };
-        new.set_change_tracking(false);
-        new.refresh_links(false)?;
-        for slot in new.services.all.values().flat_map(|indexed| &indexed.list) {
-            new.next_hop_tracker.track(&new.maps, *slot, new.services.servers[*slot].1.ip());
+        accelerator.set_change_tracking(false);
+        accelerator.refresh_links(false)?;
+        for slot in accelerator.services.all.values().flat_map(|indexed| &indexed.list) {
+            accelerator.next_hop_tracker.track(
+                &accelerator.maps,
+                *slot,
+                accelerator.services.servers[*slot].1.ip(),
+            );
         }
-        new.next_hop_tracker.refresh(&new.maps, &new.services)?;
-        Ok(new)
+        accelerator.next_hop_tracker.refresh(&accelerator.maps, &accelerator.services)?;
+        Ok(accelerator)
     }
 
     /// Test-runs the program for `hook` on `frame`, `repeat` times, at time `now`. The frame appears to arrive on `lo`, whose MAC
@@ -166,35 +171,35 @@ impl Accelerator {
     ) -> io::Result<TestRunResult> {
         self.apply_pending_expiries()?;
         let program = self.attached_interfaces.program(&self.maps, hook)?;
-        self.maps.global_state.store(0, GLOBAL_STATE.divisor(), u64::MAX);
-        self.maps.global_state.store(0, GLOBAL_STATE.ahead(), millis(now));
+        self.maps.global_state.store(0, GLOBAL_STATE.clock_divisor(), u64::MAX);
+        self.maps.global_state.store(0, GLOBAL_STATE.clock_offset_ms(), millis(now));
         let run = program.run(frame, out, repeat);
         set_clock(&self.maps);
         run
     }
 
-    fn refresh_links(&mut self, attaches: bool) -> io::Result<()> {
+    fn refresh_links(&mut self, should_attach: bool) -> io::Result<()> {
         let links =
-            self.attached_interfaces.reconcile(&self.next_hop_tracker.kernel, &self.maps, attaches)?;
+            self.attached_interfaces.reconcile(&self.next_hop_tracker.kernel, &self.maps, should_attach)?;
         self.next_hop_tracker.refresh_links(&self.maps, links)
     }
 
-    fn set_change_tracking(&mut self, wanted: bool) {
-        self.maps.global_state.store(0, GLOBAL_STATE.is_change_tracking_on(), wanted.into());
-        if !wanted {
-            self.maps.take_pending_events();
+    fn set_change_tracking(&mut self, is_enabled: bool) {
+        self.maps.global_state.store(0, GLOBAL_STATE.is_change_tracking_on(), is_enabled.into());
+        if !is_enabled {
+            self.maps.drain_change_ring();
             self.maps.global_state.store(0, GLOBAL_STATE.has_overflowed(), 0);
         }
     }
 
-    fn at(&self, now: Mono) -> ConnectionAccess<'_> {
+    fn access_at(&self, now: Mono) -> ConnectionAccess<'_> {
         ConnectionAccess { maps: &self.maps, control_prog: &self.control_prog, now_ms: millis(now) }
     }
 
     /// Ends the connections of the servers queued in `pending_expiries`.
     fn apply_pending_expiries(&mut self) -> io::Result<()> {
         if let Some(rows) = &self.pending_expiries {
-            self.at(reactor::clock::now()).expire_connections(&self.services, rows)?;
+            self.access_at(reactor::clock::now()).expire_connections(&self.services, rows)?;
         }
         self.pending_expiries = None;
         Ok(())
@@ -232,14 +237,14 @@ impl Plane for Accelerator {
         if slot.zip(self.pending_expiries.as_ref()).is_some_and(|(slot, rows)| rows.contains_key(slot)) {
             self.apply_pending_expiries().map_err(to_plane_error)?;
         }
-        let follow = |slot| {
+        let prepare_row = |slot| {
             // The row may have been reused from a removed server that had no connections.
             if let Some(rows) = &mut self.pending_expiries {
                 rows.remove(&slot);
             }
             self.next_hop_tracker.track(&self.maps, slot, server.address.ip());
         };
-        self.services.set_server(&self.maps, service, server, follow).map_err(to_plane_error)
+        self.services.set_server(&self.maps, service, server, prepare_row).map_err(to_plane_error)
     }
 
     fn remove_server(&mut self, service: &ServiceKey, server: SocketAddr) -> Result<(), PlaneError> {
@@ -267,7 +272,7 @@ impl Plane for Accelerator {
             return Ok(());
         }
         self.pending_expiries = Some(BTreeMap::new());
-        self.at(reactor::clock::now())
+        self.access_at(reactor::clock::now())
             .expire_connections(&self.services, &[(slot, scope)].into())
             .map_err(to_plane_error)
     }
@@ -292,7 +297,7 @@ impl Plane for Accelerator {
 
     fn walk(&mut self, from: u64, now: Mono, found: &mut Vec<Connection>) -> Result<Option<u64>, PlaneError> {
         self.apply_pending_expiries().map_err(to_plane_error)?;
-        self.at(now).walk(&self.services, from, found).map_err(to_plane_error)
+        self.access_at(now).walk(&self.services, from, found).map_err(to_plane_error)
     }
 
     fn predict(
@@ -302,7 +307,7 @@ impl Plane for Accelerator {
         now: Mono,
     ) -> Result<PredictedServer, PlaneError> {
         self.apply_pending_expiries().map_err(to_plane_error)?;
-        self.at(now).predict(&self.services, service, tuple).map_err(to_plane_error)
+        self.access_at(now).predict(&self.services, service, tuple).map_err(to_plane_error)
     }
 
     fn path(&mut self) -> PathView {
@@ -310,7 +315,8 @@ impl Plane for Accelerator {
         let [entries, capacity, dropped_full] =
             [GLOBAL_STATE.entries(), GLOBAL_STATE.capacity(), GLOBAL_STATE.dropped_full()]
                 .map(|field| self.maps.global_state.load(0, field));
-        let entry_bytes = if self.services.had[Family::Inet6 as usize] { INET6_BYTES } else { 0 };
+        let entry_bytes =
+            if self.services.has_served_family[Family::Inet6 as usize] { INET6_BYTES } else { 0 };
         let mut problems = self.attached_interfaces.problems();
         problems.extend(
             self.next_hop_tracker.problems().chain(self.problem.iter().map(|(problem, _)| problem.clone())),
@@ -321,14 +327,14 @@ impl Plane for Accelerator {
         PathView { interfaces, entries, capacity, dropped_full, memory_bytes, problems }
     }
 
-    fn track_changes(&mut self, wanted: bool) -> Result<(), PlaneError> {
-        self.set_change_tracking(wanted);
+    fn track_changes(&mut self, is_enabled: bool) -> Result<(), PlaneError> {
+        self.set_change_tracking(is_enabled);
         Ok(())
     }
 
     fn changes(&mut self, now: Mono) -> Result<ConnectionChanges, PlaneError> {
         self.apply_pending_expiries().map_err(to_plane_error)?;
-        Ok(self.at(now).changes(&self.services))
+        Ok(self.access_at(now).changes(&self.services))
     }
 
     fn adopt(&mut self, connections: &[Connection], now: Mono) -> Result<usize, PlaneError> {
@@ -352,12 +358,12 @@ impl Plane for Accelerator {
             );
             self.problem = Some((problem, millis(now)));
         }
-        let settled = self.apply_pending_expiries();
+        let expiry_result = self.apply_pending_expiries();
         let access =
             ConnectionAccess { maps: &self.maps, control_prog: &self.control_prog, now_ms: millis(now) };
         // Run every step, even if an earlier step fails.
         let results = [
-            settled,
+            expiry_result,
             access.sweep(&self.services, &mut self.sweep),
             self.services.reclaim_old_plans(&self.maps),
             self.refresh_links(true),
@@ -381,12 +387,14 @@ impl Plane for Accelerator {
 
 impl Flows for Accelerator {
     fn packet(&mut self, packet: &PacketInfo, now: Mono) -> PacketVerdict {
-        let result = self.apply_pending_expiries().and_then(|()| self.at(now).packet(&self.services, packet));
+        let result =
+            self.apply_pending_expiries().and_then(|()| self.access_at(now).packet(&self.services, packet));
         self.ok_or_record_error(result, now).unwrap_or(PacketVerdict::Drop)
     }
 
     fn find(&mut self, tuple: &Tuple, now: Mono) -> Option<FlowMatch> {
-        let result = self.apply_pending_expiries().and_then(|()| self.at(now).find(&self.services, tuple));
+        let result =
+            self.apply_pending_expiries().and_then(|()| self.access_at(now).find(&self.services, tuple));
         self.ok_or_record_error(result, now)?
     }
 }
@@ -404,10 +412,9 @@ mod tests {
     #[test]
     fn programs_count_runs_and_skip_inserts_during_deletion_needs_root() {
         let scheduling = Scheduling::BeforeFirewall;
-        let settings =
-            AcceleratorOptions { hook: Hook::Tc, interfaces: Vec::new(), capacity: 16, scheduling };
+        let options = AcceleratorOptions { hook: Hook::Tc, interfaces: Vec::new(), capacity: 16, scheduling };
         let namespace = Namespace::new("reclaim").unwrap();
-        let mut plane = namespace.run_inside(|| Ok(Accelerator::open(&settings)?)).unwrap();
+        let mut plane = namespace.run_inside(|| Ok(Accelerator::open(&options)?)).unwrap();
         let [client, address, server] = [1, 2, 3].map(|host| SocketAddr::from(([10, 0, 0, host], 80)));
         let key = ServiceKey::Port { protocol: Protocol::Tcp, address };
         plane.set_service(&Service::new(key, Scheduler::Rr)).unwrap();

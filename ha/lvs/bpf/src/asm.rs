@@ -146,7 +146,7 @@ pub enum OperandValue {
     Memory(Reg, i16, usize),
 }
 
-/// A type that converts to a [`OperandValue`]. All comparisons are unsigned.
+/// A type that converts to an [`OperandValue`]. All comparisons are unsigned.
 pub trait Operand: Sized {
     /// Converts the operand.
     fn value(self) -> OperandValue;
@@ -215,10 +215,10 @@ macro_rules! numbers {
 numbers!(u8 u16 u32 u64 i32 usize);
 
 const JSET: u8 = 0x40;
-/// Not a real opcode: it is emitted as a jump over a jump.
+/// A pseudo opcode for the opposite of `JSET`. It is emitted as a `JSET` that skips an unconditional jump.
 const JNSET: u8 = 0xff;
 
-/// A condition.
+/// The condition of a jump: its opcode and two operands.
 #[derive(Clone, Copy, Debug)]
 pub struct JumpCondition(u8, OperandValue, OperandValue);
 
@@ -522,8 +522,8 @@ impl Asm {
     /// Defines a function with its own registers and stack. Its one or two arguments arrive in R6 and R7, and point to objects of
     /// the sizes in `bytes`.
     ///
-    /// The verifier checks the function once for all callers. The function must follow its callers, and is omitted if it has
-    /// none.
+    /// The verifier checks the function once for all callers. The function must be emitted after its callers, and is omitted if
+    /// it has none.
     pub fn function(
         &mut self,
         name: &'static str,
@@ -627,9 +627,9 @@ impl Asm {
             .emit_loop(|a, _, end| body(a, end).add(counter, 1).jump_if(counter.ge(count), end))
     }
 
-    /// Emits `part` only if `is_wanted`, to build variants of a program.
-    pub fn only(&mut self, is_wanted: bool, part: impl FnOnce(&mut Asm) -> &mut Asm) -> &mut Asm {
-        if is_wanted { part(self) } else { self }
+    /// Emits `part` only if `is_enabled`, to build variants of a program.
+    pub fn only(&mut self, is_enabled: bool, part: impl FnOnce(&mut Asm) -> &mut Asm) -> &mut Asm {
+        if is_enabled { part(self) } else { self }
     }
 
     /// Resolves the labels and returns the finished code.

@@ -22,12 +22,12 @@ use crate::{AcceleratorOptions, Hook, program};
 
 /// The name of the attached programs.
 const PROGRAM_NAME: &str = "plinth_lvs";
-/// The trap's device.
+/// The device of the trap, which delivers packets from the kernel to the daemon.
 const TRAP_DEVICE: &str = "plinth-lvs";
-/// Number of calls between two full checks while the interfaces appear unchanged.
+/// Number of calls of `reconcile` between two full checks while the interfaces appear unchanged.
 const FULL_CHECK_PERIOD: u32 = 4;
 
-/// An interface that is served.
+/// An interface on which the load balancer accepts packets.
 #[derive(Default)]
 struct ServedInterface {
     name: String,
@@ -36,7 +36,7 @@ struct ServedInterface {
     /// Why the interface does not use a faster hook.
     fallback_reason: Option<String>,
     /// The MTU at which the driver refused XDP, and the error. Retrying may briefly interrupt the link.
-    refusal: Option<(u32, AttachError)>,
+    xdp_rejection: Option<(u32, AttachError)>,
 }
 
 pub(crate) struct ProgramAttachments {
@@ -50,13 +50,13 @@ pub(crate) struct ProgramAttachments {
     /// Loaded on demand.
     xdp: Option<Program>,
     attached_interfaces: BTreeMap<u32, ServedInterface>,
-    /// The flags of each interface that has a row.
+    /// The flags of each interface that has a row in the map of interfaces.
     flags: BTreeMap<u32, u16>,
-    /// The current contents of the rows.
+    /// The current contents of the map of interfaces, by row.
     rows: BTreeMap<usize, layout::Link>,
     /// The index and MTU of each interface at the last check.
     last_links: Vec<(u32, u32)>,
-    pause: u32,
+    calls_until_check: u32,
 }
 
 fn load(maps: &Maps, kind: ProgramType, scheduling: Scheduling) -> io::Result<Program> {
@@ -143,14 +143,14 @@ fn is_link_local(ip: IpAddr) -> bool {
 }
 
 impl ProgramAttachments {
-    pub fn new(hooks: Hooks, settings: &AcceleratorOptions, maps: &Maps) -> io::Result<ProgramAttachments> {
+    pub fn new(hooks: Hooks, options: &AcceleratorOptions, maps: &Maps) -> io::Result<ProgramAttachments> {
         let rows = (0..LINK_ROWS)
             .map(|row| (row, maps.links.get(row)))
             .filter(|(_, link)| link.index != 0)
             .collect();
-        let (hook, scheduling, names) = (settings.hook, settings.scheduling, settings.interfaces.clone());
+        let (hook, scheduling, names) = (options.hook, options.scheduling, options.interfaces.clone());
         let tc = load(maps, ProgramType::Tc, scheduling)?;
-        let (interfaces, flags, seen) = Default::default();
+        let (attached_interfaces, flags, last_links) = Default::default();
         let inherited = leftover_programs(&hooks)?.iter().map(|program| program.id).collect();
         Ok(ProgramAttachments {
             hooks,
@@ -160,11 +160,11 @@ impl ProgramAttachments {
             names,
             tc,
             xdp: None,
-            attached_interfaces: interfaces,
+            attached_interfaces,
             flags,
             rows,
-            last_links: seen,
-            pause: 0,
+            last_links,
+            calls_until_check: 0,
         })
     }
 
@@ -176,12 +176,12 @@ impl ProgramAttachments {
         })
     }
 
-    /// Assigns rows to the interfaces and, if `attaches` is set, attaches their programs. Returns the interfaces that have a row.
+    /// Assigns rows to the interfaces and, if `should_attach` is set, attaches their programs. Returns the interfaces that have a row.
     pub fn reconcile(
         &mut self,
         kernel: &RtnetlinkSocket,
         maps: &Maps,
-        attaches: bool,
+        should_attach: bool,
     ) -> io::Result<Vec<Link>> {
         let mut all = kernel.links()?;
         all.retain(|link| (link.mac.is_some() || link.is_loopback) && link.name != TRAP_DEVICE);
@@ -189,10 +189,10 @@ impl ProgramAttachments {
         let mut taken = BTreeSet::new();
         let links: Vec<Link> =
             all.iter().filter(|link| taken.insert(link.index as usize % LINK_ROWS)).cloned().collect();
-        let seen: Vec<_> = all.iter().map(|link| (link.index, link.mtu)).collect();
-        self.pause = self.pause.saturating_sub(1);
-        if attaches && (self.pause == 0 || seen != self.last_links) {
-            (self.pause, self.last_links) = (FULL_CHECK_PERIOD, seen);
+        let current_links: Vec<_> = all.iter().map(|link| (link.index, link.mtu)).collect();
+        self.calls_until_check = self.calls_until_check.saturating_sub(1);
+        if should_attach && (self.calls_until_check == 0 || current_links != self.last_links) {
+            (self.calls_until_check, self.last_links) = (FULL_CHECK_PERIOD, current_links);
             self.attach(kernel, maps, &all, &links)?;
         }
         let row = |link: &Link| {
@@ -225,9 +225,9 @@ impl ProgramAttachments {
         let addressed: BTreeSet<u32> = addresses.map(|address| address.link).collect();
         let devices: BTreeMap<u32, InterfaceInfo> =
             self.hooks.devices()?.into_iter().map(|one| (one.index, one)).collect();
-        let mut before = std::mem::take(&mut self.attached_interfaces);
+        let mut previous = std::mem::take(&mut self.attached_interfaces);
         for link in all.iter().filter(|link| !link.is_loopback) {
-            let (Some(device), old) = (devices.get(&link.index), before.remove(&link.index)) else {
+            let (Some(device), old) = (devices.get(&link.index), previous.remove(&link.index)) else {
                 continue;
             };
             let is_needed = !device.has_master && (old.is_some() || addressed.contains(&link.index));
@@ -238,7 +238,7 @@ impl ProgramAttachments {
             let old_view = old.as_ref().map(ServedInterface::view);
             let mut interface = ServedInterface { name: link.name.clone(), ..old.unwrap_or_default() };
             if with_row.iter().any(|other| other.index == link.index) {
-                self.serve(maps, &mut interface, link, device);
+                self.attach_programs(maps, &mut interface, link, device);
             } else {
                 interface.fallback_reason = Some(format!(
                     "its interface index collides with another interface's, modulo {LINK_ROWS}"
@@ -268,20 +268,28 @@ impl ProgramAttachments {
         Ok(())
     }
 
-    /// A NIC has XDP transmit queues while it has a program. A veth has them while its peer has a program or has GRO enabled.
+    /// Returns the flags for a device's row. A NIC has XDP transmit queues while it has a program. A veth has them while its peer
+    /// has a program or has GRO enabled.
     fn flags_of(&self, device: &InterfaceInfo, senders: Option<&[u32]>) -> u16 {
         let has_xdp = self.attached_interfaces.get(&device.index).is_some_and(|interface| interface.has_xdp);
         let can_transmit =
             senders.map_or(has_xdp && self.hook == Hook::Xdp, |all| all.contains(&device.index));
-        let (returns, sends) = if device.kind.as_deref() == Some("veth") {
+        let (can_xdp_tx, can_redirect_to) = if device.kind.as_deref() == Some("veth") {
             (can_transmit, can_transmit)
         } else {
             (has_xdp, has_xdp && can_transmit)
         };
-        (if returns { link::CAN_XDP_TX } else { 0 }) | if sends { link::SENDS } else { 0 }
+        (if can_xdp_tx { link::CAN_XDP_TX } else { 0 })
+            | if can_redirect_to { link::CAN_REDIRECT_TO } else { 0 }
     }
 
-    fn serve(&mut self, maps: &Maps, interface: &mut ServedInterface, link: &Link, device: &InterfaceInfo) {
+    fn attach_programs(
+        &mut self,
+        maps: &Maps,
+        interface: &mut ServedInterface,
+        link: &Link,
+        device: &InterfaceInfo,
+    ) {
         let tc = self.ensure_tc_attached(link.index);
         let xdp = self.ensure_xdp_attached(maps, interface, link, device);
         (interface.has_tc, interface.has_xdp) = (tc.is_ok(), xdp.is_ok());
@@ -312,10 +320,11 @@ impl ProgramAttachments {
         if device.xdp.is_some() && device.xdp == self.xdp.as_ref().map(|program| program.id) {
             return Ok(());
         }
-        let holder = HookOwner::of(device.xdp);
-        let old = if let HookOwner::Plinth(program) = &holder { Some(program) } else { None };
-        let refusal = interface.refusal.clone().filter(|(mtu, _)| *mtu == link.mtu).map(|(_, reason)| reason);
-        let reason = match (xdp_skip_reason(self.hook, device).or(refusal), &holder) {
+        let owner = HookOwner::of(device.xdp);
+        let old = if let HookOwner::Plinth(program) = &owner { Some(program) } else { None };
+        let rejection =
+            interface.xdp_rejection.clone().filter(|(mtu, _)| *mtu == link.mtu).map(|(_, reason)| reason);
+        let reason = match (xdp_skip_reason(self.hook, device).or(rejection), &owner) {
             (Some(reason), _) => reason,
             (None, HookOwner::Other(other)) => AttachError::XdpOccupied(other.clone()),
             (None, _) => {
@@ -326,10 +335,10 @@ impl ProgramAttachments {
                         Err(e) if e.raw_os_error() == Some(libc::EOPNOTSUPP) => AttachError::XdpUnsupported,
                         Err(e) => AttachError::XdpRejected { mtu: link.mtu, error: Arc::new(e) },
                     };
-                interface.refusal.insert((link.mtu, reason)).1.clone()
+                interface.xdp_rejection.insert((link.mtu, reason)).1.clone()
             }
         };
-        // Otherwise the old program would keep forwarding with a table that no daemon maintains.
+        // Detach the old program, which would otherwise keep forwarding with a table that no daemon maintains.
         match old.map(|old| self.hooks.set_xdp(link.index, Some(old), None)) {
             Some(Err(e)) => {
                 Err(AttachError::StaleXdpProgram { reason: Box::new(reason), error: Arc::new(e) })
@@ -340,8 +349,8 @@ impl ProgramAttachments {
 
     /// Detaches this daemon's programs and those it inherited, but not programs that another daemon has attached in their place.
     pub fn close(&mut self) -> io::Result<()> {
-        let own = [Some(&self.tc), self.xdp.as_ref()].map(|program| program.map(|program| program.id));
-        detach_all(&self.hooks, |id| own.contains(&Some(id)) || self.inherited.contains(&id))?;
+        let own_ids = [Some(&self.tc), self.xdp.as_ref()].map(|program| program.map(|program| program.id));
+        detach_all(&self.hooks, |id| own_ids.contains(&Some(id)) || self.inherited.contains(&id))?;
         self.attached_interfaces.clear();
         Ok(())
     }

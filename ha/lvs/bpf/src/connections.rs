@@ -11,7 +11,7 @@ use lvs_model::{
 use zerocopy::{FromZeros, IntoBytes};
 
 use crate::layout::{
-    CONTROL_REQUESTS_MAX, Entry, Flow, Key, LBLC_EXPIRY_MS, LblcKey, Reply, SYNC_TIME_SHIFT, Set,
+    CONTROL_REQUESTS_MAX, Entry, Flow, Key, LBLC_EXPIRY_MS, LblcKey, Reply, SYNC_TIME_SHIFT, ServerSet,
     TEMPLATE_EXTENSION_MS, Work, request, verdict, word,
 };
 use crate::maps::{
@@ -23,10 +23,12 @@ use crate::sys::{Map, MapDefinition, MappedMemory, Program, ProgramType};
 
 /// Number of map records that are read in one batch.
 const BATCH_RECORDS: u32 = 4096;
-/// Batches per sweep: normally, and when the table is nearly full or many entries are due.
+/// The normal number of batches per call of `sweep`.
 const SWEEP_BATCHES: usize = 8;
+/// The number of batches per call of `sweep` if the table is nearly full or many entries are due.
 const SWEEP_BATCHES_MAX: usize = 32;
-/// Interval between the starts of two rounds, per million entries of capacity, because scanning empty buckets also takes time.
+/// Interval between the starts of two sweep rounds, per million entries of capacity. It scales with the capacity because scanning
+/// empty buckets also takes time.
 const SWEEP_INTERVAL_MS: u64 = 1000;
 /// The interval grows by up to this factor if no entry is known to expire sooner and no timeout is short.
 const SWEEP_BACKOFF_MAX: u64 = 5;
@@ -86,7 +88,7 @@ impl ControlProgram {
 /// Progress of the sweep rounds through the maps.
 #[derive(Default)]
 pub(crate) struct SweepProgress {
-    at: Option<u64>,
+    cursor: Option<u64>,
     next_ms: u64,
     /// The next round does not begin before this time.
     earliest_ms: u64,
@@ -110,7 +112,7 @@ fn control_request(request: u8, flow: Flow) -> Work {
     Work { request, flow, ..Work::new_zeroed() }
 }
 
-/// Whether the program itself could have created this connection.
+/// Whether a connection received from another director is one that the local program could have created.
 fn is_self_consistent(remote: &Connection) -> bool {
     let family = Family::of(remote.tuple.source.ip());
     let is_udp = remote.tuple.protocol == Protocol::Udp && !remote.is_template;
@@ -149,8 +151,8 @@ impl ConnectionAccess<'_> {
     fn remaining_ms(self, flow: &Flow) -> io::Result<Option<u64>> {
         match flow.entry.expires_ms().saturating_sub(self.now_ms) {
             0 if flow.key.is_template() => {
-                let users = self.record(flow.key.refcount_key_for(flow.entry.serial))?;
-                Ok(users.filter(|users| users.entry.word > 0).map(|_| TEMPLATE_EXTENSION_MS))
+                let refcount = self.record(flow.key.refcount_key_for(flow.entry.serial))?;
+                Ok(refcount.filter(|refcount| refcount.entry.word > 0).map(|_| TEMPLATE_EXTENSION_MS))
             }
             left_ms => Ok((left_ms > 0).then_some(left_ms)),
         }
@@ -167,7 +169,7 @@ impl ConnectionAccess<'_> {
         let family = (from >> 32) as usize;
         let Some(map) = self.maps.flows.get(family) else { return Ok(None) };
         let mut next = None;
-        if services.had[family] && self.maps.global_state.load(0, GLOBAL_STATE.entries()) > 0 {
+        if services.has_served_family[family] && self.maps.global_state.load(0, GLOBAL_STATE.entries()) > 0 {
             next = map.batch(from as u32, BATCH_RECORDS, |key, entry| {
                 found.extend(Some(self.flow(padded(key), padded(entry))).filter(Flow::is_or_was_entry));
             })?;
@@ -230,7 +232,8 @@ impl ConnectionAccess<'_> {
         Ok(alive.and_then(|flow| services.flow_match(&flow, reply.is_some())))
     }
 
-    /// Whether the client's next packet would reuse this connection. If the connection is not active, that packet is a SYN.
+    /// Whether the client's next packet would reuse this connection. If the connection is not active, the packet is assumed to be
+    /// a SYN.
     fn would_be_reused(self, entry: &Entry) -> bool {
         let (state, slot) = (entry.state(), entry.slot());
         match state {
@@ -262,12 +265,12 @@ impl ConnectionAccess<'_> {
             return Ok(PredictedServer::Connection(connection));
         }
         if let Some(persistence) = indexed.service.persistence {
-            let holds = |flow: &Flow| {
+            let is_usable = |flow: &Flow| {
                 let row = self.maps.servers.get(flow.entry.slot());
                 row.service == indexed.row as u64 + 1 && (row.weight > 0 || row.load >> 32 > 0)
             };
             let template = Connection::template_tuple(key, tuple.source.ip(), persistence.mask);
-            if let Some(template) = alive(self.entry(&template, true)?.filter(holds))? {
+            if let Some(template) = alive(self.entry(&template, true)?.filter(is_usable))? {
                 return Ok(PredictedServer::Template(template));
             }
         }
@@ -293,7 +296,7 @@ impl ConnectionAccess<'_> {
             is_idle(self.maps, slot)
                 || only_templates && self.maps.servers.load(slot, SERVER.templates()) == 0
         };
-        let ends = |flow: &Flow| {
+        let should_end = |flow: &Flow| {
             let is_unbound = flow.key.is_template() || flow.entry.state() == FlowState::Udp;
             rows.get(&flow.entry.slot()).is_some_and(|scope| *scope == ExpireScope::All || is_unbound)
         };
@@ -310,7 +313,7 @@ impl ConnectionAccess<'_> {
                 at = self.read_batch(services, from, &mut flows)?;
                 let mut works: Vec<Work> = flows
                     .into_iter()
-                    .filter(ends)
+                    .filter(should_end)
                     .map(|flow| control_request(request::FINISH, flow))
                     .collect();
                 for _ in 0..RACE_ATTEMPTS_MAX {
@@ -400,7 +403,7 @@ impl ConnectionAccess<'_> {
     pub fn changes(self, services: &ServiceIndex) -> ConnectionChanges {
         let overflowed = self.maps.global_state.word(0, GLOBAL_STATE.has_overflowed()).swap(0, AcqRel) != 0;
         let (mut connections, mut positions) = (Vec::new(), BTreeMap::new());
-        for flow in self.maps.take_pending_events() {
+        for flow in self.maps.drain_change_ring() {
             let is_ended = flow.entry.expires_ms() == 0;
             let left_ms =
                 if is_ended { 0 } else { flow.entry.expires_ms().saturating_sub(self.now_ms).max(1) };
@@ -436,23 +439,23 @@ impl ConnectionAccess<'_> {
             self.maps.global_state.load(0, GLOBAL_STATE.capacity()),
         );
         let mut is_urgent = entries >= capacity - capacity / 16;
-        if sweep.at.is_none() && (self.now_ms >= sweep.next_ms || entries >= capacity) {
+        if sweep.cursor.is_none() && (self.now_ms >= sweep.next_ms || entries >= capacity) {
             let timeout = |state| self.maps.global_state.load(0, GLOBAL_STATE.timeouts().nth(state as usize));
             let shortest_ms =
                 [FlowState::Established, FlowState::FinWait, FlowState::Udp].map(timeout).into_iter().min();
             let rounds = (shortest_ms.unwrap_or(0) / SWEEP_INTERVAL_MS / 8).clamp(1, SWEEP_BACKOFF_MAX);
             let round_ms = SWEEP_INTERVAL_MS * (capacity >> 20).max(1);
-            sweep.at = Some(0);
+            sweep.cursor = Some(0);
             (sweep.earliest_ms, sweep.next_ms) = (self.now_ms + round_ms, self.now_ms + rounds * round_ms);
             sweep.dying = [Vec::new(), std::mem::take(&mut sweep.dying[0])];
         }
         for batches in 0..SWEEP_BATCHES_MAX {
-            let Some(from) = sweep.at.filter(|_| batches < SWEEP_BATCHES || is_urgent) else { break };
+            let Some(from) = sweep.cursor.filter(|_| batches < SWEEP_BATCHES || is_urgent) else { break };
             let mut flows = Vec::new();
-            sweep.at = self.read_batch(services, from, &mut flows)?;
+            sweep.cursor = self.read_batch(services, from, &mut flows)?;
             for flow in flows.extract_if(.., |flow| !flow.is_entry()) {
-                // The kernel denies a program access to a bucket that is being read, so a removal can fail and would block the
-                // tuple forever.
+                // The kernel denies a program access to a bucket that is being read, so a removal can fail. Delete the leftover
+                // record here, because it would block its tuple forever.
                 if sweep.dying[1].contains(&flow.key) {
                     self.maps
                         .reclaim(|| self.maps.flows[flow.key.family() as usize].delete(flow.key.bytes()))?;
@@ -473,20 +476,21 @@ impl ConnectionAccess<'_> {
         self.sweep_sets(services, sweep)
     }
 
-    /// lblc and lblcr forget a destination after a day, or after six minutes if there are many destinations.
+    /// Deletes the server sets of unused lblc and lblcr destinations. A set expires after a day, or after six minutes if there
+    /// are many destinations.
     fn sweep_sets(self, services: &ServiceIndex, sweep: &mut SweepProgress) -> io::Result<()> {
         if sweep.set_cursor.is_none() && self.now_ms >= sweep.next_set_sweep_ms {
             (sweep.set_cursor, sweep.next_set_sweep_ms, sweep.sets) =
                 (Some(0), self.now_ms + MINUTE_MS, [0, sweep.sets[0]]);
         }
         let Some(from) = sweep.set_cursor else { return Ok(()) };
-        let memories =
-            services.all.values().map(|indexed| self.maps.services.load(indexed.row, SERVICE.memory()));
-        let (memories, mut stale): (BTreeSet<u64>, Vec<LblcKey>) = (memories.collect(), Vec::new());
+        let lblc_ids =
+            services.all.values().map(|indexed| self.maps.services.load(indexed.row, SERVICE.lblc_id()));
+        let (lblc_ids, mut stale): (BTreeSet<u64>, Vec<LblcKey>) = (lblc_ids.collect(), Vec::new());
         let idle_ms = if sweep.sets[1] > SETS_MAX / 3 * 2 { 6 * MINUTE_MS } else { LBLC_EXPIRY_MS };
         sweep.set_cursor = self.maps.sets.batch(from, BATCH_RECORDS / 8, |key, set| {
             let key: LblcKey = padded(key);
-            if memories.contains(&key.memory) && padded::<Set>(set).used + idle_ms > self.now_ms {
+            if lblc_ids.contains(&key.lblc_id) && padded::<ServerSet>(set).used + idle_ms > self.now_ms {
                 sweep.sets[0] += 1;
             } else {
                 stale.push(key);

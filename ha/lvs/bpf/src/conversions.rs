@@ -9,7 +9,7 @@ use lvs_model::{
 };
 use zerocopy::{FromZeros, IntoBytes, transmute};
 
-use crate::layout::{Entry, Flow, Key, Name, Plan, TrafficCounters, kind, method, plan, word};
+use crate::layout::{Entry, Flow, Key, Plan, ServiceName, TrafficCounters, kind, method, plan, word};
 use crate::maps::{FAMILIES, address_words, key_bytes, padded};
 
 pub(crate) fn millis(now: Mono) -> u64 {
@@ -43,13 +43,13 @@ pub(crate) fn encode_forward_method(forward: ForwardMethod) -> (u8, u16) {
         ForwardMethod::Route => (method::ROUTE, 0),
         ForwardMethod::Tunnel(Tunnel::Ipip) => (method::IPIP, 0),
         ForwardMethod::Tunnel(Tunnel::Gre { checksum }) => {
-            (if checksum { method::GRE_SUMMED } else { method::GRE }, 0)
+            (if checksum { method::GRE_CSUM } else { method::GRE }, 0)
         }
         ForwardMethod::Tunnel(Tunnel::Gue { port, checksum: TunnelChecksum::None }) => {
             (method::GUE, port.to_be())
         }
         ForwardMethod::Tunnel(Tunnel::Gue { port, checksum: TunnelChecksum::Outer }) => {
-            (method::GUE_SUMMED, port.to_be())
+            (method::GUE_CSUM, port.to_be())
         }
         ForwardMethod::Tunnel(Tunnel::Gue { port, checksum: TunnelChecksum::Remote }) => {
             (method::GUE_REMOTE, port.to_be())
@@ -57,18 +57,18 @@ pub(crate) fn encode_forward_method(forward: ForwardMethod) -> (u8, u16) {
     }
 }
 
-pub(crate) fn forward(method: u8, port: u16) -> ForwardMethod {
+pub(crate) fn decode_forward_method(method: u8, port: u16) -> ForwardMethod {
     let gue = |checksum| ForwardMethod::Tunnel(Tunnel::Gue { port: u16::from_be(port), checksum });
     match method {
         method::NAT => ForwardMethod::Nat,
         method::FULL_NAT => ForwardMethod::FullNat,
         method::ROUTE => ForwardMethod::Route,
         method::IPIP => ForwardMethod::Tunnel(Tunnel::Ipip),
-        method::GRE | method::GRE_SUMMED => {
-            ForwardMethod::Tunnel(Tunnel::Gre { checksum: method == method::GRE_SUMMED })
+        method::GRE | method::GRE_CSUM => {
+            ForwardMethod::Tunnel(Tunnel::Gre { checksum: method == method::GRE_CSUM })
         }
         method::GUE => gue(TunnelChecksum::None),
-        method::GUE_SUMMED => gue(TunnelChecksum::Outer),
+        method::GUE_CSUM => gue(TunnelChecksum::Outer),
         _ => gue(TunnelChecksum::Remote),
     }
 }
@@ -90,7 +90,7 @@ impl Key {
 
     /// Returns the key of the reference count for this template, whose serial is `serial`.
     pub fn refcount_key_for(&self, serial: u32) -> Key {
-        Key { ports: transmute!(serial), kind: kind::USERS | self.kind & kind::INET6, addresses: [0; 8] }
+        Key { ports: transmute!(serial), kind: kind::REFCOUNT | self.kind & kind::INET6, addresses: [0; 8] }
     }
 
     pub fn family(&self) -> Family {
@@ -121,8 +121,8 @@ impl Entry {
     pub fn adopted(remote: &Connection, slot: usize, now_ms: u64) -> Entry {
         let (method, port) = encode_forward_method(remote.forward);
         Entry {
-            word: (now_ms + u64::from(remote.expires_ms)) << word::EXPIRY_AT
-                | (slot as u64) << word::SLOT_AT
+            word: (now_ms + u64::from(remote.expires_ms)) << word::EXPIRY_SHIFT
+                | (slot as u64) << word::SLOT_SHIFT
                 | (word::ADOPTED | word::SHARED | remote.state as u64),
             method,
             port: remote.local.map_or(port, |local| local.port().to_be()),
@@ -132,11 +132,11 @@ impl Entry {
     }
 
     pub fn expires_ms(&self) -> u64 {
-        self.word >> word::EXPIRY_AT
+        self.word >> word::EXPIRY_SHIFT
     }
 
     pub fn slot(&self) -> usize {
-        ((self.word & word::SLOT) >> word::SLOT_AT) as usize
+        ((self.word & word::SLOT) >> word::SLOT_SHIFT) as usize
     }
 
     pub fn state(&self) -> FlowState {
@@ -155,7 +155,7 @@ impl Flow {
     }
 
     pub fn is_or_was_entry(&self) -> bool {
-        self.key.kind & kind::USERS == 0 && self.entry.word != word::REPLY
+        self.key.kind & kind::REFCOUNT == 0 && self.entry.word != word::REPLY
     }
 
     pub fn connection(&self, (service, server): (ServiceKey, SocketAddr), left_ms: u64) -> Connection {
@@ -165,7 +165,7 @@ impl Flow {
             service,
             tuple: key.tuple(),
             server,
-            forward: forward(entry.method, entry.port),
+            forward: decode_forward_method(entry.method, entry.port),
             local: (entry.method == method::FULL_NAT && !key.is_template()).then_some(local),
             state: entry.state(),
             expires_ms: left_ms.try_into().unwrap_or(u32::MAX),
@@ -175,13 +175,18 @@ impl Flow {
     }
 }
 
-impl Name {
-    pub fn of(key: &ServiceKey) -> Name {
+impl ServiceName {
+    pub fn of(key: &ServiceKey) -> ServiceName {
         let (address, protocol) = match key {
             ServiceKey::Port { protocol, address: end } => (address(end.ip()), protocol.number()),
             ServiceKey::Mark { mark, .. } => ([mark.to_be(), 0, 0, 0], 0),
         };
-        Name { address, port: key.port().to_be(), protocol, is_inet6: (key.family() == Family::Inet6).into() }
+        ServiceName {
+            address,
+            port: key.port().to_be(),
+            protocol,
+            is_inet6: (key.family() == Family::Inet6).into(),
+        }
     }
 
     pub fn key(&self) -> ServiceKey {
@@ -206,7 +211,7 @@ impl Plan {
             (service.persistence.is_some(), plan::PERSISTENT),
         ];
         let mut plan = Plan {
-            name: Name::of(&service.key),
+            name: ServiceName::of(&service.key),
             scheduler: service.scheduler as u16,
             flags: flags.iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| flag).sum(),
             timeout_ms: service.persistence.map_or(0, |persistence| u64::from(persistence.timeout_s) * 1000),
@@ -243,9 +248,9 @@ impl Plan {
 }
 
 impl From<TrafficCounters> for Counters {
-    fn from(tally: TrafficCounters) -> Counters {
+    fn from(counters: TrafficCounters) -> Counters {
         let TrafficCounters { connections, packets: [in_packets, out_packets], bytes: [in_bytes, out_bytes] } =
-            tally;
+            counters;
         Counters { connections, in_packets, out_packets, in_bytes, out_bytes }
     }
 }

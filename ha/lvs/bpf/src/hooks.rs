@@ -6,8 +6,9 @@ use netlink::{Attributes, Family, Message, Protocol, ReceivedAttributes, Socket,
 
 use crate::sys::Program;
 
-/// Sizes of `struct ifinfomsg` and `struct tcmsg`.
+/// The size of `struct ifinfomsg`.
 const LINK_BYTES: usize = 16;
+/// The size of `struct tcmsg`.
 const TC_BYTES: usize = 20;
 const IFLA_MASTER: u16 = 10;
 const IFLA_LINKINFO: u16 = 18;
@@ -99,14 +100,14 @@ impl Hooks {
     pub fn xdp_senders(&self) -> io::Result<Option<Vec<u32>>> {
         let Some(netdev) = &self.1 else { return Ok(None) };
         let all = netdev.dump(NETDEV_CMD_DEV_GET, &Attributes::new())?;
-        let sends = |of: &ReceivedAttributes| {
-            of.u64(NETDEV_A_DEV_XDP_FEATURES).unwrap_or(0) & NETDEV_XDP_ACT_NDO_XMIT != 0
+        let sends = |fields: &ReceivedAttributes| {
+            fields.u64(NETDEV_A_DEV_XDP_FEATURES).unwrap_or(0) & NETDEV_XDP_ACT_NDO_XMIT != 0
         };
         Ok(Some(
             all.iter()
                 .map(Family::fields)
                 .filter(sends)
-                .filter_map(|of| of.u32(NETDEV_A_DEV_IFINDEX))
+                .filter_map(|fields| fields.u32(NETDEV_A_DEV_IFINDEX))
                 .collect(),
         ))
     }

@@ -1,7 +1,7 @@
 //! The layout of the maps. Addresses and ports are in network byte order. An IPv4 address occupies the first of four words.
 //!
-//! The daemon changes data that programs read one `u64` at a time. Alternatively, it builds a new copy and then changes the `u64`
-//! that refers to it.
+//! The daemon changes data that programs read in one of two ways. Either it writes one `u64` at a time, or it builds a new copy
+//! and then changes the `u64` that refers to it.
 
 use lvs_model::SERVERS_MAX;
 
@@ -18,7 +18,7 @@ pub(crate) const LINK_ROWS: usize = 4096;
 pub(crate) const CONTROL_REQUESTS_MAX: usize = 1024;
 /// Maximum number of buckets in a plan's `order`.
 pub(crate) const HASH_BUCKETS_MAX: usize = 4096;
-/// No server.
+/// The row number that means "no server".
 pub(crate) const NO_SERVER: u32 = 0xffff;
 
 /// The mutable state of an entry, packed into one word so that a single compare-and-exchange updates it. The winner of that
@@ -39,11 +39,11 @@ pub(crate) mod word {
     pub const SHARED: u64 = 1 << 5;
     /// The entry now expires later than the other directors were told.
     pub const PROLONGED: u64 = 1 << 6;
-    /// The entry ends with the packet that it was created for.
+    /// The entry is removed after its first packet, for one-packet scheduling.
     pub const ONE_SHOT: u64 = 1 << 7;
-    pub const SLOT_AT: u64 = 8;
-    pub const SLOT: u64 = 0xffff << SLOT_AT;
-    pub const EXPIRY_AT: u64 = 24;
+    pub const SLOT_SHIFT: u64 = 8;
+    pub const SLOT: u64 = 0xffff << SLOT_SHIFT;
+    pub const EXPIRY_SHIFT: u64 = 24;
 }
 
 /// The bits of [`Key::kind`], which also holds the protocol number.
@@ -51,7 +51,7 @@ pub(crate) mod kind {
     pub const PROTOCOL: u32 = 0xff;
     pub const TEMPLATE: u32 = 1 << 8;
     /// The key's ports hold a template's serial, and the entry's word counts the connections that reference that template.
-    pub const USERS: u32 = 1 << 9;
+    pub const REFCOUNT: u32 = 1 << 9;
     pub const INET6: u32 = 1 << 10;
 }
 
@@ -63,8 +63,8 @@ pub(crate) mod method {
     pub const IPIP: u8 = 3;
     pub const GRE: u8 = 4;
     pub const GUE: u8 = 5;
-    pub const GRE_SUMMED: u8 = 6;
-    pub const GUE_SUMMED: u8 = 7;
+    pub const GRE_CSUM: u8 = 6;
+    pub const GUE_CSUM: u8 = 7;
     pub const GUE_REMOTE: u8 = 8;
 }
 
@@ -95,7 +95,8 @@ pub(crate) mod verdict {
     pub const RETRY: u8 = 4;
     /// The entry in [`super::Work::flow`] has expired: the daemon removes it and repeats the request.
     pub const EXPIRED: u8 = 5;
-    /// A new connection replaces that entry: the daemon finishes it and repeats the request.
+    /// A new connection replaces the entry in [`super::Work::flow`]: the daemon removes it with a `FINISH` request and repeats
+    /// the request.
     pub const REPLACED: u8 = 6;
 }
 
@@ -104,7 +105,7 @@ pub(crate) mod link {
     /// XDP can send a frame back out of this interface if the frame arrived on it.
     pub const CAN_XDP_TX: u16 = 1;
     /// The interface transmits frames that XDP redirects to it.
-    pub const SENDS: u16 = 2;
+    pub const CAN_REDIRECT_TO: u16 = 2;
 }
 
 /// The bits of [`Plan::flags`].
@@ -118,7 +119,7 @@ pub(crate) mod plan {
 
 /// Number of low bits that [`Entry::next_sync_at`] drops from a time.
 pub(crate) const SYNC_TIME_SHIFT: u64 = 8;
-/// The extension for a template that still has connections when it expires.
+/// The time by which a template is extended if it still has connections when it expires.
 pub(crate) const TEMPLATE_EXTENSION_MS: u64 = 60_000;
 /// For lblc and lblcr: after this time, an unused destination is forgotten, and an unchanged set loses one server.
 pub(crate) const LBLC_EXPIRY_MS: u64 = 24 * 3600 * 1000;
@@ -156,7 +157,7 @@ record! {
         key: Key,
     }
 
-    /// A copy of an entry.
+    /// A copy of an entry, with its key and the current time in ms.
     struct Flow {
         key: Key,
         entry: Entry,
@@ -197,7 +198,7 @@ record! {
     }
 
     /// The key of a service. For a firewall mark service, the mark replaces the address and the protocol is 0.
-    struct Name {
+    struct ServiceName {
         address: [u32; 4],
         port: u16,
         protocol: u8,
@@ -205,26 +206,27 @@ record! {
     }
 
     /// A list of server rows.
-    struct List {
+    struct ServerList {
         count: u64,
         slots: [u16; SERVERS_MAX],
     }
 
     /// An immutable description of a service and its servers.
     struct Plan {
-        name: Name,
+        name: ServiceName,
         scheduler: u16,
         flags: u16,
         timeout_ms: u64,
         mask: [u32; 4],
         /// The weight step for wrr.
         step: u32,
-        top: u32,
+        /// The first weight level for wrr, or 0 if no server has a weight.
+        first_level: u32,
         /// Number of buckets in `order`.
         buckets: u32,
         local_count: u32,
         locals: [[u32; 4]; lvs_model::LOCAL_ADDRESSES_MAX],
-        list: List,
+        list: ServerList,
         /// The low 8 bits of each bucket's index in `list`.
         order: [u8; HASH_BUCKETS_MAX],
         /// The high 2 bits, four buckets per byte. A plan with 16-bit indexes would exceed 8 KiB and take twice the memory.
@@ -244,8 +246,8 @@ record! {
         plan: u64,
         /// For rr and wrr: the number of servers already passed (high 32 bits) and the weight level (low 32 bits).
         cursor: u64,
-        /// The key under which lblc and lblcr store the service's destinations.
-        memory: u64,
+        /// The ID under which lblc and lblcr store the service's destinations.
+        lblc_id: u64,
         /// The counters of removed servers at the time of their removal.
         carried: TrafficCounters,
     }
@@ -281,14 +283,15 @@ record! {
         overload_clear_threshold: u64,
         /// The index of the current element of `sources`, plus 1.
         source: u64,
-        /// The director's source address for reaching the server.
+        /// The director's source address for reaching the server. There are two elements, so that the daemon can write the unused
+        /// one and then switch to it.
         sources: [[u32; 4]; 2],
         lower: u64,
         /// The last nonzero weight, for mh.
         last_weight: u64,
         /// The sum of the counter stripes when the server's counters were last zeroed.
         zeroed: TrafficCounters,
-        name: Name,
+        name: ServiceName,
         spare: [u32; 9],
     }
 
@@ -317,18 +320,18 @@ record! {
 
     /// The key of a destination for lblc and lblcr.
     struct LblcKey {
-        memory: u64,
+        lblc_id: u64,
         address: [u32; 4],
     }
 
     /// The servers of a destination, oldest first.
-    struct Set {
+    struct ServerSet {
         used: u64,
         changed: u64,
-        list: List,
+        list: ServerList,
     }
 
-    /// Counts the runs of packet programs on one processor, in a separate cache line.
+    /// The number of packet program runs on one processor. Each processor's row has its own cache line.
     struct Readers {
         /// Finished runs in the high 32 bits, current ones in the low 32 bits.
         runs: u64,
@@ -339,9 +342,9 @@ record! {
     struct GlobalState {
         version: u64,
         capacity: u64,
-        /// The time in ms is the kernel's coarse time in ns divided by this value, plus `ahead`.
-        divisor: u64,
-        ahead: u64,
+        /// To get the time in ms, a program divides the kernel's coarse time in ns by this value, and adds `clock_offset_ms`.
+        clock_divisor: u64,
+        clock_offset_ms: u64,
         is_change_tracking_on: u64,
         /// The daemon is deleting elements, so packet programs must not insert any; see [`crate::reclaim`].
         is_reclaiming: u64,
@@ -351,9 +354,9 @@ record! {
         timeouts: [u64; 16],
         /// The state transition table, indexed by TCP flags, plus 32 if the director sees replies, or plus 64 for a reply. Each
         /// element holds the next state in four bits per old state.
-        steps: [u64; 96],
+        transitions: [u64; 96],
         /// An all-zero set.
-        blank: Set,
+        empty_set: ServerSet,
         entries: u64,
         serials: u64,
         dropped_full: u64,

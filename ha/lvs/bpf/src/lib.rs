@@ -8,10 +8,10 @@
 //! The daemon assembles the programs itself ([`asm`]) and loads them with bpf(2) ([`sys`]). They make the same decisions as
 //! `lvs_table` and rewrite packets in the same way as `lvs_packet`.
 //!
-//! The programs pass any packet that they cannot forward immediately to the kernel, unchanged and uncounted: fragments, packets
-//! with options, ICMP, VLAN tags, oversized packets, an expiring TTL, tunnels with a checksum, an unknown next hop, a server on
-//! this host, and the first packet of each connection. With [`lvs_model::Scheduling::BeforeFirewall`], they schedule the first
-//! packet themselves, unless its address family has a firewall mark service.
+//! If the programs cannot forward a packet immediately, they pass it to the kernel, unchanged and uncounted. This applies to
+//! fragments, packets with options, ICMP, VLAN tags, oversized packets, an expiring TTL, tunnels with a checksum, an unknown next
+//! hop, a server on this host, and the first packet of each connection. With [`lvs_model::Scheduling::BeforeFirewall`], they
+//! schedule the first packet themselves, unless its address family has a firewall mark service.
 //!
 //! Programs and maps stay in the kernel when the daemon exits, and the next daemon takes them over. Requires Linux 6.1.
 //!

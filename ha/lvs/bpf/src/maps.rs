@@ -11,15 +11,15 @@ use zerocopy::{FromBytes, Immutable, IntoBytes};
 
 use crate::asm::{MemOperand, R0};
 use crate::layout::{
-    Flow, GlobalState, LAYOUT_VERSION, LINK_ROWS, LblcKey, Link, Name, Plan, Readers, Route, SERVER_ROWS,
-    ServerRow, ServiceRow, Set, TrafficCounters,
+    Flow, GlobalState, LAYOUT_VERSION, LINK_ROWS, LblcKey, Link, Plan, Readers, Route, SERVER_ROWS,
+    ServerRow, ServerSet, ServiceName, ServiceRow, TrafficCounters,
 };
 use crate::sys::{Map, MapDefinition, MappedMemory, Program};
 
 pub(crate) const FAMILIES: [Family; 2] = [Family::Inet, Family::Inet6];
 /// Maximum number of per-processor counter stripes.
 pub(crate) const STRIPES_MAX: usize = 16;
-/// The maximum that Linux supports.
+/// The maximum number of processors that Linux supports.
 const PROCESSORS_MAX: usize = 8192;
 /// Maximum number of replaced plans that a program may still be reading.
 pub(crate) const OLD_PLANS_MAX: usize = 512;
@@ -27,7 +27,7 @@ pub(crate) const OLD_PLANS_MAX: usize = 512;
 pub(crate) const SETS_MAX: u32 = 24_576;
 /// Maximum number of routes and neighbours per address family.
 pub(crate) const PREFIXES_MAX: u32 = 65_536;
-/// Enough for about 80,000 changes.
+/// The size of the change ring, which is enough for about 80,000 changes.
 const CHANGE_RING_BYTES: u32 = 8 << 20;
 /// Spare records, because several processors may all see space for one more connection.
 const SPARE_RECORDS: u32 = 4096;
@@ -68,12 +68,12 @@ impl<T: FromBytes + IntoBytes + Immutable> MappedArray<T> {
         })
     }
 
-    fn from(&self, row: usize, offset: usize) -> &[AtomicU64] {
+    fn words_from(&self, row: usize, offset: usize) -> &[AtomicU64] {
         &self.memory.words()[(row * size_of::<T>() + offset) / 8..]
     }
 
     pub fn word(&self, row: usize, field: MemOperand<u64>) -> &AtomicU64 {
-        &self.from(row, field.offset())[0]
+        &self.words_from(row, field.offset())[0]
     }
 
     pub fn load(&self, row: usize, field: MemOperand<u64>) -> u64 {
@@ -85,12 +85,12 @@ impl<T: FromBytes + IntoBytes + Immutable> MappedArray<T> {
     }
 
     pub fn get(&self, row: usize) -> T {
-        read(self.from(row, 0))
+        read(self.words_from(row, 0))
     }
 
     /// Writes `value` one word at a time.
     pub fn write_field<U: IntoBytes + Immutable>(&self, row: usize, part: MemOperand<U>, value: &U) {
-        write(self.from(row, part.offset()), value);
+        write(self.words_from(row, part.offset()), value);
     }
 }
 
@@ -127,7 +127,7 @@ pub(crate) struct Maps {
     /// Connections, their reply records, templates and their reference counts.
     pub flows: [Map; 2],
     pub routes: [Map; 2],
-    /// Maps a service's [`Name`] to its row plus 1.
+    /// Maps a service's [`ServiceName`] to its row plus 1.
     pub names: Map,
     pub plans: Map,
     pub sets: Map,
@@ -140,7 +140,7 @@ pub(crate) struct Maps {
     pub has_per_cpu_stripes: bool,
 }
 
-fn hint(e: &io::Error) -> &'static str {
+fn permission_hint(e: &io::Error) -> &'static str {
     if e.kind() == io::ErrorKind::PermissionDenied {
         " (requires CAP_BPF, CAP_PERFMON and CAP_NET_ADMIN)"
     } else {
@@ -172,8 +172,8 @@ impl Maps {
         };
         let hash =
             |name, sizes, entries| map(name, MapDefinition::HASH, sizes, entries, MapDefinition::NO_PREALLOC);
-        // A connection also needs a reply record, and a template needs a reference count. The slack is dropped if it would double
-        // the number of buckets.
+        // A connection also needs a reply record, and a template needs a reference count. The spare records are omitted if they
+        // would double the number of buckets.
         let records = (2 * capacity + SPARE_RECORDS).min((2 * capacity).next_power_of_two());
         // Preallocation halves the time to create a connection. For IPv6 it would take twice as much memory, which would often go
         // unused.
@@ -192,7 +192,7 @@ impl Maps {
         };
         let processors = processors().unwrap_or(usize::MAX);
         let stripes = processors.min(STRIPES_MAX);
-        let events = map("news", MapDefinition::RING, [0, 0], CHANGE_RING_BYTES, 0)?;
+        let change_ring = map("news", MapDefinition::RING, [0, 0], CHANGE_RING_BYTES, 0)?;
         let page = page_size();
         Ok(Maps {
             global_state: MappedArray::new(array("board", size_of::<GlobalState>(), 1)?)?,
@@ -211,11 +211,14 @@ impl Maps {
             )?)?,
             flows: [flows("flows4", Family::Inet)?, flows("flows6", Family::Inet6)?],
             routes: [routes("routes4", Family::Inet)?, routes("routes6", Family::Inet6)?],
-            names: hash("names", [size_of::<Name>(), 4], SERVICES_MAX as u32)?,
+            names: hash("names", [size_of::<ServiceName>(), 4], SERVICES_MAX as u32)?,
             plans: hash("plans", [4, size_of::<Plan>()], (SERVICES_MAX + OLD_PLANS_MAX + 1) as u32)?,
-            sets: hash("sets", [size_of::<LblcKey>(), size_of::<Set>()], SETS_MAX)?,
-            ring: [events.mmap(0, page, true)?, events.mmap(page, page + CHANGE_RING_BYTES as usize, false)?],
-            change_ring: events,
+            sets: hash("sets", [size_of::<LblcKey>(), size_of::<ServerSet>()], SETS_MAX)?,
+            ring: [
+                change_ring.mmap(0, page, true)?,
+                change_ring.mmap(page, page + CHANGE_RING_BYTES as usize, false)?,
+            ],
+            change_ring,
             stripes,
             has_per_cpu_stripes: processors <= STRIPES_MAX,
         })
@@ -223,10 +226,10 @@ impl Maps {
 
     /// Creates empty maps.
     pub fn new(capacity: u32) -> io::Result<Maps> {
-        let maps = Maps::of(capacity, |shape| {
-            let name = shape.name.clone();
-            Map::create(shape).map_err(|e| {
-                io::Error::new(e.kind(), format!("cannot create BPF map {name}: {e}{}", hint(&e)))
+        let maps = Maps::of(capacity, |definition| {
+            let name = definition.name.clone();
+            Map::create(definition).map_err(|e| {
+                io::Error::new(e.kind(), format!("cannot create BPF map {name}: {e}{}", permission_hint(&e)))
             })
         })?;
         maps.global_state.store(0, GLOBAL_STATE.version(), LAYOUT_VERSION);
@@ -237,12 +240,13 @@ impl Maps {
     /// Opens the maps of `program`. An error explains why they are incompatible.
     pub fn of_program(program: &Program, capacity: u32) -> io::Result<Maps> {
         let incompatible = |reason: &str| io::Error::other(reason.to_owned());
-        let maps = Maps::of(capacity, |shape| {
+        let maps = Maps::of(capacity, |definition| {
             let mut all = program.maps.iter().filter_map(|id| Map::by_id(*id).ok());
-            match all.find(|map| map.definition().name == shape.name) {
-                Some(map) if *map.definition() == shape => Ok(map),
+            match all.find(|map| map.definition().name == definition.name) {
+                Some(map) if *map.definition() == definition => Ok(map),
                 Some(map)
-                    if MapDefinition { entries: shape.entries, ..map.definition().clone() } == shape =>
+                    if MapDefinition { entries: definition.entries, ..map.definition().clone() }
+                        == definition =>
                 {
                     Err(incompatible("the map sizes differ"))
                 }
@@ -277,25 +281,27 @@ impl Maps {
     pub fn fixed_bytes(&self) -> u64 {
         const BUCKET_BYTES: u64 = 16;
         const RECORD_BYTES: u64 = 48;
-        let bytes = |shape: &MapDefinition| match shape.kind {
-            MapDefinition::ARRAY => u64::from(shape.entries) * u64::from(shape.value_bytes),
-            MapDefinition::HASH if shape.flags == 0 => {
-                let each = RECORD_BYTES + u64::from(shape.key_bytes + shape.value_bytes);
-                u64::from(shape.entries).next_power_of_two() * BUCKET_BYTES + u64::from(shape.entries) * each
+        let bytes = |definition: &MapDefinition| match definition.kind {
+            MapDefinition::ARRAY => u64::from(definition.entries) * u64::from(definition.value_bytes),
+            MapDefinition::HASH if definition.flags == 0 => {
+                let each = RECORD_BYTES + u64::from(definition.key_bytes + definition.value_bytes);
+                u64::from(definition.entries).next_power_of_two() * BUCKET_BYTES
+                    + u64::from(definition.entries) * each
             }
-            MapDefinition::HASH => u64::from(shape.entries).next_power_of_two() * BUCKET_BYTES,
-            MapDefinition::RING => shape.entries.into(),
+            MapDefinition::HASH => u64::from(definition.entries).next_power_of_two() * BUCKET_BYTES,
+            MapDefinition::RING => definition.entries.into(),
             _ => 0,
         };
         self.all().map(|map| bytes(map.definition())).sum()
     }
 
     /// Drains the ring buffer.
-    pub fn take_pending_events(&self) -> Vec<Flow> {
+    pub fn drain_change_ring(&self) -> Vec<Flow> {
         const IS_BUSY: u32 = 1 << 31;
-        let (taken, written) = (&self.ring[0].words()[0], self.ring[1].words());
-        let data = &written[page_size() / 8..];
-        let (mut at, end, mut events) = (taken.load(Acquire), written[0].load(Ordering::Relaxed), Vec::new());
+        let (consumer, producer) = (&self.ring[0].words()[0], self.ring[1].words());
+        let data = &producer[page_size() / 8..];
+        let (mut at, end, mut changes) =
+            (consumer.load(Acquire), producer[0].load(Ordering::Relaxed), Vec::new());
         while at < end {
             fence(Acquire);
             let first = (at / 8) as usize % data.len();
@@ -303,10 +309,10 @@ impl Maps {
                 break;
             }
             fence(Acquire);
-            events.push(read(data[first + 1..].iter().chain(data)));
+            changes.push(read(data[first + 1..].iter().chain(data)));
             at += 8 + size_of::<Flow>() as u64;
         }
-        taken.store(at, Release);
-        events
+        consumer.store(at, Release);
+        changes
     }
 }

@@ -16,11 +16,12 @@ use crate::maps::{FAMILIES, Maps, PREFIXES_MAX, SERVER, address_words, padded};
 use crate::routes::{ClientRoutes, Prefix, RouteNextHop};
 use crate::services::{ServiceIndex, update_overload};
 
-/// Maximum number of server routes, and of client neighbours, that one call queries.
+/// Maximum number of server routes, and of client neighbours, that one call of `refresh` queries.
 const QUERIES_PER_CALL_MAX: usize = 64;
-/// Number of calls between reads of a large routing table.
+/// Number of calls of `refresh` between reads of a large routing table.
 const LARGE_TABLE_READ_PERIOD: u32 = 1200;
-/// A smaller table is skipped for one call per this many routes, because reading it is most of an idle director's work.
+/// For a smaller routing table, `refresh` skips one read per this many routes, because reading the table is most of an idle
+/// director's work.
 const ROUTES_PER_SKIPPED_CALL: usize = 2048;
 
 /// A host that runs one or more real servers.
@@ -36,12 +37,12 @@ struct RouteMirror {
     /// The trie's contents: a hop and an MTU per prefix.
     installed: BTreeMap<Prefix, (u64, u32)>,
     problem: Option<String>,
-    pause: u32,
+    calls_until_read: u32,
     /// The position in the list of unconfirmed neighbours at which the last batch started.
     probe_cursor: usize,
 }
 
-/// The interfaces that have a row, and the neighbours.
+/// The interfaces that have a row in the maps, and the kernel's neighbour table.
 #[derive(Default)]
 struct LinksAndNeighbours {
     links: BTreeMap<u32, Link>,
@@ -85,7 +86,7 @@ impl LinksAndNeighbours {
 }
 
 impl ServerHost {
-    fn next(&self) -> Option<RouteNextHop> {
+    fn next_hop(&self) -> Option<RouteNextHop> {
         let route = self.route.filter(|route| !route.is_local)?;
         Some(RouteNextHop { link: route.link, gateway: route.gateway, mtu: Some(route.mtu) })
     }
@@ -95,24 +96,24 @@ impl ServerHost {
     fn resolve_next_hop(
         &mut self,
         kernel: &RtnetlinkSocket,
-        neighbourhood: &mut LinksAndNeighbours,
+        link_state: &mut LinksAndNeighbours,
         ip: IpAddr,
     ) {
         self.route = kernel.route(ip).ok();
-        let Some((link, next)) = self.next().map(|next| (next.link, next.gateway.unwrap_or(ip))) else {
+        let Some((link, next)) = self.next_hop().map(|next| (next.link, next.gateway.unwrap_or(ip))) else {
             return;
         };
-        if !neighbourhood.is_confirmed(link, next) && neighbourhood.links.contains_key(&link) {
+        if !link_state.is_confirmed(link, next) && link_state.links.contains_key(&link) {
             // If the neighbour does not reply, packets for it go to the daemon.
             let _ = kernel.solicit(link, next);
-            neighbourhood
+            link_state
                 .neighbours
                 .extend(kernel.neighbour(link, next).ok().flatten().map(|known| ((link, next), known)));
         }
     }
 
-    fn write(&self, maps: &Maps, neighbourhood: &LinksAndNeighbours, ip: IpAddr) {
-        let (hop, mtu) = neighbourhood.hop(self.next(), ip);
+    fn write(&self, maps: &Maps, link_state: &LinksAndNeighbours, ip: IpAddr) {
+        let (hop, mtu) = link_state.hop(self.next_hop(), ip);
         let source = self.route.and_then(|route| route.source).map(address);
         for &slot in &self.slots {
             let row = maps.servers.get(slot);
@@ -176,10 +177,15 @@ impl NextHopTracker {
     /// Refreshes the neighbours and the affected hops. `links` are the interfaces that have a row.
     pub fn refresh_links(&mut self, maps: &Maps, links: Vec<Link>) -> io::Result<()> {
         let links = links.into_iter().map(|link| (link.index, link)).collect();
-        let neighbours = self.kernel.neighbours()?.into_iter().map(|one| ((one.link, one.ip), one)).collect();
+        let neighbours = self
+            .kernel
+            .neighbours()?
+            .into_iter()
+            .map(|neighbour| ((neighbour.link, neighbour.ip), neighbour))
+            .collect();
         let old = std::mem::replace(&mut self.link_state, LinksAndNeighbours { links, neighbours });
         for (ip, host) in &self.server_hosts {
-            if old.hop(host.next(), *ip) != self.link_state.hop(host.next(), *ip) {
+            if old.hop(host.next_hop(), *ip) != self.link_state.hop(host.next_hop(), *ip) {
                 host.write(maps, &self.link_state, *ip);
             }
         }
@@ -232,9 +238,9 @@ impl NextHopTracker {
     }
 
     fn mirror(&mut self, maps: &Maps, family: Family, sources: &BTreeSet<IpAddr>) -> io::Result<()> {
-        let (mirror, neighbourhood) = (&mut self.mirrors[family as usize], &self.link_state);
-        mirror.pause = mirror.pause.saturating_sub(1);
-        if mirror.pause > 0 {
+        let (mirror, link_state) = (&mut self.mirrors[family as usize], &self.link_state);
+        mirror.calls_until_read = mirror.calls_until_read.saturating_sub(1);
+        if mirror.calls_until_read > 0 {
             return Ok(());
         }
         let routes = if sources.is_empty() {
@@ -245,18 +251,17 @@ impl NextHopTracker {
         let mut next_hops = routes.all.clone();
         // Replace each route without a gateway with host routes to its known neighbours.
         next_hops.values_mut().for_each(|next| *next = next.filter(|next| next.gateway.is_some()));
-        let neighbours =
-            neighbourhood.neighbours.keys().filter(|(_, ip)| Family::of(*ip) == family).filter_map(
-                |&(link, ip)| {
-                    let next = routes.to(ip).filter(|next| next.link == link && next.gateway.is_none())?;
-                    Some(((ip, bits(ip)), Some(next)))
-                },
-            );
+        let neighbours = link_state.neighbours.keys().filter(|(_, ip)| Family::of(*ip) == family).filter_map(
+            |&(link, ip)| {
+                let next = routes.to(ip).filter(|next| next.link == link && next.gateway.is_none())?;
+                Some(((ip, bits(ip)), Some(next)))
+            },
+        );
         next_hops.extend(neighbours.take(PREFIXES_MAX as usize / 4));
         let wanted =
-            next_hops.iter().map(|(prefix, next)| (*prefix, neighbourhood.hop(*next, prefix.0))).collect();
+            next_hops.iter().map(|(prefix, next)| (*prefix, link_state.hop(*next, prefix.0))).collect();
         mirror.write(maps, family, &wanted)?;
-        mirror.pause = if routes.is_large {
+        mirror.calls_until_read = if routes.is_large {
             LARGE_TABLE_READ_PERIOD
         } else {
             1 + (routes.all.len() / ROUTES_PER_SKIPPED_CALL) as u32
@@ -266,8 +271,7 @@ impl NextHopTracker {
         let hops = next_hops.iter().filter_map(|(prefix, next)| {
             next.map(|next| (prefix, next.link, next.gateway.unwrap_or(prefix.0)))
         });
-        let unconfirmed: Vec<_> =
-            hops.filter(|(_, link, ip)| !neighbourhood.is_confirmed(*link, *ip)).collect();
+        let unconfirmed: Vec<_> = hops.filter(|(_, link, ip)| !link_state.is_confirmed(*link, *ip)).collect();
         mirror.probe_cursor = Some(mirror.probe_cursor + QUERIES_PER_CALL_MAX)
             .filter(|position| *position < unconfirmed.len())
             .unwrap_or(0);

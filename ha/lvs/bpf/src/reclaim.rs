@@ -5,7 +5,7 @@
 //!
 //! - A packet program never deletes an element that another program can have found. It passes the packet to the daemon instead.
 //! - It counts itself in its processor's [`Readers`](crate::layout::Readers) row while it holds pointers, and it inserts nothing while
-//!   [`GlobalState::is_reclaiming`](crate::layout::Board::is_reclaiming) is set.
+//!   [`GlobalState::is_reclaiming`](crate::layout::GlobalState::is_reclaiming) is set.
 //! - The daemon deletes only inside [`Maps::reclaim`], which allows insertions again after every run that overlapped a deletion has ended.
 
 use std::io;
@@ -14,7 +14,8 @@ use std::time::{Duration, Instant};
 
 use crate::maps::{GLOBAL_STATE, Maps, READERS};
 
-/// A run takes about a microsecond, unless a hypervisor has paused its processor.
+/// How long to wait for a run of a packet program to end. A run takes about a microsecond, unless a hypervisor has paused its
+/// processor.
 const READER_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Maps {

@@ -15,8 +15,9 @@ use netlink::{Message, ReceivedAttributes, Socket};
 /// Maximum number of routes per address family.
 pub(crate) const ROUTES_MAX: usize = 16_384;
 
-/// Sizes of `struct rtmsg` and `struct fib_rule_hdr`, and of `struct rtnexthop`.
+/// The size of both `struct rtmsg` and `struct fib_rule_hdr`.
 const HEADER_BYTES: usize = 12;
+/// The size of `struct rtnexthop`.
 const HOP_BYTES: usize = 8;
 /// Attributes common to routes and rules.
 const DST: u16 = 1;
@@ -30,8 +31,8 @@ const RTA_MULTIPATH: u16 = 9;
 const RTA_VIA: u16 = 18;
 const RTA_ENCAP: u16 = 22;
 const RTAX_MTU: u16 = 2;
-/// RTNH_F_DEAD, and RTNH_F_DEAD | RTNH_F_LINKDOWN.
 const RTNH_F_DEAD: u32 = 1;
+/// `RTNH_F_DEAD | RTNH_F_LINKDOWN`
 const NEXT_HOP_DOWN_FLAGS: u8 = 1 | 16;
 /// A rule with any of these attributes does not apply to forwarded packets: FRA_OIFNAME, FRA_L3MDEV, FRA_UID_RANGE.
 const NON_FORWARD_RULE_ATTRS: [u16; 3] = [17, 19, 20];
@@ -92,7 +93,7 @@ impl RouteOrRule<'_> {
         let table = fields.u32(TABLE).unwrap_or(header[4].into());
         let item =
             RouteOrRule { header, fields, to: prefix(DST, header[1]), from: prefix(SRC, header[2]), table };
-        (header[0] == number(family)).then_some(item)
+        (header[0] == af_number(family)).then_some(item)
     }
 
     fn flags(&self) -> u32 {
@@ -100,7 +101,7 @@ impl RouteOrRule<'_> {
     }
 
     /// Returns the next hop. For a multipath route, this is the first hop that is up, because any hop is valid.
-    fn next(&self) -> Option<RouteNextHop> {
+    fn next_hop(&self) -> Option<RouteNextHop> {
         let (mut link, mut fields) = (self.fields.u32(RTA_OIF), self.fields);
         let mut hops = self.fields.get(RTA_MULTIPATH).unwrap_or_default();
         while let Some(&[a, b, flags, _, c, d, e, f]) = hops.first_chunk() {
@@ -123,16 +124,16 @@ impl RouteOrRule<'_> {
 
     /// Whether this rule may route a reply from one of `sources` differently than the default rules.
     fn affects_replies(&self, sources: &BTreeSet<IpAddr>) -> bool {
-        let is_usual = self.header[7] == FR_ACT_TO_TBL
+        let is_default_rule = self.header[7] == FR_ACT_TO_TBL
             && [RT_TABLE_LOCAL, RT_TABLE_MAIN, RT_TABLE_DEFAULT].contains(&self.table);
         let is_for_others = NON_FORWARD_RULE_ATTRS.iter().any(|kind| self.fields.get(*kind).is_some())
             || self.from.0.is_loopback()
             || !sources.iter().any(|ip| ip.is_unspecified() || covers(self.from, (*ip, bits(*ip))));
-        !is_usual && (self.flags() & FIB_RULE_INVERT != 0 || !is_for_others)
+        !is_default_rule && (self.flags() & FIB_RULE_INVERT != 0 || !is_for_others)
     }
 }
 
-fn number(family: Family) -> u8 {
+fn af_number(family: Family) -> u8 {
     (if family == Family::Inet { libc::AF_INET } else { libc::AF_INET6 }) as u8
 }
 
@@ -140,7 +141,7 @@ impl ClientRoutes {
     /// Reads the routes for replies from `sources`. An unspecified address matches any source.
     pub fn read(socket: &Socket, family: Family, sources: &BTreeSet<IpAddr>) -> io::Result<ClientRoutes> {
         let mut header = [0; HEADER_BYTES];
-        header[0] = number(family);
+        header[0] = af_number(family);
         let messages = socket.dump(libc::RTM_GETROUTE, &header)?;
         let mut routes: Vec<RouteOrRule> =
             messages.iter().filter_map(|message| RouteOrRule::of(message, family)).collect();
@@ -156,7 +157,7 @@ impl ClientRoutes {
         for route in
             routes.iter().filter(|route| route.table == RT_TABLE_MAIN && route.flags() & RTNH_F_DEAD == 0)
         {
-            found.all.entry(route.to).or_insert_with(|| route.next());
+            found.all.entry(route.to).or_insert_with(|| route.next_hop());
         }
         found.all.extend(
             routes.iter().filter(|route| route.table == RT_TABLE_LOCAL).map(|route| (route.to, None)),

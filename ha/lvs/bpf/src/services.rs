@@ -16,10 +16,10 @@ use rustix::thread::{MembarrierCommand, membarrier};
 use zerocopy::{FromZeros, IntoBytes};
 
 use crate::conversions::{self, address, family, ip};
-use crate::layout::{Name, Plan, SERVER_ROWS, ServerRow, ServiceRow};
+use crate::layout::{Plan, SERVER_ROWS, ServerRow, ServiceName, ServiceRow};
 use crate::maps::{FAMILIES, GLOBAL_STATE, Maps, OLD_PLANS_MAX, SERVER, SERVICE, padded};
 
-/// Longer than any run of a program.
+/// How long a replaced plan is retained. This is longer than any run of a program.
 const PROGRAM_GRACE_PERIOD: Duration = Duration::from_millis(200);
 
 /// Identifies a server: its service and its address.
@@ -36,25 +36,26 @@ pub(crate) struct IndexedService {
 #[derive(Default)]
 pub(crate) struct ServiceIndex {
     pub all: BTreeMap<ServiceKey, IndexedService>,
-    /// Least recently used first, because a running program may still refer to a row's previous service.
+    /// The unused service rows, least recently used first, because a running program may still refer to a row's previous service.
     free_rows: VecDeque<usize>,
-    /// Indexed by row. A removed server keeps its row until no other row is free.
+    /// The key of each server, indexed by its row, which is also called its slot. A removed server keeps its row until no other
+    /// row is free.
     pub servers: Vec<RealServerKey>,
     pub slots: BTreeMap<RealServerKey, usize>,
     free_slots: Vec<usize>,
     /// The last search found no free row. This avoids repeating the search for each connection received from a peer.
     has_no_slots: bool,
     /// Whether there ever was a server for clients of each family.
-    pub had: [bool; 2],
+    pub has_served_family: [bool; 2],
     old_plans: VecDeque<(u32, Instant)>,
 }
 
-fn refusal(reason: String) -> io::Error {
+fn invalid_input(reason: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidInput, reason)
 }
 
 /// Returns a unique number whose low 32 bits are nonzero.
-fn serial(maps: &Maps) -> u64 {
+fn next_unique_id(maps: &Maps) -> u64 {
     maps.global_state.word(0, GLOBAL_STATE.plans()).fetch_add(2, AcqRel) | 1
 }
 
@@ -92,7 +93,7 @@ impl ServerRow {
     }
 
     fn stats(&self, counted: Counters) -> ServerStats {
-        let forward = conversions::forward(self.method as u8, (self.method >> 8) as u16);
+        let forward = conversions::decode_forward_method(self.method as u8, (self.method >> 8) as u16);
         let [weight, upper, lower] = [self.weight, self.upper, self.lower].map(|number| number as u32);
         ServerStats {
             server: Server { address: self.real_server_key().1, forward, weight, upper, lower },
@@ -112,9 +113,10 @@ pub(crate) fn server_stats(maps: &Maps, slot: usize) -> ServerStats {
 
 /// Recomputes whether the server is overloaded.
 pub(crate) fn update_overload(maps: &Maps, slot: usize) {
-    let now = maps.servers.get(slot).stats(Counters::default());
-    let is_overloaded = lvs_table::is_overloaded(&now.server, now.is_overloaded, now.active + now.inactive);
-    if is_overloaded != now.is_overloaded {
+    let current = maps.servers.get(slot).stats(Counters::default());
+    let is_overloaded =
+        lvs_table::is_overloaded(&current.server, current.is_overloaded, current.active + current.inactive);
+    if is_overloaded != current.is_overloaded {
         maps.servers.store(slot, SERVER.is_overloaded(), is_overloaded.into());
     }
 }
@@ -133,7 +135,7 @@ impl IndexedService {
             last_weight: row.last_weight as u32,
         };
         let order = hash_order(&self.service, self.list.iter().map(|slot| member(maps.servers.get(*slot))));
-        (plan.step, plan.top, plan.buckets, plan.list.count) =
+        (plan.step, plan.first_level, plan.buckets, plan.list.count) =
             (wrr.step, wrr.first_level, order.len() as u32, weights.len() as u64);
         for (bucket, index) in order.into_iter().enumerate() {
             plan.order[bucket] = index as u8;
@@ -180,12 +182,12 @@ impl IndexedService {
 
 impl ServiceIndex {
     /// Reads the services from `maps`, and undoes any change that a daemon left incomplete when it died.
-    pub fn find(maps: &Maps) -> io::Result<ServiceIndex> {
-        let mut found = ServiceIndex::default();
+    pub fn load(maps: &Maps) -> io::Result<ServiceIndex> {
+        let mut index = ServiceIndex::default();
         for row in (0..SERVER_ROWS).map(|slot| maps.servers.get(slot)).take_while(|row| row.is_taken != 0) {
-            found.had[row.name.key().family() as usize] = true;
-            found.slots.insert(row.real_server_key(), found.servers.len());
-            found.servers.push(row.real_server_key());
+            index.has_served_family[row.name.key().family() as usize] = true;
+            index.slots.insert(row.real_server_key(), index.servers.len());
+            index.servers.push(row.real_server_key());
         }
         let mut plans = BTreeSet::new();
         for name in maps.names.keys()? {
@@ -198,22 +200,22 @@ impl ServiceIndex {
             let service = service.filter(|_| plan.name == padded(&name)).ok_or(io::ErrorKind::InvalidData)?;
             let list = plan.list.slots.iter().take(plan.list.count as usize).map(|slot| usize::from(*slot));
             plans.insert(key);
-            found.all.insert(service.key, IndexedService { service, row, list: list.collect() });
+            index.all.insert(service.key, IndexedService { service, row, list: list.collect() });
         }
         let keys = maps.plans.keys()?.into_iter().map(|key| padded::<u32>(&key));
-        found.old_plans = keys.filter(|key| !plans.contains(key)).map(|key| (key, Instant::now())).collect();
-        let rows: BTreeSet<usize> = found.all.values().map(|indexed| indexed.row).collect();
-        found.free_rows = (0..SERVICES_MAX).filter(|row| !rows.contains(row)).collect();
-        let listed: BTreeSet<usize> = found.all.values().flat_map(|indexed| &indexed.list).copied().collect();
-        (0..found.servers.len())
+        index.old_plans = keys.filter(|key| !plans.contains(key)).map(|key| (key, Instant::now())).collect();
+        let rows: BTreeSet<usize> = index.all.values().map(|indexed| indexed.row).collect();
+        index.free_rows = (0..SERVICES_MAX).filter(|row| !rows.contains(row)).collect();
+        let listed: BTreeSet<usize> = index.all.values().flat_map(|indexed| &indexed.list).copied().collect();
+        (0..index.servers.len())
             .filter(|slot| !listed.contains(slot))
             .for_each(|slot| mark_server_removed(maps, slot));
-        found.update_fwmark_counts(maps);
-        Ok(found)
+        index.update_fwmark_counts(maps);
+        Ok(index)
     }
 
     pub fn get(&self, key: &ServiceKey) -> io::Result<&IndexedService> {
-        self.all.get(key).ok_or_else(|| refusal(format!("service {key} not found")))
+        self.all.get(key).ok_or_else(|| invalid_input(format!("service {key} not found")))
     }
 
     /// Returns the source addresses of replies to clients of `family`. An unspecified address matches any source.
@@ -259,7 +261,7 @@ impl ServiceIndex {
     /// Atomically makes `indexed` visible to packets.
     fn publish(&mut self, maps: &Maps, indexed: &IndexedService) -> io::Result<()> {
         self.reclaim_old_plans(maps)?;
-        let key = serial(maps) as u32;
+        let key = next_unique_id(maps) as u32;
         maps.plans.update(key.as_bytes(), indexed.plan(maps).as_bytes())?;
         self.swap_plan_key(maps, indexed.row, key);
         self.all.insert(indexed.service.key, indexed.clone());
@@ -269,12 +271,14 @@ impl ServiceIndex {
     pub fn set_service(&mut self, maps: &Maps, service: &Service) -> io::Result<()> {
         let (key, mask) = (service.key, service.persistence.map(|persistence| persistence.mask));
         if service.local_addresses.len() > LOCAL_ADDRESSES_MAX {
-            return Err(refusal(format!("{key} can have at most {LOCAL_ADDRESSES_MAX} local addresses")));
+            return Err(invalid_input(format!(
+                "{key} can have at most {LOCAL_ADDRESSES_MAX} local addresses"
+            )));
         }
         if let Some(other) =
             service.local_addresses.iter().chain(&mask).find(|ip| Family::of(**ip) != key.family())
         {
-            return Err(refusal(format!("{other} is not in the address family of {key}")));
+            return Err(invalid_input(format!("{other} is not in the address family of {key}")));
         }
         if let Some(old) = self.all.get(&key) {
             let (indexed, old_scheduler) =
@@ -282,13 +286,15 @@ impl ServiceIndex {
             self.publish(maps, &indexed)?;
             if old_scheduler != service.scheduler {
                 maps.services.store(indexed.row, SERVICE.cursor(), 0);
-                maps.services.store(indexed.row, SERVICE.memory(), serial(maps));
+                maps.services.store(indexed.row, SERVICE.lblc_id(), next_unique_id(maps));
                 indexed.move_cursor(maps, |_| 0);
             }
             return Ok(());
         }
         let full = || {
-            refusal(format!("cannot add the service: the limit of {SERVICES_MAX} services has been reached"))
+            invalid_input(format!(
+                "cannot add the service: the limit of {SERVICES_MAX} services has been reached"
+            ))
         };
         let indexed = IndexedService {
             service: service.clone(),
@@ -298,12 +304,12 @@ impl ServiceIndex {
         maps.services.write_field(
             indexed.row,
             SERVICE,
-            &ServiceRow { memory: serial(maps), ..ServiceRow::new_zeroed() },
+            &ServiceRow { lblc_id: next_unique_id(maps), ..ServiceRow::new_zeroed() },
         );
         let number = indexed.row as u32 + 1;
         let result = self
             .publish(maps, &indexed)
-            .and_then(|()| maps.names.update(Name::of(&key).as_bytes(), number.as_bytes()));
+            .and_then(|()| maps.names.update(ServiceName::of(&key).as_bytes(), number.as_bytes()));
         if result.is_err() {
             self.unregister_service(maps, &indexed);
         }
@@ -320,7 +326,7 @@ impl ServiceIndex {
     /// Returns the rows of the removed service's servers.
     pub fn remove_service(&mut self, maps: &Maps, key: &ServiceKey) -> io::Result<Vec<usize>> {
         let Some(indexed) = self.all.get(key).cloned() else { return Ok(Vec::new()) };
-        maps.reclaim(|| maps.names.delete(Name::of(key).as_bytes()))?;
+        maps.reclaim(|| maps.names.delete(ServiceName::of(key).as_bytes()))?;
         self.unregister_service(maps, &indexed);
         self.update_fwmark_counts(maps);
         indexed.list.iter().for_each(|slot| mark_server_removed(maps, *slot));
@@ -357,17 +363,17 @@ impl ServiceIndex {
             port: server.port().to_be(),
             is_inet6: server.is_ipv6().into(),
             zeroed: sum_counters(maps, slot).into(),
-            name: Name::of(&key),
+            name: ServiceName::of(&key),
             is_taken: 1,
             ..ServerRow::new_zeroed()
         };
         maps.servers.write_field(slot, SERVER, &row);
-        self.had[key.family() as usize] = true;
+        self.has_served_family[key.family() as usize] = true;
         self.slots.insert(server_key, slot);
         Some(slot)
     }
 
-    /// `prepare` is called with the server's row before any packet can use it.
+    /// Adds or updates a server. `prepare` is called with the server's row before any packet can use it.
     pub fn set_server(
         &mut self,
         maps: &Maps,
@@ -377,13 +383,13 @@ impl ServiceIndex {
     ) -> io::Result<()> {
         let mut indexed = self.get(key)?.clone();
         if server.forward.translates() && Family::of(server.address.ip()) != key.family() {
-            return Err(refusal(format!(
+            return Err(invalid_input(format!(
                 "cannot use NAT from {key} to {}: the address families differ",
                 server.address
             )));
         }
         let full = || {
-            refusal(format!(
+            invalid_input(format!(
                 "cannot add the real server: the limit of {SERVER_ROWS} servers has been reached, counting removed ones that still \
                      have connections"
             ))
@@ -391,7 +397,7 @@ impl ServiceIndex {
         let slot = self.slot(maps, (*key, server.address)).ok_or_else(full)?;
         let is_new = !indexed.list.contains(&slot);
         if is_new && indexed.list.len() >= SERVERS_MAX {
-            return Err(refusal(format!(
+            return Err(invalid_input(format!(
                 "cannot add the real server: {key} has reached the limit of {SERVERS_MAX} servers"
             )));
         }

@@ -142,11 +142,17 @@ pub struct Map {
 
 impl Map {
     /// Creates a map.
-    pub fn create(shape: MapDefinition) -> io::Result<Map> {
-        let numbers = [shape.kind, shape.key_bytes, shape.value_bytes, shape.entries, shape.flags];
+    pub fn create(definition: MapDefinition) -> io::Result<Map> {
+        let numbers = [
+            definition.kind,
+            definition.key_bytes,
+            definition.value_bytes,
+            definition.entries,
+            definition.flags,
+        ];
         // SAFETY: no pointers.
-        let fd = unsafe { BpfAttr::new().with(0, &numbers).name(28, &shape.name).open(MAP_CREATE)? };
-        Ok(Map { fd, definition: shape })
+        let fd = unsafe { BpfAttr::new().with(0, &numbers).name(28, &definition.name).open(MAP_CREATE)? };
+        Ok(Map { fd, definition })
     }
 
     /// Opens an existing map by its ID.
@@ -252,11 +258,12 @@ impl Map {
     }
 
     /// Memory-maps `bytes` bytes of the map, starting at `offset`.
-    pub fn mmap(&self, offset: usize, bytes: usize, is_written: bool) -> io::Result<MappedMemory> {
-        let rights = if is_written { ProtFlags::READ | ProtFlags::WRITE } else { ProtFlags::READ };
+    pub fn mmap(&self, offset: usize, bytes: usize, is_writable: bool) -> io::Result<MappedMemory> {
+        let protection = if is_writable { ProtFlags::READ | ProtFlags::WRITE } else { ProtFlags::READ };
         // SAFETY: this is a new mapping at an address that the kernel chooses. The kernel rejects a range beyond the map's end.
-        let start =
-            unsafe { mmap(std::ptr::null_mut(), bytes, rights, MapFlags::SHARED, &self.fd, offset as u64)? };
+        let start = unsafe {
+            mmap(std::ptr::null_mut(), bytes, protection, MapFlags::SHARED, &self.fd, offset as u64)?
+        };
         Ok(MappedMemory { start: NonNull::new(start).ok_or(io::ErrorKind::OutOfMemory)?, bytes })
     }
 }

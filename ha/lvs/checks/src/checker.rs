@@ -36,16 +36,11 @@ struct CheckerShared {
 }
 
 impl Checker {
-    /// Starts the checker thread, which calls `wake` whenever a verdict or a weight changes.
-    pub fn start(wake: Box<dyn Fn() + Send + Sync>) -> io::Result<Checker> {
-        let (schedule, changed, ends, last_warning_at) = Default::default();
-        let shared = Arc::new(CheckerShared {
-            schedule,
-            schedule_changed: changed,
-            is_stopping: ends,
-            on_change: wake,
-            last_warning_at,
-        });
+    /// Starts the checker thread, which calls `on_change` whenever a verdict or a weight changes.
+    pub fn start(on_change: Box<dyn Fn() + Send + Sync>) -> io::Result<Checker> {
+        let (schedule, schedule_changed, is_stopping, last_warning_at) = Default::default();
+        let shared =
+            Arc::new(CheckerShared { schedule, schedule_changed, is_stopping, on_change, last_warning_at });
         let (runtime, thread_shared) = (runtime()?, shared.clone());
         let thread = task::spawn("lvs-checks", move || {
             service::panics::isolate_thread();

@@ -9,7 +9,7 @@ const QUOTE_MAX: usize = 80;
 pub(crate) enum ProbeFailure {
     /// The server is at fault.
     Server(String),
-    /// The server is at fault. Includes the text that it sent.
+    /// The server is at fault. The second field is the text that it sent.
     ServerReply(String, Vec<u8>),
     /// The director is at fault, so there is no verdict.
     DirectorSide(String),
@@ -21,8 +21,8 @@ pub(crate) fn fail<T>(message: impl Into<String>) -> ProbeResult<T> {
     Err(ProbeFailure::Server(message.into()))
 }
 
-pub(crate) fn fail_with_reply<T>(what: &str, text: &[u8]) -> ProbeResult<T> {
-    Err(ProbeFailure::ServerReply(what.into(), text.into()))
+pub(crate) fn fail_with_reply<T>(context: &str, text: &[u8]) -> ProbeResult<T> {
+    Err(ProbeFailure::ServerReply(context.into(), text.into()))
 }
 
 /// Returns the start of a server's text, made safe for a terminal. `secrets` are masked, because servers echo what they receive.
@@ -41,8 +41,8 @@ pub(crate) fn reason(error: &io::Error) -> String {
 }
 
 /// Builds a director-side failure. A failure to create a socket, for example, says nothing about the server.
-pub(crate) fn director_side_failure(what: &str, error: impl Into<io::Error>) -> ProbeFailure {
-    ProbeFailure::DirectorSide(format!("{what}: {}", reason(&error.into())))
+pub(crate) fn director_side_failure(context: &str, error: impl Into<io::Error>) -> ProbeFailure {
+    ProbeFailure::DirectorSide(format!("{context}: {}", reason(&error.into())))
 }
 
 impl From<io::Error> for ProbeFailure {

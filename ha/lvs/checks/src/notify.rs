@@ -9,7 +9,7 @@ use crate::script::run_script;
 
 /// How long a running script delays the next script.
 const NEXT_SCRIPT_DELAY_MAX: Duration = Duration::from_secs(60);
-/// The limit is generous, because a script that promotes a database must not be killed halfway.
+/// How long a notify script may run. The limit is generous, because a script that promotes a database must not be killed halfway.
 const NOTIFY_SCRIPT_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Runs the script, and returns when the next script may start. Failures are logged with `name` as their source.

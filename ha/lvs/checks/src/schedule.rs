@@ -14,12 +14,13 @@ use lvs_model::check::{Check, CheckHealth, Probe};
 /// Maximum number of checks in flight.
 pub const IN_FLIGHT_MAX: usize = 256;
 const INTERVAL_MIN: Duration = Duration::from_millis(10);
-/// One fall is forgotten after this long without a change in results, or after [`FLAP_DECAY_INTERVALS`] intervals if that is longer.
+/// A check's flap count, which counts its changes from up to down, drops by one after this long without a change in results, or
+/// after [`FLAP_DECAY_INTERVALS`] intervals if that is longer.
 const FLAP_DECAY_TIME: Duration = Duration::from_secs(60);
 const FLAP_DECAY_INTERVALS: u32 = 20;
-/// Successes required in addition to `rise`, indexed by the number of remembered falls.
+/// Successes required in addition to `rise`, indexed by the flap count.
 const FLAP_PENALTIES: [u32; 6] = [0, 0, 2, 6, 14, 30];
-/// The maximum time that the additional successes may take, unless two intervals are longer.
+/// The maximum time that the additional successes may take. The limit never reduces the penalty below two successes.
 const FLAP_PENALTY_MAX_MS: u32 = 300_000;
 
 /// The result of one run.
@@ -118,10 +119,10 @@ impl CheckSchedule {
             return false;
         };
         let before = (entry.health.is_up, entry.health.weight);
-        let should_retry = entry.count(outcome, now);
-        let round = entry.next_round(id, now);
+        let should_retry = entry.record_outcome(outcome, now);
+        let regular_run = entry.next_regular_run(id, now);
         let retry = now + Duration::from_millis(entry.check.retry_ms.into()).max(INTERVAL_MIN);
-        self.waiting.insert((if should_retry { retry } else { round }, id));
+        self.waiting.insert((if should_retry { retry } else { regular_run }, id));
         before != (entry.health.is_up, entry.health.weight)
     }
 
@@ -137,7 +138,7 @@ impl ScheduledCheck {
     }
 
     /// Records an outcome. Returns whether the check should be retried soon.
-    fn count(&mut self, outcome: CheckOutcome, now: Mono) -> bool {
+    fn record_outcome(&mut self, outcome: CheckOutcome, now: Mono) -> bool {
         self.decay_flap_count(now);
         match outcome {
             CheckOutcome::NotRun(reason) => {
@@ -149,7 +150,7 @@ impl ScheduledCheck {
                 false
             }
             CheckOutcome::Failed(reason) => {
-                self.failed(reason, now);
+                self.record_failure(reason, now);
                 self.health.is_up == Some(true)
             }
         }
@@ -162,18 +163,18 @@ impl ScheduledCheck {
         (self.successes, self.failures) = (self.successes.saturating_add(1), 0);
         self.health.runs += 1;
         self.health.weight = weight;
-        let (successes, wanted) = (self.successes, self.check.rise.saturating_add(self.penalty()));
-        if self.health.is_up != Some(false) || successes >= wanted {
-            self.set_up(true);
+        let (successes, required) = (self.successes, self.check.rise.saturating_add(self.penalty()));
+        if self.health.is_up != Some(false) || successes >= required {
+            self.set_verdict(true);
             self.health.last_error = None;
         } else {
             let flaps = if self.penalty() > 0 { "flapping: " } else { "" };
             self.health.last_error =
-                Some(format!("{flaps}{successes} of {wanted} consecutive successes so far"));
+                Some(format!("{flaps}{successes} of {required} consecutive successes so far"));
         }
     }
 
-    fn failed(&mut self, reason: String, now: Mono) {
+    fn record_failure(&mut self, reason: String, now: Mono) {
         if self.successes > 0 {
             self.flap_decay_since = now;
         }
@@ -182,14 +183,14 @@ impl ScheduledCheck {
         self.health.failures += 1;
         self.health.last_error = Some(reason);
         if self.health.is_up != Some(true) {
-            self.set_up(false);
+            self.set_verdict(false);
         } else if self.failures >= self.check.fall {
             self.flap_count = (self.flap_count + 1).min(FLAP_PENALTIES.len() - 1);
-            self.set_up(false);
+            self.set_verdict(false);
         }
     }
 
-    fn set_up(&mut self, is_up: bool) {
+    fn set_verdict(&mut self, is_up: bool) {
         self.health.changes += u64::from(self.health.is_up == Some(!is_up));
         self.health.is_up = Some(is_up);
     }
@@ -211,7 +212,7 @@ impl ScheduledCheck {
     }
 
     /// Returns the time of the next regular run. Missed runs are skipped, so that the check keeps its phase.
-    fn next_round(&mut self, id: u64, now: Mono) -> Mono {
+    fn next_regular_run(&mut self, id: u64, now: Mono) -> Mono {
         let interval = self.interval().as_nanos() as u64;
         let regular_run_at = match self.regular_run_at {
             // Multiples of the golden ratio are evenly spread for any number of checks.

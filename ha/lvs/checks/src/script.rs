@@ -13,7 +13,7 @@ use rustix::process::{getegid, geteuid};
 use crate::failure::{ProbeFailure, reason};
 use crate::sys;
 
-/// The search path for programs if the daemon has no `DEFAULT_PATH`.
+/// The search path for programs if `PATH` is not set in the daemon's environment.
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 const SYMLINKS_MAX: usize = 40;
 
@@ -82,8 +82,8 @@ pub(crate) fn run(
 ) -> Result<i32, ScriptFailure> {
     let (name, arguments) = script.args.split_first().ok_or(ScriptFailure::EmptyCommand)?;
     let program = locate(name).ok_or(ScriptFailure::ProgramNotFound)?;
-    let (user, group) = identity(script)?;
-    if let Some(problem) = danger(&program).filter(|_| script.requires_secure_path && user == 0) {
+    let (user, group) = resolve_ids(script)?;
+    if let Some(problem) = find_insecure_path(&program).filter(|_| script.requires_secure_path && user == 0) {
         return Err(ScriptFailure::Insecure(problem));
     }
     let home = script.user.as_ref().and_then(|name| sys::home_directory(name).ok()?);
@@ -132,7 +132,7 @@ pub(crate) fn locate(name: &str) -> Option<PathBuf> {
 }
 
 /// Returns the UID and GID that the script runs as.
-pub(crate) fn identity(script: &Script) -> Result<(u32, u32), ScriptFailure> {
+pub(crate) fn resolve_ids(script: &Script) -> Result<(u32, u32), ScriptFailure> {
     let lookup = |database| move |error| ScriptFailure::Lookup { database, error };
     let (user, group) = match &script.user {
         Some(name) => sys::user_ids(name)
@@ -152,12 +152,12 @@ pub(crate) fn identity(script: &Script) -> Result<(u32, u32), ScriptFailure> {
 }
 
 /// Whether the file's mode allows writes by anyone other than its owner and the root group.
-pub(crate) fn is_open(file: &std::fs::Metadata) -> bool {
+pub(crate) fn is_writable_by_others(file: &std::fs::Metadata) -> bool {
     file.mode() & 0o002 != 0 || (file.mode() & 0o020 != 0 && file.gid() != 0)
 }
 
 /// Returns how a user other than root could change the file that this path resolves to, if that is possible.
-pub(crate) fn danger(program: &Path) -> Option<InsecurePath> {
+pub(crate) fn find_insecure_path(program: &Path) -> Option<InsecurePath> {
     let mut paths = vec![program.to_owned()];
     for _ in 0..SYMLINKS_MAX {
         let path = paths.pop()?;
@@ -169,7 +169,7 @@ pub(crate) fn danger(program: &Path) -> Option<InsecurePath> {
             };
             // In a sticky directory, other users cannot replace root's files.
             let is_sticky = file.is_dir() && file.mode() & 0o1000 != 0;
-            if file.uid() != 0 || (is_open(&file) && !is_sticky && !file.is_symlink()) {
+            if file.uid() != 0 || (is_writable_by_others(&file) && !is_sticky && !file.is_symlink()) {
                 return Some(InsecurePath::Writable(name));
             }
             if let (Ok(target), Some(directory)) = (part.read_link(), part.parent()) {

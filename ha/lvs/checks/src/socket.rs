@@ -39,7 +39,7 @@ pub(crate) fn open(
             .map_err(|e| director_side_failure("fwmark", e))?;
     }
     if port != 0 {
-        // Otherwise the previous run's TIME_WAIT would block the port.
+        // Without these options, the previous run's TIME_WAIT would block the port.
         sockopt::set_socket_reuseaddr(&socket, true).map_err(|e| director_side_failure("bind_port", e))?;
         sockopt::set_socket_linger(&socket, Some(Duration::ZERO))
             .map_err(|e| director_side_failure("bind_port", e))?;
@@ -57,7 +57,7 @@ pub(crate) async fn tcp(check: &Check, port: u16) -> ProbeResult<TcpStream> {
     let mut address = check.address;
     address.set_port(port);
     let stream = TcpSocket::from_std_stream(socket.into()).connect(address).await?;
-    // On the director itself, a connection to a closed port can connect to itself.
+    // If the server is on the director and its port is closed, the socket can end up connected to itself.
     if stream.local_addr()? == address {
         return Err(io::Error::from_raw_os_error(libc::ECONNREFUSED).into());
     }

@@ -33,13 +33,13 @@ impl ProbeStream {
         let tcp = socket::tcp(check, port).await?;
         let mut stream = ProbeStream { tcp, tls: None, bytes: Vec::new(), at: 0, received: 0, tap: None };
         if let Some(tls) = tls {
-            stream.secure(tls).await?;
+            stream.start_tls(tls).await?;
         }
         Ok(stream)
     }
 
     /// Starts TLS on the connection.
-    pub(crate) async fn secure(&mut self, settings: &Tls) -> ProbeResult {
+    pub(crate) async fn start_tls(&mut self, settings: &Tls) -> ProbeResult {
         if self.at < self.bytes.len() {
             return fail("unexpected data before the TLS handshake");
         }
@@ -145,7 +145,7 @@ impl ProbeStream {
         Ok(self.consume(max_bytes.min(self.bytes.len() - self.at)))
     }
 
-    pub(crate) async fn exactly(&mut self, length: usize) -> ProbeResult<Vec<u8>> {
+    pub(crate) async fn read_exact(&mut self, length: usize) -> ProbeResult<Vec<u8>> {
         if length > RECORD_BYTES_MAX {
             return fail(format!(
                 "the server announced a record of {length} bytes: wrong protocol, or the record is too large"
@@ -159,9 +159,9 @@ impl ProbeStream {
         Ok(self.consume(length))
     }
 
-    pub(crate) async fn array<const N: usize>(&mut self) -> ProbeResult<[u8; N]> {
+    pub(crate) async fn read_array<const N: usize>(&mut self) -> ProbeResult<[u8; N]> {
         let mut array = [0; N];
-        array.copy_from_slice(&self.exactly(N).await?);
+        array.copy_from_slice(&self.read_exact(N).await?);
         Ok(array)
     }
 

@@ -85,7 +85,7 @@ impl HostAccess for SystemFiles {
     }
 
     fn script_problem(&mut self, script: &Script) -> Option<ScriptProblem> {
-        let user = match script::identity(script) {
+        let user = match script::resolve_ids(script) {
             Ok((user, _)) => user,
             Err(failure) => return Some(ScriptProblem::Refused(failure.to_string())),
         };
@@ -93,7 +93,7 @@ impl HostAccess for SystemFiles {
         let is_program =
             |path: &PathBuf| path.metadata().is_ok_and(|file| file.is_file() && file.mode() & 0o111 != 0);
         let Some(program) = program.filter(is_program) else { return Some(ScriptProblem::Missing) };
-        let problem = script::danger(&program).filter(|_| user == 0)?;
+        let problem = script::find_insecure_path(&program).filter(|_| user == 0)?;
         Some(if script.requires_secure_path {
             ScriptProblem::Refused(ScriptFailure::Insecure(problem).to_string())
         } else {
@@ -102,6 +102,6 @@ impl HostAccess for SystemFiles {
     }
 
     fn is_non_root_writable(&mut self, path: &str) -> bool {
-        fs::metadata(path).is_ok_and(|file| file.uid() != 0 || script::is_open(&file))
+        fs::metadata(path).is_ok_and(|file| file.uid() != 0 || script::is_writable_by_others(&file))
     }
 }

@@ -32,8 +32,8 @@ pub(crate) async fn client(settings: &Tls, server: IpAddr) -> ProbeResult<Client
     ClientConnection::new(Arc::new(config), name).map_err(|e| unusable("TLS", e))
 }
 
-fn unusable(what: &str, error: impl std::fmt::Display) -> ProbeFailure {
-    ProbeFailure::DirectorSide(format!("{what}: {error}"))
+fn unusable(context: &str, error: impl std::fmt::Display) -> ProbeFailure {
+    ProbeFailure::DirectorSide(format!("{context}: {error}"))
 }
 
 fn certificates(path: &str) -> ProbeResult<Vec<CertificateDer<'static>>> {
@@ -128,7 +128,8 @@ impl ServerCertVerifier for CertificateVerifier {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        // ECDSA with P-521, Ed448, and RSASSA-PSS keys (RFC 8446 4.2.3). The library cannot verify them.
+        // ECDSA with P-521, Ed448, and RSASSA-PSS keys (RFC 8446 4.2.3). The library cannot verify them, so they are offered only
+        // if nothing is verified.
         let unverifiable = [0x0603, 0x0808, 0x0809, 0x080a, 0x080b].map(SignatureScheme::from);
         let mut schemes = self.algorithms.supported_schemes();
         schemes.extend(unverifiable.into_iter().filter(|_| self.trusted.is_none()));

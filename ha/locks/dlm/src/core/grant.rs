@@ -25,37 +25,38 @@ fn is_pr_or_cw(mode: Mode) -> bool {
 }
 
 /// Whether a conversion may go from PR to CW or back. During such a conversion, the holder may have either mode.
-pub(crate) fn is_middle_conversion(mode: Option<Mode>, wanted: Mode, flags: Flags) -> bool {
-    let other = flags.alternate_mode(wanted);
-    let ends = [Some(wanted), other].into_iter().flatten().any(|end| is_pr_or_cw(end) && mode != Some(end));
-    mode.is_some_and(is_pr_or_cw) && ends
+pub(crate) fn is_middle_conversion(mode: Option<Mode>, requested: Mode, flags: Flags) -> bool {
+    let alternate = flags.alternate_mode(requested);
+    let may_end_in_other_mode =
+        [Some(requested), alternate].into_iter().flatten().any(|end| is_pr_or_cw(end) && mode != Some(end));
+    mode.is_some_and(is_pr_or_cw) && may_end_in_other_mode
 }
 
 impl Lock {
     /// The alternate mode that the lock accepts. An up-conversion never ends in a weaker mode than the lock already holds.
     fn alternate_mode(&self) -> Option<Mode> {
-        let is_less =
+        let is_weaker =
             |other: &Mode| self.mode.is_some_and(|held| held.is_down_conversion(*other) && held != *other);
-        self.flags.alternate_mode(self.requested).filter(|other| !is_less(other))
+        self.flags.alternate_mode(self.requested).filter(|other| !is_weaker(other))
     }
 }
 
 impl LockTable {
-    /// Whether another lock holds a mode that conflicts with `wanted`.
-    fn is_blocked(&self, lock: &Lock, wanted: Mode) -> bool {
+    /// Whether another lock holds a mode that conflicts with `requested`.
+    fn is_blocked(&self, lock: &Lock, requested: Mode) -> bool {
         let held = &self.resource(lock.resource).granted_counts;
-        let own = |mode: Mode| lock.queue != LockQueue::Unqueued && lock.mode == Some(mode);
-        let blocks = |mode: &Mode| held[*mode as usize] > u32::from(own(*mode));
-        Mode::ALL.iter().filter(|mode| !wanted.is_compatible(**mode)).any(blocks)
+        let is_own_mode = |mode: Mode| lock.queue != LockQueue::Unqueued && lock.mode == Some(mode);
+        let blocks = |mode: &Mode| held[*mode as usize] > u32::from(is_own_mode(*mode));
+        Mode::ALL.iter().filter(|mode| !requested.is_compatible(**mode)).any(blocks)
     }
 
-    fn can_grant(&self, l: u32, wanted: Mode, is_new: bool) -> bool {
+    fn can_grant(&self, l: u32, requested: Mode, is_new: bool) -> bool {
         let lock = self.lock(l);
         let [_, converting, waiting] = self.resource(lock.resource).lists;
         if lock.flags.has(Flags::EXPEDITE) {
             return true;
         }
-        if self.is_blocked(lock, wanted) {
+        if self.is_blocked(lock, requested) {
             return false;
         }
         match (lock.mode.is_some(), is_new) {
@@ -81,19 +82,19 @@ impl LockTable {
         self.queued(r, LockQueue::Converting).any(|other| other != l && self.blocks_waiter(held, other))
     }
 
-    /// Whether another lock's mode `held` blocks lock `waits`, in both its requested and its alternate mode.
-    pub fn blocks_waiter(&self, held: Mode, waits: u32) -> bool {
-        let lock = self.lock(waits);
+    /// Whether a holder of mode `held` blocks the lock `waiter`, in both its requested and its alternate mode.
+    pub fn blocks_waiter(&self, held: Mode, waiter: u32) -> bool {
+        let lock = self.lock(waiter);
         !held.is_compatible(lock.requested)
             && lock.alternate_mode().is_none_or(|other| !held.is_compatible(other))
     }
 
     /// Completes a lock's request. The lock must already be in its final queue.
-    pub fn done(&mut self, l: u32, status: LockStatus, reads: bool) {
+    pub fn complete(&mut self, l: u32, status: LockStatus, reads: bool) {
         let lock = &mut self.locks[l as usize];
         let resource = &self.resources[lock.resource as usize];
         let mut value = resource.value;
-        // Unless grants are allowed, another node may know a newer value.
+        // While grants are not allowed, another node may know a newer value.
         value.valid &= !reads || self.gate == GrantGate::Open;
         let done = RequestDone {
             holder: lock.holder,
@@ -123,7 +124,7 @@ impl LockTable {
         }
         (lock.mode, lock.notified_mode, lock.since) = (Some(mode), None, now);
         self.enqueue(l, LockQueue::Granted, false);
-        self.done(l, LockStatus::Granted, reads);
+        self.complete(l, LockStatus::Granted, reads);
     }
 
     /// Refuses a request. An existing lock keeps its mode, and a new lock is freed.
@@ -134,7 +135,7 @@ impl LockTable {
             self.lock_mut(l).since = now;
             self.enqueue(l, LockQueue::Granted, false);
         }
-        self.done(l, status, false);
+        self.complete(l, status, false);
         if !held {
             self.free(l);
         }
@@ -157,14 +158,14 @@ impl LockTable {
             self.grant(now, l, mode);
             self.notify_blocking_holders(r);
         } else {
-            self.wait(now, l, LockQueue::Waiting);
+            self.queue_or_refuse(now, l, LockQueue::Waiting);
             self.notify_blocking_holders(r);
         }
         self.mark_idle(now, r);
     }
 
     /// Queues a request, or refuses it if it has NOQUEUE.
-    fn wait(&mut self, now: Mono, l: u32, queue: LockQueue) {
+    fn queue_or_refuse(&mut self, now: Mono, l: u32, queue: LockQueue) {
         let Lock { flags, resource, .. } = *self.lock(l);
         if !flags.has(Flags::NOQUEUE) {
             self.queue(l, queue);
@@ -180,7 +181,7 @@ impl LockTable {
 
     /// Defers a request while grants are not allowed.
     fn defer(&mut self, now: Mono, l: u32, queue: LockQueue) {
-        if self.is_refused(l) {
+        if self.must_refuse_noqueue(l) {
             self.refuse(now, l, LockStatus::WouldBlock);
         } else {
             self.queue(l, queue);
@@ -188,14 +189,14 @@ impl LockTable {
         }
     }
 
-    /// Whether a NOQUEUE request is refused before the rebuild has finished. That happens only if the rebuild waits for fencing,
-    /// and not if the previous master may have granted the request. Callers take a refusal as proof that another holder has the
-    /// lock or may have it.
-    pub fn is_refused(&self, l: u32) -> bool {
-        let Lock { mode, requested: wanted, flags, .. } = *self.lock(l);
+    /// Whether a NOQUEUE request must be refused before the rebuild has finished. It is refused only if the rebuild is waiting
+    /// for fencing and the previous master cannot have granted the request. Callers take a refusal as proof that another holder
+    /// has the lock or may have it.
+    pub fn must_refuse_noqueue(&self, l: u32) -> bool {
+        let Lock { mode, requested, flags, .. } = *self.lock(l);
         flags.has(Flags::NOQUEUE)
-            && self.gate == GrantGate::Fenced
-            && !is_middle_conversion(mode, wanted, flags)
+            && self.gate == GrantGate::AwaitingFence
+            && !is_middle_conversion(mode, requested, flags)
     }
 
     /// Marks a resource for reexamination once grants are allowed.
@@ -208,15 +209,15 @@ impl LockTable {
     /// Queues a lock: at the head if it has HEADQUE, and otherwise at the tail.
     pub fn queue(&mut self, l: u32, queue: LockQueue) {
         self.dequeue(l);
-        let first = self.lock(l).flags.has(Flags::HEADQUE);
-        self.enqueue(l, queue, first);
+        let at_head = self.lock(l).flags.has(Flags::HEADQUE);
+        self.enqueue(l, queue, at_head);
     }
 
     /// Processes a conversion of a granted lock.
     pub fn convert(&mut self, now: Mono, l: u32) {
-        let Lock { resource: r, requested: wanted, flags, mode, .. } = *self.lock(l);
-        if mode.is_some_and(|mode| mode.is_down_conversion(wanted)) {
-            self.grant(now, l, wanted);
+        let Lock { resource: r, requested, flags, mode, .. } = *self.lock(l);
+        if mode.is_some_and(|mode| mode.is_down_conversion(requested)) {
+            self.grant(now, l, requested);
         } else if self.gate != GrantGate::Open {
             self.defer(now, l, LockQueue::Converting);
         } else if let Some(mode) = self.grantable_mode(l, true) {
@@ -233,7 +234,7 @@ impl LockTable {
                 None => self.queue(l, LockQueue::Converting),
             }
         } else {
-            self.wait(now, l, LockQueue::Converting);
+            self.queue_or_refuse(now, l, LockQueue::Converting);
         }
         self.grant_waiting(now, r);
     }
@@ -241,8 +242,8 @@ impl LockTable {
     /// Demotes a converting lock to NL.
     pub fn demote(&mut self, l: u32) {
         let Lock { queue, holder, id, resource, .. } = *self.lock(l);
-        let family = self.resource(resource).shard;
-        self.effects.push(HolderNotification::Demoted { holder, id, shard: family });
+        let shard = self.resource(resource).shard;
+        self.effects.push(HolderNotification::Demoted { holder, id, shard });
         self.dequeue(l);
         let lock = self.lock_mut(l);
         (lock.mode, lock.status_flags) = (Some(Mode::Nl), lock.status_flags | DEMOTED);
@@ -262,15 +263,15 @@ impl LockTable {
     fn remove(&mut self, l: u32, status: LockStatus) {
         self.dequeue(l);
         self.lock_mut(l).mode = None;
-        self.done(l, status, false);
+        self.complete(l, status, false);
         self.free(l);
     }
 
     /// Cancels a lock's request, unless it has already been granted.
     pub fn cancel(&mut self, now: Mono, l: u32, status: LockStatus) {
-        let Lock { queue, resource: r, mode, requested: wanted, flags, .. } = *self.lock(l);
-        let is_rebuilt = matches!(self.gate, GrantGate::Rebuilding | GrantGate::Fenced);
-        if queue == LockQueue::Converting && is_rebuilt && is_middle_conversion(mode, wanted, flags) {
+        let Lock { queue, resource: r, mode, requested, flags, .. } = *self.lock(l);
+        let is_rebuilding = matches!(self.gate, GrantGate::Rebuilding | GrantGate::AwaitingFence);
+        if queue == LockQueue::Converting && is_rebuilding && is_middle_conversion(mode, requested, flags) {
             self.lock_mut(l).status_flags |= CANCELLED;
         } else if matches!(queue, LockQueue::Waiting | LockQueue::Converting) {
             self.refuse(now, l, status);
@@ -289,7 +290,7 @@ impl LockTable {
         }
     }
 
-    /// Invalidates the value, because a holder that could write it has gone and may have meant to.
+    /// Invalidates the value, because a holder with write access has gone and may have had an update to write.
     pub fn invalidate(&mut self, r: u32) {
         let value = &mut self.resource_mut(r).value;
         (value.number, value.valid) = (value.number.saturating_add(1), false);
@@ -318,28 +319,29 @@ impl LockTable {
         }
     }
 
-    /// Grants waiting conversions. In `rebuilt` queues the order is ignored, because the original order is lost: a conversion
-    /// behind an earlier one that waits for it would wait forever.
+    /// Grants waiting conversions. If the queue was `rebuilt`, its order is ignored, because the original order is lost. A
+    /// conversion could otherwise wait forever behind another one that it blocks.
     fn grant_converting(&mut self, now: Mono, r: u32, rebuilt: bool) {
         loop {
-            let free = |l: &u32| {
+            let grantable = |l: &u32| {
                 let lock = self.lock(*l);
-                let may = rebuilt && !self.is_blocked(lock, lock.requested);
-                if may { Some(lock.requested) } else { self.grantable_mode(*l, false) }
+                let is_unblocked = rebuilt && !self.is_blocked(lock, lock.requested);
+                if is_unblocked { Some(lock.requested) } else { self.grantable_mode(*l, false) }
             };
-            let next = self.queued(r, LockQueue::Converting).find_map(|l| free(&l).map(|mode| (l, mode)));
+            let next =
+                self.queued(r, LockQueue::Converting).find_map(|l| grantable(&l).map(|mode| (l, mode)));
             let Some((l, mode)) = next else { return };
             self.grant(now, l, mode);
         }
     }
 
-    /// Notifies each holder once of the strongest mode that it blocks.
+    /// Sends each holder one notification of the strongest requested mode that it blocks.
     fn notify_blocking_holders(&mut self, r: u32) {
-        let mut wanted = [0u32; 6];
+        let mut waiter_counts = [0u32; 6];
         for queue in [LockQueue::Converting, LockQueue::Waiting] {
-            self.queued(r, queue).for_each(|l| wanted[self.lock(l).requested as usize] += 1);
+            self.queued(r, queue).for_each(|l| waiter_counts[self.lock(l).requested as usize] += 1);
         }
-        if wanted == [0; 6] {
+        if waiter_counts == [0; 6] {
             return;
         }
         for queue in [LockQueue::Granted, LockQueue::Converting] {
@@ -347,27 +349,29 @@ impl LockTable {
             while next != super::NONE {
                 let l = next;
                 next = self.lock(l).next;
-                self.notify_holder(l, &wanted);
+                self.notify_holder(l, &waiter_counts);
             }
         }
     }
 
-    fn notify_holder(&mut self, l: u32, wanted: &[u32; 6]) {
-        let family = self.resource(self.lock(l).resource).shard;
+    fn notify_holder(&mut self, l: u32, waiter_counts: &[u32; 6]) {
+        let shard = self.resource(self.lock(l).resource).shard;
         let lock = self.lock_mut(l);
         let Some(held) = lock.mode else { return };
-        let own = |mode: Mode| u32::from(lock.queue == LockQueue::Converting && lock.requested == mode);
-        let blocks = |mode: &&Mode| !held.is_compatible(**mode) && wanted[**mode as usize] > own(**mode);
+        let own_count = |mode: Mode| u32::from(lock.queue == LockQueue::Converting && lock.requested == mode);
+        let blocks =
+            |mode: &&Mode| !held.is_compatible(**mode) && waiter_counts[**mode as usize] > own_count(**mode);
         let Some(&mode) = Mode::ALL.iter().rfind(blocks) else { return };
         if lock.notified_mode.is_none_or(|notified_mode| notified_mode < mode) {
             lock.notified_mode = Some(mode);
             let Lock { holder, id, token, .. } = *lock;
-            self.effects.push(HolderNotification::Blocks { holder, id, token, shard: family, mode });
+            self.effects.push(HolderNotification::Blocks { holder, id, token, shard, mode });
         }
     }
 
-    /// Finishes the rebuild of a resource after all holders have reported: resolves inconsistencies and resumes granting. Grants
-    /// that their holders never received are lost. `moved` means that another node was master and knew the value.
+    /// Finishes the rebuild of a resource after all holders have reported: resolves inconsistencies and resumes granting. A grant
+    /// is lost if its holder never received it. `moved` means that the shard came from another master, which knew the value
+    /// block.
     pub fn finish_rebuild(&mut self, now: Mono, r: u32, moved: bool) {
         self.recover_demotions(r);
         self.recover_middle_conversions(now, r);
@@ -387,8 +391,8 @@ impl LockTable {
     pub fn complete_deferred(&mut self, now: Mono, r: u32) {
         for queue in [LockQueue::Converting, LockQueue::Waiting] {
             for l in self.queued(r, queue).collect::<Vec<_>>() {
-                let Lock { status_flags: marks, flags, .. } = *self.lock(l);
-                if marks & CANCELLED != 0 {
+                let Lock { status_flags, flags, .. } = *self.lock(l);
+                if status_flags & CANCELLED != 0 {
                     self.cancel(now, l, LockStatus::Cancelled);
                 } else if flags.has(Flags::NOQUEUE) {
                     self.cancel(now, l, LockStatus::WouldBlock);
@@ -402,13 +406,13 @@ impl LockTable {
     fn recover_value_block(&mut self, r: u32) {
         let resource = self.resource_mut(r);
         let held = |mode: &Mode| resource.granted_counts[*mode as usize] > 0;
-        let reads = Mode::ALL[Mode::Cw as usize..].iter().any(held);
-        resource.value.valid &= resource.is_value_reported || reads;
+        let has_reader = Mode::ALL[Mode::Cw as usize..].iter().any(held);
+        resource.value.valid &= resource.is_value_reported || has_reader;
         resource.is_value_reported = true;
     }
 
-    /// Demotes all CONVDEADLK conversions. The previous master may have demoted one and granted a conflicting mode, so its holder
-    /// is told of a demotion even if none happened.
+    /// Demotes all CONVDEADLK conversions. The previous master may have demoted one and granted a conflicting mode, so each
+    /// holder is notified of a demotion, even if the previous master made none.
     fn recover_demotions(&mut self, r: u32) {
         for l in self.queued(r, LockQueue::Converting).collect::<Vec<_>>() {
             let lock = self.lock(l);
@@ -427,12 +431,14 @@ impl LockTable {
         }
         let middle = |mode: Option<Mode>| mode.filter(|mode| is_pr_or_cw(*mode));
         let granted_mode = self.queued(r, LockQueue::Granted).find_map(|l| middle(self.lock(l).mode));
-        let any = || self.queued(r, LockQueue::Converting).find_map(|l| middle(self.lock(l).mode));
-        let Some(effective_mode) = granted_mode.or_else(any) else { return };
+        let converting_mode =
+            || self.queued(r, LockQueue::Converting).find_map(|l| middle(self.lock(l).mode));
+        let Some(effective_mode) = granted_mode.or_else(converting_mode) else { return };
         for l in self.queued(r, LockQueue::Converting).collect::<Vec<_>>() {
-            let Lock { mode, requested: wanted, flags, .. } = *self.lock(l);
-            let becomes = wanted == effective_mode || flags.alternate_mode(wanted) == Some(effective_mode);
-            if middle(mode).is_some_and(|mode| mode != effective_mode) && becomes {
+            let Lock { mode, requested, flags, .. } = *self.lock(l);
+            let accepts_mode =
+                requested == effective_mode || flags.alternate_mode(requested) == Some(effective_mode);
+            if middle(mode).is_some_and(|mode| mode != effective_mode) && accepts_mode {
                 self.grant(now, l, effective_mode);
             }
         }
@@ -442,9 +448,9 @@ impl LockTable {
     fn break_rebuilt_deadlocks(&mut self, now: Mono, r: u32) {
         for l in self.queued(r, LockQueue::Converting).collect::<Vec<_>>().into_iter().rev() {
             let held = self.lock(l).mode.unwrap_or(Mode::Nl);
-            let before = self.queued(r, LockQueue::Converting).take_while(|other| *other != l);
-            let is_free = !{ before }.any(|other| self.blocks_waiter(held, other));
-            if self.lock(l).queue != LockQueue::Converting || is_free {
+            let earlier = self.queued(r, LockQueue::Converting).take_while(|other| *other != l);
+            let has_no_cycle = !{ earlier }.any(|other| self.blocks_waiter(held, other));
+            if self.lock(l).queue != LockQueue::Converting || has_no_cycle {
                 continue;
             }
             if self.lock(l).flags.has(Flags::CONVDEADLK) {

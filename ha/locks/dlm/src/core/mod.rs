@@ -1,8 +1,8 @@
 //! The tables of resources and locks. A master's decisions are in `grant`.
 //!
 //! Locks and resources are stored in two vectors and refer to each other by index. Freed slots are reused first, so locking and
-//! unlocking allocate nothing once the vectors have grown. `index` finds resources by name. Each shard
-//! has its own list of resources, because mastership moves shard by shard.
+//! unlocking allocate nothing once the vectors have grown. `index` finds resources by name. Each shard has its own list of
+//! resources, because mastership moves shard by shard. Throughout the crate, `l` is a lock's index and `r` is a resource's index.
 
 mod grant;
 mod index;
@@ -56,8 +56,8 @@ impl LockList {
     }
 }
 
-/// The index uses the upper half of the hash, because the lower half selects the shard.
-fn slot_index_of(name: &[u8]) -> u32 {
+/// A name's hash for the resource index. It is the upper half of the full hash, because the lower half selects the shard.
+fn index_hash(name: &[u8]) -> u32 {
     (hash(name) >> 32) as u32
 }
 
@@ -80,11 +80,11 @@ pub(crate) enum PendingOp {
     Request,
     Convert,
     /// A down-conversion, which has already taken effect on this node.
-    Release,
+    DownConvert,
     Unlock,
 }
 
-/// A lock mark: the lock lost its old mode during a conversion.
+/// A bit of `Lock::status_flags`: the lock lost its old mode during a conversion.
 pub(crate) const DEMOTED: u8 = 1;
 /// The lock was granted its alternate mode.
 pub(crate) const ALTMODE: u8 = 2;
@@ -137,7 +137,7 @@ pub(crate) struct Resource {
     pub stalled: bool,
     next: u32,
     previous: u32,
-    /// Since when the resource has had no locks, and its neighbours in the idle list.
+    /// When the resource's last lock was removed, or `NEVER` if it is not in the idle list.
     idle_since: Mono,
     idle_next: u32,
     idle_previous: u32,
@@ -152,8 +152,8 @@ pub(crate) enum GrantGate {
     NoLease,
     /// No grants, because not all holders have reported their locks.
     Rebuilding,
-    /// No grants, and the holders that have not reported have failed, so the rebuild lasts until they are fenced.
-    Fenced,
+    /// No grants, because failed holders have not reported their locks. The rebuild lasts until they are fenced.
+    AwaitingFence,
 }
 
 /// A notification for a holder.
@@ -213,7 +213,7 @@ pub(crate) struct LockTable {
     idle_list: LockList,
     idle_count: usize,
     /// The greatest sequence number of any dropped value. A recreated resource starts from it, because a holder may still report
-    /// what it wrote before the resource was dropped.
+    /// a value that it wrote before the resource was dropped.
     pub max_dropped_sequence: u64,
     /// The locks of other nodes, by holder number and lock ID.
     pub copies: HashMap<(u8, u64), u32>,
@@ -269,22 +269,22 @@ impl LockTable {
 
     /// Finds a resource by name.
     pub fn find(&self, name: &[u8]) -> Option<u32> {
-        let hash = slot_index_of(name);
+        let hash = index_hash(name);
         let is_match = |r: u32| self.resource(r).hash == hash && self.resource(r).name.as_bytes() == name;
         self.index.find(hash, is_match)
     }
 
     /// Finds a resource by name, or creates it.
-    pub fn find_or_create_resource(&mut self, name: &ResourceName, family: u16) -> u32 {
-        let hash = slot_index_of(name.as_bytes());
+    pub fn find_or_create_resource(&mut self, name: &ResourceName, shard: u16) -> u32 {
+        let hash = index_hash(name.as_bytes());
         let is_match = |r: u32| self.resource(r).hash == hash && self.resource(r).name == *name;
         if let Some(r) = self.index.find(hash, is_match) {
             return r;
         }
-        let next = self.shard_heads[usize::from(family)];
+        let next = self.shard_heads[usize::from(shard)];
         let resource = Resource {
             name: *name,
-            shard: family,
+            shard,
             hash,
             lists: [EMPTY; 3],
             granted_counts: [0; 6],
@@ -309,22 +309,22 @@ impl LockTable {
         if next != NONE {
             self.resource_mut(next).previous = r;
         }
-        self.shard_heads[usize::from(family)] = r;
+        self.shard_heads[usize::from(shard)] = r;
         self.resource_count += 1;
         self.index.insert(hash, r, &self.resources);
         r
     }
 
     /// All resources of a shard.
-    pub fn shard_resources(&self, family: u16) -> Vec<u32> {
-        let first = self.shard_heads[usize::from(family)];
+    pub fn shard_resources(&self, shard: u16) -> Vec<u32> {
+        let first = self.shard_heads[usize::from(shard)];
         let next = |r: &u32| Some(self.resource(*r).next).filter(|r| *r != NONE);
         std::iter::successors(Some(first).filter(|r| *r != NONE), next).collect()
     }
 
     /// Whether a shard has no resources.
-    pub fn is_unused(&self, family: u16) -> bool {
-        self.shard_heads[usize::from(family)] == NONE
+    pub fn is_shard_empty(&self, shard: u16) -> bool {
+        self.shard_heads[usize::from(shard)] == NONE
     }
 
     /// Whether a resource has no locks.
@@ -380,11 +380,11 @@ impl LockTable {
         debug_assert!(self.is_idle(r), "cannot drop a resource that has locks");
         self.unmark_idle(r);
         self.max_dropped_sequence = self.max_dropped_sequence.max(self.resource(r).value.number);
-        let (hash, family) = (self.resource(r).hash, self.resource(r).shard);
+        let (hash, shard) = (self.resource(r).hash, self.resource(r).shard);
         self.index.remove(hash, r, &self.resources);
         let (previous, next) = (self.resource(r).previous, self.resource(r).next);
         match previous {
-            NONE => self.shard_heads[usize::from(family)] = next,
+            NONE => self.shard_heads[usize::from(shard)] = next,
             _ => self.resource_mut(previous).next = next,
         }
         if next != NONE {
@@ -398,7 +398,7 @@ impl LockTable {
     }
 
     /// Creates a lock that is in no queue yet. This node's locks get their ID here, and other nodes' locks keep `id`.
-    pub fn create_lock(&mut self, r: u32, who: u8, id: u64) -> u32 {
+    pub fn create_lock(&mut self, r: u32, holder: u8, id: u64) -> u32 {
         self.unmark_idle(r);
         let mut lock = Lock {
             resource: r,
@@ -411,7 +411,7 @@ impl LockTable {
             op: 0,
             pid: 0,
             flags: Flags::NONE,
-            holder: who,
+            holder,
             queue: LockQueue::Unqueued,
             mode: None,
             requested: Mode::Nl,
@@ -432,12 +432,12 @@ impl LockTable {
             l
         };
         self.lock_count += 1;
-        if who == LOCAL_HOLDER {
+        if holder == LOCAL_HOLDER {
             self.local_lock_count += 1;
             let lock = self.lock_mut(l);
             lock.id = u64::from(lock.generation) << 32 | u64::from(l);
         } else {
-            self.copies.insert((who, id), l);
+            self.copies.insert((holder, id), l);
         }
         l
     }
@@ -450,7 +450,7 @@ impl LockTable {
         is_live.then_some(l)
     }
 
-    /// A generation that no lock ID of this table has.
+    /// A generation that none of this table's lock IDs uses.
     pub fn unused_generation(&self) -> u32 {
         let first = self.first_generation;
         let used = self.locks.iter().map(|lock| lock.generation.wrapping_sub(first).wrapping_add(1));
@@ -492,8 +492,8 @@ impl LockTable {
         queues.into_iter().flat_map(|queue| self.queued(r, queue)).collect()
     }
 
-    /// Appends a lock to a queue, or prepends it if `first` is set.
-    pub fn enqueue(&mut self, l: u32, queue: LockQueue, first: bool) {
+    /// Appends a lock to a queue, or prepends it if `at_head` is set.
+    pub fn enqueue(&mut self, l: u32, queue: LockQueue, at_head: bool) {
         let r = self.lock(l).resource;
         if let Some(mode) = self.lock(l).mode {
             self.resource_mut(r).granted_counts[mode as usize] += 1;
@@ -502,12 +502,12 @@ impl LockTable {
         let list = &mut self.resources[r as usize].lists[queue as usize];
         let lock = &mut self.locks[l as usize];
         lock.queue = queue;
-        let neighbour = if first { list.head } else { list.tail };
-        (lock.previous, lock.next) = if first { (NONE, neighbour) } else { (neighbour, NONE) };
-        *(if first { &mut list.head } else { &mut list.tail }) = l;
+        let neighbour = if at_head { list.head } else { list.tail };
+        (lock.previous, lock.next) = if at_head { (NONE, neighbour) } else { (neighbour, NONE) };
+        *(if at_head { &mut list.head } else { &mut list.tail }) = l;
         if neighbour == NONE {
             (list.head, list.tail) = (l, l);
-        } else if first {
+        } else if at_head {
             self.lock_mut(neighbour).previous = l;
         } else {
             self.lock_mut(neighbour).next = l;

@@ -27,7 +27,7 @@ impl SingleResource {
         l
     }
 
-    fn has(&mut self, mode: Mode) -> u32 {
+    fn acquire(&mut self, mode: Mode) -> u32 {
         let l = self.submit(mode, Flags::NONE);
         assert_eq!(self.completed(), [(l, LockStatus::Granted)]);
         l
@@ -62,91 +62,91 @@ impl SingleResource {
 
 #[test]
 fn requests_are_granted_in_order() {
-    let mut one = SingleResource::new();
-    let a = one.has(Pr);
-    let b = one.submit(Ex, Flags::NONE);
-    let c = one.submit(Pr, Flags::NONE);
-    assert_eq!(one.completed(), [], "a compatible request must still wait behind an earlier one");
-    one.core.unlock(one.now, a);
-    assert_eq!(one.completed(), [(a, LockStatus::Unlocked), (b, LockStatus::Granted)]);
-    one.core.unlock(one.now, b);
-    assert_eq!(one.completed(), [(b, LockStatus::Unlocked), (c, LockStatus::Granted)]);
+    let mut resource = SingleResource::new();
+    let a = resource.acquire(Pr);
+    let b = resource.submit(Ex, Flags::NONE);
+    let c = resource.submit(Pr, Flags::NONE);
+    assert_eq!(resource.completed(), [], "a compatible request must still wait behind an earlier one");
+    resource.core.unlock(resource.now, a);
+    assert_eq!(resource.completed(), [(a, LockStatus::Unlocked), (b, LockStatus::Granted)]);
+    resource.core.unlock(resource.now, b);
+    assert_eq!(resource.completed(), [(b, LockStatus::Unlocked), (c, LockStatus::Granted)]);
 }
 
 #[test]
 fn queue_flags_bypass_grant_order() {
-    let mut one = SingleResource::new();
-    let a = one.has(Pr);
-    let b = one.submit(Ex, Flags::NONE);
-    let nl = one.submit(Nl, Flags::NONE);
-    assert_eq!(one.completed(), [], "even an NL request must wait");
-    let fast = one.submit(Nl, Flags::EXPEDITE);
-    let free = one.submit(Pr, Flags::NOORDER);
-    assert_eq!(one.completed(), [(fast, LockStatus::Granted), (free, LockStatus::Granted)]);
-    let first = one.submit(Pw, Flags::HEADQUE);
-    one.core.unlock(one.now, free);
-    one.core.unlock(one.now, a);
-    let gone = [(free, LockStatus::Unlocked), (a, LockStatus::Unlocked)];
-    assert_eq!(one.completed(), [gone[0], gone[1], (first, LockStatus::Granted)]);
-    one.core.unlock(one.now, first);
+    let mut resource = SingleResource::new();
+    let a = resource.acquire(Pr);
+    let b = resource.submit(Ex, Flags::NONE);
+    let nl = resource.submit(Nl, Flags::NONE);
+    assert_eq!(resource.completed(), [], "even an NL request must wait");
+    let expedited = resource.submit(Nl, Flags::EXPEDITE);
+    let unordered = resource.submit(Pr, Flags::NOORDER);
+    assert_eq!(resource.completed(), [(expedited, LockStatus::Granted), (unordered, LockStatus::Granted)]);
+    let first = resource.submit(Pw, Flags::HEADQUE);
+    resource.core.unlock(resource.now, unordered);
+    resource.core.unlock(resource.now, a);
+    let unlocked = [(unordered, LockStatus::Unlocked), (a, LockStatus::Unlocked)];
+    assert_eq!(resource.completed(), [unlocked[0], unlocked[1], (first, LockStatus::Granted)]);
+    resource.core.unlock(resource.now, first);
     assert_eq!(
-        one.completed(),
+        resource.completed(),
         [(first, LockStatus::Unlocked), (b, LockStatus::Granted), (nl, LockStatus::Granted)]
     );
 }
 
 #[test]
 fn noqueue_request_is_not_queued() {
-    let mut one = SingleResource::new();
-    let a = one.has(Ex);
-    let b = one.submit(Cr, Flags::NOQUEUE);
-    assert_eq!(one.blocked(), [], "the holder must not be notified");
-    let c = one.submit(Cr, Flags::NOQUEUE | Flags::NOQUEUEBAST);
-    assert_eq!(one.blocked(), [(a, Cr)]);
-    assert_eq!((b, c, one.core.lock_count), (b, b, 1), "refused requests must leave no lock behind");
+    let mut resource = SingleResource::new();
+    let a = resource.acquire(Ex);
+    let b = resource.submit(Cr, Flags::NOQUEUE);
+    assert_eq!(resource.blocked(), [], "the holder must not be notified");
+    let c = resource.submit(Cr, Flags::NOQUEUE | Flags::NOQUEUEBAST);
+    assert_eq!(resource.blocked(), [(a, Cr)]);
+    assert_eq!((b, c, resource.core.lock_count), (b, b, 1), "refused requests must leave no lock behind");
 }
 
 #[test]
 fn conversions_take_priority_and_are_granted_in_place() {
-    let mut one = SingleResource::new();
-    let (a, b) = (one.has(Cr), one.has(Cr));
-    let new = one.submit(Ex, Flags::NONE);
-    one.convert(a, Pr, Flags::NONE);
+    let mut resource = SingleResource::new();
+    let (a, b) = (resource.acquire(Cr), resource.acquire(Cr));
+    let new = resource.submit(Ex, Flags::NONE);
+    resource.convert(a, Pr, Flags::NONE);
     assert_eq!(
-        one.completed(),
+        resource.completed(),
         [(a, LockStatus::Granted)],
         "a conversion must be granted before waiting requests"
     );
-    one.convert(b, Ex, Flags::NONE);
-    one.core.unlock(one.now, a);
-    assert_eq!(one.completed(), [(a, LockStatus::Unlocked), (b, LockStatus::Granted)]);
-    one.convert(b, Nl, Flags::NONE);
-    assert_eq!(one.completed(), [(b, LockStatus::Granted), (new, LockStatus::Granted)]);
+    resource.convert(b, Ex, Flags::NONE);
+    resource.core.unlock(resource.now, a);
+    assert_eq!(resource.completed(), [(a, LockStatus::Unlocked), (b, LockStatus::Granted)]);
+    resource.convert(b, Nl, Flags::NONE);
+    assert_eq!(resource.completed(), [(b, LockStatus::Granted), (new, LockStatus::Granted)]);
 }
 
 #[test]
 fn quecvt_queues_conversion_behind_others() {
     for (flags, expected) in [(Flags::NONE, 1), (Flags::QUECVT, 0)] {
-        let mut one = SingleResource::new();
-        let (a, b, _c) = (one.has(Nl), one.has(Nl), one.has(Cr));
-        one.convert(a, Ex, Flags::NONE);
-        one.convert(b, Cr, flags);
-        assert_eq!(one.completed().len(), expected);
+        let mut resource = SingleResource::new();
+        let (a, b, _c) = (resource.acquire(Nl), resource.acquire(Nl), resource.acquire(Cr));
+        resource.convert(a, Ex, Flags::NONE);
+        resource.convert(b, Cr, flags);
+        assert_eq!(resource.completed().len(), expected);
     }
 }
 
 #[test]
 fn conversion_deadlock_is_detected_and_resolved() {
-    let mut one = SingleResource::new();
-    let (a, b) = (one.has(Pr), one.has(Pr));
-    one.convert(a, Ex, Flags::NONE);
-    one.convert(b, Ex, Flags::NONE);
-    assert_eq!(one.completed(), [(b, LockStatus::Deadlock)]);
-    assert_eq!(one.core.lock(b).mode, Some(Pr), "the victim must keep its granted mode");
-    one.convert(b, Ex, Flags::CONVDEADLK);
-    assert_eq!(one.completed(), [(a, LockStatus::Granted)], "CONVDEADLK must demote the other lock");
-    one.core.unlock(one.now, a);
-    let done = std::mem::take(&mut one.core.effects);
+    let mut resource = SingleResource::new();
+    let (a, b) = (resource.acquire(Pr), resource.acquire(Pr));
+    resource.convert(a, Ex, Flags::NONE);
+    resource.convert(b, Ex, Flags::NONE);
+    assert_eq!(resource.completed(), [(b, LockStatus::Deadlock)]);
+    assert_eq!(resource.core.lock(b).mode, Some(Pr), "the victim must keep its granted mode");
+    resource.convert(b, Ex, Flags::CONVDEADLK);
+    assert_eq!(resource.completed(), [(a, LockStatus::Granted)], "CONVDEADLK must demote the other lock");
+    resource.core.unlock(resource.now, a);
+    let done = std::mem::take(&mut resource.core.effects);
     let Some(HolderNotification::Done(last)) = done.last() else { panic!("{done:?}") };
     assert_eq!(
         (last.id as u32, last.status, last.mode, last.status_flags),
@@ -156,58 +156,65 @@ fn conversion_deadlock_is_detected_and_resolved() {
 
 #[test]
 fn alternate_mode_is_granted_if_compatible() {
-    let mut one = SingleResource::new();
-    let _a = one.has(Pr);
-    one.submit(Ex, Flags::ALTPR);
-    let done = std::mem::take(&mut one.core.effects);
+    let mut resource = SingleResource::new();
+    let _a = resource.acquire(Pr);
+    resource.submit(Ex, Flags::ALTPR);
+    let done = std::mem::take(&mut resource.core.effects);
     let Some(HolderNotification::Done(last)) = done.first() else { panic!("{done:?}") };
     assert_eq!((last.status, last.mode, last.status_flags), (LockStatus::Granted, Some(Pr), ALTMODE));
-    let other = one.submit(Ex, Flags::ALTCW);
-    assert_eq!(one.completed(), [], "the alternate mode is incompatible too");
-    assert_eq!(one.core.lock(other).requested, Ex);
+    let other = resource.submit(Ex, Flags::ALTCW);
+    assert_eq!(resource.completed(), [], "the alternate mode is incompatible too");
+    assert_eq!(resource.core.lock(other).requested, Ex);
 }
 
 #[test]
 fn holders_get_one_blocking_callback_per_stronger_mode() {
-    let mut one = SingleResource::new();
-    let (a, b) = (one.has(Pr), one.has(Cr));
-    let cw = one.submit(Cw, Flags::NONE);
-    assert_eq!(one.blocked(), [(a, Cw)]);
-    let ex = one.submit(Ex, Flags::NONE);
-    one.submit(Ex, Flags::NONE);
-    assert_eq!(one.blocked(), [(a, Ex), (b, Ex)]);
-    one.core.cancel(one.now, ex, LockStatus::Cancelled);
-    assert_eq!(one.blocked(), []);
-    one.convert(a, Cr, Flags::NONE);
-    assert_eq!(one.blocked(), [(a, Ex), (cw, Ex)], "a holder must be notified again after its mode changes");
+    let mut resource = SingleResource::new();
+    let (a, b) = (resource.acquire(Pr), resource.acquire(Cr));
+    let cw = resource.submit(Cw, Flags::NONE);
+    assert_eq!(resource.blocked(), [(a, Cw)]);
+    let ex = resource.submit(Ex, Flags::NONE);
+    resource.submit(Ex, Flags::NONE);
+    assert_eq!(resource.blocked(), [(a, Ex), (b, Ex)]);
+    resource.core.cancel(resource.now, ex, LockStatus::Cancelled);
+    assert_eq!(resource.blocked(), []);
+    resource.convert(a, Cr, Flags::NONE);
+    assert_eq!(
+        resource.blocked(),
+        [(a, Ex), (cw, Ex)],
+        "a holder must be notified again after its mode changes"
+    );
 }
 
 #[test]
 fn cancelled_conversion_keeps_mode_and_unblocks_waiters() {
-    let mut one = SingleResource::new();
-    let (a, b) = (one.has(Cr), one.has(Pw));
-    one.convert(a, Ex, Flags::NONE);
-    let c = one.submit(Cr, Flags::NONE);
-    one.core.cancel(one.now, a, LockStatus::Cancelled);
-    assert_eq!(one.completed(), [(a, LockStatus::Cancelled), (c, LockStatus::Granted)]);
-    one.core.cancel(one.now, b, LockStatus::Cancelled);
-    assert_eq!((one.completed(), one.core.lock(a).mode), (vec![], Some(Cr)));
+    let mut resource = SingleResource::new();
+    let (a, b) = (resource.acquire(Cr), resource.acquire(Pw));
+    resource.convert(a, Ex, Flags::NONE);
+    let c = resource.submit(Cr, Flags::NONE);
+    resource.core.cancel(resource.now, a, LockStatus::Cancelled);
+    assert_eq!(resource.completed(), [(a, LockStatus::Cancelled), (c, LockStatus::Granted)]);
+    resource.core.cancel(resource.now, b, LockStatus::Cancelled);
+    assert_eq!((resource.completed(), resource.core.lock(a).mode), (vec![], Some(Cr)));
 }
 
 #[test]
 fn recovered_pr_cw_conversion_gets_compatible_mode() {
     // The previous master had granted CW to the second lock. It had also granted the first lock's conversion to CW, but the first
     // lock's owner never got that reply.
-    let mut one = SingleResource::new();
-    let (a, b) = (one.has(Pr), one.has(Nl));
-    one.core.dequeue(a);
-    one.core.lock_mut(a).requested = Cw;
-    one.core.enqueue(a, LockQueue::Converting, false);
-    one.core.dequeue(b);
-    one.core.lock_mut(b).mode = Some(Cw);
-    one.core.enqueue(b, LockQueue::Granted, false);
-    one.core.finish_rebuild(one.now, one.r, true);
-    assert_eq!((one.completed(), one.core.lock(a).mode), (vec![(a, LockStatus::Granted)], Some(Cw)));
+    let mut resource = SingleResource::new();
+    let (a, b) = (resource.acquire(Pr), resource.acquire(Nl));
+    resource.core.dequeue(a);
+    resource.core.lock_mut(a).requested = Cw;
+    resource.core.enqueue(a, LockQueue::Converting, false);
+    resource.core.dequeue(b);
+    resource.core.lock_mut(b).mode = Some(Cw);
+    resource.core.enqueue(b, LockQueue::Granted, false);
+    resource.core.finish_rebuild(resource.now, resource.r, true);
+    assert_eq!(
+        (resource.completed(), resource.core.lock(a).mode),
+        (vec![(a, LockStatus::Granted)], Some(Cw))
+    );
 }
 
 #[test]

@@ -1,18 +1,18 @@
 //! Detects deadlocks between processes, across resources and nodes.
 //!
 //! A resource's master detects a conversion deadlock immediately (`core::grant`). Any other deadlock is searched for only after a
-//! long wait. The first member collects the wait-for graph from all members three times, and keeps the edges that were in every
-//! round.
+//! long wait. The first member, which is the one with the lowest node ID, collects the wait-for graph from all members three
+//! times, and keeps the edges that were in every round.
 //!
 //! *Every reported deadlock is real.* An edge is identified by the waiting request and by the blocking lock's last request. If it
 //! appears in two replies, it therefore existed for the whole time between them. Each round starts only after all replies to the
-//! previous one have arrived, so all remaining edges existed at one moment, and a cycle of waits never resolves itself. A lock
-//! that its holder has released, without its master knowing yet, is part of no cycle: either the holder's reply says so, or the
-//! master learns of it before the next round.
+//! previous one have arrived, so all remaining edges existed at one moment, and a cycle of waits never resolves itself. A holder
+//! may have released a lock before its master knows. Such a lock is never counted in a cycle: either the holder's reply lists it
+//! as released, or the master learns of the release before the next round.
 //!
 //! *Each deadlock has one victim.* The next search starts only after the victim's master has confirmed the cancellation. Only the
-//! first member chooses victims, and a master obeys only the node that it considers first when the message arrives. A successor
-//! searches only after all members have learned that it is first.
+//! first member chooses victims, and a master accepts a victim only from the node that it currently regards as the first member.
+//! A new first member searches only after all members have learned of the change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -40,24 +40,26 @@ type WaitGraph = BTreeMap<(LockVersion, LockVersion), (Vec<u8>, u64)>;
 
 #[derive(Debug, Default)]
 pub(super) struct DeadlockSearch {
-    /// The number of the current request.
+    /// The number of the current `Search` request.
     number: u64,
     /// How many rounds all members have answered. 0 if no search is running.
     round: u8,
     /// The members that have not replied yet.
     awaiting_reply: BTreeSet<NodeId>,
-    /// The edges that were in every round so far, and the results of the current round.
+    /// The edges that were in every round so far.
     persistent_edges: Option<WaitGraph>,
+    /// The edges that members have reported in the current round.
     round_edges: WaitGraph,
+    /// The locks that their holders have reported as released.
     released_locks: BTreeSet<(NodeId, u64)>,
     /// The master of a victim, until it confirms the cancellation.
     victim_master: Option<NodeId>,
-    /// This node was the victim's master itself, and another search follows.
+    /// This node cancelled the victim as its master, and must now search again.
     is_repeat_pending: bool,
 }
 
 impl Lockspace {
-    fn first(&self) -> Option<NodeId> {
+    fn first_member(&self) -> Option<NodeId> {
         self.members.synced_members().first().copied()
     }
 
@@ -65,13 +67,13 @@ impl Lockspace {
         if self.core.waiting_count == 0 {
             return;
         }
-        let long = |l: u32| {
+        let is_long_wait = |l: u32| {
             let lock = self.core.lock(l);
-            let waits = matches!(lock.queue, LockQueue::Converting | LockQueue::Waiting);
-            waits && now.since(lock.since) >= DEADLOCK_SEARCH_DELAY && is_deadlock_candidate(lock)
+            let is_waiting = matches!(lock.queue, LockQueue::Converting | LockQueue::Waiting);
+            is_waiting && now.since(lock.since) >= DEADLOCK_SEARCH_DELAY && is_deadlock_candidate(lock)
         };
-        if self.core.all().any(long) {
-            match self.first() {
+        if self.core.all().any(is_long_wait) {
+            match self.first_member() {
                 Some(first) if first == self.me => self.start_deadlock_search(now),
                 Some(first) => self.send_message(first, &Message::Suspect),
                 None => {}
@@ -81,7 +83,7 @@ impl Lockspace {
 
     /// Starts a search, unless one is running.
     pub(super) fn start_deadlock_search(&mut self, now: Mono) {
-        while self.first() == Some(self.me)
+        while self.first_member() == Some(self.me)
             && self.search.awaiting_reply.is_empty()
             && self.search.victim_master.is_none()
         {
@@ -116,12 +118,12 @@ impl Lockspace {
     }
 
     pub(super) fn send_wait_edges(&mut self, now: Mono, to: NodeId, number: u64) {
-        let (waits, released) = self.wait_edges(now);
-        for waits in waits.chunks(WAITS_PER_MESSAGE) {
-            let waits = waits.to_vec();
+        let (edges, released) = self.wait_edges(now);
+        for edges in edges.chunks(WAITS_PER_MESSAGE) {
+            let edges = edges.to_vec();
             self.send_message(
                 to,
-                &Message::WaitEdges { number, is_last: false, edges: waits, released: Vec::new() },
+                &Message::WaitEdges { number, is_last: false, edges, released: Vec::new() },
             );
         }
         for released in released.chunks(WAITS_PER_MESSAGE) {
@@ -139,11 +141,11 @@ impl Lockspace {
 
     /// The wait-for edges of the resources that this node masters, and its locks whose release is still in flight.
     fn wait_edges(&self, now: Mono) -> (Vec<WaitEdge>, Vec<u64>) {
-        let mut waits = Vec::new();
+        let mut edges = Vec::new();
         let mut released = Vec::new();
         for l in self.core.all() {
             let lock = self.core.lock(l);
-            if matches!(lock.pending, PendingOp::Release | PendingOp::Unlock) {
+            if matches!(lock.pending, PendingOp::DownConvert | PendingOp::Unlock) {
                 released.push(lock.id);
             }
             let resource = self.core.resource(lock.resource);
@@ -151,21 +153,21 @@ impl Lockspace {
             if !is_queued
                 || !is_deadlock_candidate(lock)
                 || !self.is_master(resource.shard)
-                || waits.len() >= WAITS_MAX
+                || edges.len() >= WAITS_MAX
             {
                 continue;
             }
             let age_ms = now.since(lock.since).as_millis() as u64;
             let name = resource.name.as_bytes();
-            let blockers = self.blocking_entries(l).into_iter();
-            let wait =
-                |holds| WaitEdge { waiter: self.claim(lock), blocker: holds, name: name.to_vec(), age_ms };
-            waits.extend(blockers.map(wait).take(WAITS_MAX));
+            let blockers = self.blockers_of(l).into_iter();
+            let edge =
+                |blocker| WaitEdge { waiter: self.lock_version(lock), blocker, name: name.to_vec(), age_ms };
+            edges.extend(blockers.map(edge).take(WAITS_MAX));
         }
-        (waits, released)
+        (edges, released)
     }
 
-    fn claim(&self, lock: &Lock) -> LockVersion {
+    fn lock_version(&self, lock: &Lock) -> LockVersion {
         let node = self.members.get(lock.holder).map_or(self.me, |m| m.node);
         let mode = if lock.queue == LockQueue::Granted {
             lock.mode.unwrap_or(lock.requested)
@@ -176,20 +178,20 @@ impl Lockspace {
     }
 
     /// The locks that block a request: the holders that conflict with every mode it accepts, and the request queued before it.
-    fn blocking_entries(&self, l: u32) -> Vec<LockVersion> {
+    fn blockers_of(&self, l: u32) -> Vec<LockVersion> {
         let lock = self.core.lock(l);
         let blocks = |o: &u32| self.core.lock(*o).mode.is_some_and(|held| self.core.blocks_waiter(held, l));
         let queues = [LockQueue::Granted, LockQueue::Converting].into_iter();
         let holders = queues.flat_map(|queue| self.core.queued(lock.resource, queue));
         let mut all: Vec<u32> = holders.filter(|o| *o != l).filter(blocks).collect();
         if !lock.flags.has(Flags::NOORDER) {
-            let before = Some(lock.previous).filter(|o| *o != crate::core::NONE);
+            let predecessor = Some(lock.previous).filter(|o| *o != crate::core::NONE);
             let last = || self.core.queued(lock.resource, LockQueue::Converting).last();
             let converting = if lock.queue == LockQueue::Waiting { last() } else { None };
-            all.extend(before.or(converting));
+            all.extend(predecessor.or(converting));
         }
         let may_block = |lock: &&Lock| lock.pid != 0 && !lock.flags.has(Flags::NODLCKBLK);
-        all.into_iter().map(|o| self.core.lock(o)).filter(may_block).map(|o| self.claim(o)).collect()
+        all.into_iter().map(|o| self.core.lock(o)).filter(may_block).map(|o| self.lock_version(o)).collect()
     }
 
     pub(super) fn handle_wait_edges(
@@ -198,15 +200,17 @@ impl Lockspace {
         from: NodeId,
         number: u64,
         is_last: bool,
-        (waits, released): (Vec<WaitEdge>, Vec<u64>),
+        (new_edges, released): (Vec<WaitEdge>, Vec<u64>),
     ) {
         let search = &mut self.search;
         if number != search.number || !search.awaiting_reply.contains(&from) {
             return;
         }
         let capacity = (WAITS_MAX * base::NODES_MAX).saturating_sub(search.round_edges.len());
-        let waits = waits.into_iter().take(capacity);
-        search.round_edges.extend(waits.map(|wait| ((wait.waiter, wait.blocker), (wait.name, wait.age_ms))));
+        let new_edges = new_edges.into_iter().take(capacity);
+        search
+            .round_edges
+            .extend(new_edges.map(|edge| ((edge.waiter, edge.blocker), (edge.name, edge.age_ms))));
         search.released_locks.extend(released.into_iter().take(capacity).map(|id| (from, id)));
         if !is_last {
             return;
@@ -217,7 +221,7 @@ impl Lockspace {
         }
         let mut edges = std::mem::take(&mut search.round_edges);
         if let Some(persistent_edges) = &search.persistent_edges {
-            edges.retain(|wait, _| persistent_edges.contains_key(wait));
+            edges.retain(|edge, _| persistent_edges.contains_key(edge));
         }
         search.round += 1;
         if search.round < SEARCH_ROUNDS && !edges.is_empty() {
@@ -225,28 +229,28 @@ impl Lockspace {
             return self.start_search_round(now);
         }
         let released = std::mem::take(&mut search.released_locks);
-        edges.retain(|(_, holds), _| !released.contains(&(holds.process.node, holds.id)));
+        edges.retain(|(_, blocker), _| !released.contains(&(blocker.process.node, blocker.id)));
         self.break_deadlock(now, &edges);
     }
 
     /// Finds a cycle, and cancels the request in it that has waited for the shortest time.
-    fn break_deadlock(&mut self, now: Mono, waits: &WaitGraph) {
-        let Some(mut cycle) = cycle(waits) else { return };
+    fn break_deadlock(&mut self, now: Mono, graph: &WaitGraph) {
+        let Some(mut cycle) = find_cycle(graph) else { return };
         let youngest = (0..cycle.len()).min_by_key(|n| (cycle[*n].age_ms, cycle[*n].waiter));
         cycle.rotate_left(youngest.unwrap_or_default());
-        let WaitEdge { name, waiter: waits, .. } = cycle[0].clone();
+        let WaitEdge { name, waiter, .. } = cycle[0].clone();
         self.events.push_back(LockEvent::Deadlock(cycle));
         let master = self.shards[usize::from(shard_of(&name, self.tail))].master;
         if master == self.me {
             let waiting = self.core.waiting_count;
-            self.cancel_victim(now, &name, waits);
-            // A victim may have to stay until its shard is rebuilt. A lone node would find it again immediately, in an endless
-            // loop.
+            self.cancel_victim(now, &name, waiter);
+            // The cancellation may be deferred until the victim's shard is rebuilt. If this node is the only member, it would
+            // then find the same deadlock again immediately, in an endless loop.
             self.search.is_repeat_pending =
                 self.core.waiting_count < waiting || self.members.synced_members().len() > 1;
         } else {
             self.search.victim_master = Some(master);
-            self.send_message(master, &Message::Victim { name: &name, waiter: waits });
+            self.send_message(master, &Message::Victim { name: &name, waiter });
         }
     }
 
@@ -255,27 +259,27 @@ impl Lockspace {
         now: Mono,
         from: NodeId,
         name: &[u8],
-        waits: LockVersion,
+        victim: LockVersion,
     ) {
-        if self.first() == Some(from) {
-            self.cancel_victim(now, name, waits);
+        if self.first_member() == Some(from) {
+            self.cancel_victim(now, name, victim);
             self.send_message(from, &Message::VictimCancelled);
         }
     }
 
-    fn cancel_victim(&mut self, now: Mono, name: &[u8], waits: LockVersion) {
-        let Some(who) = self.members.find(waits.process.node) else { return };
-        let l = if who == LOCAL_HOLDER {
-            self.core.local_lock(waits.id)
+    fn cancel_victim(&mut self, now: Mono, name: &[u8], victim: LockVersion) {
+        let Some(holder) = self.members.find(victim.process.node) else { return };
+        let l = if holder == LOCAL_HOLDER {
+            self.core.local_lock(victim.id)
         } else {
-            self.core.copies.get(&(who, waits.id)).copied()
+            self.core.copies.get(&(holder, victim.id)).copied()
         };
         let Some(l) = l else { return };
         let lock = self.core.lock(l);
         let resource = self.core.resource(lock.resource);
-        let family = resource.shard;
-        if lock.op == waits.op && resource.name.as_bytes() == name && self.is_master(family) {
-            self.prepare_core_for_shard(now, family);
+        let shard = resource.shard;
+        if lock.op == victim.op && resource.name.as_bytes() == name && self.is_master(shard) {
+            self.prepare_core_for_shard(now, shard);
             self.core.cancel(now, l, LockStatus::Deadlock);
             self.deliver_effects(None);
         }
@@ -293,32 +297,32 @@ fn is_deadlock_candidate(lock: &Lock) -> bool {
     lock.pid != 0 && !lock.flags.has(Flags::NODLCKWT)
 }
 
-/// Finds a cycle of waits in which each waits for the process of the next.
-fn cycle(waits: &WaitGraph) -> Option<Vec<WaitEdge>> {
-    let mut of: BTreeMap<Process, Vec<(&LockVersion, &LockVersion)>> = BTreeMap::new();
-    for (waits, holds) in waits.keys() {
-        of.entry(waits.process).or_default().push((waits, holds));
+/// Finds a cycle of edges, in which the blocking process of each edge is the waiting process of the next.
+fn find_cycle(graph: &WaitGraph) -> Option<Vec<WaitEdge>> {
+    let mut edges_by_process: BTreeMap<Process, Vec<(&LockVersion, &LockVersion)>> = BTreeMap::new();
+    for (waiter, blocker) in graph.keys() {
+        edges_by_process.entry(waiter.process).or_default().push((waiter, blocker));
     }
     // Visit each process once. If no cycle was reachable from it, no other path finds one through it.
     let mut seen = BTreeSet::new();
-    for start in of.keys() {
+    for start in edges_by_process.keys() {
         let mut path: Vec<(Process, usize)> = vec![(*start, 0)];
         while let Some((process, next)) = path.last_mut() {
-            let wait = of.get(process).and_then(|all| all.get(*next));
-            let Some((_, holds)) = wait.filter(|_| !seen.contains(process)) else {
+            let edge = edges_by_process.get(process).and_then(|all| all.get(*next));
+            let Some((_, blocker)) = edge.filter(|_| !seen.contains(process)) else {
                 seen.insert(*process);
                 path.pop();
                 continue;
             };
             *next += 1;
-            let to = holds.process;
+            let to = blocker.process;
             if let Some(first) = path.iter().position(|(process, _)| *process == to) {
-                let wait = |(process, next): &(Process, usize)| {
-                    let (claim, holds) = of[process][next - 1];
-                    let (name, age_ms) = waits[&(*claim, *holds)].clone();
-                    WaitEdge { waiter: *claim, blocker: *holds, name, age_ms }
+                let edge = |(process, next): &(Process, usize)| {
+                    let (waiter, blocker) = edges_by_process[process][next - 1];
+                    let (name, age_ms) = graph[&(*waiter, *blocker)].clone();
+                    WaitEdge { waiter: *waiter, blocker: *blocker, name, age_ms }
                 };
-                return Some(path[first..].iter().map(wait).collect());
+                return Some(path[first..].iter().map(edge).collect());
             }
             path.push((to, 0));
         }
@@ -331,16 +335,16 @@ mod tests {
     use super::*;
     use crate::mode::Mode;
 
-    fn claim(pid: u32, id: u64) -> LockVersion {
+    fn lock_version(pid: u32, id: u64) -> LockVersion {
         LockVersion { process: Process { node: NodeId(1), pid }, id, op: 1, mode: Mode::Ex }
     }
 
     fn cycle_pids(pairs: &[(u32, u32)]) -> Option<Vec<u32>> {
-        let wait = |(n, (waits, holds)): (usize, &(u32, u32))| {
-            ((claim(*waits, n as u64), claim(*holds, 99)), (b"r".to_vec(), 5))
+        let edge = |(n, (waiter, blocker)): (usize, &(u32, u32))| {
+            ((lock_version(*waiter, n as u64), lock_version(*blocker, 99)), (b"r".to_vec(), 5))
         };
-        let waits: WaitGraph = pairs.iter().enumerate().map(wait).collect();
-        Some(cycle(&waits)?.iter().map(|wait| wait.waiter.process.pid).collect())
+        let graph: WaitGraph = pairs.iter().enumerate().map(edge).collect();
+        Some(find_cycle(&graph)?.iter().map(|edge| edge.waiter.process.pid).collect())
     }
 
     #[test]

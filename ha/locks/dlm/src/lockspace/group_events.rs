@@ -2,15 +2,15 @@
 //!
 //! Each event starts an epoch. A joining node requests the current epoch and the masters of all shards. The reply describes the
 //! state at the time of its request, and the node applies all later events itself, as the other members did. If all earlier
-//! members have gone, there is no one to ask. The node then starts afresh, and waits for the fencing of all nodes that may still
-//! hold locks.
+//! members have gone, no node can reply. The joining node then creates a new state, and waits for the fencing of all nodes that
+//! may still hold locks.
 
 use std::collections::BTreeSet;
 
 use base::{Mono, NodeId, NodeIncarnation};
 use ha_node::group::{GroupEvent, GroupMembers as Group};
 
-use super::recovery::choose;
+use super::recovery::default_master;
 use super::{JoinState, Lockspace};
 use crate::core::{LOCAL_HOLDER, LockQueue};
 use crate::members::{Member, MemberTable};
@@ -21,21 +21,22 @@ use crate::wire::{LockspaceBroadcast, MemberEntry, Message};
 /// The maximum number of events that are buffered while this node waits for the state.
 const BACKLOG_MAX: usize = 4096;
 
-/// The number of low epoch bits that count events within one position of the group's order. This allows more events than one
-/// position can produce.
+/// The number of low epoch bits that count events within one position of the group's order. One position cannot produce enough
+/// events to overflow them.
 const EVENT_COUNTER_BITS: u32 = 20;
 
 /// The state of a node that has just joined the group.
 #[derive(Debug, Default)]
 pub(super) struct PendingJoin {
-    /// The group's members, and the failed nodes that are not fenced yet.
+    /// The group's members.
     all: Vec<NodeId>,
+    /// The failed nodes that are not fenced yet.
     awaiting_fence: Vec<NodeIncarnation>,
     /// The position in the group's order.
     position: u64,
     /// The current members that may have the state.
-    before: BTreeSet<NodeId>,
-    /// There has been such a member.
+    state_sources: BTreeSet<NodeId>,
+    /// `state_sources` was nonempty at some time during this join.
     had_state_source: bool,
     /// The number of this node's last state request.
     last_state_request: u64,
@@ -64,8 +65,8 @@ impl Lockspace {
                 let was_joined = matches!(self.join_state, JoinState::In);
                 self.discard_all_locks(reason);
                 if !was_joined {
-                    // Report the loss even if there were no locks, because the node rejoins only after all of its groups have
-                    // confirmed their release.
+                    // Report the loss even if there were no locks, because the node rejoins only after each of its groups has
+                    // confirmed that it holds nothing.
                     self.events.push_back(LockEvent::Lost { reason: reason.clone() });
                 }
             }
@@ -79,7 +80,7 @@ impl Lockspace {
                 JoinState::Out => {}
                 JoinState::Joining(_) => self.handle_event_while_joining(now, event),
                 JoinState::In => {
-                    self.apply(now, event);
+                    self.apply_event(now, event);
                     self.process_early_frames(now);
                 }
             },
@@ -98,15 +99,15 @@ impl Lockspace {
             }
             self.core.free(l);
         }
-        for family in 0..SHARDS as u16 {
-            self.core.shard_resources(family).into_iter().for_each(|r| self.core.drop_resource(r));
+        for shard in 0..SHARDS as u16 {
+            self.core.shard_resources(shard).into_iter().for_each(|r| self.core.drop_resource(r));
         }
         self.core.effects.clear();
         self.core.stalled.clear();
         if matches!(self.join_state, JoinState::In) {
             self.events.push_back(LockEvent::Lost { reason: reason.to_owned() });
         }
-        self.last = self.last.max(self.epoch);
+        self.previous_epoch = self.previous_epoch.max(self.epoch);
         (self.join_state, self.is_active, self.epoch) = (JoinState::Out, false, 0);
         self.shard_rebuilds.clear();
         self.pending_broadcasts.clear();
@@ -122,7 +123,7 @@ impl Lockspace {
             self.discard_all_locks("this node has rejoined the lockspace's group");
         }
         self.record_membership_change(group);
-        let before = group.all.iter().copied().filter(|id| *id != self.me).collect();
+        let state_sources = group.all.iter().copied().filter(|id| *id != self.me).collect();
         let (all, awaiting_fence, position) =
             (group.all.clone(), group.awaiting_fence.clone(), group.position);
         // A reply to an earlier join of this node may still arrive. It has another number, because each join has its own position
@@ -132,7 +133,7 @@ impl Lockspace {
             all,
             awaiting_fence,
             position,
-            before,
+            state_sources,
             last_state_request,
             ..PendingJoin::default()
         });
@@ -141,11 +142,12 @@ impl Lockspace {
 
     fn request_or_create_state(&mut self, now: Mono) {
         let JoinState::Joining(join) = &mut self.join_state else { return };
-        if join.before.is_empty() {
+        if join.state_sources.is_empty() {
             let PendingJoin { all, awaiting_fence, position, had_state_source, .. } = std::mem::take(join);
-            // Exceed all earlier epochs, whose frames may still be in flight. The group's order restarts if all nodes had left.
+            // The new epoch must exceed all earlier ones, because their frames may still be in flight. The position alone does
+            // not ensure that, because it restarts after all nodes have left.
             self.epoch = (position << EVENT_COUNTER_BITS)
-                .max(((self.last >> EVENT_COUNTER_BITS) + 1) << EVENT_COUNTER_BITS);
+                .max(((self.previous_epoch >> EVENT_COUNTER_BITS) + 1) << EVENT_COUNTER_BITS);
             self.create_initial_state(
                 now,
                 &all,
@@ -160,7 +162,7 @@ impl Lockspace {
         }
     }
 
-    /// Starts afresh, because no member has the state. `is_first` means that there was no earlier state.
+    /// Creates a new state, because no member has one. `is_first` means that there was no earlier state.
     fn create_initial_state(
         &mut self,
         now: Mono,
@@ -168,17 +170,17 @@ impl Lockspace {
         awaiting_fence: &[NodeIncarnation],
         is_first: bool,
     ) {
-        let present = |id: &NodeId| MemberEntry {
+        let to_entry = |id: &NodeId| MemberEntry {
             node: *id,
             is_synced: *id == self.me,
             is_leaving: false,
             last_state_request: 0,
         };
-        let others = all.iter().map(present).collect::<Vec<_>>();
+        let others = all.iter().map(to_entry).collect::<Vec<_>>();
         self.add_members(&others, awaiting_fence);
         self.complete_join(now);
-        let moves: Vec<(u16, NodeId)> = (0..SHARDS as u16).map(|family| (family, self.me)).collect();
-        self.transfer(now, &moves, !is_first);
+        let moves: Vec<(u16, NodeId)> = (0..SHARDS as u16).map(|shard| (shard, self.me)).collect();
+        self.transfer_shards(now, &moves, !is_first);
     }
 
     /// Adds the current members, and the failed nodes that are not among them.
@@ -195,12 +197,12 @@ impl Lockspace {
         for incarnation in
             awaiting_fence.iter().filter(|incarnation| all.iter().all(|m| m.node != incarnation.node))
         {
-            let lost = Member {
+            let failed = Member {
                 incarnation: Some(incarnation.clone()),
                 has_failed: true,
                 ..Member::new(incarnation.node)
             };
-            self.members.add(lost);
+            self.members.add(failed);
         }
     }
 
@@ -220,10 +222,10 @@ impl Lockspace {
                 join.awaiting_fence.clone_from(&group.awaiting_fence);
                 join.position = group.position;
                 group.left.iter().for_each(|id| {
-                    join.before.remove(id);
+                    join.state_sources.remove(id);
                 });
                 if !group.left.is_empty() {
-                    // Ask again, because the departed member may have been about to reply.
+                    // Repeat the request, because the departed member may have been about to reply.
                     self.request_or_create_state(now);
                 }
             }
@@ -243,7 +245,7 @@ impl Lockspace {
                     return;
                 }
                 Some(LockspaceBroadcast::State { to, .. }) if to != self.me => {
-                    join.before.insert(to);
+                    join.state_sources.insert(to);
                 }
                 _ => {}
             },
@@ -267,29 +269,30 @@ impl Lockspace {
         let later = std::mem::take(&mut join.backlog);
         (self.epoch, self.tail) = (*epoch, *tail);
         self.add_members(members, &awaiting_fence);
-        let each = masters.iter().flat_map(|(node, count)| std::iter::repeat_n(*node, usize::from(*count)));
-        for (family, master) in self.shards.iter_mut().zip(each) {
-            (family.master, family.since) = (master, *epoch);
-            (family.rebuilds, family.is_migrating_in) = (0, false);
-            (family.is_missing_report, family.may_have_lost_values) = (false, false);
+        let shard_masters =
+            masters.iter().flat_map(|(node, count)| std::iter::repeat_n(*node, usize::from(*count)));
+        for (entry, master) in self.shards.iter_mut().zip(shard_masters) {
+            (entry.master, entry.since) = (master, *epoch);
+            (entry.rebuilds, entry.is_migrating_in) = (0, false);
+            (entry.is_missing_report, entry.may_have_lost_values) = (false, false);
         }
         self.join_state = JoinState::In;
         for earlier in &later {
-            self.apply(now, earlier);
+            self.apply_event(now, earlier);
         }
-        self.apply(now, event);
+        self.apply_event(now, event);
         self.complete_join(now);
         self.process_early_frames(now);
     }
 
     /// Applies a group event to the shared state.
-    fn apply(&mut self, now: Mono, event: &GroupEvent) {
+    fn apply_event(&mut self, now: Mono, event: &GroupEvent) {
         self.epoch = self.epoch.saturating_add(1);
         // Abandon the deadlock search, whose replies may never arrive.
         self.search = super::deadlock::DeadlockSearch::default();
         match event {
             GroupEvent::Members(group) => self.handle_membership_change(now, group),
-            GroupEvent::Fenced(incarnation) => self.release(now, incarnation),
+            GroupEvent::Fenced(incarnation) => self.release_locks_of(now, incarnation),
             GroupEvent::Message { from, bytes } => {
                 if let Some(broadcast) = LockspaceBroadcast::decode(bytes) {
                     self.handle_broadcast(now, *from, &broadcast);
@@ -297,7 +300,7 @@ impl Lockspace {
             }
             _ => {}
         }
-        self.progress(now);
+        self.advance_rebuilds(now);
     }
 
     fn handle_broadcast(&mut self, now: Mono, from: NodeId, broadcast: &LockspaceBroadcast) {
@@ -310,15 +313,17 @@ impl Lockspace {
                 }
             }
             LockspaceBroadcast::State { to, number, .. } => self.mark_synced(*to, *number),
-            LockspaceBroadcast::Move { to, shards: families } => {
+            LockspaceBroadcast::Move { to, shards } => {
                 let is_synced = self.members.synced_members().contains(to);
-                let is_senders =
-                    |f: &&u16| self.shards.get(usize::from(**f)).is_some_and(|f| f.master == from);
-                let moves: Vec<_> = families.iter().filter(is_senders).map(|family| (*family, *to)).collect();
+                let is_mastered_by_sender = |shard: &&u16| {
+                    self.shards.get(usize::from(**shard)).is_some_and(|entry| entry.master == from)
+                };
+                let moves: Vec<_> =
+                    shards.iter().filter(is_mastered_by_sender).map(|shard| (*shard, *to)).collect();
                 // Only the current master knows what a failed node holds, so shards do not move until all failed nodes are
                 // fenced.
                 if is_synced && *to != from && self.awaiting_fence.is_empty() {
-                    self.transfer(now, &moves, false);
+                    self.transfer_shards(now, &moves, false);
                     self.continue_retiring(now);
                 }
             }
@@ -337,10 +342,10 @@ impl Lockspace {
 
     fn broadcast_state(&mut self, to: NodeId, number: u64) {
         let mut masters: Vec<(NodeId, u16)> = Vec::new();
-        for family in &self.shards {
+        for entry in &self.shards {
             match masters.last_mut() {
-                Some((master, count)) if *master == family.master => *count += 1,
-                _ => masters.push((family.master, 1)),
+                Some((master, count)) if *master == entry.master => *count += 1,
+                _ => masters.push((entry.master, 1)),
             }
         }
         let present = self.members.iter().filter(|(_, m)| !m.has_failed);
@@ -371,53 +376,54 @@ impl Lockspace {
     /// Handles a membership change.
     fn handle_membership_change(&mut self, now: Mono, group: &Group) {
         self.awaiting_fence.clone_from(&group.awaiting_fence);
-        let mut touched = Vec::new();
+        let mut affected = Vec::new();
         for node in &group.left {
-            let Some(who) = self.members.find(*node) else { continue };
+            let Some(holder) = self.members.find(*node) else { continue };
             if let Some(member) = self.members.find_mut(*node) {
                 member.has_failed = true;
                 member.incarnation =
                     group.awaiting_fence.iter().find(|incarnation| incarnation.node == *node).cloned();
             }
             self.members.link(*node).close();
-            touched.extend(self.stop_waiting(now, who));
+            affected.extend(self.cancel_waiting_requests(now, holder));
         }
         for incarnation in &group.joined {
             self.members.add(Member::new(incarnation.node));
         }
         self.record_membership_change(group);
         let masters = self.members.eligible_masters();
-        let orphaned = |f: &(usize, &super::Shard)| group.left.contains(&f.1.master);
-        let families = self.shards.iter().enumerate().filter(orphaned).map(|(family, _)| family as u16);
-        let moves: Vec<_> = families.filter_map(|f| Some((f, choose(f, &masters)?))).collect();
+        let orphaned = |(_, entry): &(usize, &super::Shard)| group.left.contains(&entry.master);
+        let shards = self.shards.iter().enumerate().filter(orphaned).map(|(shard, _)| shard as u16);
+        let moves: Vec<_> =
+            shards.filter_map(|shard| Some((shard, default_master(shard, &masters)?))).collect();
         if !moves.is_empty() {
-            self.transfer(now, &moves, true);
+            self.transfer_shards(now, &moves, true);
         }
-        self.grant_on_resources(now, touched);
+        self.grant_on_resources(now, affected);
     }
 
     /// Cancels the waiting requests of a failed node. Its granted locks remain.
-    fn stop_waiting(&mut self, now: Mono, who: u8) -> Vec<u32> {
-        let waits = |l: &u32| {
+    fn cancel_waiting_requests(&mut self, now: Mono, holder: u8) -> Vec<u32> {
+        let is_waiting = |l: &u32| {
             let lock = self.core.lock(*l);
-            lock.holder == who && matches!(lock.queue, LockQueue::Waiting | LockQueue::Converting)
+            lock.holder == holder && matches!(lock.queue, LockQueue::Waiting | LockQueue::Converting)
         };
-        let all: Vec<u32> = self.core.all().filter(waits).collect();
-        let touched = all.iter().map(|l| self.core.lock(*l).resource).collect();
+        let all: Vec<u32> = self.core.all().filter(is_waiting).collect();
+        let affected = all.iter().map(|l| self.core.lock(*l).resource).collect();
         // The failed node does not receive these completions.
         all.into_iter().for_each(|l| self.core.refuse(now, l, LockStatus::Cancelled));
         self.deliver_effects(None);
-        touched
+        affected
     }
 
     /// Grants whatever has become grantable on these resources.
-    fn grant_on_resources(&mut self, now: Mono, mut touched: Vec<u32>) {
-        touched.sort_unstable();
-        touched.dedup();
-        for r in touched {
-            let family = self.core.resource(r).shard;
-            if self.is_master(family) {
-                self.prepare_core_for_shard(now, family);
+    fn grant_on_resources(&mut self, now: Mono, mut affected: Vec<u32>) {
+        affected.sort_unstable();
+        affected.dedup();
+        for r in affected {
+            let shard = self.core.resource(r).shard;
+            if self.is_master(shard) {
+                self.prepare_core_for_shard(now, shard);
                 self.core.grant_waiting(now, r);
                 self.core.mark_idle(now, r);
             }
@@ -426,46 +432,47 @@ impl Lockspace {
     }
 
     /// Frees the locks of an incarnation that has been fenced or has left.
-    fn release(&mut self, now: Mono, incarnation: &NodeIncarnation) {
+    fn release_locks_of(&mut self, now: Mono, incarnation: &NodeIncarnation) {
         self.awaiting_fence.retain(|unfenced| !unfenced.is_covered_by(incarnation));
         let is_covered = |m: &Member| {
             m.has_failed
                 && m.node == incarnation.node
-                && m.incarnation.as_ref().is_none_or(|lost| lost.is_covered_by(incarnation))
+                && m.incarnation.as_ref().is_none_or(|failed| failed.is_covered_by(incarnation))
         };
-        let ended: Vec<u8> = self.members.iter().filter(|(_, m)| is_covered(m)).map(|(who, _)| who).collect();
-        for who in ended {
-            let (touched, writers) = self.remove_holder_locks(who);
-            self.members.all[usize::from(who)] = None;
-            self.invalidate_writer_values(who, writers);
-            self.grant_on_resources(now, touched);
+        let ended: Vec<u8> =
+            self.members.iter().filter(|(_, m)| is_covered(m)).map(|(holder, _)| holder).collect();
+        for holder in ended {
+            let (affected, writers) = self.remove_holder_locks(holder);
+            self.members.all[usize::from(holder)] = None;
+            self.invalidate_writer_values(holder, writers);
+            self.grant_on_resources(now, affected);
         }
     }
 
     /// Recovers from lost messages between this node and another member. Each reports its locks to the other again.
     fn recover_link(&mut self, now: Mono, other: NodeId, since: u64) {
-        let Some(who) = self.members.find(other) else { return };
+        let Some(holder) = self.members.find(other) else { return };
         let link = self.members.link(other);
         if link.since != Some(since) {
             // The loss happened before the link was last reopened.
             return;
         }
         link.open(self.epoch);
-        let (touched, mut writers) = self.remove_holder_locks(who);
-        writers.extend(self.stop_awaiting_report(who));
+        let (affected, mut writers) = self.remove_holder_locks(holder);
+        writers.extend(self.stop_awaiting_report(holder));
         let (mut local_shards, mut peer_shards) = (Vec::new(), Vec::new());
-        for (family, entry) in self.shards.iter().enumerate() {
+        for (shard, entry) in self.shards.iter().enumerate() {
             if entry.master == self.me {
-                local_shards.push(family as u16);
+                local_shards.push(shard as u16);
             } else if entry.master == other {
-                peer_shards.push(family as u16);
+                peer_shards.push(shard as u16);
             }
         }
-        peer_shards.into_iter().for_each(|family| self.report_shard_locks(now, family));
+        peer_shards.into_iter().for_each(|shard| self.report_shard_locks(now, shard));
         self.send_message(other, &Message::LocksReported { epoch: self.epoch });
         if !local_shards.is_empty() {
-            self.start_rebuild(now, local_shards, 1 << who, writers);
+            self.start_rebuild(now, local_shards, 1 << holder, writers);
         }
-        self.grant_on_resources(now, touched);
+        self.grant_on_resources(now, affected);
     }
 }

@@ -14,9 +14,9 @@ use crate::types::{LockEvent, LockId};
 use crate::wire::Message;
 
 impl Lockspace {
-    /// Whether the sender is the shard's master, and already was when it sent the message.
-    fn is_from_current_master(&self, (_, node, epoch): MessageOrigin, family: u16) -> bool {
-        let entry = self.shards.get(usize::from(family));
+    /// Whether the sender is the shard's master, and was already its master when it sent the message.
+    fn is_from_current_master(&self, (_, node, epoch): MessageOrigin, shard: u16) -> bool {
+        let entry = self.shards.get(usize::from(shard));
         entry.is_some_and(|entry| entry.master == node && entry.since <= epoch)
     }
 
@@ -24,16 +24,16 @@ impl Lockspace {
         &mut self,
         now: Mono,
         from: MessageOrigin,
-        (family, id, op): (u16, u64, u32),
-        (status, mode, marks): (LockStatus, Option<Mode>, u8),
+        (shard, id, op): (u16, u64, u32),
+        (status, mode, status_flags): (LockStatus, Option<Mode>, u8),
         value: Option<ValueBlock>,
     ) {
-        let Some(l) = self.core.local_lock(id).filter(|_| self.is_from_current_master(from, family)) else {
+        let Some(l) = self.core.local_lock(id).filter(|_| self.is_from_current_master(from, shard)) else {
             return;
         };
-        let Lock { pending, op: pending_op, resource: r, mode: held, requested: wanted, flags, .. } =
+        let Lock { pending, op: pending_op, resource: r, mode: held, requested, flags, .. } =
             *self.core.lock(l);
-        if pending == PendingOp::Nothing || pending_op != op || self.core.resource(r).shard != family {
+        if pending == PendingOp::Nothing || pending_op != op || self.core.resource(r).shard != shard {
             return;
         }
         if let Some(value) =
@@ -44,14 +44,14 @@ impl Lockspace {
         self.core.dequeue(l);
         let lock = self.core.lock_mut(l);
         let is_retained = pending != PendingOp::Unlock && mode.is_some();
-        let used = if pending == PendingOp::Release {
+        let effect = if pending == PendingOp::DownConvert {
             ValueBlockEffect::Nothing
         } else {
-            Mode::value_block_effect(held, wanted)
+            Mode::value_block_effect(held, requested)
         };
         let reads =
-            status == LockStatus::Granted && flags.has(Flags::VALBLK) && used == ValueBlockEffect::Read;
-        lock.status_flags = lock.status_flags & (ORPHANED | DEMOTED) | marks & (DEMOTED | ALTMODE);
+            status == LockStatus::Granted && flags.has(Flags::VALBLK) && effect == ValueBlockEffect::Read;
+        lock.status_flags = lock.status_flags & (ORPHANED | DEMOTED) | status_flags & (DEMOTED | ALTMODE);
         lock.since = now;
         // The value is as the master reported it, so the local grant state must not invalidate it.
         self.core.gate = GrantGate::Open;
@@ -59,18 +59,18 @@ impl Lockspace {
         if is_retained {
             lock.mode = mode;
             self.core.enqueue(l, LockQueue::Granted, false);
-            self.core.done(l, status, reads);
+            self.core.complete(l, status, reads);
         } else {
             lock.mode = None;
-            self.core.done(l, status, false);
+            self.core.complete(l, status, false);
             self.core.free(l);
             self.core.trim_remote_resource(r);
         }
         self.deliver_effects(None);
     }
 
-    /// Whether this node has written a newer value that has not reached the master yet. If that message is lost, only this node
-    /// has the value.
+    /// Whether this node has written a newer value that has not reached the master yet. If the message that carries it is lost,
+    /// only this node has the value.
     fn has_newer_value(&self, r: u32, value: &ValueBlock) -> bool {
         let is_in_flight = |l: u32| {
             let lock = self.core.lock(l);
@@ -82,8 +82,8 @@ impl Lockspace {
             && self.core.locks_of(r).into_iter().any(is_in_flight)
     }
 
-    pub(super) fn handle_blocking_notice(&mut self, from: MessageOrigin, family: u16, id: u64, mode: Mode) {
-        let Some(l) = self.core.local_lock(id).filter(|_| self.is_from_current_master(from, family)) else {
+    pub(super) fn handle_blocking_notice(&mut self, from: MessageOrigin, shard: u16, id: u64, mode: Mode) {
+        let Some(l) = self.core.local_lock(id).filter(|_| self.is_from_current_master(from, shard)) else {
             return;
         };
         let lock = self.core.lock(l);
@@ -92,8 +92,8 @@ impl Lockspace {
         }
     }
 
-    pub(super) fn handle_demoted(&mut self, from: MessageOrigin, family: u16, id: u64) {
-        let Some(l) = self.core.local_lock(id).filter(|_| self.is_from_current_master(from, family)) else {
+    pub(super) fn handle_demoted(&mut self, from: MessageOrigin, shard: u16, id: u64) {
+        let Some(l) = self.core.local_lock(id).filter(|_| self.is_from_current_master(from, shard)) else {
             return;
         };
         if self.core.lock(l).pending == PendingOp::Convert {
@@ -107,34 +107,27 @@ impl Lockspace {
     /// Reports one of this node's locks to its master: the granted mode and any request in flight.
     pub(super) fn report_lock_to_master(&mut self, now: Mono, l: u32) {
         let lock = self.core.lock(l);
-        let Lock { id, op, mode, requested: wanted, flags, pid, pending, status_flags: marks, since, .. } =
-            *lock;
+        let Lock { id, op, mode, requested, flags, pid, pending, status_flags, since, .. } = *lock;
         let resource = self.core.resource(lock.resource);
-        let (family, name) = (resource.shard, resource.name);
+        let (shard, name) = (resource.shard, resource.name);
         let known_value = Some(resource.value).filter(|v| v.number > 0 || !v.valid);
-        let to: NodeId = self.shards[usize::from(family)].master;
+        let to: NodeId = self.shards[usize::from(shard)].master;
         let name = name.as_bytes();
         let age_us = now.since(since).as_micros() as u64;
         if pending == PendingOp::Unlock {
-            let value = known_value.filter(|_| marks & WROTE_VALUE != 0);
+            let value = known_value.filter(|_| status_flags & WROTE_VALUE != 0);
             self.send_message(to, &Message::ResentUnlock { name, id, op, value });
             return;
         }
         let awaits_grant = lock.is_awaiting_grant();
         let value = known_value.filter(|_| mode.is_some());
-        let wanted = Some(wanted).filter(|_| awaits_grant);
-        self.send_message(
-            to,
-            &Message::Lock { name, id, op, mode, requested: wanted, flags, pid, age_us, value },
-        );
-        if let (PendingOp::Release, Some(wanted)) = (pending, mode) {
-            self.send_message(
-                to,
-                &Message::Convert { shard: family, id, op, requested: wanted, flags, value: None },
-            );
+        let requested = Some(requested).filter(|_| awaits_grant);
+        self.send_message(to, &Message::Lock { name, id, op, mode, requested, flags, pid, age_us, value });
+        if let (PendingOp::DownConvert, Some(requested)) = (pending, mode) {
+            self.send_message(to, &Message::Convert { shard, id, op, requested, flags, value: None });
         }
-        if awaits_grant && marks & CANCELLED != 0 {
-            self.send_message(to, &Message::Cancel { shard: family, id, op });
+        if awaits_grant && status_flags & CANCELLED != 0 {
+            self.send_message(to, &Message::Cancel { shard, id, op });
         }
     }
 }

@@ -36,7 +36,7 @@ impl Lockspace {
             return Err(LockRefusal::NoMember);
         }
         let LockRequest { mode, flags, pid, token, .. } = *request;
-        check(flags, mode, true)?;
+        check_flags(flags, mode, true)?;
         let name = ResourceName::new(request.name)
             .ok_or(LockRefusal::Invalid("a resource name must be 1 to 64 bytes long"))?;
         if flags.has(Flags::ORPHAN) {
@@ -45,16 +45,16 @@ impl Lockspace {
         if self.core.local_lock_count >= LOCAL_LOCKS_MAX {
             return Err(LockRefusal::Full);
         }
-        let family = shard_of(request.name, self.tail);
-        let r = self.core.find_or_create_resource(&name, family);
+        let shard = shard_of(request.name, self.tail);
+        let r = self.core.find_or_create_resource(&name, shard);
         let l = self.core.create_lock(r, LOCAL_HOLDER, 0);
         let lock = self.core.lock_mut(l);
         (lock.requested, lock.flags, lock.pid, lock.token) = (mode, flags, pid, token);
         (lock.since, lock.op, lock.pending) = (now, 1, PendingOp::Request);
         let id = lock.id;
-        if self.is_master(family) {
-            self.prepare_core_for_shard(now, family);
-            self.vote(family, LOCAL_HOLDER);
+        if self.is_master(shard) {
+            self.prepare_core_for_shard(now, shard);
+            self.count_use(shard, LOCAL_HOLDER);
             self.core.request(now, l);
         } else {
             self.core.enqueue(l, LockQueue::Waiting, false);
@@ -66,15 +66,15 @@ impl Lockspace {
     /// Takes over a lock whose process has exited.
     fn adopt_orphan(&mut self, request: &LockRequest<'_>) -> Result<LockReply, LockRefusal> {
         let r = self.core.find(request.name).ok_or(LockRefusal::NoOrphan)?;
-        let orphan = |l: &u32| {
+        let is_orphan = |l: &u32| {
             self.core.lock(*l).holder == LOCAL_HOLDER && self.core.lock(*l).status_flags & ORPHANED != 0
         };
-        let orphans: Vec<u32> = self.core.queued(r, LockQueue::Granted).filter(orphan).collect();
+        let orphans: Vec<u32> = self.core.queued(r, LockQueue::Granted).filter(is_orphan).collect();
         if orphans.is_empty() {
             return Err(LockRefusal::NoOrphan);
         }
-        let same = |l: &u32| self.core.lock(*l).mode == Some(request.mode);
-        let l = orphans.into_iter().find(same).ok_or(LockRefusal::OtherMode)?;
+        let has_requested_mode = |l: &u32| self.core.lock(*l).mode == Some(request.mode);
+        let l = orphans.into_iter().find(has_requested_mode).ok_or(LockRefusal::OtherMode)?;
         if self.core.lock(l).pending != PendingOp::Nothing {
             return Err(LockRefusal::Busy);
         }
@@ -116,30 +116,29 @@ impl Lockspace {
         if !is_down_conversion {
             self.check_request_allowed(now)?;
         }
-        check(flags, mode, false)?;
+        check_flags(flags, mode, false)?;
         let writes = Mode::value_block_effect(Some(held), mode) == ValueBlockEffect::Write;
-        let written = if writes { self.write(r, flags, value) } else { None };
+        let written = if writes { self.write_value_block(r, flags, value) } else { None };
         let entry = self.core.lock_mut(l);
         (entry.token, entry.requested, entry.op) = (token, mode, entry.op.wrapping_add(1));
         entry.flags = Flags(flags.0 | entry.flags.0 & RETAINED_FLAGS);
-        entry.pending = if is_down_conversion { PendingOp::Release } else { PendingOp::Convert };
+        entry.pending = if is_down_conversion { PendingOp::DownConvert } else { PendingOp::Convert };
         let op = entry.op;
-        let family = self.core.resource(r).shard;
-        if self.is_master(family) {
-            self.prepare_core_for_shard(now, family);
-            self.vote(family, LOCAL_HOLDER);
+        let shard = self.core.resource(r).shard;
+        if self.is_master(shard) {
+            self.prepare_core_for_shard(now, shard);
+            self.count_use(shard, LOCAL_HOLDER);
             self.core.convert(now, l);
         } else {
-            set_mark_bit(&mut self.core.lock_mut(l).status_flags, WROTE_VALUE, written.is_some());
+            set_status_flag(&mut self.core.lock_mut(l).status_flags, WROTE_VALUE, written.is_some());
             self.core.lock_mut(l).since = now;
             if is_down_conversion {
                 self.core.dequeue(l);
                 self.core.lock_mut(l).mode = Some(mode);
                 self.core.enqueue(l, LockQueue::Granted, false);
             }
-            let master = self.shards[usize::from(family)].master;
-            let message =
-                Message::Convert { shard: family, id: lock.0, op, requested: mode, flags, value: written };
+            let master = self.shards[usize::from(shard)].master;
+            let message = Message::Convert { shard, id: lock.0, op, requested: mode, flags, value: written };
             self.send_message(master, &message);
         }
         Ok(self.reply(lock.0))
@@ -160,54 +159,59 @@ impl Lockspace {
         match pending {
             PendingOp::Nothing => {}
             // A down-conversion or unlock waits for no other holder, so it completes soon.
-            PendingOp::Unlock | PendingOp::Release => return Err(LockRefusal::Busy),
+            PendingOp::Unlock | PendingOp::DownConvert => return Err(LockRefusal::Busy),
             _ if flags.has(Flags::FORCEUNLOCK) => {
-                self.core.done(l, LockStatus::Cancelled, false);
+                self.core.complete(l, LockStatus::Cancelled, false);
                 self.deliver_effects(None);
             }
             _ => return Err(LockRefusal::Busy),
         }
         let writes = held.is_some_and(Mode::writes);
-        let written = if writes { self.write(r, flags, value) } else { None };
+        let written = if writes { self.write_value_block(r, flags, value) } else { None };
         let entry = self.core.lock_mut(l);
         (entry.token, entry.op, entry.pending) = (token, entry.op.wrapping_add(1), PendingOp::Unlock);
         let op = entry.op;
-        let family = self.core.resource(r).shard;
-        if self.is_master(family) {
-            self.prepare_core_for_shard(now, family);
-            self.vote(family, LOCAL_HOLDER);
+        let shard = self.core.resource(r).shard;
+        if self.is_master(shard) {
+            self.prepare_core_for_shard(now, shard);
+            self.count_use(shard, LOCAL_HOLDER);
             self.core.unlock(now, l);
         } else {
-            set_mark_bit(&mut self.core.lock_mut(l).status_flags, WROTE_VALUE, written.is_some());
-            let master = self.shards[usize::from(family)].master;
-            self.send_message(master, &Message::Unlock { shard: family, id: lock.0, op, value: written });
+            set_status_flag(&mut self.core.lock_mut(l).status_flags, WROTE_VALUE, written.is_some());
+            let master = self.shards[usize::from(shard)].master;
+            self.send_message(master, &Message::Unlock { shard, id: lock.0, op, value: written });
         }
         Ok(self.reply(lock.0))
     }
 
-    /// Cancels a lock's pending request. The request completes with [`LockStatus::Cancelled`], or with its normal result if that is
-    /// already on its way.
+    /// Cancels a lock's pending request. The request completes with [`LockStatus::Cancelled`], or with its normal result if the
+    /// master has already sent it.
     pub fn cancel(&mut self, now: Mono, lock: LockId) -> Result<(), LockRefusal> {
         let l = self.core.local_lock(lock.0).ok_or(LockRefusal::Unknown)?;
         let Lock { resource: r, pending, op, .. } = *self.core.lock(l);
         if !matches!(pending, PendingOp::Request | PendingOp::Convert) {
             return Err(LockRefusal::NothingToCancel);
         }
-        let family = self.core.resource(r).shard;
-        if self.is_master(family) {
-            self.prepare_core_for_shard(now, family);
+        let shard = self.core.resource(r).shard;
+        if self.is_master(shard) {
+            self.prepare_core_for_shard(now, shard);
             self.core.cancel(now, l, LockStatus::Cancelled);
             self.deliver_effects(None);
         } else {
             self.core.lock_mut(l).status_flags |= CANCELLED;
-            let master = self.shards[usize::from(family)].master;
-            self.send_message(master, &Message::Cancel { shard: family, id: lock.0, op });
+            let master = self.shards[usize::from(shard)].master;
+            self.send_message(master, &Message::Cancel { shard, id: lock.0, op });
         }
         Ok(())
     }
 
     /// Writes or invalidates the value block for a holder of PW or EX.
-    fn write(&mut self, r: u32, flags: Flags, value: Option<&[u8; VALUE_BYTES]>) -> Option<ValueBlock> {
+    fn write_value_block(
+        &mut self,
+        r: u32,
+        flags: Flags,
+        value: Option<&[u8; VALUE_BYTES]>,
+    ) -> Option<ValueBlock> {
         let old = self.core.resource(r).value;
         let number = old.number.saturating_add(1);
         let new = match value {
@@ -256,7 +260,7 @@ impl Lockspace {
         }
     }
 
-    /// Retries the release of exited processes' locks that were busy.
+    /// Retries the release of abandoned locks that were busy.
     pub(super) fn retry_releases(&mut self, now: Mono) {
         std::mem::take(&mut self.pending_releases).into_iter().for_each(|id| self.release_abandoned(now, id));
     }
@@ -277,12 +281,12 @@ impl Lockspace {
     }
 }
 
-fn set_mark_bit(marks: &mut u8, mark: u8, is_set: bool) {
-    *marks = if is_set { *marks | mark } else { *marks & !mark };
+fn set_status_flag(status_flags: &mut u8, flag: u8, is_set: bool) {
+    *status_flags = if is_set { *status_flags | flag } else { *status_flags & !flag };
 }
 
 /// Rejects the flag combinations that VMS and the kernel also reject.
-pub(super) fn check(flags: Flags, mode: Mode, is_new: bool) -> Result<(), LockRefusal> {
+pub(super) fn check_flags(flags: Flags, mode: Mode, is_new: bool) -> Result<(), LockRefusal> {
     let invalid = |text| Err(LockRefusal::Invalid(text));
     if flags.has(Flags::EXPEDITE) && !(is_new && mode == Mode::Nl) {
         return invalid("EXPEDITE is valid only for new NL locks");

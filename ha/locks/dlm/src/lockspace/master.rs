@@ -3,7 +3,7 @@
 
 use base::{Mono, NodeId};
 
-use super::local_requests::check;
+use super::local_requests::check_flags;
 use super::{IDLE_RESOURCE_TTL, LOCKS_MAX, Lockspace};
 use crate::LockStatus;
 use crate::core::{Lock, LockQueue, PendingOp, ValueBlock};
@@ -30,63 +30,63 @@ struct ReportedLock<'a> {
 impl Lockspace {
     pub(super) fn handle_message(&mut self, now: Mono, from: MessageOrigin, message: Message<'_>) {
         match message {
-            Message::Lock { name, id, op, mode, requested: wanted, flags, pid, age_us, value } => {
+            Message::Lock { name, id, op, mode, requested, flags, pid, age_us, value } => {
                 let since = Mono::from_nanos(now.as_nanos().saturating_sub(age_us.saturating_mul(1000)));
-                let reported =
-                    ReportedLock { name, id, op, mode, requested: wanted, flags, pid, since, value };
+                let reported = ReportedLock { name, id, op, mode, requested, flags, pid, since, value };
                 self.handle_lock(now, from, &reported);
             }
-            Message::Convert { shard: family, id, op, requested: wanted, flags, value } => {
-                self.handle_convert(now, from, (family, id, op), (wanted, flags), value);
+            Message::Convert { shard, id, op, requested, flags, value } => {
+                self.handle_convert(now, from, (shard, id, op), (requested, flags), value);
             }
-            Message::Unlock { shard: family, id, op, value } => {
-                self.handle_unlock(now, from, (family, id, op), value);
+            Message::Unlock { shard, id, op, value } => {
+                self.handle_unlock(now, from, (shard, id, op), value);
             }
             Message::ResentUnlock { name, id, op, value } => {
                 self.handle_resent_unlock(now, from, name, (id, op), value);
             }
-            Message::Cancel { shard: family, id, op } => self.handle_cancel(now, from, (family, id, op)),
-            Message::Done { shard: family, id, op, status, mode, status_flags: marks, value } => {
-                self.handle_completion(now, from, (family, id, op), (status, mode, marks), value);
+            Message::Cancel { shard, id, op } => self.handle_cancel(now, from, (shard, id, op)),
+            Message::Done { shard, id, op, status, mode, status_flags, value } => {
+                self.handle_completion(now, from, (shard, id, op), (status, mode, status_flags), value);
             }
-            Message::Blocks { shard: family, id, mode } => {
-                self.handle_blocking_notice(from, family, id, mode);
+            Message::Blocks { shard, id, mode } => {
+                self.handle_blocking_notice(from, shard, id, mode);
             }
-            Message::Demoted { shard: family, id } => self.handle_demoted(from, family, id),
+            Message::Demoted { shard, id } => self.handle_demoted(from, shard, id),
             Message::Value { name, value } => self.handle_value_block(from, name, value),
-            Message::ValuesLost { shard: family } => self.handle_shard_in_doubt(now, from, family),
+            Message::ValuesLost { shard } => self.handle_values_lost(now, from, shard),
             Message::LocksReported { epoch } => self.handle_locks_reported(now, from.0, epoch),
             Message::Purge { pid } => self.purge(now, self.me, pid),
             Message::Suspect => self.start_deadlock_search(now),
             Message::Search { number } => self.send_wait_edges(now, from.1, number),
-            Message::WaitEdges { number, is_last, edges: waits, released: gone } => {
-                self.handle_wait_edges(now, from.1, number, is_last, (waits, gone));
+            Message::WaitEdges { number, is_last, edges, released } => {
+                self.handle_wait_edges(now, from.1, number, is_last, (edges, released));
                 self.continue_deadlock_search(now);
             }
-            Message::Victim { name, waiter: waits } => self.handle_deadlock_victim(now, from.1, name, waits),
+            Message::Victim { name, waiter } => self.handle_deadlock_victim(now, from.1, name, waiter),
             Message::VictimCancelled => self.handle_victim_cancelled(now, from.1),
         }
     }
 
     /// Whether this node is the master that the sender addressed.
-    fn is_addressed_master(&self, (_, _, epoch): MessageOrigin, family: u16) -> bool {
-        let entry = self.shards.get(usize::from(family));
+    fn is_addressed_master(&self, (_, _, epoch): MessageOrigin, shard: u16) -> bool {
+        let entry = self.shards.get(usize::from(shard));
         entry.is_some_and(|entry| entry.master == self.me && entry.since <= epoch)
     }
 
     fn handle_lock(&mut self, now: Mono, from: MessageOrigin, reported: &ReportedLock<'_>) {
         let Some(name) = ResourceName::new(reported.name) else { return };
-        let family = shard_of(reported.name, self.tail);
-        let who = from.0;
-        if !self.is_addressed_master(from, family) || self.core.copies.contains_key(&(who, reported.id)) {
+        let shard = shard_of(reported.name, self.tail);
+        let holder = from.0;
+        if !self.is_addressed_master(from, shard) || self.core.copies.contains_key(&(holder, reported.id)) {
             return;
         }
         let is_new = reported.mode.is_none();
-        if reported.requested.is_some_and(|wanted| check(reported.flags, wanted, is_new).is_err()) {
+        if reported.requested.is_some_and(|requested| check_flags(reported.flags, requested, is_new).is_err())
+        {
             return;
         }
         // Granted locks are accepted only while their shard is being rebuilt.
-        if is_new && reported.requested.is_none() || !is_new && !self.is_awaiting_report(family, who) {
+        if is_new && reported.requested.is_none() || !is_new && !self.is_awaiting_report(shard, holder) {
             return;
         }
         if is_new && self.core.lock_count >= LOCKS_MAX {
@@ -94,27 +94,27 @@ impl Lockspace {
             let (status, mode) = (LockStatus::Full, None);
             self.send_message(
                 from.1,
-                &Message::Done { shard: family, id, op, status, mode, status_flags: 0, value: None },
+                &Message::Done { shard, id, op, status, mode, status_flags: 0, value: None },
             );
             return;
         }
-        let r = self.core.find_or_create_resource(&name, family);
+        let r = self.core.find_or_create_resource(&name, shard);
         if let Some(value) = reported.value.filter(|_| !is_new) {
             self.core.merge_value_block(r, value);
         }
-        let l = self.core.create_lock(r, who, reported.id);
+        let l = self.core.create_lock(r, holder, reported.id);
         let lock = self.core.lock_mut(l);
         (lock.op, lock.pid, lock.flags, lock.since) =
             (reported.op, reported.pid, reported.flags, reported.since);
         (lock.mode, lock.requested) =
             (reported.mode, reported.requested.or(reported.mode).unwrap_or(Mode::Nl));
-        self.prepare_core_for_shard(now, family);
+        self.prepare_core_for_shard(now, shard);
         if is_new {
-            self.vote(family, who);
+            self.count_use(shard, holder);
             self.core.request(now, l);
         } else if reported.requested.is_none() {
             self.core.enqueue(l, LockQueue::Granted, false);
-        } else if self.core.is_refused(l) {
+        } else if self.core.must_refuse_noqueue(l) {
             self.core.refuse(now, l, LockStatus::WouldBlock);
         } else {
             self.core.enqueue(l, LockQueue::Converting, false);
@@ -122,10 +122,11 @@ impl Lockspace {
         self.deliver_effects(None);
     }
 
-    /// Finds another member's lock. It may be gone, if both sides ended it at the same time.
-    fn copy(&self, from: MessageOrigin, (family, id, _): (u16, u64, u32)) -> Option<u32> {
-        let l = *self.core.copies.get(&(from.0, id)).filter(|_| self.is_addressed_master(from, family))?;
-        (self.core.resource(self.core.lock(l).resource).shard == family).then_some(l)
+    /// Finds the master's copy of another member's lock. The copy may no longer exist, if master and holder ended the lock
+    /// concurrently.
+    fn find_copy(&self, from: MessageOrigin, (shard, id, _): (u16, u64, u32)) -> Option<u32> {
+        let l = *self.core.copies.get(&(from.0, id)).filter(|_| self.is_addressed_master(from, shard))?;
+        (self.core.resource(self.core.lock(l).resource).shard == shard).then_some(l)
     }
 
     fn handle_convert(
@@ -133,21 +134,21 @@ impl Lockspace {
         now: Mono,
         from: MessageOrigin,
         key: (u16, u64, u32),
-        (wanted, flags): (Mode, Flags),
+        (requested, flags): (Mode, Flags),
         value: Option<ValueBlock>,
     ) {
-        let Some(l) = self.copy(from, key) else { return };
+        let Some(l) = self.find_copy(from, key) else { return };
         let Lock { queue, resource: r, .. } = *self.core.lock(l);
-        if queue != LockQueue::Granted || check(flags, wanted, false).is_err() {
+        if queue != LockQueue::Granted || check_flags(flags, requested, false).is_err() {
             return;
         }
         if let Some(value) = value {
             self.core.merge_value_block(r, value);
         }
         let lock = self.core.lock_mut(l);
-        (lock.op, lock.requested, lock.flags, lock.since) = (key.2, wanted, flags, now);
+        (lock.op, lock.requested, lock.flags, lock.since) = (key.2, requested, flags, now);
         self.prepare_core_for_shard(now, key.0);
-        self.vote(key.0, from.0);
+        self.count_use(key.0, from.0);
         self.core.convert(now, l);
         self.deliver_effects(None);
     }
@@ -162,7 +163,7 @@ impl Lockspace {
         if !self.is_addressed_master(from, key.0) {
             return;
         }
-        let Some(l) = self.copy(from, key) else {
+        let Some(l) = self.find_copy(from, key) else {
             // The request was refused while its holder was unlocking it.
             self.send_unlock_reply(from.1, key);
             return;
@@ -172,21 +173,18 @@ impl Lockspace {
         }
         self.core.lock_mut(l).op = key.2;
         self.prepare_core_for_shard(now, key.0);
-        self.vote(key.0, from.0);
+        self.count_use(key.0, from.0);
         self.core.unlock(now, l);
         self.deliver_effects(None);
     }
 
-    fn send_unlock_reply(&mut self, to: NodeId, (family, id, op): (u16, u64, u32)) {
+    fn send_unlock_reply(&mut self, to: NodeId, (shard, id, op): (u16, u64, u32)) {
         let (status, mode) = (LockStatus::Unlocked, None);
-        self.send_message(
-            to,
-            &Message::Done { shard: family, id, op, status, mode, status_flags: 0, value: None },
-        );
+        self.send_message(to, &Message::Done { shard, id, op, status, mode, status_flags: 0, value: None });
     }
 
-    /// Handles a resent unlock, which the previous master may or may not have received. Its value counts unless a newer one was
-    /// written.
+    /// Handles a resent unlock, which the previous master may or may not have received. Its value block is applied unless a newer
+    /// one was written.
     fn handle_resent_unlock(
         &mut self,
         now: Mono,
@@ -196,20 +194,20 @@ impl Lockspace {
         value: Option<ValueBlock>,
     ) {
         let Some(resource_name) = ResourceName::new(name) else { return };
-        let family = shard_of(name, self.tail);
-        if !self.is_addressed_master(from, family) {
+        let shard = shard_of(name, self.tail);
+        if !self.is_addressed_master(from, shard) {
             return;
         }
         if let Some(value) = value {
-            let r = self.core.find_or_create_resource(&resource_name, family);
+            let r = self.core.find_or_create_resource(&resource_name, shard);
             self.core.merge_value_block(r, value);
             self.core.mark_idle(now, r);
         }
-        self.send_unlock_reply(from.1, (family, id, op));
+        self.send_unlock_reply(from.1, (shard, id, op));
     }
 
     fn handle_cancel(&mut self, now: Mono, from: MessageOrigin, key: (u16, u64, u32)) {
-        let Some(l) = self.copy(from, key).filter(|l| self.core.lock(*l).op == key.2) else { return };
+        let Some(l) = self.find_copy(from, key).filter(|l| self.core.lock(*l).op == key.2) else { return };
         self.prepare_core_for_shard(now, key.0);
         self.core.cancel(now, l, LockStatus::Cancelled);
         self.deliver_effects(None);
@@ -218,18 +216,18 @@ impl Lockspace {
     /// Handles the previous master's report of a value block.
     fn handle_value_block(&mut self, from: MessageOrigin, name: &[u8], value: ValueBlock) {
         let Some(resource_name) = ResourceName::new(name) else { return };
-        let family = shard_of(name, self.tail);
-        if !self.is_addressed_master(from, family) || !self.is_awaiting_report(family, from.0) {
+        let shard = shard_of(name, self.tail);
+        if !self.is_addressed_master(from, shard) || !self.is_awaiting_report(shard, from.0) {
             return;
         }
-        let r = self.core.find_or_create_resource(&resource_name, family);
+        let r = self.core.find_or_create_resource(&resource_name, shard);
         self.core.merge_value_block(r, value);
         self.core.resource_mut(r).is_value_reported = true;
     }
 
-    fn handle_shard_in_doubt(&mut self, now: Mono, from: MessageOrigin, family: u16) {
-        if self.is_addressed_master(from, family) && self.is_awaiting_report(family, from.0) {
-            self.shards[usize::from(family)].may_have_lost_values = true;
+    fn handle_values_lost(&mut self, now: Mono, from: MessageOrigin, shard: u16) {
+        if self.is_addressed_master(from, shard) && self.is_awaiting_report(shard, from.0) {
+            self.shards[usize::from(shard)].may_have_lost_values = true;
             self.in_doubt_until = now + IDLE_RESOURCE_TTL;
         }
     }

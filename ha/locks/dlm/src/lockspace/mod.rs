@@ -27,8 +27,8 @@ use recovery::ShardRebuild;
 
 /// The maximum number of this node's locks in a lockspace.
 pub const LOCAL_LOCKS_MAX: usize = 4 << 20;
-/// The total number of locks up to which a master accepts new ones. Locks that others already hold are always accepted, because a
-/// new master must know about them.
+/// A master refuses new locks once it has this many in total. Locks that others already hold are always accepted, because a new
+/// master must know about them.
 pub const LOCKS_MAX: usize = 16 << 20;
 /// How long a resource without locks is retained, with its value block.
 const IDLE_RESOURCE_TTL: Duration = Duration::from_secs(10);
@@ -51,7 +51,7 @@ pub struct LockspaceConfig {
 #[derive(Clone, Copy, Debug)]
 struct Shard {
     master: NodeId,
-    /// The epoch in which that node became master. Earlier messages were meant for another master, and have no effect.
+    /// The epoch in which `master` took over the shard. Earlier messages were meant for another master, and have no effect.
     since: u64,
     /// The number of rebuilds that include this shard. Nothing is granted until all have finished.
     rebuilds: u16,
@@ -59,12 +59,14 @@ struct Shard {
     is_migrating_in: bool,
     /// A holder was fenced before it reported to this master, so the values that it could write are unknown.
     is_missing_report: bool,
-    /// The previous master has failed, and the values of its idle resources are lost. For as long as it would have retained them,
-    /// a resource that looks new may be an old one.
+    /// The previous master has failed, and the values of its idle resources are lost. Until those resources would have expired, a
+    /// resource that looks new may be an old one.
     may_have_lost_values: bool,
-    /// The shard's most frequent user, that user's lead over all others, and the total number of uses.
+    /// The holder number of the shard's most frequent user.
     favourite: u8,
+    /// The favourite's lead over all other users.
     votes: u32,
+    /// The total number of uses since the last check.
     uses: u32,
 }
 
@@ -88,11 +90,11 @@ pub struct Lockspace {
     /// Counts the group events, identically on all members.
     epoch: u64,
     /// The epoch that this node had reached when it last left the lockspace.
-    last: u64,
+    previous_epoch: u64,
     members: MemberTable,
     /// The failed nodes that are not fenced yet, whether or not they were in this group. All members have the same list.
     awaiting_fence: Vec<NodeIncarnation>,
-    /// When the `may_have_lost_values` marks of the shards expire.
+    /// When `may_have_lost_values` is cleared in all shards.
     in_doubt_until: Mono,
     shards: Vec<Shard>,
     shard_rebuilds: Vec<ShardRebuild>,
@@ -103,7 +105,8 @@ pub struct Lockspace {
     /// A shard has been used often enough to check who its main user is.
     has_votes: bool,
     is_retiring: bool,
-    /// `retire` was called in this membership. The driver may leave the group at any time, so a new lock would be unprotected.
+    /// `retire` has been called since this node joined. The driver may leave the group at any time, so a new lock would be
+    /// unprotected.
     is_departing: bool,
     last_maintenance: Mono,
     change: MembershipChange,
@@ -117,7 +120,7 @@ impl Lockspace {
     /// Creates a lockspace that has not joined its group yet.
     pub fn new(config: LockspaceConfig) -> Lockspace {
         let LockspaceConfig { me, id, tail } = config;
-        let family = Shard {
+        let shard = Shard {
             master: me,
             since: 0,
             rebuilds: 0,
@@ -135,11 +138,11 @@ impl Lockspace {
             core: LockTable::new(),
             join_state: JoinState::Out,
             epoch: 0,
-            last: 0,
+            previous_epoch: 0,
             members: MemberTable::new(me),
             awaiting_fence: Vec::new(),
             in_doubt_until: Mono::NEVER,
-            shards: vec![family; SHARDS],
+            shards: vec![shard; SHARDS],
             shard_rebuilds: Vec::new(),
             is_active: false,
             lease_expiry: Mono::ZERO,
@@ -161,7 +164,7 @@ impl Lockspace {
         self.me
     }
 
-    /// Sets the end of this node's lease, from `ha_node::Node::acts_until`. Nothing is granted after that time.
+    /// Sets the end of this node's lease, from `ha_node::Node::lease_expiry`. Nothing is granted after that time.
     pub fn handle_lease(&mut self, now: Mono, until: Mono) {
         let was_active = self.has_lease(now);
         self.lease_expiry = until;
@@ -196,7 +199,7 @@ impl Lockspace {
         }
         if now >= self.in_doubt_until {
             self.in_doubt_until = Mono::NEVER;
-            self.shards.iter_mut().for_each(|family| family.may_have_lost_values = false);
+            self.shards.iter_mut().for_each(|shard| shard.may_have_lost_values = false);
         }
         self.resume_grants(now);
         self.retry_releases(now);
@@ -218,19 +221,19 @@ impl Lockspace {
         if !link.accepts_epoch(epoch) {
             return Ok(());
         }
-        self.read(now, from, epoch, frame)
+        self.process_frame(now, from, epoch, frame)
     }
 
-    /// Whether more frames from a node can be accepted. While the node is in a later epoch than this one, its connection is not
-    /// read.
+    /// Whether more frames from a node can be accepted. While the sender is in a later epoch than this node, its connection is
+    /// not read.
     pub fn can_accept_frames(&self, from: NodeId) -> bool {
         !self.members.links.get(&from).is_some_and(crate::members::PeerChannel::has_early_frames)
     }
 
-    fn read(&mut self, now: Mono, from: NodeId, epoch: u64, frame: &[u8]) -> Result<(), FrameError> {
-        let Some(who) = self.members.find(from) else { return Ok(()) };
+    fn process_frame(&mut self, now: Mono, from: NodeId, epoch: u64, frame: &[u8]) -> Result<(), FrameError> {
+        let Some(holder) = self.members.find(from) else { return Ok(()) };
         for message in wire::messages(frame) {
-            self.handle_message(now, (who, from, epoch), message?);
+            self.handle_message(now, (holder, from, epoch), message?);
         }
         Ok(())
     }
@@ -241,14 +244,14 @@ impl Lockspace {
         for node in nodes {
             while let Some(frame) = self.members.link(node).pop_early_frame(self.epoch) {
                 let epoch = wire::epoch(&frame).unwrap_or_default();
-                if self.read(now, node, epoch, &frame).is_err() {
+                if self.process_frame(now, node, epoch, &frame).is_err() {
                     self.handle_connection_closed(now, node);
                 }
             }
         }
     }
 
-    /// Handles the end of the connection to a node, which may have lost frames in flight. Call it before anything is sent or
+    /// Handles the end of the connection to a node. Frames in flight may have been lost. Call it before anything is sent or
     /// received on the next connection.
     pub fn handle_connection_closed(&mut self, _now: Mono, peer: NodeId) {
         let link = self.members.link(peer);
@@ -283,28 +286,29 @@ impl Lockspace {
     }
 
     /// The grant state of a shard that this node masters.
-    fn gate(&self, now: Mono, family: u16) -> GrantGate {
-        if self.shards[usize::from(family)].rebuilds == 0 {
+    fn gate(&self, now: Mono, shard: u16) -> GrantGate {
+        if self.shards[usize::from(shard)].rebuilds == 0 {
             return if self.has_lease(now) { GrantGate::Open } else { GrantGate::NoLease };
         }
-        let present = self.members.bits(|m| !m.has_failed);
-        let rebuilds = self.shard_rebuilds.iter().filter(|g| g.shards.binary_search(&family).is_ok());
-        match rebuilds.fold(0, |all, g| all | g.awaits) {
+        let present = self.members.holder_mask(|m| !m.has_failed);
+        let rebuilds =
+            self.shard_rebuilds.iter().filter(|rebuild| rebuild.shards.binary_search(&shard).is_ok());
+        match rebuilds.fold(0, |all, rebuild| all | rebuild.awaits) {
             // If no member is awaited, the rebuild ends as soon as this node has a valid lease.
             awaits if awaits == 0 || awaits & present != 0 => GrantGate::Rebuilding,
-            _ => GrantGate::Fenced,
+            _ => GrantGate::AwaitingFence,
         }
     }
 
     /// Prepares the core to process a shard that this node masters.
-    fn prepare_core_for_shard(&mut self, now: Mono, family: u16) {
-        self.core.gate = self.gate(now, family);
-        self.core.may_have_lost_values = self.shards[usize::from(family)].may_have_lost_values;
+    fn prepare_core_for_shard(&mut self, now: Mono, shard: u16) {
+        self.core.gate = self.gate(now, shard);
+        self.core.may_have_lost_values = self.shards[usize::from(shard)].may_have_lost_values;
     }
 
     /// Grants the requests that were deferred while grants were not allowed.
     fn resume_grants(&mut self, now: Mono) {
-        self.finish(now);
+        self.finish_ready_rebuilds(now);
         if !self.has_lease(now) || self.core.stalled.is_empty() {
             return;
         }
@@ -321,8 +325,8 @@ impl Lockspace {
         self.deliver_effects(None);
     }
 
-    fn is_master(&self, family: u16) -> bool {
-        self.shards[usize::from(family)].master == self.me
+    fn is_master(&self, shard: u16) -> bool {
+        self.shards[usize::from(shard)].master == self.me
     }
 
     /// Notifies holders of the core's decisions. The completion of `requested_lock`, a lock of this node, is returned instead.
@@ -343,12 +347,12 @@ impl Lockspace {
                 HolderNotification::Blocks { holder: LOCAL_HOLDER, id, token, mode, .. } => {
                     self.events.push_back(LockEvent::Blocks { lock: LockId(id), token, mode });
                 }
-                HolderNotification::Blocks { holder: who, id, shard: family, mode, .. } => {
-                    self.notify_holder(who, &Message::Blocks { shard: family, id, mode });
+                HolderNotification::Blocks { holder, id, shard, mode, .. } => {
+                    self.notify_holder(holder, &Message::Blocks { shard, id, mode });
                 }
                 HolderNotification::Demoted { holder: LOCAL_HOLDER, .. } => {}
-                HolderNotification::Demoted { holder: who, id, shard: family } => {
-                    self.notify_holder(who, &Message::Demoted { shard: family, id });
+                HolderNotification::Demoted { holder, id, shard } => {
+                    self.notify_holder(holder, &Message::Demoted { shard, id });
                 }
             }
         }
@@ -356,19 +360,16 @@ impl Lockspace {
         reply
     }
 
-    fn notify_holder(&mut self, who: u8, message: &Message<'_>) {
-        if let Some(to) = self.members.get(who).filter(|m| !m.has_failed).map(|m| m.node) {
+    fn notify_holder(&mut self, holder: u8, message: &Message<'_>) {
+        if let Some(to) = self.members.get(holder).filter(|m| !m.has_failed).map(|m| m.node) {
             self.send_message(to, message);
         }
     }
 
     fn send_completion(&mut self, done: &RequestDone) {
-        let RequestDone { shard: family, id, op, status, mode, status_flags: marks, .. } = *done;
+        let RequestDone { shard, id, op, status, mode, status_flags, .. } = *done;
         let value = Some(done.value).filter(|v| status == LockStatus::Granted && (v.number > 0 || !v.valid));
-        self.notify_holder(
-            done.holder,
-            &Message::Done { shard: family, id, op, status, mode, status_flags: marks, value },
-        );
+        self.notify_holder(done.holder, &Message::Done { shard, id, op, status, mode, status_flags, value });
     }
 
     fn reply(&mut self, id: u64) -> LockReply {
@@ -378,18 +379,9 @@ impl Lockspace {
 
 impl Completion {
     fn lost(lock: LockId, token: u64) -> Completion {
-        let (is_demoted, is_alternate_mode, is_value_lost) = (false, false, false);
+        let (is_demoted, is_alternate_mode, is_value_invalid) = (false, false, false);
         let (status, mode, value) = (LockStatus::Lost, None, None);
-        Completion {
-            lock,
-            token,
-            status,
-            mode,
-            is_demoted,
-            is_alternate_mode,
-            is_value_invalid: is_value_lost,
-            value,
-        }
+        Completion { lock, token, status, mode, is_demoted, is_alternate_mode, is_value_invalid, value }
     }
 }
 

@@ -1,14 +1,14 @@
 //! Distributes shards among masters: first by hash, and then to the nodes that use them.
 //!
 //! A master hands over a shard with a group message, and keeps serving it until that message is delivered. It does so if another
-//! member has used the shard much more often than all others together, or if the shard is unused when a member joins. No shard
+//! member has used the shard much more often than all others together, or if the shard is empty when a member joins. No shard
 //! moves while a node awaits fencing, because only the current master knows what the failed node holds.
 
 use std::collections::BTreeMap;
 
 use base::{Mono, NodeId};
 
-use super::recovery::choose;
+use super::recovery::default_master;
 use super::{JoinState, Lockspace};
 use crate::core::LOCAL_HOLDER;
 use crate::name::SHARDS;
@@ -20,16 +20,16 @@ const REBALANCE_USES: u32 = 128;
 
 impl Lockspace {
     /// Counts a use of a shard in a majority vote. If one user has more than half of the uses, it ends up as the favourite.
-    pub(super) fn vote(&mut self, family: u16, who: u8) {
-        let family = &mut self.shards[usize::from(family)];
-        family.uses = family.uses.saturating_add(1);
-        self.has_votes |= family.uses >= REBALANCE_USES;
-        if family.favourite == who {
-            family.votes = family.votes.saturating_add(1);
-        } else if family.votes == 0 {
-            (family.favourite, family.votes) = (who, 1);
+    pub(super) fn count_use(&mut self, shard: u16, holder: u8) {
+        let entry = &mut self.shards[usize::from(shard)];
+        entry.uses = entry.uses.saturating_add(1);
+        self.has_votes |= entry.uses >= REBALANCE_USES;
+        if entry.favourite == holder {
+            entry.votes = entry.votes.saturating_add(1);
+        } else if entry.votes == 0 {
+            (entry.favourite, entry.votes) = (holder, 1);
         } else {
-            family.votes -= 1;
+            entry.votes -= 1;
         }
     }
 
@@ -49,43 +49,43 @@ impl Lockspace {
             return;
         }
         let mut moves: BTreeMap<NodeId, Vec<u16>> = BTreeMap::new();
-        for family in 0..SHARDS as u16 {
-            let entry = self.shards[usize::from(family)];
+        for shard in 0..SHARDS as u16 {
+            let entry = self.shards[usize::from(shard)];
             if entry.master != self.me || entry.rebuilds > 0 {
                 self.has_votes |= entry.uses >= REBALANCE_USES;
                 continue;
             }
             let to = if self.is_retiring {
-                choose(family, &others)
+                default_master(shard, &others)
             } else if entry.uses >= REBALANCE_USES {
-                self.favourite(family)
-            } else if needs_rebalance && self.core.is_unused(family) {
-                choose(family, &masters)
+                self.favourite(shard)
+            } else if needs_rebalance && self.core.is_shard_empty(shard) {
+                default_master(shard, &masters)
             } else {
                 None
             };
             if let Some(to) = to.filter(|to| *to != self.me) {
-                moves.entry(to).or_default().push(family);
+                moves.entry(to).or_default().push(shard);
             }
         }
         if moves.is_empty() {
             self.finish_retiring_if_done();
         }
-        for (to, families) in moves {
-            self.queue_broadcast(&LockspaceBroadcast::Move { to, shards: families });
+        for (to, shards) in moves {
+            self.queue_broadcast(&LockspaceBroadcast::Move { to, shards });
         }
     }
 
     /// The node that had three quarters of the shard's uses since the last check, if any.
-    fn favourite(&mut self, family: u16) -> Option<NodeId> {
-        let entry = &mut self.shards[usize::from(family)];
+    fn favourite(&mut self, shard: u16) -> Option<NodeId> {
+        let entry = &mut self.shards[usize::from(shard)];
         let (votes, uses) = (std::mem::take(&mut entry.votes), std::mem::take(&mut entry.uses));
         let member = self.members.get(entry.favourite).filter(|m| !m.is_leaving && !m.has_failed);
         member.map(|m| m.node).filter(|_| votes >= uses / 2)
     }
 
     /// Hands this node's shards and their value blocks to other members before it leaves. The node must have released its locks.
-    /// [`LockEvent::Retired`] follows. Leaving without this call loses only value blocks.
+    /// [`LockEvent::Retired`] follows. If the node leaves without this call, only the value blocks are lost.
     pub fn retire(&mut self, now: Mono) {
         self.is_departing = true;
         if !matches!(self.join_state, JoinState::In) {
@@ -112,7 +112,7 @@ impl Lockspace {
         if !self.is_retiring {
             return;
         }
-        let has_no_shards = self.shards.iter().all(|family| family.master != self.me);
+        let has_no_shards = self.shards.iter().all(|shard| shard.master != self.me);
         let is_last = self.members.eligible_masters() == self.members.synced_members() && self.is_leaving();
         if has_no_shards || is_last {
             self.is_retiring = false;

@@ -14,12 +14,12 @@ impl Lockspace {
     /// The holders and waiters of a resource, and what blocks grants. If another node is its master, only this node's locks are
     /// listed, so ask the master.
     pub fn contention_report(&self, now: Mono, name: &[u8]) -> ContentionReport {
-        let family = shard_of(name, self.tail);
+        let shard = shard_of(name, self.tail);
         let mut report = ContentionReport {
-            master: self.shards[usize::from(family)].master,
+            master: self.shards[usize::from(shard)].master,
             holders: Vec::new(),
             waiters: Vec::new(),
-            blockers: self.grant_blockers(now, Some(family)),
+            blockers: self.grant_blockers(now, Some(shard)),
         };
         if let Some(r) = self.core.find(name) {
             for queue in [LockQueue::Converting, LockQueue::Waiting, LockQueue::Granted] {
@@ -70,17 +70,19 @@ impl Lockspace {
         resources.filter(|resource| self.is_master(resource.shard)).map(|resource| resource.name).collect()
     }
 
-    fn grant_blockers(&self, now: Mono, family: Option<u16>) -> Vec<GrantBlocker> {
+    fn grant_blockers(&self, now: Mono, shard: Option<u16>) -> Vec<GrantBlocker> {
         let mut all = Vec::new();
         if !self.has_lease(now) {
             all.push(GrantBlocker::Quorum);
         }
-        let rebuilds =
-            self.shard_rebuilds.iter().filter(|g| family.is_none_or(|f| g.shards.binary_search(&f).is_ok()));
-        let awaits = rebuilds.fold(0, |bits, g| bits | g.awaits);
-        for (_, member) in self.members.iter().filter(|(who, _)| awaits & 1 << who != 0) {
-            let (lost, node) = (member.has_failed, member.node);
-            all.push(if lost { GrantBlocker::Fencing(node) } else { GrantBlocker::LockReport(node) });
+        let rebuilds = self
+            .shard_rebuilds
+            .iter()
+            .filter(|rebuild| shard.is_none_or(|id| rebuild.shards.binary_search(&id).is_ok()));
+        let awaits = rebuilds.fold(0, |bits, rebuild| bits | rebuild.awaits);
+        for (_, member) in self.members.iter().filter(|(holder, _)| awaits & 1 << holder != 0) {
+            let (has_failed, node) = (member.has_failed, member.node);
+            all.push(if has_failed { GrantBlocker::Fencing(node) } else { GrantBlocker::LockReport(node) });
         }
         all.sort();
         all
@@ -109,7 +111,7 @@ impl Lockspace {
         };
     }
 
-    /// The numbers of known locks, of this node's own locks, and of resources.
+    /// Returns three counts: all known locks, this node's own locks, and resources.
     pub fn counts(&self) -> (usize, usize, usize) {
         (self.core.lock_count, self.core.local_lock_count, self.core.resource_count)
     }

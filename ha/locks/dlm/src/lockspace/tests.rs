@@ -127,7 +127,7 @@ impl Nodes {
         self.result(node, reply)
     }
 
-    fn has(&mut self, node: usize, name: &str, mode: Mode) -> LockId {
+    fn acquire(&mut self, node: usize, name: &str, mode: Mode) -> LockId {
         let done = self.lock(node, name, mode, Flags::VALBLK).unwrap();
         assert_eq!((done.status, done.mode), (LockStatus::Granted, Some(mode)));
         done.lock
@@ -140,9 +140,10 @@ impl Nodes {
     }
 
     /// Returns a resource name that this node masters.
-    fn name_of(&mut self, master: usize) -> String {
-        let is_its = |name: &String| self.node(master).master(name.as_bytes()) == incarnation_of(master).node;
-        (0..).map(|n| format!("name{n}")).find(is_its).unwrap()
+    fn name_mastered_by(&mut self, master: usize) -> String {
+        let is_mastered =
+            |name: &String| self.node(master).master(name.as_bytes()) == incarnation_of(master).node;
+        (0..).map(|n| format!("name{n}")).find(is_mastered).unwrap()
     }
 }
 
@@ -153,13 +154,13 @@ fn masters_are_distributed_and_agreed_by_all_nodes() {
         let masters = [0, 1, 2].map(|n| nodes.node(n).master(name.as_bytes()));
         assert!(masters[0] == masters[1] && masters[1] == masters[2], "{masters:?}");
     }
-    (0..3).for_each(|n| drop(nodes.name_of(n)));
+    (0..3).for_each(|n| drop(nodes.name_mastered_by(n)));
     // A node that joins later also knows the masters, and locks the resources that it masters without sending messages.
     nodes.add_node(0);
     nodes.wait(2);
-    let name = nodes.name_of(3);
+    let name = nodes.name_mastered_by(3);
     let frames = nodes.frames;
-    nodes.has(3, &name, Mode::Ex);
+    nodes.acquire(3, &name, Mode::Ex);
     assert_eq!(nodes.frames, frames);
     let refused = nodes.lock(0, &name, Mode::Cr, Flags::NOQUEUE).unwrap();
     assert_eq!((refused.status, refused.mode), (LockStatus::WouldBlock, None));
@@ -171,13 +172,13 @@ fn adjacent_names_are_locked_without_messages() {
     let name = |n: u32| format!("       2{:>16x}", 0x10_0000 + n);
     // After using some of the names, the node becomes master of all of them.
     for round in 0..100 {
-        let id = nodes.has(1, &name(round % 5), Mode::Ex);
+        let id = nodes.acquire(1, &name(round % 5), Mode::Ex);
         nodes.unlock(1, id, Flags::NONE, 0).unwrap();
     }
     nodes.wait(2);
     let frames = nodes.frames;
     for n in 1000..1100 {
-        nodes.has(1, &name(n), Mode::Ex);
+        nodes.acquire(1, &name(n), Mode::Ex);
     }
     assert_eq!(nodes.frames, frames, "new names in the same shard must need no messages");
 }
@@ -185,8 +186,8 @@ fn adjacent_names_are_locked_without_messages() {
 #[test]
 fn value_blocks_survive_unlock_and_master_change() {
     let mut nodes = Nodes::new(3, 0);
-    let name = nodes.name_of(0);
-    let writer = nodes.has(1, &name, Mode::Ex);
+    let name = nodes.name_mastered_by(0);
+    let writer = nodes.acquire(1, &name, Mode::Ex);
     nodes.unlock(1, writer, Flags::VALBLK, 5).unwrap();
     let read = nodes.lock(2, &name, Mode::Pr, Flags::VALBLK).unwrap();
     assert_eq!((read.value, read.is_value_invalid), (Some([5; VALUE_BYTES]), false));
@@ -207,7 +208,7 @@ fn value_blocks_survive_unlock_and_master_change() {
     // A writer invalidates the value.
     let reader = only_lock(&mut nodes, 2);
     nodes.unlock(2, reader, Flags::NONE, 0).unwrap();
-    let writer = nodes.has(1, &name, Mode::Pw);
+    let writer = nodes.acquire(1, &name, Mode::Pw);
     nodes.unlock(1, writer, Flags::IVVALBLK, 0).unwrap();
     assert!(nodes.lock(2, &name, Mode::Pr, Flags::VALBLK).unwrap().is_value_invalid);
 }
@@ -217,17 +218,17 @@ fn value_blocks_survive_unlock_and_master_change() {
 #[test]
 fn undelivered_value_block_is_not_replaced_by_older_value() {
     let mut nodes = Nodes::new(2, 0);
-    let (name, now) = (nodes.name_of(0), nodes.now);
-    let first = nodes.has(1, &name, Mode::Ex);
+    let (name, now) = (nodes.name_mastered_by(0), nodes.now);
+    let first = nodes.acquire(1, &name, Mode::Ex);
     nodes.unlock(1, first, Flags::VALBLK, 5).unwrap();
-    let writes = nodes.has(1, &name, Mode::Ex);
+    let writer = nodes.acquire(1, &name, Mode::Ex);
     let (mode, flags) = (Mode::Nl, Flags::VALBLK);
     let request = LockRequest { name: name.as_bytes(), mode, flags, pid: 1, token: 7 };
     nodes.node(1).lock(now, &request).unwrap();
     let (_, request_frame) = nodes.node(1).poll_frame().unwrap();
     nodes.node(0).handle_frame(now, incarnation_of(1).node, &request_frame).unwrap();
     let (_, reply_frame) = nodes.node(0).poll_frame().unwrap();
-    nodes.node(1).unlock(now, writes, Flags::VALBLK, 8, Some(&[9; VALUE_BYTES])).unwrap();
+    nodes.node(1).unlock(now, writer, Flags::VALBLK, 8, Some(&[9; VALUE_BYTES])).unwrap();
     drop(nodes.node(1).poll_frame().unwrap());
     nodes.node(1).handle_frame(now, incarnation_of(0).node, &reply_frame).unwrap();
     nodes.node(0).handle_connection_closed(now, incarnation_of(1).node);
@@ -244,11 +245,12 @@ fn only_lock(nodes: &mut Nodes, node: usize) -> LockId {
 #[test]
 fn locks_of_failed_node_are_held_until_it_is_fenced() {
     let mut nodes = Nodes::new(3, 0);
-    let (held, orphaned, free) = (nodes.name_of(1), nodes.name_of(0), nodes.name_of(2));
-    nodes.has(0, &held, Mode::Ex);
-    nodes.has(1, &orphaned, Mode::Pr);
+    let (held, orphaned, free) =
+        (nodes.name_mastered_by(1), nodes.name_mastered_by(0), nodes.name_mastered_by(2));
+    nodes.acquire(0, &held, Mode::Ex);
+    nodes.acquire(1, &orphaned, Mode::Pr);
     nodes.evict(0);
-    nodes.has(1, &free, Mode::Ex);
+    nodes.acquire(1, &free, Mode::Ex);
     assert_eq!(nodes.lock(2, &held, Mode::Cr, Flags::VALBLK), None, "the failed node still holds the lock");
     assert_eq!(
         nodes.lock(2, &orphaned, Mode::Pr, Flags::NONE),
@@ -281,7 +283,7 @@ fn locks_of_failed_node_are_held_until_it_is_fenced() {
 fn orphan_locks_outlive_their_process() {
     let mut nodes = Nodes::new(2, 0);
     for master in [0, 1] {
-        let name = nodes.name_of(master);
+        let name = nodes.name_mastered_by(master);
         let held = nodes.lock(0, &name, Mode::Ex, Flags::PERSISTENT).unwrap();
         let now = nodes.now;
         nodes.node(0).exit(now, 1);
@@ -310,8 +312,8 @@ fn orphan_locks_outlive_their_process() {
 #[test]
 fn no_lock_is_granted_without_quorum() {
     let mut nodes = Nodes::new(2, 0);
-    let name = nodes.name_of(0);
-    let held = nodes.has(0, &name, Mode::Ex);
+    let name = nodes.name_mastered_by(0);
+    let held = nodes.acquire(0, &name, Mode::Ex);
     assert_eq!(nodes.lock(1, &name, Mode::Ex, Flags::NONE), None);
     let now = nodes.now;
     for by_suspension in [true, false] {
@@ -341,8 +343,8 @@ fn no_lock_is_granted_without_quorum() {
 fn suspended_master_does_not_refuse_free_lock() {
     for (was_master, is_free) in [(0, true), (0, false), (2, true), (2, false)] {
         let mut nodes = Nodes::new(3, 0);
-        let name = nodes.name_of(was_master);
-        nodes.has(if is_free { 2 } else { 0 }, &name, Mode::Ex);
+        let name = nodes.name_mastered_by(was_master);
+        nodes.acquire(if is_free { 2 } else { 0 }, &name, Mode::Ex);
         nodes.evict(2);
         let now = nodes.now;
         let master =
@@ -356,20 +358,20 @@ fn suspended_master_does_not_refuse_free_lock() {
             &GroupEvent::Active { incarnation: incarnation_of(master), epoch: Epoch(2) },
         );
         nodes.deliver_all();
-        let ends = nodes.events.iter().filter_map(|(node, event)| match event {
+        let completions = nodes.events.iter().filter_map(|(node, event)| match event {
             LockEvent::Done(done) => Some((*node, done.status)),
             _ => None,
         });
         let expected = if is_free { LockStatus::Granted } else { LockStatus::WouldBlock };
-        assert_eq!(ends.collect::<Vec<_>>(), [(1 - master, expected)], "{was_master} was master");
+        assert_eq!(completions.collect::<Vec<_>>(), [(1 - master, expected)], "{was_master} was master");
     }
 }
 
 #[test]
 fn request_completes_once_despite_cancel_or_forced_unlock() {
     let mut nodes = Nodes::new(2, 0);
-    let name = nodes.name_of(0);
-    let held = nodes.has(0, &name, Mode::Pr);
+    let name = nodes.name_mastered_by(0);
+    let held = nodes.acquire(0, &name, Mode::Pr);
     let now = nodes.now;
     let request = LockRequest { name: name.as_bytes(), mode: Mode::Ex, flags: Flags::NONE, pid: 1, token: 1 };
     for forced in [false, true] {
@@ -388,12 +390,12 @@ fn request_completes_once_despite_cancel_or_forced_unlock() {
             assert_eq!(nodes.node(1).cancel(now, id), Ok(()));
         }
         nodes.deliver_all();
-        let ends = nodes.events.iter().filter_map(|(_, event)| match event {
+        let completions = nodes.events.iter().filter_map(|(_, event)| match event {
             LockEvent::Done(done) => Some((done.token, done.status)),
             _ => None,
         });
         let expected = [(1, LockStatus::Cancelled), (2, LockStatus::Unlocked)];
-        assert_eq!(ends.collect::<Vec<_>>(), expected[..1 + usize::from(forced)]);
+        assert_eq!(completions.collect::<Vec<_>>(), expected[..1 + usize::from(forced)]);
         assert_eq!(nodes.node(1).cancel(now, id), Err(LockRefusal::Unknown));
     }
     assert_eq!(nodes.node(0).cancel(now, held), Err(LockRefusal::NothingToCancel));
@@ -403,10 +405,10 @@ fn request_completes_once_despite_cancel_or_forced_unlock() {
 #[test]
 fn conversions_are_batched_in_one_frame() {
     let mut nodes = Nodes::new(2, 0);
-    let masters: Vec<String> = (0..400).map(|n| format!("r{n}")).collect();
-    let its = |nodes: &mut Nodes, name: &String| nodes.node(1).master(name.as_bytes()) == NodeId(1);
-    let names: Vec<String> = masters.into_iter().filter(|name| its(&mut nodes, name)).collect();
-    let ids: Vec<LockId> = names.iter().map(|name| nodes.has(1, name, Mode::Pr)).collect();
+    let candidates: Vec<String> = (0..400).map(|n| format!("r{n}")).collect();
+    let is_mastered = |nodes: &mut Nodes, name: &String| nodes.node(1).master(name.as_bytes()) == NodeId(1);
+    let names: Vec<String> = candidates.into_iter().filter(|name| is_mastered(&mut nodes, name)).collect();
+    let ids: Vec<LockId> = names.iter().map(|name| nodes.acquire(1, name, Mode::Pr)).collect();
     let (now, frames) = (nodes.now, nodes.frames);
     assert!(ids.len() > 100);
     for id in &ids {
@@ -420,8 +422,8 @@ fn conversions_are_batched_in_one_frame() {
 #[test]
 fn evicted_node_is_notified_of_lost_locks() {
     let mut nodes = Nodes::new(2, 0);
-    let name = nodes.name_of(0);
-    nodes.has(0, &name, Mode::Ex);
+    let name = nodes.name_mastered_by(0);
+    nodes.acquire(0, &name, Mode::Ex);
     assert_eq!(nodes.lock(1, &name, Mode::Ex, Flags::NONE), None);
     nodes.events.clear();
     let now = nodes.now;
@@ -438,7 +440,7 @@ fn evicted_node_is_notified_of_lost_locks() {
 fn unused_resources_are_freed() {
     let mut nodes = Nodes::new(1, 0);
     for n in 0..100 {
-        let id = nodes.has(0, &format!("{n}"), Mode::Ex);
+        let id = nodes.acquire(0, &format!("{n}"), Mode::Ex);
         nodes.unlock(0, id, Flags::VALBLK, 9).unwrap();
     }
     nodes.wait(8);
@@ -475,12 +477,12 @@ fn node_evicted_before_joining_lockspace_is_notified() {
 fn node_failure_after_disconnect_invalidates_value_blocks() {
     for moves in [false, true] {
         let mut nodes = Nodes::new(3, 0);
-        let its = |name: &String| nodes.node(0).master(name.as_bytes()) == incarnation_of(0).node;
-        let names: Vec<String> = (0..30).map(|n| format!("name{n}")).filter(its).collect();
+        let is_mastered = |name: &String| nodes.node(0).master(name.as_bytes()) == incarnation_of(0).node;
+        let names: Vec<String> = (0..30).map(|n| format!("name{n}")).filter(is_mastered).collect();
         for name in &names {
-            let writer = nodes.has(1, name, Mode::Ex);
+            let writer = nodes.acquire(1, name, Mode::Ex);
             nodes.unlock(1, writer, Flags::VALBLK, 5).unwrap();
-            nodes.has(1, name, Mode::Ex);
+            nodes.acquire(1, name, Mode::Ex);
         }
         // The node never resends its locks, either to the current master or to the next one.
         nodes.all[1] = None;

@@ -11,7 +11,7 @@ use plinth_ha_dlm::LockEvent;
 use world::RandomExt;
 
 use crate::mutation::Mutation;
-use crate::simulation::{SimEvent, World, ms, say};
+use crate::simulation::{SimEvent, World, ms, trace_line};
 
 /// How long a node's lease lasts after the last heartbeat that all other nodes received.
 const LEASE: Duration = Duration::from_millis(300);
@@ -30,20 +30,24 @@ pub struct Cluster {
     pub awaiting_fence: BTreeMap<usize, NodeIncarnation>,
     /// The undelivered events for each node.
     pub inbox: Vec<VecDeque<GroupEvent>>,
-    last: Vec<Mono>,
+    last_delivery: Vec<Mono>,
 }
 
 pub fn id(node: usize) -> NodeId {
     NodeId(node as u32 + 1)
 }
 
-pub fn slot_index_of(id: NodeId) -> usize {
+pub fn index_of(id: NodeId) -> usize {
     id.0 as usize - 1
 }
 
 impl Cluster {
     pub fn new(nodes: usize) -> Cluster {
-        Cluster { inbox: vec![VecDeque::new(); nodes], last: vec![Mono::ZERO; nodes], ..Cluster::default() }
+        Cluster {
+            inbox: vec![VecDeque::new(); nodes],
+            last_delivery: vec![Mono::ZERO; nodes],
+            ..Cluster::default()
+        }
     }
 }
 
@@ -64,8 +68,8 @@ impl World {
     fn queue_group_event(&mut self, node: usize, event: GroupEvent) {
         let longest = if self.random.one_in(10) { 60 } else { 8 };
         let after = self.random.time(ms(1), ms(longest));
-        let at = self.cluster.last[node].max(self.time.now() + after);
-        self.cluster.last[node] = at;
+        let at = self.cluster.last_delivery[node].max(self.time.now() + after);
+        self.cluster.last_delivery[node] = at;
         self.cluster.inbox[node].push_back(event);
         self.time.at(at, SimEvent::Deliver(node, self.nodes[node].incarnation));
     }
@@ -119,7 +123,7 @@ impl World {
             incarnation: Incarnation(self.nodes[node].incarnation),
             epoch: Epoch(self.cluster.epoch),
         };
-        say!(self, "{node} joins");
+        trace_line!(self, "{node} joins");
         if self.cluster.group.is_empty() && self.cluster.awaiting_fence.is_empty() {
             self.users.allow_value_loss();
         }
@@ -131,7 +135,7 @@ impl World {
     /// Confirms that the node is fenced, by any means.
     pub fn confirm_fenced(&mut self, node: usize) {
         let Some(incarnation) = self.cluster.awaiting_fence.remove(&node) else { return };
-        say!(self, "{node} is fenced");
+        trace_line!(self, "{node} is fenced");
         self.users.drop_locks_of(self.time.now(), node, incarnation.incarnation.0);
         self.publish(&GroupEvent::Fenced(incarnation));
     }
@@ -139,7 +143,7 @@ impl World {
     /// Runs a heartbeat round, which renews the leases if all members are reachable.
     pub fn run_heartbeat(&mut self) {
         self.time.after(HEARTBEAT_INTERVAL, SimEvent::Heartbeat);
-        self.distort_dice();
+        self.distort_random();
         let group: Vec<usize> = self.cluster.group.keys().copied().collect();
         if group.iter().any(|node| self.is_unreachable(*node)) || !self.is_quorate() {
             return;
@@ -156,11 +160,12 @@ impl World {
     pub fn start_failure_timeout(&mut self, node: usize) {
         let incarnation = self.nodes[node].incarnation;
         self.nodes[node].unreachable_at = self.time.now();
-        self.time.after(FAILURE_TIMEOUT, SimEvent::Declare(node, incarnation));
+        self.time.after(FAILURE_TIMEOUT, SimEvent::DeclareFailed(node, incarnation));
     }
 
-    pub fn declare(&mut self, node: usize, incarnation: u64) {
-        let is_current = self.cluster.group.get(&node).is_some_and(|l| l.incarnation.0 == incarnation);
+    pub fn declare_failed(&mut self, node: usize, incarnation: u64) {
+        let is_current =
+            self.cluster.group.get(&node).is_some_and(|member| member.incarnation.0 == incarnation);
         if !is_current || !self.is_unreachable(node) && self.nodes[node].incarnation == incarnation {
             return;
         }
@@ -172,18 +177,18 @@ impl World {
             for other in (0..self.nodes.len()).filter(|n| !self.is_unreachable(*n)).collect::<Vec<_>>() {
                 self.queue_group_event(other, GroupEvent::Suspended);
             }
-            self.time.after(ms(300), SimEvent::Declare(node, incarnation));
+            self.time.after(ms(300), SimEvent::DeclareFailed(node, incarnation));
             return;
         }
-        say!(self, "{node} is declared dead");
-        let Some(lost) = self.cluster.group.remove(&node) else { return };
-        self.cluster.awaiting_fence.insert(node, lost);
+        trace_line!(self, "{node} is declared dead");
+        let Some(failed) = self.cluster.group.remove(&node) else { return };
+        self.cluster.awaiting_fence.insert(node, failed);
         self.cluster.inbox[node].clear();
         self.members(Vec::new(), &[node]);
         let longest = if self.random.one_in(3) { 8000 } else { 500 };
         let after = self.random.time(ms(1), ms(longest));
         self.time.after(after, SimEvent::Fence(node, incarnation));
-        if self.does(Mutation::FenceEarly) {
+        if self.is_mutated(Mutation::FenceEarly) {
             // Report the node as fenced before it actually is.
             let incarnation = self.cluster.awaiting_fence[&node].clone();
             self.publish(&GroupEvent::Fenced(incarnation));
@@ -192,7 +197,7 @@ impl World {
 
     /// Powers off a failed node, as its fence device would.
     pub fn fence(&mut self, node: usize, incarnation: u64) {
-        if self.cluster.awaiting_fence.get(&node).is_none_or(|l| l.incarnation.0 != incarnation) {
+        if self.cluster.awaiting_fence.get(&node).is_none_or(|member| member.incarnation.0 != incarnation) {
             return;
         }
         if self.nodes[node].incarnation == incarnation && self.nodes[node].lockspace.is_some() {
@@ -201,7 +206,7 @@ impl World {
         self.confirm_fenced(node);
     }
 
-    /// Reconnects a node that was unreachable.
+    /// Lets a node that was unreachable resume its membership, or rejoin if it was declared failed.
     pub fn reconnect(&mut self, node: usize) {
         if self.is_unreachable(node) {
             return;
@@ -214,7 +219,7 @@ impl World {
             return;
         }
         if is_current(self.cluster.awaiting_fence.get(&node)) {
-            say!(self, "{node} discards its state");
+            trace_line!(self, "{node} discards its state");
             self.with_lockspace(node, |lockspace, now| {
                 lockspace.handle_group_event(
                     now,
@@ -228,7 +233,8 @@ impl World {
 
     /// Assigns a broadcast its position in the total order and delivers it to the group.
     pub fn handle_broadcast(&mut self, node: usize, incarnation: u64, broadcast: Vec<u8>) {
-        let is_member = self.cluster.group.get(&node).is_some_and(|l| l.incarnation.0 == incarnation);
+        let is_member =
+            self.cluster.group.get(&node).is_some_and(|member| member.incarnation.0 == incarnation);
         if !is_member || self.nodes[node].incarnation != incarnation {
             return;
         }
@@ -262,11 +268,11 @@ impl World {
         if self.nodes[node].incarnation != incarnation || !self.nodes[node].is_leaving {
             return;
         }
-        if self.is_unreachable(node) || self.wires.has_frames_of(node) {
+        if self.is_unreachable(node) || self.network.has_frames_of(node) {
             self.time.after(ms(5), SimEvent::FinishLeave(node, incarnation));
             return;
         }
-        say!(self, "{node} leaves");
+        trace_line!(self, "{node} leaves");
         let Some(incarnation) = self.cluster.group.remove(&node) else { return };
         self.members(Vec::new(), &[node]);
         self.users.drop_locks_of(self.time.now(), node, incarnation.incarnation.0);
@@ -280,7 +286,7 @@ impl World {
                 let incarnation = self.nodes[node].incarnation;
                 self.time.after(ms(1), SimEvent::FinishLeave(node, incarnation));
             }
-            LockEvent::Joined => say!(self, "{node} can use the lockspace"),
+            LockEvent::Joined => trace_line!(self, "{node} can use the lockspace"),
             event => self.notify_users(node, &event),
         }
     }

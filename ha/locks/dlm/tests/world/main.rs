@@ -2,20 +2,20 @@
 //! Nodes lose power, are partitioned, pause or leave, and connections break. A model cluster reports these events by the rules of
 //! `ha_node::group`.
 //!
-//! The table lists the invariants and the checks that detect violations. Each capitalized name is a [`invariants::Invariant`]. For each
-//! check, [`mutation`] has a mutation, and a test verifies that the check detects it.
+//! The table lists the invariants and the checks that detect violations. Each capitalized name is a variant of
+//! [`invariants::Invariant`]. For each check, [`mutation`] has a mutation, and a test verifies that the check detects it.
 //!
 //! | | invariant | checked by |
 //! |---|---|---|
 //! | 1 | no two nodes with valid leases rely on incompatible modes | `Exclusive`, at each grant |
 //! | 2 | members that received the same events agree on the masters | `OneMaster` |
-//! | 3 | the master and the holder agree on a lock when no message is in flight | `Agree` |
-//! | 4 | no request waits unless it is blocked, and requests are granted in order | `AtRest`, when idle and at the end; `InOrder`, without flags or failures |
-//! | 5 | each accepted request completes exactly once | `Once`, at each completion; `AtRest`, for requests that never complete |
-//! | 6 | a holder that blocks a request is notified | `Told`, when no message is in flight; half of all holders release only when notified |
+//! | 3 | the master and the holder agree on a lock when no message is in flight | `ConsistentCopies` |
+//! | 4 | no request waits unless it is blocked, and requests are granted in order | `Progress`, when idle and at the end; `InOrder`, without flags or failures |
+//! | 5 | each accepted request completes exactly once | `ExactlyOnce`, at each completion; `Progress`, for requests that never complete |
+//! | 6 | a holder that blocks a request is notified | `BlockerNotified`, when no message is in flight; half of all holders release only when notified |
 //! | 7 | a reader gets the latest value block, or is told that it may be invalid | `Value` |
 //! | 8 | a failed node keeps its locks until it is fenced | `Fenced` |
-//! | 9 | frames older than the master are ignored; no grants without a lease | `Agree` and `Exclusive`, with frames that outlive their connection; `Quorum` |
+//! | 9 | frames older than the master are ignored; no grants without a lease | `ConsistentCopies` and `Exclusive`, with frames that outlive their connection; `Quorum` |
 //! | 10 | recovery completes, even if another recovery interrupts it | `Recovered` |
 //! | 11 | each deadlock has one victim, and there is no victim without a deadlock | `Deadlock`, using the wait-for graph of all users |
 //! | 12 | NOQUEUE does not wait | `NoWait` |
@@ -42,36 +42,36 @@ use simulation::{Modes, SimParameters, ms, run};
 /// The number of seeds tried for each mutation. At least one must detect it.
 const SEEDS: u64 = 25;
 
-/// Runs a simulation for each seed, with the parameters that `plan` returns.
-fn each(usual: u64, plan: impl Fn(SimParameters) -> SimParameters) {
-    each_seed(usual, |seed| {
-        run(plan(SimParameters::new(seed)));
+/// Runs a simulation for each seed, with the parameters that `params` returns.
+fn run_seeds(default_seeds: u64, params: impl Fn(SimParameters) -> SimParameters) {
+    each_seed(default_seeds, |seed| {
+        run(params(SimParameters::new(seed)));
     });
 }
 
 #[test]
 fn invariants_hold_on_healthy_cluster() {
-    each(25, |plan| SimParameters { cancels: plan.seed.is_multiple_of(2), ..plan });
+    run_seeds(25, |params| SimParameters { cancels: params.seed.is_multiple_of(2), ..params });
 }
 
 #[test]
 fn invariants_hold_when_connections_flap() {
-    each(25, |plan| SimParameters { flaps: 6, cancels: plan.seed.is_multiple_of(2), ..plan });
+    run_seeds(25, |params| SimParameters { flaps: 6, cancels: params.seed.is_multiple_of(2), ..params });
 }
 
 #[test]
 fn invariants_hold_when_nodes_leave_and_rejoin() {
-    each(25, |plan| SimParameters { leaves: 3, ..plan });
+    run_seeds(25, |params| SimParameters { leaves: 3, ..params });
 }
 
 #[test]
 fn invariants_hold_when_nodes_crash() {
-    each(25, |plan| SimParameters { crashes: 3, cancels: plan.seed.is_multiple_of(2), ..plan });
+    run_seeds(25, |params| SimParameters { crashes: 3, cancels: params.seed.is_multiple_of(2), ..params });
 }
 
 #[test]
 fn invariants_hold_under_partitions_and_pauses() {
-    // With this seed, an isolated node detects a deadlock whose victim cannot back off yet.
+    // With this seed, an isolated node detects a deadlock whose victim cannot be cancelled yet.
     each_seed_and(25, &[1352], |seed| {
         run(SimParameters { partitions: 3, pauses: 2, ..SimParameters::new(seed) });
     });
@@ -95,46 +95,52 @@ fn invariants_hold_when_recovery_is_interrupted() {
 
 #[test]
 fn pr_cw_conversions_survive_master_failures() {
-    each(25, |plan| SimParameters { modes: Modes::Middle, resources: 2, crashes: 3, flaps: 4, ..plan });
+    run_seeds(25, |params| SimParameters {
+        modes: Modes::Middle,
+        resources: 2,
+        crashes: 3,
+        flaps: 4,
+        ..params
+    });
 }
 
 #[test]
 fn exclusive_locks_are_granted_in_order() {
-    each(25, |plan| SimParameters {
+    run_seeds(25, |params| SimParameters {
         modes: Modes::Exclusive,
         release_delay: ms(3),
-        crashes: (plan.seed % 3) as u32,
-        ..plan
+        crashes: (params.seed % 3) as u32,
+        ..params
     });
 }
 
-/// Returns a plan in which processes keep their locks while they wait for more.
-fn greedy(plan: SimParameters) -> SimParameters {
-    let (modes, keeps) = (Modes::Exclusive, ms(50));
+/// Returns parameters with which processes keep their locks while they wait for more.
+fn greedy(params: SimParameters) -> SimParameters {
+    let (modes, release_delay) = (Modes::Exclusive, ms(50));
     SimParameters {
         deadlocks: true,
         modes,
-        release_delay: keeps,
+        release_delay,
         locks_each: 3,
         resources: 8,
         requests: 300,
-        ..plan
+        ..params
     }
 }
 
 #[test]
 fn deadlocks_between_processes_are_resolved() {
-    each(25, greedy);
+    run_seeds(25, greedy);
 }
 
 #[test]
 fn deadlocks_are_resolved_during_node_failures() {
-    each(25, |plan| SimParameters { crashes: 2, flaps: 2, ..greedy(plan) });
+    run_seeds(25, |params| SimParameters { crashes: 2, flaps: 2, ..greedy(params) });
 }
 
 /// Runs a simulation twice and checks that the traces match.
-fn replay(plan: SimParameters) {
-    let (first, again) = (run(plan), run(plan));
+fn replay(params: SimParameters) {
+    let (first, again) = (run(params), run(params));
     Invariant::Replay.check(first == again, || format!("{first:x} and {again:x}"));
 }
 
@@ -154,14 +160,15 @@ fn simulation_is_deterministic_per_seed() {
 #[test]
 fn each_mutation_is_found_by_its_check() {
     let mut missed = Vec::new();
-    for (mutation, check, plan) in mutation::all() {
-        let simulate = |plan| match check {
-            Invariant::Replay => replay(plan),
-            _ => _ = run(plan),
+    for (mutation, check, params) in mutation::all() {
+        let simulate = |params| match check {
+            Invariant::Replay => replay(params),
+            _ => _ = run(params),
         };
         let mut failures = Vec::new();
         let is_found = (0..SEEDS).any(|seed| {
-            let message = catch_panic(|| simulate(SimParameters { seed, ..plan })).err().unwrap_or_default();
+            let message =
+                catch_panic(|| simulate(SimParameters { seed, ..params })).err().unwrap_or_default();
             let is_expected = message.starts_with(&format!("{check:?}: "));
             failures.push(message.chars().take(100).collect::<String>());
             is_expected

@@ -29,7 +29,7 @@ pub enum Mutation {
     /// A holder is not told that it was demoted during a conversion.
     DropDemoted,
     /// One node's requests jump to the head of the queue.
-    PushIn,
+    JumpQueue,
     /// The master's replies are dropped during the final phase.
     DropReply,
     /// Completions are delivered to users twice.
@@ -51,69 +51,69 @@ pub enum Mutation {
     /// For conversions between PR and CW, a new master is told that the requested mode is the granted mode.
     MisreportMiddleConversion,
     /// The random numbers differ between runs.
-    OtherDice,
+    UnseededRandom,
 }
 
 use Mutation::*;
 
-/// Returns each mutation, the check that must detect it, and a plan that triggers it.
+/// Returns each mutation, the check that must detect it, and parameters that trigger it.
 pub fn all() -> Vec<(Mutation, Invariant, SimParameters)> {
-    let plan = SimParameters { nodes: 3, ..SimParameters::new(0) };
-    let deaths = SimParameters { crashes: 4, ..plan };
-    let greedy = crate::greedy(plan);
-    let middle = SimParameters { modes: Modes::Middle, resources: 2, ..plan };
-    let of = |mutation, check, plan: SimParameters| {
-        (mutation, check, SimParameters { mutation: Some(mutation), ..plan })
+    let params = SimParameters { nodes: 3, ..SimParameters::new(0) };
+    let crashing = SimParameters { crashes: 4, ..params };
+    let greedy = crate::greedy(params);
+    let middle = SimParameters { modes: Modes::Middle, resources: 2, ..params };
+    let case = |mutation, check, params: SimParameters| {
+        (mutation, check, SimParameters { mutation: Some(mutation), ..params })
     };
     vec![
-        of(FenceEarly, Invariant::Fenced, SimParameters { partitions: 4, crashes: 2, ..plan }),
-        of(LongLease, Invariant::Quorum, SimParameters { partitions: 4, ..plan }),
-        of(DropMove, Invariant::OneMaster, plan),
-        of(RelabelEpoch, Invariant::ConsistentCopies, SimParameters { flaps: 25, ..plan }),
-        of(ReportWeakerMode, Invariant::Exclusive, SimParameters { flaps: 6, ..plan }),
-        of(
+        case(FenceEarly, Invariant::Fenced, SimParameters { partitions: 4, crashes: 2, ..params }),
+        case(LongLease, Invariant::Quorum, SimParameters { partitions: 4, ..params }),
+        case(DropMove, Invariant::OneMaster, params),
+        case(RelabelEpoch, Invariant::ConsistentCopies, SimParameters { flaps: 25, ..params }),
+        case(ReportWeakerMode, Invariant::Exclusive, SimParameters { flaps: 6, ..params }),
+        case(
             DropDemoted,
             Invariant::ConsistentCopies,
-            SimParameters { resources: 2, release_delay: ms(200), ..plan },
+            SimParameters { resources: 2, release_delay: ms(200), ..params },
         ),
-        of(
-            PushIn,
+        case(
+            JumpQueue,
             Invariant::InOrder,
-            SimParameters { modes: Modes::Exclusive, resources: 2, release_delay: ms(20), ..plan },
+            SimParameters { modes: Modes::Exclusive, resources: 2, release_delay: ms(20), ..params },
         ),
-        of(DropReply, Invariant::Progress, plan),
-        of(DuplicateCompletion, Invariant::ExactlyOnce, plan),
-        of(DropBlocks, Invariant::BlockerNotified, plan),
-        of(DropValue, Invariant::Value, plan),
-        of(DropLocksReported, Invariant::Recovered, deaths),
-        of(DropVictim, Invariant::Deadlock, greedy),
-        of(SelfWaitEdges, Invariant::Deadlock, greedy),
-        of(StripNoQueue, Invariant::NoWait, SimParameters { release_delay: ms(400), ..plan }),
-        of(SkipTicks, Invariant::NoLeak, plan),
-        of(MisreportMiddleConversion, Invariant::Middle, SimParameters { flaps: 8, crashes: 3, ..middle }),
-        of(OtherDice, Invariant::Replay, plan),
+        case(DropReply, Invariant::Progress, params),
+        case(DuplicateCompletion, Invariant::ExactlyOnce, params),
+        case(DropBlocks, Invariant::BlockerNotified, params),
+        case(DropValue, Invariant::Value, params),
+        case(DropLocksReported, Invariant::Recovered, crashing),
+        case(DropVictim, Invariant::Deadlock, greedy),
+        case(SelfWaitEdges, Invariant::Deadlock, greedy),
+        case(StripNoQueue, Invariant::NoWait, SimParameters { release_delay: ms(400), ..params }),
+        case(SkipTicks, Invariant::NoLeak, params),
+        case(MisreportMiddleConversion, Invariant::Middle, SimParameters { flaps: 8, crashes: 3, ..middle }),
+        case(UnseededRandom, Invariant::Replay, params),
     ]
 }
 
 impl World {
     /// Returns whether the mutation is currently active.
-    pub fn does(&self, mutation: Mutation) -> bool {
+    pub fn is_mutated(&self, mutation: Mutation) -> bool {
         self.active_mutation == Some(mutation)
     }
 
     pub fn distort_lease(&self, until: Mono) -> Mono {
-        if self.does(LongLease) { until + Duration::from_secs(5) } else { until }
+        if self.is_mutated(LongLease) { until + Duration::from_secs(5) } else { until }
     }
 
-    pub fn distort_dice(&mut self) {
-        if self.does(OtherDice) {
+    pub fn distort_random(&mut self) {
+        if self.is_mutated(UnseededRandom) {
             self.random = SeededRandom::new(RandomState::new().hash_one(self.random.next_u64()));
         }
     }
 
     /// Applies the mutation to an event that arrives at a node. Returns `None` to drop the event.
     pub fn distort_event(&mut self, node: usize, event: GroupEvent) -> Option<GroupEvent> {
-        if !self.does(DropMove) || node != 1 {
+        if !self.is_mutated(DropMove) || node != 1 {
             return Some(event);
         }
         let moves = |event: &GroupEvent| match event {
@@ -130,18 +130,18 @@ impl World {
         if self.active_mutation.is_none() {
             return frame;
         }
-        let mut other = wire::head(1, wire::epoch(&frame).unwrap());
+        let mut mutated = wire::head(1, wire::epoch(&frame).unwrap());
         for message in wire::messages(&frame) {
             if let Some(message) = self.distort(from, message.unwrap()) {
-                wire::append(&mut other, &message);
+                wire::append(&mut mutated, &message);
             }
         }
-        other
+        mutated
     }
 
     /// Applies the mutation to an incoming frame.
     pub fn distort_epoch(&self, to: usize, frame: &mut [u8]) {
-        if let Some(lockspace) = self.nodes[to].lockspace.as_ref().filter(|_| self.does(RelabelEpoch)) {
+        if let Some(lockspace) = self.nodes[to].lockspace.as_ref().filter(|_| self.is_mutated(RelabelEpoch)) {
             let epoch = lockspace.epoch().max(wire::epoch(frame).unwrap());
             frame[5..wire::HEADER_BYTES].copy_from_slice(&epoch.to_le_bytes());
         }
@@ -154,21 +154,21 @@ impl World {
                 *mode = Mode::Cr;
             }
             (DropDemoted, Message::Demoted { .. }) => return None,
-            (PushIn, Message::Lock { flags, .. }) if from == 1 => *flags = *flags | Flags::HEADQUE,
+            (JumpQueue, Message::Lock { flags, .. }) if from == 1 => *flags = *flags | Flags::HEADQUE,
             (DropReply, Message::Done { .. }) if self.phase == Phase::Drain => return None,
             (DropBlocks, Message::Blocks { .. }) => return None,
             (DropValue, Message::Unlock { value, .. }) => *value = None,
             (DropLocksReported, Message::LocksReported { .. }) => return None,
             (DropVictim, Message::Victim { .. }) => return None,
-            (SelfWaitEdges, Message::WaitEdges { edges: waits, .. }) => {
-                waits.iter_mut().for_each(|wait| wait.blocker.process = wait.waiter.process);
+            (SelfWaitEdges, Message::WaitEdges { edges, .. }) => {
+                edges.iter_mut().for_each(|wait| wait.blocker.process = wait.waiter.process);
             }
             (StripNoQueue, Message::Lock { flags, .. }) => *flags = flags.without(Flags::NOQUEUE),
             (
                 MisreportMiddleConversion,
-                Message::Lock { mode: mode @ Some(Mode::Cw | Mode::Pr), requested: wanted, .. },
+                Message::Lock { mode: mode @ Some(Mode::Cw | Mode::Pr), requested, .. },
             ) => {
-                *wanted = wanted.and(*mode);
+                *requested = requested.and(*mode);
             }
             _ => {}
         }

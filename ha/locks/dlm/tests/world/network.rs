@@ -6,20 +6,20 @@ use std::collections::{BTreeMap, VecDeque};
 use base::Mono;
 use world::RandomExt;
 
-use crate::cluster::{id, slot_index_of};
-use crate::simulation::{SimEvent, World, ms, say, us};
+use crate::cluster::{id, index_of};
+use crate::simulation::{SimEvent, World, ms, trace_line, us};
 
 #[derive(Default)]
 pub struct SimConnection {
-    /// The connection number that each side knows, or 0 for none.
+    /// The number of the connection that each side believes to be open, or 0 for none.
     sides: [u64; 2],
     /// The number of the working connection.
     number: u64,
     /// The frames in flight to each side.
-    flight: [VecDeque<(u64, Vec<u8>)>; 2],
+    in_flight: [VecDeque<(u64, Vec<u8>)>; 2],
     /// The frames that each side has queued for the next connection.
     queued_frames: [Vec<Vec<u8>>; 2],
-    last: [Mono; 2],
+    last_arrival: [Mono; 2],
 }
 
 #[derive(Default)]
@@ -28,71 +28,74 @@ pub struct SimNetwork {
     next: u64,
 }
 
-/// Returns the key of the wire between two nodes, and the side of `from`.
-fn wire_key_and_side(from: usize, to: usize) -> ((usize, usize), usize) {
+/// Returns the key of the connection between two nodes, and the side of `from`.
+fn connection_key_and_side(from: usize, to: usize) -> ((usize, usize), usize) {
     ((from.min(to), from.max(to)), usize::from(from > to))
 }
 
 impl SimNetwork {
     pub fn has_frames_of(&self, node: usize) -> bool {
-        let of = |(ends, wire): (&(usize, usize), &SimConnection)| {
+        let has_frames = |(ends, connection): (&(usize, usize), &SimConnection)| {
             let side = usize::from(ends.1 == node);
             (ends.0 == node || ends.1 == node)
-                && !(wire.flight[1 - side].is_empty() && wire.queued_frames[side].is_empty())
+                && !(connection.in_flight[1 - side].is_empty() && connection.queued_frames[side].is_empty())
         };
-        self.all.iter().any(of)
+        self.all.iter().any(has_frames)
     }
 }
 
 impl World {
     pub fn send(&mut self, from: usize, to: usize, frame: Vec<u8>) {
         let frame = self.distort_frame(from, frame);
-        let (ends, side) = wire_key_and_side(from, to);
-        let wire = self.wires.all.entry(ends).or_default();
-        match wire.sides[side] {
-            0 => wire.queued_frames[side].push(frame),
+        let (ends, side) = connection_key_and_side(from, to);
+        let connection = self.network.all.entry(ends).or_default();
+        match connection.sides[side] {
+            0 => connection.queued_frames[side].push(frame),
             // The frame is sent on a broken connection and is lost.
-            number if number != wire.number => {}
+            number if number != connection.number => {}
             number => {
                 let usual = self.random.time(us(50), us(900));
                 let late = self.random.one_in(50);
                 let after = if late { self.random.time(ms(1), ms(40)) } else { usual };
-                let at = wire.last[1 - side].max(self.time.now() + after);
-                wire.last[1 - side] = at;
-                wire.flight[1 - side].push_back((number, frame));
+                let at = connection.last_arrival[1 - side].max(self.time.now() + after);
+                connection.last_arrival[1 - side] = at;
+                connection.in_flight[1 - side].push_back((number, frame));
                 self.time.at(at, SimEvent::Frame(from, to, number));
             }
         }
     }
 
     pub fn deliver_frame(&mut self, from: usize, to: usize, number: u64) {
-        let (ends, side) = wire_key_and_side(to, from);
+        let (ends, side) = connection_key_and_side(to, from);
         let is_late = self.nodes[from].is_partitioned || self.is_unreachable(to);
-        let Some(wire) = self.wires.all.get_mut(&ends) else { return };
-        if wire.flight[side].front().is_none_or(|first| first.0 != number) || wire.sides[side] != number {
+        let Some(connection) = self.network.all.get_mut(&ends) else { return };
+        if connection.in_flight[side].front().is_none_or(|first| first.0 != number)
+            || connection.sides[side] != number
+        {
             return;
         }
         if is_late {
             self.time.after(ms(5), SimEvent::Frame(from, to, number));
             return;
         }
-        let Some((_, mut frame)) = wire.flight[side].pop_front() else { return };
+        let Some((_, mut frame)) = connection.in_flight[side].pop_front() else { return };
         self.trace.record(self.time.now(), "frame", &[from as u64, to as u64, frame.len() as u64]);
         self.distort_epoch(to, &mut frame);
-        let mut good = true;
+        let mut is_decoded = true;
         self.with_lockspace(to, |lockspace, now| {
-            good = lockspace.handle_frame(now, id(from), &frame).is_ok();
+            is_decoded = lockspace.handle_frame(now, id(from), &frame).is_ok();
         });
-        assert!(good, "{to} cannot decode a frame from {from}");
+        assert!(is_decoded, "{to} cannot decode a frame from {from}");
     }
 
     /// Breaks a connection. Frames in flight are lost, and each side notices the break later.
-    pub fn break_wire(&mut self, a: usize, b: usize) {
-        let (ends, _) = wire_key_and_side(a, b);
-        let wire = self.wires.all.entry(ends).or_default();
-        wire.number = 0;
+    pub fn break_connection(&mut self, a: usize, b: usize) {
+        let (ends, _) = connection_key_and_side(a, b);
+        let connection = self.network.all.entry(ends).or_default();
+        connection.number = 0;
         // Some frames may still be read after the break, as if they belonged to the next connection.
-        for (frames, (to, from)) in wire.flight.iter_mut().zip([(ends.0, ends.1), (ends.1, ends.0)]) {
+        for (frames, (to, from)) in connection.in_flight.iter_mut().zip([(ends.0, ends.1), (ends.1, ends.0)])
+        {
             for (_, frame) in frames.drain(..) {
                 let after = self.random.time(ms(100), ms(400));
                 if self.random.one_in(3) {
@@ -101,9 +104,9 @@ impl World {
             }
         }
         for (node, other, side) in [(ends.0, ends.1, 0), (ends.1, ends.0, 1)] {
-            let number = wire.sides[side];
+            let number = connection.sides[side];
             let after = self.random.time(us(10), ms(100));
-            self.time.after(after, SimEvent::Notice(node, other, number));
+            self.time.after(after, SimEvent::NoticeDisconnect(node, other, number));
         }
     }
 
@@ -117,15 +120,15 @@ impl World {
         }
     }
 
-    pub fn notice(&mut self, node: usize, peer: usize, number: u64) {
+    pub fn notice_disconnect(&mut self, node: usize, peer: usize, number: u64) {
         if self.nodes[node].is_paused {
-            self.time.after(ms(10), SimEvent::Notice(node, peer, number));
+            self.time.after(ms(10), SimEvent::NoticeDisconnect(node, peer, number));
             return;
         }
-        let (ends, side) = wire_key_and_side(node, peer);
-        let Some(wire) = self.wires.all.get_mut(&ends) else { return };
-        if number != 0 && wire.sides[side] == number {
-            wire.sides[side] = 0;
+        let (ends, side) = connection_key_and_side(node, peer);
+        let Some(connection) = self.network.all.get_mut(&ends) else { return };
+        if number != 0 && connection.sides[side] == number {
+            connection.sides[side] = 0;
             self.with_lockspace(node, |lockspace, now| lockspace.handle_connection_closed(now, id(peer)));
         }
         self.schedule_connect(node, peer);
@@ -141,20 +144,20 @@ impl World {
         if self.nodes[a].lockspace.is_none() || self.nodes[b].lockspace.is_none() {
             return;
         }
-        let (ends, _) = wire_key_and_side(a, b);
-        let is_away = self.is_unreachable(a) || self.is_unreachable(b);
-        let wire = self.wires.all.entry(ends).or_default();
-        if wire.sides != [0, 0] {
+        let (ends, _) = connection_key_and_side(a, b);
+        let is_unreachable = self.is_unreachable(a) || self.is_unreachable(b);
+        let connection = self.network.all.entry(ends).or_default();
+        if connection.sides != [0, 0] {
             return;
         }
-        if is_away {
+        if is_unreachable {
             self.time.after(ms(10), SimEvent::Connect(a, b));
             return;
         }
-        self.wires.next += 1;
-        (wire.number, wire.sides) = (self.wires.next, [self.wires.next; 2]);
-        let waits = std::mem::take(&mut wire.queued_frames);
-        for (frames, (from, to)) in waits.into_iter().zip([(ends.0, ends.1), (ends.1, ends.0)]) {
+        self.network.next += 1;
+        (connection.number, connection.sides) = (self.network.next, [self.network.next; 2]);
+        let queued_frames = std::mem::take(&mut connection.queued_frames);
+        for (frames, (from, to)) in queued_frames.into_iter().zip([(ends.0, ends.1), (ends.1, ends.0)]) {
             for frame in frames {
                 self.resend(from, to, frame);
             }
@@ -170,31 +173,31 @@ impl World {
     /// Closes all connections of a node that was powered off. Its peers notice later.
     pub fn close_connections(&mut self, node: usize) {
         for other in (0..self.nodes.len()).filter(|other| *other != node).collect::<Vec<_>>() {
-            self.break_wire(node, other);
-            let (ends, side) = wire_key_and_side(node, other);
-            if let Some(wire) = self.wires.all.get_mut(&ends) {
-                wire.sides[side] = 0;
-                wire.queued_frames[side].clear();
+            self.break_connection(node, other);
+            let (ends, side) = connection_key_and_side(node, other);
+            if let Some(connection) = self.network.all.get_mut(&ends) {
+                connection.sides[side] = 0;
+                connection.queued_frames[side].clear();
             }
         }
     }
 
     /// Breaks a random connection, although both nodes are healthy.
     pub fn flap(&mut self) {
-        let all: Vec<(usize, usize)> = self.wires.all.keys().copied().collect();
+        let all: Vec<(usize, usize)> = self.network.all.keys().copied().collect();
         if all.is_empty() {
             return;
         }
         let (a, b) = self.random.pick(&all);
-        say!(self, "the connection between {a} and {b} breaks");
-        self.break_wire(a, b);
+        trace_line!(self, "the connection between {a} and {b} breaks");
+        self.break_connection(a, b);
     }
 
     pub fn drain(&mut self, node: usize) {
         loop {
             let Some(lockspace) = &mut self.nodes[node].lockspace else { return };
             if let Some((to, frame)) = lockspace.poll_frame() {
-                self.send(node, slot_index_of(to), frame);
+                self.send(node, index_of(to), frame);
             } else if let Some(broadcast) = lockspace.poll_broadcast() {
                 let incarnation = self.nodes[node].incarnation;
                 let at =

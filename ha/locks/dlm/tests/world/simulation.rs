@@ -68,7 +68,7 @@ impl SimParameters {
         }
     }
 
-    /// Returns whether the plan has no failures or departures.
+    /// Returns whether the simulation has no failures or departures.
     pub fn is_steady_state(&self) -> bool {
         self.crashes + self.partitions + self.pauses + self.flaps + self.leaves == 0
     }
@@ -98,12 +98,12 @@ pub enum SimEvent {
     Broadcast(usize, u64, Vec<u8>),
     Frame(usize, usize, u64),
     StaleFrame(usize, usize, Vec<u8>),
-    Notice(usize, usize, u64),
+    NoticeDisconnect(usize, usize, u64),
     Connect(usize, usize),
     ProcessStep(usize, usize, u64),
     Release(usize, u64, LockId),
     Join(usize, u64),
-    Declare(usize, u64),
+    DeclareFailed(usize, u64),
     Fence(usize, u64),
     FinishLeave(usize, u64),
     Crash,
@@ -126,21 +126,22 @@ pub struct Node {
     pub is_leaving: bool,
     /// When the node's lease expires.
     pub lease: Mono,
-    /// When the node last became unreachable. `reconnected_at` is when it last returned.
+    /// When the node last became unreachable.
     pub unreachable_at: Mono,
+    /// When the node last became reachable again.
     pub reconnected_at: Mono,
     /// When the node's latest broadcast will be ordered.
     pub last_broadcast: Mono,
 }
 
 pub struct World {
-    pub plan: SimParameters,
+    pub params: SimParameters,
     pub phase: Phase,
     pub time: Timeline<SimEvent>,
     pub random: SeededRandom,
     pub nodes: Vec<Node>,
     pub cluster: Cluster,
-    pub wires: SimNetwork,
+    pub network: SimNetwork,
     pub users: Users,
     pub active_mutation: Option<Mutation>,
     pub trace: Trace,
@@ -154,20 +155,20 @@ pub fn ms(n: u64) -> Duration {
     Duration::from_millis(n)
 }
 
-macro_rules! say {
-    ($self:ident, $($what:tt)*) => { $self.trace.log($self.time.now(), format_args!($($what)*)) };
+macro_rules! trace_line {
+    ($self:ident, $($arguments:tt)*) => { $self.trace.log($self.time.now(), format_args!($($arguments)*)) };
 }
-pub(crate) use say;
+pub(crate) use trace_line;
 
 /// Runs a simulation to completion and returns the hash of its trace.
-pub fn run(plan: SimParameters) -> u64 {
-    let mut world = World::new(plan);
-    world.live();
+pub fn run(params: SimParameters) -> u64 {
+    let mut world = World::new(params);
+    world.run_phases();
     world.trace.hash()
 }
 
 impl World {
-    pub fn new(plan: SimParameters) -> World {
+    pub fn new(params: SimParameters) -> World {
         let node = |_| Node {
             lockspace: None,
             incarnation: 0,
@@ -180,32 +181,32 @@ impl World {
             last_broadcast: Mono::ZERO,
         };
         World {
-            plan,
+            params,
             phase: Phase::Startup,
             time: Timeline::starting(Mono::from_nanos(1_000_000_000)),
-            random: SeededRandom::new(plan.seed),
-            nodes: (0..plan.nodes).map(node).collect(),
-            cluster: Cluster::new(plan.nodes),
-            wires: SimNetwork::default(),
+            random: SeededRandom::new(params.seed),
+            nodes: (0..params.nodes).map(node).collect(),
+            cluster: Cluster::new(params.nodes),
+            network: SimNetwork::default(),
             users: Users::default(),
             active_mutation: None,
             trace: Trace::from_trace_env(),
         }
     }
 
-    fn live(&mut self) {
+    fn run_phases(&mut self) {
         self.time.after(ms(1), SimEvent::Heartbeat);
-        for node in 0..self.plan.nodes {
+        for node in 0..self.params.nodes {
             self.start(node);
         }
         self.run_for(ms(500));
-        (self.phase, self.active_mutation) = (Phase::Busy, self.plan.mutation);
-        self.plan_faults();
-        let requests = self.plan.requests;
-        let is_over = |w: &World| w.users.request_count >= requests && w.is_cluster_healthy();
-        self.run_until(Duration::from_secs(100), is_over);
+        (self.phase, self.active_mutation) = (Phase::Busy, self.params.mutation);
+        self.schedule_faults();
+        let requests = self.params.requests;
+        let is_finished = |w: &World| w.users.request_count >= requests && w.is_cluster_healthy();
+        self.run_until(Duration::from_secs(100), is_finished);
         // If a mutation is active, leave the failure to a more specific check.
-        Invariant::Progress.check(is_over(self) || self.active_mutation.is_some(), || {
+        Invariant::Progress.check(is_finished(self) || self.active_mutation.is_some(), || {
             "the busy phase does not end".to_owned()
         });
         self.phase = Phase::Idle;
@@ -216,7 +217,7 @@ impl World {
         self.check_waits();
         self.phase = Phase::Drain;
         self.run_until(Duration::from_secs(60), |w| w.users.locks.is_empty());
-        self.check_rest();
+        self.check_nothing_waits();
         self.run_for(Duration::from_secs(25));
         for (n, node) in self.nodes.iter().enumerate() {
             let counts = node.lockspace.as_ref().map(Lockspace::counts);
@@ -225,14 +226,14 @@ impl World {
         }
     }
 
-    fn plan_faults(&mut self) {
-        let plan = self.plan;
+    fn schedule_faults(&mut self) {
+        let params = self.params;
         let all: [(u32, fn() -> SimEvent); 5] = [
-            (plan.crashes, || SimEvent::Crash),
-            (plan.partitions, || SimEvent::Partition),
-            (plan.pauses, || SimEvent::Pause),
-            (plan.flaps, || SimEvent::Flap),
-            (plan.leaves, || SimEvent::Leave),
+            (params.crashes, || SimEvent::Crash),
+            (params.partitions, || SimEvent::Partition),
+            (params.pauses, || SimEvent::Pause),
+            (params.flaps, || SimEvent::Flap),
+            (params.leaves, || SimEvent::Leave),
         ];
         for (count, event) in all {
             for _ in 0..count {
@@ -244,7 +245,7 @@ impl World {
 
     /// Returns whether all nodes are members and no failure is scheduled.
     fn is_cluster_healthy(&self) -> bool {
-        let accident = |event: &SimEvent| {
+        let is_fault = |event: &SimEvent| {
             use SimEvent::*;
             matches!(
                 event,
@@ -253,7 +254,7 @@ impl World {
         };
         self.cluster.group.len() == self.nodes.len()
             && !(0..self.nodes.len()).any(|node| self.is_unreachable(node) || self.nodes[node].is_leaving)
-            && !self.time.planned().any(accident)
+            && !self.time.planned().any(is_fault)
     }
 
     /// Returns whether no message is in flight.
@@ -268,12 +269,12 @@ impl World {
         self.run_until(time, |_| false);
     }
 
-    fn run_until(&mut self, most: Duration, is_over: impl Fn(&World) -> bool) {
-        let end = self.time.now() + most;
-        while !is_over(self) {
-            let on = self.nodes.iter().filter(|n| !n.is_paused).filter_map(|n| n.lockspace.as_ref());
-            let skips = self.does(Mutation::SkipTicks);
-            let due = on.map(Lockspace::next_deadline).min().filter(|_| !skips).unwrap_or(Mono::NEVER);
+    fn run_until(&mut self, limit: Duration, is_finished: impl Fn(&World) -> bool) {
+        let end = self.time.now() + limit;
+        while !is_finished(self) {
+            let running = self.nodes.iter().filter(|n| !n.is_paused).filter_map(|n| n.lockspace.as_ref());
+            let skips = self.is_mutated(Mutation::SkipTicks);
+            let due = running.map(Lockspace::next_deadline).min().filter(|_| !skips).unwrap_or(Mono::NEVER);
             match self.time.next(due, end) {
                 TimelineStep::Event(event) => self.dispatch(event),
                 TimelineStep::Deadline => {
@@ -305,7 +306,7 @@ impl World {
             }
             SimEvent::Frame(from, to, number) => self.deliver_frame(from, to, number),
             SimEvent::StaleFrame(from, to, frame) => self.deliver_stale_frame(from, to, frame),
-            SimEvent::Notice(node, peer, number) => self.notice(node, peer, number),
+            SimEvent::NoticeDisconnect(node, peer, number) => self.notice_disconnect(node, peer, number),
             SimEvent::Connect(a, b) => self.connect(a, b),
             SimEvent::ProcessStep(node, process, incarnation) => {
                 self.step_process(node, process, incarnation);
@@ -315,31 +316,31 @@ impl World {
                 self.join(node);
             }
             SimEvent::Join(..) => {}
-            SimEvent::Declare(node, incarnation) => self.declare(node, incarnation),
+            SimEvent::DeclareFailed(node, incarnation) => self.declare_failed(node, incarnation),
             SimEvent::Fence(node, incarnation) => self.fence(node, incarnation),
             SimEvent::FinishLeave(node, incarnation) => self.leave_cleanly(node, incarnation),
             SimEvent::Start(node) => self.start(node),
             SimEvent::Flap => self.flap(),
             SimEvent::Heal(node) => {
-                say!(self, "{node} is connected again");
+                trace_line!(self, "{node} is connected again");
                 self.nodes[node].is_partitioned = false;
                 self.nodes[node].reconnected_at = self.time.now();
                 self.reconnect(node);
             }
             SimEvent::Resume(node, incarnation) if self.nodes[node].incarnation == incarnation => {
-                say!(self, "{node} resumes");
+                trace_line!(self, "{node} resumes");
                 self.nodes[node].is_paused = false;
                 self.nodes[node].reconnected_at = self.time.now();
                 self.reconnect(node);
             }
             SimEvent::Resume(..) => {}
             SimEvent::Crash | SimEvent::Partition | SimEvent::Pause | SimEvent::Leave => {
-                self.accident(&event);
+                self.inject_fault(&event);
             }
         }
     }
 
-    fn accident(&mut self, event: &SimEvent) {
+    fn inject_fault(&mut self, event: &SimEvent) {
         let is_member = |node: &usize| {
             self.cluster
                 .group
@@ -353,7 +354,7 @@ impl World {
         }
         let node = self.random.pick(&all);
         self.trace.record(self.time.now(), "accident", &[node as u64]);
-        say!(self, "{node}: {event:?}");
+        trace_line!(self, "{node}: {event:?}");
         match event {
             SimEvent::Crash => self.power_off(node),
             SimEvent::Partition => {
@@ -363,7 +364,7 @@ impl World {
                 self.time.after(after, SimEvent::Heal(node));
                 for other in (0..self.nodes.len()).filter(|other| *other != node).collect::<Vec<_>>() {
                     if self.random.one_in(2) {
-                        self.break_wire(node, other);
+                        self.break_connection(node, other);
                     }
                 }
             }
@@ -375,9 +376,9 @@ impl World {
             }
             _ => {
                 let incarnation = self.nodes[node].incarnation;
-                let own = |o: &crate::users::UserLock| (o.node, o.incarnation) == (node, incarnation);
+                let is_on_node = |o: &crate::users::UserLock| (o.node, o.incarnation) == (node, incarnation);
                 let tokens: Vec<u64> =
-                    self.users.locks.iter().filter(|(_, o)| own(o)).map(|(token, _)| *token).collect();
+                    self.users.locks.iter().filter(|(_, o)| is_on_node(o)).map(|(token, _)| *token).collect();
                 for token in tokens {
                     self.unlock(node, token, plinth_ha_dlm::Flags::FORCEUNLOCK);
                 }
@@ -388,7 +389,7 @@ impl World {
     }
 
     pub fn power_off(&mut self, node: usize) {
-        say!(self, "{node} is off");
+        trace_line!(self, "{node} is off");
         self.nodes[node].lockspace = None;
         self.nodes[node].is_paused = false;
         self.close_connections(node);
@@ -403,9 +404,9 @@ impl World {
         (n.lease, n.reconnected_at, n.is_leaving) = (Mono::ZERO, self.time.now(), false);
         n.lockspace = Some(Lockspace::new(LockspaceConfig { me: id(node), id: 1, tail: 0 }));
         let incarnation = n.incarnation;
-        say!(self, "{node} starts as incarnation {incarnation}");
+        trace_line!(self, "{node} starts as incarnation {incarnation}");
         self.time.after(ms(1), SimEvent::Join(node, incarnation));
-        for process in 0..self.plan.processes {
+        for process in 0..self.params.processes {
             let after = self.random.time(ms(10), ms(30));
             self.time.after(after, SimEvent::ProcessStep(node, process, incarnation));
         }
@@ -419,8 +420,8 @@ impl World {
         self.check_masters();
         for (n, lockspace) in self.lockspaces() {
             let change = lockspace.change();
-            let over = change.sequence.0 == change.sequence.1 && change.fencing.is_empty();
-            Invariant::Recovered.check(over && change.members.len() == self.nodes.len(), || {
+            let is_recovered = change.sequence.0 == change.sequence.1 && change.fencing.is_empty();
+            Invariant::Recovered.check(is_recovered && change.members.len() == self.nodes.len(), || {
                 format!(
                     "{n}: {change:?}, {:?}",
                     lockspace.contention_report(self.time.now(), &crate::users::name(0))
@@ -432,7 +433,7 @@ impl World {
     fn check_masters(&self) {
         let mut masters: BTreeMap<(u64, usize), _> = BTreeMap::new();
         for (_, lockspace) in self.lockspaces() {
-            for resource in 0..self.plan.resources as usize {
+            for resource in 0..self.params.resources as usize {
                 let master = lockspace.master(&crate::users::name(resource));
                 let known = *masters.entry((lockspace.epoch(), resource)).or_insert(master);
                 Invariant::OneMaster.check(known == master, || format!("{resource}: {known} and {master}"));
@@ -461,24 +462,26 @@ impl World {
             }
         }
         for ((name, node, lock), copies) in copies {
-            let own_master = copies.len() == 1
+            let is_mastered_locally = copies.len() == 1
                 && copies[0].0
                 && self.lockspaces().any(|(n, m)| id(n) == node && m.master(name.as_bytes()) == node);
-            let same = copies.len() == 2 && (copies[0].1, copies[0].2) == (copies[1].1, copies[1].2);
+            let copies_agree = copies.len() == 2 && (copies[0].1, copies[0].2) == (copies[1].1, copies[1].2);
             Invariant::ConsistentCopies
-                .check(own_master || same, || format!("{name} {node} {lock}: {copies:?}"));
+                .check(is_mastered_locally || copies_agree, || format!("{name} {node} {lock}: {copies:?}"));
         }
     }
 
     /// Checks that no request is still waiting after users have released their locks.
-    fn check_rest(&self) {
-        let Some((token, own)) = self.users.locks.iter().find(|(_, o)| o.in_flight.is_some()) else { return };
-        let Some(under) = own.in_flight else { return };
-        let middle =
-            under.kind == RequestKind::Convert && is_middle_conversion(own.held, under.mode, under.flags);
-        let holders: Vec<_> = self.users.locks.values().filter(|o| o.resource == own.resource).collect();
+    fn check_nothing_waits(&self) {
+        let Some((token, lock)) = self.users.locks.iter().find(|(_, o)| o.in_flight.is_some()) else {
+            return;
+        };
+        let Some(request) = lock.in_flight else { return };
+        let middle = request.kind == RequestKind::Convert
+            && is_middle_conversion(lock.held, request.mode, request.flags);
+        let holders: Vec<_> = self.users.locks.values().filter(|o| o.resource == lock.resource).collect();
         let is_unnotified = holders.iter().any(|o| o.in_flight.is_none() && !o.is_notified);
-        let check = if self.plan.deadlocks {
+        let check = if self.params.deadlocks {
             Invariant::Deadlock
         } else if middle {
             Invariant::Middle
@@ -490,13 +493,13 @@ impl World {
         let explain = |(n, lockspace): (usize, &Lockspace)| {
             format!(
                 "{n}: {:?}",
-                lockspace.contention_report(self.time.now(), &crate::users::name(own.resource))
+                lockspace.contention_report(self.time.now(), &crate::users::name(lock.resource))
             )
         };
         check.check(false, || {
             let all: Vec<String> = self.lockspaces().map(explain).collect();
             format!(
-                "{token} is still waiting: {own:?}; the resource's locks are {holders:?}\n{}",
+                "{token} is still waiting: {lock:?}; the resource's locks are {holders:?}\n{}",
                 all.join("\n")
             )
         });

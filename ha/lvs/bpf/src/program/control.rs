@@ -3,7 +3,7 @@
 
 use lvs_model::Scheduling;
 
-use super::entries::{load_contribution, stamp};
+use super::entries::{load_contribution, schedule_sync};
 use super::track::{ExitLabels, SERVER};
 use super::{CodeEmitter, MAIN_CONTEXT, run, run_with};
 use crate::asm::{Asm, Label, MemOperand, Operand, R0, R1, R2, R6, R7, R8, R9};
@@ -15,8 +15,9 @@ use crate::sys::Map;
 
 const ENTRY: MemOperand<Entry> = R7.to();
 
-/// The request buffer holds the index of the next request, the number of requests, and then the requests.
-pub(super) fn write(a: &mut Asm, emitters: [CodeEmitter<'_>; 2], request_buffer: &Map) {
+/// Emits the main function. The request buffer holds the index of the next request, the number of requests, and then the
+/// requests.
+pub(super) fn emit_main(a: &mut Asm, emitters: [CodeEmitter<'_>; 2], request_buffer: &Map) {
     let (idle, reply) = (a.label(), a.label());
     a.map_value_pointer(R6, request_buffer, 0)
         .set(R1, R6.u64(0))
@@ -25,15 +26,15 @@ pub(super) fn write(a: &mut Asm, emitters: [CodeEmitter<'_>; 2], request_buffer:
     a.add(R6.u64(0), 1).mul(R1, size_of::<Work>()).add(R6, R1).add(R6, 16).copy(MAIN_CONTEXT, R6.to());
     a.either(
         MAIN_CONTEXT.flow().key().kind().has(kind::INET6),
-        |a| emitters[1].serve(a, reply),
-        |a| emitters[0].serve(a, reply),
+        |a| emitters[1].dispatch_request(a, reply),
+        |a| emitters[0].dispatch_request(a, reply),
     );
     a.bind_label(reply).set(MAIN_CONTEXT.verdict(), R0).copy(R6.to(), MAIN_CONTEXT).bind_label(idle).exit(0);
 }
 
 impl CodeEmitter<'_> {
-    /// Jumps to `reply` with a verdict in R0.
-    fn serve(self, a: &mut Asm, reply: Label) -> &mut Asm {
+    /// Runs the request in [`MAIN_CONTEXT`], and jumps to `reply` with a verdict in R0.
+    fn dispatch_request(self, a: &mut Asm, reply: Label) -> &mut Asm {
         let (flow, exits, retry) = (MAIN_CONTEXT.flow(), ExitLabels::new(a), a.label());
         let case = |a: &mut Asm, request: u8, body: &dyn Fn(&mut Asm) -> &mut Asm| {
             a.when(MAIN_CONTEXT.request().is(request), |a| body(a).goto(reply));
@@ -47,10 +48,10 @@ impl CodeEmitter<'_> {
             self.service(a, MAIN_CONTEXT.service(), R8, R7, exits.pass);
             // The schedulers' helpers expect their context in R6.
             self.prepare_scan(a.set(R9, R6).point(R6, MAIN_CONTEXT)).set(R6, R9);
-            run_with(a, self.all.schedule, MAIN_CONTEXT, R7.to::<Plan>())
+            run_with(a, self.shared.schedule, MAIN_CONTEXT, R7.to::<Plan>())
         });
         case(a, request::INSERT, &|a| {
-            run(stamp(a, flow, flow.entry()), self.family_functions.tie, flow);
+            run(schedule_sync(a, flow, flow.entry()), self.family_functions.tie, flow);
             run(a, self.family_functions.insert, flow)
                 .when(R0.is(verdict::DONE), |a| run(a, self.family_functions.link, flow))
         });
@@ -85,7 +86,7 @@ impl CodeEmitter<'_> {
     fn replace(self, a: &mut Asm, retry: Label) -> &mut Asm {
         let (flow, entry) = (MAIN_CONTEXT.flow(), MAIN_CONTEXT.flow().entry());
         Self::exchange(a.jump_if(R9.not(MAIN_CONTEXT.scan().load()), retry), retry);
-        stamp(a, flow, ENTRY).when(flow.key().kind().has_no_bits(kind::TEMPLATE), |a| {
+        schedule_sync(a, flow, ENTRY).when(flow.key().kind().has_no_bits(kind::TEMPLATE), |a| {
             load_contribution(a, R1, entry.word());
             load_contribution(a, R2, R9)
                 .sub(R1, R2)
@@ -102,19 +103,20 @@ impl CodeEmitter<'_> {
         let (flow, entry, key) =
             (MAIN_CONTEXT.flow(), MAIN_CONTEXT.flow().entry(), MAIN_CONTEXT.scan().field_at(0));
         self.copy_entry(a, entry, ENTRY).set(entry.word(), R9);
-        a.set(R1, R9).shr(R1, word::EXPIRY_AT).when(R1.le(flow.now()), |a| {
+        a.set(R1, R9).shr(R1, word::EXPIRY_SHIFT).when(R1.le(flow.now()), |a| {
             a.block(|a, referenced| {
                 a.block(|a, expired| {
                     a.jump_if(flow.key().kind().has_no_bits(kind::TEMPLATE), expired);
-                    self.users(a, key, entry.serial(), expired).jump_if(R1.u64(0).not(0), referenced)
+                    self.look_up_refcount(a, key, entry.serial(), expired)
+                        .jump_if(R1.u64(0).not(0), referenced)
                 });
                 run(a, self.family_functions.end, flow).goto(reply)
             });
             a.set(R1, flow.now())
                 .add(R1, TEMPLATE_EXTENSION_MS)
-                .shl(R1, word::EXPIRY_AT)
+                .shl(R1, word::EXPIRY_SHIFT)
                 .or(R1, word::PROLONGED);
-            a.set(R2, R9).and(R2, (1 << word::EXPIRY_AT) - 1).or(R1, R2).set(entry.word(), R1);
+            a.set(R2, R9).and(R2, (1 << word::EXPIRY_SHIFT) - 1).or(R1, R2).set(entry.word(), R1);
             Self::exchange(a, retry).set(R9, R1)
         });
         a.set(R1, R9)
@@ -123,7 +125,7 @@ impl CodeEmitter<'_> {
             .shr(R2, SYNC_TIME_SHIFT);
         a.all(&[R1.is(word::SHARED | word::PROLONGED), R2.ge(entry.next_sync_at())], |a| {
             Self::exchange(a.xor(entry.word(), word::PROLONGED), retry);
-            self.queue_sync_change(stamp(a, flow, ENTRY), flow)
+            self.queue_sync_change(schedule_sync(a, flow, ENTRY), flow)
         });
         a.set(R0, verdict::DONE)
     }

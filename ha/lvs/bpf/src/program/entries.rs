@@ -13,7 +13,7 @@ use crate::maps::key_bytes;
 pub(super) const KEY: MemOperand<Key> = STACK.at(-48);
 const VALUE: MemOperand<Entry> = STACK.at(-96);
 const REPLY: MemOperand<Reply> = VALUE.field_at(0);
-/// BPF_RB_NO_WAKEUP, because the daemon polls.
+/// A ring buffer flag. No wakeup is needed, because the daemon polls.
 const BPF_RB_NO_WAKEUP: u32 = 1;
 
 /// `to` = the amount that a connection with `word` adds to [`ServerRow::load`]. Clobbers R5.
@@ -24,10 +24,10 @@ pub(super) fn load_contribution(a: &mut Asm, to: Reg, word: impl Operand) -> &mu
     a.set(R5, to).set(to, 1).shl(to, R5)
 }
 
-/// Records in `to` when `flow` must be announced to the other directors again: before half of its lifetime has passed, with a
-/// margin for a late sweep.
-pub(super) fn stamp(a: &mut Asm, flow: MemOperand<Flow>, to: MemOperand<Entry>) -> &mut Asm {
-    a.set(R1, flow.entry().word()).shr(R1, word::EXPIRY_AT).mul(R1, 3);
+/// Stores in `to` the time at which `flow` must be announced to the other directors again. That time is before half of its
+/// lifetime has passed, with a margin for a late sweep.
+pub(super) fn schedule_sync(a: &mut Asm, flow: MemOperand<Flow>, to: MemOperand<Entry>) -> &mut Asm {
+    a.set(R1, flow.entry().word()).shr(R1, word::EXPIRY_SHIFT).mul(R1, 3);
     a.set(R2, flow.now()).mul(R2, 5).add(R1, R2).shr(R1, 3 + SYNC_TIME_SHIFT).set(to.next_sync_at(), R1)
 }
 
@@ -62,19 +62,19 @@ impl CodeEmitter<'_> {
     /// Ends `flow` before it expires, here and on the other directors.
     pub(super) fn finish(self, a: &mut Asm, flow: MemOperand<Flow>) -> &mut Asm {
         super::run(a, self.family_functions.end, flow).when(R0.is(verdict::DONE), |a| {
-            a.and(flow.entry().word(), (1 << word::EXPIRY_AT) - 1);
+            a.and(flow.entry().word(), (1 << word::EXPIRY_SHIFT) - 1);
             self.queue_sync_change(a, flow).set(R0, verdict::DONE)
         })
     }
 
     /// Sets `key` to the key of a template's reference count.
     fn build_refcount_key(self, a: &mut Asm, key: MemOperand<Key>, serial: MemOperand<u32>) -> &mut Asm {
-        a.clear(key).set(key.ports().field_at::<u32>(0), serial).set(key.kind(), kind::USERS | self.kind())
+        a.clear(key).set(key.ports().field_at::<u32>(0), serial).set(key.kind(), kind::REFCOUNT | self.kind())
     }
 
     /// Points R1 at the reference count of the template with `serial`, or jumps to `missing` if there is no such template.
     /// Clobbers `key`.
-    pub(super) fn users(
+    pub(super) fn look_up_refcount(
         self,
         a: &mut Asm,
         key: MemOperand<Key>,
@@ -85,16 +85,18 @@ impl CodeEmitter<'_> {
         self.look_up(a, key, R1, missing)
     }
 
-    /// Sets `to` to the template key for the client of `of`.
+    /// Sets `to` to the template key for the client of `connection`.
     pub(super) fn template_key(
         self,
         a: &mut Asm,
         to: MemOperand<Key>,
-        of: MemOperand<Key>,
+        connection: MemOperand<Key>,
         plan: MemOperand<Plan>,
     ) -> &mut Asm {
         a.each(self.address_word_indexes(), |a, n| {
-            a.set(R1, self.source(of).nth(n)).and(R1, plan.mask().nth(n)).set(self.source(to).nth(n), R1)
+            a.set(R1, self.source(connection).nth(n))
+                .and(R1, plan.mask().nth(n))
+                .set(self.source(to).nth(n), R1)
         });
         self.copy_address(a, self.destination(to), plan.name().address());
         a.set(to.ports().nth(0), 0).set(to.ports().nth(1), plan.name().port());
@@ -172,7 +174,12 @@ impl CodeEmitter<'_> {
     /// For a connection, drops its template reference. For a template, deletes its reference count.
     fn release_binding(self, a: &mut Asm) -> &mut Asm {
         a.block(|a, done| {
-            self.users(a.jump_if(FLOW.entry().serial().is(0), done), KEY, FLOW.entry().serial(), done);
+            self.look_up_refcount(
+                a.jump_if(FLOW.entry().serial().is(0), done),
+                KEY,
+                FLOW.entry().serial(),
+                done,
+            );
             a.either(
                 FLOW.key().kind().has(kind::TEMPLATE),
                 |a| self.delete(a),
@@ -187,7 +194,8 @@ impl CodeEmitter<'_> {
         a.function("insert", self.family_functions.insert, &flow, |a| self.insert(a));
         a.function("link", self.family_functions.link, &flow, |a| self.link(a));
         a.function("end", self.family_functions.end, &flow, |a| self.remove_entry(a));
-        // Called if the connection could not be inserted. A sweep deletes the reply record that was reserved for it.
+        // Called if the connection could not be inserted. It marks the reserved reply record as dead, and a sweep deletes it
+        // later.
         a.function("abandon", self.family_functions.abandon, &flow, |a| {
             self.unlink(a, |a| a.set(R1.u64(0), word::DEAD)).exit(verdict::DONE)
         });
@@ -200,14 +208,17 @@ impl CodeEmitter<'_> {
         let serial = FLOW.entry().serial();
         a.block(|a, done| {
             a.jump_if(FLOW.key().kind().has(kind::TEMPLATE), done);
-            a.block(|a, loose| self.users(a.jump_if(serial.is(0), loose), KEY, serial, loose).goto(done));
+            a.block(|a, unreferenced| {
+                self.look_up_refcount(a.jump_if(serial.is(0), unreferenced), KEY, serial, unreferenced)
+                    .goto(done)
+            });
             self.server(a, FLOW.entry().word(), R8, done);
             self.service(a, server.service(), R9, R7, done)
                 .jump_if(plan.flags().has_no_bits(plan::PERSISTENT), done);
             self.template_key(a, KEY, FLOW.key(), plan);
             self.look_up(a, KEY, R9, done);
             a.set(R1, template.word()).xor(R1, FLOW.entry().word()).jump_if(R1.has(word::SLOT), done);
-            self.users(a, KEY, template.serial(), done).atomic_add(R1.u64(0), 1);
+            self.look_up_refcount(a, KEY, template.serial(), done).atomic_add(R1.u64(0), 1);
             a.set(serial, KEY.ports().field_at::<u32>(0))
         })
         .exit(verdict::DONE)
@@ -262,7 +273,7 @@ impl CodeEmitter<'_> {
                     displace(a, gone);
                     a
                 });
-                // In place, because an update would free the old element.
+                // Overwrite the record in place, because a map update would free the old element.
                 self.copy_key(a, other.key(), FLOW.key()).goto(done)
             });
             displace(self.copy_key(a, KEY, FLOW.key()), done);

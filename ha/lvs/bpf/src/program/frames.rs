@@ -41,7 +41,7 @@ const SKB_SEGMENT_BYTES: MemOperand<u32> = R6.at(176);
 /// Emits code for one address family at one hook. R6 points to the hook's context.
 #[derive(Clone, Copy)]
 pub(super) struct FrameEmitter<'a> {
-    pub writer: CodeEmitter<'a>,
+    pub emitter: CodeEmitter<'a>,
     pub hook: ProgramType,
     pub exits: ExitLabels,
 }
@@ -56,15 +56,20 @@ pub(super) fn sum_header(a: &mut Asm, at: i16) -> &mut Asm {
     fold(a.set(R4, R2.u32(at)).each(1..5, |a, n| a.add(R4, R2.u32(at + 4 * n))))
 }
 
-pub(super) fn write(a: &mut Asm, writers: [CodeEmitter<'_>; 2], hook: ProgramType, scheduling: Scheduling) {
+pub(super) fn emit_main(
+    a: &mut Asm,
+    emitters: [CodeEmitter<'_>; 2],
+    hook: ProgramType,
+    scheduling: Scheduling,
+) {
     let exits = ExitLabels::new(a);
-    let [four, six] = writers.map(|writer| FrameEmitter { writer, hook, exits });
+    let [four, six] = emitters.map(|emitter| FrameEmitter { emitter, hook, exits });
     let in_link: MemOperand<Link> = R7.to();
     a.set(R6, R1)
         .only(hook == ProgramType::Tc, |a| four.make_linear(a.jump_if(SKB_HAS_VLAN.not(0), exits.pass)));
     row(
         a.set(R1, four.ingress_ifindex()).and(R1, LINK_ROWS - 1),
-        &writers[0].maps.links.map,
+        &emitters[0].maps.links.map,
         R1,
         R7,
         exits.pass,
@@ -92,7 +97,7 @@ impl FrameEmitter<'_> {
 
     /// The size of the IP header.
     pub fn ip_bytes(self) -> i16 {
-        if self.writer.is_inet6() { 40 } else { 20 }
+        if self.emitter.is_inet6() { 40 } else { 20 }
     }
 
     /// The offset of the TCP or UDP header.
@@ -102,7 +107,7 @@ impl FrameEmitter<'_> {
 
     /// The packet's addresses, starting with the source.
     pub fn addresses(self) -> MemOperand<[u32; 8]> {
-        R2.at(ETHERNET_BYTES + if self.writer.is_inet6() { 8 } else { 12 })
+        R2.at(ETHERNET_BYTES + if self.emitter.is_inet6() { 8 } else { 12 })
     }
 
     /// R2 and R3 = the beginning and the end of the frame.
@@ -112,13 +117,13 @@ impl FrameEmitter<'_> {
     }
 
     /// Jumps to `short` unless there are at least `bytes` bytes between R2 and R3.
-    pub fn need(a: &mut Asm, bytes: i16, short: Label) -> &mut Asm {
+    pub fn require_bytes(a: &mut Asm, bytes: i16, short: Label) -> &mut Asm {
         a.set(R0, R2).add(R0, i32::from(bytes)).jump_if(R0.gt(R3), short)
     }
 
-    /// Combines `load_frame_bounds` and `need`.
+    /// Calls `load_frame_bounds` and then `require_bytes`.
     pub fn load_and_check_bounds(self, a: &mut Asm, bytes: i16, short: Label) -> &mut Asm {
-        Self::need(self.load_frame_bounds(a), bytes, short)
+        Self::require_bytes(self.load_frame_bounds(a), bytes, short)
     }
 
     /// `to` = the frame's length. Call after [`Self::load_and_check_bounds`].
@@ -138,7 +143,7 @@ impl FrameEmitter<'_> {
     /// R7 = the protocol, R1 = the packet's length. Passes any packet that a router would not simply forward.
     fn parse_ip(self, a: &mut Asm) -> &mut Asm {
         let (pass, at) = (self.exits.pass, ETHERNET_BYTES);
-        if self.writer.is_inet6() {
+        if self.emitter.is_inet6() {
             a.set(R1, R2.u8(at)).shr(R1, 4).jump_if(R1.not(6), pass).jump_if(R2.u8(at + 7).le(1), pass);
             // Pass packets from ::/16, link-local and multicast addresses.
             a.set(R1, R2.u16(at + 8)).swap(R1, 16).jump_if(R1.is(0), pass).jump_if(R1.ge(0xfe80), pass);
@@ -157,7 +162,7 @@ impl FrameEmitter<'_> {
     /// Fills in [`MAIN_CONTEXT`], [`HEADER_BYTES`] and [`LARGEST_PACKET_BYTES`].
     fn parse(self, a: &mut Asm) -> &mut Asm {
         let (pass, key, at) = (self.exits.pass, MAIN_CONTEXT.flow().key(), self.transport());
-        self.parse_ip(Self::need(a, at + 8, pass))
+        self.parse_ip(Self::require_bytes(a, at + 8, pass))
             .clear(MAIN_CONTEXT)
             .set(MAIN_CONTEXT.bytes(), R1)
             .set(LARGEST_PACKET_BYTES, R1);
@@ -173,7 +178,7 @@ impl FrameEmitter<'_> {
                     .set(R8, R2.u16(at + 6))
             },
             |a| {
-                Self::need(a.jump_if(R7.not(TCP), pass), at + 20, pass)
+                Self::require_bytes(a.jump_if(R7.not(TCP), pass), at + 20, pass)
                     .set(MAIN_CONTEXT.flags(), R2.u8(at + 13));
                 a.set(R8, R2.u16(at + 16));
                 a.set(R4, R2.u8(at + 12))
@@ -193,27 +198,27 @@ impl FrameEmitter<'_> {
             // If a virtual NIC left the checksum incomplete, the field holds the sum of the pseudo header. Only tc can ensure
             // that it gets completed.
             a.set(R4, R1).add(R4, R7).swap(R4, 16);
-            fold(a.each(0..2 * self.writer.address_word_indexes().len(), |a, n| {
+            fold(a.each(0..2 * self.emitter.address_word_indexes().len(), |a, n| {
                 a.add(R4, self.addresses().nth(n))
             }))
             .jump_if(R4.is(R8), pass);
         }
-        a.set(key.ports().field_at::<u32>(0), R2.u32(at)).or(R7, self.writer.kind()).set(key.kind(), R7);
-        a.copy_first(key.addresses(), self.addresses(), 8 * self.writer.address_word_indexes().len())
+        a.set(key.ports().field_at::<u32>(0), R2.u32(at)).or(R7, self.emitter.kind()).set(key.kind(), R7);
+        a.copy_first(key.addresses(), self.addresses(), 8 * self.emitter.address_word_indexes().len())
     }
 
     /// Sets [`HOP`], [`OUT_LINK`] and [`MTU`].
     fn lookup_next_hop(self, a: &mut Asm) -> &mut Asm {
-        let (writer, pass, hop) = (self.writer, self.exits.pass, HOP.field_at::<u64>(0));
+        let (emitter, pass, hop) = (self.emitter, self.exits.pass, HOP.field_at::<u64>(0));
         let (prefix, route): (MemOperand<Prefix>, MemOperand<Route>) =
             (MAIN_CONTEXT.scan().field_at(0), R1.to());
         a.either(
             MAIN_CONTEXT.is_outbound().is(0),
             |a| a.set(MTU, SERVER.mtu()).set(R1, SERVER.hop()),
             |a| {
-                writer.copy_address(a, prefix.address(), writer.source(MAIN_CONTEXT.flow().key()));
-                a.set(prefix.length(), 32 * writer.address_word_indexes().len())
-                    .map(R1, &writer.maps.routes[writer.family as usize]);
+                emitter.copy_address(a, prefix.address(), emitter.source(MAIN_CONTEXT.flow().key()));
+                a.set(prefix.length(), 32 * emitter.address_word_indexes().len())
+                    .map(R1, &emitter.maps.routes[emitter.family as usize]);
                 a.point(R2, prefix).call(BpfHelper::MapLookup).jump_if(R0.is(0), pass).set(R1, R0);
                 a.when(route.is_used().is(0), |a| a.set(route.is_used(), 1))
                     .set(MTU, route.mtu())
@@ -221,12 +226,12 @@ impl FrameEmitter<'_> {
             },
         );
         a.jump_if(R1.is(0), pass).set(hop, R1);
-        row(a, &writer.maps.links.map, HOP.link(), R1, pass).copy(OUT_LINK, R1.to());
+        row(a, &emitter.maps.links.map, HOP.link(), R1, pass).copy(OUT_LINK, R1.to());
         a.set(R1, OUT_LINK.index()).jump_if(R1.is(0), pass).only(self.hook == ProgramType::Xdp, |a| {
             a.either(
                 R1.is(self.ingress_ifindex()),
                 |a| a.set(R1, link::CAN_XDP_TX),
-                |a| a.set(R1, link::SENDS),
+                |a| a.set(R1, link::CAN_REDIRECT_TO),
             );
             a.jump_if(R1.has_no_bits(OUT_LINK.flags()), pass)
         })
@@ -234,14 +239,21 @@ impl FrameEmitter<'_> {
 
     /// Adds to this processor's [`Readers::runs`]. The fetching form of the instruction is a full memory barrier.
     fn increment_run_counter(self, a: &mut Asm, addend: u64) -> &mut Asm {
-        row(a.call(BpfHelper::Processor).set(R1, R0), &self.writer.maps.readers.map, R1, R1, self.exits.pass);
+        row(
+            a.call(BpfHelper::Processor).set(R1, R0),
+            &self.emitter.maps.readers.map,
+            R1,
+            R1,
+            self.exits.pass,
+        );
         a.wide(R2, addend).fetch_add(R1.to::<Readers>().runs(), R2)
     }
 
-    /// Finds the packet's connection and next hop, and updates the connection. Only this part holds pointers into hash maps.
+    /// Finds the packet's connection and next hop, and updates the connection. No other part of the main function holds pointers
+    /// into hash maps.
     fn track(self, a: &mut Asm, scheduling: Scheduling) -> &mut Asm {
-        let (writer, pass, entry) = (self.writer, self.exits.pass, MAIN_CONTEXT.flow().entry());
-        writer.find(a, self.exits, scheduling);
+        let (emitter, pass, entry) = (self.emitter, self.exits.pass, MAIN_CONTEXT.flow().entry());
+        emitter.find(a, self.exits, scheduling);
         self.lookup_next_hop(a).set(R1, LARGEST_PACKET_BYTES).jump_if(R1.gt(MTU), pass).set(ADDED_BYTES, 0);
         a.block(|a, ready| {
             a.jump_if(MAIN_CONTEXT.is_outbound().not(0), ready);
@@ -249,7 +261,7 @@ impl FrameEmitter<'_> {
             a.set(R1, MAIN_CONTEXT.flow().key().kind()).and(R1, kind::PROTOCOL);
             a.all(&[entry.method().is(method::FULL_NAT), R1.is(TCP)], |a| self.grow_for_client_option(a))
         });
-        writer.advance(a, true)
+        emitter.advance(a, true)
     }
 
     fn forward(self, a: &mut Asm, scheduling: Scheduling) -> &mut Asm {
@@ -257,10 +269,10 @@ impl FrameEmitter<'_> {
         const READER_EXIT: u64 = (1 << 32) - 1;
         let (global_state, tracking): (MemOperand<GlobalState>, _) = (R1.to(), ExitLabels::new(a));
         self.parse(a).call(BpfHelper::CoarseNow).set(R2, R0);
-        self.writer
+        self.emitter
             .global_state(a, R1, GLOBAL_STATE)
-            .div(R2, global_state.divisor())
-            .add(R2, global_state.ahead());
+            .div(R2, global_state.clock_divisor())
+            .add(R2, global_state.clock_offset_ms());
         self.increment_run_counter(a.set(MAIN_CONTEXT.flow().now(), R2), READER_ENTER);
         FrameEmitter { exits: tracking, ..self }.track(a, scheduling);
         self.increment_run_counter(a, READER_EXIT);

@@ -1,5 +1,5 @@
-//! Generates the programs. One source produces three: the XDP program, the tc program, and the control program through which the
-//! daemon changes the table. Entries are therefore always created, changed and ended by the same instructions.
+//! Generates three programs from one source: the XDP program, the tc program, and the control program through which the daemon
+//! changes the table. Entries are therefore always created, changed and ended by the same instructions.
 //!
 //! ```text
 //!   frames ───▶ find ──▶ next hop, size ──▶ advance ──▶ rewrite ──▶ redirect
@@ -60,16 +60,22 @@ macro_rules! functions {
         }
     };
 }
-functions!(OfFamily: begin choose claim step tie insert link end abandon);
-functions!(OfAll: schedule turn probes probe locality first lc wlc sed nq fo ovf member crowded idle same shift options);
+// The labels of the functions that are emitted once per address family:
+// - `begin` creates a connection, `choose` picks its server, and `claim` reserves a source for full NAT.
+// - `step` changes a connection's state.
+// - `tie` makes a connection reference its template, `insert` stores an entry, and `link` stores its reply record.
+// - `end` removes an entry, and `abandon` gives back the reply record of a connection that was not inserted.
+functions!(FamilyFunctions: begin choose claim step tie insert link end abandon);
+// The labels of the functions that all address families share. `options` is in `rewrite`, and the others are in `schedule`.
+functions!(SharedFunctions: schedule turn probes probe locality first lc wlc sed nq fo ovf member crowded idle same shift options);
 
 /// Emits code for one address family.
 #[derive(Clone, Copy)]
 struct CodeEmitter<'a> {
     maps: &'a Maps,
     family: Family,
-    family_functions: OfFamily,
-    all: OfAll,
+    family_functions: FamilyFunctions,
+    shared: SharedFunctions,
 }
 
 /// `number` as a 16-bit load would read it from a packet.
@@ -129,9 +135,9 @@ impl CodeEmitter<'_> {
             .set(to, R0)
     }
 
-    /// Points `to` at the server row of an entry with `word`.
-    fn server(self, a: &mut Asm, of: impl Operand, to: Reg, missing: Label) -> &mut Asm {
-        a.set(R1, of).and(R1, word::SLOT).shr(R1, word::SLOT_AT);
+    /// Points `to` at the server row that `entry_word` refers to.
+    fn server(self, a: &mut Asm, entry_word: impl Operand, to: Reg, missing: Label) -> &mut Asm {
+        a.set(R1, entry_word).and(R1, word::SLOT).shr(R1, word::SLOT_SHIFT);
         row(a, &self.maps.servers.map, R1, to, missing)
     }
 
@@ -171,19 +177,23 @@ fn run_with<T, U>(a: &mut Asm, function: Label, first: MemOperand<T>, second: Me
 }
 
 /// Emits `main`, followed by the functions, each before those that it calls.
-fn write(maps: &Maps, main: impl FnOnce(&mut Asm, [CodeEmitter<'_>; 2])) -> io::Result<Bytecode> {
+fn assemble(maps: &Maps, main: impl FnOnce(&mut Asm, [CodeEmitter<'_>; 2])) -> io::Result<Bytecode> {
     let a = &mut Asm::new();
-    let all = OfAll::new(a);
-    let writers =
-        FAMILIES.map(|family| CodeEmitter { maps, family, family_functions: OfFamily::new(a), all });
-    main(a, writers);
-    for writer in writers {
-        writer.emit_new_conn_functions(a);
-        writer.write_step(a);
-        writer.emit_entry_functions(a);
+    let shared = SharedFunctions::new(a);
+    let emitters = FAMILIES.map(|family| CodeEmitter {
+        maps,
+        family,
+        family_functions: FamilyFunctions::new(a),
+        shared,
+    });
+    main(a, emitters);
+    for emitter in emitters {
+        emitter.emit_new_conn_functions(a);
+        emitter.emit_step(a);
+        emitter.emit_entry_functions(a);
     }
-    writers[0].emit_schedulers(a);
-    rewrite::emit_tcp_option_check(a, all.options);
+    emitters[0].emit_schedulers(a);
+    rewrite::emit_tcp_option_check(a, shared.options);
     std::mem::take(a).finish()
 }
 
@@ -193,10 +203,10 @@ pub(crate) fn forwarding_program(
     hook: ProgramType,
     scheduling: Scheduling,
 ) -> io::Result<Bytecode> {
-    write(maps, |a, writers| frames::write(a, writers, hook, scheduling))
+    assemble(maps, |a, emitters| frames::emit_main(a, emitters, hook, scheduling))
 }
 
 /// The program that takes the next request from `request_buffer`.
 pub(crate) fn control_program(maps: &Maps, request_buffer: &Map) -> io::Result<Bytecode> {
-    write(maps, |a, writers| control::write(a, writers, request_buffer))
+    assemble(maps, |a, emitters| control::emit_main(a, emitters, request_buffer))
 }

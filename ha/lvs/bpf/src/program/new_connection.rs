@@ -3,19 +3,20 @@
 use lvs_model::{FlowState, LOCAL_ADDRESSES_MAX};
 use lvs_table::FULL_NAT_PORTS;
 
-use super::entries::stamp;
+use super::entries::schedule_sync;
 use super::{
     BPF_NOEXIST, CONTEXT, CodeEmitter, FLOW, GLOBAL_STATE, RACE_ATTEMPTS_MAX, UDP, row, run, run_with,
 };
 use crate::asm::{Asm, BpfHelper, Label, MemOperand, Operand, R0, R1, R2, R3, R7, R8, R9, STACK};
 use crate::layout::{
-    Entry, Flow, GlobalState, Key, NO_SERVER, Name, Plan, ServerRow, TrafficCounters, Work, kind, method,
-    plan, verdict, word,
+    Entry, Flow, GlobalState, Key, NO_SERVER, Plan, ServerRow, ServiceName, TrafficCounters, Work, kind,
+    method, plan, verdict, word,
 };
 
 const PLAN: MemOperand<Plan> = R7.to();
 const SERVER: MemOperand<ServerRow> = R8.to();
-/// The square of this value is the number of sources tried per connection, which is enough until 97% of them are in use.
+/// The square of this value is the number of full NAT sources (address and port) that are tried per connection. That is enough
+/// until 97% of all sources are in use.
 const SOURCE_ATTEMPTS_SQRT: usize = 16;
 
 /// Gives `entry` the forwarding method of [`SERVER`].
@@ -25,7 +26,10 @@ fn copy_forward_method(a: &mut Asm, entry: MemOperand<Entry>) -> &mut Asm {
 
 /// Builds the word of `entry` from the timeout in R2, the scheduler's choice, and the state and flags in R3.
 fn build_state_word(a: &mut Asm, entry: MemOperand<Entry>) -> &mut Asm {
-    a.add(R2, FLOW.now()).shl(R2, word::EXPIRY_AT).set(R1, CONTEXT.scan().best()).shl(R1, word::SLOT_AT);
+    a.add(R2, FLOW.now())
+        .shl(R2, word::EXPIRY_SHIFT)
+        .set(R1, CONTEXT.scan().best())
+        .shl(R1, word::SLOT_SHIFT);
     a.or(R2, R1).or(R2, R3).set(entry.word(), R2)
 }
 
@@ -36,15 +40,15 @@ fn if_udp(a: &mut Asm, then: impl FnOnce(&mut Asm) -> &mut Asm) -> &mut Asm {
 
 impl CodeEmitter<'_> {
     pub(super) fn emit_new_conn_functions(self, a: &mut Asm) {
-        let both = [size_of::<Work>(), size_of::<Plan>()];
-        a.function("begin", self.family_functions.begin, &both[..1], |a| self.create_connection(a));
-        a.function("choose", self.family_functions.choose, &both, |a| self.choose(a));
-        a.function("claim", self.family_functions.claim, &both, |a| self.claim(a));
+        let argument_bytes = [size_of::<Work>(), size_of::<Plan>()];
+        a.function("begin", self.family_functions.begin, &argument_bytes[..1], |a| self.create_connection(a));
+        a.function("choose", self.family_functions.choose, &argument_bytes, |a| self.choose(a));
+        a.function("claim", self.family_functions.claim, &argument_bytes, |a| self.claim(a));
     }
 
     /// Sets [`Work::service`].
     fn lookup_service(self, a: &mut Asm, pass: Label) -> &mut Asm {
-        const NAME: MemOperand<Name> = STACK.at(-32);
+        const NAME: MemOperand<ServiceName> = STACK.at(-32);
         let (key, found) = (FLOW.key(), a.label());
         let look_up_name = |a: &mut Asm| {
             a.map(R1, &self.maps.names).point(R2, NAME).call(BpfHelper::MapLookup).jump_if(R0.not(0), found);
@@ -69,7 +73,7 @@ impl CodeEmitter<'_> {
         self.service(a, CONTEXT.service(), R8, R7, pass);
         a.when(CONTEXT.request().is(0), |a| {
             self.global_state(a, R1, GLOBAL_STATE.is_reclaiming()).jump_if(R1.u64(0).not(0), pass);
-            // The entry of one-packet scheduling is deleted immediately, which only the daemon may do.
+            // With one-packet scheduling, the entry is deleted immediately, and only the daemon may delete entries.
             if_udp(a, |a| a.jump_if(PLAN.flags().has(plan::ONE_PACKET), pass))
         });
         a.times(R9, RACE_ATTEMPTS_MAX, |a, chosen| {
@@ -89,7 +93,7 @@ impl CodeEmitter<'_> {
                 },
             )
         });
-        stamp(build_state_word(a, entry), FLOW, entry);
+        schedule_sync(build_state_word(a, entry), FLOW, entry);
         a.when(entry.method().is(method::FULL_NAT), |a| {
             a.block(|a, claimed| {
                 a.times(R9, SOURCE_ATTEMPTS_SQRT, |a, _| {
@@ -135,9 +139,14 @@ impl CodeEmitter<'_> {
                     self.template_key(a, key, FLOW.key(), PLAN);
                     self.look_up(a, key, R8, no_template);
                     self.copy_entry(a, entry, R8.to());
-                    a.set(R1, entry.word()).shr(R1, word::EXPIRY_AT).when(R1.le(FLOW.now()), |a| {
-                        self.users(a.jump_if(R1.is(0), no_template), key, entry.serial(), no_template)
-                            .jump_if(R1.u64(0).is(0), no_template)
+                    a.set(R1, entry.word()).shr(R1, word::EXPIRY_SHIFT).when(R1.le(FLOW.now()), |a| {
+                        self.look_up_refcount(
+                            a.jump_if(R1.is(0), no_template),
+                            key,
+                            entry.serial(),
+                            no_template,
+                        )
+                        .jump_if(R1.u64(0).is(0), no_template)
                     });
                     self.server(a, entry.word(), R8, lookup_done);
                     a.set(R1, SERVER.service()).jump_if(R1.not(CONTEXT.service()), lookup_done);
@@ -147,7 +156,7 @@ impl CodeEmitter<'_> {
                         .jump_if(R1.is(0), lookup_done);
                     a.set(R1, entry.word())
                         .and(R1, word::SLOT)
-                        .shr(R1, word::SLOT_AT)
+                        .shr(R1, word::SLOT_SHIFT)
                         .set(best, R1)
                         .goto(lookup_done)
                 });
@@ -172,11 +181,12 @@ impl CodeEmitter<'_> {
         });
         a.when(entry.word().gt(word::DEAD), |a| a.copy(FLOW, TEMPLATE).exit(verdict::REPLACED));
         self.prepare_scan(a);
-        run_with(a, self.all.schedule, CONTEXT, PLAN).when(best.is(NO_SERVER), |a| a.exit(verdict::REJECT));
+        run_with(a, self.shared.schedule, CONTEXT, PLAN)
+            .when(best.is(NO_SERVER), |a| a.exit(verdict::REJECT));
         a.when(PLAN.flags().has_no_bits(plan::PERSISTENT), |a| a.exit(verdict::DONE));
         copy_forward_method(row(a, &self.maps.servers.map, best, R8, retry), entry);
         a.set(R2, PLAN.timeout_ms()).set(R3, FlowState::None as u64 | word::SHARED);
-        stamp(build_state_word(a, entry), TEMPLATE, entry);
+        schedule_sync(build_state_word(a, entry), TEMPLATE, entry);
         // A client's first two connections may arrive concurrently. The connection that loses the race to insert its template
         // uses the other's template.
         run(a, self.family_functions.insert, TEMPLATE).when(R0.not(verdict::DONE), |a| a.exit(R0));
@@ -185,15 +195,15 @@ impl CodeEmitter<'_> {
 
     /// Tries several sources for a full NAT connection, and reserves the reply tuple of the first free source.
     fn claim(self, a: &mut Asm) -> &mut Asm {
-        let (entry, none) = (FLOW.entry(), a.label());
-        self.server(a, entry.word(), R8, none);
+        let (entry, no_source) = (FLOW.entry(), a.label());
+        self.server(a, entry.word(), R8, no_source);
         a.times(R9, SOURCE_ATTEMPTS_SQRT, |a, _| {
             a.call(BpfHelper::Random).set32(R2, R0).set(R3, R2).rem(R3, FULL_NAT_PORTS.count());
             a.add(R3, *FULL_NAT_PORTS.start()).swap(R3, 16).set(entry.port(), R3);
             a.set(R3, PLAN.local_count()).either(
                 R3.is(0),
                 |a| {
-                    a.set(R2, SERVER.source()).jump_if(R2.is(0), none).sub(R2, 1).and(R2, 1);
+                    a.set(R2, SERVER.source()).jump_if(R2.is(0), no_source).sub(R2, 1).and(R2, 1);
                     a.point(R1, SERVER.sources())
                 },
                 |a| {
@@ -206,6 +216,6 @@ impl CodeEmitter<'_> {
             self.copy_address(a.shl(R2, 4).add(R1, R2), entry.local(), R1.to());
             self.store_reply_record(a, SERVER, BPF_NOEXIST).when(R0.is(0), |a| a.exit(verdict::DONE))
         });
-        a.bind_label(none).exit(verdict::DROP)
+        a.bind_label(no_source).exit(verdict::DROP)
     }
 }

@@ -26,8 +26,9 @@ const ROOM_AT_MAC: i32 = 1;
 const PSEUDO_HEADER: i32 = 0x10;
 const KEEP_ZERO: i32 = 0x20;
 
-/// During NAT, these registers accumulate the checksum deltas of the pseudo header and of the rest.
+/// During NAT, this register accumulates the checksum delta of the pseudo header.
 const PSEUDO_HEADER_DELTA: Reg = R7;
+/// During NAT, this register accumulates the checksum delta of the TCP or UDP header.
 const REMAINDER_DELTA: Reg = R9;
 
 /// Sets `field = new` and adds the checksum delta to `sum`. Clobbers R4.
@@ -74,40 +75,40 @@ pub(super) fn emit_tcp_option_check(a: &mut Asm, label: Label) {
 impl FrameEmitter<'_> {
     /// The size of [`CLIENT_OPTION`].
     fn option_bytes(self) -> i16 {
-        4 + 4 * self.writer.address_word_indexes().len() as i16
+        4 + 4 * self.emitter.address_word_indexes().len() as i16
     }
 
-    /// For full NAT: passes a segment in which the client sent the option itself, and grows a handshake segment to fit our
-    /// option. Leaves the segment's options in [`Work::scan`]. R9 holds the connection's word.
+    /// For full NAT: grows a handshake segment to fit [`CLIENT_OPTION`]. A segment that already contains that option is passed to
+    /// the kernel. Leaves the segment's options in [`Work::scan`]. R9 holds the connection's word.
     pub fn grow_for_client_option(self, a: &mut Asm) -> &mut Asm {
-        let (pass, options, grown) =
+        let (pass, options, added_bytes) =
             (self.exits.pass, self.transport() + TCP_BYTES, i32::from(self.option_bytes()));
         self.load_and_check_bounds(a, options, pass).set(R1, HEADER_BYTES).sub(R1, i32::from(TCP_BYTES));
         a.set(MAIN_CONTEXT.scan().field_at::<u32>(4 * OPTION_WORDS as usize), R1).block(|a, copied| {
             a.each(0..OPTION_WORDS, |a, n| {
-                Self::need(a.jump_if(R1.le(i32::from(4 * n)), copied), options + 4 * n + 4, pass);
+                Self::require_bytes(a.jump_if(R1.le(i32::from(4 * n)), copied), options + 4 * n + 4, pass);
                 a.set(MAIN_CONTEXT.scan().field_at::<u32>(4 * n as usize), R2.u32(options + 4 * n))
             })
         });
-        run(a, self.writer.all.options, MAIN_CONTEXT).jump_if(R0.not(0), pass).block(|a, without| {
-            let opening = HANDSHAKE_STATES.iter().fold(0u32, |all, state| all | 1 << *state as u32);
+        run(a, self.emitter.shared.options, MAIN_CONTEXT).jump_if(R0.not(0), pass).block(|a, no_option| {
+            let handshake_mask = HANDSHAKE_STATES.iter().fold(0u32, |all, state| all | 1 << *state as u32);
             a.set(R1, R9)
                 .and(R1, word::STATE)
-                .set(R2, opening)
+                .set(R2, handshake_mask)
                 .shr(R2, R1)
-                .jump_if(R2.has_no_bits(1), without);
-            a.jump_if(MAIN_CONTEXT.flags().has(TcpFlags::RST | TcpFlags::FIN), without);
-            a.set(R1, HEADER_BYTES).jump_if(R1.gt(60 - grown), without);
-            // The payload would have to be moved.
+                .jump_if(R2.has_no_bits(1), no_option);
+            a.jump_if(MAIN_CONTEXT.flags().has(TcpFlags::RST | TcpFlags::FIN), no_option);
+            a.set(R1, HEADER_BYTES).jump_if(R1.gt(60 - added_bytes), no_option);
+            // Pass a segment that has a payload, because the payload would have to be moved.
             a.add(R1, i32::from(self.ip_bytes())).jump_if(R1.not(MAIN_CONTEXT.bytes()), pass);
-            a.add(R1, grown).jump_if(R1.gt(MTU), without).add(R1, i32::from(ETHERNET_BYTES));
+            a.add(R1, added_bytes).jump_if(R1.gt(MTU), no_option).add(R1, i32::from(ETHERNET_BYTES));
             if self.hook == ProgramType::Xdp {
                 self.length(self.load_and_check_bounds(a, ETHERNET_BYTES, pass), R4).set(R2, R1).sub(R2, R4);
                 a.set(R1, R6).call(BpfHelper::XdpAdjustTail)
             } else {
                 a.set(R2, R1).set(R1, R6).set(R3, 0).call(BpfHelper::SkbChangeTail)
             };
-            a.set32(R0, R0).jump_if(R0.not(0), pass).set(ADDED_BYTES, grown)
+            a.set32(R0, R0).jump_if(R0.not(0), pass).set(ADDED_BYTES, added_bytes)
         })
     }
 
@@ -151,7 +152,7 @@ impl FrameEmitter<'_> {
 
     /// Decrements the TTL of the header at `at`. The header checksum is also adjusted by [`PSEUDO_HEADER_DELTA`].
     fn decrement_ttl(self, a: &mut Asm, at: i16) -> &mut Asm {
-        if self.writer.is_inet6() {
+        if self.emitter.is_inet6() {
             return a.sub(R2.u8(at + 7), 1);
         }
         a.sub(R2.u8(at + 8), 1).set(R1, PSEUDO_HEADER_DELTA).add(R1, !be(0x100));
@@ -166,7 +167,7 @@ impl FrameEmitter<'_> {
         address: MemOperand<[u32; 4]>,
         port: impl Operand,
     ) -> &mut Asm {
-        let words = self.writer.address_word_indexes();
+        let words = self.emitter.address_word_indexes();
         a.each(words.clone(), |a, n| {
             replace(a, PSEUDO_HEADER_DELTA, self.addresses().nth(end * words.len() + n), address.nth(n))
         });
@@ -174,7 +175,7 @@ impl FrameEmitter<'_> {
     }
 
     fn translate(self, a: &mut Asm) -> &mut Asm {
-        let (writer, key, entry) = (self.writer, MAIN_CONTEXT.flow().key(), MAIN_CONTEXT.flow().entry());
+        let (emitter, key, entry) = (self.emitter, MAIN_CONTEXT.flow().key(), MAIN_CONTEXT.flow().entry());
         let is_full = entry.method().is(method::FULL_NAT);
         a.set(PSEUDO_HEADER_DELTA, 0).set(REMAINDER_DELTA, 0).either(
             MAIN_CONTEXT.is_outbound().is(0),
@@ -186,8 +187,8 @@ impl FrameEmitter<'_> {
                 })
             },
             |a| {
-                self.rewrite_endpoint(a, 0, writer.destination(key), key.ports().nth(1));
-                a.when(is_full, |a| self.rewrite_endpoint(a, 1, writer.source(key), key.ports().nth(0)))
+                self.rewrite_endpoint(a, 0, emitter.destination(key), key.ports().nth(1));
+                a.when(is_full, |a| self.rewrite_endpoint(a, 1, emitter.source(key), key.ports().nth(0)))
             },
         );
         self.decrement_ttl(a, ETHERNET_BYTES);
@@ -213,7 +214,7 @@ impl FrameEmitter<'_> {
                 })
             },
             |a| {
-                adjusted(Self::need(a, tcp + 2, self.exits.drop), R2.u16(tcp), REMAINDER_DELTA)
+                adjusted(Self::require_bytes(a, tcp + 2, self.exits.drop), R2.u16(tcp), REMAINDER_DELTA)
                     .set(R2.u16(tcp), R4)
             },
         )
@@ -224,11 +225,13 @@ impl FrameEmitter<'_> {
         let (key, drop, bytes) = (MAIN_CONTEXT.flow().key(), self.exits.drop, self.option_bytes());
         let (at, length) = (
             self.transport() + TCP_BYTES,
-            R2.u16(ETHERNET_BYTES + if self.writer.is_inet6() { 4 } else { 2 }),
+            R2.u16(ETHERNET_BYTES + if self.emitter.is_inet6() { 4 } else { 2 }),
         );
         let head = u16::from_ne_bytes([CLIENT_OPTION, bytes as u8]);
-        Self::need(a, at + bytes, drop).set(R2.u16(at), head).set(R2.u16(at + 2), key.ports().nth(0));
-        self.writer.copy_address(a, R2.at(at + 4), self.writer.source(key));
+        Self::require_bytes(a, at + bytes, drop)
+            .set(R2.u16(at), head)
+            .set(R2.u16(at + 2), key.ports().nth(0));
+        self.emitter.copy_address(a, R2.at(at + 4), self.emitter.source(key));
         a.each(0..bytes / 4, |a, n| a.add(REMAINDER_DELTA, R2.u32(at + 4 * n)));
         let offset = R2.u16(self.transport() + 12);
         replace(a.set(R1, offset).add(R1, be((bytes as u16) << 10)), REMAINDER_DELTA, offset, R1);
@@ -241,7 +244,7 @@ impl FrameEmitter<'_> {
         a.block(|a, copied| {
             a.each(0..OPTION_WORDS - bytes / 4, |a, n| {
                 a.jump_if(HEADER_BYTES.le(i32::from(TCP_BYTES + 4 * n)), copied);
-                Self::need(a, at + bytes + 4 * n + 4, drop);
+                Self::require_bytes(a, at + bytes + 4 * n + 4, drop);
                 a.set(R2.u32(at + bytes + 4 * n), MAIN_CONTEXT.scan().field_at::<u32>(4 * n as usize))
             })
         })
@@ -249,7 +252,7 @@ impl FrameEmitter<'_> {
 
     /// Writes the tunnel headers into the space before the packet.
     fn wrap(self, a: &mut Asm, is_inet6: bool, method: u8, encap_bytes: i16) -> &mut Asm {
-        let (at, is_inner6) = (ETHERNET_BYTES, self.writer.is_inet6());
+        let (at, is_inner6) = (ETHERNET_BYTES, self.emitter.is_inet6());
         let encap_offset = at + OUTER_HEADERS[usize::from(is_inet6)].0;
         let inner = encap_offset + encap_bytes;
         let inner_protocol: u8 = if is_inner6 { 41 } else { 4 };
@@ -289,10 +292,10 @@ impl FrameEmitter<'_> {
                 .set(R2.u16(encap_offset + 2), be(ETHER_TYPES[usize::from(is_inner6)]))
         });
         a.only(method == method::GUE, |a| {
-            // The same source port for all packets of a connection.
+            // Hash the client's tuple, so that all packets of a connection get the same source port.
             let key = MAIN_CONTEXT.flow().key();
             a.set(R4, key.ports().field_at::<u32>(0))
-                .each(self.writer.address_word_indexes(), |a, n| a.add(R4, self.writer.source(key).nth(n)));
+                .each(self.emitter.address_word_indexes(), |a, n| a.add(R4, self.emitter.source(key).nth(n)));
             fold(a).swap(R4, 16).mul(R4, 40503).and(R4, 0xffff).shr(R4, 2).or(R4, 0xc000).swap(R4, 16);
             a.set(R2.u16(encap_offset), R4).set(R2.u16(encap_offset + 2), MAIN_CONTEXT.flow().entry().port());
             length(a, R2.u16(encap_offset + 4), encap_bytes);

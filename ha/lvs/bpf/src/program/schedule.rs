@@ -11,15 +11,16 @@ use crate::asm::{
     Asm, BpfHelper, Label, MemOperand, Operand, R0, R1, R2, R3, R4, R5, R7, R8, R9, Reg, STACK,
 };
 use crate::layout::{
-    HASH_BUCKETS_MAX, LBLC_EXPIRY_MS, LblcKey, List, NO_SERVER, Plan, Scan, ServerRow, ServiceRow, Set, Work,
-    kind, plan, request,
+    HASH_BUCKETS_MAX, LBLC_EXPIRY_MS, LblcKey, NO_SERVER, Plan, Scan, ServerList, ServerRow, ServerSet,
+    ServiceRow, Work, kind, plan, request,
 };
 
 const SCAN: MemOperand<Scan> = CONTEXT.scan();
 const PLAN: MemOperand<Plan> = R7.to();
-const LIST: MemOperand<List> = R7.to();
-/// Number of servers, or probes, per call.
+const LIST: MemOperand<ServerList> = R7.to();
+/// Number of servers that a scan function examines per call.
 const SERVERS_PER_CALL: usize = 16;
+/// Number of hash buckets that `probes` tries per call.
 const PROBES_PER_CALL: usize = 64;
 /// Returned by a function that need not be called again.
 const SCAN_DONE: u32 = 1;
@@ -31,20 +32,20 @@ const WEIGHT: Reg = R2;
 const ACTIVE: Reg = R3;
 const INACTIVE: Reg = R4;
 
-/// Runs a scan over `list`, starting at [`Scan::place`]. Clobbers R9.
-fn continue_scan(a: &mut Asm, function: Label, list: MemOperand<List>) -> &mut Asm {
+/// Runs a scan over `list`, starting at [`Scan::next_index`]. Clobbers R9.
+fn continue_scan(a: &mut Asm, function: Label, list: MemOperand<ServerList>) -> &mut Asm {
     a.set(SCAN.best(), NO_SERVER);
     a.times(R9, SERVERS_MAX / SERVERS_PER_CALL, |a, end| {
         run_with(a, function, CONTEXT, list).jump_if(R0.is(SCAN_DONE), end)
     })
 }
 
-fn scan(a: &mut Asm, function: Label, list: MemOperand<List>) -> &mut Asm {
+fn scan(a: &mut Asm, function: Label, list: MemOperand<ServerList>) -> &mut Asm {
     continue_scan(a.set(SCAN.next_index(), 0), function, list)
 }
 
 /// Points `to` at `list`, shifted so that its first slot is the slot at `index`. The index must be below [`SERVERS_MAX`].
-fn shifted(a: &mut Asm, to: Reg, list: MemOperand<List>, index: Reg) -> &mut Asm {
+fn shifted(a: &mut Asm, to: Reg, list: MemOperand<ServerList>, index: Reg) -> &mut Asm {
     a.point(to, list).add(to, index).add(to, index)
 }
 
@@ -56,7 +57,8 @@ fn record_best_server(a: &mut Asm) -> &mut Asm {
         .set(SCAN.weight(), WEIGHT)
 }
 
-/// Takes the current server unless `is_worse` holds for its load and the best server's load, each relative to its weight.
+/// Records the current server as the best, unless it is worse than the best so far. `is_worse` compares the two loads, each
+/// relative to its server's weight.
 fn compare(a: &mut Asm, next: Label, is_worse: fn(Reg, Reg) -> crate::asm::JumpCondition) -> &mut Asm {
     a.when(SCAN.best().not(NO_SERVER), |a| {
         a.set(R4, SCAN.weight())
@@ -97,7 +99,7 @@ fn siphash(a: &mut Asm) -> &mut Asm {
 }
 
 impl CodeEmitter<'_> {
-    /// Computes the hash input for the schedulers, which are independent of the address family. R7 points to the plan.
+    /// Computes the hash input, so that the schedulers need not depend on the address family. R7 points to the plan.
     pub(super) fn prepare_scan(self, a: &mut Asm) -> &mut Asm {
         let key = FLOW.key();
         let fold = |a: &mut Asm, address: MemOperand<[u32; 4]>| {
@@ -116,19 +118,20 @@ impl CodeEmitter<'_> {
     }
 
     pub(super) fn emit_schedulers(self, a: &mut Asm) {
-        let (all, with_plan) = (self.all, [size_of::<Work>(), size_of::<Plan>()]);
-        a.function("schedule", all.schedule, &with_plan, |a| self.schedule(a));
-        a.function("turn", all.turn, &with_plan, |a| self.round_robin(a));
-        a.function("locality", all.locality, &with_plan, |a| self.locality(a));
-        a.function("probes", all.probes, &with_plan, |a| {
+        let (shared, with_plan) = (self.shared, [size_of::<Work>(), size_of::<Plan>()]);
+        a.function("schedule", shared.schedule, &with_plan, |a| self.schedule(a));
+        a.function("turn", shared.turn, &with_plan, |a| self.round_robin(a));
+        a.function("locality", shared.locality, &with_plan, |a| self.locality(a));
+        a.function("probes", shared.probes, &with_plan, |a| {
             a.times(R9, PROBES_PER_CALL, |a, _| {
                 a.set(R1, SCAN.next_index()).set(R2, PLAN.buckets()).when(R1.ge(R2), |a| a.exit(SCAN_DONE));
                 a.add(SCAN.next_index(), 1).add(R1, SCAN.first_bucket()).rem(R1, R2).set(SCAN.level(), R1);
-                run_with(a, all.probe, CONTEXT, PLAN).when(SCAN.best().not(NO_SERVER), |a| a.exit(SCAN_DONE))
+                run_with(a, shared.probe, CONTEXT, PLAN)
+                    .when(SCAN.best().not(NO_SERVER), |a| a.exit(SCAN_DONE))
             })
             .exit(0)
         });
-        a.function("probe", all.probe, &with_plan, |a| self.probe(a));
+        a.function("probe", shared.probe, &with_plan, |a| self.probe(a));
         self.emit_scans(a);
     }
 
@@ -141,8 +144,8 @@ impl CodeEmitter<'_> {
         label: Label,
         body: impl FnOnce(&mut Asm, Label) -> &mut Asm,
     ) {
-        let takes_all = label == self.all.crowded;
-        a.function(name, label, &[size_of::<Work>(), size_of::<List>()], |a| {
+        let includes_overloaded = label == self.shared.crowded;
+        a.function(name, label, &[size_of::<Work>(), size_of::<ServerList>()], |a| {
             let finished = a.label();
             a.times(R9, SERVERS_PER_CALL, |a, _| {
                 a.block(|a, next| {
@@ -150,10 +153,10 @@ impl CodeEmitter<'_> {
                         .jump_if(R8.ge(LIST.count()), finished)
                         .jump_if(R8.ge(SERVERS_MAX), finished);
                     shifted(a.add(SCAN.next_index(), 1), R1, LIST, R8)
-                        .set(R1, R1.to::<List>().slots().nth(0));
+                        .set(R1, R1.to::<ServerList>().slots().nth(0));
                     row(a.jump_if(R1.is(SCAN.skipped_server()), next), &self.maps.servers.map, R1, R1, next);
                     a.set(R2, SERVER.service()).jump_if(R2.not(CONTEXT.service()), next);
-                    a.only(!takes_all, |a| a.jump_if(SERVER.is_overloaded().not(0), next));
+                    a.only(!includes_overloaded, |a| a.jump_if(SERVER.is_overloaded().not(0), next));
                     a.set(WEIGHT, SERVER.weight()).jump_if(WEIGHT.is(0), next);
                     body(a.set(ACTIVE, SERVER.load()).set32(INACTIVE, ACTIVE).shr(ACTIVE, 32), next)
                 })
@@ -163,35 +166,35 @@ impl CodeEmitter<'_> {
     }
 
     fn emit_scans(self, a: &mut Asm) {
-        let all = self.all;
-        self.emit_scan(a, "first", all.first, |a, next| {
+        let shared = self.shared;
+        self.emit_scan(a, "first", shared.first, |a, next| {
             record_best_server(a.jump_if(WEIGHT.lt(SCAN.level()), next)).exit(SCAN_DONE)
         });
-        self.emit_scan(a, "lc", all.lc, |a, next| compare(overhead(a).set(WEIGHT, 1), next, Reg::ge));
-        self.emit_scan(a, "wlc", all.wlc, |a, next| compare(overhead(a), next, Reg::ge));
-        self.emit_scan(a, "sed", all.sed, |a, next| compare(a.add(ACTIVE, 1), next, Reg::ge));
-        self.emit_scan(a, "nq", all.nq, |a, next| {
+        self.emit_scan(a, "lc", shared.lc, |a, next| compare(overhead(a).set(WEIGHT, 1), next, Reg::ge));
+        self.emit_scan(a, "wlc", shared.wlc, |a, next| compare(overhead(a), next, Reg::ge));
+        self.emit_scan(a, "sed", shared.sed, |a, next| compare(a.add(ACTIVE, 1), next, Reg::ge));
+        self.emit_scan(a, "nq", shared.nq, |a, next| {
             compare(
                 a.when(ACTIVE.is(0), |a| record_best_server(a).exit(SCAN_DONE)).add(ACTIVE, 1),
                 next,
                 Reg::ge,
             )
         });
-        self.emit_scan(a, "fo", all.fo, |a, next| compare(a.set(ACTIVE, 1), next, Reg::ge));
-        self.emit_scan(a, "ovf", all.ovf, |a, next| {
+        self.emit_scan(a, "fo", shared.fo, |a, next| compare(a.set(ACTIVE, 1), next, Reg::ge));
+        self.emit_scan(a, "ovf", shared.ovf, |a, next| {
             compare(a.jump_if(ACTIVE.gt(WEIGHT), next).set(ACTIVE, 1), next, Reg::ge)
         });
-        // In a set, the newer server wins a tie, and comes later in the list.
-        self.emit_scan(a, "member", all.member, |a, next| compare(overhead(a), next, Reg::gt));
-        self.emit_scan(a, "crowded", all.crowded, |a, next| compare(overhead(a), next, Reg::lt));
-        self.emit_scan(a, "idle", all.idle, |a, next| {
+        // In a set, newer servers come later in the list, and the newer server wins a tie.
+        self.emit_scan(a, "member", shared.member, |a, next| compare(overhead(a), next, Reg::gt));
+        self.emit_scan(a, "crowded", shared.crowded, |a, next| compare(overhead(a), next, Reg::lt));
+        self.emit_scan(a, "idle", shared.idle, |a, next| {
             record_best_server(a.add(ACTIVE, ACTIVE).jump_if(ACTIVE.ge(WEIGHT), next)).exit(SCAN_DONE)
         });
-        self.emit_scan(a, "same", all.same, |a, next| {
+        self.emit_scan(a, "same", shared.same, |a, next| {
             record_best_server(a.set(R5, super::INDEX).jump_if(R5.not(SCAN.level()), next)).exit(SCAN_DONE)
         });
-        a.function("shift", all.shift, &[size_of::<Work>(), size_of::<List>()], |a| {
-            let slots = R1.to::<List>().slots();
+        a.function("shift", shared.shift, &[size_of::<Work>(), size_of::<ServerList>()], |a| {
+            let slots = R1.to::<ServerList>().slots();
             a.times(R9, SERVERS_PER_CALL, |a, _| {
                 a.set(R8, SCAN.next_index())
                     .when(R8.ge(SERVERS_MAX - 1), |a| a.exit(SCAN_DONE))
@@ -204,7 +207,7 @@ impl CodeEmitter<'_> {
 
     fn schedule(self, a: &mut Asm) -> &mut Asm {
         use Scheduler::{Dh, Fo, Lblc, Lblcr, Lc, Mh, Nq, Ovf, Rr, Sed, Sh, Wlc, Wrr};
-        let all = self.all;
+        let shared = self.shared;
         let case = |a: &mut Asm, schedulers: &[Scheduler], body: &dyn Fn(&mut Asm) -> &mut Asm| {
             let mask = schedulers.iter().fold(0u32, |mask, scheduler| mask | 1 << *scheduler as u32);
             a.when(R8.has(mask), |a| body(a).exit(0));
@@ -215,28 +218,33 @@ impl CodeEmitter<'_> {
             .shl(R8, PLAN.scheduler());
         case(a, &[Rr, Wrr], &|a| {
             a.times(R9, RACE_ATTEMPTS_MAX, |a, end| {
-                run_with(a, all.turn, CONTEXT, PLAN).jump_if(R0.is(SCAN_DONE), end)
+                run_with(a, shared.turn, CONTEXT, PLAN).jump_if(R0.is(SCAN_DONE), end)
             })
         });
-        for (scheduler, function) in
-            [(Wlc, all.wlc), (Lc, all.lc), (Sed, all.sed), (Nq, all.nq), (Fo, all.fo), (Ovf, all.ovf)]
-        {
+        for (scheduler, function) in [
+            (Wlc, shared.wlc),
+            (Lc, shared.lc),
+            (Sed, shared.sed),
+            (Nq, shared.nq),
+            (Fo, shared.fo),
+            (Ovf, shared.ovf),
+        ] {
             case(a, &[scheduler], &|a| scan(a, function, PLAN.list()));
         }
-        case(a, &[Lblc, Lblcr], &|a| run_with(a, all.locality, CONTEXT, PLAN));
+        case(a, &[Lblc, Lblcr], &|a| run_with(a, shared.locality, CONTEXT, PLAN));
         case(a, &[Dh, Sh, Mh], &|a| {
             a.block(|a, done| {
                 a.jump_if(PLAN.buckets().is(0), done).set(SCAN.level(), 0);
-                run_with(a, all.probe, CONTEXT, PLAN).jump_if(SCAN.best().not(NO_SERVER), done);
+                run_with(a, shared.probe, CONTEXT, PLAN).jump_if(SCAN.best().not(NO_SERVER), done);
                 a.jump_if(PLAN.scheduler().is(Dh as u8), done)
                     .jump_if(PLAN.flags().has_no_bits(plan::FALLBACK), done);
                 // If all servers are down, avoid computing thousands of hashes per client.
-                scan(a, all.first, PLAN.list()).jump_if(SCAN.best().is(NO_SERVER), done);
+                scan(a, shared.first, PLAN.list()).jump_if(SCAN.best().is(NO_SERVER), done);
                 a.set(SCAN.best(), NO_SERVER)
                     .set(SCAN.next_index(), 0)
                     .set(SCAN.first_bucket(), SCAN.bucket());
                 a.times(R9, HASH_BUCKETS_MAX / PROBES_PER_CALL, |a, end| {
-                    run_with(a, all.probes, CONTEXT, PLAN).jump_if(R0.is(SCAN_DONE), end)
+                    run_with(a, shared.probes, CONTEXT, PLAN).jump_if(R0.is(SCAN_DONE), end)
                 })
             })
         });
@@ -257,11 +265,11 @@ impl CodeEmitter<'_> {
             .set(R2, R2.u8(0));
         a.set(R3, R1).shr(R3, 2).point(R4, PLAN.order_high()).add(R4, R3).set(R4, R4.u8(0));
         a.and(R1, 3).shl(R1, 1).shr(R4, R1).and(R4, 3).shl(R4, 8).add(R2, R4);
-        shifted(a, R1, PLAN.list(), R2).set(R8, R1.to::<List>().slots().nth(0));
-        a.block(|a, closed| {
-            row(a, &self.maps.servers.map, R8, R1, closed);
-            a.jump_if(SERVER.weight().is(0), closed)
-                .jump_if(SERVER.is_overloaded().not(0), closed)
+        shifted(a, R1, PLAN.list(), R2).set(R8, R1.to::<ServerList>().slots().nth(0));
+        a.block(|a, unavailable| {
+            row(a, &self.maps.servers.map, R8, R1, unavailable);
+            a.jump_if(SERVER.weight().is(0), unavailable)
+                .jump_if(SERVER.is_overloaded().not(0), unavailable)
                 .set(SCAN.best(), R8)
         })
         .exit(0)
@@ -270,24 +278,24 @@ impl CodeEmitter<'_> {
     /// Implements rr and wrr. Returns [`SCAN_DONE`] unless another processor moved the cursor concurrently.
     fn round_robin(self, a: &mut Asm) -> &mut Asm {
         const OLD_CURSOR: MemOperand<u64> = STACK.at(-16);
-        let (service, all, level, finished): (MemOperand<ServiceRow>, _, _, _) =
-            (R8.to(), self.all, SCAN.level(), a.label());
+        let (service, shared, level, finished): (MemOperand<ServiceRow>, _, _, _) =
+            (R8.to(), self.shared, SCAN.level(), a.label());
         row(a.set(R1, CONTEXT.service()).sub(R1, 1), &self.maps.services.map, R1, R8, finished);
         a.set(R1, service.cursor()).set(OLD_CURSOR, R1).set(level, R1).shr(R1, 32).set(SCAN.next_index(), R1);
         a.when(PLAN.scheduler().is(Scheduler::Rr as u8), |a| a.set(level, 0));
         a.block(|a, moved| {
-            continue_scan(a, all.first, PLAN.list()).when(SCAN.best().is(NO_SERVER), |a| {
+            continue_scan(a, shared.first, PLAN.list()).when(SCAN.best().is(NO_SERVER), |a| {
                 a.when(PLAN.scheduler().is(Scheduler::Wrr as u8), |a| {
-                    scan(a.jump_if(PLAN.top().is(0), finished), all.fo, PLAN.list());
+                    scan(a.jump_if(PLAN.first_level().is(0), finished), shared.fo, PLAN.list());
                     a.set(R1, level).set(R2, PLAN.step()).when(SCAN.best().is(NO_SERVER), |a| {
                         a.set(R3, OLD_CURSOR).shr(R3, 32).all(&[R3.not(0), R1.le(R2)], |a| a.goto(finished));
-                        a.set(R1, PLAN.top()).goto(moved)
+                        a.set(R1, PLAN.first_level()).goto(moved)
                     });
-                    a.either(R1.gt(R2), |a| a.sub(R1, R2), |a| a.set(R1, PLAN.top()));
+                    a.either(R1.gt(R2), |a| a.sub(R1, R2), |a| a.set(R1, PLAN.first_level()));
                     a.set(R3, SCAN.weight()).sub(R3, 1).div(R3, R2).mul(R3, R2).add(R3, 1);
                     a.when(R3.lt(R1), |a| a.set(R1, R3)).set(level, R1)
                 });
-                scan(a, all.first, PLAN.list()).jump_if(SCAN.best().is(NO_SERVER), finished)
+                scan(a, shared.first, PLAN.list()).jump_if(SCAN.best().is(NO_SERVER), finished)
             });
             a.set(R1, SCAN.best_index()).add(R1, 1).shl(R1, 32).or(R1, level)
         });
@@ -299,30 +307,32 @@ impl CodeEmitter<'_> {
         a.bind_label(finished).exit(SCAN_DONE)
     }
 
-    /// Removes the server at [`Scan::place`] from `set`.
-    fn remove_from_server_set(self, a: &mut Asm, set: MemOperand<Set>) -> &mut Asm {
+    /// Removes the server at [`Scan::next_index`] from `set`.
+    fn remove_from_server_set(self, a: &mut Asm, set: MemOperand<ServerSet>) -> &mut Asm {
         a.set(R1, set.list().count()).when(R1.not(0), |a| a.sub(R1, 1).set(set.list().count(), R1));
-        continue_scan(a, self.all.shift, set.list()).set(set.changed(), FLOW.now())
+        continue_scan(a, self.shared.shift, set.list()).set(set.changed(), FLOW.now())
     }
 
-    /// Returns from the function with the least loaded server in `set`, unless that server should share its load.
-    fn pick_from_server_set(self, a: &mut Asm, set: MemOperand<Set>) -> &mut Asm {
-        let (all, chosen, is_real) = (self.all, SCAN.bucket(), CONTEXT.request().not(request::PREDICT));
-        a.when(is_real, |a| a.set(set.used(), FLOW.now()));
+    /// Picks the least loaded server in `set`, and returns from the BPF function. Falls through if there is none, or if it has
+    /// more active connections than its weight while another server is less than half loaded.
+    fn pick_from_server_set(self, a: &mut Asm, set: MemOperand<ServerSet>) -> &mut Asm {
+        let (shared, chosen, is_not_prediction) =
+            (self.shared, SCAN.bucket(), CONTEXT.request().not(request::PREDICT));
+        a.when(is_not_prediction, |a| a.set(set.used(), FLOW.now()));
         a.set(R1, set.changed()).add(R1, LBLC_EXPIRY_MS).all(
             &[R1.lt(FLOW.now()), set.list().count().gt(1)],
             |a| {
-                scan(a, all.crowded, set.list()).set(SCAN.skipped_server(), SCAN.best());
-                a.all(&[SCAN.best().not(NO_SERVER), is_real], |a| {
+                scan(a, shared.crowded, set.list()).set(SCAN.skipped_server(), SCAN.best());
+                a.all(&[SCAN.best().not(NO_SERVER), is_not_prediction], |a| {
                     self.remove_from_server_set(a.set(SCAN.next_index(), SCAN.best_index()), set)
                 })
             },
         );
-        scan(a, all.member, set.list()).set(SCAN.skipped_server(), NO_SERVER).set(chosen, SCAN.best());
-        a.block(|a, shares| {
-            row(a, &self.maps.servers.map, chosen, R1, shares);
+        scan(a, shared.member, set.list()).set(SCAN.skipped_server(), NO_SERVER).set(chosen, SCAN.best());
+        a.block(|a, no_usable_server| {
+            row(a, &self.maps.servers.map, chosen, R1, no_usable_server);
             a.set(ACTIVE, SERVER.load()).shr(ACTIVE, 32).when(ACTIVE.gt(SERVER.weight()), |a| {
-                scan(a, all.idle, PLAN.list()).jump_if(SCAN.best().not(NO_SERVER), shares)
+                scan(a, shared.idle, PLAN.list()).jump_if(SCAN.best().not(NO_SERVER), no_usable_server)
             });
             a.set(SCAN.best(), chosen).exit(0)
         })
@@ -332,8 +342,8 @@ impl CodeEmitter<'_> {
     /// again.
     fn locality(self, a: &mut Asm) -> &mut Asm {
         const LBLC_KEY: MemOperand<LblcKey> = STACK.at(-32);
-        let (set, all, chosen, done): (MemOperand<Set>, _, _, _) =
-            (R8.to(), self.all, SCAN.level(), a.label());
+        let (set, shared, chosen, done): (MemOperand<ServerSet>, _, _, _) =
+            (R8.to(), self.shared, SCAN.level(), a.label());
         let look_up = |a: &mut Asm, missing| {
             a.map(R1, &self.maps.sets)
                 .point(R2, LBLC_KEY)
@@ -342,7 +352,7 @@ impl CodeEmitter<'_> {
                 .set(R8, R0);
         };
         row(a.set(R1, CONTEXT.service()).sub(R1, 1), &self.maps.services.map, R1, R1, done);
-        a.clear(LBLC_KEY).set(LBLC_KEY.memory(), R1.to::<ServiceRow>().memory()).either(
+        a.clear(LBLC_KEY).set(LBLC_KEY.lblc_id(), R1.to::<ServiceRow>().lblc_id()).either(
             FLOW.key().kind().has(kind::INET6),
             |a| a.copy(LBLC_KEY.address(), FLOW.key().addresses().field_at(16)),
             |a| a.set(LBLC_KEY.address().nth(0), FLOW.key().addresses().nth(1)),
@@ -351,18 +361,18 @@ impl CodeEmitter<'_> {
             look_up(a, unknown);
             self.pick_from_server_set(a, set)
         });
-        scan(a, all.wlc, PLAN.list()).jump_if(SCAN.best().is(NO_SERVER), done);
+        scan(a, shared.wlc, PLAN.list()).jump_if(SCAN.best().is(NO_SERVER), done);
         a.jump_if(CONTEXT.request().is(request::PREDICT), done).map(R1, &self.maps.sets).point(R2, LBLC_KEY);
-        self.global_state(a, R3, GLOBAL_STATE.blank()).set(R4, BPF_NOEXIST).call(BpfHelper::MapUpdate);
+        self.global_state(a, R3, GLOBAL_STATE.empty_set()).set(R4, BPF_NOEXIST).call(BpfHelper::MapUpdate);
         look_up(a, done);
         a.set(set.used(), FLOW.now()).set(chosen, SCAN.best());
-        scan(a, all.same, set.list()).when(SCAN.best().is(NO_SERVER), |a| {
+        scan(a, shared.same, set.list()).when(SCAN.best().is(NO_SERVER), |a| {
             a.when(PLAN.scheduler().is(Scheduler::Lblc as u8), |a| a.set(set.list().count(), 0));
             a.when(set.list().count().ge(SERVERS_MAX), |a| {
                 self.remove_from_server_set(a.set(SCAN.next_index(), 0), set)
             });
             a.set(R2, set.list().count()).and(R2, SERVERS_MAX - 1);
-            shifted(a, R1, set.list(), R2).set(R1.to::<List>().slots().nth(0), chosen);
+            shifted(a, R1, set.list(), R2).set(R1.to::<ServerList>().slots().nth(0), chosen);
             a.add(R2, 1).set(set.list().count(), R2).set(set.changed(), FLOW.now())
         });
         a.set(SCAN.best(), chosen).bind_label(done).exit(0)

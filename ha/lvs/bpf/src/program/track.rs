@@ -2,7 +2,7 @@
 
 use lvs_model::{FlowState, Scheduling, TcpFlags};
 
-use super::entries::{load_contribution, stamp};
+use super::entries::{load_contribution, schedule_sync};
 use super::{
     BPF_NOEXIST, CONTEXT, CodeEmitter, FLOW, GLOBAL_STATE, MAIN_CONTEXT, RACE_ATTEMPTS_MAX, UDP, row, run,
     run_with,
@@ -50,14 +50,14 @@ fn expect_syn(a: &mut Asm, other: Label) -> &mut Asm {
 
 /// Jumps to `replaced` if a client's packet must be rescheduled, although it matches the connection whose word is in R9.
 fn jump_if_must_reschedule(a: &mut Asm, replaced: Label) -> &mut Asm {
-    a.block(|a, stays| {
+    a.block(|a, keep_server| {
         a.set(R2, R9).and(R2, word::STATE);
-        a.when(R2.not(FlowState::Udp as u8), |a| expect_syn(a, stays));
+        a.when(R2.not(FlowState::Udp as u8), |a| expect_syn(a, keep_server));
         a.jump_if(SERVER.service().is(0), replaced);
         // An entry without a state was created for this same packet, by a program that then passed it.
-        a.each([FlowState::Udp, FlowState::None], |a, state| a.jump_if(R2.is(state as u8), stays));
+        a.each([FlowState::Udp, FlowState::None], |a, state| a.jump_if(R2.is(state as u8), keep_server));
         a.jump_if(SERVER.weight().is(0), replaced)
-            .jump_if(MAIN_CONTEXT.flow().entry().serial().not(0), stays);
+            .jump_if(MAIN_CONTEXT.flow().entry().serial().not(0), keep_server);
         a.each([FlowState::TimeWait, FlowState::Close], |a, state| a.jump_if(R2.is(state as u8), replaced))
     })
 }
@@ -68,7 +68,7 @@ impl CodeEmitter<'_> {
     /// could open a connection is passed.
     pub(super) fn find(self, a: &mut Asm, exits: ExitLabels, scheduling: Scheduling) -> &mut Asm {
         let (flow, key) = (MAIN_CONTEXT.flow(), MAIN_CONTEXT.flow().key());
-        let take = |a: &mut Asm| {
+        let load_entry = |a: &mut Asm| {
             self.copy_entry(a, flow.entry(), ENTRY).set(R9, flow.entry().word());
             self.server(a, R9, R8, exits.pass);
         };
@@ -78,8 +78,8 @@ impl CodeEmitter<'_> {
                     self.copy_key(a, key, R7.to::<Reply>().key()).set(MAIN_CONTEXT.is_outbound(), 1);
                     self.look_up(a, key, R7, exits.pass)
                 });
-                take(a);
-                a.set(R1, R9).shr(R1, word::EXPIRY_AT).jump_if(R1.le(flow.now()), exits.expired);
+                load_entry(a);
+                a.set(R1, R9).shr(R1, word::EXPIRY_SHIFT).jump_if(R1.le(flow.now()), exits.expired);
                 a.when(MAIN_CONTEXT.is_outbound().is(0), |a| {
                     // A SYN that reuses the ports of an old connection must pass the firewall too.
                     a.only(scheduling == Scheduling::AfterFirewall, |a| {
@@ -96,7 +96,7 @@ impl CodeEmitter<'_> {
             run(a, self.family_functions.begin, MAIN_CONTEXT).jump_if(R0.is(verdict::PASS), exits.pass);
             a.jump_if(R0.is(verdict::DROP), exits.drop).jump_if(R0.is(verdict::REJECT), exits.reject);
             a.jump_if(R0.is(verdict::REPLACED), exits.replaced);
-            take(self.look_up(a, key, R7, exits.drop));
+            load_entry(self.look_up(a, key, R7, exits.drop));
             a.jump_if(R9.le(word::DEAD), exits.drop)
         })
     }
@@ -109,30 +109,30 @@ impl CodeEmitter<'_> {
             |a| a.add(R2, 64),
             |a| a.when(work.flow().entry().method().le(method::FULL_NAT), |a| a.add(R2, 32)),
         );
-        self.global_state(a, R1, GLOBAL_STATE.steps()).shl(R2, 3).add(R1, R2).set(R4, R1.u64(0));
+        self.global_state(a, R1, GLOBAL_STATE.transitions()).shl(R2, 3).add(R1, R2).set(R4, R1.u64(0));
         a.set(R2, old).and(R2, word::STATE).shl(R2, 2).shr(R4, R2).and(R4, word::STATE);
         self.global_state(a, R1, GLOBAL_STATE.timeouts()).set(R2, R4).shl(R2, 3).add(R1, R2);
-        a.set(R3, R1.u64(0)).add(R3, work.flow().now()).shl(R3, word::EXPIRY_AT).or(R3, R4);
+        a.set(R3, R1.u64(0)).add(R3, work.flow().now()).shl(R3, word::EXPIRY_SHIFT).or(R3, R4);
         a.set(R2, old).and(R2, word::SLOT | word::SHARED | word::ONE_SHOT).or(R3, R2).or(R3, word::PROLONGED)
     }
 
-    /// Points R1 at this processor's counters for the server of `of`.
-    pub(super) fn point_at_counters(self, a: &mut Asm, of: impl Operand, missing: Label) -> &mut Asm {
+    /// Points R1 at this processor's counters for the server that `entry_word` refers to.
+    pub(super) fn point_at_counters(self, a: &mut Asm, entry_word: impl Operand, missing: Label) -> &mut Asm {
         a.call(BpfHelper::Processor).set(R2, R0).and(R2, STRIPES_MAX - 1).mul(R2, SERVER_ROWS);
-        a.set(R1, of).and(R1, word::SLOT).shr(R1, word::SLOT_AT).add(R1, R2);
+        a.set(R1, entry_word).and(R1, word::SLOT).shr(R1, word::SLOT_SHIFT).add(R1, R2);
         row(a, &self.maps.server_counters.map, R1, R1, missing)
     }
 
-    /// Counts the packet that [`Self::find`] looked up, and updates its connection. `is_alone` means that nothing can interrupt
+    /// Counts the packet that [`Self::find`] looked up, and updates its connection. `is_uninterruptible` means that nothing can interrupt
     /// the program.
-    pub(super) fn advance(self, a: &mut Asm, is_alone: bool) -> &mut Asm {
-        let tally: MemOperand<TrafficCounters> = R1.to();
+    pub(super) fn advance(self, a: &mut Asm, is_uninterruptible: bool) -> &mut Asm {
+        let counters: MemOperand<TrafficCounters> = R1.to();
         a.block(|a, counted| {
             self.point_at_counters(a, R9, counted)
                 .when(MAIN_CONTEXT.is_outbound().not(0), |a| a.add(R1, 8))
                 .set(R2, MAIN_CONTEXT.bytes());
-            let (packets, bytes) = (tally.packets().nth(0), tally.bytes().nth(0));
-            if is_alone && self.maps.has_per_cpu_stripes {
+            let (packets, bytes) = (counters.packets().nth(0), counters.bytes().nth(0));
+            if is_uninterruptible && self.maps.has_per_cpu_stripes {
                 a.add(packets, 1).add(bytes, R2)
             } else {
                 a.atomic_add(packets, 1).atomic_add(bytes, R2)
@@ -145,8 +145,8 @@ impl CodeEmitter<'_> {
                 MAIN_CONTEXT.flow().entry().is_displaced().is(0),
             ];
             a.all(&is_plain, |a| {
-                // If the exchange fails, the winner has also extended the entry.
-                a.shr(R4, word::EXPIRY_AT)
+                // A failed exchange needs no retry, because the processor that won has also extended the entry.
+                a.shr(R4, word::EXPIRY_SHIFT)
                     .jump_if(R4.is(0), done)
                     .set(R0, R9)
                     .compare_exchange(ENTRY.word(), R3)
@@ -163,7 +163,7 @@ impl CodeEmitter<'_> {
     }
 
     /// Emits the function for a packet that does more than extend its connection's lifetime.
-    pub(super) fn write_step(self, a: &mut Asm) {
+    pub(super) fn emit_step(self, a: &mut Asm) {
         let server: MemOperand<ServerRow> = R9.to();
         a.function("step", self.family_functions.step, &[size_of::<Work>(), entry_bytes(self.family)], |a| {
             let (gone, won) = (a.label(), a.label());
@@ -184,7 +184,7 @@ impl CodeEmitter<'_> {
             });
             a.set(R1, R8)
                 .xor(R1, FLOW.entry().word())
-                .when(R1.has(word::STATE), |a| self.queue_sync_change(stamp(a, FLOW, ENTRY), FLOW));
+                .when(R1.has(word::STATE), |a| self.queue_sync_change(schedule_sync(a, FLOW, ENTRY), FLOW));
             self.global_state(a, R1, GLOBAL_STATE.is_reclaiming()).all(
                 &[R1.u64(0).is(0), ENTRY.is_displaced().not(0)],
                 |a| {

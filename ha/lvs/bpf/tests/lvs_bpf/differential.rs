@@ -98,7 +98,7 @@ impl RouteLookup for MockRoutes {
     }
 }
 
-/// The table's verdicts, but with the full NAT source addresses that the program chose.
+/// A source of expected verdicts: those of the reference table, but with the full NAT source addresses that the program chose.
 struct Oracle<'a> {
     table: &'a mut Table,
     plane: &'a mut Accelerator,
@@ -107,12 +107,12 @@ struct Oracle<'a> {
 }
 
 impl Flows for Oracle<'_> {
-    fn packet(&mut self, seen: &PacketInfo, now: Mono) -> PacketVerdict {
-        let mut verdict = self.table.packet(&PacketInfo { tuple: self.tuple, ..*seen }, now);
+    fn packet(&mut self, packet: &PacketInfo, now: Mono) -> PacketVerdict {
+        let mut verdict = self.table.packet(&PacketInfo { tuple: self.tuple, ..*packet }, now);
         if let PacketVerdict::Forward(found) = &mut verdict
             && found.forwarding.local.is_some()
         {
-            found.forwarding.local = self.plane.find(&seen.tuple, now).unwrap().forwarding.local;
+            found.forwarding.local = self.plane.find(&packet.tuple, now).unwrap().forwarding.local;
         }
         verdict
     }
@@ -132,7 +132,7 @@ struct DifferentialPair {
     /// The tuples of the most recent client packets.
     recent: Vec<Tuple>,
     /// The number of packets that the programs forwarded themselves.
-    fast: usize,
+    fast_path_packets: usize,
 }
 
 /// Masks the full NAT source addresses, because each data plane chooses them independently.
@@ -169,13 +169,13 @@ impl DifferentialPair {
         self.pick(&self.keys.clone())
     }
 
-    fn both<T: PartialEq + std::fmt::Debug>(
+    fn apply_to_both<T: PartialEq + std::fmt::Debug>(
         &mut self,
-        what: &str,
+        context: &str,
         change: impl Fn(&mut dyn Plane) -> T,
     ) -> T {
         let (actual, reference) = (change(&mut self.plane), change(&mut self.table));
-        assert_eq!(actual, reference, "{what}");
+        assert_eq!(actual, reference, "{context}");
         actual
     }
 
@@ -192,11 +192,11 @@ impl DifferentialPair {
             local_addresses: (0..self.below(3)).map(|n| ip(key.family(), 2, 200 + n as u8)).collect(),
             ..Service::new(key, scheduler)
         };
-        self.both("set_service", |plane| plane.set_service(&service)).unwrap();
+        self.apply_to_both("set_service", |plane| plane.set_service(&service)).unwrap();
     }
 
-    /// Returns a random server that no other service shares. If two connections have the same reply tuple, the program serves the
-    /// older one only later.
+    /// Returns a random server that no other service shares. If two connections have the same reply tuple, the program does not
+    /// hand the tuple back to the older connection until its next packet.
     fn server(&mut self, key: ServiceKey) -> Server {
         let gue = |checksum| ForwardMethod::Tunnel(Tunnel::Gue { port: 6080, checksum });
         let gre = |checksum| ForwardMethod::Tunnel(Tunnel::Gre { checksum });
@@ -233,27 +233,30 @@ impl DifferentialPair {
         let (key, now) = (self.key(), self.now);
         let server = self.server(key);
         match self.below(24) {
-            0 => drop(self.both("remove_service", |plane| plane.remove_service(&key))),
+            0 => drop(self.apply_to_both("remove_service", |plane| plane.remove_service(&key))),
             1..=4 => self.set_service(key),
-            5..=7 => drop(self.both("remove_server", |plane| plane.remove_server(&key, server.address))),
-            8 | 9 => {
-                let which = self.pick(&[ExpireScope::All, ExpireScope::Unbound]);
-                self.both("end", |plane| plane.expire_connections(&key, server.address, which)).unwrap();
+            5..=7 => {
+                drop(self.apply_to_both("remove_server", |plane| plane.remove_server(&key, server.address)));
             }
-            10 => drop(self.both("zero", |plane| plane.zero(Some(&key)))),
+            8 | 9 => {
+                let scope = self.pick(&[ExpireScope::All, ExpireScope::Unbound]);
+                self.apply_to_both("end", |plane| plane.expire_connections(&key, server.address, scope))
+                    .unwrap();
+            }
+            10 => drop(self.apply_to_both("zero", |plane| plane.zero(Some(&key)))),
             11 => {
                 let timeouts = Timeouts {
                     tcp: self.pick(&[20, 900]),
                     tcp_fin: self.pick(&[5, 120]),
                     udp: self.pick(&[9, 300]),
                 };
-                self.both("set_timeouts", |plane| plane.set_timeouts(timeouts)).unwrap();
+                self.apply_to_both("set_timeouts", |plane| plane.set_timeouts(timeouts)).unwrap();
             }
             12..=15 => {
                 let synced = self.synced_connection(key, server);
-                self.both("adopt", |plane| plane.adopt(&[synced], now)).unwrap();
+                self.apply_to_both("adopt", |plane| plane.adopt(&[synced], now)).unwrap();
             }
-            _ => drop(self.both("set_server", |plane| plane.set_server(&key, &server))),
+            _ => drop(self.apply_to_both("set_server", |plane| plane.set_server(&key, &server))),
         }
     }
 
@@ -273,10 +276,10 @@ impl DifferentialPair {
             is_template: false,
             is_adopted: false,
         };
-        let mut here = walk(&mut self.table, self.now);
-        here.retain(|one| one.local.is_none());
-        if !here.is_empty() && self.one_in(2) {
-            synced = self.pick(&here);
+        let mut existing = walk(&mut self.table, self.now);
+        existing.retain(|one| one.local.is_none());
+        if !existing.is_empty() && self.one_in(2) {
+            synced = self.pick(&existing);
             synced.state =
                 if synced.is_template || synced.state == FlowState::Udp { synced.state } else { state };
         }
@@ -301,12 +304,12 @@ impl DifferentialPair {
 
     fn build(&mut self, tuple: &Tuple, flags: u8) -> Vec<u8> {
         let data = vec![self.below(256) as u8; self.pick(&[0, 0, 0, 0, 1, 100, 1420])];
-        let stamps = [1, 1, 8, 10, 254, 254, 3, 4, 5, 6, 7, 254];
+        let timestamps = [1, 1, 8, 10, 254, 254, 3, 4, 5, 6, 7, 254];
         let options = self.pick::<&[u8]>(&[
             &[],
             &[],
-            &stamps,
-            &stamps,
+            &timestamps,
+            &timestamps,
             &[2, 4, 5, 180],
             &[1; 32],
             &[1; 36],
@@ -334,14 +337,14 @@ impl DifferentialPair {
             }
         }
         if self.one_in(8) {
-            self.damage(&mut packet);
+            self.corrupt(&mut packet);
         }
         build::set_header_checksum(&mut packet);
         packet
     }
 
     /// Truncates the packet, or changes a header byte that is not part of its tuple.
-    fn damage(&mut self, packet: &mut Vec<u8>) {
+    fn corrupt(&mut self, packet: &mut Vec<u8>) {
         let (before, ports_end) = if packet[0] >> 4 == 4 { (1..9, 24) } else { (1..6, 44) };
         match self.below(4) {
             0 => packet.truncate(ports_end + self.below(packet.len() - ports_end)),
@@ -378,13 +381,13 @@ impl DifferentialPair {
         ]);
         let found = [self.plane.find(&tuple, self.now), self.table.find(&tuple, self.now)];
         let replies = found.map(|found| {
-            let course = found?.forwarding;
+            let forwarding = found?.forwarding;
             let reply = Tuple {
-                source: course.destination,
-                destination: course.local.unwrap_or(tuple.source),
+                source: forwarding.destination,
+                destination: forwarding.local.unwrap_or(tuple.source),
                 ..tuple
             };
-            course.forward.translates().then_some(reply)
+            forwarding.forward.translates().then_some(reply)
         });
         match replies {
             [Some(actual), Some(reference)] if self.one_in(2) => ([actual, reference], flags),
@@ -409,21 +412,27 @@ impl DifferentialPair {
             );
             output.iter().map(|(exit, packet)| (exit, packet.to_vec())).collect::<Vec<_>>()
         };
-        let ran = run(&mut self.plane, hook, &frame(&packet), now);
-        let slow_path = (ran == Err(false)).then(|| forward(&mut self.plane));
-        let wanted =
+        let result = run(&mut self.plane, hook, &frame(&packet), now);
+        let slow_path = (result == Err(false)).then(|| forward(&mut self.plane));
+        let expected =
             forward(&mut Oracle { table: &mut self.table, plane: &mut self.plane, tuple: reference });
-        let what = format!("{hook:?} {tuple:?} {flags:#x} {packet:02x?}");
-        let Ok(sent) = ran else { return assert_eq!(slow_path.unwrap_or_default(), wanted, "{what}") };
-        let [(PacketEgress::To(next), wanted)] = &wanted[..] else { panic!("{what}: {wanted:?}") };
+        let context = format!("{hook:?} {tuple:?} {flags:#x} {packet:02x?}");
+        let Ok(sent) = result else {
+            return assert_eq!(slow_path.unwrap_or_default(), expected, "{context}");
+        };
+        let [(PacketEgress::To(next), expected)] = &expected[..] else { panic!("{context}: {expected:?}") };
         // Bytes after the IP packet are link-layer padding, which the program may leave in the frame.
         let padding = packet.len() - lvs_packet::Ip::parse(&packet).unwrap().bytes;
-        let sent = &sent[..sent.len() - if sent.len() == 14 + wanted.len() { 0 } else { padding }];
-        assert_eq!(without_id(sent[14..].to_vec()), without_id(wanted.clone()), "{what}");
+        let sent = &sent[..sent.len() - if sent.len() == 14 + expected.len() { 0 } else { padding }];
+        assert_eq!(without_id(sent[14..].to_vec()), without_id(expected.clone()), "{context}");
         let server = (1..=8).find(|n| ip(Family::of(*next), 2, *n) == *next);
         let ends = server.map_or([ROUTER, [2, 0, 0, 0, 1, 0]], |n| [[2, 0, 0, 0, 0, n], [2, 0, 0, 0, 2, 0]]);
-        assert_eq!((&sent[..12], &sent[12..14]), (ends.as_flattened(), &frame(wanted)[12..14]), "{what}");
-        self.fast += 1;
+        assert_eq!(
+            (&sent[..12], &sent[12..14]),
+            (ends.as_flattened(), &frame(expected)[12..14]),
+            "{context}"
+        );
+        self.fast_path_packets += 1;
     }
 
     /// Advances time by whole seconds, so that both planes have just processed everything that is due.
@@ -434,7 +443,7 @@ impl DifferentialPair {
         // Whether a template is retained depends on the processing order within one instant. The second call is for lblc's
         // tables.
         for _ in 0..2 {
-            self.both("tend", |plane| plane.maintain(now)).unwrap();
+            self.apply_to_both("tend", |plane| plane.maintain(now)).unwrap();
         }
         let held = |plane: &mut dyn Plane| -> BTreeSet<_> {
             walk(plane, now).iter().map(|one| (one.tuple, one.is_template)).collect()
@@ -458,34 +467,34 @@ impl DifferentialPair {
             10..=14 => {
                 let key = self.key();
                 let tuple = self.tuple(key);
-                let _ = self.both("predict", |plane| match plane.predict(&key, &tuple, now) {
+                let _ = self.apply_to_both("predict", |plane| match plane.predict(&key, &tuple, now) {
                     Ok(lvs_model::PredictedServer::Connection(one)) => {
                         Ok(lvs_model::PredictedServer::Connection(without_local(vec![one])[0]))
                     }
                     other => other,
                 });
             }
-            15..=17 => drop(self.both("walk", |plane| without_local(walk(plane, now)))),
+            15..=17 => drop(self.apply_to_both("walk", |plane| without_local(walk(plane, now)))),
             _ => self.packet(),
         }
         let (actual, reference) = (self.plane.stats().unwrap(), self.table.stats().unwrap());
         assert_eq!(actual.len(), reference.len());
         actual.iter().zip(&reference).for_each(|(actual, reference)| assert_eq!(actual, reference));
-        self.both("entries", |plane| (plane.path().entries, plane.path().dropped_full));
+        self.apply_to_both("entries", |plane| (plane.path().entries, plane.path().dropped_full));
     }
 }
 
 fn differential_pair(net: &TestHost, seed: u64) -> DifferentialPair {
     let capacity = if seed % 4 == 3 { 40 } else { 4096 };
     let mut table = Table::new(capacity, seed);
-    let shards = [Family::Inet, Family::Inet6];
+    let families = [Family::Inet, Family::Inet6];
     table.set_sources(
-        shards
+        families
             .iter()
             .flat_map(|f| (1..10).map(|n| (ip(*f, 2, n), ip(*f, 2, 254))))
             .collect::<BTreeMap<_, _>>(),
     );
-    let (one, other) = (shards[seed as usize % 2], shards[1 - seed as usize % 2]);
+    let (one, other) = (families[seed as usize % 2], families[1 - seed as usize % 2]);
     let port = |family, protocol, port| ServiceKey::Port {
         protocol,
         address: SocketAddr::new(ip(family, 9, 1), port),
@@ -501,13 +510,13 @@ fn differential_pair(net: &TestHost, seed: u64) -> DifferentialPair {
     let (random, scheduler) = (SeededRandom::new(seed), Scheduler::ALL[seed as usize % 13].0);
     let scheduling = if seed % 4 == 1 { Scheduling::AfterFirewall } else { Scheduling::BeforeFirewall };
     let (plane, now) = (open_with(net, Hook::Xdp, capacity, scheduling), Mono::from_nanos(8_000_000_000));
-    DifferentialPair { table, plane, random, now, keys, scheduler, recent: Vec::new(), fast: 0 }
+    DifferentialPair { table, plane, random, now, keys, scheduler, recent: Vec::new(), fast_path_packets: 0 }
 }
 
 /// Set `SEEDS=1000` to run more seeds, starting at `FIRST_SEED`.
 #[test]
 fn bpf_matches_reference_on_random_tables_and_packets_needs_root() {
-    let number = |name, usual| std::env::var(name).map_or(usual, |text| text.parse().unwrap());
+    let number = |name, default| std::env::var(name).map_or(default, |text| text.parse().unwrap());
     let (net, first) = (director(), number("FIRST_SEED", 0));
     for seed in first..first + number("SEEDS", 13) {
         println!("seed {seed}");
@@ -516,12 +525,16 @@ fn bpf_matches_reference_on_random_tables_and_packets_needs_root() {
             pair.set_service(key);
             for _ in 0..4 {
                 let server = pair.server(key);
-                pair.both("set_server", |plane| plane.set_server(&key, &server)).unwrap();
+                pair.apply_to_both("set_server", |plane| plane.set_server(&key, &server)).unwrap();
             }
         }
         pair.plane.maintain(pair.now).unwrap();
         (0..STEPS).for_each(|_| pair.step());
-        assert!(pair.fast > STEPS / 20, "the programs forwarded only {} packets", pair.fast);
+        assert!(
+            pair.fast_path_packets > STEPS / 20,
+            "the programs forwarded only {} packets",
+            pair.fast_path_packets
+        );
         pair.plane.close().unwrap();
     }
 }
@@ -534,34 +547,37 @@ fn every_scheduler_reaches_last_of_1024_servers_needs_root() {
     let server = |n: usize, weight| {
         Server::new((ip(Family::Inet, 3, n as u8), 80 + (n >> 8) as u16).into(), ForwardMethod::Route, weight)
     };
-    pair.both("set_service", |plane| plane.set_service(&Service::new(key, Scheduler::Rr))).unwrap();
+    pair.apply_to_both("set_service", |plane| plane.set_service(&Service::new(key, Scheduler::Rr))).unwrap();
     for (max, port) in [(1, 1000), (3, 2000)] {
-        pair.both("set_service", |plane| plane.set_service(&Service::new(key, Scheduler::Rr))).unwrap();
+        pair.apply_to_both("set_service", |plane| plane.set_service(&Service::new(key, Scheduler::Rr)))
+            .unwrap();
         for n in 0..lvs_model::SERVERS_MAX {
             let server = server(n, if n == 0 { 1 } else { pair.below(max) as u32 });
-            pair.both("set_server", |plane| plane.set_server(&key, &server)).unwrap();
+            pair.apply_to_both("set_server", |plane| plane.set_server(&key, &server)).unwrap();
         }
         for (scheduler, name) in Scheduler::ALL {
             let flags = SchedulerFlags { fallback: true, port: true, third: max == 3 };
-            pair.both(name, |plane| plane.set_service(&Service { flags, ..Service::new(key, scheduler) }))
-                .unwrap();
+            pair.apply_to_both(name, |plane| {
+                plane.set_service(&Service { flags, ..Service::new(key, scheduler) })
+            })
+            .unwrap();
             for port in port..port + 300 / (4 - max as u16) {
                 let source = (ip(Family::Inet, 7, scheduler as u8), port).into();
-                let seen = PacketInfo {
+                let packet = PacketInfo {
                     tuple: Tuple { source, ..pair.tuple(key) },
                     flags: TcpFlags(SYN),
                     mark: 0,
                     bytes: 40,
                 };
-                pair.both(name, |plane| plane.flows().unwrap().packet(&seen, now));
+                pair.apply_to_both(name, |plane| plane.flows().unwrap().packet(&packet, now));
             }
         }
     }
     let one_more = Server::new((ip(Family::Inet, 2, 1), 80).into(), ForwardMethod::Route, 1);
-    pair.both("one more", |plane| plane.set_server(&key, &one_more)).unwrap_err();
+    pair.apply_to_both("one more", |plane| plane.set_server(&key, &one_more)).unwrap_err();
 }
 
-/// A NAT service with one server, and a client's TCP segment to it with the given flags.
+/// Adds a NAT service with one server. Returns a client's SYN, and a function that builds the client's frame with any TCP flags.
 fn one_connection(plane: &mut Accelerator) -> (PacketInfo, impl Fn(u8) -> Vec<u8> + use<>) {
     let [source, address, server] = [7, 9, 2].map(|net| SocketAddr::new(ip(Family::Inet, net, 1), 80));
     let key = ServiceKey::Port { protocol: Protocol::Tcp, address };
@@ -597,7 +613,7 @@ fn programs_leave_the_deletion_of_entries_to_the_daemon_needs_root() {
     for flags in [SYN, ACK, TcpFlags::RST] {
         assert!(run(&mut plane, ProgramType::Tc, &segment(flags), now).is_ok());
     }
-    // The entry is replaced by the first SYN, and has expired at the second one.
+    // The first SYN would replace the entry, and the later packets find it expired.
     for (flags, seconds) in [(SYN, 9), (ACK, 9000), (SYN, 9000)] {
         let later = Mono::from_nanos(seconds * 1_000_000_000);
         assert_eq!(run(&mut plane, ProgramType::Tc, &segment(flags), later), Err(false));

@@ -32,7 +32,11 @@ fn segment(from: SocketAddr, to: SocketAddr, flags: u8) -> Vec<u8> {
 }
 
 /// Adds the service 10.9.0.1:80, forwarded by NAT to 10.2.0.1:8080.
-fn serve(plane: &mut Accelerator, protocol: Protocol, persistence: Option<Persistence>) -> ServiceKey {
+fn add_nat_service(
+    plane: &mut Accelerator,
+    protocol: Protocol,
+    persistence: Option<Persistence>,
+) -> ServiceKey {
     let key = ServiceKey::Port { protocol, address: socket_addr(9, 1, 80) };
     plane.set_service(&Service { persistence, ..Service::new(key, Scheduler::Rr) }).unwrap();
     plane.set_server(&key, &Server::new(socket_addr(2, 1, 8080), ForwardMethod::Nat, 1)).unwrap();
@@ -44,19 +48,19 @@ fn serve(plane: &mut Accelerator, protocol: Protocol, persistence: Option<Persis
 fn malformed_packets_pass_unchanged_and_uncounted_needs_root() {
     let net = director();
     let mut plane = open(&net, Hook::Xdp, 100);
-    serve(&mut plane, Protocol::Tcp, None);
+    add_nat_service(&mut plane, Protocol::Tcp, None);
     let (client, service) = (socket_addr(7, 1, 1000), socket_addr(9, 1, 80));
     let good = segment(client, service, TcpFlags::SYN);
     let with = |at: usize, byte: u8| {
-        let mut odd = good.clone();
-        odd[at] = byte;
-        build::set_header_checksum(&mut odd[14..]);
-        odd
+        let mut malformed = good.clone();
+        malformed[at] = byte;
+        build::set_header_checksum(&mut malformed[14..]);
+        malformed
     };
-    let mut unsealed = good.clone();
-    unsealed[24] ^= 1;
+    let mut bad_checksum = good.clone();
+    bad_checksum[24] ^= 1;
     let large = Segment { flags: TcpFlags::SYN, data: &[0; 1461], ..Segment::default() };
-    let odd = [
+    let malformed = [
         ("another host's MAC address", with(5, 1)),
         ("a VLAN", [&good[..12], &[0x81, 0, 0, 5], &good[12..]].concat()),
         ("options", with(14, 0x46)),
@@ -66,7 +70,7 @@ fn malformed_packets_pass_unchanged_and_uncounted_needs_root() {
         ("a later fragment", with(21, 1)),
         ("TTL 1", with(22, 1)),
         ("ICMP", with(23, 1)),
-        ("a wrong checksum", unsealed),
+        ("a wrong checksum", bad_checksum),
         ("from loopback", with(26, 127)),
         ("from a multicast address", with(26, 224)),
         ("a short TCP header", with(46, 0x40)),
@@ -76,14 +80,14 @@ fn malformed_packets_pass_unchanged_and_uncounted_needs_root() {
         ("too large", frame(&build::tcp(client, service, &large))),
     ];
     for hook in [ProgramType::Xdp, ProgramType::Tc] {
-        for (what, frame) in &odd {
-            assert_eq!(run(&mut plane, hook, frame, at(0)), Err(false), "{what} at {hook:?}");
+        for (description, frame) in &malformed {
+            assert_eq!(run(&mut plane, hook, frame, at(0)), Err(false), "{description} at {hook:?}");
         }
     }
-    let mut unfinished = good.clone();
-    unfinished[50..52]
+    let mut partial_checksum = good.clone();
+    partial_checksum[50..52]
         .copy_from_slice(&OnesComplementSum::pseudo(client.ip(), service.ip(), 6, 20).folded().to_be_bytes());
-    assert_eq!(run(&mut plane, ProgramType::Xdp, &unfinished, at(0)), Err(false));
+    assert_eq!(run(&mut plane, ProgramType::Xdp, &partial_checksum, at(0)), Err(false));
     // The oversized packet was assigned a server, which the daemon will look up.
     assert_eq!(plane.stats().unwrap()[0].counters, Counters { connections: 1, ..Counters::default() });
     assert!(run(&mut plane, ProgramType::Xdp, &good, at(0)).is_ok());
@@ -93,8 +97,11 @@ fn malformed_packets_pass_unchanged_and_uncounted_needs_root() {
 fn connection_changes_are_reported_for_sync_needs_root() {
     let net = director();
     let mut plane = open(&net, Hook::Tc, 100);
-    let key =
-        serve(&mut plane, Protocol::Tcp, Some(Persistence { timeout_s: 30, mask: Family::Inet.mask(32) }));
+    let key = add_nat_service(
+        &mut plane,
+        Protocol::Tcp,
+        Some(Persistence { timeout_s: 30, mask: Family::Inet.mask(32) }),
+    );
     plane.track_changes(true).unwrap();
     let mut changes_after = |flags: &[u8], seconds| {
         for flags in flags {
@@ -149,7 +156,7 @@ fn large_table_overflows_ring_and_is_scanned_in_batches_needs_root() {
     const COUNT: u32 = 90_000;
     let net = director();
     let mut plane = open(&net, Hook::Tc, COUNT);
-    serve(&mut plane, Protocol::Udp, None);
+    add_nat_service(&mut plane, Protocol::Udp, None);
     plane.track_changes(true).unwrap();
     let mut datagram = frame(&build::udp(socket_addr(7, 1, 0), socket_addr(9, 1, 80), b""));
     let mut send = |plane: &mut Accelerator, n: u32, seconds| {
@@ -181,7 +188,7 @@ fn large_table_overflows_ring_and_is_scanned_in_batches_needs_root() {
 fn next_hop_follows_routes_and_neighbours_not_packets_needs_root() {
     let net = director();
     let mut plane = open(&net, Hook::Tc, 100);
-    serve(&mut plane, Protocol::Tcp, None);
+    add_nat_service(&mut plane, Protocol::Tcp, None);
     let (client, server) = (socket_addr(7, 1, 1000), socket_addr(2, 1, 8080));
     let mut request = segment(client, socket_addr(9, 1, 80), TcpFlags::SYN);
     request[11] = 0x66;
@@ -231,11 +238,11 @@ fn each_interface_gets_a_supported_hook_and_reports_why_needs_root() {
     a.exit(2);
     let other = Program::load(ProgramType::Xdp, "other", &a.finish().unwrap()).unwrap();
     net.in_namespace(|| Hooks::open().unwrap().set_xdp(index, None, Some(&other)).unwrap());
-    let has = |plane: &mut Accelerator, wanted: &[(&str, &str, &str)]| {
+    let assert_hooks = |plane: &mut Accelerator, expected: &[(&str, &str, &str)]| {
         let all = plane.path().interfaces;
-        assert_eq!(all.len(), wanted.len(), "{all:?}");
-        for (name, mode, reason) in wanted {
-            let found = all.iter().find(|(own, ..)| own == name).unwrap();
+        assert_eq!(all.len(), expected.len(), "{all:?}");
+        for (name, mode, reason) in expected {
+            let found = all.iter().find(|(interface, ..)| interface == name).unwrap();
             assert!(found.1 == *mode && found.2.as_deref().unwrap_or("").contains(reason), "{all:?}");
             assert!(net.sh(&format!("tc filter show dev {name} ingress")).contains("plinth_lvs"));
             assert_eq!(
@@ -247,10 +254,10 @@ fn each_interface_gets_a_supported_hook_and_reports_why_needs_root() {
     let mut first = open(&net, Hook::Xdp, 100);
     let (jumbo, taken, bridge) =
         (("jumbo", "tc", "at MTU 9000"), ("taken", "tc", "(other)"), ("br0", "tc", "does not support XDP"));
-    has(&mut first, &[("plain", "xdp", ""), jumbo, taken, bridge]);
+    assert_hooks(&mut first, &[("plain", "xdp", ""), jumbo, taken, bridge]);
     net.sh("ip link del jumbo; ip address add 10.0.0.1/32 dev bare; tc qdisc del dev br0 clsact");
     first.maintain(at(0)).unwrap();
-    has(&mut first, &[("plain", "xdp", ""), ("bare", "xdp", ""), taken, bridge]);
+    assert_hooks(&mut first, &[("plain", "xdp", ""), ("bare", "xdp", ""), taken, bridge]);
 
     let interfaces = ["plain", "br0", "nosuch"].map(str::to_owned).into();
     let mut second = net.in_namespace(|| {
@@ -268,18 +275,18 @@ fn each_interface_gets_a_supported_hook_and_reports_why_needs_root() {
     );
     second.maintain(at(0)).unwrap();
     first.close().unwrap();
-    has(&mut second, &[("plain", "tc", "veth device"), ("br0", "tc", "bridge device")]);
+    assert_hooks(&mut second, &[("plain", "tc", "veth device"), ("br0", "tc", "bridge device")]);
     assert_eq!(second.path().problems, ["Ethernet interface nosuch not found"]);
-    let are_gone = || {
+    let assert_detached = || {
         let left =
             net.sh("ip link; for name in plain bare taken br0; do tc filter show dev $name ingress; done");
         assert!(!left.contains("plinth_lvs") && left.matches("prog/xdp").count() == 1, "{left}");
     };
     second.close().unwrap();
-    are_gone();
+    assert_detached();
     drop(open(&net, Hook::Xdp, 100));
     net.in_namespace(plinth_lvs_bpf::withdraw).unwrap();
-    are_gone();
+    assert_detached();
 }
 
 #[test]
@@ -287,7 +294,7 @@ fn shared_reply_tuple_maps_to_newest_live_connection_needs_root() {
     let net = director();
     let mut plane = open(&net, Hook::Tc, 100);
     let (client, server) = (socket_addr(7, 1, 1000), socket_addr(2, 1, 8080));
-    serve(&mut plane, Protocol::Udp, None);
+    add_nat_service(&mut plane, Protocol::Udp, None);
     let other = ServiceKey::Port { protocol: Protocol::Udp, address: socket_addr(9, 2, 80) };
     plane.set_service(&Service::new(other, Scheduler::Rr)).unwrap();
     plane.set_server(&other, &Server::new(server, ForwardMethod::Nat, 1)).unwrap();
@@ -354,7 +361,7 @@ fn removing_server_from_all_services_avoids_repeated_scans_needs_root() {
     let net = director();
     let mut plane = open(&net, Hook::Tc, 100_000);
     let key = |port| ServiceKey::Port { protocol: Protocol::Udp, address: socket_addr(9, 1, port) };
-    let [lost, other] = [1, 2].map(|host| Server::new(socket_addr(2, host, 80), ForwardMethod::Route, 1));
+    let [failed, other] = [1, 2].map(|host| Server::new(socket_addr(2, host, 80), ForwardMethod::Route, 1));
     let send = |plane: &mut Accelerator, from, port| {
         run(
             plane,
@@ -366,14 +373,14 @@ fn removing_server_from_all_services_avoids_repeated_scans_needs_root() {
     };
     for port in 1..=COUNT {
         plane.set_service(&Service::new(key(port), Scheduler::Rr)).unwrap();
-        for server in [lost, other] {
+        for server in [failed, other] {
             plane.set_server(&key(port), &server).unwrap();
         }
         assert_eq!([1, 2].map(|from| send(&mut plane, from, port)), [2, 1]);
     }
     assert_eq!(walk(&mut plane, at(1)).len(), 2 * usize::from(COUNT));
     for port in 1..=COUNT {
-        plane.expire_connections(&key(port), lost.address, ExpireScope::Unbound).unwrap();
+        plane.expire_connections(&key(port), failed.address, ExpireScope::Unbound).unwrap();
     }
     let left = walk(&mut plane, at(1));
     assert!(left.len() == usize::from(COUNT) && left.iter().all(|one| one.server == other.address));
@@ -391,7 +398,7 @@ fn large_routing_table_is_polled_less_often_but_tracked_needs_root() {
     let net = director();
     net.sh("for a in $(seq 100 116); do seq -f \"route add 10.$a.%g.0/24 via 10.2.0.2\" 0 255; done | ip -batch -");
     let mut plane = open(&net, Hook::Tc, 100);
-    serve(&mut plane, Protocol::Tcp, None);
+    add_nat_service(&mut plane, Protocol::Tcp, None);
     let (client, server) = (socket_addr(7, 1, 1000), socket_addr(2, 1, 8080));
     run(&mut plane, ProgramType::Tc, &segment(client, socket_addr(9, 1, 80), TcpFlags::SYN), at(1)).unwrap();
     net.sh("ip route add 10.7.0.0/16 via 10.2.0.3");

@@ -36,10 +36,10 @@ impl TestNetwork {
     /// Creates the network. Receivers verify checksums, which the director's kernel completes. If `offloads` is set, senders
     /// leave checksums incomplete and send large packets.
     fn new(offloads: bool) -> TestNetwork {
-        let site =
+        let network =
             TestNetwork { client: TestHost::new(), director: TestHost::new(), server: TestHost::new() };
-        for (n, net) in [(1, &site.client), (2, &site.server)] {
-            site.director.sh(&format!(
+        for (n, net) in [(1, &network.client), (2, &network.server)] {
+            network.director.sh(&format!(
                 "ip link add e{n} type veth peer name eth0 netns {}; ethtool -K e{n} tx off
                 ip address add 10.{n}.0.254/24 dev e{n}; ip address add fd0{n}::fe/64 dev e{n} nodad; ip link set e{n} up",
                 net.name()
@@ -51,16 +51,18 @@ impl TestNetwork {
                 if offloads { "on" } else { "off" }
             ));
         }
-        site.server.sh(&format!(
+        network.server.sh(&format!(
             "ip link add direct address 2:0:0:0:0:1 type veth peer name direct address 2:0:0:0:0:1 netns {}; ip link set direct up
             ip address add 10.9.0.2/32 dev lo; ip address add fd09::2/128 dev lo
             for v in 4:10.9.0.2 6:fd09::2; do ip -${{v%%:*}} route add default dev direct table 9; ip -${{v%%:*}} rule add from ${{v#*:}} table 9; done
             for client in 10.1.0.1 fd01::1; do ip neighbour add $client lladdr 2:0:0:0:0:1 dev direct; done",
-            site.client.name()
+            network.client.name()
         ));
-        site.client.sh("ip link set direct up");
-        [&site.client, &site.director, &site.server].into_iter().for_each(TestHost::wait_for_addresses);
-        site
+        network.client.sh("ip link set direct up");
+        [&network.client, &network.director, &network.server]
+            .into_iter()
+            .for_each(TestHost::wait_for_addresses);
+        network
     }
 
     /// Runs maintenance until the client and the server are known neighbors and the program forwards a probe in both directions.
@@ -93,14 +95,14 @@ impl TestNetwork {
     fn connect(
         &self,
         plane: &mut Accelerator,
-        [family, behind]: [Family; 2],
+        [family, server_family]: [Family; 2],
         forward: ForwardMethod,
         port: u16,
     ) -> [TcpStream; 2] {
         let address = SocketAddr::new(ip(family, 9, if forward.translates() { 1 } else { 2 }), port);
         let (key, server) = (
             ServiceKey::Port { protocol: Protocol::Tcp, address },
-            SocketAddr::new(ip(behind, 2, 1), 8000 + port),
+            SocketAddr::new(ip(server_family, 2, 1), 8000 + port),
         );
         let listener = self
             .server
@@ -110,9 +112,9 @@ impl TestNetwork {
         plane.set_server(&key, &Server { upper: 50, ..Server::new(server, forward, 3) }).unwrap();
         plane.maintain(now()).unwrap();
         let client = self.client.in_namespace(|| TcpStream::connect_timeout(&address, TEST_TIMEOUT).unwrap());
-        let (server, seen) = listener.accept().unwrap();
+        let (server, peer) = listener.accept().unwrap();
         assert_eq!(
-            seen.ip(),
+            peer.ip(),
             if forward == ForwardMethod::FullNat { ip(family, 2, 254) } else { ip(family, 1, 1) }
         );
         [client, server]
@@ -135,22 +137,22 @@ fn exchange_data(ends: &[TcpStream; 2], bytes: usize) {
 
 /// Tests each forwarding method, and returns the largest mean size of client packets among the services.
 fn test_all_forward_methods(hook: Hook, offloads: bool) -> u64 {
-    let site = TestNetwork::new(offloads);
-    let mut plane = open(&site.director, hook, 1000);
-    site.wait_until_forwarding(&mut plane);
+    let network = TestNetwork::new(offloads);
+    let mut plane = open(&network.director, hook, 1000);
+    network.wait_until_forwarding(&mut plane);
     if !offloads {
         // Remove the tc program, so that XDP must handle everything.
-        site.director.sh("tc qdisc del dev e1 clsact; tc qdisc del dev e2 clsact; tc qdisc add dev e1 ingress; tc qdisc add dev e2 ingress
+        network.director.sh("tc qdisc del dev e1 clsact; tc qdisc del dev e2 clsact; tc qdisc add dev e1 ingress; tc qdisc add dev e2 ingress
             for name in e1 e2; do tc filter add dev $name ingress prio 49589 protocol all u32 match u32 0 0 flowid 1:1; done");
         // One complete checksum in 65,536 looks incomplete. Drop such a segment so that it is retransmitted, because the
         // director's own TCP would reply with a reset.
-        site.director.sh("nft 'add table inet t; add chain inet t c { type filter hook prerouting priority 0; }; add rule inet t c meta l4proto tcp drop'");
+        network.director.sh("nft 'add table inet t; add chain inet t c { type filter hook prerouting priority 0; }; add rule inet t c meta l4proto tcp drop'");
     }
     for family in FAMILIES {
         for (forward, port) in
             [(ForwardMethod::Nat, 80), (ForwardMethod::FullNat, 81), (ForwardMethod::Route, 82)]
         {
-            exchange_data(&site.connect(&mut plane, [family; 2], forward, port), 2 << 20);
+            exchange_data(&network.connect(&mut plane, [family; 2], forward, port), 2 << 20);
         }
         let (address, server) =
             (SocketAddr::new(ip(family, 9, 1), 53), SocketAddr::new(ip(family, 2, 1), 53));
@@ -164,8 +166,8 @@ fn test_all_forward_methods(hook: Hook, offloads: bool) -> u64 {
             )
             .unwrap();
         let port = if family == Family::Inet { 6080 } else { 53 };
-        let socket = site.server.in_namespace(|| UdpSocket::bind((server.ip(), port)).unwrap());
-        site.client.in_namespace(|| {
+        let socket = network.server.in_namespace(|| UdpSocket::bind((server.ip(), port)).unwrap());
+        network.client.in_namespace(|| {
             UdpSocket::bind((ip(family, 1, 1), 0)).unwrap().send_to(b"query", address).unwrap()
         });
         let mut got = [0; 100];
@@ -173,10 +175,10 @@ fn test_all_forward_methods(hook: Hook, offloads: bool) -> u64 {
         assert!(got[..bytes].ends_with(b"query"));
         assert!(family == Family::Inet6 || Headers::parse(&got[4..bytes]).unwrap().is_intact(&got[4..bytes]));
     }
-    let wanted = if hook == Hook::Xdp { "xdp" } else { "tc" };
-    assert!(plane.path().interfaces.iter().all(|(_, mode, _)| mode == wanted), "{:?}", plane.path());
+    let expected = if hook == Hook::Xdp { "xdp" } else { "tc" };
+    assert!(plane.path().interfaces.iter().all(|(_, mode, _)| mode == expected), "{:?}", plane.path());
     let errors = "awk '/^Tcp: [0-9]/ { print $16 }' /proc/net/snmp";
-    assert_eq!([site.client.sh(errors), site.server.sh(errors)], ["0\n"; 2], "wrong checksums");
+    assert_eq!([network.client.sh(errors), network.server.sh(errors)], ["0\n"; 2], "wrong checksums");
     plane
         .stats()
         .unwrap()
@@ -201,9 +203,9 @@ fn tcp_flows_at_tc_in_large_packets_needs_root() {
     assert!(test_all_forward_methods(Hook::Auto, true) > 1500);
 }
 
-/// Returns a decapsulator for the server's end of a tunnel, because this kernel may lack support for it. Inner packets are
+/// Returns a decapsulator for the server's end of a tunnel, because the kernel may not support the tunnel type. Inner packets are
 /// delivered to the server itself.
-fn unwrap(
+fn decapsulator(
     server: &TestHost,
     tunnel: Tunnel,
     outer: Family,
@@ -215,7 +217,7 @@ fn unwrap(
         UdpSocket::from(server.in_namespace(|| socket(family, SocketType::RAW, protocol).unwrap()))
     };
     let header = if outer == Family::Inet { 20 } else { 0 };
-    let (from, before) = match tunnel {
+    let (from, header_bytes) = match tunnel {
         Tunnel::Ipip => (raw(outer, if outer == Family::Inet { 4 } else { 41 }), header),
         Tunnel::Gre { .. } => (raw(outer, 47), header + 4),
         Tunnel::Gue { port, .. } => {
@@ -229,20 +231,20 @@ fn unwrap(
         let mut got = [0; 2000];
         while !is_finished.load(Ordering::Relaxed) {
             let Ok(bytes) = from.recv(&mut got) else { continue };
-            let inner = usize::from(got[before] >> 4 == 6);
-            to[inner].send_to(&got[before..bytes], (ip(FAMILIES[inner], 9, 2), 0)).unwrap();
+            let inner = usize::from(got[header_bytes] >> 4 == 6);
+            to[inner].send_to(&got[header_bytes..bytes], (ip(FAMILIES[inner], 9, 2), 0)).unwrap();
         }
     }
 }
 
 #[test]
 fn large_packets_go_through_tunnels_at_tc_needs_root() {
-    let site = TestNetwork::new(true);
-    site.server.sh("ethtool -K eth0 gro off");
+    let network = TestNetwork::new(true);
+    network.server.sh("ethtool -K eth0 gro off");
     // Lower the client's MTU, because nothing would tell it about the tunnel's smaller one.
-    site.client.sh("ip link set eth0 mtu 1400");
-    let mut plane = open(&site.director, Hook::Tc, 1000);
-    site.wait_until_forwarding(&mut plane);
+    network.client.sh("ip link set eth0 mtu 1400");
+    let mut plane = open(&network.director, Hook::Tc, 1000);
+    network.wait_until_forwarding(&mut plane);
     let ([four, six], gre) = (FAMILIES, Tunnel::Gre { checksum: false });
     let gue = Tunnel::Gue { port: 6080, checksum: TunnelChecksum::None };
     let all = [
@@ -255,42 +257,44 @@ fn large_packets_go_through_tunnels_at_tc_needs_root() {
     for ((tunnel, inner, outer), port) in all.into_iter().zip(80..) {
         let is_finished = AtomicBool::new(false);
         std::thread::scope(|scope| {
-            scope.spawn(unwrap(&site.server, tunnel, outer, &is_finished));
-            let talking = || {
+            scope.spawn(decapsulator(&network.server, tunnel, outer, &is_finished));
+            let transfer = || {
                 exchange_data(
-                    &site.connect(&mut plane, [inner, outer], ForwardMethod::Tunnel(tunnel), port),
+                    &network.connect(&mut plane, [inner, outer], ForwardMethod::Tunnel(tunnel), port),
                     500_000,
                 );
             };
-            let done = std::panic::catch_unwind(std::panic::AssertUnwindSafe(talking));
+            let done = std::panic::catch_unwind(std::panic::AssertUnwindSafe(transfer));
             is_finished.store(true, Ordering::Relaxed);
             assert!(done.is_ok(), "{tunnel:?}, {inner:?} in {outer:?}");
         });
     }
-    assert!(plane.stats().unwrap().iter().any(|own| own.counters.in_bytes / own.counters.in_packets > 1500));
+    assert!(
+        plane.stats().unwrap().iter().any(|stats| stats.counters.in_bytes / stats.counters.in_packets > 1500)
+    );
 }
 
 #[test]
 fn connections_survive_daemon_restart_needs_root() {
-    let site = TestNetwork::new(false);
-    let mut first = open(&site.director, Hook::Xdp, 1000);
-    site.wait_until_forwarding(&mut first);
+    let network = TestNetwork::new(false);
+    let mut first = open(&network.director, Hook::Xdp, 1000);
+    network.wait_until_forwarding(&mut first);
     let connections =
-        FAMILIES.map(|family| site.connect(&mut first, [family; 2], ForwardMethod::FullNat, 80));
+        FAMILIES.map(|family| network.connect(&mut first, [family; 2], ForwardMethod::FullNat, 80));
     let marked = Service {
         local_addresses: vec![ip(Family::Inet, 2, 7)],
         ..Service::new(ServiceKey::Mark { mark: 7, family: Family::Inet }, Scheduler::Mh)
     };
     first.set_service(&marked).unwrap();
     let table = |plane: &mut Accelerator| {
-        let servers = |own: &lvs_model::ServiceStats| {
-            own.servers.iter().map(|s| (s.server, s.active, s.templates)).collect::<Vec<_>>()
+        let servers = |stats: &lvs_model::ServiceStats| {
+            stats.servers.iter().map(|s| (s.server, s.active, s.templates)).collect::<Vec<_>>()
         };
         let services: Vec<_> = plane
             .stats()
             .unwrap()
             .iter()
-            .map(|own| (own.service.clone(), own.counters.connections, servers(own)))
+            .map(|stats| (stats.service.clone(), stats.counters.connections, servers(stats)))
             .collect();
         (
             services,
@@ -305,11 +309,11 @@ fn connections_survive_daemon_restart_needs_root() {
     drop(first);
     for hook in [Hook::Xdp, Hook::Tc] {
         connections.iter().for_each(|ends| exchange_data(ends, 100_000));
-        assert_eq!(table(&mut open(&site.director, hook, 1000)), before);
+        assert_eq!(table(&mut open(&network.director, hook, 1000)), before);
     }
-    let mut larger = open(&site.director, Hook::Tc, 2000);
+    let mut larger = open(&network.director, Hook::Tc, 2000);
     assert_eq!(table(&mut larger), (Vec::new(), Vec::new()));
-    site.wait_until_forwarding(&mut larger);
+    network.wait_until_forwarding(&mut larger);
     for (service, _, servers) in &before.0 {
         larger.set_service(service).unwrap();
         servers.iter().for_each(|(server, ..)| larger.set_server(&service.key, server).unwrap());
@@ -330,9 +334,9 @@ fn connections_survive_daemon_restart_needs_root() {
 
 #[test]
 fn counters_stay_consistent_when_expiry_races_with_packets_needs_root() {
-    let site = TestNetwork::new(false);
-    let mut plane = open(&site.director, Hook::Tc, 1000);
-    site.wait_until_forwarding(&mut plane);
+    let network = TestNetwork::new(false);
+    let mut plane = open(&network.director, Hook::Tc, 1000);
+    network.wait_until_forwarding(&mut plane);
     let address = SocketAddr::new(ip(Family::Inet, 9, 1), 80);
     let key = ServiceKey::Port { protocol: Protocol::Tcp, address };
     let servers =
@@ -341,7 +345,7 @@ fn counters_stay_consistent_when_expiry_races_with_packets_needs_root() {
     plane.set_service(&Service { persistence, ..Service::new(key, Scheduler::Lc) }).unwrap();
     servers.iter().for_each(|server| plane.set_server(&key, server).unwrap());
     // All accelerators share the same maps.
-    let mut senders = [(); 2].map(|()| open(&site.director, Hook::Tc, 1000));
+    let mut senders = [(); 2].map(|()| open(&network.director, Hook::Tc, 1000));
     let is_finished = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let senders = senders.each_mut().map(|sender| {
@@ -372,13 +376,13 @@ fn counters_stay_consistent_when_expiry_races_with_packets_needs_root() {
     });
     let all = walk(&mut plane, now());
     for stats in &plane.stats().unwrap()[0].servers {
-        let own = || all.iter().filter(|one| one.server == stats.server.address);
+        let entries = || all.iter().filter(|one| one.server == stats.server.address);
         let (templates, active) = (
-            own().filter(|one| one.is_template).count(),
-            own().filter(|one| lvs_table::is_active(one.state)).count(),
+            entries().filter(|one| one.is_template).count(),
+            entries().filter(|one| lvs_table::is_active(one.state)).count(),
         );
         let counts = [stats.templates, stats.active, stats.inactive].map(|count| count as usize);
-        assert_eq!(counts, [templates, active, own().count() - templates - active]);
+        assert_eq!(counts, [templates, active, entries().count() - templates - active]);
     }
     assert_eq!(plane.path().entries, all.len() as u64);
 }

@@ -41,11 +41,12 @@ pub(super) async fn exchange<T>(
     }
 }
 
-/// RFC 792, RFC 4443 4.
+/// Sends ICMP echo requests (RFC 792, RFC 4443 4).
 pub(super) async fn ping(check: &Check, tries: u32, limit: Duration) -> ProbeResult {
     let is_v4 = check.address.is_ipv4();
     let (protocol, request, reply) = if is_v4 { (ipproto::ICMP, 8, 0) } else { (ipproto::ICMPV6, 128, 129) };
-    // Try a ping socket first. It is limited to the groups in net.ipv4.ping_group_range, which excludes root by default.
+    // Try a ping socket first, and fall back to a raw socket. Only the groups in net.ipv4.ping_group_range may open a ping
+    // socket, and by default that excludes even root.
     let (socket, is_raw) = match socket::open(check, SocketType::DGRAM, Some(protocol), 0) {
         Ok(socket) => (socket, false),
         Err(_) => (socket::open(check, SocketType::RAW, Some(protocol), 0)?, true),
@@ -67,8 +68,8 @@ pub(super) async fn ping(check: &Check, tries: u32, limit: Duration) -> ProbeRes
 pub(super) async fn udp(check: &Check, udp: &Udp, limit: Duration) -> ProbeResult {
     let socket = DatagramSocket::udp(check).await?;
     socket.send(&udp.payload).await?;
-    let (reply, wanted) = match (timeout(limit, socket.receive()).await, &udp.reply) {
-        (Ok(reply), Some(wanted)) => (reply?, wanted),
+    let (reply, expected) = match (timeout(limit, socket.receive()).await, &udp.reply) {
+        (Ok(reply), Some(expected)) => (reply?, expected),
         (Ok(reply), None) => return reply.map(drop),
         (Err(_), None) => return Ok(()),
         (Err(_), Some(_)) => return fail(format!("no reply within {} s", limit.as_secs_f32())),
@@ -77,17 +78,17 @@ pub(super) async fn udp(check: &Check, udp: &Udp, limit: Duration) -> ProbeResul
     if !(min_bytes.into()..=max_bytes.into()).contains(&reply.len()) {
         return fail(format!("the reply has {} bytes, expected {min_bytes} to {max_bytes}", reply.len()));
     }
-    match reply.iter().zip(wanted).position(|(byte, (value, mask))| (byte ^ value) & mask != 0) {
+    match reply.iter().zip(expected).position(|(byte, (value, mask))| (byte ^ value) & mask != 0) {
         Some(at) => fail(format!("the reply differs from the expected one at byte {at}")),
         None => Ok(()),
     }
 }
 
-/// RFC 3261 11.1.
-fn options(user: &str, transport: &str, local: SocketAddr, call: &str) -> String {
+/// Builds a SIP OPTIONS request (RFC 3261 11.1).
+fn sip_options_request(user: &str, transport: &str, local: SocketAddr, call_id: &str) -> String {
     format!(
-        "OPTIONS sip:{user} SIP/2.0\r\nVia: SIP/2.0/{transport} {local};branch=z9hG4bK{call};rport\r\n\
-         From: <sip:{user}>;tag={call}\r\nTo: <sip:{user}>\r\nCall-ID: {call}\r\nCSeq: 1 OPTIONS\r\n\
+        "OPTIONS sip:{user} SIP/2.0\r\nVia: SIP/2.0/{transport} {local};branch=z9hG4bK{call_id};rport\r\n\
+         From: <sip:{user}>;tag={call_id}\r\nTo: <sip:{user}>\r\nCall-ID: {call_id}\r\nCSeq: 1 OPTIONS\r\n\
          Max-Forwards: 70\r\nContent-Length: 0\r\n\r\n"
     )
 }
@@ -102,10 +103,10 @@ fn sip_status(line: &[u8]) -> Option<ProbeResult> {
 }
 
 pub(super) async fn sip(check: &Check, user: &str, over_tcp: bool) -> ProbeResult {
-    let call = hex::encode(&random::<8>()?);
+    let call_id = hex::encode(&random::<8>()?);
     if over_tcp {
         let mut stream = ProbeStream::connect(check, check.address.port(), None).await?;
-        stream.send(options(user, "TCP", stream.local_address()?, &call)).await?;
+        stream.send(sip_options_request(user, "TCP", stream.local_address()?, &call_id)).await?;
         loop {
             if let Some(response) = sip_status(&stream.require_line().await?) {
                 return response;
@@ -113,14 +114,14 @@ pub(super) async fn sip(check: &Check, user: &str, over_tcp: bool) -> ProbeResul
         }
     }
     let socket = DatagramSocket::udp(check).await?;
-    let query = options(user, "UDP", socket.local_address()?, &call);
+    let query = sip_options_request(user, "UDP", socket.local_address()?, &call_id);
     exchange(&socket, query.as_bytes(), None, |response| {
         sip_status(response.split(|byte| *byte == b'\r').next()?)
     })
     .await
 }
 
-/// RFC 2865 4.1, with the Message-Authenticator of RFC 3579 3.2.
+/// Sends a RADIUS Access-Request (RFC 2865 4.1), with the Message-Authenticator of RFC 3579 3.2.
 pub(super) async fn radius(check: &Check, login: &Login, secret: &str) -> ProbeResult {
     let (nonce, secret) = (random::<16>()?, secret.as_bytes());
     let mut password = login.password.text.clone().into_bytes();

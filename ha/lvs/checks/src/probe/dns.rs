@@ -42,8 +42,8 @@ pub(super) async fn probe_dns(check: &Check, dns: &Dns) -> ProbeResult {
     }
     let mut stream = ProbeStream::connect(check, check.address.port(), None).await?;
     stream.send([&(query.len() as u16).to_be_bytes(), &query[..]].concat()).await?;
-    let length = u16::from_be_bytes(stream.array().await?);
-    check_reply(dns, &stream.exactly(length.into()).await?)
+    let length = u16::from_be_bytes(stream.read_array().await?);
+    check_reply(dns, &stream.read_exact(length.into()).await?)
 }
 
 fn check_reply(dns: &Dns, message: &[u8]) -> ProbeResult {
@@ -59,17 +59,17 @@ fn check_reply(dns: &Dns, message: &[u8]) -> ProbeResult {
     let Some(expect) = &dns.expect else { return Ok(()) };
     let (expect, mut mismatches) = (compile(expect)?, Vec::new());
     for _ in 0..questions.min(RECORDS_MAX) {
-        name(message, &mut rest)?;
+        read_name(message, &mut rest)?;
         rest.bytes(4)?;
     }
     for _ in 0..answers.min(RECORDS_MAX) {
-        name(message, &mut rest)?;
+        read_name(message, &mut rest)?;
         let (kind, _class_and_ttl, length) = (rest.number(2)?, rest.bytes(6)?, rest.number(2)?);
         let data = rest.bytes(length)?;
         let value = match (kind, <[u8; 4]>::try_from(data), <[u8; 16]>::try_from(data)) {
             (1, Ok(octets), _) => IpAddr::from(octets).to_string(),
             (28, _, Ok(octets)) => IpAddr::from(octets).to_string(),
-            (12, ..) => name(message, &mut ReplyReader(data))?,
+            (12, ..) => read_name(message, &mut ReplyReader(data))?,
             _ => continue,
         };
         if expect.is_match(&value) {
@@ -85,7 +85,7 @@ fn check_reply(dns: &Dns, message: &[u8]) -> ProbeResult {
 }
 
 /// Reads a name, following compression pointers to other parts of the message.
-fn name<'a>(message: &'a [u8], rest: &mut ReplyReader<'a>) -> ProbeResult<String> {
+fn read_name<'a>(message: &'a [u8], rest: &mut ReplyReader<'a>) -> ProbeResult<String> {
     let (mut labels, mut pointer_target) = (Vec::new(), None);
     for _ in 0..NAME_PARTS_MAX {
         let from = pointer_target.as_mut().unwrap_or(&mut *rest);

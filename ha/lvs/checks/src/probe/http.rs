@@ -10,7 +10,7 @@ use crate::stream::ProbeStream;
 
 const HEAD_BYTES_MAX: usize = 64 << 10;
 const HEADERS_MAX: usize = 256;
-/// The same limit as in ldirectord.
+/// Maximum number of redirects that are followed. ldirectord has the same limit.
 const REDIRECTIONS_MAX: usize = 7;
 
 /// The page to request, and how to connect to the server.
@@ -46,9 +46,9 @@ pub(super) async fn probe_http(check: &Check, http: &Http) -> ProbeResult {
         let HttpTarget { host, path, .. } = &page;
         let rest = "User-Agent: KeepAliveClient (plinth)\r\nConnection: close\r\n\r\n";
         stream.send(format!("{method} {path} HTTP/1.{minor}\r\nHost: {host}\r\n{rest}")).await?;
-        let mut head = head(&mut stream).await?;
+        let mut head = read_head(&mut stream).await?;
         while matches!(head.status, 100 | 102..200) {
-            head = self::head(&mut stream).await?;
+            head = read_head(&mut stream).await?;
         }
         match &head.location {
             Some(location) if http.follows_redirects && matches!(head.status, 301..=303 | 307 | 308) => {
@@ -60,7 +60,7 @@ pub(super) async fn probe_http(check: &Check, http: &Http) -> ProbeResult {
     fail(format!("more than {REDIRECTIONS_MAX} redirects"))
 }
 
-async fn head(stream: &mut ProbeStream) -> ProbeResult<ResponseHead> {
+async fn read_head(stream: &mut ProbeStream) -> ProbeResult<ResponseHead> {
     let first = stream.require_line().await?;
     if !first.starts_with(b"HTTP/") {
         return fail_with_reply("not an HTTP response", &first);
@@ -107,9 +107,9 @@ async fn check_response(http: &Http, head: &ResponseHead, stream: &mut ProbeStre
         body.read(http, head, stream).await?;
     }
     stream.shutdown_write().await;
-    if let (Some(wanted), Some(framed)) = (http.digest, stream.tap.take()) {
+    if let (Some(expected), Some(framed)) = (http.digest, stream.tap.take()) {
         let digest = std::mem::take(&mut body.digest).finalize();
-        if digest[..] != wanted && framed.finalize()[..] != wanted {
+        if digest[..] != expected && framed.finalize()[..] != expected {
             return fail(format!("digest mismatch: got {}", hex::encode(&digest)));
         }
     }

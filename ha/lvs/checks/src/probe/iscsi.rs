@@ -51,7 +51,7 @@ pub(super) async fn probe_iscsi(
             return fail("unexpected response to the login request");
         };
         if response.status != LoginStatus::Success {
-            return refused(&response, target.is_some());
+            return check_login_failure(&response, target.is_some());
         }
         request.exp_stat_sn = Serial(response.sn.stat_sn.0.wrapping_add(1));
         received.extend(data);
@@ -77,7 +77,7 @@ pub(super) async fn probe_iscsi(
     fail("the login did not complete")
 }
 
-fn refused(response: &LoginResponse, has_name: bool) -> ProbeResult {
+fn check_login_failure(response: &LoginResponse, has_name: bool) -> ProbeResult {
     match response.status {
         LoginStatus::AuthenticationFailure | LoginStatus::MovedTemporarily => Ok(()),
         // Without a target name, the check only tests that the portal responds, and it did.
@@ -115,15 +115,15 @@ async fn send(stream: &mut ProbeStream, request: &RequestPdu, data: &[u8]) -> Pr
 }
 
 async fn receive(stream: &mut ProbeStream) -> ProbeResult<(ResponsePdu, Vec<u8>)> {
-    let header = stream.array().await?;
+    let header = stream.read_array().await?;
     let response = ResponsePdu::parse(&header)
         .map_err(|error| ProbeFailure::Server(format!("not an iSCSI response: {error}")))?;
     let frame = SegmentLengths::of(&header);
     if frame.data_len as usize > TextLimits::NEGOTIATION.bytes {
         return fail(format!("the login response announces {} bytes, which is too large", frame.data_len));
     }
-    stream.exactly(frame.ahs_len).await?;
-    let data = stream.exactly(frame.data_len as usize).await?;
-    stream.exactly(frame.padding()).await?;
+    stream.read_exact(frame.ahs_len).await?;
+    let data = stream.read_exact(frame.data_len as usize).await?;
+    stream.read_exact(frame.padding()).await?;
     Ok((response, data))
 }

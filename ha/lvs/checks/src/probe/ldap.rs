@@ -27,27 +27,36 @@ pub(super) async fn probe_ldap(
     let is_named = !login.user.is_empty() && !login.password.text.is_empty();
     let (user, password) =
         if is_named { (login.user.as_str(), login.password.text.as_str()) } else { ("", "") };
-    let bind = [element(2, &[3]), element(STRING, user.as_bytes()), element(0x80, password.as_bytes())];
+    let bind = [
+        encode_element(2, &[3]),
+        encode_element(STRING, user.as_bytes()),
+        encode_element(0x80, password.as_bytes()),
+    ];
     send(stream, 1, BIND_REQUEST, &bind.concat()).await?;
     match receive(stream).await? {
-        (BIND_RESPONSE, result) => succeeded("bind", &result)?,
+        (BIND_RESPONSE, result) => check_result("bind", &result)?,
         _ => return fail("unexpected response to the bind request"),
     }
     // Base scope, no alias dereferencing, no limits, with values. Match any object class and request no attributes.
     let options = [10, 1, 0, 10, 1, 0, 2, 1, 0, 2, 1, 0, 1, 1, 0].to_vec();
-    let no_attributes = element(SEQUENCE, &element(STRING, b"1.1"));
-    let search = [element(STRING, base.as_bytes()), options, element(0x87, b"objectClass"), no_attributes];
+    let no_attributes = encode_element(SEQUENCE, &encode_element(STRING, b"1.1"));
+    let search = [
+        encode_element(STRING, base.as_bytes()),
+        options,
+        encode_element(0x87, b"objectClass"),
+        no_attributes,
+    ];
     send(stream, 2, SEARCH_REQUEST, &search.concat()).await?;
     let mut names = Vec::new();
     for _ in 0..MESSAGES_MAX {
         match receive(stream).await? {
             (SEARCH_RESULT_ENTRY, entry) if names.is_empty() => {
-                names.push(next(&mut ReplyReader(&entry))?.1.to_vec());
+                names.push(read_element(&mut ReplyReader(&entry))?.1.to_vec());
             }
             (SEARCH_RESULT_REFERENCE, _) => {}
             (SEARCH_RESULT_DONE, result) => {
                 let _ = send(stream, 3, UNBIND_REQUEST, &[]).await;
-                succeeded("search", &result)?;
+                check_result("search", &result)?;
                 let Some(name) = names.pop() else { return fail("the search returned no entry") };
                 return find(expect, name.clone(), 0)
                     .await?
@@ -59,9 +68,10 @@ pub(super) async fn probe_ldap(
     fail("the search did not return exactly one entry")
 }
 
-fn succeeded(operation: &str, result: &[u8]) -> ProbeResult {
+fn check_result(operation: &str, result: &[u8]) -> ProbeResult {
     let mut rest = ReplyReader(result);
-    let ((_, code), _matched, (_, text)) = (next(&mut rest)?, next(&mut rest)?, next(&mut rest)?);
+    let ((_, code), _matched, (_, text)) =
+        (read_element(&mut rest)?, read_element(&mut rest)?, read_element(&mut rest)?);
     if code == [0] {
         Ok(())
     } else {
@@ -69,7 +79,7 @@ fn succeeded(operation: &str, result: &[u8]) -> ProbeResult {
     }
 }
 
-fn element(tag: u8, content: &[u8]) -> Vec<u8> {
+fn encode_element(tag: u8, content: &[u8]) -> Vec<u8> {
     match u8::try_from(content.len()) {
         Ok(length @ ..128) => [&[tag, length], content].concat(),
         _ => [&[tag, 0x84], &(content.len() as u32).to_be_bytes()[..], content].concat(),
@@ -85,22 +95,27 @@ fn length_bytes(first: usize) -> ProbeResult<usize> {
     }
 }
 
-fn next<'a>(rest: &mut ReplyReader<'a>) -> ProbeResult<(u8, &'a [u8])> {
+fn read_element<'a>(rest: &mut ReplyReader<'a>) -> ProbeResult<(u8, &'a [u8])> {
     let (tag, first) = (rest.number(1)? as u8, rest.number(1)?);
     let length = if first < 0x80 { first } else { rest.number(length_bytes(first)?)? };
     Ok((tag, rest.bytes(length)?))
 }
 
 async fn send(stream: &mut ProbeStream, id: u8, operation: u8, content: &[u8]) -> ProbeResult {
-    stream.send(element(SEQUENCE, &[element(2, &[id]), element(operation, content)].concat())).await
+    stream
+        .send(encode_element(
+            SEQUENCE,
+            &[encode_element(2, &[id]), encode_element(operation, content)].concat(),
+        ))
+        .await
 }
 
 async fn receive(stream: &mut ProbeStream) -> ProbeResult<(u8, Vec<u8>)> {
-    let [SEQUENCE, first] = stream.array().await? else { return fail("not an LDAP response") };
-    let more = stream.exactly(length_bytes(first.into())?).await?;
+    let [SEQUENCE, first] = stream.read_array().await? else { return fail("not an LDAP response") };
+    let more = stream.read_exact(length_bytes(first.into())?).await?;
     let length = if more.is_empty() { first.into() } else { ReplyReader(&more).number(more.len())? };
-    let message = stream.exactly(length).await?;
+    let message = stream.read_exact(length).await?;
     let mut rest = ReplyReader(&message);
-    let (_id, (operation, content)) = (next(&mut rest)?, next(&mut rest)?);
+    let (_id, (operation, content)) = (read_element(&mut rest)?, read_element(&mut rest)?);
     Ok((operation, content.into()))
 }

@@ -1,4 +1,4 @@
-//! Probes for line-based protocols: mail, news and FTP.
+//! Probes for line-based protocols: SMTP, POP3, IMAP, NNTP and FTP.
 
 use lvs_model::check::{Check, Login};
 
@@ -10,7 +10,7 @@ use crate::stream::ProbeStream;
 const LINES_MAX: usize = 1000;
 
 /// Reads a reply with a status code, and returns its last line (RFC 5321 4.2.1, RFC 959 4.2).
-async fn reply(stream: &mut ProbeStream) -> ProbeResult<Vec<u8>> {
+async fn read_reply(stream: &mut ProbeStream) -> ProbeResult<Vec<u8>> {
     let first = stream.require_line().await?;
     if first.get(3) != Some(&b'-') {
         return Ok(first);
@@ -26,7 +26,7 @@ async fn reply(stream: &mut ProbeStream) -> ProbeResult<Vec<u8>> {
 
 async fn command(stream: &mut ProbeStream, line: &str) -> ProbeResult<Vec<u8>> {
     stream.send(format!("{line}\r\n")).await?;
-    reply(stream).await
+    read_reply(stream).await
 }
 
 fn expect_prefix(context: &str, reply: &[u8], prefix: &str) -> ProbeResult {
@@ -40,19 +40,19 @@ async fn quit(stream: &mut ProbeStream) -> ProbeResult {
 }
 
 pub(super) async fn smtp(stream: &mut ProbeStream, name: &str) -> ProbeResult {
-    expect_prefix("unexpected greeting", &reply(stream).await?, "220")?;
+    expect_prefix("unexpected greeting", &read_reply(stream).await?, "220")?;
     expect_prefix("HELO", &command(stream, &format!("HELO {name}")).await?, "250")?;
     quit(stream).await
 }
 
-/// RFC 3977 5.1.
+/// Checks the NNTP greeting (RFC 3977 5.1).
 pub(super) async fn nntp(stream: &mut ProbeStream) -> ProbeResult {
     expect_prefix("unexpected greeting", &stream.require_line().await?, "2")?;
     let _ = stream.send("QUIT\r\n").await;
     Ok(())
 }
 
-/// RFC 1939 7.
+/// Checks the POP3 greeting, and logs in if a user is configured (RFC 1939 7).
 pub(super) async fn pop(stream: &mut ProbeStream, login: &Login) -> ProbeResult {
     expect_prefix("unexpected greeting", &stream.require_line().await?, "+OK")?;
     if !login.user.is_empty() {
@@ -64,7 +64,7 @@ pub(super) async fn pop(stream: &mut ProbeStream, login: &Login) -> ProbeResult 
     quit(stream).await
 }
 
-/// RFC 9051 6.2.3.
+/// Checks the IMAP greeting, and logs in if a user is configured (RFC 9051 6.2.3).
 pub(super) async fn imap(stream: &mut ProbeStream, login: &Login) -> ProbeResult {
     let greeting = stream.require_line().await?;
     if !greeting.starts_with(b"* PREAUTH") {
@@ -72,16 +72,16 @@ pub(super) async fn imap(stream: &mut ProbeStream, login: &Login) -> ProbeResult
         if !login.user.is_empty() {
             let quoted = |text: &str| text.replace('\\', "\\\\").replace('"', "\\\"");
             let line = format!("LOGIN \"{}\" \"{}\"", quoted(&login.user), quoted(&login.password.text));
-            let response = tagged(stream, &line).await?;
+            let response = tagged_command(stream, &line).await?;
             // Quote only the status, because the server may echo the password in its escaped form.
             expect_prefix("LOGIN", response.split(|byte| *byte == b'"').next().unwrap_or_default(), "OK")?;
         }
     }
-    let _ = tagged(stream, "LOGOUT").await;
+    let _ = tagged_command(stream, "LOGOUT").await;
     Ok(())
 }
 
-async fn tagged(stream: &mut ProbeStream, line: &str) -> ProbeResult<Vec<u8>> {
+async fn tagged_command(stream: &mut ProbeStream, line: &str) -> ProbeResult<Vec<u8>> {
     stream.send(format!("a {line}\r\n")).await?;
     for _ in 0..LINES_MAX {
         if let Some(response) = stream.require_line().await?.strip_prefix(b"a ") {
@@ -98,7 +98,7 @@ pub(super) async fn ftp(
     path: Option<&str>,
     expect: &str,
 ) -> ProbeResult {
-    expect_prefix("unexpected greeting", &reply(stream).await?, "220")?;
+    expect_prefix("unexpected greeting", &read_reply(stream).await?, "220")?;
     let mut response = command(stream, &format!("USER {}", login.user)).await?;
     if response.starts_with(b"331") {
         response = command(stream, &format!("PASS {}", login.password.text)).await?;
@@ -122,14 +122,14 @@ pub(super) async fn ftp(
         file.extend_from_slice(&bytes[..bytes.len().min(TEXT_BYTES_MAX - file.len())]);
     }
     drop(data);
-    expect_prefix("RETR", &reply(stream).await?, "2")?;
+    expect_prefix("RETR", &read_reply(stream).await?, "2")?;
     quit(stream).await?;
     find(expect, file, 0)
         .await?
         .map_or_else(|| fail("the file does not contain the expected text"), |_| Ok(()))
 }
 
-/// RFC 959 4.1.2, RFC 2428 3.
+/// Parses the port from a reply to PASV (RFC 959 4.1.2) or EPSV (RFC 2428 3).
 fn data_port(response: &str) -> Option<u16> {
     let mut numbers = response.split(|c: char| !c.is_ascii_digit()).filter(|digits| !digits.is_empty());
     match numbers.next()? {

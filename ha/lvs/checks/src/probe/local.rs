@@ -15,10 +15,10 @@ use crate::system_files::read_file_prefix;
 const NUMBER_BYTES_MAX: usize = 128;
 
 pub(super) async fn script(script: &Script, sets_weight: bool, limit: Duration) -> ProbeResult<Option<u32>> {
-    // If the check is cancelled, this is dropped and the script is killed.
-    let wanted = Arc::new(());
-    let (script, wanted_weak) = (script.clone(), Arc::downgrade(&wanted));
-    match run_blocking(move || Ok(crate::script::run(&script, limit, || wanted_weak.strong_count() > 0)?))
+    // If the check is cancelled, this guard is dropped and the script is killed.
+    let cancel_guard = Arc::new(());
+    let (script, weak_guard) = (script.clone(), Arc::downgrade(&cancel_guard));
+    match run_blocking(move || Ok(crate::script::run(&script, limit, || weak_guard.strong_count() > 0)?))
         .await?
     {
         0 => Ok(None),
@@ -30,7 +30,7 @@ pub(super) async fn script(script: &Script, sets_weight: bool, limit: Duration) 
 pub(super) async fn file(path: &str, factor: i32, reverse: bool, weight: u32) -> ProbeResult<Option<u32>> {
     let path = path.to_owned();
     let number = run_blocking(move || match read_file_prefix(&path, NUMBER_BYTES_MAX) {
-        Ok(text) => number(&String::from_utf8_lossy(&text))
+        Ok(text) => parse_number(&String::from_utf8_lossy(&text))
             .ok_or(ProbeFailure::DirectorSide(format!("{path} does not contain a number"))),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),
         Err(error) => Err(director_side_failure(&path, error)),
@@ -44,7 +44,7 @@ pub(super) async fn file(path: &str, factor: i32, reverse: bool, weight: u32) ->
         .then(|| weight_delta.saturating_add(weight.into()).clamp(0, WEIGHT_MAX.into()) as u32))
 }
 
-fn number(text: &str) -> Option<i64> {
+fn parse_number(text: &str) -> Option<i64> {
     let word = text.split_whitespace().next().unwrap_or("0");
     word.strip_prefix("0x").map_or(word.parse(), |digits| i64::from_str_radix(digits, 16)).ok()
 }

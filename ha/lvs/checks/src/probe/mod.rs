@@ -22,7 +22,7 @@ use crate::stream::ProbeStream;
 
 /// Maximum number of bytes searched in a page or a file.
 const TEXT_BYTES_MAX: usize = 1 << 20;
-/// A longer text is searched on another thread.
+/// Maximum number of bytes searched on the checker thread. A longer text is searched on another thread.
 const INLINE_SEARCH_BYTES_MAX: usize = 2048;
 
 /// Runs a check that has passed `successes` times in a row.
@@ -64,13 +64,13 @@ async fn run_probe(check: &Check, probe: &Probe) -> ProbeResult<Option<u32>> {
             with_timeout(limit, socket::tcp(check, check.address.port())).await.map(drop)
         }
         Probe::Dialogue(dialogue, tls) => {
-            let all = async {
+            let exchange = async {
                 let mut stream = ProbeStream::connect(check, check.address.port(), tls.as_ref()).await?;
                 run_exchange(check, dialogue, &mut stream).await?;
                 stream.shutdown_write().await;
                 Ok(())
             };
-            with_timeout(limit, all).await
+            with_timeout(limit, exchange).await
         }
     }
     .map(|()| None)

@@ -33,9 +33,9 @@ impl MysqlPacketStream<'_> {
     }
 
     async fn receive(&mut self) -> ProbeResult<Vec<u8>> {
-        let [a, b, c, number] = self.stream.array().await?;
+        let [a, b, c, number] = self.stream.read_array().await?;
         self.number = number.wrapping_add(1);
-        let payload = self.stream.exactly(u32::from_le_bytes([a, b, c, 0]) as usize).await?;
+        let payload = self.stream.read_exact(u32::from_le_bytes([a, b, c, 0]) as usize).await?;
         match &payload[..] {
             [0xff, low, high, rest @ ..] => {
                 let text = if rest.starts_with(b"#") { rest.get(6..).unwrap_or_default() } else { rest };
@@ -60,8 +60,8 @@ pub(super) async fn probe_mysql(stream: &mut ProbeStream, query: &SqlQuery) -> P
         [0, changed, ..] => *changed != 0,
         [0xfb, ..] => return fail("the server requested a local file"),
         _ => {
-            let _columns = count(&mut packets).await?;
-            count(&mut packets).await? > 0
+            let _columns = count_packets(&mut packets).await?;
+            count_packets(&mut packets).await? > 0
         }
     };
     let _ = packets.command(1, "").await;
@@ -69,7 +69,7 @@ pub(super) async fn probe_mysql(stream: &mut ProbeStream, query: &SqlQuery) -> P
 }
 
 /// Counts the packets before the next EOF packet.
-async fn count(packets: &mut MysqlPacketStream<'_>) -> ProbeResult<usize> {
+async fn count_packets(packets: &mut MysqlPacketStream<'_>) -> ProbeResult<usize> {
     let mut count = 0;
     loop {
         match &packets.receive().await?[..] {
@@ -91,7 +91,7 @@ fn parse_greeting(packet: &[u8]) -> ProbeResult<(u32, Vec<u8>, &[u8])> {
     Ok((u32::from_le_bytes([low[0], low[1], high[0], high[1]]), [first, second].concat(), rest.string()))
 }
 
-fn proof(method: &[u8], password: &str, nonce: &[u8]) -> ProbeResult<Vec<u8>> {
+fn auth_response(method: &[u8], password: &str, nonce: &[u8]) -> ProbeResult<Vec<u8>> {
     let nonce = &nonce[..nonce.len().min(NONCE_BYTES)];
     match method {
         _ if password.is_empty() => Ok(Vec::new()),
@@ -120,9 +120,9 @@ async fn log_in(packets: &mut MysqlPacketStream<'_>, query: &SqlQuery) -> ProbeR
     let mut login = [&flags.to_le_bytes()[..], &[0, 0, 0, 1, 45], &[0; 23]].concat();
     if flags & SSL != 0 {
         packets.send(&login).await?;
-        packets.stream.secure(&Tls::default()).await?;
+        packets.stream.start_tls(&Tls::default()).await?;
     }
-    let first = proof(method, password, &nonce)?;
+    let first = auth_response(method, password, &nonce)?;
     login.extend([query.login.user.as_bytes(), &[0, first.len() as u8], &first].concat());
     for (flag, text) in [(WITH_DATABASE, query.database.as_bytes()), (PLUGIN_AUTH, method)] {
         if flags & flag != 0 {
@@ -136,7 +136,7 @@ async fn log_in(packets: &mut MysqlPacketStream<'_>, query: &SqlQuery) -> ProbeR
             [0xfe, switch @ ..] => {
                 let mut rest = ReplyReader(switch);
                 let method = rest.string();
-                packets.send(&proof(method, password, rest.0)?).await?;
+                packets.send(&auth_response(method, password, rest.0)?).await?;
             }
             // caching_sha2_password either found the password in its cache or requests the full password.
             [1, 3] => {}

@@ -13,14 +13,14 @@ use crate::stream::ProbeStream;
 
 const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
 const SCRAM: &[u8] = b"SCRAM-SHA-256";
-/// The server's default is 4096.
+/// Maximum number of SCRAM iterations. The server's default is 4096.
 const ITERATIONS_MAX: u32 = 100_000;
 const SALT_BYTES_MAX: usize = 256;
 
 pub(super) async fn probe_pgsql(stream: &mut ProbeStream, query: &SqlQuery) -> ProbeResult {
     stream.send(SSL_REQUEST).await?;
-    match &stream.array().await? {
-        b"S" => stream.secure(&Tls::default()).await?,
+    match &stream.read_array().await? {
+        b"S" => stream.start_tls(&Tls::default()).await?,
         b"N" => {}
         _ => return fail("not a PostgreSQL response"),
     }
@@ -53,8 +53,8 @@ async fn send(stream: &mut ProbeStream, kind: &[u8], content: &[u8]) -> ProbeRes
 }
 
 async fn receive(stream: &mut ProbeStream) -> ProbeResult<(u8, Vec<u8>)> {
-    let [kind, length @ ..] = stream.array::<5>().await?;
-    let content = stream.exactly((u32::from_be_bytes(length) as usize).saturating_sub(4)).await?;
+    let [kind, length @ ..] = stream.read_array::<5>().await?;
+    let content = stream.read_exact((u32::from_be_bytes(length) as usize).saturating_sub(4)).await?;
     if kind == b'E' {
         let text = content.split(|byte| *byte == 0).find_map(|field| field.strip_prefix(b"M"));
         return fail_with_reply("error", text.unwrap_or_default());
@@ -63,7 +63,7 @@ async fn receive(stream: &mut ProbeStream) -> ProbeResult<(u8, Vec<u8>)> {
 }
 
 /// Reads the server's next authentication request and its data.
-async fn request(stream: &mut ProbeStream) -> ProbeResult<(usize, Vec<u8>)> {
+async fn read_auth_request(stream: &mut ProbeStream) -> ProbeResult<(usize, Vec<u8>)> {
     let (b'R', content) = receive(stream).await? else { return fail("unexpected response to the login") };
     let mut rest = ReplyReader(&content);
     Ok((rest.number(4)?, rest.0.into()))
@@ -71,7 +71,7 @@ async fn request(stream: &mut ProbeStream) -> ProbeResult<(usize, Vec<u8>)> {
 
 async fn log_in(stream: &mut ProbeStream, login: &Login) -> ProbeResult {
     let password = &login.password.text;
-    match request(stream).await? {
+    match read_auth_request(stream).await? {
         (0, _) => return Ok(()),
         (3, _) => send(stream, b"p", &[password.as_bytes(), &[0]].concat()).await?,
         (5, salt) => {
@@ -86,7 +86,7 @@ async fn log_in(stream: &mut ProbeStream, login: &Login) -> ProbeResult {
             return fail(format!("unsupported authentication method {kind} (use checktype=external)"));
         }
     }
-    if request(stream).await?.0 == 0 { Ok(()) } else { fail("the login did not complete") }
+    if read_auth_request(stream).await?.0 == 0 { Ok(()) } else { fail("the login did not complete") }
 }
 
 fn hmac(key: &[u8], text: &[u8]) -> ProbeResult<Vec<u8>> {
@@ -100,7 +100,7 @@ fn decode_salt(text: &str) -> Option<Vec<u8>> {
     Base64::decode_vec(text).ok().filter(|salt| (1..=SALT_BYTES_MAX).contains(&salt.len()))
 }
 
-/// RFC 5802 3, RFC 7677.
+/// Authenticates with SCRAM-SHA-256 (RFC 5802 3, RFC 7677).
 async fn scram(stream: &mut ProbeStream, password: &str) -> ProbeResult {
     let client_nonce = hex::encode(&random::<16>()?);
     let first = format!("n=,r={client_nonce}");
@@ -110,7 +110,7 @@ async fn scram(stream: &mut ProbeStream, password: &str) -> ProbeResult {
         &[SCRAM, &[0], &(first.len() as u32 + 3).to_be_bytes(), b"n,,", first.as_bytes()].concat(),
     )
     .await?;
-    let challenge = String::from_utf8_lossy(&request(stream).await?.1).into_owned();
+    let challenge = String::from_utf8_lossy(&read_auth_request(stream).await?.1).into_owned();
     let field = |name: &str| challenge.split(',').find_map(|field| field.strip_prefix(name));
     let (Some(nonce), Some(salt), Some(iterations @ 1..=ITERATIONS_MAX)) = (
         field("r=").filter(|nonce| nonce.starts_with(&client_nonce)),
@@ -136,7 +136,7 @@ async fn scram(stream: &mut ProbeStream, password: &str) -> ProbeResult {
         "v={}",
         Base64::encode_string(&hmac(&hmac(&salted, b"Server Key")?, auth_message.as_bytes())?)
     );
-    if request(stream).await?.1.starts_with(server_signature.as_bytes()) {
+    if read_auth_request(stream).await?.1.starts_with(server_signature.as_bytes()) {
         Ok(())
     } else {
         fail("the server's SCRAM signature does not match the password")

@@ -45,7 +45,7 @@ fn server(replies: Vec<Vec<u8>>) -> (SocketAddr, JoinHandle<Vec<u8>>) {
 }
 
 /// Probes a server that replies with `reply`. Returns the verdict and what the server received.
-fn against(probe: &Probe, reply: impl AsRef<[u8]>) -> (String, String) {
+fn probe_with_reply(probe: &Probe, reply: impl AsRef<[u8]>) -> (String, String) {
     let (address, received) = server(vec![reply.as_ref().into()]);
     (verdict(&check(address, probe.clone())), String::from_utf8_lossy(&received.join().unwrap()).into())
 }

@@ -11,7 +11,7 @@ use md5::{Digest, Md5};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
-use crate::{against, check, server, verdict};
+use crate::{check, probe_with_reply, server, verdict};
 
 fn login() -> Login {
     Login { user: "probe".into(), password: Secret { text: "s3cret".into() } }
@@ -42,7 +42,7 @@ fn datagram(probe: Probe, reply: impl Fn(&[u8]) -> Vec<u8> + Send + 'static) -> 
 
 #[test]
 fn tcp_check_reports_success_timeout_refusal_and_bad_source() {
-    assert_eq!(against(&Probe::Tcp, "").0, "up");
+    assert_eq!(probe_with_reply(&Probe::Tcp, "").0, "up");
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = silent.local_addr().unwrap();
     assert_eq!(verdict(&Check { timeout_ms: 50, ..check(address, page(|_| {})) }), "no reply within 0.05 s");
@@ -55,8 +55,8 @@ fn tcp_check_reports_success_timeout_refusal_and_bad_source() {
 
 #[test]
 fn ping_check_succeeds_over_ipv4_and_ipv6_needs_root() {
-    for own in ["127.0.0.1:0", "[::1]:0"] {
-        assert_eq!(verdict(&check(own.parse().unwrap(), Probe::Ping(2))), "up", "this needs root");
+    for loopback in ["127.0.0.1:0", "[::1]:0"] {
+        assert_eq!(verdict(&check(loopback.parse().unwrap(), Probe::Ping(2))), "up", "this needs root");
     }
 }
 
@@ -73,7 +73,7 @@ fn http_check_validates_responses_and_follows_redirects() {
     };
     let digest = |text: &str| page(|http| http.digest = Some(Md5::digest(text).into()));
     let long = format!("HTTP/1.0 200 OK\r\n\r\n{}", "x".repeat(20_000));
-    for (probe, reply, wanted) in [
+    for (probe, reply, expected) in [
         (digest("all fine"), plain, "up"),
         (digest("all fine"), chunked, "up"),
         (digest("other"), plain, "digest mismatch: got "),
@@ -93,8 +93,8 @@ fn http_check_validates_responses_and_follows_redirects() {
             "redirect to another host",
         ),
     ] {
-        let (found, received) = against(&probe, reply);
-        assert!(found.starts_with(wanted), "got {found}, expected {wanted}");
+        let (found, received) = probe_with_reply(&probe, reply);
+        assert!(found.starts_with(expected), "got {found}, expected {expected}");
         assert!(received.starts_with("GET /ok?key=s3cret HTTP/1.0\r\nHost: shop\r\n"), "{received}");
     }
     let (address, received) =
@@ -116,12 +116,12 @@ fn tls_check_verifies_certificates_and_sends_sni_needs_openssl() {
         "-subj /CN=shop -keyout key -out own -CA ca -CAkey ca.key -addext subjectAltName=DNS:shop -addext basicConstraints=CA:FALSE",
     ] {
         let all = format!("req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256 {arguments}");
-        let made = Command::new("openssl")
+        let output = Command::new("openssl")
             .args(all.split(' '))
             .current_dir(directory.path())
             .output()
             .expect("this needs openssl");
-        assert!(made.status.success(), "{made:?}");
+        assert!(output.status.success(), "{output:?}");
     }
     let (chain, key) = (
         vec![CertificateDer::from_pem_file(path("own")).unwrap()],
@@ -130,7 +130,7 @@ fn tls_check_verifies_certificates_and_sends_sni_needs_openssl() {
     #[allow(deprecated, reason = "there is one provider")]
     let config =
         Arc::new(rustls::ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key).unwrap());
-    for (name, authority, wanted) in [
+    for (name, authority, expected) in [
         (None, None, "up"),
         (Some("shop"), Some("ca"), "up"),
         (None, Some("ca"), "up"),
@@ -155,7 +155,7 @@ fn tls_check_verifies_certificates_and_sends_sni_needs_openssl() {
             stream.conn.server_name().map(String::from)
         });
         let found = verdict(&check);
-        assert!(found.starts_with(wanted), "got {found}, expected {wanted}");
+        assert!(found.starts_with(expected), "got {found}, expected {expected}");
         assert_eq!(server.join().unwrap().as_deref(), name);
     }
 }
@@ -169,7 +169,7 @@ fn line_protocol_checks_validate_server_replies() {
         })
     };
     let smtp = || dialogue_probe(Dialogue::Smtp("lb1".into()));
-    for (probe, reply, wanted, expected_request) in [
+    for (probe, reply, expected, expected_request) in [
         (smtp(), "220-a\r\n220 b\r\n250 hi\r\n221 bye\r\n", "up", "HELO lb1\r\nQUIT\r\n"),
         (smtp(), "421 busy\r\n", "unexpected greeting: 421 busy", ""),
         (
@@ -201,23 +201,23 @@ fn line_protocol_checks_validate_server_replies() {
             "OPTIONS sip:a@b",
         ),
     ] {
-        let (found, received) = against(&probe, reply);
-        assert!(found == wanted && received.starts_with(expected_request), "{found}, {received}");
+        let (found, received) = probe_with_reply(&probe, reply);
+        assert!(found == expected && received.starts_with(expected_request), "{found}, {received}");
         assert!(!format!("{probe:?}").contains("s3cret"));
     }
-    for (file, wanted) in [("all fine", "up"), ("no", "the file does not contain the expected text")] {
+    for (file, expected) in [("all fine", "up"), ("no", "the file does not contain the expected text")] {
         let [high, low] = server(vec![file.into()]).0.port().to_be_bytes();
         let ftp =
             dialogue_probe(Dialogue::Ftp { login: login(), path: Some("/ok".into()), expect: "fine".into() });
         assert_eq!(
-            against(
+            probe_with_reply(
                 &ftp,
                 format!(
                     "220 a\n331 b\n230-c\n d\n230 e\n200 f\n227 (192,0,2,1,{high},{low})\n150 g\n226 h\n"
                 )
             )
             .0,
-            wanted
+            expected
         );
     }
 }
@@ -236,7 +236,7 @@ fn udp_protocol_checks_validate_server_replies() {
     silent.connect(quiet.address).unwrap();
     assert_eq!(verdict(&quiet), "Connection refused", "the socket now accepts only its own datagrams");
     let record = |name: u8, last: u8| vec![0xc0, name, 0, 1, 0, 1, 0, 0, 0, 9, 0, 4, 10, 0, 0, last];
-    for (code, record, wanted) in [
+    for (code, record, expected) in [
         (0, record(12, 7), "up"),
         (0, record(12, 8), "unexpected answer: 10.0.0.8"),
         (2, record(12, 7), "SERVFAIL"),
@@ -247,14 +247,14 @@ fn udp_protocol_checks_validate_server_replies() {
         assert_eq!(
             datagram(dns, move |request| [&request[..2], &[0x81, code, 0, 1, 0, 1], &request[8..], &record]
                 .concat()),
-            wanted
+            expected
         );
     }
     assert_eq!(
         datagram(Probe::Sip { user: "a".into(), over_tcp: false }, |_| "SIP/2.0 503 Busy\r\n".into()),
         "OPTIONS: 503 Busy"
     );
-    for (code, secret, wanted) in [
+    for (code, secret, expected) in [
         (2, "key", "up"),
         (3, "key", "Access-Reject"),
         (2, "other", "the reply's authenticator does not match the shared secret"),
@@ -267,7 +267,7 @@ fn udp_protocol_checks_validate_server_replies() {
         };
         assert_eq!(
             datagram(Probe::Radius { login: login(), secret: Secret { text: "key".into() } }, reply),
-            wanted
+            expected
         );
     }
 }
@@ -277,10 +277,10 @@ fn ldap_and_database_checks_validate_server_replies() {
     let ldap = dialogue_probe(Dialogue::Ldap { login: login(), base: "o=x".into(), expect: "o=x".into() });
     let result = |operation: u8, code: u8| vec![0x30, 12, 2, 1, 1, operation, 7, 10, 1, code, 4, 0, 4, 0];
     let entry = b"\x30\x81\x0c\x02\x01\x02\x64\x07\x04\x03o=x\x30\0".to_vec();
-    assert_eq!(against(&ldap, [result(0x61, 0), entry, result(0x65, 0)].concat()).0, "up");
-    assert_eq!(against(&ldap, result(0x61, 49)).0, "bind failed with result 49: ");
+    assert_eq!(probe_with_reply(&ldap, [result(0x61, 0), entry, result(0x65, 0)].concat()).0, "up");
+    assert_eq!(probe_with_reply(&ldap, result(0x61, 49)).0, "bind failed with result 49: ");
     assert!(
-        against(&ldap, b"\x30\x84\xff\xff\xff\xff")
+        probe_with_reply(&ldap, b"\x30\x84\xff\xff\xff\xff")
             .0
             .starts_with("the server announced a record of 4294967295 bytes")
     );
@@ -294,7 +294,8 @@ fn ldap_and_database_checks_validate_server_replies() {
     .concat();
     let mysql = |packets: &[&[u8]]| {
         let framed = packets.iter().map(|packet| [&[packet.len() as u8, 0, 0, 0], *packet].concat());
-        against(&dialogue_probe(Dialogue::Mysql(query.clone())), framed.collect::<Vec<_>>().concat()).0
+        probe_with_reply(&dialogue_probe(Dialogue::Mysql(query.clone())), framed.collect::<Vec<_>>().concat())
+            .0
     };
     assert_eq!(mysql(&[&hello, b"\0", b"\x01", b"column", b"\xfe", b"\x011", b"\xfe"]), "up");
     assert_eq!(mysql(&[&hello, b"\0", b"\x01", b"column", b"\xfe", b"\xfe"]), "the query returned no rows");
@@ -303,7 +304,11 @@ fn ldap_and_database_checks_validate_server_replies() {
         let framed = messages.iter().map(|message| {
             format!("{}\0\0\0{}{}", &message[..1], char::from(message.len() as u8 + 3), &message[1..])
         });
-        against(&dialogue_probe(Dialogue::Pgsql(query.clone())), format!("N{}", framed.collect::<String>())).0
+        probe_with_reply(
+            &dialogue_probe(Dialogue::Pgsql(query.clone())),
+            format!("N{}", framed.collect::<String>()),
+        )
+        .0
     };
     assert_eq!(pgsql(&["R\0\0\0\x05salt", "R\0\0\0\0", "ZI", "Drow", "CSELECT 1\0", "ZI"]), "up");
     assert_eq!(pgsql(&["R\0\0\0\0", "ZI", "CSELECT 0\0", "ZI"]), "the query returned no rows");
@@ -324,7 +329,7 @@ fn iscsi_check_interprets_login_status() {
         pdu(0x26, 0x80, [0, 0], ""),
     ];
     let of = |target: Option<&str>, reply: &[u8]| {
-        against(
+        probe_with_reply(
             &dialogue_probe(Dialogue::Iscsi {
                 initiator: "iqn.2026-01.a:b".into(),
                 target: target.map(String::from),

@@ -26,7 +26,7 @@ fn health(schedule: &CheckSchedule) -> CheckHealth {
 
 /// Feeds in results (`+` passed, `-` failed, `?` not attempted), and returns the verdict after each (`U` up, `D` down, `.`
 /// unknown).
-fn play(schedule: &mut CheckSchedule, results: &str) -> String {
+fn feed_results(schedule: &mut CheckSchedule, results: &str) -> String {
     let step = |result| {
         let now = schedule.next_deadline().unwrap().max(START);
         let outcome = match result {
@@ -43,10 +43,14 @@ fn play(schedule: &mut CheckSchedule, results: &str) -> String {
 
 #[test]
 fn health_changes_only_at_fall_and_rise_thresholds() {
-    assert_eq!(play(&mut new_schedule(&checks(1, 3, 2)), "+--+---+-++"), "UUUUUUDDDDU");
-    assert_eq!(play(&mut new_schedule(&checks(1, 3, 1)), "-+"), "DU", "the first result is a verdict");
+    assert_eq!(feed_results(&mut new_schedule(&checks(1, 3, 2)), "+--+---+-++"), "UUUUUUDDDDU");
     assert_eq!(
-        play(&mut new_schedule(&checks(1, 1, 1)), "?+??-?"),
+        feed_results(&mut new_schedule(&checks(1, 3, 1)), "-+"),
+        "DU",
+        "the first result is a verdict"
+    );
+    assert_eq!(
+        feed_results(&mut new_schedule(&checks(1, 1, 1)), "?+??-?"),
         ".UUUDD",
         "a failure on the director does not count"
     );
@@ -54,22 +58,22 @@ fn health_changes_only_at_fall_and_rise_thresholds() {
 
 #[test]
 fn flapping_check_is_damped() {
-    let mut patient = new_schedule(&checks(1, 2, 1));
-    play(&mut patient, &"++-".repeat(100));
-    assert_eq!(health(&patient).changes, 0);
+    let mut tolerant = new_schedule(&checks(1, 2, 1));
+    feed_results(&mut tolerant, &"++-".repeat(100));
+    assert_eq!(health(&tolerant).changes, 0);
     let mut strict = new_schedule(&checks(1, 1, 1));
-    play(&mut strict, &"++-".repeat(100));
+    feed_results(&mut strict, &"++-".repeat(100));
     assert_eq!((health(&strict).changes, health(&strict).is_up), (3, Some(false)));
-    assert_eq!(play(&mut strict, "++"), "DD");
+    assert_eq!(feed_results(&mut strict, "++"), "DD");
     assert_eq!(health(&strict).last_error.unwrap(), "flapping: 2 of 3 consecutive successes so far");
-    play(&mut strict, &"+".repeat(300));
-    assert_eq!(play(&mut strict, "-+"), "DU", "the flap penalty has expired");
+    feed_results(&mut strict, &"+".repeat(300));
+    assert_eq!(feed_results(&mut strict, "-+"), "DU", "the flap penalty has expired");
 }
 
 #[test]
 fn health_survives_reload_and_stale_result_is_dropped() {
     let mut schedule = new_schedule(&checks(1, 1, 1));
-    play(&mut schedule, "+-");
+    feed_results(&mut schedule, "+-");
     let (known, due) = (health(&schedule), schedule.next_deadline());
     schedule.set(&checks(2, 1, 1), START);
     let new = schedule.pop_due(START).unwrap();
@@ -83,9 +87,9 @@ fn health_survives_reload_and_stale_result_is_dropped() {
 #[test]
 fn checks_are_limited_in_flight_and_spread_over_the_interval() {
     let mut schedule = new_schedule(&checks(1000, 1, 1));
-    for wanted in [IN_FLIGHT_MAX, IN_FLIGHT_MAX, IN_FLIGHT_MAX, 1000 - 3 * IN_FLIGHT_MAX] {
+    for expected in [IN_FLIGHT_MAX, IN_FLIGHT_MAX, IN_FLIGHT_MAX, 1000 - 3 * IN_FLIGHT_MAX] {
         let runs: Vec<_> = std::iter::from_fn(|| schedule.pop_due(START)).collect();
-        assert_eq!(runs.len(), wanted);
+        assert_eq!(runs.len(), expected);
         assert!(runs.iter().all(|run| schedule.done(run.id, CheckOutcome::Passed(None), START)));
     }
     for tenth in 1..=30 {

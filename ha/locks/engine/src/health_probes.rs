@@ -1,4 +1,4 @@
-//! The lock manager's part in the health verdict: its thread, and members that it has no connection to.
+//! The lock manager's health probes: one for its thread, and one for each member that it has no connection to.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -11,28 +11,28 @@ use crate::links::PORT;
 /// How often the connections are checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const THREAD_STALL_TIMEOUT: Duration = Duration::from_secs(20);
-/// Longer than a connection attempt and its handshake.
+/// How long a member may be disconnected before it is reported. This is longer than a connection attempt and its handshake.
 const DISCONNECTED_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(crate) struct Progress {
+pub(crate) struct HealthProbes {
     /// Every node that shares a lockspace waits for a stuck lock manager, so this counts against the whole node.
     pub thread: Probe,
     disconnected: BTreeMap<NodeId, Probe>,
     next_check: Mono,
 }
 
-impl Progress {
-    pub fn new() -> Progress {
+impl HealthProbes {
+    pub fn new() -> HealthProbes {
         let thread = Probe::new(ProbeSubject {
             name: "the lock manager's thread".into(),
             scope: FailureScope::Node,
             stall_timeout: THREAD_STALL_TIMEOUT,
             remedy: "restart the daemon with `systemctl restart plinthd`".into(),
         });
-        Progress { thread, disconnected: BTreeMap::new(), next_check: Mono::ZERO }
+        HealthProbes { thread, disconnected: BTreeMap::new(), next_check: Mono::ZERO }
     }
 
-    /// Whether [`Progress::set_disconnected`] is due.
+    /// Whether [`HealthProbes::set_disconnected`] is due.
     pub fn is_due(&self, now: Mono) -> bool {
         now >= self.next_check || !self.disconnected.is_empty()
     }
