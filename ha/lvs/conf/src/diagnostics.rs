@@ -60,6 +60,7 @@ impl SourceLocation {
 
 #[derive(Default)]
 pub(crate) struct Notices {
+    /// The notice texts and no-effect reasons that have already been reported.
     reported: BTreeSet<String>,
     pub lines: Vec<String>,
 }
@@ -92,9 +93,10 @@ impl Notices {
     }
 }
 
+/// Quotes a word for a message, and truncates it after [`QUOTE_MAX`] characters.
 pub(crate) fn quoted(word: &str) -> String {
-    let more = if word.chars().nth(QUOTE_MAX).is_some() { "..." } else { "" };
-    format!("\"{}{more}\"", word.chars().take(QUOTE_MAX).collect::<String>())
+    let ellipsis = if word.chars().nth(QUOTE_MAX).is_some() { "..." } else { "" };
+    format!("\"{}{ellipsis}\"", word.chars().take(QUOTE_MAX).collect::<String>())
 }
 
 /// Returns a "did you mean" suffix for an error about a word that is not in `known`.

@@ -25,7 +25,8 @@ pub(crate) fn read(path: &str, files: &mut dyn HostAccess) -> std::result::Resul
     Ok(Some(text.replace("\r\r\n", "\n").replace("\r\n", "\n").replace('\r', "\n")))
 }
 
-/// Rejects characters that cannot be intended. `line` must not include its comment.
+/// Rejects a line that is too long, or that has invalid UTF-8, a typographic quote or an invisible character. `line` must not include
+/// its comment.
 pub(crate) fn check(line: &str, location: &SourceLocation) -> Result {
     if line.len() > LINE_BYTES_MAX {
         return Err(location.error(format!("line is longer than {LINE_BYTES_MAX} bytes")));

@@ -23,22 +23,22 @@ pub(crate) fn is_pattern(text: &str) -> bool {
 
 /// Expands the braces in a pattern, in order.
 pub(crate) fn alternatives(pattern: &str) -> Result<Vec<String>, GlobError> {
-    let (mut open, mut done) = (vec![pattern.to_owned()], Vec::new());
-    while let Some(text) = open.pop() {
+    let (mut pending, mut done) = (vec![pattern.to_owned()], Vec::new());
+    while let Some(text) = pending.pop() {
         let innermost =
             text.split_once('}').and_then(|(before, after)| Some((before.rsplit_once('{')?, after)));
         match innermost {
             Some(((head, choices), tail)) => {
-                open.extend(choices.rsplit(',').map(|one| format!("{head}{one}{tail}")));
+                pending.extend(choices.rsplit(',').map(|alternative| format!("{head}{alternative}{tail}")));
             }
             None => done.push(text),
         }
-        if open.len() + done.len() > ALTERNATIVES_MAX {
+        if pending.len() + done.len() > ALTERNATIVES_MAX {
             return Err(GlobError::TooManyAlternatives);
         }
     }
     let mut seen = std::collections::BTreeSet::new();
-    done.retain(|one| seen.insert(one.clone()));
+    done.retain(|alternative| seen.insert(alternative.clone()));
     Ok(done)
 }
 

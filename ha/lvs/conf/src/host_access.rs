@@ -94,7 +94,7 @@ impl HostAccess for InMemoryHost {
     }
 
     fn name_of(&mut self, ip: IpAddr) -> Option<String> {
-        self.hosts.iter().find(|(_, own)| *own == ip).map(|(name, _)| name.clone())
+        self.hosts.iter().find(|(_, address)| *address == ip).map(|(name, _)| name.clone())
     }
 
     fn variable(&mut self, name: &str) -> Option<String> {

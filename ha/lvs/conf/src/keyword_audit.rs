@@ -1,5 +1,5 @@
-//! Tries every keyword of both file formats in a valid file. Each one must change what the file means, be rejected as unsupported,
-//! produce a notice that it has no effect, or be listed in the manual as harmless.
+//! Tries every keyword of both file formats in a valid file. Each one must change the parsed configuration, be rejected as
+//! unsupported, produce a notice that it has no effect, or be listed in the manual under "Keywords without effect".
 
 use lvs_model::desired::DesiredConfig;
 
@@ -32,8 +32,8 @@ fn parse(context: &AuditContext, statement: &str) -> Result<DesiredConfig, Error
 }
 
 fn is_accounted_for(context: &AuditContext, word: &str) -> bool {
-    let meaning = |config: DesiredConfig| DesiredConfig { notices: Vec::new(), ..config };
-    let mut first = parse(context, "").ok().map(meaning);
+    let without_notices = |config: DesiredConfig| DesiredConfig { notices: Vec::new(), ..config };
+    let mut baseline = parse(context, "").ok().map(without_notices);
     let separator = if context.path.ends_with(".cf") { "=" } else { " " };
     TRIAL_VALUES.split('|').any(|value| match parse(context, &format!("{word}{separator}{value}")) {
         Ok(config)
@@ -42,8 +42,8 @@ fn is_accounted_for(context: &AuditContext, word: &str) -> bool {
             true
         }
         Ok(config) => {
-            let config = meaning(config);
-            *first.get_or_insert_with(|| config.clone()) != config
+            let config = without_notices(config);
+            *baseline.get_or_insert_with(|| config.clone()) != config
         }
         Err(error) => error.message.starts_with(&format!("{word} is not supported")),
     })

@@ -27,8 +27,8 @@ pub(crate) fn translate(perl: &str, flags: &str) -> Result<String, RegexError> {
     let mut rest = perl;
     while let Some(c) = next_char(&mut rest) {
         match c {
-            '\\' => escape(&mut rest, &mut out, false)?,
-            '[' => set(&mut rest, &mut out)?,
+            '\\' => translate_escape(&mut rest, &mut out, false)?,
+            '[' => translate_set(&mut rest, &mut out)?,
             '{' if !out.is_empty() && is_repetition_count(rest) => out.push(c),
             '{' => out += r"\{",
             '$' if !is_multiline => out += END_ANCHOR,
@@ -53,7 +53,7 @@ fn is_repetition_count(rest: &str) -> bool {
     })
 }
 
-fn escape(rest: &mut &str, out: &mut String, in_set: bool) -> Result<(), RegexError> {
+fn translate_escape(rest: &mut &str, out: &mut String, in_set: bool) -> Result<(), RegexError> {
     match next_char(rest).ok_or(RegexError::TrailingBackslash)? {
         'Q' => {
             let (plain, after) = rest.split_once(r"\E").unwrap_or((rest, ""));
@@ -73,7 +73,7 @@ fn escape(rest: &mut &str, out: &mut String, in_set: bool) -> Result<(), RegexEr
     Ok(())
 }
 
-fn set(rest: &mut &str, out: &mut String) -> Result<(), RegexError> {
+fn translate_set(rest: &mut &str, out: &mut String) -> Result<(), RegexError> {
     out.push('[');
     if rest.starts_with('^') {
         out.extend(next_char(rest));
@@ -82,7 +82,7 @@ fn set(rest: &mut &str, out: &mut String) -> Result<(), RegexError> {
     loop {
         match next_char(rest).ok_or(RegexError::UnclosedSet)? {
             ']' if out.len() > start => break,
-            '\\' => escape(rest, out, true)?,
+            '\\' => translate_escape(rest, out, true)?,
             '[' if rest.starts_with(':') && rest.contains(":]") => {
                 let (name, after) = rest.split_once(":]").unwrap_or_default();
                 *out += &format!("[{name}:]");

@@ -38,7 +38,7 @@ impl ServiceCollector {
         }
         self.servers += desired.servers.len();
         self.checks += desired.servers.iter().map(|server| server.checks.len()).sum::<usize>();
-        for (count, limit, what) in [
+        for (count, limit, items) in [
             (self.locations.len(), SERVICES_MAX, "services"),
             (
                 desired.servers.len() + usize::from(desired.sorry.is_some()),
@@ -50,7 +50,7 @@ impl ServiceCollector {
             (service.local_addresses.len(), LOCAL_ADDRESSES_MAX, "local addresses in one service"),
         ] {
             if count > limit {
-                return Err(location.error(format!("too many {what} (the limit is {limit})")));
+                return Err(location.error(format!("too many {items} (the limit is {limit})")));
             }
         }
         if let Some(ip) = service.local_addresses.iter().find(|ip| Family::of(**ip) != key.family()) {
@@ -89,7 +89,7 @@ fn report_inapplicable(desired: &DesiredService, location: &SourceLocation, noti
     if desired.slow_start_ms > 0 && !matches!(service.scheduler, Wrr | Wlc | Sed | Nq) {
         notices.warn_no_effect(location, "slow_start", "it applies only to wrr, wlc, sed and nq");
     }
-    let mut servers = desired.servers.iter().map(|one| &one.server).chain(&desired.sorry);
+    let mut servers = desired.servers.iter().map(|real| &real.server).chain(&desired.sorry);
     if !service.local_addresses.is_empty() && !servers.any(|server| server.forward == ForwardMethod::FullNat)
     {
         notices.warn_no_effect(location, "local_address", "no real server of the service uses full NAT");
@@ -142,8 +142,12 @@ pub(crate) fn adapt_server_to_service(
     Ok(())
 }
 
-/// Rejects a server that the service already has.
-pub(crate) fn is_new(desired: &DesiredService, server: &Server, location: &SourceLocation) -> Result {
+/// Fails if the service already has this server, or has reached the limit on servers.
+pub(crate) fn check_can_add_server(
+    desired: &DesiredService,
+    server: &Server,
+    location: &SourceLocation,
+) -> Result {
     if desired.servers.len() >= SERVERS_MAX {
         return Err(
             location.error(format!("too many real servers in one service (the limit is {SERVERS_MAX})"))

@@ -61,6 +61,7 @@ pub(crate) fn ip(text: &str) -> ValueResult<IpAddr> {
     text.parse().map_err(|_| ValueError::IpAddress(text.into()))
 }
 
+/// The length of the address in bits.
 pub(crate) fn bits(ip: IpAddr) -> u8 {
     if ip.is_ipv4() { 32 } else { 128 }
 }
@@ -106,13 +107,17 @@ pub(crate) fn range(text: &str, max: usize) -> ValueResult<Vec<IpAddr>> {
         return addresses_in_range(ip(first)?, ip(last).or_else(|_| ip(&format!("{head}{last}")))?, max);
     }
     let (first, length) = network(text)?;
-    let hosts = u128::MAX.checked_shr(u32::from(128 - (bits(first) - length))).unwrap_or(0);
+    let host_bits = u128::MAX.checked_shr(u32::from(128 - (bits(first) - length))).unwrap_or(0);
     match first {
-        _ if as_number(first) & hosts != 0 => Err(ValueError::HostBitsSet { address: first, prefix: length }),
-        IpAddr::V4(ip) => {
-            addresses_in_range(first, Ipv4Addr::from_bits(ip.to_bits() | hosts as u32).into(), max)
+        _ if as_number(first) & host_bits != 0 => {
+            Err(ValueError::HostBitsSet { address: first, prefix: length })
         }
-        IpAddr::V6(ip) => addresses_in_range(first, Ipv6Addr::from_bits(ip.to_bits() | hosts).into(), max),
+        IpAddr::V4(ip) => {
+            addresses_in_range(first, Ipv4Addr::from_bits(ip.to_bits() | host_bits as u32).into(), max)
+        }
+        IpAddr::V6(ip) => {
+            addresses_in_range(first, Ipv6Addr::from_bits(ip.to_bits() | host_bits).into(), max)
+        }
     }
 }
 
@@ -171,7 +176,7 @@ pub(crate) fn server_name(host: &str) -> Option<String> {
 }
 
 /// Percent-encodes a path or URL for a request line.
-pub(crate) fn target(text: &str) -> String {
+pub(crate) fn request_target(text: &str) -> String {
     let byte =
         |byte: u8| if byte.is_ascii_graphic() { char::from(byte).into() } else { format!("%{byte:02X}") };
     text.bytes().map(byte).collect()

@@ -68,11 +68,11 @@ fn mark(mark: u32) -> ServiceKey {
     ServiceKey::Mark { mark, family: Family::Inet }
 }
 
-fn order(line: &str) -> Result<IpvsadmAction, CommandLineError> {
+fn parse_line(line: &str) -> Result<IpvsadmAction, CommandLineError> {
     read(&line.split(' ').collect::<Vec<_>>(), &NameResolver::numeric())
 }
 
-fn batches(daemon: &MockDaemon) -> Vec<usize> {
+fn take_batch_sizes(daemon: &MockDaemon) -> Vec<usize> {
     daemon.received.lock().unwrap().drain(..).map(|batch| batch.len()).collect()
 }
 
@@ -81,11 +81,11 @@ fn restore_is_batched_and_continues_after_a_rejected_rule() {
     let daemon = Arc::new(MockDaemon::default());
     let many: String = (10..CHANGES_MAX + 15).map(|n| format!("ipvsadm -A -f {n} # one more\n\n")).collect();
     assert_eq!(run_command(&daemon, ipvsadm::run, "-R", &many), (0, String::new(), String::new()));
-    assert_eq!(batches(&daemon), [CHANGES_MAX, 5]);
+    assert_eq!(take_batch_sizes(&daemon), [CHANGES_MAX, 5]);
     let output = run_command(&daemon, ipvsadm::run, "-R", "-D -f 9\n-A -f 1 --no\n-A -f 2");
     assert_eq!(output, (0, String::new(), "No such service\n--no: unknown option\n".into()));
     assert_eq!(run_command(&daemon, ipvsadm::run, "-R", "-A -f 1\n-D -f 9\n").0, 255);
-    assert_eq!(batches(&daemon), [1, 1, 2]);
+    assert_eq!(take_batch_sizes(&daemon), [1, 1, 2]);
 }
 
 #[test]
@@ -93,32 +93,32 @@ fn invalid_line_aborts_restore_after_applying_earlier_lines() {
     let daemon = Arc::new(MockDaemon::default());
     let output = run_command(&daemon, ipvsadm::run_restore, "", "# saved\n-A -f 1\n-A -f 0\n-A -f 2\n");
     assert_eq!(output, (2, String::new(), "invalid fwmark value `0' specified\n".into()));
-    let done = [TableChange::Clear, TableChange::AddService(Service::new(mark(1), Scheduler::Wlc))];
-    assert_eq!(*daemon.received.lock().unwrap(), [done]);
+    let applied = [TableChange::Clear, TableChange::AddService(Service::new(mark(1), Scheduler::Wlc))];
+    assert_eq!(*daemon.received.lock().unwrap(), [applied]);
     assert_eq!(
         run_command(&daemon, ipvsadm::run, "-R", &"x".repeat(5000)).2,
         "input line exceeds 4096 bytes\n"
     );
     assert_eq!(run_command(&daemon, ipvsadm::run_restore, "rules.txt", "").0, 1);
-    assert_eq!(batches(&daemon), [2]);
+    assert_eq!(take_batch_sizes(&daemon), [2]);
 }
 
 #[test]
 fn only_help_works_without_a_daemon() {
-    let alone = |line: &str| {
+    let run_without_daemon = |line: &str| {
         Terminal::capture(&Root::new("/nonexistent"), "", |t| {
             ipvsadm::run(&["ipvsadm".into(), line.into()], t)
         })
     };
     for line in ["-L", "-C", "-Lc"] {
-        let (code, out, err) = alone(line);
+        let (code, out, err) = run_without_daemon(line);
         assert_eq!((code, out.as_str()), (2, ""));
         assert!(err.starts_with("Can't initialize ipvs: cannot connect to the node daemon"), "{err}");
     }
-    assert!(alone("--help").1.starts_with("Usage:"));
+    assert!(run_without_daemon("--help").1.starts_with("Usage:"));
 }
 
-fn busy() -> Arc<MockDaemon> {
+fn daemon_with_traffic() -> Arc<MockDaemon> {
     let (address, local): (SocketAddr, SocketAddr) =
         ("10.0.0.1:80".parse().unwrap(), "10.1.0.9:2000".parse().unwrap());
     let key = ServiceKey::Port { protocol: Protocol::Tcp, address };
@@ -155,7 +155,7 @@ fn busy() -> Arc<MockDaemon> {
 
 #[test]
 fn large_numbers_use_unit_suffixes_unless_exact() {
-    let daemon = busy();
+    let daemon = daemon_with_traffic();
     let last = |line| run_command(&daemon, ipvsadm::run, line, "").1.lines().last().unwrap().to_owned();
     assert_eq!(
         last("-Ln --stats"),
@@ -174,7 +174,7 @@ fn large_numbers_use_unit_suffixes_unless_exact() {
 
 #[test]
 fn listings_support_json_output() {
-    let daemon = busy();
+    let daemon = daemon_with_traffic();
     let json =
         |daemon, line| serde_json::from_str::<Value>(&run_command(daemon, ipvsadm::run, line, "").1).unwrap();
     assert_eq!(json(&daemon, "-L --json"), json!(daemon.table.services));
@@ -189,10 +189,13 @@ fn unsupported_features_are_rejected_by_name() {
     for (line, word) in
         [("-A --sctp-service 10.0.0.1:80", "SCTP"), ("-A -u 10.0.0.1:5060 -p --pe sip", "sip")]
     {
-        assert!(matches!(order(line), Err(CommandLineError::Refused(text)) if text.contains(word)), "{line}");
+        assert!(
+            matches!(parse_line(line), Err(CommandLineError::Refused(text)) if text.contains(word)),
+            "{line}"
+        );
     }
-    let needed = "You need to supply the 'laddr' option for the 'add-laddr' command";
-    assert_eq!(order("-P -f 1"), Err(CommandLineError::InvalidUsage(needed.into())));
+    let expected = "You need to supply the 'laddr' option for the 'add-laddr' command";
+    assert_eq!(parse_line("-P -f 1"), Err(CommandLineError::InvalidUsage(expected.into())));
 }
 
 fn ip(family: Family, bits: u128) -> IpAddr {
@@ -251,8 +254,8 @@ fn server(key: ServiceKey) -> impl Strategy<Value = Server> {
     (forward, family(), any::<(u128, u16)>(), count(), count(), count()).prop_map(
         move |(forward, other, (bits, port), weight, upper, lower)| {
             let family = if matches!(forward, ForwardMethod::Tunnel(_)) { other } else { key.family() };
-            let is_free = forward.translates() || matches!(key, ServiceKey::Mark { .. });
-            let address = SocketAddr::new(ip(family, bits), if is_free { port } else { key.port() });
+            let has_own_port = forward.translates() || matches!(key, ServiceKey::Mark { .. });
+            let address = SocketAddr::new(ip(family, bits), if has_own_port { port } else { key.port() });
             Server { address, forward, weight, upper, lower }
         },
     )
@@ -266,7 +269,7 @@ proptest! {
         let mut changes = vec![TableChange::AddService(Service { local_addresses: Vec::new(), ..service.clone() })];
         changes.extend(service.local_addresses.iter().map(|ip| TableChange::AddLocalAddress(service.key, *ip)));
         changes.extend(servers.iter().map(|server| TableChange::AddServer(service.key, *server)));
-        let restored: Vec<_> = rules(&service, &servers, &NameResolver::numeric()).lines().map(order).collect();
+        let restored: Vec<_> = rules(&service, &servers, &NameResolver::numeric()).lines().map(parse_line).collect();
         prop_assert_eq!(restored, changes.into_iter().map(|change| Ok(IpvsadmAction::Change(change))).collect::<Vec<_>>());
     }
 }

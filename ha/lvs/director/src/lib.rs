@@ -6,8 +6,8 @@
 //!   health checks ──┘            └─▶ effects: log lines, scripts, logout requests to iSCSI sessions
 //! ```
 //!
-//! - A manual change (`manual_changes`) overrides a file until that file changes. The exception is a deleted service, which returns at any
-//!   reload, because an administrator who cleared the table expects a reload to restore it.
+//! - A manual change, made with ipvsadm, overrides a file until that file changes. The exception is a deleted service, which returns
+//!   at any reload, because an administrator who cleared the table expects a reload to restore it.
 //! - Only a manual change removes a server while it has connections. A server that is down, or was removed from its file, gets
 //!   weight 0 first.
 //! - Services in the plane that this director never created are left alone, because the kernel's ip_vs may have other users.
@@ -93,7 +93,7 @@ pub struct LoadedConfigFile {
     /// The file's path.
     pub path: String,
     /// A checksum that changes with the file's text.
-    pub print: u32,
+    pub checksum: u32,
     /// The desired state that the file describes.
     pub desired: DesiredConfig,
 }
@@ -106,7 +106,8 @@ pub struct Director {
     /// The services from files, each with its file's path.
     desired: BTreeMap<ServiceKey, (String, DesiredService)>,
     file_timeouts: Option<Timeouts>,
-    /// Set until the files have been read for the first time. These services may come from files, so they are left unchanged.
+    /// The previous daemon's services, or `None` once all files have been read. These services may come from files, so they are left
+    /// unchanged until then.
     awaiting_config: Option<BTreeSet<ServiceKey>>,
     drains: Vec<DrainedServer>,
     health: BTreeMap<Check, CheckHealth>,
@@ -118,6 +119,7 @@ pub struct Director {
     server_count: usize,
     actual_timeouts: Option<Timeouts>,
     rates: RateEstimator,
+    /// Why the plane rejected each service in the last round. The key `None` stands for the timeouts.
     faults: BTreeMap<Option<ServiceKey>, String>,
     effects: Vec<DirectorEffect>,
 }
@@ -141,7 +143,7 @@ impl Director {
         self.retained = retained;
     }
 
-    /// Like [`Self::restore`], for single services.
+    /// Like [`Self::restore`], but only for the services in `records`.
     pub fn restore_services(&mut self, records: Vec<ServiceRecord>) {
         for ServiceRecord { key, manual_changes: manual, is_owned } in records {
             self.manual_changes.remove(&key);
@@ -150,7 +152,7 @@ impl Director {
         }
     }
 
-    /// What the next daemon needs to know about ipvsadm's changes to one service.
+    /// Returns the retained state of one service: its manual changes, and whether this director owns it.
     pub fn record(&self, key: &ServiceKey) -> ServiceRecord {
         ServiceRecord {
             key: *key,
@@ -183,19 +185,20 @@ impl Director {
         Ok(())
     }
 
-    /// Uses the files that could be read at the start. The last daemon's other services stay as they are until [`Self::set_files`].
+    /// Applies the files that could be read at startup, if others could not. The previous daemon's other services stay unchanged
+    /// until [`Self::set_files`].
     pub fn set_partial_files(&mut self, files: &[LoadedConfigFile]) -> Result<(), ServiceConfigError> {
-        let desired = merged(files)?;
-        let is_same = |path: &String| {
+        let desired = merge_services(files)?;
+        let is_unchanged = |path: &String| {
             files
                 .iter()
-                .any(|file| file.path == *path && self.retained.checksums.get(path) == Some(&file.print))
+                .any(|file| file.path == *path && self.retained.checksums.get(path) == Some(&file.checksum))
         };
         for (key, manual) in std::mem::take(&mut self.manual_changes) {
             let file = desired.get(&key).map(|(path, _)| path);
             match (&manual.overridden_file, file) {
                 (_, None) => drop(self.manual_changes.insert(key, manual)),
-                (_, Some(path)) if is_same(path) && !manual.is_deleted => {
+                (_, Some(path)) if is_unchanged(path) && !manual.is_deleted => {
                     drop(self.manual_changes.insert(key, manual));
                 }
                 (_, Some(path)) => {
@@ -211,17 +214,17 @@ impl Director {
             }
         }
         let timeouts = files.iter().rev().find_map(|file| file.desired.timeouts);
-        if timeouts.is_some() && !files.iter().all(|file| is_same(&file.path)) {
+        if timeouts.is_some() && !files.iter().all(|file| is_unchanged(&file.path)) {
             self.retained.timeouts = None;
         }
-        self.retained.checksums.extend(files.iter().map(|file| (file.path.clone(), file.print)));
+        self.retained.checksums.extend(files.iter().map(|file| (file.path.clone(), file.checksum)));
         (self.desired, self.file_timeouts) = (desired, timeouts);
         Ok(())
     }
 
     /// Checks that these files can be used together.
     pub fn check_files(files: &[LoadedConfigFile]) -> Result<(), ServiceConfigError> {
-        merged(files).map(drop)
+        merge_services(files).map(drop)
     }
 
     /// Sets the drained servers, which get no new connections.
@@ -247,10 +250,10 @@ impl Director {
 
     /// The timeouts currently in effect.
     pub fn timeouts(&self) -> Timeouts {
-        let of_file = self
+        let from_file = self
             .file_timeouts
             .map_or_else(Timeouts::default, |overrides| merge_timeouts(overrides, Timeouts::default()));
-        self.retained.timeouts.unwrap_or(of_file)
+        self.retained.timeouts.unwrap_or(from_file)
     }
 
     /// The total traffic of all services, including removed services.
@@ -292,7 +295,7 @@ impl Director {
         self.server_count -= self.actual.remove(key).map_or(0, |actual| actual.servers.len());
         if let Some(stats) = stats {
             self.server_count += stats.servers.len();
-            self.rates.count(&stats);
+            self.rates.add_to_total(&stats);
             self.actual.insert(*key, stats);
         }
     }
@@ -308,10 +311,10 @@ fn merge_timeouts(overrides: Timeouts, old: Timeouts) -> Timeouts {
     }
 }
 
-fn merged(
+fn merge_services(
     files: &[LoadedConfigFile],
 ) -> Result<BTreeMap<ServiceKey, (String, DesiredService)>, ServiceConfigError> {
-    let mut all = BTreeMap::new();
+    let mut services = BTreeMap::new();
     for file in files {
         for desired in &file.desired.services {
             let (key, location) = (desired.service.key, || desired.location.clone());
@@ -320,7 +323,7 @@ fn merged(
                 key,
                 problem,
             })?;
-            if let Some((_, other)) = all.insert(key, (file.path.clone(), desired.clone())) {
+            if let Some((_, other)) = services.insert(key, (file.path.clone(), desired.clone())) {
                 return Err(ServiceConfigError::Duplicate {
                     location: location(),
                     key,
@@ -329,9 +332,9 @@ fn merged(
             }
         }
     }
-    let servers: usize = all.values().map(|(_, service)| service.servers.len()).sum();
-    if all.len() > SERVICES_MAX || servers > ALL_SERVERS_MAX {
-        return Err(ServiceConfigError::TooLarge { services: all.len(), servers });
+    let servers: usize = services.values().map(|(_, service)| service.servers.len()).sum();
+    if services.len() > SERVICES_MAX || servers > ALL_SERVERS_MAX {
+        return Err(ServiceConfigError::TooLarge { services: services.len(), servers });
     }
-    Ok(all)
+    Ok(services)
 }

@@ -22,7 +22,7 @@ fn failed(error: PlaneError) -> TableChangeError {
 pub(crate) struct MergedService<'a> {
     pub service: &'a Service,
     pub file: Option<&'a DesiredService>,
-    /// Oldest first.
+    /// The servers, oldest first.
     pub servers: Vec<Server>,
 }
 
@@ -116,6 +116,7 @@ impl Director {
         }
     }
 
+    /// Whether ipvsadm lists the service. It does not list a service that is only finishing its connections.
     pub(crate) fn is_listed(&self, key: &ServiceKey) -> bool {
         match self.plans.get(key) {
             Some(plan) => !plan.is_leaving,
@@ -152,7 +153,7 @@ impl Director {
         now: Mono,
     ) -> Result<(), TableChangeError> {
         let before = self.manual_changes.get(key).cloned();
-        let manual = self.changed(key, change)?;
+        let manual = self.manual_changes_after(key, change)?;
         let (was_owned, existed) = (self.retained.owned.contains(key), self.actual.contains_key(key));
         self.set_manual_changes(key, manual);
         let mut result = Ok(());
@@ -179,8 +180,9 @@ impl Director {
     /// Returns the manual changes to a service. For a service that another program created, returns the changes that would adopt
     /// it.
     fn manual_changes_of(&self, key: &ServiceKey) -> ManualChanges {
-        let over = self.desired.get(key).map(|(path, _)| path.clone());
-        let unmanaged = self.actual.get(key).filter(|_| !self.plans.contains_key(key) && over.is_none());
+        let overridden_file = self.desired.get(key).map(|(path, _)| path.clone());
+        let unmanaged =
+            self.actual.get(key).filter(|_| !self.plans.contains_key(key) && overridden_file.is_none());
         match (unmanaged, self.manual_changes.get(key)) {
             (Some(stats), _) => ManualChanges {
                 service: Some(stats.service.clone()),
@@ -188,12 +190,12 @@ impl Director {
                 ..ManualChanges::default()
             },
             (None, Some(manual)) => manual.clone(),
-            (None, None) => ManualChanges { overridden_file: over, ..ManualChanges::default() },
+            (None, None) => ManualChanges { overridden_file, ..ManualChanges::default() },
         }
     }
 
     /// Returns the manual changes to a service after `change`, or `None` if the service then matches its file.
-    fn changed(
+    fn manual_changes_after(
         &self,
         key: &ServiceKey,
         change: &TableChange,
@@ -224,7 +226,7 @@ impl Director {
                 let at = service
                     .local_addresses
                     .iter()
-                    .position(|own| own == ip)
+                    .position(|local| local == ip)
                     .ok_or(TableChangeError::NoEntry)?;
                 service.local_addresses.remove(at);
                 service
@@ -254,10 +256,10 @@ impl Director {
             _ => return Ok(()),
         };
         new.iter().try_for_each(|server| validate::server(key, server))?;
-        let of_file =
+        let from_file =
             file.and_then(|file| file.servers.iter().map(|s| s.server).find(|s| s.address == address));
-        let at = manual.servers.iter().position(|(own, _)| *own == address);
-        let exists = at.map_or(of_file.is_some(), |at| manual.servers[at].1.is_some());
+        let at = manual.servers.iter().position(|(changed, _)| *changed == address);
+        let exists = at.map_or(from_file.is_some(), |at| manual.servers[at].1.is_some());
         let is_sorry = file.and_then(|file| file.sorry).is_some_and(|sorry| sorry.address == address);
         match (matches!(change, TableChange::AddServer(..)), exists, file) {
             (_, false, Some(file)) if is_sorry => {
@@ -279,9 +281,9 @@ impl Director {
             (false, true, _) => {}
         }
         match at {
-            Some(at) if new == of_file => drop(manual.servers.remove(at)),
+            Some(at) if new == from_file => drop(manual.servers.remove(at)),
             Some(at) => manual.servers[at].1 = new,
-            None if new == of_file => {}
+            None if new == from_file => {}
             None => manual.servers.push((address, new)),
         }
         Ok(())

@@ -14,8 +14,8 @@ const FIXED_POINT_SCALE: u64 = 256;
 #[derive(Debug, Default)]
 pub struct RateEstimator {
     last_sampled_at: Option<Mono>,
-    /// The previous counters and the rates of each service and server.
-    all: BTreeMap<(ServiceKey, Option<SocketAddr>), (Counters, Counters)>,
+    /// The previous counters and the current rates of each service and server. A service's own entry has no server address.
+    estimates: BTreeMap<(ServiceKey, Option<SocketAddr>), (Counters, Counters)>,
     /// Each service's counters when they were last read.
     last_counters: BTreeMap<ServiceKey, Counters>,
     total: Counters,
@@ -28,13 +28,13 @@ fn growth(now: Counters, before: Counters) -> Counters {
 
 impl RateEstimator {
     /// Adds to the total what a service has counted since it was last seen.
-    pub fn count(&mut self, stats: &ServiceStats) {
+    pub fn add_to_total(&mut self, stats: &ServiceStats) {
         let before = self.last_counters.insert(stats.service.key, stats.counters).unwrap_or_default();
         self.total = self.total.zip(growth(stats.counters, before), u64::saturating_add);
     }
 
     pub fn sample(&mut self, actual: &BTreeMap<ServiceKey, ServiceStats>, now: Mono) {
-        actual.values().for_each(|stats| self.count(stats));
+        actual.values().for_each(|stats| self.add_to_total(stats));
         self.last_counters.retain(|key, _| actual.contains_key(key));
         let elapsed = self.last_sampled_at.map_or(SAMPLE_INTERVAL, |then| now.since(then));
         if elapsed < SAMPLE_INTERVAL {
@@ -48,18 +48,19 @@ impl RateEstimator {
         let per_second = |count: u64| {
             (u128::from(count) * u128::from(FIXED_POINT_SCALE) * 1000 / elapsed.as_millis()) as u64
         };
-        let step = |(name, counters): (_, Counters)| {
+        let step = |(row_key, counters): (_, Counters)| {
             // Traffic counted under an earlier daemon does not belong to this period.
             let start = if is_first { counters } else { Counters::default() };
-            let (before, rates) = self.all.get(&name).copied().unwrap_or((start, Counters::default()));
-            let toward = |grown, rate: u64| rate - rate.div_ceil(4) + per_second(grown) / 4;
-            (name, (counters, growth(counters, before).zip(rates, toward)))
+            let (before, rates) =
+                self.estimates.get(&row_key).copied().unwrap_or((start, Counters::default()));
+            let smooth = |increase, rate: u64| rate - rate.div_ceil(4) + per_second(increase) / 4;
+            (row_key, (counters, growth(counters, before).zip(rates, smooth)))
         };
-        self.all = rows.map(step).collect();
+        self.estimates = rows.map(step).collect();
     }
 
-    pub fn of(&self, service: ServiceKey, server: Option<SocketAddr>) -> Counters {
-        let rates = self.all.get(&(service, server)).map(|(_, rates)| *rates).unwrap_or_default();
+    pub fn rates_for(&self, service: ServiceKey, server: Option<SocketAddr>) -> Counters {
+        let rates = self.estimates.get(&(service, server)).map(|(_, rates)| *rates).unwrap_or_default();
         rates.zip(rates, |rate, _| (rate + FIXED_POINT_SCALE / 2) / FIXED_POINT_SCALE)
     }
 
@@ -72,9 +73,9 @@ impl RateEstimator {
             *self = RateEstimator { last_sampled_at: self.last_sampled_at, ..RateEstimator::default() };
             return;
         };
-        let own = self.all.range((*service, None)..).map(|(name, _)| *name);
-        for name in own.take_while(|(key, _)| key == service).collect::<Vec<_>>() {
-            self.all.remove(&name);
+        let service_rows = self.estimates.range((*service, None)..).map(|(row_key, _)| *row_key);
+        for row_key in service_rows.take_while(|(key, _)| key == service).collect::<Vec<_>>() {
+            self.estimates.remove(&row_key);
         }
         self.last_counters.remove(service);
     }

@@ -12,8 +12,8 @@ use crate::server_state::{PlanInputs, RealServerState, ServicePlan};
 use crate::{Director, DirectorEffect};
 
 impl Director {
-    /// Corrects every difference between the desired state and the state from the last [`Self::look`].
-    pub fn direct(&mut self, plane: &mut dyn Plane, now: Mono) {
+    /// Corrects every difference between the desired state and the state from the last [`Self::update_stats`].
+    pub fn reconcile(&mut self, plane: &mut dyn Plane, now: Mono) {
         let mut faults = BTreeMap::new();
         let timeouts = self.timeouts();
         if self.actual_timeouts != Some(timeouts) {
@@ -36,7 +36,7 @@ impl Director {
     /// Takes ownership of all services in the plane, regardless of who created them.
     pub fn adopt_all_services(&mut self) {
         let new = self.actual.keys().filter(|key| self.retained.owned.insert(**key));
-        new.for_each(|key| self.awaiting_config.iter_mut().for_each(|held| held.extend([*key])));
+        new.for_each(|key| self.awaiting_config.iter_mut().for_each(|awaiting| awaiting.extend([*key])));
     }
 
     /// The services in the plane, with their servers.
@@ -60,13 +60,13 @@ impl Director {
     }
 
     fn is_awaiting_config(&self, key: &ServiceKey) -> bool {
-        self.awaiting_config.as_ref().is_some_and(|held| held.contains(key))
+        self.awaiting_config.as_ref().is_some_and(|awaiting| awaiting.contains(key))
     }
 
     pub(crate) fn discard_service_state(&mut self, key: &ServiceKey) {
         self.server_count -= self.actual.remove(key).map_or(0, |actual| actual.servers.len());
         self.plans.remove(key);
-        self.awaiting_config.iter_mut().for_each(|held| _ = held.remove(key));
+        self.awaiting_config.iter_mut().for_each(|awaiting| _ = awaiting.remove(key));
         self.retained.owned.remove(key);
         if !self.desired.contains_key(key) {
             self.histories.remove(key);
@@ -93,10 +93,10 @@ impl Director {
         let mut history = self.histories.remove(key).unwrap_or_default();
         let (mut effects, inputs) =
             (Vec::new(), PlanInputs { health: &self.health, drains: &self.drains, now });
-        let is_ours = self.retained.owned.contains(key) && !self.is_awaiting_config(key);
+        let is_owned = self.retained.owned.contains(key) && !self.is_awaiting_config(key);
         let plan = match (self.merged_service(key), self.actual.get(key)) {
             (Some(merged), _) => Some(history.plan(&merged, &inputs, &mut effects)),
-            (None, Some(actual)) if is_ours => Some(ServicePlan {
+            (None, Some(actual)) if is_owned => Some(ServicePlan {
                 service: actual.service.clone(),
                 is_leaving: true,
                 has_quorum: true,
@@ -129,12 +129,12 @@ impl Director {
         let (Some(actual), Some(history)) = (self.actual.get(key), self.histories.get_mut(key)) else {
             return Ok(());
         };
-        let (gone, old_flags) =
+        let (expired, old_flags) =
             (history.retain_draining_servers(&mut plan, actual, now), actual.service.flags);
         history.trim(&plan);
         let old = self.plans.insert(*key, plan.clone());
-        for (server, is_cut) in gone {
-            if is_cut {
+        for (server, has_active_connections) in expired {
+            if has_active_connections {
                 let message =
                     format!("{key}: removed {server} and its connections because its drain timeout expired");
                 self.effects.push(DirectorEffect::Warning(message));
@@ -173,12 +173,12 @@ impl Director {
     /// Applies the planned servers. If the plane rejects one server, the others still get their weights.
     fn set_servers(&mut self, plan: &ServicePlan, plane: &mut dyn Plane) -> Result<(), PlaneError> {
         let Some(actual) = self.actual.get_mut(&plan.service.key) else { return Ok(()) };
-        let has: BTreeMap<SocketAddr, Server> =
+        let current: BTreeMap<SocketAddr, Server> =
             actual.servers.iter().map(|s| (s.server.address, s.server)).collect();
         let mut changed: Vec<Server> = plan.servers.iter().map(|planned| planned.server).collect();
-        changed.retain(|server| has.get(&server.address) != Some(server));
+        changed.retain(|server| current.get(&server.address) != Some(server));
         // Enable the replacement servers before disabling the others. New servers keep their order.
-        changed.sort_by_key(|server| server.weight == 0 && has.contains_key(&server.address));
+        changed.sort_by_key(|server| server.weight == 0 && current.contains_key(&server.address));
         let mut result = Ok(());
         for server in changed {
             if let Err(error) = plane.set_server(&plan.service.key, &server) {
@@ -188,7 +188,7 @@ impl Director {
             match actual.servers.iter_mut().find(|stats| stats.server.address == server.address) {
                 Some(stats) => stats.server = server,
                 None => {
-                    actual.servers.insert(0, unused(server));
+                    actual.servers.insert(0, zeroed_stats(server));
                     self.server_count += 1;
                 }
             }
@@ -196,7 +196,8 @@ impl Director {
         result
     }
 
-    /// Releases the clients of servers that have just been taken out.
+    /// Moves clients off the servers that have just left the rotation, by expiring their templates and UDP connections. Also requests
+    /// the logout of iSCSI sessions on a drained or removed server.
     fn release_clients(
         &mut self,
         plan: &ServicePlan,
@@ -206,8 +207,8 @@ impl Director {
         let key = &plan.service.key;
         for planned in plan.servers.iter().filter(|planned| planned.state.evicts_bound_clients()) {
             let address = planned.server.address;
-            let was = old.and_then(|old| old.servers.iter().find(|old| old.server.address == address));
-            if was.is_some_and(|was| was.state == planned.state) {
+            let previous = old.and_then(|old| old.servers.iter().find(|old| old.server.address == address));
+            if previous.is_some_and(|previous| previous.state == planned.state) {
                 continue;
             }
             let stats =
@@ -222,7 +223,8 @@ impl Director {
                 }
             }
             // A drained server keeps its persistent clients as long as it has active connections.
-            let is_bound = planned.state == RealServerState::Drained && stats.is_some_and(|f| f.active > 0);
+            let is_bound =
+                planned.state == RealServerState::Drained && stats.is_some_and(|stats| stats.active > 0);
             if !is_bound {
                 plane.expire_connections(key, address, ExpireScope::Unbound)?;
             }
@@ -235,7 +237,7 @@ fn with_servers(stats: &ServiceStats) -> (Service, Vec<Server>) {
     (stats.service.clone(), stats.servers.iter().map(|s| s.server).collect())
 }
 
-pub(crate) fn unused(server: Server) -> ServerStats {
+pub(crate) fn zeroed_stats(server: Server) -> ServerStats {
     let counters = Counters::default();
     ServerStats { server, active: 0, inactive: 0, templates: 0, is_overloaded: false, counters }
 }

@@ -67,12 +67,12 @@ impl Director {
     }
 
     /// Like `table`, with only one service.
-    pub fn table_with(&self, key: &ServiceKey) -> TableView {
+    pub fn table_for_service(&self, key: &ServiceKey) -> TableView {
         self.table_of(self.actual.get_key_value(key).into_iter())
     }
 
     /// The service without the flags that the director has added.
-    fn configured(&self, actual: &Service) -> Service {
+    fn without_added_flags(&self, actual: &Service) -> Service {
         let plan = self.plans.get(&actual.key).filter(|plan| plan.effective_service() == *actual);
         plan.map_or(actual, |plan| &plan.service).clone()
     }
@@ -82,9 +82,9 @@ impl Director {
             let listed =
                 |s: &&ServerStats| self.planned(key, s.server.address).is_none_or(|p| p.listed.is_some());
             ServiceView {
-                service: self.configured(&stats.service),
+                service: self.without_added_flags(&stats.service),
                 counters: stats.counters,
-                rates: self.rates.of(*key, None),
+                rates: self.rates.rates_for(*key, None),
                 servers: stats.servers.iter().filter(listed).map(|s| self.server_view(key, s)).collect(),
             }
         };
@@ -110,7 +110,8 @@ impl Director {
                 servers: Vec::new(),
             })
         });
-        let mut all: Vec<_> = self.actual.values().map(|f| self.service_report(f)).chain(missing).collect();
+        let mut all: Vec<_> =
+            self.actual.values().map(|stats| self.service_report(stats)).chain(missing).collect();
         all.sort_by_key(|report| report.service.key);
         all
     }
@@ -128,7 +129,7 @@ impl Director {
             inactive: stats.inactive,
             templates: stats.templates,
             counters: stats.counters,
-            rates: self.rates.of(*key, Some(stats.server.address)),
+            rates: self.rates.rates_for(*key, Some(stats.server.address)),
         }
     }
 
@@ -136,7 +137,7 @@ impl Director {
         let key = &stats.service.key;
         let (manual, plan) = (self.manual_changes.get(key), self.plans.get(key));
         let file = self.desired.get(key).map(|(_, file)| file);
-        let remark = match plan {
+        let status_note = match plan {
             _ if manual.is_some_and(|manual| manual.is_deleted && manual.service.is_none()) => {
                 Some("deleted manually; `plinth lvs reload` restores it")
             }
@@ -149,31 +150,32 @@ impl Director {
             ),
             None => Some("managed by another program"),
         };
-        let one = |server: &ServerStats| {
-            let idle =
+        let report_server = |server: &ServerStats| {
+            let default_state =
                 if server.server.weight == 0 { RealServerState::Quiesced } else { RealServerState::Up };
-            let state = self.planned(key, server.server.address).map_or(idle, |planned| planned.state);
+            let state =
+                self.planned(key, server.server.address).map_or(default_state, |planned| planned.state);
             self.server_report(key, server, state, file)
         };
-        let mut servers: Vec<ServerReport> = stats.servers.iter().map(one).collect();
+        let mut servers: Vec<ServerReport> = stats.servers.iter().map(report_server).collect();
         for (address, _) in
             manual.iter().flat_map(|manual| &manual.servers).filter(|(_, server)| server.is_none())
         {
             let desired = file.and_then(|file| file.servers.iter().find(|s| s.server.address == *address));
             let stats =
-                desired.map(|desired| crate::reconcile::unused(Server { weight: 0, ..desired.server }));
+                desired.map(|desired| crate::reconcile::zeroed_stats(Server { weight: 0, ..desired.server }));
             servers
                 .extend(stats.map(|stats| self.server_report(key, &stats, RealServerState::Deleted, file)));
         }
         servers.sort_by_key(|server| server.view.server.address);
         ServiceReport {
-            service: self.configured(&stats.service),
+            service: self.without_added_flags(&stats.service),
             location: file.map(|file| file.location.clone()),
             is_manual: manual.is_some(),
-            status_note: remark.map(str::to_owned),
+            status_note: status_note.map(str::to_owned),
             has_quorum: plan.is_none_or(|plan| plan.has_quorum),
             counters: stats.counters,
-            rates: self.rates.of(*key, None),
+            rates: self.rates.rates_for(*key, None),
             servers,
         }
     }
@@ -195,7 +197,7 @@ impl Director {
             is_manual: self
                 .manual_changes
                 .get(key)
-                .is_some_and(|manual| manual.servers.iter().any(|(own, _)| *own == address)),
+                .is_some_and(|manual| manual.servers.iter().any(|(changed, _)| *changed == address)),
             checks: checks.map(|c| (c.describe(), self.health.get(c).cloned().unwrap_or_default())).collect(),
         }
     }

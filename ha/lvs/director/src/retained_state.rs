@@ -34,7 +34,7 @@ pub struct ServiceRecord {
 }
 
 impl RetainedState {
-    /// Applies later records, oldest first.
+    /// Applies the records that were made after this state was saved. `records` must be in order, oldest first.
     pub fn apply(&mut self, records: impl Iterator<Item = ServiceRecord>) {
         let mut by_service: BTreeMap<ServiceKey, ManualChanges> =
             std::mem::take(&mut self.manual_changes).into_iter().collect();
@@ -56,8 +56,9 @@ pub(crate) struct ManualChanges {
     pub overridden_file: Option<String>,
     /// ipvsadm deleted the file's service. A service added since then inherits nothing from the file.
     pub is_deleted: bool,
+    /// The service's settings, unless they match its file.
     pub service: Option<Service>,
-    /// Oldest first. `None` marks a deleted server.
+    /// The added, changed and deleted servers, oldest first. `None` marks a deleted server.
     pub servers: Vec<(SocketAddr, Option<Server>)>,
 }
 

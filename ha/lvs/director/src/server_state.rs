@@ -19,10 +19,10 @@ use crate::retained_state::DrainedServer;
 const SLOW_START_STEPS: u32 = 10;
 /// How long a removed server keeps its connections if no file specifies a drain timeout any more.
 const DEFAULT_DRAIN_TIMEOUT: Duration = Duration::from_secs(900);
-/// Number of sh buckets. They are assigned to the first servers in the list.
+/// Number of hash buckets of the sh scheduler. They are assigned to the first servers in the list.
 const SH_BUCKETS: usize = 256;
-/// If more than this many servers are out for each server in use, mh may give no bucket to the servers in use.
-const OUT_PER_USED_MAX: usize = 7;
+/// If a service has more than this many servers of weight 0 for each server in use, mh may give no bucket to the servers in use.
+const UNUSED_PER_USED_MAX: usize = 7;
 const ISCSI_PORT: u16 = 3260;
 
 /// A server's state, which determines whether it gets new connections.
@@ -72,7 +72,7 @@ impl RealServerState {
         }
     }
 
-    /// Whether clients that only the director binds to the server (through templates or UDP entries) move elsewhere immediately.
+    /// Whether the server's templates and UDP connections are expired immediately, so that their clients move to other servers.
     pub(crate) fn evicts_bound_clients(self) -> bool {
         matches!(
             self,
@@ -91,26 +91,28 @@ pub(crate) struct ServicePlan {
     /// The service is no longer configured.
     pub is_leaving: bool,
     pub has_quorum: bool,
-    /// Oldest first.
+    /// The servers, oldest first.
     pub servers: Vec<PlannedServer>,
 }
 
 impl ServicePlan {
-    /// The service with the flags that keep sh, mh and dh from refusing the clients of servers that the director has taken out.
+    /// Returns the service with additional scheduler flags, so that sh, mh and dh do not refuse the clients of a server that is out
+    /// of rotation.
     ///
-    /// Such a server stays in the plane with weight 0, so that its connections survive. If keepalived would have removed it, it gets
-    /// no hash bucket. If it is still listed, only its own clients move, unless such servers could fill all buckets. A weight that was configured as 0 behaves as in ip_vs.
+    /// Such a server stays in the plane with weight 0, so that its connections survive. If keepalived would have removed the server,
+    /// it gets no hash bucket (flag-3). If ipvsadm still lists it, it keeps its buckets and only its own clients move (flag-1),
+    /// unless servers of weight 0 could fill all buckets. A server whose configured weight is 0 behaves as in ip_vs.
     pub fn effective_service(&self) -> Service {
         let mut service = self.service.clone();
         if matches!(service.scheduler, Scheduler::Sh | Scheduler::Mh | Scheduler::Dh) {
             let used = self.servers.iter().filter(|p| p.server.weight > 0).count();
             let unused = self.servers.len() - used;
-            let is_crowded = unused >= SH_BUCKETS || unused > OUT_PER_USED_MAX * used.max(1);
-            for out in self.servers.iter().filter(|p| p.is_out_of_rotation) {
+            let is_crowded = unused >= SH_BUCKETS || unused > UNUSED_PER_USED_MAX * used.max(1);
+            for planned in self.servers.iter().filter(|p| p.is_out_of_rotation) {
                 service.flags.fallback = true;
                 service.flags.third |= is_crowded
-                    || out.listed.is_none()
-                    || out.state == RealServerState::Standby
+                    || planned.listed.is_none()
+                    || planned.state == RealServerState::Standby
                     || service.scheduler == Scheduler::Dh;
             }
         }
@@ -129,7 +131,7 @@ pub(crate) struct PlannedServer {
 }
 
 impl PlannedServer {
-    fn out(server: Server, state: RealServerState, is_listed: bool) -> PlannedServer {
+    fn out_of_rotation(server: Server, state: RealServerState, is_listed: bool) -> PlannedServer {
         PlannedServer {
             server: Server { weight: 0, ..server },
             state,
@@ -144,13 +146,15 @@ impl PlannedServer {
 pub(crate) struct ServiceHistory {
     servers: BTreeMap<SocketAddr, ServerHistory>,
     has_quorum: Option<bool>,
-    drain: Option<Duration>,
+    /// The drain timeout that the service's file last specified.
+    drain_timeout: Option<Duration>,
 }
 
 #[derive(Debug, Default)]
 struct ServerHistory {
     /// `None` if the server does not come from a file, or has not been evaluated yet.
     is_up: Option<bool>,
+    /// When the server's slow start began. It is `Mono::NEVER` while the server is down or drained.
     recovered_at: Option<Mono>,
     draining_since: Option<Mono>,
     is_iscsi: bool,
@@ -177,7 +181,7 @@ impl ServiceHistory {
             || self.servers.get(&server).is_some_and(|p| p.is_iscsi)
     }
 
-    /// Implements keepalived's `omega`.
+    /// Implements keepalived's `omega`: queues the scripts as if all servers had gone down and the quorum was lost.
     pub fn shutdown(&mut self, desired: &DesiredService, effects: &mut Vec<DirectorEffect>) {
         let had_quorum = self.has_quorum.take() == Some(true);
         if desired.omega {
@@ -199,20 +203,20 @@ impl ServiceHistory {
         effects: &mut Vec<DirectorEffect>,
     ) -> ServicePlan {
         let key = merged.service.key;
-        let of_file: BTreeMap<SocketAddr, &DesiredServer> =
+        let file_servers: BTreeMap<SocketAddr, &DesiredServer> =
             merged.file.iter().flat_map(|file| &file.servers).map(|s| (s.server.address, s)).collect();
         let mut servers: Vec<PlannedServer> = (merged.servers.iter())
             .map(|server| {
-                self.plan_server(&key, *server, of_file.get(&server.address).copied(), inputs, effects)
+                self.plan_server(&key, *server, file_servers.get(&server.address).copied(), inputs, effects)
             })
             .collect();
         let mut has_quorum = true;
         if let Some(file) = merged.file {
-            self.drain = Some(Duration::from_millis(file.drain_ms.into()));
-            has_quorum = self.count(file, &servers, effects);
+            self.drain_timeout = Some(Duration::from_millis(file.drain_ms.into()));
+            has_quorum = self.update_quorum(file, &servers, effects);
             self.apply_slow_start(merged.service.scheduler, file.slow_start_ms, &mut servers, inputs.now);
             if let Some(sorry) = file.sorry {
-                plan_sorry_server(sorry, has_quorum, file, &of_file, &mut servers);
+                plan_sorry_server(sorry, has_quorum, file, &file_servers, &mut servers);
             }
         }
         ServicePlan { service: merged.service.clone(), is_leaving: false, has_quorum, servers }
@@ -257,7 +261,7 @@ impl ServiceHistory {
                 history.recovered_at = Some(Mono::NEVER);
                 let state =
                     if failing.is_some() { RealServerState::Down } else { RealServerState::Unchecked };
-                return PlannedServer::out(server, state, desired.inhibit);
+                return PlannedServer::out_of_rotation(server, state, desired.inhibit);
             }
             // A weight set with ipvsadm overrides the weights that checks request.
             if server.weight == desired.server.weight {
@@ -269,7 +273,7 @@ impl ServiceHistory {
         }
         if is_drained {
             history.recovered_at = Some(Mono::NEVER);
-            return PlannedServer::out(server, RealServerState::Drained, true);
+            return PlannedServer::out_of_rotation(server, RealServerState::Drained, true);
         }
         history.recovered_at = history.recovered_at.map(|at| at.min(inputs.now));
         let state = if server.weight == 0 { RealServerState::Quiesced } else { RealServerState::Up };
@@ -277,7 +281,8 @@ impl ServiceHistory {
         PlannedServer { server, state, listed: Some(server.weight), is_out_of_rotation }
     }
 
-    fn count(
+    /// Determines whether the service has its quorum, and queues the log lines and scripts for a change.
+    fn update_quorum(
         &mut self,
         file: &DesiredService,
         servers: &[PlannedServer],
@@ -285,16 +290,16 @@ impl ServiceHistory {
     ) -> bool {
         let sum: u64 = servers.iter().map(|planned| u64::from(planned.server.weight)).sum();
         let (quorum, hysteresis) = (u64::from(file.quorum), u64::from(file.hysteresis));
-        let had = self.has_quorum.unwrap_or(!file.servers.iter().any(|server| server.alpha));
-        let needed = if had { quorum.saturating_sub(hysteresis) } else { quorum + hysteresis }.max(1);
-        let (has, key) = (sum >= needed, file.service.key);
+        let had_quorum = self.has_quorum.unwrap_or(!file.servers.iter().any(|server| server.alpha));
+        let needed = if had_quorum { quorum.saturating_sub(hysteresis) } else { quorum + hysteresis }.max(1);
+        let (has_quorum, key) = (sum >= needed, file.service.key);
         // Name the real servers, because in a cluster "quorum" alone would be mistaken for the cluster's quorum.
         let (lost_text, regained_text) = match file.quorum {
             0 | 1 => ("has no available real server", "has an available real server again"),
             _ => ("has lost its quorum of real servers", "has regained its quorum of real servers"),
         };
         let weights = format!("total server weight is {sum} (required: {needed})");
-        match (self.has_quorum.replace(has), has) {
+        match (self.has_quorum.replace(has_quorum), has_quorum) {
             (Some(true), false) => {
                 let sorry = file.sorry.map(|sorry| format!("; switching to sorry server {}", sorry.address));
                 effects.push(DirectorEffect::Warning(format!(
@@ -314,7 +319,7 @@ impl ServiceHistory {
             }
             _ => {}
         }
-        has
+        has_quorum
     }
 
     fn apply_slow_start(
@@ -325,14 +330,15 @@ impl ServiceHistory {
         now: Mono,
     ) {
         // For the other schedulers, a weight is a limit, a rank or a share of a hash table, or is ignored.
-        let shares = matches!(scheduler, Scheduler::Wrr | Scheduler::Wlc | Scheduler::Sed | Scheduler::Nq);
+        let supports_slow_start =
+            matches!(scheduler, Scheduler::Wrr | Scheduler::Wlc | Scheduler::Sed | Scheduler::Nq);
         let mut step_of = |planned: &PlannedServer| {
             let history = self
                 .servers
                 .get_mut(&planned.server.address)
                 .filter(|_| planned.state == RealServerState::Up)?;
             let age_ms = now.since(history.recovered_at?).as_millis();
-            if !shares || age_ms >= duration_ms.into() {
+            if !supports_slow_start || age_ms >= duration_ms.into() {
                 history.recovered_at = None;
                 return None;
             }
@@ -352,30 +358,34 @@ impl ServiceHistory {
         }
     }
 
-    /// Adds to `plan` the servers in `actual` that are no longer configured but keep their connections. Returns the other
-    /// unconfigured servers, each with whether its drain timeout cuts off active connections.
+    /// Handles the servers in `actual` that are no longer configured. Adds those that are still draining to `plan`. Returns the
+    /// others, which must be removed, each with whether it still has active connections.
     pub fn retain_draining_servers(
         &mut self,
         plan: &mut ServicePlan,
         actual: &ServiceStats,
         now: Mono,
     ) -> Vec<(SocketAddr, bool)> {
-        let (mut gone, limit) = (Vec::new(), self.drain.unwrap_or(DEFAULT_DRAIN_TIMEOUT));
+        let (mut expired, limit) = (Vec::new(), self.drain_timeout.unwrap_or(DEFAULT_DRAIN_TIMEOUT));
         let desired: std::collections::BTreeSet<SocketAddr> =
             plan.servers.iter().map(|p| p.server.address).collect();
         for stats in actual.servers.iter().filter(|stats| !desired.contains(&stats.server.address)) {
             let history = self.servers.entry(stats.server.address).or_default();
             history.is_up = None;
             // The counts were read before the weight became 0, so a connection may have started since.
-            let is_new = history.draining_since.is_none() && stats.server.weight != 0;
-            let is_late = now.since(*history.draining_since.get_or_insert(now)) >= limit;
-            if is_late || (!is_new && stats.active + stats.inactive == 0) {
-                gone.push((stats.server.address, stats.active > 0));
+            let just_started_draining = history.draining_since.is_none() && stats.server.weight != 0;
+            let has_timed_out = now.since(*history.draining_since.get_or_insert(now)) >= limit;
+            if has_timed_out || (!just_started_draining && stats.active + stats.inactive == 0) {
+                expired.push((stats.server.address, stats.active > 0));
             } else {
-                plan.servers.push(PlannedServer::out(stats.server, RealServerState::Leaving, false));
+                plan.servers.push(PlannedServer::out_of_rotation(
+                    stats.server,
+                    RealServerState::Leaving,
+                    false,
+                ));
             }
         }
-        gone
+        expired
     }
 
     /// Forgets the servers that are not in `plan`.
@@ -390,20 +400,19 @@ fn plan_sorry_server(
     sorry: Server,
     has_quorum: bool,
     file: &DesiredService,
-    of_file: &BTreeMap<SocketAddr, &DesiredServer>,
+    file_servers: &BTreeMap<SocketAddr, &DesiredServer>,
     servers: &mut Vec<PlannedServer>,
 ) {
-    let same = servers.iter().position(|planned| planned.server.address == sorry.address);
+    let existing_index = servers.iter().position(|planned| planned.server.address == sorry.address);
     if has_quorum {
-        servers.extend(
-            same.is_none()
-                .then(|| PlannedServer::out(sorry, RealServerState::Standby, file.lists_idle_sorry_server)),
-        );
+        servers.extend(existing_index.is_none().then(|| {
+            PlannedServer::out_of_rotation(sorry, RealServerState::Standby, file.lists_idle_sorry_server)
+        }));
         return;
     }
     for planned in servers.iter_mut().filter(|planned| planned.server.weight > 0) {
-        let is_listed = of_file.get(&planned.server.address).is_none_or(|desired| desired.inhibit);
-        *planned = PlannedServer::out(planned.server, RealServerState::NoQuorum, is_listed);
+        let is_listed = file_servers.get(&planned.server.address).is_none_or(|desired| desired.inhibit);
+        *planned = PlannedServer::out_of_rotation(planned.server, RealServerState::NoQuorum, is_listed);
     }
     let planned = PlannedServer {
         server: sorry,
@@ -411,7 +420,7 @@ fn plan_sorry_server(
         listed: Some(sorry.weight),
         is_out_of_rotation: false,
     };
-    match same {
+    match existing_index {
         Some(at) => servers[at] = planned,
         None => servers.push(planned),
     }

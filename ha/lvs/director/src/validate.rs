@@ -63,16 +63,18 @@ pub fn servers(count: usize) -> Result<(), TableChangeError> {
     require(count <= SERVERS_MAX, || format!("a service can have at most {SERVERS_MAX} real servers"))
 }
 
-pub fn desired_service(wanted: &DesiredService) -> Result<(), TableChangeError> {
-    service(&wanted.service)?;
-    servers(wanted.servers.len() + usize::from(wanted.sorry.is_some()))?;
+pub fn desired_service(desired: &DesiredService) -> Result<(), TableChangeError> {
+    service(&desired.service)?;
+    servers(desired.servers.len() + usize::from(desired.sorry.is_some()))?;
     let mut seen = BTreeSet::new();
-    for one in wanted.servers.iter().map(|wanted| &wanted.server) {
-        require(seen.insert(one.address), || format!("real server {} is listed twice", one.address))?;
+    for real_server in desired.servers.iter().map(|real| &real.server) {
+        require(seen.insert(real_server.address), || {
+            format!("real server {} is listed twice", real_server.address)
+        })?;
     }
-    let all = wanted.servers.iter().map(|wanted| &wanted.server).chain(&wanted.sorry);
-    all.into_iter().try_for_each(|one| {
-        server(&wanted.service.key, one)
-            .map_err(|error| TableChangeError::Invalid(format!("{}: {error}", one.address)))
+    let all = desired.servers.iter().map(|real| &real.server).chain(&desired.sorry);
+    all.into_iter().try_for_each(|real_server| {
+        server(&desired.service.key, real_server)
+            .map_err(|error| TableChangeError::Invalid(format!("{}: {error}", real_server.address)))
     })
 }

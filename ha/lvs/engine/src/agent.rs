@@ -1,4 +1,5 @@
-//! `ocf:plinth:LVS`: delays the virtual addresses that follow it until this node's director is ready for their connections.
+//! The resource agent `ocf:plinth:LVS`. Its start operation waits until this node's director is ready, so that virtual addresses
+//! ordered after it do not receive connections too early.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -80,7 +80,7 @@ pub struct PathSettings {
     /// The data path.
     #[serde(rename = "way")]
     pub kind: DataPathKind,
-    /// The interfaces that get the program. If empty, all that need it.
+    /// The interfaces to attach the BPF program to. If empty, it is attached to all interfaces that need it.
     pub interfaces: Vec<String>,
     /// The table's capacity for connections and templates.
     pub connections: u32,
@@ -145,11 +145,12 @@ pub struct DirectorStatus {
     pub drains: Vec<DrainedServer>,
     /// The state of connection sync with other directors, or `None` if sync is off.
     pub sync: Option<sync::SyncView>,
-    /// Some virtual addresses that get no new connections here, because they are not local. That is normal on a backup.
+    /// Virtual addresses that get no new connections on this host, because they are not local. That is normal on a backup. The list
+    /// may be incomplete.
     #[serde(default)]
     pub absent_addresses: Vec<IpAddr>,
-    /// Services whose recent new connections were all stopped by the firewall or routing, if that may be intended. Other blocked
-    /// services are listed as problems.
+    /// A message for each service whose recent new connections were all stopped by the firewall or routing, if the blocking may be
+    /// intentional. Other blocked services are listed in `problems`.
     #[serde(default)]
     pub blocked: Vec<String>,
     /// The status of each virtual router.
@@ -164,7 +165,7 @@ pub struct PathStatus {
     /// The data path in use. It differs from the setting if that is `auto` and no program could be loaded.
     #[serde(rename = "way")]
     pub kind: DataPathKind,
-    /// Why no program could be loaded.
+    /// Why no BPF program could be loaded.
     #[serde(rename = "why")]
     pub fallback_reason: Option<String>,
     /// The state of the interfaces and the table.

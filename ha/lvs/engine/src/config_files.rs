@@ -35,19 +35,22 @@ pub struct CombinedConfig {
 /// The metadata that reveals a change to a file: inode, size and ctime.
 type FileStamp = Option<(u64, u64, i64, i64)>;
 
-/// Files that are reloaded automatically when they change.
+/// Detects changes to the configuration files.
 #[derive(Default)]
 pub struct WatchedFiles {
+    /// The files that are reloaded automatically when they change.
     paths: Vec<PathBuf>,
-    read: Vec<FileStamp>,
+    /// The stamps of `paths` when the files were last loaded.
+    loaded_stamps: Vec<FileStamp>,
+    /// The stamps of `paths` at the previous poll.
     last_stamps: Vec<FileStamp>,
-    /// The files that are only read at a reload.
+    /// The files whose changes take effect only at an explicit reload.
     applied_files: Vec<AppliedFile>,
     /// The files that could not be read at the start, and have not been loaded since.
-    unread: Vec<String>,
+    unreadable: Vec<String>,
 }
 
-/// A file as it was loaded, to notice edits that wait for a reload.
+/// A file as it was loaded. It is used to detect edits that have not been reloaded yet.
 struct AppliedFile {
     path: String,
     desired: DesiredConfig,
@@ -58,15 +61,16 @@ struct AppliedFile {
 }
 
 impl AppliedFile {
-    /// Parses the file only after a part has changed. A renewed certificate is such a change, but needs no reload.
+    /// Whether the file now describes a different configuration. The file is parsed again only after one of `source_files` has
+    /// changed. The results are compared because some changes, such as a renewed certificate, need no reload.
     fn differs(&mut self) -> bool {
-        let now = stamps(&self.source_files);
-        if now != self.stamps {
+        let current = stamps(&self.source_files);
+        if current != self.stamps {
             let is_same = |new: DesiredConfig| {
                 DesiredConfig { notices: self.desired.notices.clone(), ..new } == self.desired
             };
             self.differs = !lvs_conf::read(&self.path, &mut SystemFiles::default()).is_ok_and(is_same);
-            self.stamps = now;
+            self.stamps = current;
         }
         self.differs
     }
@@ -81,8 +85,9 @@ impl WatchedFiles {
     /// Reports a change only once the files are unchanged since the previous call, because an editor may be halfway through
     /// writing them.
     pub fn has_changed(&mut self) -> bool {
-        let now = stamps(&self.paths);
-        std::mem::replace(&mut self.last_stamps, now) == self.last_stamps && self.last_stamps != self.read
+        let current = stamps(&self.paths);
+        std::mem::replace(&mut self.last_stamps, current) == self.last_stamps
+            && self.last_stamps != self.loaded_stamps
     }
 
     /// Returns the first file whose text no longer matches the loaded configuration.
@@ -92,28 +97,30 @@ impl WatchedFiles {
 
     /// Whether the files that could not be read at the start can be read now.
     pub fn has_become_readable(&self) -> bool {
-        !self.unread.is_empty()
-            && self.unread.iter().all(|path| lvs_conf::read(path, &mut SystemFiles::default()).is_ok())
+        !self.unreadable.is_empty()
+            && self.unreadable.iter().all(|path| lvs_conf::read(path, &mut SystemFiles::default()).is_ok())
     }
 }
 
 fn entries(root: &Root) -> Result<Vec<PathBuf>, ConfigError> {
     let directory = root.join(CONFIG_DIR);
-    let found = std::fs::read_dir(&directory).and_then(|all| all.map(|entry| Ok(entry?.path())).collect());
-    let mut all: Vec<PathBuf> = match found {
+    let found =
+        std::fs::read_dir(&directory).and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
+    let mut paths: Vec<PathBuf> = match found {
         Err(e) if e.kind() == ErrorKind::NotFound => Vec::new(),
         found => found.map_err(|e| ConfigError::Io(directory.clone(), e))?,
     };
     let is_hidden =
         |path: &PathBuf| path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."));
-    all.retain(|path| {
-        !is_hidden(path) && path.extension().is_some_and(|e| FILE_EXTENSIONS.iter().any(|own| e == *own))
+    paths.retain(|path| {
+        !is_hidden(path)
+            && path.extension().is_some_and(|e| FILE_EXTENSIONS.iter().any(|extension| e == *extension))
     });
-    if all.len() > FILES_MAX {
+    if paths.len() > FILES_MAX {
         return Err(ConfigError::TooManyFiles(directory));
     }
-    all.sort();
-    Ok(all)
+    paths.sort();
+    Ok(paths)
 }
 
 /// Resolves a directory entry to its target. Includes are resolved relative to the target.
@@ -128,7 +135,7 @@ pub fn listed(root: &Root) -> Result<Vec<String>, ConfigError> {
 
 /// Creates a link to `path` and returns it. Returns `None` if `path` is already one of the director's files.
 pub fn link(root: &Root, path: &str) -> Result<Option<PathBuf>, ConfigError> {
-    if listed(root)?.iter().any(|own| own == path) {
+    if listed(root)?.iter().any(|listed| listed == path) {
         return Ok(None);
     }
     let (directory, to) = (root.join(CONFIG_DIR), Path::new(path));
@@ -167,67 +174,68 @@ pub fn unlink(link: &Path) -> Result<(), ConfigError> {
 
 /// Summarises these files, if they can be used together.
 pub fn check(paths: &[String]) -> Result<LoadedFilesSummary, ConfigError> {
-    read(paths, &mut WatchedFiles::default()).map(|read| read.loaded)
+    read(paths, &mut WatchedFiles::default()).map(|config| config.loaded)
 }
 
 /// Like [`read`], but leaves out the files that cannot be read, such as one with a host name that does not resolve yet.
 pub fn read_at_start(paths: &[String], watched: &mut WatchedFiles) -> Result<CombinedConfig, ConfigError> {
     read(paths, watched).or_else(|error| {
-        let (readable, unread): (Vec<_>, Vec<_>) =
+        let (readable, unreadable): (Vec<_>, Vec<_>) =
             paths.iter().cloned().partition(|path| lvs_conf::read(path, &mut SystemFiles::default()).is_ok());
         tracing::error!(%error, "lvs: cannot load all configuration files; skipping the unreadable ones");
-        let read = read(&readable, watched);
-        let first_error = (!unread.is_empty()).then_some(error);
-        watched.unread = unread;
-        read.map(|read| CombinedConfig { first_error, ..read })
+        let result = read(&readable, watched);
+        let first_error = (!unreadable.is_empty()).then_some(error);
+        watched.unreadable = unreadable;
+        result.map(|config| CombinedConfig { first_error, ..config })
     })
 }
 
 pub fn read(paths: &[String], watched: &mut WatchedFiles) -> Result<CombinedConfig, ConfigError> {
     // An invalid file is retried when it next changes.
-    watched.read = stamps(&watched.paths);
-    let (mut all, mut to_watch, mut applied_files) = (CombinedConfig::default(), Vec::new(), Vec::new());
+    watched.loaded_stamps = stamps(&watched.paths);
+    let (mut combined, mut to_watch, mut applied_files) = (CombinedConfig::default(), Vec::new(), Vec::new());
     for path in paths {
         let mut system = SystemFiles::default();
-        let wanted = lvs_conf::read(path, &mut system)?;
+        let desired = lvs_conf::read(path, &mut system)?;
         let texts = system.requested_paths.iter().filter_map(|path| std::fs::read(path).ok());
-        let print = texts.fold(0, |sum, text| crc32c::crc32c_append(sum, &text));
-        all.vrrp.merge(wanted.vrrp.clone())?;
-        if let (Some(old), Some(new)) = (&all.sync, &wanted.sync)
+        let checksum = texts.fold(0, |sum, text| crc32c::crc32c_append(sum, &text));
+        combined.vrrp.merge(desired.vrrp.clone())?;
+        if let (Some(old), Some(new)) = (&combined.sync, &desired.sync)
             && old != new
         {
             return Err(ConfigError::ConflictingSyncDaemon(path.clone()));
         }
-        all.sync = all.sync.or(wanted.sync.clone());
-        let parts = Vec::from_iter(system.requested_paths);
-        if wanted.auto_reloads {
-            to_watch.extend(parts);
+        combined.sync = combined.sync.or(desired.sync.clone());
+        let source_files = Vec::from_iter(system.requested_paths);
+        if desired.auto_reloads {
+            to_watch.extend(source_files);
         } else {
-            let (path, wanted) = (path.clone(), wanted.clone());
+            let (path, desired) = (path.clone(), desired.clone());
             applied_files.push(AppliedFile {
                 path,
-                desired: wanted,
-                stamps: stamps(&parts),
-                source_files: parts,
+                desired,
+                stamps: stamps(&source_files),
+                source_files,
                 differs: false,
             });
         }
-        all.files.push(LoadedConfigFile { path: path.clone(), print, desired: wanted });
+        combined.files.push(LoadedConfigFile { path: path.clone(), checksum, desired });
     }
-    Director::check_files(&all.files)?;
+    Director::check_files(&combined.files)?;
     if to_watch != watched.paths {
-        *watched = WatchedFiles { read: stamps(&to_watch), paths: to_watch, ..WatchedFiles::default() };
+        *watched =
+            WatchedFiles { loaded_stamps: stamps(&to_watch), paths: to_watch, ..WatchedFiles::default() };
     }
-    (watched.applied_files, watched.unread) = (applied_files, Vec::new());
-    let services = || all.files.iter().flat_map(|file| &file.desired.services);
+    (watched.applied_files, watched.unreadable) = (applied_files, Vec::new());
+    let services = || combined.files.iter().flat_map(|file| &file.desired.services);
     let servers = || services().flat_map(|service| &service.servers);
-    all.loaded = LoadedFilesSummary {
+    combined.loaded = LoadedFilesSummary {
         files: paths.to_vec(),
         services: services().count(),
         servers: servers().count(),
         checks: servers().flat_map(|s| &s.checks).collect::<std::collections::BTreeSet<_>>().len(),
-        routers: all.vrrp.instances.len(),
-        notices: all.files.iter().flat_map(|file| file.desired.notices.iter().cloned()).collect(),
+        routers: combined.vrrp.instances.len(),
+        notices: combined.files.iter().flat_map(|file| file.desired.notices.iter().cloned()).collect(),
     };
-    Ok(all)
+    Ok(combined)
 }

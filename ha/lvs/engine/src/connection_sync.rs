@@ -8,10 +8,10 @@ use lvs_model::{SharedPlane, Timeouts, sync};
 
 use crate::DirectorHost;
 
-/// How long a director that lacks some connections refrains from taking the virtual address.
+/// How long a director waits for the other directors' connections before it may take the virtual addresses without them.
 const TAKEOVER_SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The result of a lookup is cached, so its error can be reported more than once.
+/// An error from the node. It is shared because a lookup's result is cached, and can be reported more than once.
 type SharedHostError = Arc<dyn std::error::Error + Send + Sync>;
 
 #[derive(Debug, thiserror::Error)]
@@ -46,36 +46,39 @@ impl SyncPeers {
 
 #[derive(Default)]
 pub struct ConnectionSync {
+    /// The sync thread, with the settings and the key that it was started with.
     running: Option<(Handover, sync::SyncSettings, Option<Vec<u8>>)>,
     /// When the wait for the other directors' connections began.
-    since: Option<Instant>,
+    waiting_since: Option<Instant>,
     has_timed_out: bool,
 }
 
 impl ConnectionSync {
-    /// Syncs with the directors that the administrator has `chosen`, or otherwise with the cluster's nodes.
+    /// Syncs with the directors that the administrator has `configured`, or otherwise with the cluster's nodes.
     pub fn set(
         &mut self,
-        chosen: Option<&sync::SyncSettings>,
-        node: &SyncPeers,
+        configured: Option<&sync::SyncSettings>,
+        node_peers: &SyncPeers,
         plane: &SharedPlane,
     ) -> Result<(), SyncError> {
-        let wanted = || -> Result<_, SharedHostError> {
-            let settings = chosen.map_or_else(|| node.peers.clone(), |chosen| Ok(Some(chosen.clone())))?;
-            settings.map(|settings| Ok((settings, node.key.clone()?))).transpose()
+        let desired = || -> Result<_, SharedHostError> {
+            let settings = configured
+                .map_or_else(|| node_peers.peers.clone(), |configured| Ok(Some(configured.clone())))?;
+            settings.map(|settings| Ok((settings, node_peers.key.clone()?))).transpose()
         };
-        let wanted = wanted();
-        if self.running.as_ref().map(|(_, s, key)| (s.clone(), key.clone())) == wanted.clone().unwrap_or(None)
+        let desired = desired();
+        if self.running.as_ref().map(|(_, s, key)| (s.clone(), key.clone()))
+            == desired.clone().unwrap_or(None)
         {
-            return wanted.map(drop).map_err(SyncError::Host);
+            return desired.map(drop).map_err(SyncError::Host);
         }
         let had_key = self.running.take().is_some_and(|(.., key)| key.is_some());
-        if had_key && matches!(wanted, Ok(Some((_, None)))) {
+        if had_key && matches!(desired, Ok(Some((_, None)))) {
             tracing::warn!(
                 "lvs: the cluster key was removed; any host on the directors' network can now add connections to the table"
             );
         }
-        let Some((settings, key)) = wanted.map_err(SyncError::Host)? else { return Ok(()) };
+        let Some((settings, key)) = desired.map_err(SyncError::Host)? else { return Ok(()) };
         let handover = Handover::start(&settings, key.clone(), Arc::clone(plane))?;
         self.running = Some((handover, settings, key));
         Ok(())
@@ -92,11 +95,11 @@ impl ConnectionSync {
     /// Whether the wait for the other directors' connections is over.
     pub fn is_done(&mut self) -> bool {
         let Some(view) = self.view().filter(|view| !view.is_synced) else {
-            (self.since, self.has_timed_out) = (None, false);
+            (self.waiting_since, self.has_timed_out) = (None, false);
             return true;
         };
         if !self.has_timed_out
-            && self.since.get_or_insert_with(Instant::now).elapsed() > TAKEOVER_SYNC_TIMEOUT
+            && self.waiting_since.get_or_insert_with(Instant::now).elapsed() > TAKEOVER_SYNC_TIMEOUT
         {
             let (timeout_s, received) = (TAKEOVER_SYNC_TIMEOUT.as_secs(), view.received);
             tracing::warn!(

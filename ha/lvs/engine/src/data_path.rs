@@ -1,4 +1,4 @@
-//! The data path: a plane and its trap.
+//! The data path: a plane, which stores the connections, and its trap, which diverts packets from the kernel's stack to the daemon.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
@@ -34,7 +34,7 @@ pub struct DataPath {
 
 impl DataPath {
     /// Opens a data path when none existed before. If the host cannot support a trap, nothing else is set up either.
-    pub fn first(settings: &PathSettings) -> Result<DataPath, DataPathError> {
+    pub fn open_first(settings: &PathSettings) -> Result<DataPath, DataPathError> {
         if settings.kind == DataPathKind::Kernel {
             return DataPath::open(settings);
         }
@@ -49,7 +49,7 @@ impl DataPath {
     /// kernel.
     pub fn open(settings: &PathSettings) -> Result<DataPath, DataPathError> {
         let scheduling = settings.scheduling;
-        let of = |plane: SharedPlane, kind| DataPath {
+        let with_plane = |plane: SharedPlane, kind| DataPath {
             plane,
             table: None,
             kernel: None,
@@ -61,7 +61,11 @@ impl DataPath {
         let in_daemon = |fallback_reason| {
             let table =
                 Arc::new(Mutex::new(Table::new(settings.connections, RandomState::new().hash_one(0))));
-            DataPath { table: Some(Arc::clone(&table)), fallback_reason, ..of(table, DataPathKind::Packet) }
+            DataPath {
+                table: Some(Arc::clone(&table)),
+                fallback_reason,
+                ..with_plane(table, DataPathKind::Packet)
+            }
         };
         let hook = match settings.kind {
             DataPathKind::Auto => Hook::Auto,
@@ -72,18 +76,18 @@ impl DataPath {
                 let kernel = Arc::new(Mutex::new(Ipvs::open().map_err(DataPathError::OpenIpvs)?));
                 return Ok(DataPath {
                     kernel: Some(Arc::clone(&kernel)),
-                    ..of(kernel, DataPathKind::Kernel)
+                    ..with_plane(kernel, DataPathKind::Kernel)
                 });
             }
         };
-        let wanted = lvs_bpf::AcceleratorOptions {
+        let options = lvs_bpf::AcceleratorOptions {
             hook,
             interfaces: settings.interfaces.clone(),
             capacity: settings.connections,
             scheduling,
         };
-        match Accelerator::open(&wanted) {
-            Ok(accelerator) => Ok(of(Arc::new(Mutex::new(accelerator)), settings.kind)),
+        match Accelerator::open(&options) {
+            Ok(accelerator) => Ok(with_plane(Arc::new(Mutex::new(accelerator)), settings.kind)),
             Err(e) if settings.kind == DataPathKind::Auto => {
                 tracing::warn!(
                     error = %e,
@@ -105,7 +109,7 @@ impl DataPath {
             return Ok(());
         }
         if let Some(table) = &self.table {
-            let sources = sources(services)?;
+            let sources = source_addresses(services)?;
             lock(table).set_sources(sources);
         }
         let trap = match &mut self.trap {
@@ -119,7 +123,7 @@ impl DataPath {
     /// Captures these services' packets in addition to the others. Returns false if [`Self::capture_services`] must be called first.
     pub fn extend_capture(&mut self, services: &[(Service, Vec<Server>)]) -> Result<bool, DataPathError> {
         if let Some(table) = &self.table {
-            let sources = sources(services)?;
+            let sources = source_addresses(services)?;
             lock(table).add_sources(sources);
         }
         self.trap.as_mut().map_or(Ok(false), |trap| trap.add(services)).map_err(DataPathError::Io)
@@ -156,7 +160,7 @@ impl DataPath {
         Ok(addresses.into_iter().take(LOOKUPS_MAX).filter(is_not_local).collect())
     }
 
-    /// Stops the daemon's forwarding. From now on, the rules drop the packets that the daemon would have received.
+    /// Stops the daemon's forwarding. From now on, the trap's nftables rules drop the packets that the daemon would have received.
     pub fn pause_processing(&mut self) {
         self.trap = None;
     }
@@ -190,16 +194,16 @@ impl DataPath {
         connections.chunks(CONNECTIONS_PER_BATCH).map(adopt).sum()
     }
 
-    /// Removes the data path from the kernel. With `trap_stays`, the trap drops the services' packets until the next data path is
+    /// Removes the data path from the kernel. With `keep_trap`, the trap drops the services' packets until the next data path is
     /// ready.
-    pub fn close(mut self, owned: &[ServiceKey], trap_stays: bool) -> Result<(), DataPathError> {
+    pub fn close(mut self, owned: &[ServiceKey], keep_trap: bool) -> Result<(), DataPathError> {
         if self.kernel.is_some() {
             let mut plane = lock(&self.plane);
             let removed = owned.iter().try_for_each(|key| plane.remove_service(key));
             return removed.and(plane.close()).map_err(DataPathError::Plane);
         }
         let mut trap_result = Ok(());
-        if !trap_stays {
+        if !keep_trap {
             // This also removes an earlier daemon's trap.
             let trap =
                 self.trap.take().map_or_else(|| Trap::start(Arc::clone(&self.plane), self.scheduling), Ok);
@@ -222,7 +226,7 @@ pub fn connections(plane: &SharedPlane) -> Result<Vec<Connection>, DataPathError
 }
 
 /// Returns this host's source address for each full NAT server that it has a route to.
-fn sources(services: &[(Service, Vec<Server>)]) -> Result<BTreeMap<IpAddr, IpAddr>, DataPathError> {
+fn source_addresses(services: &[(Service, Vec<Server>)]) -> Result<BTreeMap<IpAddr, IpAddr>, DataPathError> {
     let servers =
         services.iter().flat_map(|(_, servers)| servers).filter(|s| s.forward == ForwardMethod::FullNat);
     let servers: BTreeSet<IpAddr> = servers.map(|server| server.address.ip()).collect();
@@ -235,10 +239,10 @@ fn sources(services: &[(Service, Vec<Server>)]) -> Result<BTreeMap<IpAddr, IpAdd
 
 /// Passes all connections to `on_chunk` in chunks, without holding the plane's lock during the callback.
 pub fn walk(plane: &SharedPlane, on_chunk: &mut dyn FnMut(&[Connection])) -> Result<(), PlaneError> {
-    let (mut from, mut found) = (Some(0), Vec::new());
-    while let Some(at) = from {
+    let (mut next_cursor, mut found) = (Some(0), Vec::new());
+    while let Some(cursor) = next_cursor {
         found.clear();
-        from = lock(plane).walk(at, reactor::clock::now(), &mut found)?;
+        next_cursor = lock(plane).walk(cursor, reactor::clock::now(), &mut found)?;
         if !found.is_empty() {
             on_chunk(&found);
         }

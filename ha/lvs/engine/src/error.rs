@@ -32,7 +32,7 @@ pub enum ConfigError {
     /// The path is relative, or has no file name.
     #[error("{0} is not an absolute file path")]
     InvalidPath(String),
-    /// The directory entry is a file, which the director does not delete.
+    /// The directory entry is a regular file instead of a link, and the director does not delete such files.
     #[error("{} is not a symbolic link; move it elsewhere, then run `plinth lvs reload`", .0.display())]
     NotALink(PathBuf),
     /// The director does not use this file.
@@ -74,10 +74,10 @@ pub enum LoadError {
 /// Why an operation on the data path failed.
 #[derive(Debug, thiserror::Error)]
 pub enum DataPathError {
-    /// The trap or a state file failed.
+    /// An operation on the trap or on a state file failed.
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// The plane failed.
+    /// An operation on the plane failed.
     #[error(transparent)]
     Plane(#[from] PlaneError),
     /// ip_vs is not available.

@@ -21,7 +21,7 @@ pub fn explain(
     let ExplainClientRequest { service: key, protocol, client, destination } = *request;
     let report = status.services.iter().find(|report| report.service.key == key);
     let (report, plane) = report.zip(plane).ok_or(ExplainError::UnknownService(key))?;
-    if [client, destination].iter().any(|end| lvs_model::Family::of(end.ip()) != key.family()) {
+    if [client, destination].iter().any(|endpoint| lvs_model::Family::of(endpoint.ip()) != key.family()) {
         return Err(ExplainError::FamilyMismatch { client: client.ip(), service: key });
     }
     let tuple = Tuple { protocol, source: client, destination };
@@ -37,8 +37,7 @@ pub fn explain(
         connections
             .extend(chunk.iter().filter(is_from_client).take(CONNECTIONS_SHOWN_MAX - connections.len()));
     })?;
-    let mut reasons: Vec<String> =
-        report.status_note.iter().map(|remark| format!("{key}: {remark}.")).collect();
+    let mut reasons: Vec<String> = report.status_note.iter().map(|note| format!("{key}: {note}.")).collect();
     reasons.extend(explain_choice(report, &choice, client));
     reasons.extend(
         report
@@ -75,7 +74,7 @@ fn explain_choice(report: &ServiceReport, choice: &PredictedServer, client: Sock
             }
         }
         PredictedServer::Scheduled(server) => {
-            let (name, rule) = (service.scheduler.name(), rule(service.scheduler));
+            let (name, rule) = (service.scheduler.name(), scheduler_rule(service.scheduler));
             reasons.push(format!("A new connection from {ip} goes to {server}: {name} selects {rule}."));
             if service.flags.port && client.port() == 0 {
                 reasons.push("The hash also includes the client's port: specify the client as ADDRESS:PORT.".into());
@@ -88,19 +87,19 @@ fn explain_choice(report: &ServiceReport, choice: &PredictedServer, client: Sock
             "{ip} is refused: {} selects {}, and that server is not accepting connections. With sh and mh, `--sched-flags flag-1` \
              falls back to other servers.",
             service.scheduler.name(),
-            rule(service.scheduler)
+            scheduler_rule(service.scheduler)
         )),
         PredictedServer::NoServer => reasons.push(format!("{ip} is refused: no real server accepts new connections.")),
         PredictedServer::Unknown => reasons.push(format!(
             "ip_vs does not expose its scheduler state; {} selects {}.",
             service.scheduler.name(),
-            rule(service.scheduler)
+            scheduler_rule(service.scheduler)
         )),
     }
     reasons
 }
 
-fn rule(scheduler: Scheduler) -> &'static str {
+fn scheduler_rule(scheduler: Scheduler) -> &'static str {
     match scheduler {
         Scheduler::Rr => "each server with a nonzero weight in turn",
         Scheduler::Wrr => "each server in turn, in proportion to its weight",

@@ -14,12 +14,13 @@ use state::{DecodeError, Stored};
 
 use crate::state_files::{JOURNAL_PATH, RESTART_STATE_PATH, RestartState, STATE_FILE_MODE};
 
-/// With this many entries, the next change rewrites [`RESTART_STATE_PATH`]. Normally the next round does that first.
+/// Once the journal has this many entries, the next change rewrites [`RESTART_STATE_PATH`] instead. Normally a reconciliation round
+/// rewrites that file much earlier.
 pub const ENTRIES_MAX: usize = 16_384;
 
 #[derive(Serialize, Deserialize)]
 struct JournalEntry {
-    /// The [`RestartState::generation`] that it applies to.
+    /// The [`RestartState::generation`] that this entry applies to.
     generation: u64,
     services: Vec<ServiceRecord>,
 }
@@ -40,7 +41,7 @@ pub fn remove(root: &Root) -> io::Result<()> {
         .or_else(|e| if e.kind() == ErrorKind::NotFound { Ok(()) } else { Err(e) })
 }
 
-/// What the last daemon left, with its journal applied, and the number of entries in that journal.
+/// Reads the previous daemon's state and applies its journal. Also returns the number of entries in the journal.
 pub fn read(root: &Root) -> io::Result<(RestartState, usize)> {
     let mut restart_state = state::read::<RestartState>(&root.join(RESTART_STATE_PATH))?.unwrap_or_default();
     let bytes = match std::fs::read(root.join(JOURNAL_PATH)) {

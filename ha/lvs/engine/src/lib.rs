@@ -57,7 +57,7 @@ const FILE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of file checks between two lookups of the cluster's nodes and key.
 const POLLS_PER_PEER_LOOKUP: u32 = 10;
 
-/// The services that the director needs from its node.
+/// The operations that the director needs from its node.
 pub trait DirectorHost: Send + Sync {
     /// The key that authenticates datagrams to other directors, or `None` if the node has no key.
     fn key(&self) -> Result<Option<Vec<u8>>, HostError>;
@@ -72,10 +72,10 @@ pub trait DirectorHost: Send + Sync {
 pub struct Engine {
     root: Root,
     node: Arc<dyn DirectorHost>,
-    running: Mutex<DirectorRuntime>,
+    runtime: Mutex<DirectorRuntime>,
     /// Held while files are read, which may block on the name service.
     watched: Mutex<WatchedFiles>,
-    /// Held here until the threads start.
+    /// The director thread's wakeup channel, stored here until that thread starts.
     wake_receiver: Mutex<Option<Receiver<()>>>,
     shared_flags: Arc<SharedFlags>,
     /// The result of the last `quick_status`.
@@ -86,15 +86,15 @@ impl Engine {
     /// Starts from the previous daemon's state and from the files. Problems with either appear in the status.
     pub fn start(root: &Root, node: Arc<dyn DirectorHost>) -> Arc<Engine> {
         let (wake, wake_receiver) = sync_channel(1);
-        let flags = Arc::new(SharedFlags::new(wake));
-        let running = DirectorRuntime::new(root, Arc::clone(&node), Arc::clone(&flags));
+        let shared_flags = Arc::new(SharedFlags::new(wake));
+        let runtime = DirectorRuntime::new(root, Arc::clone(&node), Arc::clone(&shared_flags));
         let engine = Arc::new(Engine {
             root: root.clone(),
             node,
-            running: Mutex::new(running),
+            runtime: Mutex::new(runtime),
             watched: Mutex::default(),
             wake_receiver: Mutex::new(Some(wake_receiver)),
-            shared_flags: flags,
+            shared_flags,
             cached_status: Mutex::default(),
         });
         match Trap::remove_stale_rules() {
@@ -107,28 +107,28 @@ impl Engine {
                 "lvs: cannot remove stale plinth_lvs tables that were loaded from a saved ruleset"
             ),
         }
-        let read = config_files::listed(root)
+        let config = config_files::listed(root)
             .and_then(|paths| config_files::read_at_start(&paths, &mut lock(&engine.watched)));
-        if let Err(error) = engine.with(|running| running.load(read)) {
+        if let Err(error) = engine.with_runtime(|runtime| runtime.load(config)) {
             tracing::error!(%error, "lvs: cannot apply the configuration");
-            engine.with(DirectorRuntime::round);
+            engine.with_runtime(DirectorRuntime::round);
         }
         engine
     }
 
     /// Runs `work` under the lock, then starts or wakes the threads if they have something to do.
-    fn with<T>(self: &Arc<Self>, work: impl FnOnce(&mut DirectorRuntime) -> T) -> T {
-        let mut running = lock(&self.running);
-        let was_active = running.has_work();
-        let result = work(&mut running);
-        if running.has_work() {
+    fn with_runtime<T>(self: &Arc<Self>, work: impl FnOnce(&mut DirectorRuntime) -> T) -> T {
+        let mut runtime = lock(&self.runtime);
+        let was_active = runtime.has_work();
+        let result = work(&mut runtime);
+        if runtime.has_work() {
             if let Some(wake_receiver) = lock(&self.wake_receiver).take() {
-                let (one, other) = (Arc::downgrade(self), Arc::downgrade(self));
-                let spawned = task::detach("lvs", move || run_director_thread(&one, &wake_receiver));
-                if let Err(e) =
-                    spawned.and_then(|()| task::detach("lvs-files", move || run_blocking_work_thread(&other)))
+                let (for_director, for_files) = (Arc::downgrade(self), Arc::downgrade(self));
+                let spawned = task::detach("lvs", move || run_director_thread(&for_director, &wake_receiver));
+                if let Err(e) = spawned
+                    .and_then(|()| task::detach("lvs-files", move || run_blocking_work_thread(&for_files)))
                 {
-                    running.set_error(
+                    runtime.set_error(
                         "threads",
                         Some(format!("cannot start the director's threads: {e}; restart plinthd")),
                     );
@@ -157,25 +157,25 @@ impl Engine {
     /// Applies changes from `ipvsadm`.
     fn change(self: &Arc<Self>, changes: &[TableChange]) -> Vec<Option<TableChangeError>> {
         if changes.iter().any(|change| matches!(change, TableChange::StartDaemon(..))) {
-            self.search();
+            self.refresh_sync_peers();
         }
-        self.with(|running| running.change(changes))
+        self.with_runtime(|runtime| runtime.change(changes))
     }
 
     /// Returns the table for `ipvsadm -L`.
     fn table(&self, only: Option<ServiceKey>) -> Result<TableView, DataPathError> {
-        lock(&self.running).table(only)
+        lock(&self.runtime).table(only)
     }
 
     /// Streams the connections for `ipvsadm -L -c`, in chunks.
     fn connections(&self, on_chunk: &mut dyn FnMut(&[Connection])) -> Result<(), PlaneError> {
-        let plane = lock(&self.running).plane();
+        let plane = lock(&self.runtime).plane();
         plane.map_or(Ok(()), |plane| data_path::walk(&plane, on_chunk))
     }
 
     /// Returns the full status.
     fn status(&self) -> DirectorStatus {
-        lock(&self.running).status()
+        lock(&self.runtime).status()
     }
 
     /// Returns the status for the node's status and metrics, which must not block on a busy director. If the director stays busy,
@@ -183,8 +183,8 @@ impl Engine {
     pub fn quick_status(&self) -> Arc<DirectorStatus> {
         let began = Instant::now();
         while began.elapsed() < STATUS_LOCK_TIMEOUT {
-            let status = match self.running.try_lock() {
-                Ok(mut running) => running.status(),
+            let status = match self.runtime.try_lock() {
+                Ok(mut runtime) => runtime.status(),
                 Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner().status(),
                 Err(TryLockError::WouldBlock) => {
                     std::thread::sleep(STATUS_LOCK_TIMEOUT / 200);
@@ -194,16 +194,16 @@ impl Engine {
             *lock(&self.cached_status) = Arc::new(status);
             return Arc::clone(&lock(&self.cached_status));
         }
-        let mut old = DirectorStatus::clone(&lock(&self.cached_status));
-        old.problems.insert(0, "the director is busy: this status may be out of date".into());
-        Arc::new(old)
+        let mut stale = DirectorStatus::clone(&lock(&self.cached_status));
+        stale.problems.insert(0, "the director is busy: this status may be out of date".into());
+        Arc::new(stale)
     }
 
     /// Explains which server a client is sent to, and why.
     fn explain(&self, request: &ExplainClientRequest) -> Result<ClientExplanation, ExplainError> {
         let (plane, status) = {
-            let mut running = lock(&self.running);
-            (running.plane(), running.status())
+            let mut runtime = lock(&self.runtime);
+            (runtime.plane(), runtime.status())
         };
         explain::explain(plane.as_ref(), &status, request)
     }
@@ -221,25 +221,25 @@ impl Engine {
     }
 
     fn load(self: &Arc<Self>, watched: &mut WatchedFiles) -> Result<LoadedFilesSummary, LoadError> {
-        let read = config_files::listed(&self.root).and_then(|paths| config_files::read(&paths, watched));
-        self.search();
-        self.with(|running| running.load(read))
+        let config = config_files::listed(&self.root).and_then(|paths| config_files::read(&paths, watched));
+        self.refresh_sync_peers();
+        self.with_runtime(|runtime| runtime.load(config))
     }
 
     /// Looks up the cluster's nodes and key, once there is a plane that needs them.
-    fn search(&self) {
-        let has_plane = lock(&self.running).plane().is_some();
+    fn refresh_sync_peers(&self) {
+        let has_plane = lock(&self.runtime).plane().is_some();
         let peers = has_plane.then(|| connection_sync::SyncPeers::of(self.node.as_ref()));
-        lock(&self.running).set_peer_nodes(peers);
+        lock(&self.runtime).set_peer_nodes(peers);
     }
 
     /// Adds a file to the director's configuration.
     fn add_config_file(self: &Arc<Self>, path: &str) -> Result<LoadedFilesSummary, LoadError> {
         let mut watched = lock(&self.watched);
         let link = config_files::link(&self.root, path)?;
-        let read = config_files::listed(&self.root)
+        let config = config_files::listed(&self.root)
             .and_then(|paths| config_files::read(&paths, &mut WatchedFiles::default()));
-        match (read, link) {
+        match (config, link) {
             (Err(error), Some(link)) => {
                 config_files::unlink(&link).and(Err(error)).map_err(LoadError::Config)
             }
@@ -256,22 +256,22 @@ impl Engine {
 
     /// Drains or undrains a real server.
     fn drain(self: &Arc<Self>, request: &DrainRequest) -> Result<(), DrainError> {
-        self.with(|running| running.drain(request))
+        self.with_runtime(|runtime| runtime.drain(request))
     }
 
     /// Switches to another data path, keeping the existing connections.
     fn set_path(self: &Arc<Self>, settings: PathSettings) -> Result<(), SwitchPathError> {
-        self.with(|running| running.set_path(settings))
+        self.with_runtime(|runtime| runtime.set_path(settings))
     }
 
     /// Makes the virtual routers hand their addresses over to other directors.
     pub fn release_virtual_addresses(&self) {
-        lock(&self.running).release_virtual_addresses();
+        lock(&self.runtime).release_virtual_addresses();
     }
 
     /// Stops the director because the daemon is exiting.
     pub fn stop(&self, limit: Duration) {
-        lock(&self.running).stop(limit);
+        lock(&self.runtime).stop(limit);
     }
 }
 
@@ -302,11 +302,11 @@ fn run_director_thread(engine: &Weak<Engine>, wake_receiver: &Receiver<()>) {
         stall_timeout: STALL_TIMEOUT,
         remedy: "failed real servers stay in the table; run `systemctl restart plinthd`".into(),
     });
-    let tend = |engine: Arc<Engine>| {
+    let maintain = |engine: Arc<Engine>| {
         let _in_flight = probe.track_request();
-        lock(&engine.running).maintain()
+        lock(&engine.runtime).maintain()
     };
-    while let Some(is_active) = engine.upgrade().map(tend) {
+    while let Some(is_active) = engine.upgrade().map(maintain) {
         let timeout = if is_active { HOUSEKEEPING_INTERVAL } else { Duration::MAX };
         if wake_receiver.recv_timeout(timeout) == Err(RecvTimeoutError::Disconnected) {
             return;
@@ -344,11 +344,11 @@ fn run_blocking_work_thread(engine: &Weak<Engine>) {
             |path| format!("{path} has changed since it was read: run `plinth lvs reload` to apply it");
         let edited = watched.edited().map(edited);
         if std::mem::replace(&mut was_edited, edited.is_some()) || edited.is_some() {
-            lock(&engine.running).set_error(TOPIC_FILE_EDITED, edited);
+            lock(&engine.runtime).set_error(TOPIC_FILE_EDITED, edited);
         }
         drop(watched);
         if is_peer_lookup_due {
-            engine.search();
+            engine.refresh_sync_peers();
             last_peer_lookup = Instant::now();
         }
     }

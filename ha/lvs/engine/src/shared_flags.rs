@@ -15,12 +15,12 @@ pub struct SharedFlags {
 }
 
 impl SharedFlags {
-    pub fn new(wake: SyncSender<()>) -> SharedFlags {
+    pub fn new(wake_sender: SyncSender<()>) -> SharedFlags {
         SharedFlags {
             is_ready: AtomicBool::default(),
             not_forwarding_reason: Mutex::default(),
             has_verdict: AtomicBool::default(),
-            wake_sender: wake,
+            wake_sender,
         }
     }
 

@@ -31,8 +31,8 @@ pub struct RestartState {
     /// The kernel may still hold part of the data path.
     pub is_open: bool,
     pub director: RetainedState,
-    /// Incremented on each write. It selects the journal entries that are newer than this file. Earlier releases have neither a
-    /// generation nor a journal.
+    /// Incremented on each write. Only journal entries with the same generation are newer than this file. Earlier releases write
+    /// neither a generation nor a journal.
     #[serde(default)]
     pub generation: u64,
 }

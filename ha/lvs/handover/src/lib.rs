@@ -24,7 +24,7 @@ use crate::socket::SyncSocket;
 
 /// Maximum number of datagrams read before the state machine runs.
 const READS_MAX: usize = 256;
-/// The interval between checks that the interface has not been recreated.
+/// How often to check whether the interface has been recreated.
 const INTERFACE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// State shared between a [`Handover`] and its thread. None of these locks is held while waiting for the plane's lock.
@@ -35,8 +35,8 @@ struct HandoverShared {
     wake_fd: OwnedFd,
 }
 
-/// Keeps a plane in sync with the planes of other directors. When dropped, it sends them the remaining changes for up to one
-/// second, which requires the plane's lock.
+/// Keeps a plane in sync with the planes of other directors. When dropped, it spends up to one second sending them the remaining
+/// changes, and takes the plane's lock to do so.
 pub struct Handover {
     shared_state: Arc<HandoverShared>,
     thread: Option<Task>,
@@ -50,30 +50,30 @@ impl Handover {
     #[allow(clippy::needless_pass_by_value, reason = "no copy of the key is left with the caller")]
     pub fn start(settings: &SyncSettings, key: Option<Vec<u8>>, plane: SharedPlane) -> io::Result<Handover> {
         let socket = SyncSocket::open(&settings.transport)?;
-        let machine = SyncStateMachine::new(settings, key.as_deref(), SystemEntropy.next_u64(), now());
+        let state_machine = SyncStateMachine::new(settings, key.as_deref(), SystemEntropy.next_u64(), now());
         if key.is_none() {
             tracing::info!(
                 "lvs: connection sync is not authenticated: without a key, any host that can reach the sync port can add connections"
             );
         }
-        let shared = Arc::new(HandoverShared {
-            view: Mutex::new(machine.view(now())),
+        let shared_state = Arc::new(HandoverShared {
+            view: Mutex::new(state_machine.view(now())),
             timeouts: Mutex::default(),
             is_stopping: AtomicBool::new(false),
             wake_fd: rustix::event::eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?,
         });
-        let reach = settings.transport.clone();
+        let transport = settings.transport.clone();
         let worker = HandoverWorker {
-            state_machine: machine,
+            state_machine,
             socket,
-            transport: reach,
+            transport,
             plane,
-            shared_state: shared.clone(),
-            failed: None,
+            shared_state: shared_state.clone(),
+            send_error: None,
             problem: None,
         };
         let thread = task::spawn("lvs-sync", move || worker.run())?;
-        Ok(Handover { shared_state: shared, thread: Some(thread) })
+        Ok(Handover { shared_state, thread: Some(thread) })
     }
 
     /// The current sync status.
@@ -105,7 +105,7 @@ struct HandoverWorker {
     plane: SharedPlane,
     shared_state: Arc<HandoverShared>,
     /// The first send error since the last interface check.
-    failed: Option<String>,
+    send_error: Option<String>,
     /// The problem that the last interface check found.
     problem: Option<String>,
 }
@@ -137,7 +137,7 @@ impl HandoverWorker {
             while let Some((to, bytes)) = self.state_machine.transmit(received_at) {
                 match self.socket.send(to, &bytes) {
                     Err(e) if e.kind() != io::ErrorKind::WouldBlock => {
-                        self.failed.get_or_insert_with(|| format!("cannot send datagrams to {to}: {e}"));
+                        self.send_error.get_or_insert_with(|| format!("cannot send datagrams to {to}: {e}"));
                     }
                     _ => {}
                 }
@@ -151,13 +151,13 @@ impl HandoverWorker {
     }
 
     fn wait(&self, until: Mono) {
-        let time = until.since(now()).min(INTERFACE_POLL_INTERVAL);
-        let time = Timespec { tv_sec: time.as_secs() as _, tv_nsec: time.subsec_nanos().into() };
+        let timeout = until.since(now()).min(INTERFACE_POLL_INTERVAL);
+        let timeout = Timespec { tv_sec: timeout.as_secs() as _, tv_nsec: timeout.subsec_nanos().into() };
         let mut fds = [
             PollFd::new(&self.socket.udp, PollFlags::IN),
             PollFd::new(&self.shared_state.wake_fd, PollFlags::IN),
         ];
-        if rustix::event::poll(&mut fds, Some(&time)).is_ok() && !fds[1].revents().is_empty() {
+        if rustix::event::poll(&mut fds, Some(&timeout)).is_ok() && !fds[1].revents().is_empty() {
             let _ = rustix::io::read(&self.shared_state.wake_fd, &mut [0; 8]);
         }
     }
@@ -165,14 +165,14 @@ impl HandoverWorker {
     /// Reopens the socket if the interface was recreated, as happens to a bond or VLAN when the network restarts. The new
     /// interface is not in the multicast group.
     fn reopen_if_interface_changed(&mut self) {
-        let renewed = socket::link_of(&self.transport).and_then(|link| {
+        let reopened = socket::link_of(&self.transport).and_then(|link| {
             if link != self.socket.link {
                 self.socket = SyncSocket::open(&self.transport)?;
             }
             Ok(())
         });
-        let failed = self.failed.take();
-        let problem = renewed.err().map(|e| e.to_string()).or(failed);
+        let send_error = self.send_error.take();
+        let problem = reopened.err().map(|e| e.to_string()).or(send_error);
         if let (Some(problem), None) = (&problem, &self.problem) {
             tracing::warn!(error = %problem, "lvs: connection sync error");
         }

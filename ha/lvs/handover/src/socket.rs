@@ -38,14 +38,14 @@ impl SyncSocket {
                 )));
             }
             SyncTransport::Group { address, .. } => *address,
-            SyncTransport::Peers { local: own, peers: others } => {
-                match others.iter().find(|other| other.is_ipv4() != own.is_ipv4()) {
-                    Some(other) => {
+            SyncTransport::Peers { local, peers } => {
+                match peers.iter().find(|peer| peer.is_ipv4() != local.is_ipv4()) {
+                    Some(peer) => {
                         return Err(invalid(format!(
-                            "cannot reach {other} from {own}: the address families differ"
+                            "cannot reach {peer} from {local}: the address families differ"
                         )));
                     }
-                    None => *own,
+                    None => *local,
                 }
             }
         };

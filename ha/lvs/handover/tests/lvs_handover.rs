@@ -29,15 +29,13 @@ impl Host {
 
     fn start(
         &self,
-        reach: SyncTransport,
+        transport: SyncTransport,
         key: Option<&[u8]>,
         table: &Arc<Mutex<Table>>,
     ) -> std::io::Result<Handover> {
         let (key, table) = (key.map(<[u8]>::to_vec), table.clone());
         self.0
-            .run_inside(|| {
-                Ok(Handover::start(&SyncSettings { id: 7, transport: reach, bytes_max: 0 }, key, table))
-            })
+            .run_inside(|| Ok(Handover::start(&SyncSettings { id: 7, transport, bytes_max: 0 }, key, table)))
             .unwrap()
     }
 }
@@ -82,8 +80,8 @@ fn table() -> Arc<Mutex<Table>> {
 fn send(table: &Mutex<Table>, client: u32) -> SocketAddr {
     let source = ((0x0b00_0000 + client).to_be_bytes(), 999).into();
     let tuple = Tuple { protocol: Protocol::Udp, source, destination: address("192.0.2.1:53") };
-    let seen = PacketInfo { tuple, flags: TcpFlags(0), mark: 0, bytes: 64 };
-    match table.lock().unwrap().packet(&seen, reactor::clock::now()) {
+    let packet = PacketInfo { tuple, flags: TcpFlags(0), mark: 0, bytes: 64 };
+    match table.lock().unwrap().packet(&packet, reactor::clock::now()) {
         PacketVerdict::Forward(found) => found.forwarding.destination,
         other => panic!("{other:?}"),
     }
@@ -94,13 +92,13 @@ fn entries(table: &Mutex<Table>) -> u32 {
 }
 
 /// Set `ENTRIES=1000000` to test a large table.
-fn assert_handover_works(reaches: &[SyncTransport; 2], key: Option<&[u8]>) {
+fn assert_handover_works(transports: &[SyncTransport; 2], key: Option<&[u8]>) {
     let count = std::env::var("ENTRIES").map_or(20_000, |count| count.parse().unwrap());
     let (hosts, tables) = (hosts(), [table(), table()]);
     let mut servers: Vec<_> = (0..count).map(|client| send(&tables[0], client)).collect();
-    let first = hosts[0].start(reaches[0].clone(), key, &tables[0]).unwrap();
+    let first = hosts[0].start(transports[0].clone(), key, &tables[0]).unwrap();
     let begun = Instant::now();
-    let second = hosts[1].start(reaches[1].clone(), key, &tables[1]).unwrap();
+    let second = hosts[1].start(transports[1].clone(), key, &tables[1]).unwrap();
     wait_for("the initial sync", || entries(&tables[1]) == count && second.view().is_synced);
     println!("{count} entries after {:?}", begun.elapsed());
     wait_for("the peer's entry count", || {
@@ -123,7 +121,7 @@ fn assert_handover_works(reaches: &[SyncTransport; 2], key: Option<&[u8]>) {
 
 fn peers(one: &str, two: &str) -> [SyncTransport; 2] {
     [(one, two), (two, one)]
-        .map(|(own, other)| SyncTransport::Peers { local: address(own), peers: vec![address(other)] })
+        .map(|(local, other)| SyncTransport::Peers { local: address(local), peers: vec![address(other)] })
 }
 
 #[test]
@@ -149,27 +147,28 @@ fn connections_sync_over_ipv6_unicast_needs_root() {
 #[test]
 fn sync_resumes_after_interface_is_recreated_needs_root() {
     let (hosts, tables) = (hosts(), [table(), table()]);
-    let both = [0, 1].map(|n| hosts[n].start(group(IPVS_SYNC_GROUP), None, &tables[n]).unwrap());
-    wait_for("peer discovery", || both[0].view().peers.iter().any(|peer| peer.receives_from_us));
+    let handovers = [0, 1].map(|n| hosts[n].start(group(IPVS_SYNC_GROUP), None, &tables[n]).unwrap());
+    wait_for("peer discovery", || handovers[0].view().peers.iter().any(|peer| peer.receives_from_us));
     hosts[0].ip("link delete sync0");
-    let has_problem = |text| both[1].view().problems.iter().any(|problem| problem.contains(text));
+    let has_problem = |text| handovers[1].view().problems.iter().any(|problem| problem.contains(text));
     wait_for("the problems", || {
         has_problem("interface sync0 not found") && has_problem("10.9.0.1 is not responding")
     });
     send(&tables[0], 1);
     connect(&hosts);
-    wait_for("the change", || entries(&tables[1]) == 1 && both[1].view().problems.is_empty());
+    wait_for("the change", || entries(&tables[1]) == 1 && handovers[1].view().problems.is_empty());
 }
 
 #[test]
 fn invalid_settings_are_rejected_with_a_reason_needs_root() {
     let (hosts, table) = (hosts(), table());
-    let refusal = |reach| hosts[0].start(reach, None, &table).err().unwrap().to_string();
-    let elsewhere = SyncTransport::Group { interface: "eth9".into(), address: IPVS_SYNC_GROUP, ttl: 1 };
-    assert_eq!(refusal(elsewhere), "interface eth9 not found");
+    let refusal = |transport| hosts[0].start(transport, None, &table).err().unwrap().to_string();
+    let unknown_interface =
+        SyncTransport::Group { interface: "eth9".into(), address: IPVS_SYNC_GROUP, ttl: 1 };
+    assert_eq!(refusal(unknown_interface), "interface eth9 not found");
     assert!(refusal(group(address("10.9.0.2:8848"))).starts_with("10.9.0.2 is not a multicast group"));
     assert!(refusal(peers("10.9.0.1:1", "[fd09::2]:1")[0].clone()).ends_with("the address families differ"));
-    let [reach, _] = peers("10.9.0.1:8848", "10.9.0.2:8848");
-    let _first = hosts[0].start(reach.clone(), None, &table).unwrap();
-    assert!(refusal(reach).starts_with("cannot bind to UDP 10.9.0.1:8848: Address already in use"));
+    let [transport, _] = peers("10.9.0.1:8848", "10.9.0.2:8848");
+    let _first = hosts[0].start(transport.clone(), None, &table).unwrap();
+    assert!(refusal(transport).starts_with("cannot bind to UDP 10.9.0.1:8848: Address already in use"));
 }

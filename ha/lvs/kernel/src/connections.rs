@@ -1,5 +1,5 @@
-//! Reads the kernel's connection list. The list has neither the service nor the forwarding method, so these are looked up in the
-//! table.
+//! Reads the kernel's connection list. Its lines name neither the service nor the forwarding method, so these are looked up in the
+//! service table.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -40,14 +40,17 @@ impl ServersByService {
         };
         let (exact_key, family) = (by_port(tuple.destination.port()), Family::of(tuple.source.ip()));
         let marks = self.0.range(ServiceKey::Mark { mark: 0, family }..).map(|(key, _)| *key);
-        let mut all = [exact_key, by_port(0)].into_iter().chain(marks.filter(|key| key.family() == family));
-        all.find(|key| self.server(key, destination).is_some()).unwrap_or(exact_key)
+        let mut candidates =
+            [exact_key, by_port(0)].into_iter().chain(marks.filter(|key| key.family() == family));
+        candidates.find(|key| self.server(key, destination).is_some()).unwrap_or(exact_key)
     }
 
     /// Parses a line of the list. Returns `None` for the header line and for SCTP.
     pub fn connection(&self, line: &str) -> Option<Connection> {
         let fields: Vec<&str> = line.split_ascii_whitespace().collect();
-        let [protocol, from, from_port, to, to_port, at, at_port, state, origin, seconds] = fields[..] else {
+        let [protocol, from, from_port, to, to_port, server_ip, server_port, state, origin, seconds] =
+            fields[..]
+        else {
             return None;
         };
         let is_mark_template = protocol == "IP";
@@ -57,7 +60,7 @@ impl ServersByService {
             _ => return None,
         };
         let tuple = Tuple { protocol, source: address(from, from_port)?, destination: address(to, to_port)? };
-        let destination = address(at, at_port)?;
+        let destination = address(server_ip, server_port)?;
         let service = match tuple.destination.ip() {
             IpAddr::V4(ip) if is_mark_template => {
                 ServiceKey::Mark { mark: ip.to_bits(), family: Family::Inet }
@@ -99,7 +102,7 @@ fn address(ip: &str, port: &str) -> Option<SocketAddr> {
     Some(SocketAddr::new(ip, u16::from_str_radix(port, 16).ok()?))
 }
 
-/// A walk through the list.
+/// An iteration over the kernel's connection list.
 #[derive(Debug)]
 pub(crate) struct ConnectionListWalk {
     lines: Lines<BufReader<File>>,
@@ -123,10 +126,10 @@ impl ConnectionListWalk {
         Ok(true)
     }
 
-    /// Returns the first connection that matches `wanted`.
-    pub(crate) fn find(mut self, wanted: impl Fn(&Connection) -> bool) -> io::Result<Option<Connection>> {
+    /// Returns the first connection that matches `predicate`.
+    pub(crate) fn find(mut self, predicate: impl Fn(&Connection) -> bool) -> io::Result<Option<Connection>> {
         for line in self.lines.by_ref() {
-            if let Some(found) = self.servers.connection(&line?).filter(&wanted) {
+            if let Some(found) = self.servers.connection(&line?).filter(&predicate) {
                 return Ok(Some(found));
             }
         }

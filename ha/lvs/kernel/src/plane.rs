@@ -1,5 +1,5 @@
-//! The ip_vs plane. ip_vs follows its own rules if they differ from those of [`lvs_model::Plane`], except that a template ends
-//! when its server has weight 0.
+//! The ip_vs plane. Where ip_vs behaves differently from what [`lvs_model::Plane`] describes, its own behaviour applies. The one
+//! adjustment is that a template expires when its server has weight 0.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -23,7 +23,7 @@ use crate::ipvs_netlink::{self, command};
 
 /// Maximum number of unfinished walks. The oldest is evicted.
 const WALKS_MAX: usize = 16;
-/// How many times, and at what interval, to poll whether the kernel has ended connections.
+/// How many times to poll whether the kernel has expired a server's connections.
 const EXPIRY_POLLS_MAX: u32 = 20;
 const EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const EXPIRE_QUIESCENT_PATH: &str = "/proc/sys/net/ipv4/vs/expire_quiescent_template";
@@ -39,11 +39,11 @@ pub struct Ipvs {
     /// Number of ip_vs services that the model cannot represent.
     unsupported_services: usize,
     /// The original value of [`EXPIRE_QUIESCENT_PATH`].
-    quiescent: String,
+    original_expire_quiescent: String,
 }
 
-fn failed(what: impl Display) -> impl FnOnce(io::Error) -> PlaneError {
-    move |e| PlaneError(format!("ip_vs: {what}: {e}"))
+fn failed(context: impl Display) -> impl FnOnce(io::Error) -> PlaneError {
+    move |e| PlaneError(format!("ip_vs: {context}: {e}"))
 }
 
 fn ignore_errnos(codes: &[i32], result: io::Result<()>) -> io::Result<()> {
@@ -52,12 +52,12 @@ fn ignore_errnos(codes: &[i32], result: io::Result<()>) -> io::Result<()> {
 }
 
 fn swap_sysctl(path: &str, value: &str) -> io::Result<String> {
-    let switched =
+    let swapped =
         std::fs::read_to_string(path).and_then(|before| std::fs::write(path, value).map(|()| before));
-    switched.map_err(|e| io::Error::new(e.kind(), format!("{path}: {e}")))
+    swapped.map_err(|e| io::Error::new(e.kind(), format!("{path}: {e}")))
 }
 
-fn load() -> io::Result<()> {
+fn load_module() -> io::Result<()> {
     let modprobe = Program {
         path: Path::new("/sbin/modprobe"),
         arguments: &["--", "ip_vs"],
@@ -85,24 +85,30 @@ impl Ipvs {
     /// Connects to ip_vs, loading the module if necessary. Its existing contents become the table.
     pub fn open() -> io::Result<Ipvs> {
         let family = match Family::open("IPVS", 1) {
-            Err(e) if e.kind() == io::ErrorKind::NotFound => load().and_then(|()| Family::open("IPVS", 1))?,
+            Err(e) if e.kind() == io::ErrorKind::NotFound => {
+                load_module().and_then(|()| Family::open("IPVS", 1))?
+            }
             found => found?,
         };
-        let quiescent = swap_sysctl(EXPIRE_QUIESCENT_PATH, "1")?;
+        let original_expire_quiescent = swap_sysctl(EXPIRE_QUIESCENT_PATH, "1")?;
         Ok(Ipvs {
             family,
             walks: BTreeMap::new(),
             last_walk_id: 0,
             daemons: BTreeMap::new(),
             unsupported_services: 0,
-            quiescent,
+            original_expire_quiescent,
         })
     }
 
     /// Makes the kernel run these sync daemons, and stops any others that this plane started.
-    pub fn set_daemons(&mut self, wanted: &[(SyncDaemonRole, sync::SyncSettings)]) -> Result<(), PlaneError> {
+    pub fn set_daemons(
+        &mut self,
+        desired: &[(SyncDaemonRole, sync::SyncSettings)],
+    ) -> Result<(), PlaneError> {
         for role in [SyncDaemonRole::Master, SyncDaemonRole::Backup] {
-            let settings = wanted.iter().find(|(own, _)| *own == role).map(|(_, settings)| settings);
+            let settings =
+                desired.iter().find(|(daemon_role, _)| *daemon_role == role).map(|(_, settings)| settings);
             if settings == self.daemons.get(&role) {
                 continue;
             }
@@ -143,21 +149,21 @@ impl Ipvs {
         ConnectionListWalk::open(&self.stats()?).map_err(failed("cannot list connections"))
     }
 
-    fn find(&mut self, wanted: impl Fn(&Connection) -> bool) -> Result<Option<Connection>, PlaneError> {
-        self.start_connection_walk()?.find(wanted).map_err(failed("cannot list connections"))
+    fn find(&mut self, predicate: impl Fn(&Connection) -> bool) -> Result<Option<Connection>, PlaneError> {
+        self.start_connection_walk()?.find(predicate).map_err(failed("cannot list connections"))
     }
 
-    /// Removes a server, and waits until no connection that matches `ends` is left.
-    fn flush(
+    /// Removes a server, and waits until no connection that matches `should_expire` is left.
+    fn remove_server_and_wait(
         &mut self,
         service: &ServiceKey,
         server: SocketAddr,
-        ends: impl Fn(&Connection) -> bool,
+        should_expire: impl Fn(&Connection) -> bool,
     ) -> Result<(), PlaneError> {
         self.remove_server(service, server)?;
         for _ in 0..EXPIRY_POLLS_MAX {
             std::thread::sleep(EXPIRY_POLL_INTERVAL);
-            if self.find(&ends)?.is_none() {
+            if self.find(&should_expire)?.is_none() {
                 return Ok(());
             }
         }
@@ -198,7 +204,7 @@ impl Plane for Ipvs {
             .map_err(failed("cannot set timeouts"))
     }
 
-    /// ip_vs can only drop all connections of removed servers, so the server is removed briefly.
+    /// ip_vs expires connections only for a removed server, and then expires all of them. The server is therefore removed briefly.
     fn expire_connections(
         &mut self,
         service: &ServiceKey,
@@ -206,7 +212,7 @@ impl Plane for Ipvs {
         scope: ExpireScope,
     ) -> Result<(), PlaneError> {
         let protocol = if let ServiceKey::Port { protocol, .. } = service { Some(*protocol) } else { None };
-        let ends = |c: &Connection| {
+        let should_expire = |c: &Connection| {
             let is_in_scope = scope == ExpireScope::All || c.tuple.protocol == Protocol::Udp;
             c.service == *service && c.server == server && !c.is_template && is_in_scope
         };
@@ -214,7 +220,7 @@ impl Plane for Ipvs {
             return Ok(());
         }
         let present = self.servers(service)?.into_iter().map(|s| s.server).find(|s| s.address == server);
-        if present.is_some() && self.find(ends)?.is_none() {
+        if present.is_some() && self.find(should_expire)?.is_none() {
             return Ok(());
         }
         if (scope, protocol) == (ExpireScope::Unbound, None) {
@@ -226,9 +232,9 @@ impl Plane for Ipvs {
             self.set_server(service, &Server::new(server, ForwardMethod::Tunnel(Tunnel::Ipip), 0))?;
         }
         let before = swap_sysctl(EXPIRE_NODEST_PATH, "1").map_err(failed(server))?;
-        let flushed = self.flush(service, server, ends);
-        let switched = swap_sysctl(EXPIRE_NODEST_PATH, &before).map(drop).map_err(failed(server));
-        present.map_or(Ok(()), |server| self.set_server(service, &server)).and(flushed).and(switched)
+        let flushed = self.remove_server_and_wait(service, server, should_expire);
+        let restored = swap_sysctl(EXPIRE_NODEST_PATH, &before).map(drop).map_err(failed(server));
+        present.map_or(Ok(()), |server| self.set_server(service, &server)).and(flushed).and(restored)
     }
 
     fn stats(&mut self) -> Result<Vec<ServiceStats>, PlaneError> {
@@ -278,12 +284,12 @@ impl Plane for Ipvs {
         if let Some(connection) = self.find(|c| c.tuple == *tuple && !c.is_template)? {
             return Ok(PredictedServer::Connection(connection));
         }
-        let Some(own) = self.stats()?.into_iter().find(|s| s.service.key == *service) else {
+        let Some(stats) = self.stats()?.into_iter().find(|s| s.service.key == *service) else {
             return Ok(PredictedServer::NoServer);
         };
         let available: Vec<SocketAddr> =
-            own.servers.iter().filter(|s| s.server.weight > 0).map(|s| s.server.address).collect();
-        if let Some(persistence) = own.service.persistence {
+            stats.servers.iter().filter(|s| s.server.weight > 0).map(|s| s.server.address).collect();
+        if let Some(persistence) = stats.service.persistence {
             let template = Connection::template_tuple(service, tuple.source.ip(), persistence.mask);
             if let Some(found) = self.find(|c| c.tuple == template && available.contains(&c.server))? {
                 return Ok(PredictedServer::Template(found));
@@ -303,16 +309,16 @@ impl Plane for Ipvs {
             Err(fault) => view.problems.push(fault.0),
         }
         if self.unsupported_services > 0 {
-            let foreign = self.unsupported_services;
+            let count = self.unsupported_services;
             view.problems.push(format!(
-                "ignoring {foreign} ip_vs services that use SCTP, a persistence engine or an unknown scheduler"
+                "ignoring {count} ip_vs services that use SCTP, a persistence engine or an unknown scheduler"
             ));
         }
         view
     }
 
-    fn track_changes(&mut self, wanted: bool) -> Result<(), PlaneError> {
-        if wanted { Err(handover_unsupported()) } else { Ok(()) }
+    fn track_changes(&mut self, enabled: bool) -> Result<(), PlaneError> {
+        if enabled { Err(handover_unsupported()) } else { Ok(()) }
     }
 
     fn changes(&mut self, _: Mono) -> Result<ConnectionChanges, PlaneError> {
@@ -334,7 +340,7 @@ impl Plane for Ipvs {
     /// Services are left in place, because another program may own them.
     fn close(&mut self) -> Result<(), PlaneError> {
         self.set_daemons(&[])?;
-        swap_sysctl(EXPIRE_QUIESCENT_PATH, &self.quiescent)
+        swap_sysctl(EXPIRE_QUIESCENT_PATH, &self.original_expire_quiescent)
             .map(drop)
             .map_err(failed("cannot restore the original setting"))
     }

@@ -91,7 +91,8 @@ pub enum Probe {
     },
     /// Passes if none of these files exists.
     Maintenance(Vec<String>),
-    /// Runs the probe first and after a failure. Otherwise it runs only after the given number of [`Probe::Tcp`] runs.
+    /// Alternates between the probe and the given number of [`Probe::Tcp`] runs. The probe always runs first, and again after a
+    /// failure.
     #[serde(rename = "seldom")]
     Interleaved(Box<Probe>, u32),
 }
@@ -135,9 +136,10 @@ pub struct Tls {
 pub struct Udp {
     /// The datagram to send.
     pub payload: Vec<u8>,
-    /// The expected first bytes of the reply, each with a mask of the bits to compare. If `None`, no reply is also a success.
+    /// The expected first bytes of the reply, each with a mask of the bits to compare. If `None`, the check also passes without a
+    /// reply.
     pub reply: Option<Vec<(u8, u8)>>,
-    /// The minimum and maximum length of that reply.
+    /// The minimum and maximum length of the reply.
     pub reply_bytes: (u16, u16),
 }
 
@@ -195,15 +197,15 @@ pub struct BodyMatch {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Dialogue {
-    /// Greeting, HELO with this name, QUIT.
+    /// SMTP greeting, HELO with this name, and QUIT.
     Smtp(String),
-    /// Greeting and login.
+    /// POP3 greeting and login.
     Pop(Login),
-    /// Greeting and login.
+    /// IMAP greeting and login.
     Imap(Login),
-    /// Greeting.
+    /// NNTP greeting.
     Nntp,
-    /// Login and a file download.
+    /// FTP login and a file download.
     Ftp {
         /// The account to log in with.
         login: Login,
@@ -212,7 +214,7 @@ pub enum Dialogue {
         /// The pattern that the file must contain.
         expect: String,
     },
-    /// Bind and a search for one entry.
+    /// LDAP bind and a search for one entry.
     Ldap {
         /// The account to bind with.
         login: Login,
@@ -225,7 +227,7 @@ pub enum Dialogue {
     Mysql(SqlQuery),
     /// PostgreSQL login and a query.
     Pgsql(SqlQuery),
-    /// Login and logout.
+    /// iSCSI login and logout.
     Iscsi {
         /// The director's initiator name.
         initiator: String,

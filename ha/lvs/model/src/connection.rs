@@ -151,8 +151,9 @@ impl Timeouts {
 pub struct Connection {
     /// The service that it belongs to.
     pub service: ServiceKey,
-    /// The tuple of the client's packets. A template has the masked client address with port 0, and the service's address. For a
-    /// firewall mark service, a template has TCP and the mark as the address, as ip_vs lists it.
+    /// The tuple of the client's packets. For a template, the source is the masked client address with port 0, and the destination is
+    /// the service's address. For a template of a firewall mark service, the protocol is TCP and the destination address holds the
+    /// mark, as in ip_vs's listing.
     pub tuple: Tuple,
     /// The real server's [`crate::Server::address`].
     pub server: SocketAddr,
@@ -173,8 +174,11 @@ pub struct Connection {
 impl Connection {
     /// The address and port that the client's packets are forwarded to.
     pub fn destination(&self) -> SocketAddr {
-        let maps = self.forward.translates() && self.server.port() != 0;
-        SocketAddr::new(self.server.ip(), if maps { self.server } else { self.tuple.destination }.port())
+        let rewrites_port = self.forward.translates() && self.server.port() != 0;
+        SocketAddr::new(
+            self.server.ip(),
+            if rewrites_port { self.server } else { self.tuple.destination }.port(),
+        )
     }
 
     /// The tuple of the replies, if they pass through the director.

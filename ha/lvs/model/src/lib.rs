@@ -41,7 +41,8 @@ pub const WEIGHT_MAX: u32 = i32::MAX as u32;
 pub const CONNECTIONS_DEFAULT: u32 = 1 << 18;
 /// The largest capacity that can be configured.
 pub const CONNECTIONS_MAX: u32 = 1 << 25;
-/// The device name under which a stalled thread of the director fails the monitor of `ocf:plinth:LVS`.
+/// The health scope (a device name) of the director's threads. If one of them stalls, the monitor operation of `ocf:plinth:LVS`
+/// fails.
 pub const HEALTH_SCOPE: &str = "load balancer";
 /// A thread of the director counts as stalled after this long. Its slowest step is nft(8), which is limited to 60 s.
 pub const STALL_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(90);

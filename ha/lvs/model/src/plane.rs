@@ -37,18 +37,18 @@ pub trait Plane: Send {
     /// Sets the timeouts. They apply from each connection's next packet.
     fn set_timeouts(&mut self, timeouts: Timeouts) -> Result<(), PlaneError>;
     /// Deletes connections of a server. In a series of calls, all but the first may be deferred until the plane is next read or
-    /// tended.
+    /// [`Self::maintain`] is called.
     fn expire_connections(
         &mut self,
         service: &ServiceKey,
         server: SocketAddr,
-        which: ExpireScope,
+        scope: ExpireScope,
     ) -> Result<(), PlaneError>;
 
     /// Returns the current table, including what an earlier daemon left in it. Servers are in the order in which schedulers
     /// examine them.
     fn stats(&mut self) -> Result<Vec<ServiceStats>, PlaneError>;
-    /// One service of [`Self::stats`].
+    /// Like [`Self::stats`], for one service.
     fn stats_for_service(&mut self, service: &ServiceKey) -> Result<Option<ServiceStats>, PlaneError> {
         Ok(self.stats()?.into_iter().find(|stats| stats.service.key == *service))
     }
@@ -73,16 +73,16 @@ pub trait Plane: Send {
     ///
     /// - new UDP connections and templates;
     /// - TCP connections that became established, or changed state after that;
-    /// - any of these that packets have extended, before half of the last announced lifetime has passed.
+    /// - any of these whose lifetime was extended by packets, before half of the last announced lifetime has passed.
     ///
     /// A connection ended by [`Self::expire_connections`] has no time left. Adopted connections are never included.
     fn changes(&mut self, now: Mono) -> Result<ConnectionChanges, PlaneError>;
     /// Applies connections received from another director. Each is added or replaced, or ended if it has no time left. Returns
     /// how many did not fit.
     ///
-    /// An entry is not replaced if it saw a packet here more recently than on the other director. A connection with an unknown
-    /// server is kept as if that server had been removed. A connection that arrives with `is_adopted` is second-hand, and is
-    /// added only if there is no entry for it.
+    /// An entry is not replaced if it saw a packet here more recently than on the other director. A connection with an unknown server
+    /// is kept as if that server had been removed. If a connection arrives with `is_adopted` set, the sender had itself adopted it,
+    /// so it is added only if there is no entry for it.
     fn adopt(&mut self, connections: &[Connection], now: Mono) -> Result<usize, PlaneError>;
 
     /// Expires connections, and tracks the host's interfaces and routes. Does a bounded amount of work, and is called four times
@@ -129,7 +129,7 @@ pub struct PacketInfo {
 /// What to do with a packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PacketVerdict {
-    /// Pass the packet to the host. It matches no service, or it is a TCP packet that neither has nor opens a connection.
+    /// Pass the packet to the host. It matches no service, or it is a TCP packet that belongs to no connection and does not open one.
     Pass,
     /// Drop the packet, because its server was removed or the table is full.
     Drop,

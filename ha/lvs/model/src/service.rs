@@ -167,7 +167,7 @@ impl Scheduler {
 
     /// Returns the scheduler with this name.
     pub fn from_name(name: &str) -> Option<Scheduler> {
-        Self::ALL.iter().find(|(_, own)| *own == name).map(|(scheduler, _)| *scheduler)
+        Self::ALL.iter().find(|(_, scheduler_name)| *scheduler_name == name).map(|(scheduler, _)| *scheduler)
     }
 }
 
@@ -187,7 +187,7 @@ pub struct SchedulerFlags {
 pub struct Persistence {
     /// How long a client stays bound to its server.
     pub timeout_s: u32,
-    /// Clients that are equal under this mask count as one client. It is of the service's address family.
+    /// Clients whose addresses are equal under this mask count as one client. The mask is in the service's address family.
     pub mask: IpAddr,
 }
 

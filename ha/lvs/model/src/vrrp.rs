@@ -46,16 +46,16 @@ pub struct VrrpConfig {
 impl VrrpConfig {
     /// Merges another file's configuration. Nothing changes if the two conflict.
     pub fn merge(&mut self, other: VrrpConfig) -> Result<(), VrrpConfigError> {
-        let mut both = self.clone();
-        both.instances.extend(other.instances);
-        both.groups.extend(other.groups);
-        both.static_addresses.extend(other.static_addresses);
-        both.static_routes.extend(other.static_routes);
-        join(&mut both.scripts, other.scripts, "vrrp_script")?;
-        join(&mut both.files, other.files, "track_file")?;
-        join(&mut both.processes, other.processes, "vrrp_track_process")?;
-        both.check()?;
-        *self = both;
+        let mut merged = self.clone();
+        merged.instances.extend(other.instances);
+        merged.groups.extend(other.groups);
+        merged.static_addresses.extend(other.static_addresses);
+        merged.static_routes.extend(other.static_routes);
+        merge_definitions(&mut merged.scripts, other.scripts, "vrrp_script")?;
+        merge_definitions(&mut merged.files, other.files, "track_file")?;
+        merge_definitions(&mut merged.processes, other.processes, "vrrp_track_process")?;
+        merged.check()?;
+        *self = merged;
         Ok(())
     }
 
@@ -120,16 +120,16 @@ impl VrrpConfig {
     }
 }
 
-fn join<T: PartialEq>(
+fn merge_definitions<T: PartialEq>(
     target: &mut BTreeMap<String, T>,
     source: BTreeMap<String, T>,
     keyword: &'static str,
 ) -> Result<(), VrrpConfigError> {
-    for (name, one) in source {
-        if target.get(&name).is_some_and(|other| *other != one) {
+    for (name, definition) in source {
+        if target.get(&name).is_some_and(|other| *other != definition) {
             return Err(VrrpConfigError::ConflictingDefinitions { keyword, name });
         }
-        target.insert(name, one);
+        target.insert(name, definition);
     }
     Ok(())
 }
@@ -286,7 +286,7 @@ impl Instance {
         let can_run_in_parallel = !self.peers.is_empty()
             && !other.peers.is_empty()
             && !self.peers.iter().any(|peer| other.peers.contains(peer));
-        let key = |one: &Instance| (one.interface.clone(), one.id, one.multicast_group());
+        let key = |instance: &Instance| (instance.interface.clone(), instance.id, instance.multicast_group());
         if self.name == other.name {
             Err(BlockProblem::DuplicateName { location: other.location.clone() })
         } else if key(self) == key(other) && !can_run_in_parallel {
@@ -393,9 +393,9 @@ pub struct GarpSettings {
     pub refresh_ms: u32,
     /// `garp_master_refresh_repeat`: the number of announcements per periodic burst.
     pub refresh_repeat: u32,
-    /// `garp_lower_prio_repeat`: the number of announcements when another master is heard. Defaults to `repeat`.
+    /// `garp_lower_prio_repeat`: the number of announcements after an advert from another master. Defaults to `repeat`.
     pub lower_repeat: Option<u32>,
-    /// `garp_lower_prio_delay`: the delay before a second such burst. Defaults to `delay_ms`.
+    /// `garp_lower_prio_delay`: the delay before that burst is repeated. Defaults to `delay_ms`.
     pub lower_delay_ms: Option<u32>,
 }
 

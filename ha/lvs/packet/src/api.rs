@@ -36,7 +36,7 @@ pub trait RouteLookup {
         self.to(ip)
     }
 
-    /// Sets the firewall mark of the next packets, which routing rules can use to choose the route [`Self::route_to_client`].
+    /// Sets the firewall mark of the next packets. Routing rules can match it when [`Self::route_to_client`] looks up a route.
     fn set_mark(&mut self, _mark: u32) {}
 }
 
@@ -64,7 +64,7 @@ impl OutputPackets {
         self.packets.iter().map(|(egress, _, range)| (*egress, &self.bytes[range.clone()]))
     }
 
-    /// For each packet, the source address that its route may depend on. Replies and errors have one, as with ip_vs.
+    /// For each packet, the source address to use when routing it. As in ip_vs, only replies and ICMP errors have one.
     pub fn sources(&self) -> impl Iterator<Item = Option<IpAddr>> {
         self.packets.iter().map(|(_, source, _)| *source)
     }

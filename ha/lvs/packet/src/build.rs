@@ -52,12 +52,12 @@ impl Header {
             to.extend((6 << 28 | u32::from(self.class) << 20).to_be_bytes());
             to.extend((payload_bytes as u16).to_be_bytes());
             to.extend([self.protocol, self.ttl]);
-            to.extend([self.source, self.destination].map(|ip| wide(ip).octets()).as_flattened());
+            to.extend([self.source, self.destination].map(|ip| to_ipv6(ip).octets()).as_flattened());
         }
     }
 }
 
-fn wide(ip: IpAddr) -> Ipv6Addr {
+fn to_ipv6(ip: IpAddr) -> Ipv6Addr {
     match ip {
         IpAddr::V4(ip) => ip.to_ipv6_mapped(),
         IpAddr::V6(ip) => ip,
@@ -80,7 +80,7 @@ pub fn set_header_checksum(packet: &mut [u8]) {
 }
 
 /// Writes the length of `packet` into its header, and recomputes the header checksum.
-pub(crate) fn measure(packet: &mut [u8]) {
+pub(crate) fn update_length(packet: &mut [u8]) {
     let (at, bytes) = if packet[0] >> 4 == 4 { (2, packet.len()) } else { (4, packet.len() - 40) };
     write_u16(packet, at, bytes as u16);
     set_header_checksum(packet);

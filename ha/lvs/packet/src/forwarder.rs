@@ -22,7 +22,7 @@ use crate::{
 const REDUCED_MTUS_MAX: usize = 4096;
 /// How long a reduced MTU is remembered (RFC 1191 6.3).
 const REDUCED_MTU_EXPIRY: Duration = Duration::from_secs(600);
-/// RFC 791
+/// The smallest MTU of an IPv4 link (RFC 791).
 const MTU_MIN: usize = 68;
 
 /// A complete datagram, as it arrived.
@@ -30,13 +30,13 @@ struct Datagram<'a> {
     bytes: &'a [u8],
     ip: Ip,
     origin: PacketOrigin,
-    pieces: Option<FragmentHistory>,
+    fragments: Option<FragmentHistory>,
 }
 
 impl Datagram<'_> {
     /// The size of the largest packet that the datagram arrived in.
-    fn largest(&self) -> usize {
-        self.pieces.map_or(self.bytes.len(), |pieces| pieces.largest)
+    fn largest_packet_bytes(&self) -> usize {
+        self.fragments.map_or(self.bytes.len(), |fragments| fragments.largest)
     }
 
     /// Whether the datagram may be fragmented. This host may always fragment its own UDP datagrams, and would have done so if it
@@ -53,10 +53,10 @@ enum DropReason {
     IcmpError(IcmpErrorKind),
 }
 
-/// The tuple that a packet of `found` has after forwarding.
-fn leaving(found: &FlowMatch) -> Tuple {
-    let ForwardingInfo { tuple, destination, forward, local } = found.forwarding;
-    match found.direction {
+/// The tuple that a packet of `flow` has after forwarding.
+fn outgoing_tuple(flow: &FlowMatch) -> Tuple {
+    let ForwardingInfo { tuple, destination, forward, local } = flow.forwarding;
+    match flow.direction {
         Direction::Outbound => tuple.reversed(),
         Direction::Inbound if forward.translates() => {
             Tuple { source: local.unwrap_or(tuple.source), destination, ..tuple }
@@ -72,9 +72,10 @@ pub struct Forwarder {
     /// A separate rate limit, because a flood of refusals must not keep senders from learning the MTU.
     mtu_error_limiter: IcmpRateLimiter,
     other_error_limiter: IcmpRateLimiter,
+    /// The identification for the fragments and tunnel packets that this host creates.
     id: u32,
     counts: ForwarderCounters,
-    changed: Vec<u8>,
+    rewrite_buffer: Vec<u8>,
     encap_buffer: Vec<u8>,
 }
 
@@ -88,7 +89,7 @@ impl Forwarder {
             other_error_limiter: IcmpRateLimiter::FULL_BURST,
             id: seed,
             counts: ForwarderCounters::default(),
-            changed: Vec::new(),
+            rewrite_buffer: Vec::new(),
             encap_buffer: Vec::new(),
         }
     }
@@ -117,13 +118,18 @@ impl Forwarder {
         };
         let bytes = &packet[..ip.bytes];
         if ip.fragment.is_none() {
-            return self.process_datagram(cx, &Datagram { bytes, ip, origin, pieces: None });
+            return self.process_datagram(cx, &Datagram { bytes, ip, origin, fragments: None });
         }
-        let Some((whole, origin, pieces)) = self.reassembly.add(bytes, &ip, origin, cx.now) else { return };
+        let Some((whole, origin, fragments)) = self.reassembly.add(bytes, &ip, origin, cx.now) else {
+            return;
+        };
         self.counts.reassembled += 1;
         match Ip::parse(&whole).filter(|ip| ip.fragment.is_none()) {
             Some(ip) => {
-                self.process_datagram(cx, &Datagram { bytes: &whole, ip, origin, pieces: Some(pieces) });
+                self.process_datagram(
+                    cx,
+                    &Datagram { bytes: &whole, ip, origin, fragments: Some(fragments) },
+                );
             }
             None => self.counts.malformed += 1,
         }
@@ -135,7 +141,7 @@ impl Forwarder {
         if let Some(error) = ReceivedIcmpError::parse(&ip, bytes) {
             return self.forward_icmp_error(cx, datagram, &error);
         }
-        let Some(headers) = Headers::behind(ip, bytes) else { return self.pass_to_host(cx, datagram) };
+        let Some(headers) = Headers::from_ip(ip, bytes) else { return self.pass_to_host(cx, datagram) };
         let Headers { tuple, flags, .. } = headers;
         match cx.flows.packet(&PacketInfo { tuple, flags, mark: origin.mark, bytes: ip.bytes as u32 }, cx.now)
         {
@@ -145,13 +151,13 @@ impl Forwarder {
                 self.counts.refused += 1;
                 self.send_icmp_error(cx, ip.destination, IcmpErrorKind::Port, &ip, bytes);
             }
-            PacketVerdict::Forward(found) => {
-                self.forward_in_flow(cx, datagram, &found, |packet, ends, mtu| {
-                    nat::translate(packet, &ip, &tuple, ends);
-                    let is_hidden = found.direction == Direction::Inbound
-                        && found.forwarding.forward == ForwardMethod::FullNat;
-                    if is_hidden && tuple.protocol == Protocol::Tcp {
-                        let adds_option = found.is_in_handshake && !flags.has(TcpFlags::RST | TcpFlags::FIN);
+            PacketVerdict::Forward(flow) => {
+                self.forward_in_flow(cx, datagram, &flow, |packet, endpoints, mtu| {
+                    nat::translate(packet, &ip, &tuple, endpoints);
+                    let hides_client = flow.direction == Direction::Inbound
+                        && flow.forwarding.forward == ForwardMethod::FullNat;
+                    if hides_client && tuple.protocol == Protocol::Tcp {
+                        let adds_option = flow.is_in_handshake && !flags.has(TcpFlags::RST | TcpFlags::FIN);
                         nat::write_client_option(packet, &headers, adds_option.then_some(tuple.source), mtu);
                     }
                 });
@@ -160,15 +166,20 @@ impl Forwarder {
     }
 
     fn pass_to_host(&mut self, cx: &mut ForwarderContext<'_>, datagram: &Datagram<'_>) {
-        let each = &mut |packet: &[u8]| cx.output.push(PacketEgress::Pass, None, packet);
-        match fragment_packet(datagram.bytes, datagram.largest(), self.id_of(datagram), each) {
+        let emit = &mut |packet: &[u8]| cx.output.push(PacketEgress::Pass, None, packet);
+        match fragment_packet(
+            datagram.bytes,
+            datagram.largest_packet_bytes(),
+            self.fragment_id(datagram),
+            emit,
+        ) {
             Some(()) => self.counts.passed += 1,
             None => self.counts.malformed += 1,
         }
     }
 
-    fn id_of(&self, datagram: &Datagram<'_>) -> u32 {
-        datagram.pieces.map_or(self.id, |pieces| pieces.id)
+    fn fragment_id(&self, datagram: &Datagram<'_>) -> u32 {
+        datagram.fragments.map_or(self.id, |fragments| fragments.id)
     }
 
     /// Forwards an ICMP error along the path that a reply to the quoted packet would take.
@@ -179,35 +190,44 @@ impl Forwarder {
         error: &ReceivedIcmpError<'_>,
     ) {
         let quoted = error.quoted_ip.tuple(error.quote);
-        let Some((quoted, found)) = quoted.and_then(|t| Some((t, cx.flows.find(&t.reversed(), cx.now)?)))
+        let Some((quoted, flow)) = quoted.and_then(|t| Some((t, cx.flows.find(&t.reversed(), cx.now)?)))
         else {
-            if self.relay(cx, error).is_none() {
+            if self.relay_tunnel_error(cx, error).is_none() {
                 self.pass_to_host(cx, datagram);
             }
             return;
         };
         let ip = datagram.ip;
-        self.forward_in_flow(cx, datagram, &found, |packet, ends, _| {
+        self.forward_in_flow(cx, datagram, &flow, |packet, endpoints, _| {
             let message = &mut packet[ip.header_bytes..];
-            nat::translate(&mut message[icmp::HEADER_BYTES..], &error.quoted_ip, &quoted, &ends.reversed());
-            // The client must not learn any address behind the director, and a server behind full NAT has no route to addresses
-            // in front of it.
-            let keeps_source = found.direction == Direction::Inbound && found.forwarding.local.is_none();
-            let source = if keeps_source { ip.source } else { ends.source.ip() };
+            nat::translate(
+                &mut message[icmp::HEADER_BYTES..],
+                &error.quoted_ip,
+                &quoted,
+                &endpoints.reversed(),
+            );
+            // Replace the error's source address where necessary. The client must not learn any address behind the director, and a
+            // server behind full NAT has no route to addresses on the client's side.
+            let keeps_source = flow.direction == Direction::Inbound && flow.forwarding.local.is_none();
+            let source = if keeps_source { ip.source } else { endpoints.source.ip() };
             write_u16(message, 2, 0);
-            write_u16(message, 2, icmp_sum(source, ends.destination.ip(), message).checksum());
-            nat::address(packet, source, ends.destination.ip());
+            write_u16(message, 2, icmp_sum(source, endpoints.destination.ip(), message).checksum());
+            nat::write_addresses(packet, source, endpoints.destination.ip());
         });
     }
 
     /// Relays an error about a tunnel packet to the client (RFC 2003 4, RFC 2473 8). Returns `None` if the error is about
     /// something else.
-    fn relay(&mut self, cx: &mut ForwarderContext<'_>, error: &ReceivedIcmpError<'_>) -> Option<()> {
+    fn relay_tunnel_error(
+        &mut self,
+        cx: &mut ForwarderContext<'_>,
+        error: &ReceivedIcmpError<'_>,
+    ) -> Option<()> {
         let packet = tunnel::inner_packet(&error.quoted_ip, error.quote)?;
         let (ip, server) = (Ip::quoted(packet)?, error.quoted_ip.destination);
-        let course = cx.flows.find(&ip.tuple(packet)?, cx.now)?.forwarding;
-        let ForwardMethod::Tunnel(kind) = course.forward else { return None };
-        if course.destination.ip() != server {
+        let forwarding = cx.flows.find(&ip.tuple(packet)?, cx.now)?.forwarding;
+        let ForwardMethod::Tunnel(kind) = forwarding.forward else { return None };
+        if forwarding.destination.ip() != server {
             return None;
         }
         self.counts.forwarded += 1;
@@ -236,35 +256,35 @@ impl Forwarder {
         &mut self,
         cx: &mut ForwarderContext<'_>,
         datagram: &Datagram<'_>,
-        found: &FlowMatch,
+        flow: &FlowMatch,
         translate: impl FnOnce(&mut Vec<u8>, &Tuple, usize),
     ) {
         let Datagram { bytes, ip, .. } = *datagram;
-        let (ends, is_inbound) = (leaving(found), found.direction == Direction::Inbound);
-        let next = if is_inbound { found.forwarding.destination.ip() } else { ends.destination.ip() };
+        let (endpoints, is_inbound) = (outgoing_tuple(flow), flow.direction == Direction::Inbound);
+        let next_hop = if is_inbound { flow.forwarding.destination.ip() } else { endpoints.destination.ip() };
         // There are many clients, so the route to a client is looked up only if it may matter.
         let route = if is_inbound {
-            cx.routes.to(next)
-        } else if datagram.largest() > family_min_mtu(next) {
-            cx.routes.route_to_client(ends.source.ip(), next)
+            cx.routes.to(next_hop)
+        } else if datagram.largest_packet_bytes() > family_min_mtu(next_hop) {
+            cx.routes.route_to_client(endpoints.source.ip(), next_hop)
         } else {
-            Some(RouteInfo { source: ends.source.ip(), mtu: family_min_mtu(next), is_local: false })
+            Some(RouteInfo { source: endpoints.source.ip(), mtu: family_min_mtu(next_hop), is_local: false })
         };
-        if route.is_some_and(|route| route.is_local) && !found.forwarding.forward.translates() {
+        if route.is_some_and(|route| route.is_local) && !flow.forwarding.forward.translates() {
             return self.pass_to_host(cx, datagram);
         }
-        let mut packet = std::mem::take(&mut self.changed);
+        let mut packet = std::mem::take(&mut self.rewrite_buffer);
         packet.clear();
         packet.extend_from_slice(bytes);
-        let is_one_family =
-            [ends.source, ends.destination].iter().all(|end| end.is_ipv4() == ip.source.is_ipv4());
-        let sent = route.filter(|_| is_one_family).ok_or(DropReason::Unroutable).and_then(|route| {
-            if found.forwarding.forward.translates() {
-                translate(&mut packet, &ends, route.mtu);
+        let is_same_family =
+            [endpoints.source, endpoints.destination].iter().all(|end| end.is_ipv4() == ip.source.is_ipv4());
+        let sent = route.filter(|_| is_same_family).ok_or(DropReason::Unroutable).and_then(|route| {
+            if flow.forwarding.forward.translates() {
+                translate(&mut packet, &endpoints, route.mtu);
             }
-            self.send(cx, datagram, &mut packet, found, (next, route))
+            self.send(cx, datagram, &mut packet, flow, (next_hop, route))
         });
-        self.changed = packet;
+        self.rewrite_buffer = packet;
         match sent {
             Ok(()) => self.counts.forwarded += 1,
             Err(DropReason::Malformed) => self.counts.malformed += 1,
@@ -299,21 +319,21 @@ impl Forwarder {
         cx: &mut ForwarderContext<'_>,
         datagram: &Datagram<'_>,
         packet: &mut [u8],
-        found: &FlowMatch,
-        (next, route): (IpAddr, RouteInfo),
+        flow: &FlowMatch,
+        (next_hop, route): (IpAddr, RouteInfo),
     ) -> Result<(), DropReason> {
         let (ip, id, is_inbound) =
-            (&datagram.ip, self.id_of(datagram), found.direction == Direction::Inbound);
-        let largest = datagram.pieces.map_or(packet.len(), |pieces| pieces.largest);
-        let source = (!is_inbound).then(|| found.forwarding.tuple.destination.ip());
+            (&datagram.ip, self.fragment_id(datagram), flow.direction == Direction::Inbound);
+        let largest = datagram.fragments.map_or(packet.len(), |fragments| fragments.largest);
+        let source = (!is_inbound).then(|| flow.forwarding.tuple.destination.ip());
         if route.is_local {
             // No interface accepts a packet from the host's own address, or to a loopback address.
-            let comes_in = is_inbound && found.forwarding.local.is_none() && !next.is_loopback();
-            let egress = if comes_in { PacketEgress::LocalHost } else { PacketEgress::To(next) };
+            let can_reinject = is_inbound && flow.forwarding.local.is_none() && !next_hop.is_loopback();
+            let egress = if can_reinject { PacketEgress::LocalHost } else { PacketEgress::To(next_hop) };
             return fragment_packet(packet, largest, id, &mut |piece| cx.output.push(egress, source, piece))
                 .ok_or(DropReason::Malformed);
         }
-        if is_inbound && leaving(found).source.ip().is_loopback() {
+        if is_inbound && outgoing_tuple(flow).source.ip().is_loopback() {
             return Err(DropReason::Unroutable);
         }
         // A reply from a server on this host does not count as a hop.
@@ -323,11 +343,11 @@ impl Forwarder {
         }
         packet[if ip.source.is_ipv4() { 8 } else { 7 }] -= hops;
         let tunnel =
-            if let ForwardMethod::Tunnel(tunnel) = found.forwarding.forward { Some(tunnel) } else { None };
+            if let ForwardMethod::Tunnel(tunnel) = flow.forwarding.forward { Some(tunnel) } else { None };
         let reduced_mtu =
-            self.reduced_mtus.get(&next).filter(|(_, until)| tunnel.is_some() && cx.now < *until);
+            self.reduced_mtus.get(&next_hop).filter(|(_, until)| tunnel.is_some() && cx.now < *until);
         let mtu = reduced_mtu.map_or(0xffff, |(mtu, _)| *mtu).min(route.mtu);
-        let inner_mtu = tunnel.map_or(mtu, |tunnel| tunnel_inner_mtu(mtu, tunnel, next, ip.source));
+        let inner_mtu = tunnel.map_or(mtu, |tunnel| tunnel_inner_mtu(mtu, tunnel, next_hop, ip.source));
         if largest > inner_mtu {
             if !datagram.is_fragmentable() {
                 return Err(DropReason::IcmpError(IcmpErrorKind::TooBig(inner_mtu)));
@@ -337,24 +357,24 @@ impl Forwarder {
             }
         }
         set_header_checksum(packet);
-        let (limit, egress) = (largest.min(inner_mtu), PacketEgress::To(next));
+        let (limit, egress) = (largest.min(inner_mtu), PacketEgress::To(next_hop));
         let Some(tunnel) = tunnel else {
             return fragment_packet(packet, limit, id, &mut |piece| cx.output.push(egress, source, piece))
                 .ok_or(DropReason::Malformed);
         };
-        let outer = Header { ttl: ip.ttl - hops, class: ip.class, ..Header::new(route.source, next, 0) };
+        let outer = Header { ttl: ip.ttl - hops, class: ip.class, ..Header::new(route.source, next_hop, 0) };
         let may_fragment = ip.source.is_ipv6() || packet[6] == 0;
         let mut is_sent = true;
-        let cut_inside = fragment_packet(packet, limit, id, &mut |piece| {
+        let inner_result = fragment_packet(packet, limit, id, &mut |piece| {
             self.id = self.id.wrapping_add(1);
             let outer = Header { id: self.id as u16, may_fragment, ..outer };
-            tunnel::wrap(tunnel, outer, &found.forwarding.tuple, piece, &mut self.encap_buffer);
+            tunnel::wrap(tunnel, outer, &flow.forwarding.tuple, piece, &mut self.encap_buffer);
             is_sent &= fragment_packet(&self.encap_buffer, mtu, self.id, &mut |piece| {
                 cx.output.push(egress, source, piece);
             })
             .is_some();
         });
-        cut_inside.filter(|()| is_sent).ok_or(DropReason::Malformed)
+        inner_result.filter(|()| is_sent).ok_or(DropReason::Malformed)
     }
 
     fn send_icmp_error(
@@ -368,8 +388,8 @@ impl Forwarder {
         if !icmp::may_send_icmp_error(ip, packet) {
             return;
         }
-        let is_size = matches!(error_kind, IcmpErrorKind::TooBig(_));
-        if if is_size { &mut self.mtu_error_limiter } else { &mut self.other_error_limiter }
+        let is_mtu_error = matches!(error_kind, IcmpErrorKind::TooBig(_));
+        if if is_mtu_error { &mut self.mtu_error_limiter } else { &mut self.other_error_limiter }
             .try_acquire(cx.now)
         {
             self.counts.errors_sent += 1;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use base::Mono;
 use base::bytes::be16;
 
-use crate::build::{measure, write_u16};
+use crate::build::{update_length, write_u16};
 use crate::parse::{DONT_FRAGMENT, MORE_FRAGMENTS, number};
 use crate::{Fragment, Ip, PacketOrigin};
 
@@ -26,6 +26,7 @@ type ReassemblyKey = (IpAddr, IpAddr, u8, u32, bool);
 /// What is remembered about a reassembled datagram's fragments.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FragmentHistory {
+    /// The size of the largest fragment.
     pub(crate) largest: usize,
     pub(crate) id: u32,
 }
@@ -35,10 +36,11 @@ struct PartialDatagram {
     /// The first fragment's header, converted into the whole datagram's header.
     head: Option<(Vec<u8>, PacketOrigin)>,
     pieces: BTreeMap<usize, Vec<u8>>,
-    have: usize,
+    received_bytes: usize,
+    /// The length of the payload, once the last fragment has arrived.
     end: Option<usize>,
     largest: usize,
-    cost: usize,
+    memory_bytes: usize,
 }
 
 impl PartialDatagram {
@@ -46,15 +48,15 @@ impl PartialDatagram {
     fn add(&mut self, packet: &[u8], ip: &Ip, fragment: Fragment, origin: PacketOrigin) -> Option<()> {
         let (data, offset) = (ip.payload(packet), fragment.offset);
         let end = offset + data.len();
-        if self.pieces.get(&offset).is_some_and(|had| had == data) {
+        if self.pieces.get(&offset).is_some_and(|existing| existing == data) {
             return Some(());
         }
-        let reach = |(at, piece): (&usize, &Vec<u8>)| at + piece.len();
-        let overlaps = self.pieces.range(..end).next_back().is_some_and(|before| reach(before) > offset);
+        let end_of = |(at, piece): (&usize, &Vec<u8>)| at + piece.len();
+        let overlaps = self.pieces.range(..end).next_back().is_some_and(|before| end_of(before) > offset);
         let fits = if fragment.has_more {
-            data.len().is_multiple_of(8) && self.end.is_none_or(|known| end < known)
+            data.len().is_multiple_of(8) && self.end.is_none_or(|total_bytes| end < total_bytes)
         } else {
-            self.end.replace(end).is_none() && self.pieces.last_key_value().map_or(0, reach) <= offset
+            self.end.replace(end).is_none() && self.pieces.last_key_value().map_or(0, end_of) <= offset
         };
         if overlaps || !fits || data.is_empty() || self.pieces.len() == FRAGMENTS_MAX {
             return None;
@@ -71,9 +73,9 @@ impl PartialDatagram {
             self.head = Some((head, origin));
         }
         self.pieces.insert(offset, data.to_vec());
-        self.have += data.len();
+        self.received_bytes += data.len();
         self.largest = self.largest.max(ip.bytes);
-        self.cost += ip.bytes + FRAGMENT_OVERHEAD_BYTES;
+        self.memory_bytes += ip.bytes + FRAGMENT_OVERHEAD_BYTES;
         Some(())
     }
 }
@@ -104,27 +106,35 @@ impl Reassembly {
         let partial = self.partials.entry(key).or_insert_with(|| {
             self.last_sequence += 1;
             self.by_age.insert(self.last_sequence, (key, now));
-            let (age, pieces) = (self.last_sequence, BTreeMap::new());
-            PartialDatagram { sequence: age, head: None, pieces, have: 0, end: None, largest: 0, cost: 0 }
+            let (sequence, pieces) = (self.last_sequence, BTreeMap::new());
+            PartialDatagram {
+                sequence,
+                head: None,
+                pieces,
+                received_bytes: 0,
+                end: None,
+                largest: 0,
+                memory_bytes: 0,
+            }
         });
-        let before = partial.cost;
+        let before = partial.memory_bytes;
         if partial.add(packet, ip, fragment, origin).is_none() {
             self.discard_datagram(&key);
             return None;
         }
-        self.bytes += partial.cost - before;
-        if partial.end != Some(partial.have) {
+        self.bytes += partial.memory_bytes - before;
+        if partial.end != Some(partial.received_bytes) {
             self.expire(now);
             return None;
         }
         let partial = self.remove_partial(&key)?;
         let (mut whole, origin) = partial.head?;
-        if whole.len() + partial.have > 0xffff + if ip.source.is_ipv4() { 0 } else { 40 } {
+        if whole.len() + partial.received_bytes > 0xffff + if ip.source.is_ipv4() { 0 } else { 40 } {
             self.discarded_count += 1;
             return None;
         }
         partial.pieces.values().for_each(|piece| whole.extend_from_slice(piece));
-        measure(&mut whole);
+        update_length(&mut whole);
         Some((whole, origin, FragmentHistory { largest: partial.largest, id: fragment.id }))
     }
 
@@ -144,7 +154,7 @@ impl Reassembly {
     fn remove_partial(&mut self, key: &ReassemblyKey) -> Option<PartialDatagram> {
         let partial = self.partials.remove(key)?;
         self.by_age.remove(&partial.sequence);
-        self.bytes -= partial.cost;
+        self.bytes -= partial.memory_bytes;
         Some(partial)
     }
 }
@@ -163,7 +173,7 @@ fn later_fragment_header(header: &[u8]) -> Vec<u8> {
     later
 }
 
-/// Passes the whole `packet`, or fragments of at most `limit` bytes, to `each`. Returns `None` if the headers leave no space for
+/// Passes the whole `packet`, or fragments of at most `limit` bytes, to `emit`. Returns `None` if the headers leave no space for
 /// data.
 ///
 /// `id` is the identification for IPv6. It is also used for IPv4 if the packet's identification is 0, because a raw socket would
@@ -172,10 +182,10 @@ pub(crate) fn fragment_packet(
     packet: &[u8],
     limit: usize,
     id: u32,
-    each: &mut dyn FnMut(&[u8]),
+    emit: &mut dyn FnMut(&[u8]),
 ) -> Option<()> {
     if packet.len() <= limit {
-        each(packet);
+        emit(packet);
         return Some(());
     }
     let ip = Ip::quoted(packet)?;
@@ -201,8 +211,8 @@ pub(crate) fn fragment_packet(
             fragment.extend(id.to_be_bytes());
         }
         fragment.extend_from_slice(piece);
-        measure(&mut fragment);
-        each(&fragment);
+        update_length(&mut fragment);
+        emit(&fragment);
     }
     Some(())
 }

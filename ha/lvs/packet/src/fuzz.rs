@@ -9,7 +9,7 @@ use lvs_model::{
     TunnelChecksum, Tuple,
 };
 
-use crate::build::{icmp_sum, measure, write_u16};
+use crate::build::{icmp_sum, update_length, write_u16};
 use crate::{
     FRAGMENT_BYTES_MAX, Forwarder, ForwarderContext, Headers, Ip, OutputPackets, PacketEgress, PacketOrigin,
     RouteInfo, RouteLookup, number,
@@ -34,12 +34,12 @@ fn host(is_v4: bool, last: u8) -> IpAddr {
     }
 }
 
-/// A mock whose answers are determined by the bits of one byte.
-struct Oracle(u8);
+/// A mock whose results are determined by the bits of one byte.
+struct ByteDrivenMock(u8);
 
-impl Flows for Oracle {
-    fn packet(&mut self, seen: &PacketInfo, now: Mono) -> PacketVerdict {
-        self.find(&seen.tuple, now).map_or(
+impl Flows for ByteDrivenMock {
+    fn packet(&mut self, packet: &PacketInfo, now: Mono) -> PacketVerdict {
+        self.find(&packet.tuple, now).map_or(
             if self.0 & 1 == 0 { PacketVerdict::Reject } else { PacketVerdict::Pass },
             PacketVerdict::Forward,
         )
@@ -52,16 +52,12 @@ impl Flows for Oracle {
             if is_other && forward.translates() { Direction::Outbound } else { Direction::Inbound };
         let destination = SocketAddr::new(host(is_v4 != (is_other && !forward.translates()), 2), 8080);
         let local = (forward == ForwardMethod::FullNat).then(|| SocketAddr::new(host(is_v4, 1), 1025));
-        let course = ForwardingInfo { tuple: *tuple, destination, forward, local };
-        (self.0 & 16 == 0).then_some(FlowMatch {
-            direction,
-            forwarding: course,
-            is_in_handshake: self.0 & 32 == 0,
-        })
+        let forwarding = ForwardingInfo { tuple: *tuple, destination, forward, local };
+        (self.0 & 16 == 0).then_some(FlowMatch { direction, forwarding, is_in_handshake: self.0 & 32 == 0 })
     }
 }
 
-impl RouteLookup for Oracle {
+impl RouteLookup for ByteDrivenMock {
     fn to(&mut self, ip: IpAddr) -> Option<RouteInfo> {
         let mtu = [1500, 1280, 576, 68][usize::from(self.0 & 3)];
         (self.0 & 4 == 0).then(|| RouteInfo { source: host(ip.is_ipv4(), 1), mtu, is_local: self.0 & 8 != 0 })
@@ -73,7 +69,7 @@ fn fix_lengths_and_checksums(packet: &mut [u8]) {
     if packet.len() < 40 {
         return;
     }
-    measure(packet);
+    update_length(packet);
     if let Some(ip) = Ip::parse(packet).filter(|ip| matches!(ip.protocol, number::ICMP | number::ICMPV6))
         && let Some(message) = packet.get_mut(ip.header_bytes..).filter(|message| message.len() >= 4)
     {
@@ -85,7 +81,7 @@ fn fix_lengths_and_checksums(packet: &mut [u8]) {
 /// `bytes` is a sequence of packets, each preceded by two bytes of choices and its length.
 pub fn fuzz(mut bytes: &[u8]) {
     let (mut forwarder, mut output, mut now) = (Forwarder::new(0), OutputPackets::default(), Mono::ZERO);
-    while let Some((&[flows, route_choices, high, low], rest)) = bytes.split_first_chunk() {
+    while let Some((&[flow_choices, route_choices, high, low], rest)) = bytes.split_first_chunk() {
         let (packet, rest) = rest.split_at(rest.len().min(u16::from_be_bytes([high, low]).into()));
         let mut packet = packet.to_vec();
         bytes = rest;
@@ -96,22 +92,24 @@ pub fn fuzz(mut bytes: &[u8]) {
         output.clear();
         let mut cx = ForwarderContext {
             now,
-            flows: &mut Oracle(flows),
-            routes: &mut Oracle(route_choices),
+            flows: &mut ByteDrivenMock(flow_choices),
+            routes: &mut ByteDrivenMock(route_choices),
             output: &mut output,
         };
-        forwarder.forward(&mut cx, &packet, PacketOrigin { mark: 0, is_local: flows & 64 != 0 });
+        forwarder.forward(&mut cx, &packet, PacketOrigin { mark: 0, is_local: flow_choices & 64 != 0 });
         assert!(forwarder.fragment_bytes() <= FRAGMENT_BYTES_MAX);
         let received = Headers::parse(&packet);
-        for (exit, sent) in output.iter() {
-            assert_eq!(Ip::parse(sent).map(|ip| ip.bytes), Some(sent.len()), "{exit:?} {sent:02x?}");
-            if let (Some(received), Some(left), true) = (received, Headers::parse(sent), flows & 7 < 3) {
+        for (egress, sent) in output.iter() {
+            assert_eq!(Ip::parse(sent).map(|ip| ip.bytes), Some(sent.len()), "{egress:?} {sent:02x?}");
+            if let (Some(received), Some(sent_headers), true) =
+                (received, Headers::parse(sent), flow_choices & 7 < 3)
+            {
                 assert_eq!(
                     received.is_intact(&packet),
-                    left.is_intact(sent),
+                    sent_headers.is_intact(sent),
                     "{packet:02x?} left as {sent:02x?}"
                 );
-                assert!(exit != PacketEgress::Pass || packet.starts_with(sent));
+                assert!(egress != PacketEgress::Pass || packet.starts_with(sent));
             }
         }
     }

@@ -59,19 +59,19 @@ impl ReceivedIcmpError<'_> {
             (number::ICMPV6, [2, _, _, _, mtu @ ..]) => Some(u32::from_be_bytes(mtu) as usize),
             _ => None,
         };
-        let about = Ip::quoted(quote).filter(|about| about.source == ip.destination)?;
-        Some(ReceivedIcmpError { mtu, quote, quoted_ip: about })
+        let quoted_ip = Ip::quoted(quote).filter(|quoted_ip| quoted_ip.source == ip.destination)?;
+        Some(ReceivedIcmpError { mtu, quote, quoted_ip })
     }
 }
 
-fn is_single(ip: IpAddr) -> bool {
+fn is_unicast(ip: IpAddr) -> bool {
     !ip.is_multicast() && !ip.is_unspecified() && !matches!(ip, IpAddr::V4(ip) if ip.is_broadcast())
 }
 
 /// Whether an error may be sent about this packet (RFC 1122 3.2.2, RFC 4443 2.4).
 pub(crate) fn may_send_icmp_error(ip: &Ip, packet: &[u8]) -> bool {
     let is_first = ip.fragment.is_none_or(|fragment| fragment.offset == 0);
-    is_first && is_single(ip.source) && is_single(ip.destination) && !is_error(ip, packet)
+    is_first && is_unicast(ip.source) && is_unicast(ip.destination) && !is_error(ip, packet)
 }
 
 /// Builds the error for the sender of `packet`. `from` must be of the same address family.

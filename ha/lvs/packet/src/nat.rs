@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use base::bytes::be16;
 use lvs_model::{Protocol, Tuple};
 
-use crate::build::{measure, set_header_checksum, write_u16};
+use crate::build::{set_header_checksum, update_length, write_u16};
 use crate::checksum::{OnesComplementSum, adjusted, for_udp};
 use crate::{Headers, Ip};
 
@@ -18,7 +18,7 @@ const TCP_BYTES_MAX: usize = 60;
 const TCP_CHECKSUM: usize = 16;
 
 /// Writes both addresses, which must be of the packet's address family.
-pub(crate) fn address(packet: &mut [u8], source: IpAddr, destination: IpAddr) {
+pub(crate) fn write_addresses(packet: &mut [u8], source: IpAddr, destination: IpAddr) {
     match (source, destination) {
         (IpAddr::V4(a), IpAddr::V4(b)) => {
             packet[12..20].copy_from_slice([a.octets(), b.octets()].as_flattened());
@@ -33,25 +33,25 @@ pub(crate) fn address(packet: &mut [u8], source: IpAddr, destination: IpAddr) {
 
 /// Rewrites a packet's endpoints from `old` to `new`. The packet may be truncated after its ports, as in an ICMP error.
 pub(crate) fn translate(packet: &mut [u8], ip: &Ip, old: &Tuple, new: &Tuple) {
-    address(packet, new.source.ip(), new.destination.ip());
+    write_addresses(packet, new.source.ip(), new.destination.ip());
     let header = &mut packet[ip.header_bytes..];
     write_u16(header, 0, new.source.port());
     write_u16(header, 2, new.destination.port());
-    let sum = |ends: &Tuple| {
-        [ends.source, ends.destination]
+    let sum = |endpoints: &Tuple| {
+        [endpoints.source, endpoints.destination]
             .iter()
             .fold(OnesComplementSum::default(), |sum, end| sum.address(end.ip()).add_word(end.port()))
     };
-    let follow = |checksum| adjusted(checksum, sum(old), sum(new));
+    let update_checksum = |checksum| adjusted(checksum, sum(old), sum(new));
     match (old.protocol, be16(header, 6), be16(header, TCP_CHECKSUM)) {
-        (Protocol::Udp, Some(checksum @ 1..), _) => write_u16(header, 6, for_udp(follow(checksum))),
-        (Protocol::Tcp, _, Some(checksum)) => write_u16(header, TCP_CHECKSUM, follow(checksum)),
+        (Protocol::Udp, Some(checksum @ 1..), _) => write_u16(header, 6, for_udp(update_checksum(checksum))),
+        (Protocol::Tcp, _, Some(checksum)) => write_u16(header, TCP_CHECKSUM, update_checksum(checksum)),
         _ => {}
     }
 }
 
-/// Blanks the client address option if the client sent it itself.
-fn blank(options: &mut [u8]) {
+/// Overwrites any client address option with NOPs, so that a client cannot forge its address.
+fn erase_client_option(options: &mut [u8]) {
     let mut at = 0;
     while let Some(&kind @ 1..) = options.get(at) {
         let bytes =
@@ -67,8 +67,8 @@ fn blank(options: &mut [u8]) {
     }
 }
 
-/// Removes any client address option that the client sent from a TCP segment. Inserts ours if `client` is given and the packet
-/// stays within `limit`.
+/// Removes any client address option that the client itself put into a TCP segment. Then inserts the option for `client`, if that is
+/// given and the packet stays within `limit`.
 pub(crate) fn write_client_option(
     packet: &mut Vec<u8>,
     headers: &Headers,
@@ -80,7 +80,7 @@ pub(crate) fn write_client_option(
         |packet: &[u8], end| OnesComplementSum::of(&packet[at..end]).add_word((packet.len() - at) as u16);
     let checksum = be16(packet, at + TCP_CHECKSUM).unwrap_or(0);
     let old = sum(packet, end);
-    blank(&mut packet[at + TCP_BYTES..end]);
+    erase_client_option(&mut packet[at + TCP_BYTES..end]);
     if let Some(client) = client {
         let mut option = [[CLIENT_OPTION, 0], client.port().to_be_bytes()].concat();
         match client.ip() {
@@ -92,7 +92,7 @@ pub(crate) fn write_client_option(
             end += option.len();
             packet[at + 12] += (option.len() as u8) << 2;
             packet.splice(at + TCP_BYTES..at + TCP_BYTES, option);
-            measure(packet);
+            update_length(packet);
         }
     }
     let checksum = adjusted(checksum, old, sum(packet, end));

@@ -129,7 +129,7 @@ impl Ip {
             fragment: None,
             fragment_header_offsets: (40, 6),
         };
-        let mut named_at = 6;
+        let mut next_header_at = 6;
         loop {
             let at = ip.header_bytes;
             let extension = || packet.get(at..)?.first_chunk::<8>();
@@ -142,18 +142,18 @@ impl Ip {
                     if ip.protocol != number::DESTINATION_OPTIONS {
                         ip.fragment_header_offsets = (ip.header_bytes, at);
                     }
-                    (ip.protocol, named_at) = (extension()?[0], at);
+                    (ip.protocol, next_header_at) = (extension()?[0], at);
                 }
                 number::FRAGMENT => {
                     let [next, _, high, low, id @ ..] = *extension()?;
                     let offset = usize::from(u16::from_be_bytes([high, low & !7]));
                     let fragment = Fragment { id: u32::from_be_bytes(id), offset, has_more: low & 1 != 0 };
-                    let (fragment, cut) = (Some(fragment), (at, named_at));
+                    let (fragment, fragment_header_offsets) = (Some(fragment), (at, next_header_at));
                     return Some(Ip {
                         protocol: next,
                         header_bytes: at + 8,
                         fragment,
-                        fragment_header_offsets: cut,
+                        fragment_header_offsets,
                         ..ip
                     });
                 }
@@ -192,10 +192,11 @@ pub struct Headers {
 impl Headers {
     /// Returns `None` for other protocols and for fragments. The TCP or UDP checksum is not verified.
     pub fn parse(packet: &[u8]) -> Option<Headers> {
-        Headers::behind(Ip::parse(packet)?, packet)
+        Headers::from_ip(Ip::parse(packet)?, packet)
     }
 
-    pub(crate) fn behind(ip: Ip, packet: &[u8]) -> Option<Headers> {
+    /// Like [`Self::parse`], for a packet whose IP header is already parsed.
+    pub(crate) fn from_ip(ip: Ip, packet: &[u8]) -> Option<Headers> {
         let (tuple, payload) = (ip.tuple(packet)?, ip.payload(packet));
         let (bytes, flags) = match tuple.protocol {
             Protocol::Tcp => {

@@ -34,9 +34,9 @@ fn source_port(tuple: &Tuple) -> u16 {
     0xc000 | sum.add_word(tuple.destination.port()).folded().wrapping_mul(40503) >> 2
 }
 
-/// Writes `outer`, the tunnel header and `inner`, a packet of the connection `tuple`, to `to`. The protocol in `outer` is
-/// ignored.
-pub(crate) fn wrap(tunnel: Tunnel, outer: Header, tuple: &Tuple, inner: &[u8], to: &mut Vec<u8>) {
+/// Encapsulates `inner`, a packet of the connection `tuple`, and writes the result to `buffer`. `outer` is the outer IP header, whose
+/// protocol is ignored.
+pub(crate) fn wrap(tunnel: Tunnel, outer: Header, tuple: &Tuple, inner: &[u8], buffer: &mut Vec<u8>) {
     let (kind, ether_type) =
         if tuple.source.is_ipv4() { (number::IPV4, 0x0800) } else { (number::IPV6, 0x86dd) };
     let protocol = match tunnel {
@@ -47,12 +47,12 @@ pub(crate) fn wrap(tunnel: Tunnel, outer: Header, tuple: &Tuple, inner: &[u8], t
     // Per RFC 3168 9.1.1, an earlier congestion mark is not copied to the outer header.
     let class = if outer.class & 3 == 3 { outer.class & !1 } else { outer.class };
     let bytes = encapsulation_bytes(tunnel) + inner.len();
-    to.clear();
-    Header { protocol, class, ..outer }.write(bytes, to);
-    let at = to.len();
-    to.resize(at + encapsulation_bytes(tunnel), 0);
-    to.extend_from_slice(inner);
-    let payload = &mut to[at..];
+    buffer.clear();
+    Header { protocol, class, ..outer }.write(bytes, buffer);
+    let at = buffer.len();
+    buffer.resize(at + encapsulation_bytes(tunnel), 0);
+    buffer.extend_from_slice(inner);
+    let payload = &mut buffer[at..];
     match tunnel {
         Tunnel::Ipip => {}
         Tunnel::Gre { checksum } => {

@@ -16,7 +16,8 @@ enum KernelObject {
         parent: String,
         mac: [u8; 6],
     },
-    /// An address owner's address may be the interface's own. Such an address is neither leased nor removed.
+    /// If the instance is the address owner (priority 255), the address may be a permanent address of the interface. Such an address
+    /// is neither leased nor removed.
     Address {
         link: String,
         address: Address,
@@ -82,7 +83,7 @@ impl KernelObject {
 impl std::fmt::Display for KernelObject {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            KernelObject::Macvlan { name, parent: below, .. } => write!(f, "interface {name} on {below}"),
+            KernelObject::Macvlan { name, parent, .. } => write!(f, "interface {name} on {parent}"),
             KernelObject::Address { link, address, .. } => {
                 write!(f, "{}/{} on {link}", address.ip, address.prefix)
             }
@@ -120,10 +121,10 @@ impl AddressManager {
 
     /// Adds the static addresses and routes that are missing, and removes those that are no longer configured.
     pub fn reconcile_statics(&mut self, config: &VrrpConfig) {
-        let addresses = config.static_addresses.iter().filter_map(|one| {
+        let addresses = config.static_addresses.iter().filter_map(|entry| {
             Some(KernelObject::Address {
-                link: one.interface.clone()?,
-                address: one.clone(),
+                link: entry.interface.clone()?,
+                address: entry.clone(),
                 is_owner_address: false,
             })
         });
@@ -148,7 +149,7 @@ impl AddressManager {
         match object {
             KernelObject::Address { link, address, .. } => {
                 let link = self.link(link)?.index;
-                let exists = self.addresses.iter().any(|one| one.link == link && one.ip == address.ip);
+                let exists = self.addresses.iter().any(|entry| entry.link == link && entry.ip == address.ip);
                 if exists { Ok(()) } else { self.lease(link, address, false, INFINITE_LIFETIME) }
             }
             KernelObject::Route { route, .. } => self.requests.add_route(route, self.route_link(route)?),
@@ -172,34 +173,39 @@ impl AddressManager {
     }
 
     /// The links, in the form that the VRRP state machine needs.
-    pub fn facts(&self) -> BTreeMap<String, lvs_vrrp::TrackedLink> {
-        let fact = |link: &Link| lvs_vrrp::TrackedLink {
+    pub fn tracked_links(&self) -> BTreeMap<String, lvs_vrrp::TrackedLink> {
+        let tracked_link = |link: &Link| lvs_vrrp::TrackedLink {
             is_up: link.carries,
             changes: u64::from(link.index) << 32 | u64::from(link.carrier_changes),
-            addresses: self.addresses.iter().filter(|one| one.link == link.index).map(|one| one.ip).collect(),
+            addresses: self
+                .addresses
+                .iter()
+                .filter(|entry| entry.link == link.index)
+                .map(|entry| entry.ip)
+                .collect(),
         };
-        self.links.iter().map(|link| (link.name.clone(), fact(link))).collect()
+        self.links.iter().map(|link| (link.name.clone(), tracked_link(link))).collect()
     }
 
-    /// Removes the objects that do not belong to `masters`, and adds those that are missing. With `renews`, it also renews the
+    /// Removes the objects that do not belong to `masters`, and adds those that are missing. With `should_renew`, it also renews the
     /// leases and restores the routes.
     pub fn reconcile_addresses<'a>(
         &mut self,
         masters: impl Iterator<Item = &'a Instance>,
-        renews: bool,
+        should_renew: bool,
     ) -> Vec<InstanceFailure> {
         let desired: BTreeMap<KernelObject, &Instance> = masters
             .flat_map(|instance| kernel_objects(instance).map(move |object| (object, instance)))
             .collect();
         let unwanted: Vec<KernelObject> =
-            self.installed.keys().rev().filter(|one| !desired.contains_key(one)).cloned().collect();
+            self.installed.keys().rev().filter(|object| !desired.contains_key(object)).cloned().collect();
         let mut failures = Vec::new();
         for object in &unwanted {
-            let (instance, is_ours) = self.installed[object].clone();
+            let (instance, is_created_here) = self.installed[object].clone();
             match self.remove(object) {
                 Ok(existed) => {
                     self.installed.remove(object);
-                    if existed && !is_ours {
+                    if existed && !is_created_here {
                         tracing::info!(%instance, %object, "vrrp: removed leftover address or interface");
                     }
                 }
@@ -213,10 +219,11 @@ impl AddressManager {
             }
         }
         // Removing an address can also remove other addresses in its subnet, and routes.
-        let renews = renews || !unwanted.is_empty();
+        let should_renew = should_renew || !unwanted.is_empty();
         for (object, instance) in desired {
-            let was_ours = self.installed.get(&object).is_some_and(|(_, is_ours)| *is_ours);
-            if let Err(e) = self.install(&object, instance, was_ours, renews) {
+            let was_created_here =
+                self.installed.get(&object).is_some_and(|(_, is_created_here)| *is_created_here);
+            if let Err(e) = self.install(&object, instance, was_created_here, should_renew) {
                 let (reason, is_fault) =
                     (format!("cannot add {object}: {e}"), !matches!(object, KernelObject::Route { .. }));
                 // A link that has just disappeared is a separate fault, which clears as soon as the link returns.
@@ -245,7 +252,7 @@ impl AddressManager {
             },
             KernelObject::Address { link, address, is_owner_address } => {
                 let Ok(link) = self.link(link).map(|link| link.index) else { return Ok(false) };
-                let is_match = |one: &interfaces::Address| one.link == link && one.ip == address.ip;
+                let is_match = |entry: &interfaces::Address| entry.link == link && entry.ip == address.ip;
                 if !self.addresses.iter().any(is_match)
                     || (*is_owner_address && self.requests.is_permanent(link, address.ip)?)
                 {
@@ -253,9 +260,9 @@ impl AddressManager {
                 }
                 self.addresses
                     .iter()
-                    .filter(|one| is_match(one))
-                    .try_for_each(|one| self.kernel.remove(one))?;
-                self.addresses.retain(|one| !is_match(one));
+                    .filter(|entry| is_match(entry))
+                    .try_for_each(|entry| self.kernel.remove(entry))?;
+                self.addresses.retain(|entry| !is_match(entry));
                 Ok(true)
             }
             KernelObject::Macvlan { name, mac, .. } => match self.link(name) {
@@ -272,11 +279,11 @@ impl AddressManager {
         &mut self,
         object: &KernelObject,
         instance: &Instance,
-        was_ours: bool,
-        renews: bool,
+        was_created_here: bool,
+        should_renew: bool,
     ) -> io::Result<()> {
         match object {
-            KernelObject::Route { .. } if was_ours && !renews => Ok(()),
+            KernelObject::Route { .. } if was_created_here && !should_renew => Ok(()),
             KernelObject::Route { route, .. } => self.requests.add_route(route, self.route_link(route)?),
             KernelObject::Macvlan { name, mac, .. }
                 if self.link(name).is_ok_and(|link| link.mac == Some(*mac)) =>
@@ -287,23 +294,24 @@ impl AddressManager {
                     self.requests.set_up(name)
                 }
             }
-            KernelObject::Macvlan { name, parent: below, mac } => {
-                self.requests.add_macvlan(name, self.link(below)?.index, *mac)?;
-                isolate_macvlan_arp(name, below)?;
+            KernelObject::Macvlan { name, parent, mac } => {
+                self.requests.add_macvlan(name, self.link(parent)?.index, *mac)?;
+                isolate_macvlan_arp(name, parent)?;
                 self.requests.set_up(name)?;
                 self.rescan()
             }
             KernelObject::Address { link, address, is_owner_address } => {
                 let link = self.link(link)?.clone();
-                let exists = self.addresses.iter().any(|one| one.link == link.index && one.ip == address.ip);
+                let exists =
+                    self.addresses.iter().any(|entry| entry.link == link.index && entry.ip == address.ip);
                 if exists
-                    && (was_ours && !renews
+                    && (was_created_here && !should_renew
                         || *is_owner_address && self.requests.is_permanent(link.index, address.ip)?)
                 {
                     return Ok(());
                 }
                 self.lease(link.index, address, exists, lvs_vrrp::lease(instance).as_secs() as u32)?;
-                if was_ours && !exists {
+                if was_created_here && !exists {
                     tracing::warn!(instance = %instance.name, address = %object, "vrrp: restored missing address");
                     // If this send fails, the next announcement reports the error.
                     let _ = self.announcer.send(&link, address.ip);
@@ -313,10 +321,11 @@ impl AddressManager {
         }
     }
 
+    /// Adds or renews an address with a lifetime of `lease_s` seconds.
     fn lease(&mut self, link: u32, address: &Address, exists: bool, lease_s: u32) -> io::Result<()> {
         let Address { ip, prefix, broadcast, scope, .. } = *address;
         let label = address.label.clone().filter(|_| ip.is_ipv4());
-        let one = interfaces::Address {
+        let leased = interfaces::Address {
             link,
             ip,
             prefix,
@@ -325,17 +334,18 @@ impl AddressManager {
             label,
         };
         if !exists && ip.is_ipv4() && scope != 0 {
-            self.requests.add_scoped(&one, scope, lease_s)?;
+            self.requests.add_scoped(&leased, scope, lease_s)?;
         }
-        // The host's own connections must not use an address that can move as their source.
+        // Deprecate a leased /128 address. It can move to another host, so this host's own connections must not use it as their
+        // source.
         let is_deprecated = address.is_deprecated || (prefix == 128 && lease_s != INFINITE_LIFETIME);
         self.kernel.add_or_update_address(
-            &one,
+            &leased,
             lease_s,
             if is_deprecated { 0 } else { INFINITE_LIFETIME },
         )?;
         if !exists {
-            self.addresses.push(one);
+            self.addresses.push(leased);
         }
         Ok(())
     }
@@ -353,12 +363,12 @@ impl AddressManager {
 
 /// Makes each of the two interfaces use ARP only for its own addresses, and makes the macvlan accept packets whose replies leave
 /// through the base interface.
-fn isolate_macvlan_arp(name: &str, below: &str) -> io::Result<()> {
+fn isolate_macvlan_arp(name: &str, parent: &str) -> io::Result<()> {
     let settings = [
         ("ipv4", name, "arp_ignore", "1"),
         ("ipv4", name, "rp_filter", "2"),
-        ("ipv4", below, "arp_ignore", "1"),
-        ("ipv4", below, "arp_announce", "2"),
+        ("ipv4", parent, "arp_ignore", "1"),
+        ("ipv4", parent, "arp_announce", "2"),
         // Otherwise all routers would derive the same address from the same MAC address.
         ("ipv6", name, "addr_gen_mode", "1"),
         ("ipv6", name, "accept_ra", "0"),
@@ -367,7 +377,7 @@ fn isolate_macvlan_arp(name: &str, below: &str) -> io::Result<()> {
         let path = format!("/proc/sys/net/{family}/conf/{link}/{setting}");
         let result = match std::fs::read_to_string(&path) {
             Err(e) if e.kind() == io::ErrorKind::NotFound && family == "ipv6" => Ok(()),
-            Ok(now) if now.trim() == value || (link == below && now.trim() > value) => Ok(()),
+            Ok(current) if current.trim() == value || (link == parent && current.trim() > value) => Ok(()),
             _ => std::fs::write(&path, value),
         };
         result.map_err(|e| io::Error::other(format!("{path}: {e}")))?;

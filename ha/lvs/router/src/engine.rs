@@ -28,10 +28,10 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 pub struct VrrpEngine {
     shared: Arc<VrrpShared>,
     may_take_over: Arc<dyn Fn() -> bool + Send + Sync>,
-    setup: VrrpConfig,
+    config: VrrpConfig,
     state_machine: VrrpStateMachine,
-    holder: AddressManager,
-    wire: VrrpSockets,
+    address_manager: AddressManager,
+    sockets: VrrpSockets,
     events: LinkEvents,
     trackers: Trackers,
     notifier: Notifier,
@@ -48,10 +48,10 @@ impl VrrpEngine {
     ) -> io::Result<VrrpEngine> {
         Ok(VrrpEngine {
             may_take_over,
-            setup: VrrpConfig::default(),
+            config: VrrpConfig::default(),
             state_machine: VrrpStateMachine::default(),
-            holder: AddressManager::open()?,
-            wire: VrrpSockets::default(),
+            address_manager: AddressManager::open()?,
+            sockets: VrrpSockets::default(),
             events: LinkEvents::open()?,
             trackers: Trackers::new(shared.clone()),
             notifier: Notifier::default(),
@@ -74,14 +74,14 @@ impl VrrpEngine {
             // It is not an error if there is nothing to read.
             let _ = rustix::io::read(&self.shared.wakeup_fd, &mut [0u8; 8]);
             let commands = std::mem::take(&mut *lock(&self.shared.commands));
-            let config = if commands.is_stopping { Some(self.only_statics()) } else { commands.setup };
-            let is_new = config.is_some_and(|config| self.set(config));
-            let deadline = self.run_iteration(is_new);
+            let config = if commands.is_stopping { Some(self.only_statics()) } else { commands.config };
+            let has_new_config = config.is_some_and(|config| self.set(config));
+            let deadline = self.run_iteration(has_new_config);
             if commands.is_stopping {
                 return self.notifier.wait(SHUTDOWN_TIMEOUT);
             }
-            if self.setup.instances.is_empty() {
-                self.wire = VrrpSockets::default();
+            if self.config.instances.is_empty() {
+                self.sockets = VrrpSockets::default();
             }
             drop(in_flight);
             self.wait(deadline);
@@ -90,7 +90,7 @@ impl VrrpEngine {
 
     /// Static addresses and routes outlive the daemon, because an upgrade must not take the host off its network.
     fn only_statics(&self) -> VrrpConfig {
-        let VrrpConfig { static_addresses, static_routes, .. } = self.setup.clone();
+        let VrrpConfig { static_addresses, static_routes, .. } = self.config.clone();
         VrrpConfig { static_addresses, static_routes, ..VrrpConfig::default() }
     }
 
@@ -101,16 +101,16 @@ impl VrrpEngine {
             return false;
         }
         self.state_machine.set(&config, now());
-        self.holder.set(&config.instances);
+        self.address_manager.set(&config.instances);
         self.trackers.set(&config);
-        self.setup = config;
+        self.config = config;
         true
     }
 
     fn wait(&self, deadline: Mono) {
-        let is_idle = self.setup == VrrpConfig::default();
+        let is_idle = self.config == VrrpConfig::default();
         let events = Some(&self.events.0).filter(|_| !is_idle);
-        let sockets = self.wire.sockets().chain([&self.shared.wakeup_fd]).chain(events);
+        let sockets = self.sockets.sockets().chain([&self.shared.wakeup_fd]).chain(events);
         let mut watched: Vec<PollFd> = sockets.map(|socket| PollFd::new(socket, PollFlags::IN)).collect();
         let limit = Timespec {
             tv_sec: 0,
@@ -120,36 +120,36 @@ impl VrrpEngine {
         let _ = poll(&mut watched, Some(&limit).filter(|_| !is_idle));
     }
 
-    fn run_iteration(&mut self, is_new: bool) -> Mono {
+    fn run_iteration(&mut self, has_new_config: bool) -> Mono {
         // Read the clock first, so that every packet that had arrived by then is processed before a timer counts as expired.
         let now = now();
-        let renews = is_new || now >= self.renew_at;
-        let rescans = self.events.drain() || renews;
-        if rescans {
-            match self.holder.rescan() {
+        let should_renew = has_new_config || now >= self.renew_at;
+        let should_rescan = self.events.drain() || should_renew;
+        if should_rescan {
+            match self.address_manager.rescan() {
                 Ok(()) => {
-                    self.holder.reconcile_statics(&self.setup);
-                    self.state_machine.set_links(self.holder.facts());
+                    self.address_manager.reconcile_statics(&self.config);
+                    self.state_machine.set_links(self.address_manager.tracked_links());
                 }
                 Err(e) => tracing::warn!(error = %e, "vrrp: cannot list the interfaces"),
             }
             self.listen(now);
         }
-        if renews {
+        if should_renew {
             self.renew_at = now + LEASE_RENEWAL_INTERVAL;
         }
         self.state_machine.set_may_become_master((self.may_take_over)());
-        self.trackers.readings().for_each(|(what, reading)| self.state_machine.read(&what, reading, now));
+        self.trackers.readings().for_each(|(object, reading)| self.state_machine.read(&object, reading, now));
         self.receive(now);
         let deadline = self.state_machine.tick(now);
-        if rescans || self.have_masters_changed() {
-            self.reconcile_addresses(renews, now);
+        if should_rescan || self.have_masters_changed() {
+            self.reconcile_addresses(should_renew, now);
         }
         let actions = self.state_machine.actions();
         let has_log_lines =
             actions.iter().any(|(_, action)| matches!(action, VrrpAction::LogInfo(_) | VrrpAction::Warn(_)));
         actions.into_iter().for_each(|(name, action)| self.perform_action(&name, action, now));
-        if is_new || has_log_lines || now >= self.next_view_update_at {
+        if has_new_config || has_log_lines || now >= self.next_view_update_at {
             let views = self.state_machine.views(now);
             (*lock(&self.shared.views), self.next_view_update_at) = (views, now + VIEW_UPDATE_INTERVAL);
         }
@@ -159,12 +159,15 @@ impl VrrpEngine {
     /// Opens the sockets and joins the groups. An instance that cannot receive the other routers' adverts must not be master.
     fn listen(&mut self, now: Mono) {
         let mut groups = BTreeSet::new();
-        for instance in &self.setup.instances {
-            let others = instance.excluded.iter().map(|address| address.ip.is_ipv6());
-            let mut result = others.chain([instance.is_v6()]).try_for_each(|is_v6| self.wire.open(is_v6));
-            if let (Ok(link), true) = (self.holder.link(&instance.interface), instance.peers.is_empty()) {
+        for instance in &self.config.instances {
+            let excluded_families = instance.excluded.iter().map(|address| address.ip.is_ipv6());
+            let mut result =
+                excluded_families.chain([instance.is_v6()]).try_for_each(|is_v6| self.sockets.open(is_v6));
+            if let (Ok(link), true) =
+                (self.address_manager.link(&instance.interface), instance.peers.is_empty())
+            {
                 groups.insert((link.index, instance.multicast_group()));
-                result = result.and(self.wire.join(link.index, instance.multicast_group()));
+                result = result.and(self.sockets.join(link.index, instance.multicast_group()));
             }
             match result {
                 Err(e) if e.raw_os_error() != Some(libc::ENODEV) => {
@@ -179,20 +182,21 @@ impl VrrpEngine {
                 _ => {}
             }
         }
-        self.wire.retain_groups(&groups);
+        self.sockets.retain_groups(&groups);
     }
 
     fn receive(&mut self, now: Mono) {
-        let links = self.holder.links();
+        let links = self.address_manager.links();
         let name = |index: u32| links.iter().find(|link| link.index == index).map(|link| &link.name);
-        self.wire.receive(|arrival| match arrival {
+        self.sockets.receive(|received| match received {
             ReceivedPacket::Advert(link, packet) => {
                 if let Some(name) = name(link) {
                     self.state_machine.handle_packet(&VrrpPacket { interface: name.clone(), ..packet }, now);
                 }
             }
             ReceivedPacket::Claim(link, claim) => {
-                if let Some(name) = name(link).filter(|_| links.iter().all(|own| own.mac != Some(claim.mac)))
+                if let Some(name) =
+                    name(link).filter(|_| links.iter().all(|local_link| local_link.mac != Some(claim.mac)))
                 {
                     self.state_machine.claimed(name, claim, now);
                 }
@@ -206,11 +210,11 @@ impl VrrpEngine {
 
     /// Reconciles the host's addresses with the current masters. The loop terminates because each further iteration has fewer
     /// masters.
-    fn reconcile_addresses(&mut self, renews: bool, now: Mono) {
+    fn reconcile_addresses(&mut self, should_renew: bool, now: Mono) {
         loop {
             self.masters = self.state_machine.masters().map(|instance| instance.name.clone()).collect();
             for InstanceFailure { instance, reason, is_fault } in
-                self.holder.reconcile_addresses(self.state_machine.masters(), renews)
+                self.address_manager.reconcile_addresses(self.state_machine.masters(), should_renew)
             {
                 match is_fault {
                     true => self.state_machine.report_address_failure(&instance, reason, now),
@@ -224,16 +228,16 @@ impl VrrpEngine {
     }
 
     fn instance(&self, name: &str) -> Option<&Instance> {
-        self.setup.instances.iter().find(|instance| instance.name == name)
+        self.config.instances.iter().find(|instance| instance.name == name)
     }
 
     fn send(&self, name: &str, packet: &VrrpPacket) -> io::Result<()> {
-        let from_macvlan = |one: &&Instance| !one.vmac_xmit_base && one.peers.is_empty();
-        let macvlan = self.instance(name).filter(from_macvlan).and_then(|one| one.vmac.as_ref());
+        let from_macvlan = |instance: &&Instance| !instance.vmac_xmit_base && instance.peers.is_empty();
+        let macvlan = self.instance(name).filter(from_macvlan).and_then(|instance| instance.vmac.as_ref());
         // The last advert is sent after the macvlan has been removed.
-        let link = macvlan.and_then(|name| self.holder.link(name).ok());
-        match link.or(self.holder.link(&packet.interface).ok()).filter(|link| link.carries) {
-            Some(link) => self.wire.send(link.index, packet),
+        let link = macvlan.and_then(|name| self.address_manager.link(name).ok());
+        match link.or(self.address_manager.link(&packet.interface).ok()).filter(|link| link.carries) {
+            Some(link) => self.sockets.send(link.index, packet),
             None => Ok(()),
         }
     }
@@ -247,10 +251,10 @@ impl VrrpEngine {
                 }
             }
             VrrpAction::Announce(repeat) => {
-                let Some(instance) = self.state_machine.masters().find(|one| one.name == name) else {
+                let Some(instance) = self.state_machine.masters().find(|master| master.name == name) else {
                     return;
                 };
-                if let Err(e) = (0..repeat).try_for_each(|_| self.holder.announce(instance)) {
+                if let Err(e) = (0..repeat).try_for_each(|_| self.address_manager.announce(instance)) {
                     self.state_machine.record_problem(
                         name,
                         "announce",

@@ -45,7 +45,7 @@ impl Routers {
 
     /// Sets the configuration, which is applied asynchronously. Unchanged parts are not touched.
     pub fn set(&self, config: &VrrpConfig) {
-        lock(&self.shared.commands).setup = Some(config.clone());
+        lock(&self.shared.commands).config = Some(config.clone());
         self.shared.wake();
     }
 

@@ -91,11 +91,11 @@ impl RtnetlinkClient {
     }
 
     /// Creates a macvlan, which is initially down.
-    pub fn add_macvlan(&self, name: &str, below: u32, mac: [u8; 6]) -> io::Result<()> {
+    pub fn add_macvlan(&self, name: &str, parent: u32, mac: [u8; 6]) -> io::Result<()> {
         let data = Attributes::new().u32(IFLA_MACVLAN_MODE, MACVLAN_MODE_VEPA);
         let info = Attributes::new().text(IFLA_INFO_KIND, "macvlan").nested(IFLA_INFO_DATA, &data);
         let attributes =
-            Attributes::new().text(IFLA_IFNAME, name).u32(IFLA_LINK, below).bytes(IFLA_ADDRESS, &mac);
+            Attributes::new().text(IFLA_IFNAME, name).u32(IFLA_LINK, parent).bytes(IFLA_ADDRESS, &mac);
         let body = [&link_header(0, 0), attributes.nested(IFLA_LINKINFO, &info).as_bytes()].concat();
         self.0.request(libc::RTM_NEWLINK, flag::CREATE | flag::EXCL, &body).map(drop)
     }
@@ -145,9 +145,9 @@ impl LinkEvents {
     /// Drains the events, and returns whether there were any. Their contents are ignored because the caller rereads all state, so
     /// lost events do no harm.
     pub fn drain(&self) -> bool {
-        let is_one = |_: &usize| {
+        let read_event = |_: &usize| {
             matches!(recv(&self.0, &mut [0u8; 16], RecvFlags::empty()), Ok(_) | Err(Errno::NOBUFS))
         };
-        (0..EVENTS_MAX).take_while(is_one).count() > 0
+        (0..EVENTS_MAX).take_while(read_event).count() > 0
     }
 }

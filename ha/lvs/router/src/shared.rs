@@ -9,7 +9,7 @@ use rustix::event::{EventfdFlags, eventfd};
 
 #[derive(Default)]
 pub struct PendingCommands {
-    pub setup: Option<VrrpConfig>,
+    pub config: Option<VrrpConfig>,
     pub is_stopping: bool,
 }
 

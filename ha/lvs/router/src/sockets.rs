@@ -26,7 +26,7 @@ const TRAFFIC_CLASS: i32 = 0xc0;
 const ICMPV6_FILTER: i32 = 1;
 const NEIGHBOUR_ADVERTISEMENT: usize = 136;
 
-/// A packet received on the link with the given index. A packet's interface name is not filled in yet.
+/// A received packet, with the index of its link. The interface name of a [`VrrpPacket`] is not filled in yet.
 pub enum ReceivedPacket {
     Advert(u32, VrrpPacket),
     Claim(u32, AddressClaim),
@@ -42,8 +42,9 @@ struct FamilySockets {
 pub struct VrrpSockets {
     /// Keyed by whether the family is IPv6.
     families: BTreeMap<bool, FamilySockets>,
-    /// A socket can join only a few groups, so each of these sockets holds one membership on behalf of all.
-    members: BTreeMap<(u32, IpAddr), OwnedFd>,
+    /// One socket per joined link and multicast group, because a socket can join only a few groups. The advert sockets receive the
+    /// traffic of all these groups.
+    memberships: BTreeMap<(u32, IpAddr), OwnedFd>,
 }
 
 fn socket(family: AddressFamily, kind: SocketType, protocol: u32) -> io::Result<OwnedFd> {
@@ -143,7 +144,7 @@ impl VrrpSockets {
 
     /// Joins a multicast group on a link, if it is not joined yet.
     pub fn join(&mut self, link: u32, group: IpAddr) -> io::Result<()> {
-        if self.members.contains_key(&(link, group)) {
+        if self.memberships.contains_key(&(link, group)) {
             return Ok(());
         }
         let family = if group.is_ipv6() { AddressFamily::INET6 } else { AddressFamily::INET };
@@ -154,13 +155,13 @@ impl VrrpSockets {
             }
             IpAddr::V6(group) => sockopt::set_ipv6_add_membership(&member, &group, link)?,
         }
-        self.members.insert((link, group), member);
+        self.memberships.insert((link, group), member);
         Ok(())
     }
 
     /// Leaves all groups that are not in `groups`.
     pub fn retain_groups(&mut self, groups: &BTreeSet<(u32, IpAddr)>) {
-        self.members.retain(|key, _| groups.contains(key));
+        self.memberships.retain(|key, _| groups.contains(key));
     }
 
     pub fn sockets(&self) -> impl Iterator<Item = &OwnedFd> {
@@ -168,18 +169,18 @@ impl VrrpSockets {
     }
 
     /// Reads adverts before claims, because a router that has legitimately taken an address sends its advert first.
-    pub fn receive(&self, mut take: impl FnMut(ReceivedPacket)) {
+    pub fn receive(&self, mut on_packet: impl FnMut(ReceivedPacket)) {
         let mut buffer = [0; PACKET_BYTES_MAX];
         let mut drain = |socket, read: &dyn Fn(&ReceivedDatagram, &[u8]) -> Option<ReceivedPacket>| {
             for _ in 0..READS_MAX {
                 let Ok(received) = sys::receive(socket, &mut buffer) else { return };
-                read(&received, &buffer[..received.bytes]).into_iter().for_each(&mut take);
+                read(&received, &buffer[..received.bytes]).into_iter().for_each(&mut on_packet);
             }
         };
         for (&is_v6, family) in &self.families {
             let packet = if is_v6 { packet_v6 } else { packet_v4 };
             drain(&family.adverts, &|from, bytes| {
-                packet(from, bytes).map(|(link, one)| ReceivedPacket::Advert(link, one))
+                packet(from, bytes).map(|(link, advert)| ReceivedPacket::Advert(link, advert))
             });
             drain(&family.claims, &|from, bytes| claim(is_v6, from, bytes));
         }

@@ -37,11 +37,11 @@ impl ReceivedDatagram {
     }
 }
 
-fn header(name: &mut [u8], piece: &mut libc::iovec, control: &mut [u8]) -> libc::msghdr {
+fn header(name: &mut [u8], iovec: &mut libc::iovec, control: &mut [u8]) -> libc::msghdr {
     // SAFETY: the struct holds only integers and pointers, for all of which zero is valid.
     let mut header: libc::msghdr = unsafe { std::mem::zeroed() };
     (header.msg_name, header.msg_namelen) = (name.as_mut_ptr().cast(), name.len() as _);
-    (header.msg_iov, header.msg_iovlen) = (piece, 1);
+    (header.msg_iov, header.msg_iovlen) = (iovec, 1);
     (header.msg_control, header.msg_controllen) = (control.as_mut_ptr().cast(), control.len() as _);
     header
 }
@@ -49,8 +49,8 @@ fn header(name: &mut [u8], piece: &mut libc::iovec, control: &mut [u8]) -> libc:
 /// Receives the next datagram without blocking.
 pub fn receive(socket: &OwnedFd, buffer: &mut [u8]) -> io::Result<ReceivedDatagram> {
     let (mut from, mut control) = ([0; 32], CmsgBuffer([0; 128]));
-    let mut piece = libc::iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: buffer.len() };
-    let mut header = header(&mut from, &mut piece, &mut control.0);
+    let mut iovec = libc::iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: buffer.len() };
+    let mut header = header(&mut from, &mut iovec, &mut control.0);
     // SAFETY: everything that the header points to is valid for these lengths until the call returns.
     let bytes = unsafe { libc::recvmsg(socket.as_raw_fd(), &raw mut header, libc::MSG_DONTWAIT) };
     let bytes = usize::try_from(bytes).map_err(|_| io::Error::last_os_error())?;
@@ -66,10 +66,10 @@ pub fn send(
 ) -> io::Result<()> {
     let bytes = CONTROL_HEADER_BYTES + value.len();
     let mut control = CmsgBuffer([0; 128]);
-    let whole = [&bytes.to_ne_bytes()[..], &level.to_ne_bytes(), &kind.to_ne_bytes(), value].concat();
-    control.0[..bytes].copy_from_slice(&whole);
-    let mut piece = libc::iovec { iov_base: payload.as_ptr().cast_mut().cast(), iov_len: payload.len() };
-    let header = header(to, &mut piece, &mut control.0[..bytes.next_multiple_of(WORD_BYTES)]);
+    let message = [&bytes.to_ne_bytes()[..], &level.to_ne_bytes(), &kind.to_ne_bytes(), value].concat();
+    control.0[..bytes].copy_from_slice(&message);
+    let mut iovec = libc::iovec { iov_base: payload.as_ptr().cast_mut().cast(), iov_len: payload.len() };
+    let header = header(to, &mut iovec, &mut control.0[..bytes.next_multiple_of(WORD_BYTES)]);
     // SAFETY: everything that the header points to is valid for these lengths until the call returns, and is only read.
     let sent = unsafe { libc::sendmsg(socket.as_raw_fd(), &raw const header, libc::MSG_DONTWAIT) };
     if sent < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
@@ -78,7 +78,7 @@ pub fn send(
 /// setsockopt(2)
 pub fn set_option(socket: &OwnedFd, level: i32, name: i32, value: &[u8]) -> io::Result<()> {
     // SAFETY: the value is valid for this length until the call returns.
-    let done = unsafe {
+    let result = unsafe {
         libc::setsockopt(
             socket.as_raw_fd(),
             level,
@@ -87,5 +87,5 @@ pub fn set_option(socket: &OwnedFd, level: i32, name: i32, value: &[u8]) -> io::
             value.len() as libc::socklen_t,
         )
     };
-    if done < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }

@@ -48,7 +48,7 @@ pub struct Trackers {
 fn jobs(config: &VrrpConfig) -> BTreeMap<Tracked, TrackerJob> {
     let of_groups = config.groups.iter().flat_map(|group| &group.tracks);
     let tracks = config.instances.iter().flat_map(|instance| &instance.tracks).chain(of_groups);
-    let job = |what: &Tracked| match what {
+    let job = |object: &Tracked| match object {
         Tracked::Interface(_) => None,
         Tracked::Script(name) => config.scripts.get(name).cloned().map(TrackerJob::Script),
         Tracked::File(name) => config.files.get(name).cloned().map(TrackerJob::File),
@@ -66,21 +66,21 @@ impl Trackers {
     /// Applies `config`. Unchanged trackers keep running.
     pub fn set(&mut self, config: &VrrpConfig) {
         let jobs = jobs(config);
-        self.running.retain(|what, running| jobs.get(what) == Some(&running.job));
-        for (what, job) in jobs {
-            if !self.running.contains_key(&what)
-                && let Err(e) = self.start(&what, job)
+        self.running.retain(|object, running| jobs.get(object) == Some(&running.job));
+        for (object, job) in jobs {
+            if !self.running.contains_key(&object)
+                && let Err(e) = self.start(&object, job)
             {
-                tracing::error!(object = %what, error = %e, "vrrp: cannot start tracker; the object is not tracked until the next reload");
+                tracing::error!(%object, error = %e, "vrrp: cannot start tracker; the object is not tracked until the next reload");
             }
         }
     }
 
-    fn start(&mut self, what: &Tracked, job: TrackerJob) -> io::Result<()> {
+    fn start(&mut self, object: &Tracked, job: TrackerJob) -> io::Result<()> {
         self.started += 1;
         let polled = job.clone();
         let (shared, sender, tracked, number) =
-            (self.shared.clone(), self.sender.clone(), what.clone(), self.started);
+            (self.shared.clone(), self.sender.clone(), object.clone(), self.started);
         let worker = Worker::start("vrrp-track", move |stop| {
             let mut last = None;
             loop {
@@ -96,14 +96,16 @@ impl Trackers {
                 }
             }
         })?;
-        self.running.insert(what.clone(), TrackerThread { job, number, _worker: worker });
+        self.running.insert(object.clone(), TrackerThread { job, number, _worker: worker });
         Ok(())
     }
 
     pub fn readings(&self) -> impl Iterator<Item = (Tracked, TrackerReading)> {
         let all = self.readings.try_iter().take(TRACKERS_MAX);
-        all.filter(|(what, number, _)| self.running.get(what).is_some_and(|one| one.number == *number))
-            .map(|(what, _, reading)| (what, reading))
+        all.filter(|(object, number, _)| {
+            self.running.get(object).is_some_and(|thread| thread.number == *number)
+        })
+        .map(|(object, _, reading)| (object, reading))
     }
 }
 
@@ -111,19 +113,21 @@ impl TrackerJob {
     /// Polls once. Returns the reading, and the time from the start of this poll to the next.
     fn poll_once(&self, last: Option<&TrackerReading>) -> (TrackerReading, Duration) {
         match self {
-            TrackerJob::Script(one) => {
-                let limit = Duration::from_millis(one.timeout_ms.unwrap_or(one.interval_ms).into());
-                let reading = match lvs_checks::run_script(&one.script, limit) {
+            TrackerJob::Script(tracked_script) => {
+                let limit = Duration::from_millis(
+                    tracked_script.timeout_ms.unwrap_or(tracked_script.interval_ms).into(),
+                );
+                let reading = match lvs_checks::run_script(&tracked_script.script, limit) {
                     Ok(code) => TrackerReading::Exited(code),
                     Err(error) => TrackerReading::ScriptFailed(error.to_string()),
                 };
-                (reading, Duration::from_millis(one.interval_ms.max(10).into()))
+                (reading, Duration::from_millis(tracked_script.interval_ms.max(10).into()))
             }
             TrackerJob::File(file) => {
                 if let (None, Err(e)) = (last, if last.is_none() { initialise(file) } else { Ok(()) }) {
                     tracing::warn!(path = %file.path, error = %e, "vrrp: cannot write tracked file");
                 }
-                let reading = match number(&file.path) {
+                let reading = match read_number(&file.path) {
                     Ok(Some(number)) => Some(TrackerReading::Number(number)),
                     Err(e) if e.kind() == io::ErrorKind::NotFound => None,
                     // The file is briefly empty whenever a shell writes it.
@@ -137,7 +141,7 @@ impl TrackerJob {
                 };
                 (reading.unwrap_or(TrackerReading::Number(0)), POLL_INTERVAL)
             }
-            TrackerJob::Process(process) => (TrackerReading::Count(count(process)), POLL_INTERVAL),
+            TrackerJob::Process(process) => (TrackerReading::Count(count_processes(process)), POLL_INTERVAL),
         }
     }
 }
@@ -152,7 +156,7 @@ fn initialise(file: &TrackedFile) -> io::Result<()> {
     }
 }
 
-fn number(path: &str) -> io::Result<Option<i64>> {
+fn read_number(path: &str) -> io::Result<Option<i64>> {
     let (mut text, mut options) = (String::new(), std::fs::File::options());
     options
         .read(true)
@@ -164,7 +168,7 @@ fn number(path: &str) -> io::Result<Option<i64>> {
     parsed.map_err(|_| io::Error::other("the file does not start with an integer"))
 }
 
-fn count(process: &TrackedProcess) -> u32 {
+fn count_processes(process: &TrackedProcess) -> u32 {
     let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     let numbered =
         entries.filter(|entry| entry.file_name().as_encoded_bytes().iter().all(u8::is_ascii_digit));
@@ -173,7 +177,7 @@ fn count(process: &TrackedProcess) -> u32 {
 
 /// Whether the process whose /proc directory is `directory` matches. Returns `None` if it has exited.
 fn process_matches(process: &TrackedProcess, directory: &std::path::Path) -> Option<bool> {
-    let (name, wanted) = process.args.split_first()?;
+    let (name, expected) = process.args.split_first()?;
     if !process.full_command {
         let short = &name.as_bytes()[..name.len().min(NAME_BYTES_MAX)];
         if std::fs::read(directory.join("comm")).ok()?.strip_suffix(b"\n")? != short {
@@ -185,13 +189,13 @@ fn process_matches(process: &TrackedProcess, directory: &std::path::Path) -> Opt
     let line = String::from_utf8_lossy(&line);
     let words: Vec<&str> = line.split_terminator('\0').collect();
     let (first, found) = words.split_first()?;
-    let are_first = |count: usize| found.get(..count).is_some_and(|found| *found == wanted[..count]);
-    let arguments_fit = match (process.arguments, wanted.last()) {
-        (Some(ArgumentMatch::Exact), _) => found == wanted,
-        (Some(ArgumentMatch::Initial), _) => are_first(wanted.len()),
+    let prefix_matches = |count: usize| found.get(..count).is_some_and(|found| *found == expected[..count]);
+    let arguments_fit = match (process.arguments, expected.last()) {
+        (Some(ArgumentMatch::Exact), _) => found == expected,
+        (Some(ArgumentMatch::Initial), _) => prefix_matches(expected.len()),
         (Some(ArgumentMatch::Partial), Some(last)) => {
-            are_first(wanted.len() - 1)
-                && found.get(wanted.len() - 1).is_some_and(|one| one.starts_with(last))
+            prefix_matches(expected.len() - 1)
+                && found.get(expected.len() - 1).is_some_and(|argument| argument.starts_with(last))
         }
         _ => true,
     };

@@ -25,13 +25,13 @@ fn ip(arguments: &str) -> String {
 
 /// Creates two hosts whose `eth0` interfaces are connected, and moves this thread into the first.
 fn hosts() -> [Namespace; 2] {
-    let both = ["first", "second"].map(|label| Namespace::new(label).unwrap());
-    both[0].connect("eth0", &both[1], "eth0", "").unwrap();
-    for (number, host) in (1..).zip(&both) {
+    let namespaces = ["first", "second"].map(|label| Namespace::new(label).unwrap());
+    namespaces[0].connect("eth0", &namespaces[1], "eth0", "").unwrap();
+    for (number, host) in (1..).zip(&namespaces) {
         host.add_addresses("eth0", &[format!("10.9.0.{number}/24"), format!("fd09::{number}/64")]).unwrap();
     }
-    both[0].enter().unwrap();
-    both
+    namespaces[0].enter().unwrap();
+    namespaces
 }
 
 fn address(text: &str) -> IpAddr {
@@ -54,9 +54,9 @@ fn single_instance_config(instance: Instance) -> VrrpConfig {
     VrrpConfig { instances: vec![instance], ..VrrpConfig::default() }
 }
 
-fn start(setup: &VrrpConfig) -> Routers {
+fn start(config: &VrrpConfig) -> Routers {
     let routers = Routers::start(Arc::new(|| true)).unwrap();
-    routers.set(setup);
+    routers.set(config);
     routers
 }
 
@@ -71,11 +71,11 @@ fn shell(text: &str) -> Script {
 #[test]
 fn master_adds_restores_and_removes_addresses_and_routes_needs_root() {
     let _hosts = hosts();
-    let mut one = instance("10.9.0.100");
-    one.addresses[0] = Address { prefix: 24, label: Some("eth0:1".into()), ..one.addresses[0].clone() };
-    one.excluded =
+    let mut router = instance("10.9.0.100");
+    router.addresses[0] = Address { prefix: 24, label: Some("eth0:1".into()), ..router.addresses[0].clone() };
+    router.excluded =
         vec![Address::new(address("fd09::100")), Address { scope: 253, ..Address::new(address("10.8.0.1")) }];
-    one.routes = vec![
+    router.routes = vec![
         Route { via: Some(address("10.9.0.2")), metric: Some(7), ..Route::new(address("10.7.0.0"), 16) },
         Route {
             via: Some(address("10.4.0.1")),
@@ -87,7 +87,7 @@ fn master_adds_restores_and_removes_addresses_and_routes_needs_root() {
         Route { interface: Some("eth0".into()), ..Route::new(address("fd07::"), 64) },
     ];
     let all = || ip("-o address") + &ip("route show table all");
-    let wanted = [
+    let expected = [
         "secondary dynamic eth0:1",
         "fd09::100/128",
         "10.8.0.1/32 scope link",
@@ -102,24 +102,25 @@ fn master_adds_restores_and_removes_addresses_and_routes_needs_root() {
     let may_take_over = Arc::new(AtomicBool::new(false));
     let gate = may_take_over.clone();
     let routers = Routers::start(Arc::new(move || gate.load(Ordering::Relaxed))).unwrap();
-    routers.set(&single_instance_config(one));
+    routers.set(&single_instance_config(router));
     wait_for("the router waits for connection sync", || {
         routers.views().iter().any(|view| view.reasons.concat().contains("still syncing connections"))
     });
     assert!(!all().contains("10.9.0.100") && !all().contains("10.7.0.0"), "left over: {}", all());
     may_take_over.store(true, Ordering::Relaxed);
     wait_for_state(&routers, VrrpState::Master);
-    let is_whole = || Some(all()).is_some_and(|all| wanted.iter().all(|one| all.contains(one)));
-    assert!(is_whole(), "{}", all());
+    let is_fully_configured =
+        || Some(all()).is_some_and(|all| expected.iter().all(|text| all.contains(text)));
+    assert!(is_fully_configured(), "{}", all());
     ip("address del 10.9.0.100/24 dev eth0");
     ip("route del 10.7.0.0/16");
-    wait_for("the deleted address and route are restored", is_whole);
+    wait_for("the deleted address and route are restored", is_fully_configured);
     ip("link set eth0 down");
     wait_for_state(&routers, VrrpState::Fault);
     ip("link set eth0 up");
-    wait_for("addresses and routes are restored after link up", is_whole);
+    wait_for("addresses and routes are restored after link up", is_fully_configured);
     routers.stop();
-    assert!(wanted.iter().all(|one| !all().contains(one)), "{}", all());
+    assert!(expected.iter().all(|text| !all().contains(text)), "{}", all());
 }
 
 #[test]
@@ -153,23 +154,27 @@ fn address_owner_keeps_the_interface_address_on_stop_needs_root() {
     let routers = start(&single_instance_config(Instance { priority: 255, ..instance("10.9.0.1") }));
     wait_for_state(&routers, VrrpState::Master);
     routers.stop();
-    let left = ip("-o -4 address show dev eth0");
-    assert!(left.contains("10.9.0.1/24") && left.contains("forever") && left.lines().count() == 1, "{left}");
+    let remaining = ip("-o -4 address show dev eth0");
+    assert!(
+        remaining.contains("10.9.0.1/24") && remaining.contains("forever") && remaining.lines().count() == 1,
+        "{remaining}"
+    );
 }
 
 #[test]
 fn static_addresses_and_routes_follow_config_and_survive_stop_needs_root() {
     let _hosts = hosts();
-    let own = |text| Address { prefix: 24, interface: Some("eth0".into()), ..Address::new(address(text)) };
+    let static_address =
+        |text| Address { prefix: 24, interface: Some("eth0".into()), ..Address::new(address(text)) };
     let route = Route { via: Some(address("10.8.0.2")), ..Route::new(address("10.7.0.0"), 16) };
-    let static_addresses = vec![own("10.8.0.1"), own("10.6.0.1")];
+    let static_addresses = vec![static_address("10.8.0.1"), static_address("10.6.0.1")];
     let routers =
         start(&VrrpConfig { static_addresses, static_routes: vec![route], ..VrrpConfig::default() });
     let has = |arguments| ip("route").contains(arguments);
     wait_for("the static addresses and route are added", || {
         has("10.7.0.0/16 via 10.8.0.2") && has("10.6.0.1")
     });
-    routers.set(&VrrpConfig { static_addresses: vec![own("10.8.0.1")], ..VrrpConfig::default() });
+    routers.set(&VrrpConfig { static_addresses: vec![static_address("10.8.0.1")], ..VrrpConfig::default() });
     wait_for("one address and the route are removed", || !has("10.7.0.0") && !has("10.6.0.1"));
     routers.stop();
     assert!(has("10.8.0.1") && !ip("-4 address").contains("dynamic"), "{}", ip("address"));
@@ -178,9 +183,9 @@ fn static_addresses_and_routes_follow_config_and_survive_stop_needs_root() {
 #[test]
 fn address_rejected_by_kernel_causes_fault_state_needs_root() {
     let _hosts = hosts();
-    let mut one = instance("10.9.0.100");
-    one.addresses[0].prefix = 33;
-    let routers = start(&single_instance_config(one));
+    let mut router = instance("10.9.0.100");
+    router.addresses[0].prefix = 33;
+    let routers = start(&single_instance_config(router));
     wait_for_state(&routers, VrrpState::Fault);
     assert!(routers.views()[0].problems[0].starts_with("cannot add 10.9.0.100/33 on eth0"));
 }
@@ -219,7 +224,7 @@ fn scripts_files_and_processes_are_tracked_and_notify_scripts_run_in_order_needs
     let _hosts = hosts();
     let directory = tempfile::tempdir().unwrap();
     let path = |name: &str| directory.path().join(name).display().to_string();
-    let track = |what, weight| Track { object: what, weight, is_reversed: false };
+    let track = |object, weight| Track { object, weight, is_reversed: false };
     let tracks = vec![
         track(Tracked::Script("s".into()), 0),
         track(Tracked::File("f".into()), 2),
@@ -243,8 +248,8 @@ fn scripts_files_and_processes_are_tracked_and_notify_scripts_run_in_order_needs
         ..single_instance_config(Instance { tracks, notify, ..instance("10.9.0.100") })
     });
     wait_for_state(&routers, VrrpState::Master);
-    let priority = |wanted: u8| {
-        wait_for(&format!("priority {wanted}"), || routers.views()[0].effective_priority == wanted);
+    let priority = |expected: u8| {
+        wait_for(&format!("priority {expected}"), || routers.views()[0].effective_priority == expected);
     };
     priority(106);
     let running =

@@ -58,7 +58,7 @@ pub(super) fn addresses(into: &mut Vec<Address>, args: &mut KeywordArgs<'_>) -> 
             into.extend(last.take());
         }
         match (entry.one_of(&ADDRESS_KEYWORDS), &mut last) {
-            (Some(word), Some(address)) => return option(word, address, entry),
+            (Some(word), Some(address)) => return address_option(word, address, entry),
             (Some(word), None) => return Err(entry.error(format!("expected an address before {word}"))),
             (None, _) => {}
         }
@@ -78,7 +78,7 @@ pub(super) fn addresses(into: &mut Vec<Address>, args: &mut KeywordArgs<'_>) -> 
     Ok(())
 }
 
-fn option(word: &str, address: &mut Address, args: &mut KeywordArgs<'_>) -> Result {
+fn address_option(word: &str, address: &mut Address, args: &mut KeywordArgs<'_>) -> Result {
     match word {
         "dev" => address.interface = Some(args.parse(value::interface)?),
         "label" => address.label = Some(args.parse(value::interface)?),
@@ -86,10 +86,10 @@ fn option(word: &str, address: &mut Address, args: &mut KeywordArgs<'_>) -> Resu
         "noprefixroute" => address.no_prefix_route = true,
         "brd" | "broadcast" => {
             let IpAddr::V4(ip) = address.ip else { return Err(args.error("IPv6 has no broadcast address")) };
-            let hosts = u32::MAX.checked_shr(address.prefix.into()).unwrap_or(0);
+            let host_bits = u32::MAX.checked_shr(address.prefix.into()).unwrap_or(0);
             address.broadcast = Some(match args.one_of(&["+", "-"]) {
-                Some("+") => Ipv4Addr::from_bits(ip.to_bits() | hosts),
-                Some(_) => Ipv4Addr::from_bits(ip.to_bits() & !hosts),
+                Some("+") => Ipv4Addr::from_bits(ip.to_bits() | host_bits),
+                Some(_) => Ipv4Addr::from_bits(ip.to_bits() & !host_bits),
                 None => args.parse(|text| text.parse().map_err(|_| ValueError::Ipv4Address(text.into())))?,
             });
         }
@@ -99,8 +99,8 @@ fn option(word: &str, address: &mut Address, args: &mut KeywordArgs<'_>) -> Resu
         "preferred_lft" => {
             let seconds =
                 args.one_of(&["forever"]).map_or_else(|| args.number(0..=u32::MAX), |_| Ok(u32::MAX))?;
-            // Treat a finite lifetime as 0. The countdown would also end with a deprecated address, and the master would restart
-            // it whenever it sets the address.
+            // Treat a finite lifetime as 0. The address would be deprecated anyway when that lifetime expired, and the master would
+            // restart the countdown every time it renews the address.
             address.is_deprecated = seconds != u32::MAX;
             if address.is_deprecated && seconds > 0 {
                 args.notice("a finite preferred_lft is treated as 0: the address is deprecated immediately");
@@ -108,7 +108,7 @@ fn option(word: &str, address: &mut Address, args: &mut KeywordArgs<'_>) -> Resu
         }
         _ => {
             let location = args.last_value_location();
-            args.reader.notices.warn_no_effect(
+            args.parser.notices.warn_no_effect(
                 &location,
                 word,
                 "a master always adds its addresses in the same way, and restores them if they are removed",
@@ -128,7 +128,7 @@ pub(super) fn routes(into: &mut Vec<Route>, args: &mut KeywordArgs<'_>) -> Resul
 }
 
 fn route(args: &mut KeywordArgs<'_>) -> Result<Route> {
-    let (mut route, mut to, mut is_v6) = (Route::new(Ipv4Addr::UNSPECIFIED.into(), 0), None, false);
+    let (mut route, mut target, mut is_v6) = (Route::new(Ipv4Addr::UNSPECIFIED.into(), 0), None, false);
     while args.has_more() {
         match args.one_of(&ROUTE_KEYWORDS) {
             Some("via" | "gw") => {
@@ -146,7 +146,7 @@ fn route(args: &mut KeywordArgs<'_>) -> Result<Route> {
             Some("protocol") => args.text().map(|_| args.notice("a route's protocol has no effect"))?,
             Some("no_track") => args.notice("no_track has no effect on a route"),
             Some(_) => {}
-            None if to.is_none() => to = Some(args.parse(destination)?),
+            None if target.is_none() => target = Some(args.parse(destination)?),
             None => {
                 let word = args.text()?;
                 return Err(args.error(format!(
@@ -161,7 +161,7 @@ fn route(args: &mut KeywordArgs<'_>) -> Result<Route> {
         return Err(args.error("onlink requires via and dev"));
     }
     let is_v6 = is_v6 || route.via.or(route.source).is_some_and(|ip| ip.is_ipv6());
-    match to.ok_or_else(|| args.error("a route requires a destination or `default`"))? {
+    match target.ok_or_else(|| args.error("a route requires a destination or `default`"))? {
         Some(network) => (route.to, route.prefix) = network,
         None if is_v6 => route.to = Ipv6Addr::UNSPECIFIED.into(),
         None => {}
@@ -172,7 +172,7 @@ fn route(args: &mut KeywordArgs<'_>) -> Result<Route> {
     }
 }
 
-/// Returns `None` for the default route of the route's address family.
+/// Parses a route's destination. Returns `None` for a default route whose address family depends on the rest of the line.
 fn destination(text: &str) -> ValueResult<Option<(IpAddr, u8)>> {
     match text {
         "default" | "any" | "all" => Ok(None),
@@ -181,15 +181,16 @@ fn destination(text: &str) -> ValueResult<Option<(IpAddr, u8)>> {
     }
 }
 
+/// Parses a routing table's number or name.
 fn table(args: &mut KeywordArgs<'_>) -> Result<u32> {
     let name = args.text()?;
-    let known = || value::choice(&name, &[("default", 253), ("main", 254), ("local", 255)]);
-    if let Ok(number) = value::number(&name, 1..=u32::MAX).or_else(|_| known()) {
+    let built_in = || value::choice(&name, &[("default", 253), ("main", 254), ("local", 255)]);
+    if let Ok(number) = value::number(&name, 1..=u32::MAX).or_else(|_| built_in()) {
         return Ok(number);
     }
     let number_in = |list: String| {
         list.lines().find_map(|line| match line.split_whitespace().collect::<Vec<_>>()[..] {
-            [number, own, ..] if own == name => number.parse().ok(),
+            [number, table_name, ..] if table_name == name => number.parse().ok(),
             _ => None,
         })
     };

@@ -1,4 +1,4 @@
-//! A valid file around each kind of block, for the keyword audit.
+//! Valid files that contain each kind of block, for the keyword audit.
 
 use super::keywords::KeywordTable;
 use super::{TOP_LEVEL, checker, global, instance, tracked, virtual_server};
@@ -27,17 +27,18 @@ const GET: &str = "HTTP_GET {;url {;path /;};};";
 /// Builds contexts that try the keywords of `table` at the end of each of the unclosed `blocks`.
 fn contexts_in_blocks<T>(table: &KeywordTable<T>, blocks: &[&[&str]]) -> Vec<AuditContext> {
     let context = |parts: &&[&str]| {
-        let open = parts.concat();
-        let closing = "};".repeat(open.matches('{').count() - open.matches('}').count());
-        let others = [SCRIPT, FILE, PROCESS].into_iter().filter(|block| !open.starts_with(&block[..15]));
+        let unclosed = parts.concat();
+        let closing = "};".repeat(unclosed.matches('{').count() - unclosed.matches('}').count());
+        let others = [SCRIPT, FILE, PROCESS].into_iter().filter(|block| !unclosed.starts_with(&block[..15]));
         let mut others: String = others.flat_map(|block| [block, "};"]).chain([DEPENDENT_BLOCKS]).collect();
-        // Instances and services show the effect of their keywords themselves, and a short file is parsed faster.
-        if open.starts_with(INSTANCE) || open.starts_with("virtual_server") {
+        // The keywords of instances and services have a visible effect without the other blocks. Omit those blocks, because a short
+        // file is parsed faster.
+        if unclosed.starts_with(INSTANCE) || unclosed.starts_with("virtual_server") {
             others = format!("{FILE}}};");
         }
         AuditContext {
             path: "/a.conf",
-            text: format!("{DEFINITIONS}{others};{open}@@;{closing}"),
+            text: format!("{DEFINITIONS}{others};{unclosed}@@;{closing}"),
             keywords: table.keywords().collect(),
         }
     };
@@ -67,16 +68,16 @@ pub(crate) fn contexts() -> Vec<Vec<AuditContext>> {
         contexts_in_blocks(&checker::URL, &[&[SERVICE, SERVER, "SSL_GET {;url {;path /;regex a;"]]),
     ];
     for (table, _) in &checker::CHECKER_KINDS {
-        let needed = match table.name {
+        let required = match table.name {
             "HTTP_GET" | "SSL_GET" => "virtualhost www;url {;path /;};",
             "UDP_CHECK" => "require_reply 00;",
             "MISC_CHECK" => "misc_path /bin/false;",
             "FILE_CHECK" => "track_file used;",
             _ => "",
         };
-        all.push(contexts_in_blocks(table, &[&[SERVICE, SERVER, table.name, " {;", needed]]));
+        all.push(contexts_in_blocks(table, &[&[SERVICE, SERVER, table.name, " {;", required]]));
     }
-    // The keywords that open the blocks above have been tried with them.
+    // Skip the top-level keywords that the contexts above already use to open their blocks.
     let mut top = contexts_in_blocks(&TOP_LEVEL, &[&[]]);
     top[0]
         .keywords

@@ -32,6 +32,7 @@ pub(super) struct CheckTiming {
 }
 
 impl CheckTiming {
+    /// Fills in the unset values from the enclosing block's settings.
     pub fn or(&self, outer: &CheckTiming) -> CheckTiming {
         CheckTiming {
             interval_ms: self.interval_ms.or(outer.interval_ms),
@@ -107,11 +108,13 @@ const HTTP: Keywords<CheckerDraft> = &[
     ("url", Set(url)),
     (
         "http_protocol",
-        Set(|d, a| a.choice(&[("1.0", false), ("1.0C", false), ("1.1", true)]).map(|is| d.is_1_1 = is)),
+        Set(|d, a| {
+            a.choice(&[("1.0", false), ("1.0C", false), ("1.1", true)]).map(|is_1_1| d.is_1_1 = is_1_1)
+        }),
     ),
     ("enable_sni", Set(|d, a| a.parse_bool().map(|on| d.has_sni = on))),
     ("sni_name", Set(|d, a| a.parse(sni).map(|name| (d.name, d.has_sni) = (Some(name), true)))),
-    // This is already the behaviour.
+    // Plinth's checks always behave as these keywords request.
     ("fast_recovery tls_compliant", Set(|_, a| a.parse_bool().map(drop))),
 ];
 
@@ -158,7 +161,7 @@ const DNS: Keywords<CheckerDraft> = &[
 const UDP: Keywords<CheckerDraft> = &[
     (
         "payload",
-        Set(|d, a| match bytes(a)? {
+        Set(|d, a| match hex_bytes(a)? {
             bytes if bytes.is_empty() || bytes.iter().any(|(_, mask)| *mask != 0xff) => {
                 Err(a.error("expected hexadecimal digits"))
             }
@@ -168,7 +171,7 @@ const UDP: Keywords<CheckerDraft> = &[
             }
         }),
     ),
-    ("require_reply", Set(|d, a| bytes(a).map(|bytes| d.reply = Some(bytes)))),
+    ("require_reply", Set(|d, a| hex_bytes(a).map(|bytes| d.reply = Some(bytes)))),
     ("min_reply_length", Set(|d, a| a.number(0..=DATAGRAM_BYTES_MAX).map(|n| d.reply_bytes.0 = Some(n)))),
     ("max_reply_length", Set(|d, a| a.number(0..=u16::MAX).map(|n| d.reply_bytes.1 = Some(n)))),
 ];
@@ -247,7 +250,7 @@ pub(super) struct Url {
 pub(super) const URL: KeywordTable<Url> = KeywordTable {
     name: "url",
     parts: &[&[
-        ("path", Set(|u, a| a.text().map(|path| u.http.path = value::target(&path)))),
+        ("path", Set(|u, a| a.text().map(|path| u.http.path = value::request_target(&path)))),
         ("digest", Set(|u, a| a.parse(digest).map(|digest| u.http.digest = Some(digest)))),
         (
             "status_code",
@@ -328,8 +331,9 @@ fn statuses(text: &str) -> ValueResult<(u16, u16)> {
     Ok((low, value::number(high, low..=599)?))
 }
 
-/// Parses hexadecimal bytes, each with a mask of the digits that are not `x`. An odd last digit of a word is a byte of its own.
-fn bytes(args: &mut KeywordArgs<'_>) -> Result<Vec<(u8, u8)>> {
+/// Parses hexadecimal bytes into pairs of value and mask. The digit `x` is a wildcard, and is 0 in the mask. If a word has an odd
+/// number of digits, its last digit is a separate byte.
+fn hex_bytes(args: &mut KeywordArgs<'_>) -> Result<Vec<(u8, u8)>> {
     let mut bytes = Vec::new();
     while let Some(text) = args.optional() {
         for pair in text.split_whitespace().flat_map(|word| word.as_bytes().chunks(2)) {
@@ -381,12 +385,12 @@ pub(super) fn read(into: &mut Vec<CheckerBlock>, args: &mut KeywordArgs<'_>) -> 
         args.validate_script(script)?;
     }
     let hosts = std::mem::take(&mut draft.hosts);
-    let is_own_check = hosts.is_empty() || draft.ip.is_some() || draft.port.is_some();
+    let has_outer_check = hosts.is_empty() || draft.ip.is_some() || draft.port.is_some();
     for host in hosts {
         let draft = CheckerDraft { timing: host.timing.or(&draft.timing), name: draft.name.clone(), ..host };
         into.push(CheckerBlock { kind, location: args.location(), draft });
     }
-    into.extend(is_own_check.then(|| CheckerBlock { kind, location: args.location(), draft }));
+    into.extend(has_outer_check.then(|| CheckerBlock { kind, location: args.location(), draft }));
     Ok(())
 }
 
@@ -424,8 +428,8 @@ impl CheckerBlock {
         Ok(probes.into_iter().map(|probe| Check { probe, ..check.clone() }).collect())
     }
 
-    fn missing_setting(&self, what: &str) -> crate::Error {
-        self.location.error(format!("{} requires {what}", self.kind.0.name))
+    fn missing_setting(&self, requirement: &str) -> crate::Error {
+        self.location.error(format!("{} requires {requirement}", self.kind.0.name))
     }
 
     fn http(&self, context: &CheckerContext<'_>, check: &mut Check) -> Result<Vec<Probe>> {
@@ -459,8 +463,8 @@ impl CheckerBlock {
 
     fn udp(&self, _: &CheckerContext<'_>, _: &mut Check) -> Result<Vec<Probe>> {
         let CheckerDraft { payload, reply, reply_bytes: (min, max), .. } = &self.draft;
-        let known = reply.as_ref().map_or(0, Vec::len) as u16;
-        let reply_bytes = (min.unwrap_or(0), max.unwrap_or(255.max(known).max(min.unwrap_or(0))));
+        let expected_bytes = reply.as_ref().map_or(0, Vec::len) as u16;
+        let reply_bytes = (min.unwrap_or(0), max.unwrap_or(255.max(expected_bytes).max(min.unwrap_or(0))));
         if reply_bytes.0 > reply_bytes.1 {
             return Err(self.missing_setting("a min_reply_length that does not exceed max_reply_length"));
         }

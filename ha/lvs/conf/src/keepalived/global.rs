@@ -28,6 +28,7 @@ pub(super) const FIFO_NOTICE: &str = "notify scripts run only on state changes";
 #[derive(Default)]
 pub(super) struct GlobalDefs {
     pub vrrp: VrrpDefaults,
+    /// The IPv4 and IPv6 multicast groups for adverts.
     pub groups: (Option<IpAddr>, Option<IpAddr>),
     pub startup_delay_ms: u32,
     pub vmac_prefix: Option<String>,
@@ -36,13 +37,14 @@ pub(super) struct GlobalDefs {
     pub sync: Option<SyncDaemonDraft>,
     /// `nftables_ipvs`
     pub has_nftables_ipvs: bool,
+    /// The path of the CA certificate from the `SSL` block.
     pub authority: Option<String>,
     certificate: Option<String>,
     key: Option<String>,
 }
 
-/// Settings that an instance can specify for itself, and that `global_defs` can specify for all instances with the prefix
-/// `vrrp_`.
+/// Settings that can be set for one instance, or for all instances in `global_defs`. In `global_defs`, most of their keywords have
+/// the prefix `vrrp_`.
 #[derive(Clone, Default)]
 pub(super) struct VrrpDefaults {
     pub announcements: GarpSettings,
@@ -147,7 +149,7 @@ pub(super) const TABLE: KeywordTable<GlobalDefs> =
     KeywordTable { name: "global_defs", parts: &[KEYWORDS, GlobalDefs::DEFAULTS, OTHER_KEYWORDS] };
 
 const KEYWORDS: Keywords<GlobalDefs> = &[
-    // This name is used only for mail and SNMP. Every file has it, so it gets no notice.
+    // keepalived uses the router ID only for mail and SNMP. Every file sets it, so it produces no notice.
     (
         "router_id lvs_id",
         Set(|_, a| {
@@ -157,10 +159,17 @@ const KEYWORDS: Keywords<GlobalDefs> = &[
         }),
     ),
     ("include_check", Set(include_check)),
-    ("script_user", Set(|_, a| a.user().map(|who| (a.reader.script.user, a.reader.script.group) = who))),
+    (
+        "script_user",
+        Set(|_, a| {
+            a.user().map(|user_and_group| {
+                (a.parser.script_defaults.user, a.parser.script_defaults.group) = user_and_group;
+            })
+        }),
+    ),
     (
         "enable_script_security",
-        Set(|_, a| a.parse_bool().map(|on| a.reader.script.requires_secure_path = on)),
+        Set(|_, a| a.parse_bool().map(|on| a.parser.script_defaults.requires_secure_path = on)),
     ),
     ("vrrp_mcast_group4", Set(|g, a| group(a, true).map(|ip| g.groups.0 = Some(ip)))),
     ("vrrp_mcast_group6", Set(|g, a| group(a, false).map(|ip| g.groups.1 = Some(ip)))),
@@ -267,14 +276,14 @@ fn parse_nftables_ipvs(global: &mut GlobalDefs, args: &mut KeywordArgs<'_>) -> R
 }
 
 fn timeouts(global: &mut GlobalDefs, args: &mut KeywordArgs<'_>) -> Result {
-    let all = global.timeouts.get_or_insert(Timeouts { tcp: 0, tcp_fin: 0, udp: 0 });
+    let timeouts = global.timeouts.get_or_insert(Timeouts { tcp: 0, tcp_fin: 0, udp: 0 });
     loop {
-        let one = match args.choice(&[("tcp", 0), ("tcpfin", 1), ("udp", 2)])? {
-            0 => &mut all.tcp,
-            1 => &mut all.tcp_fin,
-            _ => &mut all.udp,
+        let timeout = match args.choice(&[("tcp", 0), ("tcpfin", 1), ("udp", 2)])? {
+            0 => &mut timeouts.tcp,
+            1 => &mut timeouts.tcp_fin,
+            _ => &mut timeouts.udp,
         };
-        *one = args.number(0..=SECONDS_MAX)?;
+        *timeout = args.number(0..=SECONDS_MAX)?;
         if !args.has_more() {
             return Ok(());
         }
@@ -319,8 +328,9 @@ impl SyncDaemonDraft {
                 .ok_or_else(|| self.location.error(format!("vrrp_instance {name} is not defined")))
         };
         let id = self.id.or(self.instance.as_ref().map(id_of).transpose()?).unwrap_or(0);
-        let reach = SyncTransport::Group { interface: self.interface, address: self.address, ttl: self.ttl };
-        Ok(SyncSettings { id, transport: reach, bytes_max: self.bytes_max })
+        let transport =
+            SyncTransport::Group { interface: self.interface, address: self.address, ttl: self.ttl };
+        Ok(SyncSettings { id, transport, bytes_max: self.bytes_max })
     }
 }
 
@@ -328,27 +338,28 @@ pub(super) const SSL: KeywordTable<GlobalDefs> = KeywordTable {
     name: "SSL",
     parts: &[&[
         ("ca", Set(authority)),
-        ("certificate", Set(|g, a| pem(a, "CERTIFICATE").map(|path| g.certificate = Some(path)))),
-        ("key", Set(|g, a| pem(a, "PRIVATE KEY").map(|path| g.key = Some(path)))),
+        ("certificate", Set(|g, a| pem_path(a, "CERTIFICATE").map(|path| g.certificate = Some(path)))),
+        ("key", Set(|g, a| pem_path(a, "PRIVATE KEY").map(|path| g.key = Some(path)))),
         ("password", Skip("the key must be stored without a password")),
     ]],
 };
 
 fn authority(global: &mut GlobalDefs, args: &mut KeywordArgs<'_>) -> Result {
-    global.authority = Some(pem(args, "CERTIFICATE")?);
+    global.authority = Some(pem_path(args, "CERTIFICATE")?);
     args.notice("unlike in keepalived, SSL_GET fails if the server's certificate is not signed by this ca");
     Ok(())
 }
 
-fn pem(args: &mut KeywordArgs<'_>, what: &str) -> Result<String> {
+/// Parses the path of a PEM file, and checks that the file has a section whose label ends in `label`.
+fn pem_path(args: &mut KeywordArgs<'_>, label: &str) -> Result<String> {
     let path = args.text()?;
     let reason = match encoding::read(&path, args.files) {
         _ if !path.starts_with('/') => "expected an absolute path".into(),
-        Ok(Some(text)) if what != "CERTIFICATE" && text.contains("ENCRYPTED") => {
+        Ok(Some(text)) if label != "CERTIFICATE" && text.contains("ENCRYPTED") => {
             "the key is encrypted; store it without a password (openssl pkey), readable only by root".into()
         }
-        Ok(Some(text)) if text.contains(&format!("{what}-----")) => return Ok(path),
-        Ok(Some(_)) => format!("no PEM-encoded {what} found"),
+        Ok(Some(text)) if text.contains(&format!("{label}-----")) => return Ok(path),
+        Ok(Some(_)) => format!("no PEM-encoded {label} found"),
         Ok(None) => "no such file".into(),
         Err(error) => error.to_string(),
     };

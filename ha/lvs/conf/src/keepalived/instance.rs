@@ -48,7 +48,7 @@ trait HasTrackAndNotify: AsMut<TrackAndNotify> + Sized + 'static {
 const DELETED_NOTICE: &str = "an instance that is removed from the file runs notify_stop";
 
 pub(super) struct InstanceDraft {
-    it: Instance,
+    instance: Instance,
     defaults: VrrpDefaults,
     common: TrackAndNotify,
     is_master: Option<bool>,
@@ -87,34 +87,34 @@ const KEYWORDS: Keywords<InstanceDraft> = &[
         "state",
         Set(|d, a| {
             let states = [("MASTER", true), ("BACKUP", false), ("SLAVE", false), ("EQUAL", false)];
-            d.is_master = Some(!a.is_miscased(&["MASTER"]) && a.choice(&states)?);
+            d.is_master = Some(!a.skip_if_miscased(&["MASTER"]) && a.choice(&states)?);
             Ok(())
         }),
     ),
-    ("interface", Set(|d, a| a.parse(value::interface).map(|name| d.it.interface = name))),
-    ("virtual_router_id", Set(|d, a| a.number(1..=255).map(|id| d.it.id = id))),
-    ("priority", Set(|d, a| a.number(1..=255).map(|n| d.it.priority = n))),
-    ("advert_int", Set(|d, a| a.seconds(10).map(|ms| d.it.advert_ms = ms))),
+    ("interface", Set(|d, a| a.parse(value::interface).map(|name| d.instance.interface = name))),
+    ("virtual_router_id", Set(|d, a| a.number(1..=255).map(|id| d.instance.id = id))),
+    ("priority", Set(|d, a| a.number(1..=255).map(|n| d.instance.priority = n))),
+    ("advert_int", Set(|d, a| a.seconds(10).map(|ms| d.instance.advert_ms = ms))),
     ("nopreempt", Set(|d, a| a.parse_bool().map(|on| d.nopreempt = on.then(|| a.location())))),
     ("preempt", Set(|d, a| a.parse_bool().map(|on| d.nopreempt = (!on).then(|| a.location())))),
-    ("preempt_delay", Set(|d, a| a.seconds(0).map(|ms| d.it.preempt_delay_ms = ms))),
+    ("preempt_delay", Set(|d, a| a.seconds(0).map(|ms| d.instance.preempt_delay_ms = ms))),
     ("authentication", Set(|d, a| a.block(&AUTHENTICATION, d))),
-    ("mcast_src_ip unicast_src_ip", Set(|d, a| a.ip().map(|ip| d.it.source = Some(ip)))),
-    ("mcast_dst_ip", Set(|d, a| a.parse(multicast).map(|ip| d.it.group = Some(ip)))),
-    ("unicast_peer", Set(|d, a| a.list(|entry| peer(&mut d.it.peers, entry)))),
+    ("mcast_src_ip unicast_src_ip", Set(|d, a| a.ip().map(|ip| d.instance.source = Some(ip)))),
+    ("mcast_dst_ip", Set(|d, a| a.parse(multicast).map(|ip| d.instance.group = Some(ip)))),
+    ("unicast_peer", Set(|d, a| a.list(|entry| peer(&mut d.instance.peers, entry)))),
     ("unicast_fault_no_peer", Set(|d, a| a.parse_bool().map(|on| d.needs_peers = on))),
-    ("virtual_ipaddress", Set(|d, a| addresses(&mut d.it.addresses, a))),
-    ("virtual_ipaddress_excluded", Set(|d, a| addresses(&mut d.it.excluded, a))),
-    ("virtual_routes", Set(|d, a| routes(&mut d.it.routes, a))),
+    ("virtual_ipaddress", Set(|d, a| addresses(&mut d.instance.addresses, a))),
+    ("virtual_ipaddress_excluded", Set(|d, a| addresses(&mut d.instance.excluded, a))),
+    ("virtual_routes", Set(|d, a| routes(&mut d.instance.routes, a))),
     ("use_vmac", Set(vmac)),
-    ("vmac_xmit_base", Set(|d, a| a.parse_bool().map(|on| d.it.vmac_xmit_base = on))),
-    ("dont_track_primary", Set(|d, a| a.parse_bool().map(|on| d.it.tracks_interface = !on))),
+    ("vmac_xmit_base", Set(|d, a| a.parse_bool().map(|on| d.instance.vmac_xmit_base = on))),
+    ("dont_track_primary", Set(|d, a| a.parse_bool().map(|on| d.instance.tracks_interface = !on))),
     (
         "notify_master_rx_lower_pri",
         Set(|d, a| a.script().map(|script| d.common.notify.lower_prio_received = script)),
     ),
     ("lvs_sync_daemon_interface", Set(|d, a| SyncDaemonDraft::read(a).map(|sync| d.sync = Some(sync)))),
-    // This is already the behaviour.
+    // Plinth always behaves as these keywords request.
     ("accept native_ipv6 no_virtual_ipaddress", Set(|_, a| a.parse_bool().map(drop))),
     ("no_accept", Reject("use an nftables rule to drop packets to the virtual addresses")),
     (
@@ -156,8 +156,9 @@ pub(super) const AUTHENTICATION: KeywordTable<InstanceDraft> = KeywordTable {
             "auth_type",
             Set(|d, a| {
                 let kinds = [("PASS", Some(true)), ("NONE", Some(false)), ("AH", None)];
-                let has = if a.is_miscased(&["PASS", "AH"]) { Some(false) } else { a.choice(&kinds)? };
-                d.has_password = has.ok_or_else(|| {
+                let has_password =
+                    if a.skip_if_miscased(&["PASS", "AH"]) { Some(false) } else { a.choice(&kinds)? };
+                d.has_password = has_password.ok_or_else(|| {
                     a.error("AH is not supported: use PASS on all routers, or no authentication")
                 })?;
                 Ok(())
@@ -212,7 +213,9 @@ fn vmac(draft: &mut InstanceDraft, args: &mut KeywordArgs<'_>) -> Result {
                         args.error("only the standard VRRP MAC address is supported; remove this address")
                     );
                 }
-                name => draft.it.vmac = Some(value::interface(&name).map_err(|reason| args.error(reason))?),
+                name => {
+                    draft.instance.vmac = Some(value::interface(&name).map_err(|reason| args.error(reason))?);
+                }
             },
         }
     }
@@ -226,7 +229,7 @@ pub(super) fn read(
 ) -> Result<Instance> {
     let (location, name) = (args.location(), args.text()?);
     let mut draft = InstanceDraft {
-        it: Instance::new(name.clone(), location.short()),
+        instance: Instance::new(name.clone(), location.short()),
         defaults: global.vrrp.clone(),
         common: TrackAndNotify::default(),
         is_master: None,
@@ -242,11 +245,11 @@ pub(super) fn read(
         sync.instance = Some(name);
         global.sync = Some(sync);
     }
-    draft.it.tracks = draft.common.resolve(definitions, &mut args.reader.notices)?;
+    draft.instance.tracks = draft.common.resolve(definitions, &mut args.parser.notices)?;
     draft.apply_defaults(global);
     draft.normalize_like_keepalived(args)?;
-    draft.warn(args);
-    Ok(draft.it)
+    draft.warn_about_ineffective_settings(args);
+    Ok(draft.instance)
 }
 
 impl TrackAndNotify {
@@ -270,7 +273,7 @@ impl TrackAndNotify {
 impl InstanceDraft {
     /// Fills in the settings that come from other keywords or other blocks.
     fn apply_defaults(&mut self, global: &GlobalDefs) {
-        let (instance, defaults) = (&mut self.it, &self.defaults);
+        let (instance, defaults) = (&mut self.instance, &self.defaults);
         instance.notify = std::mem::take(&mut self.common.notify);
         instance.announcements = defaults.announcements;
         instance.version = defaults.version.unwrap_or(instance.version);
@@ -290,14 +293,14 @@ impl InstanceDraft {
         }
         instance.password = self.password.as_ref().filter(|_| self.has_password).map(|text| {
             let mut bytes = [0; 8];
-            bytes.iter_mut().zip(text.bytes()).for_each(|(byte, own)| *byte = own);
+            bytes.iter_mut().zip(text.bytes()).for_each(|(byte, password_byte)| *byte = password_byte);
             bytes
         });
     }
 
     /// Adjusts the settings as keepalived does, because the other router may run keepalived with the same file.
     fn normalize_like_keepalived(&mut self, args: &mut KeywordArgs<'_>) -> Result {
-        let instance = &mut self.it;
+        let instance = &mut self.instance;
         if self.needs_peers && instance.peers.is_empty() {
             return Err(args.error("unicast_fault_no_peer is set, but there is no unicast_peer"));
         }
@@ -332,31 +335,32 @@ impl InstanceDraft {
         Ok(())
     }
 
-    fn warn(&self, args: &mut KeywordArgs<'_>) {
-        let (name, location) = (&self.it.name, self.nopreempt.as_ref().unwrap_or(&args.keyword.location));
-        if self.it.starts_as_master && (!self.it.preempts || self.it.preempt_delay_ms > 0) {
-            let word = if self.it.preempts { "preempt_delay" } else { "nopreempt" };
-            args.reader.notices.record(
+    fn warn_about_ineffective_settings(&self, args: &mut KeywordArgs<'_>) {
+        let (name, location) =
+            (&self.instance.name, self.nopreempt.as_ref().unwrap_or(&args.keyword.location));
+        if self.instance.starts_as_master && (!self.instance.preempts || self.instance.preempt_delay_ms > 0) {
+            let word = if self.instance.preempts { "preempt_delay" } else { "nopreempt" };
+            args.parser.notices.record(
                 location,
                 format!("{name}: {word} has no effect with state MASTER; use state BACKUP"),
             );
         }
-        if self.it.checks_source && self.it.peers.is_empty() {
+        if self.instance.checks_source && self.instance.peers.is_empty() {
             let text = format!(
                 "{name}: check_unicast_src has no effect without unicast_peer: adverts from any host are accepted"
             );
-            args.reader.notices.record(&args.keyword.location, text);
+            args.parser.notices.record(&args.keyword.location, text);
         }
-        let Instance { addresses, excluded, routes, notify, .. } = &self.it;
+        let Instance { addresses, excluded, routes, notify, .. } = &self.instance;
         if addresses.is_empty()
             && excluded.is_empty()
             && routes.is_empty()
             && *notify == NotifyScripts::default()
         {
             let text = format!("{name} has no virtual_ipaddress, route or notify script");
-            args.reader.notices.record(&args.keyword.location, text);
+            args.parser.notices.record(&args.keyword.location, text);
         }
-        warn_about_track_weights(&self.it, &self.it.tracks, location, &mut args.reader.notices);
+        warn_about_track_weights(&self.instance, &self.instance.tracks, location, &mut args.parser.notices);
     }
 }
 
@@ -367,8 +371,8 @@ fn warn_about_track_weights(
     notices: &mut Notices,
 ) {
     let name = &instance.name;
-    // A file's value can cause a fault regardless of its weight.
-    let Some(Track { object: what, .. }) =
+    // Ignore tracked files, because a file's value can cause a fault regardless of its weight.
+    let Some(Track { object, .. }) =
         tracks.iter().find(|track| track.weight != 0 && !matches!(track.object, Tracked::File(_)))
     else {
         return;
@@ -376,13 +380,14 @@ fn warn_about_track_weights(
     if !instance.preempts && !instance.starts_as_master {
         let reason = "a backup with nopreempt takes over only if there is no master, however low the master's priority; use weight 0 to \
                  trigger a failover";
-        notices.record(location, format!("{name}: nopreempt conflicts with the weight of {what}: {reason}"));
+        notices
+            .record(location, format!("{name}: nopreempt conflicts with the weight of {object}: {reason}"));
     }
 }
 
 #[derive(Default)]
 pub(super) struct GroupDraft {
-    it: SyncGroup,
+    group: SyncGroup,
     common: TrackAndNotify,
 }
 
@@ -398,10 +403,10 @@ pub(super) const GROUP: KeywordTable<GroupDraft> = KeywordTable {
     name: "vrrp_sync_group",
     parts: &[
         &[
-            ("group", Set(|d, a| a.list(|entry| entry.text().map(|name| d.it.members.push(name))))),
+            ("group", Set(|d, a| a.list(|entry| entry.text().map(|name| d.group.members.push(name))))),
             (
                 "sync_group_tracking_weight global_tracking",
-                Set(|d, a| a.parse_bool().map(|on| d.it.tracks_weights = on)),
+                Set(|d, a| a.parse_bool().map(|on| d.group.tracks_weights = on)),
             ),
             ("notify_priority_changes", Skip(FIFO_NOTICE)),
         ],
@@ -420,7 +425,7 @@ pub(super) fn read_group(
     let is_member = |word: &str| config.instances.iter().any(|instance| instance.name == word);
     let members = args.block_with_names(&GROUP, &mut draft, is_member)?;
     let (mut group, notices) =
-        (SyncGroup { name, location: location.short(), ..draft.it }, &mut args.reader.notices);
+        (SyncGroup { name, location: location.short(), ..draft.group }, &mut args.parser.notices);
     group.members.extend(members);
     group.tracks = draft.common.resolve(definitions, notices)?;
     group.notify = draft.common.notify;
@@ -430,8 +435,8 @@ pub(super) fn read_group(
     for instance in config.instances.iter().filter(|instance| group.members.contains(&instance.name)) {
         let mut weighted = instance.tracks.iter().chain(&group.tracks).filter(|track| track.weight != 0);
         match weighted.next().filter(|_| group.members.len() > 1 && !group.tracks_weights) {
-            Some(Track { object: what, .. }) => {
-                let effect = if matches!(what, Tracked::Interface(_)) {
+            Some(Track { object, .. }) => {
+                let effect = if matches!(object, Tracked::Interface(_)) {
                     "is treated as having weight 0"
                 } else {
                     "is not tracked"
@@ -439,7 +444,10 @@ pub(super) fn read_group(
                 let remedy = "use weight 0 or sync_group_tracking_weight";
                 notices.record(
                     &location,
-                    format!("{}: {what} has a weight, so it {effect} in a sync group; {remedy}", group.name),
+                    format!(
+                        "{}: {object} has a weight, so it {effect} in a sync group; {remedy}",
+                        group.name
+                    ),
                 );
             }
             None => warn_about_track_weights(instance, &group.tracks, &location, notices),

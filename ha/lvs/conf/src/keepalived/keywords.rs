@@ -23,7 +23,7 @@ pub(super) enum KeywordAction<T> {
     Reject(&'static str),
 }
 
-/// Pairs of space-separated spellings and their handling.
+/// Keywords with their actions. Alternative spellings of a keyword are separated by spaces.
 pub(super) type Keywords<T> = &'static [(&'static str, KeywordAction<T>)];
 
 /// The keywords of one kind of block.
@@ -53,7 +53,7 @@ impl<T> KeywordTable<T> {
         lines: impl IntoIterator<Item = &'l ConfigLine>,
         into: &mut T,
         files: &mut dyn HostAccess,
-        reader: &mut ParserState,
+        parser: &mut ParserState,
     ) -> Result {
         let is_word = |word: &str| self.find(word).is_some();
         for line in lines {
@@ -61,7 +61,7 @@ impl<T> KeywordTable<T> {
             while let Some((word, after)) =
                 rest.split_first().filter(|(word, _)| !word.starts_slash_comment() || block.is_some())
             {
-                let action = self.find(&word.raw).ok_or_else(|| self.unknown(word, reader))?;
+                let action = self.find(&word.raw).ok_or_else(|| self.unknown(word, parser))?;
                 let mut args = KeywordArgs {
                     keyword: word,
                     last: word,
@@ -69,13 +69,13 @@ impl<T> KeywordTable<T> {
                     block,
                     is_keyword: &is_word,
                     files,
-                    reader,
+                    parser,
                 };
                 args.apply(action, into)?;
                 match args.rest.first() {
                     Some(next) if is_word(&next.raw) => {
                         let text = "keepalived reads only the first statement on a line, but Plinth applies all of them";
-                        args.reader.notices.record(&next.location, text);
+                        args.parser.notices.record(&next.location, text);
                     }
                     Some(next) if next.starts_slash_comment() && args.block.is_none() => break,
                     _ => args.expect_end()?,
@@ -86,8 +86,8 @@ impl<T> KeywordTable<T> {
         Ok(())
     }
 
-    fn unknown(&self, word: &ConfigToken, reader: &ParserState) -> Error {
-        word.location.error(match (reader.block_of)(&word.raw) {
+    fn unknown(&self, word: &ConfigToken, parser: &ParserState) -> Error {
+        word.location.error(match (parser.block_of)(&word.raw) {
             Some(valid_block) => {
                 format!(
                     "{} belongs in {valid_block}, not in {}; check the preceding braces",
@@ -108,8 +108,8 @@ impl<T> KeywordTable<T> {
 pub(super) struct ParserState {
     pub notices: Notices,
     /// The default user and security settings for scripts.
-    pub script: Script,
-    pub scripts: StopScriptDetector,
+    pub script_defaults: Script,
+    pub stop_scripts: StopScriptDetector,
     /// Returns the block in which a keyword is valid.
     pub block_of: fn(&str) -> Option<&'static str>,
 }
@@ -123,7 +123,7 @@ pub(super) struct KeywordArgs<'a> {
     block: Option<&'a [ConfigLine]>,
     is_keyword: &'a dyn Fn(&str) -> bool,
     pub files: &'a mut dyn HostAccess,
-    pub reader: &'a mut ParserState,
+    pub parser: &'a mut ParserState,
 }
 
 impl<'a> KeywordArgs<'a> {
@@ -137,10 +137,10 @@ impl<'a> KeywordArgs<'a> {
 
     fn expect_end(&self) -> Result {
         match (self.rest.first(), self.block) {
-            (Some(more), _) => Err(more.location.error(format!(
+            (Some(extra), _) => Err(extra.location.error(format!(
                 "{}: unexpected extra value {}",
                 self.keyword.raw,
-                quoted(&more.raw)
+                quoted(&extra.raw)
             ))),
             (None, Some(_)) => {
                 Err(self.keyword.location.error(format!("{} does not take a block", self.keyword.raw)))
@@ -151,7 +151,7 @@ impl<'a> KeywordArgs<'a> {
 
     /// Skips the statement, with a notice that it has no effect.
     pub fn skip(&mut self, reason: &str) -> Result {
-        self.reader.notices.warn_no_effect(&self.keyword.location, &self.keyword.raw, reason);
+        self.parser.notices.warn_no_effect(&self.keyword.location, &self.keyword.raw, reason);
         self.drop_rest();
         // A missing `}` must not cause the rest of the file to be skipped.
         let mut inside = self
@@ -190,7 +190,7 @@ impl<'a> KeywordArgs<'a> {
     }
 
     pub fn notice(&mut self, text: impl Into<String>) {
-        self.reader.notices.record(&self.keyword.location, text);
+        self.parser.notices.record(&self.keyword.location, text);
     }
 
     pub fn location(&self) -> SourceLocation {
@@ -208,6 +208,7 @@ impl<'a> KeywordArgs<'a> {
         self.rest.first().is_some_and(|word| !(self.is_keyword)(&word.raw) && !word.starts_slash_comment())
     }
 
+    /// Consumes the next value, if the statement has one.
     pub fn optional(&mut self) -> Option<String> {
         self.has_more().then(|| self.text().ok())?
     }
@@ -245,11 +246,12 @@ impl<'a> KeywordArgs<'a> {
         self.parse(|text| value::choice(text, choices))
     }
 
-    /// Consumes the next value if it differs from one of `names` only in case. keepalived does not recognise such a value, so the
-    /// file has been working without the statement.
-    pub fn is_miscased(&mut self, names: &[&str]) -> bool {
-        let of = |text: &str| names.iter().find(|name| name.eq_ignore_ascii_case(text) && **name != text);
-        let Some(name) = self.maybe(of) else { return false };
+    /// Skips the statement and returns true if its next value differs from one of `names` only in case. keepalived does not recognise
+    /// such a value, so the statement had no effect there either.
+    pub fn skip_if_miscased(&mut self, names: &[&str]) -> bool {
+        let correct_spelling =
+            |text: &str| names.iter().find(|name| name.eq_ignore_ascii_case(text) && **name != text);
+        let Some(name) = self.maybe(correct_spelling) else { return false };
         let statement = format!("{} {}", self.keyword.raw, self.last.raw);
         self.notice(format!("{statement} has no effect, as in keepalived; did you mean {name}?"));
         self.drop_rest();
@@ -286,7 +288,7 @@ impl<'a> KeywordArgs<'a> {
             .and_then(|words| syntax_tree::split(&words.join(" ")));
         match command.ok_or_else(|| self.error("unclosed quote"))? {
             words if words.is_empty() => Err(self.error("no program specified")),
-            words => Ok(Script { args: words, ..self.reader.script.clone() }),
+            words => Ok(Script { args: words, ..self.parser.script_defaults.clone() }),
         }
     }
 
@@ -339,7 +341,7 @@ impl<'a> KeywordArgs<'a> {
             }
             None => {}
         }
-        if self.reader.scripts.stops_keepalived(script, self.files) {
+        if self.parser.stop_scripts.stops_keepalived(script, self.files) {
             self.notice(format!(
                 "{program} appears to stop keepalived, which does not trigger a failover in Plinth; make an unweighted vrrp_script \
                  exit with status 1 instead"
@@ -348,6 +350,7 @@ impl<'a> KeywordArgs<'a> {
         Ok(())
     }
 
+    /// Takes the lines of the keyword's block.
     fn lines(&mut self) -> Result<&'a [ConfigLine]> {
         match self.rest.first() {
             Some(_) => self.expect_end().map(|()| &[][..]),
@@ -363,7 +366,7 @@ impl<'a> KeywordArgs<'a> {
 
     /// Parses the keyword's block.
     pub fn block<T>(&mut self, table: &KeywordTable<T>, into: &mut T) -> Result {
-        table.read(self.lines()?, into, self.files, self.reader)
+        table.read(self.lines()?, into, self.files, self.parser)
     }
 
     /// Like `block`, but a line may also consist of names that `is_name` accepts. Returns those names.
@@ -376,7 +379,7 @@ impl<'a> KeywordArgs<'a> {
         let are_names =
             |line: &&ConfigLine| line.block.is_none() && line.tokens.iter().all(|word| is_name(&word.raw));
         let (names, others): (Vec<_>, Vec<_>) = self.lines()?.iter().partition(are_names);
-        table.read(others, into, self.files, self.reader)?;
+        table.read(others, into, self.files, self.parser)?;
         Ok(names.iter().flat_map(|line| &line.tokens).map(ConfigToken::text).collect())
     }
 
@@ -391,7 +394,7 @@ impl<'a> KeywordArgs<'a> {
                 block,
                 is_keyword: &|_| false,
                 files: self.files,
-                reader: self.reader,
+                parser: self.parser,
             };
             while args.has_more() {
                 entry(&mut args)?;

@@ -35,7 +35,7 @@ struct KeepalivedFile {
     global: GlobalDefs,
     definitions: TrackerDefinitions,
     groups: VirtualServerGroups,
-    setup: VrrpConfig,
+    vrrp: VrrpConfig,
     services: ServiceCollector,
 }
 
@@ -52,8 +52,8 @@ const TOP_LEVEL: KeywordTable<KeepalivedFile> = KeywordTable {
         ("vrrp_instance", Set(KeepalivedFile::instance)),
         ("vrrp_sync_group", Set(KeepalivedFile::group)),
         ("virtual_server", Set(KeepalivedFile::service)),
-        ("static_ipaddress", Set(|f, a| addresses::addresses(&mut f.setup.static_addresses, a))),
-        ("static_routes", Set(|f, a| addresses::routes(&mut f.setup.static_routes, a))),
+        ("static_ipaddress", Set(|f, a| addresses::addresses(&mut f.vrrp.static_addresses, a))),
+        ("static_routes", Set(|f, a| addresses::routes(&mut f.vrrp.static_routes, a))),
         ("static_rules", Reject("add the rules to the host's network configuration")),
         ("bfd_instance", Reject(instance::BFD_HINT)),
         ("net_namespace net_namespace_ipvs", Reject("start the daemon in that namespace")),
@@ -101,23 +101,25 @@ pub(crate) fn read(path: &str, text: &str, files: &mut dyn HostAccess) -> Result
     let mut notices = Notices::default();
     let mut lines = syntax_tree::build(&preprocessor::Preprocessor::read(path, text, files, &mut notices)?)?;
     lines.sort_by_key(rank);
-    let script =
+    let script_defaults =
         Script { user: files.has_user(SCRIPT_USER).then(|| SCRIPT_USER.into()), ..Script::default() };
-    let (mut file, mut reader) =
-        (KeepalivedFile::default(), ParserState { notices, script, scripts: Default::default(), block_of });
-    TOP_LEVEL.read(&lines, &mut file, files, &mut reader)?;
-    let KeepalivedFile { global, definitions, mut setup, services, .. } = file;
-    for address in &mut setup.static_addresses {
+    let (mut file, mut parser) = (
+        KeepalivedFile::default(),
+        ParserState { notices, script_defaults, stop_scripts: Default::default(), block_of },
+    );
+    TOP_LEVEL.read(&lines, &mut file, files, &mut parser)?;
+    let KeepalivedFile { global, definitions, mut vrrp, services, .. } = file;
+    for address in &mut vrrp.static_addresses {
         address.interface.get_or_insert_with(|| global.default_interface.as_deref().unwrap_or("eth0").into());
     }
-    definitions.move_into(&mut setup, &mut reader.notices);
-    setup.check().map_err(|error| locate(path, error))?;
-    let sync = global.sync.map(|sync| sync.settings(&setup)).transpose()?;
-    let (timeouts, notices) = (global.timeouts, reader.notices.lines);
-    Ok(DesiredConfig { services: services.all, vrrp: setup, sync, timeouts, auto_reloads: false, notices })
+    definitions.move_into(&mut vrrp, &mut parser.notices);
+    vrrp.check().map_err(|error| locate(path, error))?;
+    let sync = global.sync.map(|sync| sync.settings(&vrrp)).transpose()?;
+    let (timeouts, notices) = (global.timeouts, parser.notices.lines);
+    Ok(DesiredConfig { services: services.all, vrrp, sync, timeouts, auto_reloads: false, notices })
 }
 
-/// Reports an error at its instance or group, or otherwise for the whole file.
+/// Adds a location to a VRRP error: the instance or group that caused it, or else the whole file.
 fn locate(path: &str, error: VrrpConfigError) -> Error {
     let file = SourceLocation::whole_file(path);
     match error {
@@ -128,17 +130,18 @@ fn locate(path: &str, error: VrrpConfigError) -> Error {
 
 impl KeepalivedFile {
     fn instance(&mut self, args: &mut KeywordArgs<'_>) -> Result {
-        if self.setup.instances.len() >= INSTANCES_MAX {
+        if self.vrrp.instances.len() >= INSTANCES_MAX {
             return Err(args.error(format!("too many instances (the limit is {INSTANCES_MAX})")));
         }
-        instance::read(args, &mut self.global, &self.definitions).map(|one| self.setup.instances.push(one))
+        instance::read(args, &mut self.global, &self.definitions)
+            .map(|instance| self.vrrp.instances.push(instance))
     }
 
     fn group(&mut self, args: &mut KeywordArgs<'_>) -> Result {
-        if self.setup.groups.len() >= INSTANCES_MAX {
+        if self.vrrp.groups.len() >= INSTANCES_MAX {
             return Err(args.error(format!("too many sync groups (the limit is {INSTANCES_MAX})")));
         }
-        instance::read_group(args, &self.setup, &self.definitions).map(|one| self.setup.groups.push(one))
+        instance::read_group(args, &self.vrrp, &self.definitions).map(|group| self.vrrp.groups.push(group))
     }
 
     fn service(&mut self, args: &mut KeywordArgs<'_>) -> Result {

@@ -11,7 +11,7 @@ use crate::{encoding, glob};
 
 /// Maximum nesting depth of includes, loops and multi-line variables.
 const DEPTH_MAX: usize = 32;
-/// Maximum number of files requested.
+/// Maximum number of files that `include` lines may request, whether or not they exist.
 const FILES_MAX: usize = 8192;
 /// Maximum number of substitutions in one line.
 const SUBSTITUTIONS_MAX: usize = 512;
@@ -30,12 +30,12 @@ pub(super) struct Preprocessor<'a> {
     variables: BTreeMap<String, String>,
     random: SeededRandom,
     /// The files that are being read, the innermost last.
-    open: Vec<String>,
+    include_stack: Vec<String>,
     files_requested: usize,
     processed_bytes: usize,
     /// `include_check wildcard_match`
     requires_wildcard_match: bool,
-    out: Vec<(String, SourceLocation)>,
+    output: Vec<(String, SourceLocation)>,
 }
 
 impl Preprocessor<'_> {
@@ -49,37 +49,37 @@ impl Preprocessor<'_> {
         // `${_RANDOM}` differs between hosts, but is stable across reloads.
         let random =
             SeededRandom::new(host.bytes().fold(0, |all: u64, byte| all.wrapping_mul(257) ^ u64::from(byte)));
-        let (conditions, variables, open, out) = Default::default();
-        let mut lines = Preprocessor {
+        let (conditions, variables, include_stack, output) = Default::default();
+        let mut preprocessor = Preprocessor {
             files,
             notices,
             host,
             conditions,
             variables,
             random,
-            open,
+            include_stack,
             files_requested: 0,
             processed_bytes: 0,
             requires_wildcard_match: false,
-            out,
+            output,
         };
-        lines.file(path, text, 0)?;
-        if let Some((location, false)) = &lines.conditions {
-            let host = lines.variables.get("_INSTANCE").unwrap_or(&lines.host);
-            lines.notices.record(
+        preprocessor.process_file(path, text, 0)?;
+        if let Some((location, false)) = &preprocessor.conditions {
+            let host = preprocessor.variables.get("_INSTANCE").unwrap_or(&preprocessor.host);
+            preprocessor.notices.record(
                 location,
                 format!(
                     "no @ condition names this host ({host}); to replace keepalived's -i NAME, set $_INSTANCE=NAME first"
                 ),
             );
         }
-        Ok(lines.out)
+        Ok(preprocessor.output)
     }
 
-    fn file(&mut self, path: &str, text: &str, depth: usize) -> Result {
-        self.open.push(path.into());
+    fn process_file(&mut self, path: &str, text: &str, depth: usize) -> Result {
+        self.include_stack.push(path.into());
         self.notices.warn_if_non_root_writable(path, self.files);
-        let (file_location, wanted_matches) =
+        let (file_location, outer_requires_match) =
             (SourceLocation::whole_file(path), self.requires_wildcard_match);
         self.charge_bytes(text.len(), &file_location)?;
         let mut lines = text.lines().zip(1..);
@@ -97,11 +97,12 @@ impl Preprocessor<'_> {
             }
             self.process_line(&line, location, depth)?;
         }
-        self.open.pop();
-        self.requires_wildcard_match = wanted_matches;
+        self.include_stack.pop();
+        self.requires_wildcard_match = outer_requires_match;
         Ok(())
     }
 
+    /// Counts `bytes` against [`PROCESSED_BYTES_MAX`].
     fn charge_bytes(&mut self, bytes: usize, location: &SourceLocation) -> Result {
         self.processed_bytes += bytes + LINE_COST;
         if self.processed_bytes > PROCESSED_BYTES_MAX {
@@ -138,7 +139,7 @@ impl Preprocessor<'_> {
                 return self.expand_loop(line, &location, depth);
             } else if line.len() > encoding::LINE_BYTES_MAX {
                 return encoding::check(line, &location);
-            } else if let Some(replaced) = self.replace_one(line, &location)? {
+            } else if let Some(replaced) = self.substitute_first_variable(line, &location)? {
                 if replaced.contains('\n') {
                     return replaced
                         .split('\n')
@@ -146,7 +147,7 @@ impl Preprocessor<'_> {
                 }
                 text = replaced;
             } else {
-                return self.statement(first, rest.trim(), line, location, depth);
+                return self.process_statement(first, rest.trim(), line, location, depth);
             }
         }
         Err(location.error("recursive variable definition"))
@@ -155,12 +156,12 @@ impl Preprocessor<'_> {
     /// Evaluates `@NAME` or `@^NAME`.
     fn evaluate_condition(&mut self, condition: &str, location: &SourceLocation) -> bool {
         let name = condition.trim_start_matches('^');
-        let is_own = name == self.variables.get("_INSTANCE").unwrap_or(&self.host);
-        self.conditions.get_or_insert_with(|| (location.clone(), false)).1 |= is_own;
-        is_own == (name == condition)
+        let names_this_host = name == self.variables.get("_INSTANCE").unwrap_or(&self.host);
+        self.conditions.get_or_insert_with(|| (location.clone(), false)).1 |= names_this_host;
+        names_this_host == (name == condition)
     }
 
-    fn statement(
+    fn process_statement(
         &mut self,
         first: &str,
         rest: &str,
@@ -176,16 +177,16 @@ impl Preprocessor<'_> {
             return self.include(kind, rest.trim_matches('"'), &location, depth);
         }
         if !line.is_empty() {
-            self.out.push((line.into(), location));
+            self.output.push((line.into(), location));
         }
         Ok(())
     }
 
     fn current_directory(&self) -> &str {
-        self.open
+        self.include_stack
             .last()
             .and_then(|path| path.rsplit_once('/'))
-            .map_or(".", |(current_directory, _)| current_directory)
+            .map_or(".", |(directory, _)| directory)
     }
 
     fn include(&mut self, kind: &str, name: &str, location: &SourceLocation, depth: usize) -> Result {
@@ -211,14 +212,14 @@ impl Preprocessor<'_> {
             }
             let before = found;
             for path in paths {
-                if self.open.contains(&path) {
+                if self.include_stack.contains(&path) {
                     return Err(refuse(format!("{path} includes itself")));
                 }
                 if let Some(text) =
                     encoding::read(&path, self.files).map_err(|reason| refuse(format!("{path}: {reason}")))?
                 {
                     found += 1;
-                    self.file(&path, &text, depth + 1)?;
+                    self.process_file(&path, &text, depth + 1)?;
                 }
             }
             if found == before && matches!(kind, "b" | "a") {
@@ -236,7 +237,7 @@ impl Preprocessor<'_> {
     }
 
     /// Returns the line with its first known variable substituted.
-    fn replace_one(&mut self, line: &str, location: &SourceLocation) -> Result<Option<String>> {
+    fn substitute_first_variable(&mut self, line: &str, location: &SourceLocation) -> Result<Option<String>> {
         for (at, _) in line.match_indices('$') {
             let after = &line[at + 1..];
             let (name, rest) = match after.strip_prefix('{') {
@@ -244,14 +245,14 @@ impl Preprocessor<'_> {
                 None => after.split_at(after.find(char::is_whitespace).unwrap_or(after.len())),
             };
             self.charge_bytes(name.len(), location)?;
-            if let Some(value) = self.value(name, location)? {
+            if let Some(value) = self.variable_value(name, location)? {
                 return Ok(Some(format!("{}{value}{rest}", &line[..at])));
             }
         }
         Ok(None)
     }
 
-    fn value(&mut self, name: &str, location: &SourceLocation) -> Result<Option<String>> {
+    fn variable_value(&mut self, name: &str, location: &SourceLocation) -> Result<Option<String>> {
         if let Some(value) = self.variables.get(name) {
             return Ok(Some(value.clone()));
         }
@@ -287,7 +288,7 @@ impl Preprocessor<'_> {
         let (head, rest) = line.split_once(')').ok_or_else(syntax_error)?;
         let (kind, inside) = head.split_once('(').ok_or_else(syntax_error)?;
         let mut inside = inside.to_owned();
-        while let Some(replaced) = self.replace_one(&inside, location)? {
+        while let Some(replaced) = self.substitute_first_variable(&inside, location)? {
             self.charge_bytes(replaced.len(), location)?;
             inside = replaced;
         }
@@ -318,22 +319,22 @@ impl Preprocessor<'_> {
 }
 
 fn without_comment(line: &str) -> String {
-    let (mut out, mut is_quoted, mut chars) = (String::new(), false, line.chars());
+    let (mut output, mut is_quoted, mut chars) = (String::new(), false, line.chars());
     while let Some(c) = chars.next() {
         match c {
             '#' | '!' if !is_quoted => break,
             '\\' => match chars.next() {
-                Some(next @ ('#' | '!')) if !is_quoted => out.push(next),
-                next => out.extend([c].into_iter().chain(next)),
+                Some(next @ ('#' | '!')) if !is_quoted => output.push(next),
+                next => output.extend([c].into_iter().chain(next)),
             },
             c => {
                 is_quoted ^= c == '"';
-                out.push(c);
+                output.push(c);
             }
         }
     }
-    out.truncate(out.trim_end().len());
-    out
+    output.truncate(output.trim_end().len());
+    output
 }
 
 fn is_name(name: &str) -> bool {
@@ -346,7 +347,7 @@ fn definition(line: &str) -> Option<(&str, &str)> {
     line.strip_prefix('$')?.split_once('=').filter(|(name, _)| is_name(name))
 }
 
-/// Returns a row with the variable's name, followed by a row for each value.
+/// Parses the arguments of `~SEQ`. Returns a row with the variable's name, followed by a row for each value.
 fn sequence(inside: &str, is_hex: bool) -> Option<Vec<Vec<String>>> {
     let mut parts = inside.split(',').map(str::trim);
     let name = parts.next()?;
@@ -360,15 +361,14 @@ fn sequence(inside: &str, is_hex: bool) -> Option<Vec<Vec<String>>> {
         _ => return None,
     };
     let step = step.unwrap_or(if last < first { -1 } else { 1 });
-    let rounds =
-        (last - first).checked_div(step).filter(|rounds| (0..LOOP_ITERATIONS_MAX).contains(rounds))?;
-    let values = (0..=rounds)
-        .map(|round| first + round * step)
+    let steps = (last - first).checked_div(step).filter(|steps| (0..LOOP_ITERATIONS_MAX).contains(steps))?;
+    let values = (0..=steps)
+        .map(|index| first + index * step)
         .map(|n| if is_hex { format!("{n:x}") } else { n.to_string() });
-    Some([name.to_owned()].into_iter().chain(values).map(|one| vec![one]).collect())
+    Some([name.to_owned()].into_iter().chain(values).map(|cell| vec![cell]).collect())
 }
 
-/// Returns a row of variable names, followed by the rows of their values.
+/// Parses the arguments of `~LST`. Returns a row of variable names, followed by the rows of their values.
 fn list(inside: &str) -> Vec<Vec<String>> {
     let cells = |row: &str| row.split(',').map(|cell| cell.trim().to_owned()).collect::<Vec<_>>();
     if inside.trim_start().starts_with('{') {

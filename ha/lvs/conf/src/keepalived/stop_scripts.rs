@@ -11,7 +11,7 @@ use crate::host_access::HostAccess;
 const FILES_MAX: usize = 64;
 const TEXT_BYTES_MAX: usize = 64 << 10;
 
-/// The cached result for each file.
+/// Caches whether each inspected file stops keepalived.
 #[derive(Default)]
 pub(super) struct StopScriptDetector(BTreeMap<String, bool>);
 
@@ -19,10 +19,10 @@ impl StopScriptDetector {
     /// Checks the command line, and the contents of the files named by its first two words, because the first may be a shell.
     pub fn stops_keepalived(&mut self, script: &Script, files: &mut dyn HostAccess) -> bool {
         let mut paths = script.args.iter().take(2).filter(|word| word.starts_with('/'));
-        is_stop_command(&script.args.join(" ")) || paths.any(|path| self.of_file(path, files))
+        is_stop_command(&script.args.join(" ")) || paths.any(|path| self.file_stops_keepalived(path, files))
     }
 
-    fn of_file(&mut self, path: &str, files: &mut dyn HostAccess) -> bool {
+    fn file_stops_keepalived(&mut self, path: &str, files: &mut dyn HostAccess) -> bool {
         if !self.0.contains_key(path) && self.0.len() < FILES_MAX {
             let bytes = files.read(path).ok().flatten().unwrap_or_default();
             let is_text = bytes.len() <= TEXT_BYTES_MAX && !bytes.contains(&0);

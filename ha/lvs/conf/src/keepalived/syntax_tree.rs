@@ -12,7 +12,7 @@ pub(super) struct ConfigToken {
 }
 
 impl ConfigToken {
-    /// Whether it begins a `//` comment. keepalived has no such comments, but ignores the words after a statement's values.
+    /// Whether the word begins a `//` comment. keepalived has no such comments, but ignores the words after a statement's values.
     pub fn starts_slash_comment(&self) -> bool {
         self.raw.starts_with("//")
     }
@@ -20,12 +20,12 @@ impl ConfigToken {
     /// Returns the word without double quotes. Single quotes and backslashes are special only in scripts.
     pub fn text(&self) -> String {
         let mut is_escaped = false;
-        let stays = |c: &char| {
-            let stays = *c != '"' || is_escaped;
+        let keep = |c: &char| {
+            let keep = *c != '"' || is_escaped;
             is_escaped = *c == '\\' && !is_escaped;
-            stays
+            keep
         };
-        self.raw.chars().filter(stays).collect()
+        self.raw.chars().filter(keep).collect()
     }
 }
 
@@ -42,25 +42,26 @@ struct SyntaxTreeBuilder {
     lines: Vec<ConfigLine>,
     /// The enclosing blocks, each with the location of its `{` and the indentation of that line.
     outer: Vec<(Vec<ConfigLine>, SourceLocation, usize)>,
-    /// The first `{` whose `}` is indented less, and the first `}` that is indented more than its `{`. These locate the likely
-    /// mistake, because unbalanced braces are detected much later.
+    /// The first `{` whose `}` is indented less. If a `}` is missing, this is the likely location, although the imbalance is detected
+    /// much later.
     unclosed: Option<SourceLocation>,
+    /// The first `}` that is indented more than its `{`. If there is an extra `}`, this is the likely one.
     surplus: Option<SourceLocation>,
 }
 
 pub(super) fn build(lines: &[(String, SourceLocation)]) -> Result<Vec<ConfigLine>> {
     let mut tree = SyntaxTreeBuilder::default();
     for (text, location) in lines {
-        let mut begins = true;
+        let mut starts_line = true;
         for word in tokenize_line(text, location)? {
             let is_brace = matches!(&*word.raw, "{" | "}");
             match (&*word.raw, tree.lines.last_mut()) {
                 ("{", _) => tree.open(word.location, location.column)?,
                 ("}", _) => tree.close(word.location, location.column)?,
-                (_, Some(line)) if !begins => line.tokens.push(word),
+                (_, Some(line)) if !starts_line => line.tokens.push(word),
                 _ => tree.lines.push(ConfigLine { tokens: vec![word], block: None }),
             }
-            begins = is_brace;
+            starts_line = is_brace;
         }
     }
     match tree.outer.pop() {
@@ -126,7 +127,7 @@ fn word_length(text: &str) -> Option<usize> {
     if text.starts_with(['{', '}']) {
         return Some(1);
     }
-    let has_single = text.strip_prefix('\'').is_some_and(|rest| rest.contains('\''));
+    let is_single_quoted = text.strip_prefix('\'').is_some_and(|rest| rest.contains('\''));
     let (mut quote, mut chars, mut length) = (None, text.char_indices(), text.len());
     while let Some((at, c)) = chars.next() {
         match c {
@@ -134,7 +135,7 @@ fn word_length(text: &str) -> Option<usize> {
             c if quote == Some(c) => quote = None,
             _ if quote.is_some() => {}
             '"' => quote = Some(c),
-            '\'' if has_single => quote = Some(c),
+            '\'' if is_single_quoted => quote = Some(c),
             c if c.is_whitespace() => {
                 length = at;
                 break;
@@ -144,8 +145,9 @@ fn word_length(text: &str) -> Option<usize> {
     }
     let word = &text[..length];
     let bare = word.strip_suffix("{}").or(word.strip_suffix('{'));
-    let closed = word.ends_with('}') && word.matches('}').count() > word.matches('{').count();
-    quote.is_none().then_some(bare.map_or(length - usize::from(closed), str::len))
+    let ends_with_closing_brace =
+        word.ends_with('}') && word.matches('}').count() > word.matches('{').count();
+    quote.is_none().then_some(bare.map_or(length - usize::from(ends_with_closing_brace), str::len))
 }
 
 /// Splits a command into words as keepalived does, with both kinds of quotes and C escapes. Returns `None` if a quote is not

@@ -16,9 +16,10 @@ use crate::value::{self, COUNT_MAX};
 /// The maximum weight, which is added to a priority.
 const WEIGHT_MAX: i32 = 254;
 
-/// All definitions, each with its weight and whether that is reversed.
+/// The definitions of all objects that can be tracked.
 #[derive(Default)]
 pub(super) struct TrackerDefinitions {
+    /// Each definition's weight, and whether it has `reverse`.
     weights: BTreeMap<Tracked, (i32, bool)>,
     locations: BTreeMap<Tracked, SourceLocation>,
     /// Scripts that cannot run. That is an error only if something tracks them.
@@ -29,7 +30,7 @@ pub(super) struct TrackerDefinitions {
 }
 
 pub(super) struct TrackerDraft<T> {
-    it: T,
+    definition: T,
     weight: (i32, Option<bool>),
     user: Option<(Option<String>, Option<String>)>,
 }
@@ -37,14 +38,17 @@ pub(super) struct TrackerDraft<T> {
 pub(super) const SCRIPT: KeywordTable<TrackerDraft<TrackedScript>> = KeywordTable {
     name: "vrrp_script",
     parts: &[&[
-        ("script", Set(|d, a| command(a).map(|script| d.it.script = script))),
-        ("interval", Set(|d, a| a.seconds(1).map(|ms| d.it.interval_ms = ms))),
-        ("timeout", Set(|d, a| a.seconds(0).map(|ms| d.it.timeout_ms = Some(ms).filter(|ms| *ms > 0)))),
+        ("script", Set(|d, a| command(a).map(|script| d.definition.script = script))),
+        ("interval", Set(|d, a| a.seconds(1).map(|ms| d.definition.interval_ms = ms))),
+        (
+            "timeout",
+            Set(|d, a| a.seconds(0).map(|ms| d.definition.timeout_ms = Some(ms).filter(|ms| *ms > 0))),
+        ),
         ("weight", Set(|d, a| a.weight(WEIGHT_MAX - 1).map(|weight| d.weight = weight))),
-        ("rise", Set(|d, a| a.number(1..=COUNT_MAX).map(|n| d.it.rise = n))),
-        ("fall", Set(|d, a| a.number(1..=COUNT_MAX).map(|n| d.it.fall = n))),
+        ("rise", Set(|d, a| a.number(1..=COUNT_MAX).map(|n| d.definition.rise = n))),
+        ("fall", Set(|d, a| a.number(1..=COUNT_MAX).map(|n| d.definition.fall = n))),
         ("user", Set(|d, a| a.user().map(|user| d.user = Some(user)))),
-        ("init_fail", Set(|d, a| a.parse_bool().map(|on| d.it.starts_failed = on))),
+        ("init_fail", Set(|d, a| a.parse_bool().map(|on| d.definition.starts_failed = on))),
     ]],
 };
 
@@ -62,14 +66,14 @@ pub(super) fn command(args: &mut KeywordArgs<'_>) -> Result<Script> {
 pub(super) const FILE: KeywordTable<TrackerDraft<TrackedFile>> = KeywordTable {
     name: "track_file",
     parts: &[&[
-        ("file", Set(|d, a| a.text().map(|path| d.it.path = path))),
+        ("file", Set(|d, a| a.text().map(|path| d.definition.path = path))),
         ("weight", Set(|d, a| a.weight(i32::MAX).map(|weight| d.weight = weight))),
         (
             "init_file",
             Set(|d, a| {
-                d.it.initial =
+                d.definition.initial =
                     Some(a.maybe(|text| value::number(text, i32::MIN..=i32::MAX).ok()).unwrap_or(0).into());
-                d.it.overwrites = a.one_of(&["overwrite"]).is_some();
+                d.definition.overwrites = a.one_of(&["overwrite"]).is_some();
                 Ok(())
             }),
         ),
@@ -82,7 +86,8 @@ pub(super) const PROCESS: KeywordTable<TrackerDraft<TrackedProcess>> = KeywordTa
         (
             "process",
             Set(|d, a| {
-                d.it.args = [a.text()?].into_iter().chain(std::iter::from_fn(|| a.optional())).collect();
+                d.definition.args =
+                    [a.text()?].into_iter().chain(std::iter::from_fn(|| a.optional())).collect();
                 Ok(())
             }),
         ),
@@ -90,22 +95,28 @@ pub(super) const PROCESS: KeywordTable<TrackerDraft<TrackedProcess>> = KeywordTa
             "param_match",
             Set(|d, a| {
                 let kinds = [("initial", ArgumentMatch::Initial), ("partial", ArgumentMatch::Partial)];
-                d.it.arguments = Some(if a.has_more() { a.choice(&kinds)? } else { ArgumentMatch::Exact });
+                d.definition.arguments =
+                    Some(if a.has_more() { a.choice(&kinds)? } else { ArgumentMatch::Exact });
                 Ok(())
             }),
         ),
         ("weight", Set(|d, a| a.weight(WEIGHT_MAX).map(|weight| d.weight = weight))),
-        ("quorum", Set(|d, a| a.number(1..=65_535).map(|n| d.it.quorum = n))),
-        ("quorum_max", Set(|d, a| a.number(0..=65_535).map(|n| d.it.quorum_max = n))),
-        ("fork_delay", Set(|d, a| a.seconds(0).map(|ms| d.it.up_delay_ms = ms))),
-        ("terminate_delay", Set(|d, a| a.seconds(0).map(|ms| d.it.down_delay_ms = ms))),
-        ("delay", Set(|d, a| a.seconds(0).map(|ms| (d.it.up_delay_ms, d.it.down_delay_ms) = (ms, ms)))),
-        ("full_command", Set(|d, a| a.parse_bool().map(|on| d.it.full_command = on))),
+        ("quorum", Set(|d, a| a.number(1..=65_535).map(|n| d.definition.quorum = n))),
+        ("quorum_max", Set(|d, a| a.number(0..=65_535).map(|n| d.definition.quorum_max = n))),
+        ("fork_delay", Set(|d, a| a.seconds(0).map(|ms| d.definition.up_delay_ms = ms))),
+        ("terminate_delay", Set(|d, a| a.seconds(0).map(|ms| d.definition.down_delay_ms = ms))),
+        (
+            "delay",
+            Set(|d, a| {
+                a.seconds(0).map(|ms| (d.definition.up_delay_ms, d.definition.down_delay_ms) = (ms, ms))
+            }),
+        ),
+        ("full_command", Set(|d, a| a.parse_bool().map(|on| d.definition.full_command = on))),
     ]],
 };
 
 impl TrackerDefinitions {
-    fn draft<T>(
+    fn parse_definition<T>(
         &mut self,
         args: &mut KeywordArgs<'_>,
         kind: fn(String) -> Tracked,
@@ -113,29 +124,29 @@ impl TrackerDefinitions {
         definition: T,
     ) -> Result<(String, TrackerDraft<T>)> {
         let name = args.text()?;
-        let what = kind(name.clone());
-        if self.weights.contains_key(&what) {
-            return Err(args.error(format!("{what} is already defined")));
+        let object = kind(name.clone());
+        if self.weights.contains_key(&object) {
+            return Err(args.error(format!("{object} is already defined")));
         }
         let mut draft = TrackerDraft {
-            it: definition,
-            weight: (matches!(what, Tracked::File(_)).into(), None),
+            definition,
+            weight: (matches!(object, Tracked::File(_)).into(), None),
             user: None,
         };
         args.block(table, &mut draft)?;
-        self.locations.insert(what.clone(), args.location());
-        self.weights.insert(what, (draft.weight.0, draft.weight.1.unwrap_or(false)));
+        self.locations.insert(object.clone(), args.location());
+        self.weights.insert(object, (draft.weight.0, draft.weight.1.unwrap_or(false)));
         Ok((name, draft))
     }
 
     pub fn script(&mut self, args: &mut KeywordArgs<'_>) -> Result {
-        let (name, TrackerDraft { it: mut definition, user, .. }) =
-            self.draft(args, Tracked::Script, &SCRIPT, TrackedScript::new(Script::default()))?;
+        let (name, TrackerDraft { mut definition, user, .. }) =
+            self.parse_definition(args, Tracked::Script, &SCRIPT, TrackedScript::new(Script::default()))?;
         if definition.script.args.is_empty() {
             return Err(args.error("script is missing"));
         }
-        if let Some(who) = user {
-            (definition.script.user, definition.script.group) = who;
+        if let Some(user_and_group) = user {
+            (definition.script.user, definition.script.group) = user_and_group;
         }
         if let Err(error) = args.validate_script(&definition.script) {
             self.unusable.insert(Tracked::Script(name.clone()), error);
@@ -145,8 +156,8 @@ impl TrackerDefinitions {
     }
 
     pub fn file(&mut self, args: &mut KeywordArgs<'_>) -> Result {
-        let (name, TrackerDraft { it: definition, .. }) =
-            self.draft(args, Tracked::File, &FILE, TrackedFile::default())?;
+        let (name, TrackerDraft { definition, .. }) =
+            self.parse_definition(args, Tracked::File, &FILE, TrackedFile::default())?;
         if !definition.path.starts_with('/') {
             return Err(args.error("requires a file with an absolute path"));
         }
@@ -155,8 +166,8 @@ impl TrackerDefinitions {
     }
 
     pub fn process(&mut self, args: &mut KeywordArgs<'_>) -> Result {
-        let (name, TrackerDraft { it: mut definition, .. }) =
-            self.draft(args, Tracked::Process, &PROCESS, TrackedProcess::new(Vec::new()))?;
+        let (name, TrackerDraft { mut definition, .. }) =
+            self.parse_definition(args, Tracked::Process, &PROCESS, TrackedProcess::new(Vec::new()))?;
         // `quorum_max 0` means that no such process may run.
         definition.quorum =
             if definition.quorum_max == 0 && definition.quorum == 1 { 0 } else { definition.quorum };
@@ -194,13 +205,13 @@ impl TrackerDefinitions {
         Ok(Track { object: reference.object.clone(), weight, is_reversed: reverse.unwrap_or(is_reversed) })
     }
 
-    /// Moves the definitions that its instances and groups track into `config`.
+    /// Moves each definition that an instance or a group of `config` tracks into `config`, and reports unused scripts and processes.
     pub fn move_into(mut self, config: &mut VrrpConfig, notices: &mut Notices) {
         let tracks = config
             .instances
             .iter()
-            .flat_map(|one| &one.tracks)
-            .chain(config.groups.iter().flat_map(|one| &one.tracks));
+            .flat_map(|owner| &owner.tracks)
+            .chain(config.groups.iter().flat_map(|owner| &owner.tracks));
         for track in tracks {
             self.locations.remove(&track.object);
             match &track.object {
@@ -210,15 +221,17 @@ impl TrackerDefinitions {
                 Tracked::Process(name) => config.processes.extend(self.processes.remove_entry(name)),
             }
         }
-        for (what, location) in self.locations.iter().filter(|(what, _)| !matches!(what, Tracked::File(_))) {
-            notices.record(location, format!("{what} is unused: no instance or group tracks it"));
+        for (object, location) in
+            self.locations.iter().filter(|(object, _)| !matches!(object, Tracked::File(_)))
+        {
+            notices.record(location, format!("{object} is unused: no instance or group tracks it"));
         }
     }
 }
 
-fn name_of(what: &Tracked) -> &str {
+fn name_of(object: &Tracked) -> &str {
     let (Tracked::Interface(name) | Tracked::Script(name) | Tracked::File(name) | Tracked::Process(name)) =
-        what;
+        object;
     name
 }
 
@@ -232,7 +245,7 @@ pub(super) struct TrackerReference {
 /// Reads `track_interface`, `track_script`, `track_file` or `track_process`.
 pub(super) fn list(into: &mut Vec<TrackerReference>, args: &mut KeywordArgs<'_>) -> Result {
     args.list(|entry| {
-        let what = match &*entry.keyword.raw {
+        let object = match &*entry.keyword.raw {
             "track_interface" => Tracked::Interface(entry.parse(value::interface)?),
             "track_script" => Tracked::Script(entry.text()?),
             "track_file" => Tracked::File(entry.text()?),
@@ -240,7 +253,7 @@ pub(super) fn list(into: &mut Vec<TrackerReference>, args: &mut KeywordArgs<'_>)
         };
         let location = entry.last_value_location();
         let weight = entry.one_of(&["weight"]).map(|_| entry.weight(WEIGHT_MAX)).transpose()?;
-        into.push(TrackerReference { object: what, weight, location });
+        into.push(TrackerReference { object, weight, location });
         Ok(())
     })
 }

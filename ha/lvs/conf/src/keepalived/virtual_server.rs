@@ -33,7 +33,9 @@ enum VirtualAddressOrMark {
 
 #[derive(Default)]
 pub(super) struct VirtualServerGroups {
+    /// The `virtual_server_group` blocks, by name.
     entries: BTreeMap<String, Vec<VirtualAddressOrMark>>,
+    /// The `local_address_group` blocks, by name.
     local: BTreeMap<String, Vec<IpAddr>>,
 }
 
@@ -94,11 +96,12 @@ fn local_addresses(into: &mut Vec<IpAddr>, args: &mut KeywordArgs<'_>) -> Result
 fn find_definition<'a, T>(
     all: &'a BTreeMap<String, T>,
     name: &str,
-    what: &str,
+    keyword: &str,
     location: &SourceLocation,
 ) -> Result<&'a T> {
     all.get(name).ok_or_else(|| {
-        location.error(format!("{what} {name} is not defined{}", hint(name, all.keys().map(String::as_str))))
+        location
+            .error(format!("{keyword} {name} is not defined{}", hint(name, all.keys().map(String::as_str))))
     })
 }
 
@@ -115,7 +118,7 @@ trait HasInheritedSettings: Sized + 'static {
     fn settings_mut(&mut self) -> &mut InheritedSettings;
 
     const INHERITED: Keywords<Self> = &[
-        ("lvs_method lb_kind", Set(|t, a| forward(a).map(|method| t.settings_mut().forward = method))),
+        ("lvs_method lb_kind", Set(|t, a| forward_method(a).map(|method| t.settings_mut().forward = method))),
         ("weight", Set(|t, a| a.number(0..=WEIGHT_MAX).map(|n| t.settings_mut().weight = Some(n)))),
         ("inhibit_on_failure", Set(|t, a| a.parse_bool().map(|on| t.settings_mut().inhibit = Some(on)))),
         ("smtp_alert", Skip(MAIL_NOTICE)),
@@ -197,7 +200,10 @@ pub(super) const TABLE: KeywordTable<VirtualServerDraft> = KeywordTable {
 
 const KEYWORDS: Keywords<VirtualServerDraft> = &[
     ("real_server", Set(real_server)),
-    ("lvs_sched lb_algo", Set(|v, a| a.parse(value::scheduler).map(|one| v.scheduler = Some(one)))),
+    (
+        "lvs_sched lb_algo",
+        Set(|v, a| a.parse(value::scheduler).map(|scheduler| v.scheduler = Some(scheduler))),
+    ),
     (
         "flag-1 flag-2 flag-3 sh-port sh-fallback mh-port mh-fallback",
         Set(|v, a| value::scheduler_flag(&a.keyword.raw, &mut v.flags).map_err(|reason| a.error(reason))),
@@ -206,7 +212,8 @@ const KEYWORDS: Keywords<VirtualServerDraft> = &[
     (
         "protocol",
         Set(|v, a| {
-            a.choice(&[("TCP", Protocol::Tcp), ("UDP", Protocol::Udp)]).map(|one| v.protocol = Some(one))
+            a.choice(&[("TCP", Protocol::Tcp), ("UDP", Protocol::Udp)])
+                .map(|protocol| v.protocol = Some(protocol))
         }),
     ),
     ("ip_family", Set(|v, a| a.choice(&FAMILIES).map(|family| v.family = Some(family)))),
@@ -226,7 +233,7 @@ const KEYWORDS: Keywords<VirtualServerDraft> = &[
     ("quorum_down", Set(|v, a| a.script().map(|script| v.quorum_down = script))),
     ("sorry_server", Set(sorry_server)),
     ("sorry_server_inhibit", Set(|v, a| a.parse_bool().map(|on| v.lists_idle_sorry_server = on))),
-    ("sorry_server_lvs_method", Set(|v, a| forward(a).map(|method| v.sorry_forward = method))),
+    ("sorry_server_lvs_method", Set(|v, a| forward_method(a).map(|method| v.sorry_forward = method))),
     ("slow_start", Set(|v, a| a.seconds(0).map(|ms| v.slow_start_ms = ms))),
     ("drain_timeout", Set(|v, a| a.seconds(0).map(|ms| v.drain_ms = Some(ms)))),
     ("local_address", Set(|v, a| local_addresses(&mut v.local, a))),
@@ -266,11 +273,11 @@ pub(super) const REAL_SERVER: KeywordTable<RealServerDraft> = KeywordTable {
 };
 
 fn address(args: &mut KeywordArgs<'_>) -> Result<SocketAddr> {
-    let apart = |text: &str| match text.parse::<SocketAddr>() {
-        Ok(both) => Err(ValueError::AttachedPort(both)),
+    let without_port = |text: &str| match text.parse::<SocketAddr>() {
+        Ok(address_and_port) => Err(ValueError::AttachedPort(address_and_port)),
         Err(_) => value::host(text),
     };
-    Ok(SocketAddr::new(args.parse(apart)?, args.port()?))
+    Ok(SocketAddr::new(args.parse(without_port)?, args.port()?))
 }
 
 fn sorry_server(into: &mut VirtualServerDraft, args: &mut KeywordArgs<'_>) -> Result {
@@ -291,8 +298,8 @@ fn real_server(into: &mut VirtualServerDraft, args: &mut KeywordArgs<'_>) -> Res
     Ok(())
 }
 
-fn forward(args: &mut KeywordArgs<'_>) -> Result<Option<ForwardMethod>> {
-    if args.is_miscased(&["NAT", "DR", "TUN"]) {
+fn forward_method(args: &mut KeywordArgs<'_>) -> Result<Option<ForwardMethod>> {
+    if args.skip_if_miscased(&["NAT", "DR", "TUN"]) {
         return Ok(None);
     }
     let tunnel = ForwardMethod::Tunnel(Tunnel::Ipip);
@@ -356,7 +363,7 @@ pub(super) fn read(
         None => vec![VirtualAddressOrMark::Address(address(args)?)],
     };
     args.block(&TABLE, &mut draft)?;
-    let (hostname, notices) = (args.files.hostname(), &mut args.reader.notices);
+    let (hostname, notices) = (args.files.hostname(), &mut args.parser.notices);
     if draft.servers.is_empty() {
         notices.record(
             &location,
@@ -381,7 +388,7 @@ pub(super) fn read(
         let mut desired = draft.service(key, &location, notices)?;
         for (address, location, real) in &draft.servers {
             let server = draft.server(key, (*address, location, real), (context, &hostname), notices)?;
-            services::is_new(&desired, &server.server, location)?;
+            services::check_can_add_server(&desired, &server.server, location)?;
             desired.servers.push(server);
         }
         clamp_quorum(&mut desired, &location, notices);
@@ -391,13 +398,14 @@ pub(super) fn read(
 }
 
 fn clamp_quorum(desired: &mut DesiredService, location: &SourceLocation, notices: &mut Notices) {
-    let all = desired.servers.iter().fold(0u32, |all, one| all.saturating_add(one.server.weight)).max(1);
-    if desired.quorum > all {
+    let total_weight =
+        desired.servers.iter().fold(0u32, |sum, real| sum.saturating_add(real.server.weight)).max(1);
+    if desired.quorum > total_weight {
         notices.record(
             location,
-            format!("quorum {} exceeds the sum of all weights; using {all}", desired.quorum),
+            format!("quorum {} exceeds the sum of all weights; using {total_weight}", desired.quorum),
         );
-        desired.quorum = all;
+        desired.quorum = total_weight;
     }
     if desired.hysteresis >= desired.quorum {
         notices.record(
@@ -442,10 +450,10 @@ impl VirtualServerDraft {
             }
             VirtualAddressOrMark::Mark(mark, family) => {
                 let are_v6 = self.servers.iter().all(|(address, ..)| address.is_ipv6());
-                let of_servers = if are_v6 { Family::Inet6 } else { Family::Inet };
+                let server_family = if are_v6 { Family::Inet6 } else { Family::Inet };
                 ServiceKey::Mark {
                     mark,
-                    family: family.or(self.family).or(self.mask.map(Family::of)).unwrap_or(of_servers),
+                    family: family.or(self.family).or(self.mask.map(Family::of)).unwrap_or(server_family),
                 }
             }
         }
@@ -512,10 +520,10 @@ impl VirtualServerDraft {
             notices,
         )?;
         // Checks use the configured port, even if packets go to a different port.
-        let checked = if address.port() == 0 { server.address } else { address };
+        let check_address = if address.port() == 0 { server.address } else { address };
         let (timing, tls) = (real.settings.timing.or(&self.settings.timing), &context.global.tls());
         let checker_context = CheckerContext {
-            server: checked,
+            server: check_address,
             weight,
             timing,
             tls,

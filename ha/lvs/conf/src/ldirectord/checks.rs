@@ -40,7 +40,7 @@ const SERVICES: [(&str, u16); 22] = [
     ("iscsi", 0),
 ];
 const ISCSI_PORT: u16 = 3260;
-/// The maximum interval between looks for maintenance files.
+/// The maximum interval between checks for maintenance files.
 const MAINTENANCE_POLL_MS: u32 = 1000;
 
 pub(super) struct CheckBuilder<'a> {
@@ -48,6 +48,7 @@ pub(super) struct CheckBuilder<'a> {
     section: &'a LdirectordSettings,
     key: ServiceKey,
     location: &'a SourceLocation,
+    /// The entry of [`SERVICES`] that determines how the servers are checked.
     service: (&'static str, u16),
     hostname: String,
 }
@@ -56,7 +57,7 @@ pub(super) struct CheckBuilder<'a> {
 struct RequestAndResponse<'a> {
     request: (&'a str, &'a SourceLocation),
     receive: (&'a str, &'a SourceLocation),
-    /// Whether the pair comes from the server's own line.
+    /// Whether the request and response come from the server's `real=` line instead of from the section.
     is_server_specific: bool,
 }
 
@@ -66,49 +67,51 @@ fn text(value: &Option<DeferredValue>) -> &str {
 
 impl<'a> CheckBuilder<'a> {
     pub fn new(
-        top: &'a LdirectordSettings,
-        own: &'a LdirectordSettings,
+        global: &'a LdirectordSettings,
+        section: &'a LdirectordSettings,
         key: ServiceKey,
         location: &'a SourceLocation,
         hostname: String,
     ) -> Result<CheckBuilder<'a>> {
-        let service = match &own.service {
-            Some(name) => value::choice(&name.text, &SERVICES.map(|one| (one.0, one)))
+        let service = match &section.service {
+            Some(name) => value::choice(&name.text, &SERVICES.map(|service| (service.0, service)))
                 .map_err(|error| name.location.error(format!("service: {error}")))?,
             None => SERVICES.into_iter().find(|(_, port)| *port == key.port()).unwrap_or(("none", 0)),
         };
-        Ok(CheckBuilder { global: top, section: own, key, location, service, hostname })
+        Ok(CheckBuilder { global, section, key, location, service, hostname })
     }
 
     fn is_udp(&self) -> bool {
         matches!(self.key, ServiceKey::Port { protocol: Protocol::Udp, .. })
     }
 
-    /// Builds the checks for a server. `server` has the port that its line specifies.
-    pub fn of(
+    /// Builds the checks for a server. `server` and `pair` are the address and the optional request and response from its `real=`
+    /// line.
+    pub fn build(
         &self,
         server: SocketAddr,
         pair: Option<(&(String, String), &SourceLocation)>,
         resolver: &mut CachingResolver<'_>,
         notices: &mut Notices,
     ) -> Result<Vec<Check>> {
-        let (top, own) = (self.global, self.section);
+        let (global, section) = (self.global, self.section);
         let ports = [
-            own.check_port.unwrap_or(0),
+            section.check_port.unwrap_or(0),
             server.port(),
             self.service.1,
             self.key.port(),
             ISCSI_PORT * u16::from(self.service.0 == "iscsi"),
         ];
         let address = SocketAddr::new(server.ip(), ports.into_iter().find(|port| *port != 0).unwrap_or(0));
-        let interval_ms = own.interval_ms.or(top.interval_ms).unwrap_or(10_000);
-        let timeout_ms = own
+        let interval_ms = section.interval_ms.or(global.interval_ms).unwrap_or(10_000);
+        let timeout_ms = section
             .check_timeout_ms
-            .or(own.negotiate_timeout_ms)
-            .or(top.check_timeout_ms)
-            .or(top.negotiate_timeout_ms)
+            .or(section.negotiate_timeout_ms)
+            .or(global.check_timeout_ms)
+            .or(global.negotiate_timeout_ms)
             .unwrap_or(5000);
-        let (fall, rise) = (own.fall.or(top.fall).unwrap_or(1), own.rise.or(top.rise).unwrap_or(1));
+        let (fall, rise) =
+            (section.fall.or(global.fall).unwrap_or(1), section.rise.or(global.rise).unwrap_or(1));
         let mut check = Check {
             interval_ms,
             retry_ms: interval_ms,
@@ -117,39 +120,40 @@ impl<'a> CheckBuilder<'a> {
             rise,
             ..Check::new(address, Probe::Tcp)
         };
-        let mut all = Vec::from_iter(
-            top.maintenance
+        let mut checks = Vec::from_iter(
+            global
+                .maintenance
                 .as_ref()
-                .map(|directory| maintenance(&directory.text, server, interval_ms, resolver)),
+                .map(|directory| maintenance_check(&directory.text, server, interval_ms, resolver)),
         );
-        let kind = own.check_type.unwrap_or(CheckType::Negotiate);
+        let kind = section.check_type.unwrap_or(CheckType::Negotiate);
         check.probe = match kind {
-            CheckType::On | CheckType::Off => return Ok(all),
+            CheckType::On | CheckType::Off => return Ok(checks),
             CheckType::Connect if !self.is_udp() => Probe::Tcp,
             CheckType::Connect | CheckType::Ping => {
-                let tries = own.pings.or(top.pings).unwrap_or(1);
+                let tries = section.pings.or(global.pings).unwrap_or(1);
                 check.timeout_ms = timeout_ms.saturating_mul(tries);
                 Probe::Ping(tries)
             }
-            CheckType::External | CheckType::Perl => self.external(kind, server, resolver, notices),
+            CheckType::External | CheckType::Perl => self.external_probe(kind, server, resolver, notices),
             CheckType::Negotiate if self.service.0 == "none" => {
                 let text = format!(
                     "the servers of {} are not checked; set checktype=connect, or specify a service",
                     self.key
                 );
                 notices.record(self.location, text);
-                return Ok(all);
+                return Ok(checks);
             }
             CheckType::Combined(_) if self.service.0 == "none" => Probe::Tcp,
             CheckType::Negotiate | CheckType::Combined(_) => {
-                let timeouts = own
+                let timeouts = section
                     .negotiate_timeout_ms
-                    .or(own.check_timeout_ms)
-                    .or(top.negotiate_timeout_ms)
-                    .or(top.check_timeout_ms);
+                    .or(section.check_timeout_ms)
+                    .or(global.negotiate_timeout_ms)
+                    .or(global.check_timeout_ms);
                 check.timeout_ms = timeouts.unwrap_or(30_000);
                 match (
-                    self.negotiation(&self.request_and_response(pair), &mut check.address, resolver)?,
+                    self.negotiate_probe(&self.request_and_response(pair), &mut check.address, resolver)?,
                     kind,
                 ) {
                     (probe, CheckType::Combined(between @ 1..)) if !self.is_udp() => {
@@ -168,32 +172,32 @@ impl<'a> CheckBuilder<'a> {
             }
             _ => {}
         }
-        all.push(check);
-        Ok(all)
+        checks.push(check);
+        Ok(checks)
     }
 
     fn request_and_response<'p>(
         &'p self,
-        own: Option<(&'p (String, String), &'p SourceLocation)>,
+        server_pair: Option<(&'p (String, String), &'p SourceLocation)>,
     ) -> RequestAndResponse<'p> {
-        let of = |value: &'p Option<DeferredValue>| {
+        let text_and_location = |value: &'p Option<DeferredValue>| {
             value.as_ref().map_or(("", self.location), |value| (&*value.text, &value.location))
         };
-        match own {
+        match server_pair {
             Some(((request, receive), location)) => RequestAndResponse {
                 request: (request, location),
                 receive: (receive, location),
                 is_server_specific: true,
             },
             None => RequestAndResponse {
-                request: of(&self.section.request),
-                receive: of(&self.section.receive),
+                request: text_and_location(&self.section.request),
+                receive: text_and_location(&self.section.receive),
                 is_server_specific: false,
             },
         }
     }
 
-    fn external(
+    fn external_probe(
         &self,
         kind: CheckType,
         server: SocketAddr,
@@ -238,7 +242,7 @@ impl<'a> CheckBuilder<'a> {
         }
     }
 
-    fn negotiation(
+    fn negotiate_probe(
         &self,
         pair: &RequestAndResponse<'_>,
         address: &mut SocketAddr,
@@ -250,9 +254,9 @@ impl<'a> CheckBuilder<'a> {
         let (login, default_address) = (self.login("", ""), format!("ldirectord@{}", self.hostname));
         let location = self.section.service.as_ref().map_or(self.location, |value| &value.location);
         let dialogue = match service {
-            "http" | "https" | "http_proxy" => return self.http(pair, expect()?, address, resolver),
+            "http" | "https" | "http_proxy" => return self.http_probe(pair, expect()?, address, resolver),
             "dns" => {
-                return dns(request, expect()?, !self.is_udp() && self.key.port() != 0)
+                return dns_probe(request, expect()?, !self.is_udp() && self.key.port() != 0)
                     .map_err(|error| pair.request.1.error(error));
             }
             "sip" => {
@@ -325,7 +329,7 @@ impl<'a> CheckBuilder<'a> {
         Ok(Probe::Dialogue(dialogue, matches!(service, "pops" | "imaps" | "ldaps").then(Tls::default)))
     }
 
-    fn http(
+    fn http_probe(
         &self,
         pair: &RequestAndResponse<'_>,
         pattern: String,
@@ -348,10 +352,10 @@ impl<'a> CheckBuilder<'a> {
             (_, Some((authority, path))) if pair.is_server_specific => {
                 let (name, port) = split(authority);
                 let port = port.map_or(Ok(self.service.1), |port| resolver.port(port));
-                let both = resolver
+                let resolved = resolver
                     .host(name, Family::of(address.ip()))
                     .and_then(|ip| Ok(SocketAddr::new(ip, port?)));
-                *address = both.map_err(|error| location.error(error))?;
+                *address = resolved.map_err(|error| location.error(error))?;
                 host.get_or_insert(authority.into());
                 format!("/{path}")
             }
@@ -364,7 +368,7 @@ impl<'a> CheckBuilder<'a> {
                 .error("receive cannot match with httpmethod=HEAD; remove one of them"));
         }
         Ok(Probe::Http(Box::new(Http {
-            path: value::target(&path),
+            path: value::request_target(&path),
             tls: (service == "https")
                 .then(|| Tls { name: host.as_deref().and_then(value::server_name), ..Tls::default() }),
             host: host.or(Some(bracketed(address.ip()))),
@@ -385,7 +389,7 @@ pub(super) fn service_name(key: ServiceKey) -> String {
     }
 }
 
-fn dns(request: &str, expect: String, over_tcp: bool) -> value::ValueResult<Probe> {
+fn dns_probe(request: &str, expect: String, over_tcp: bool) -> value::ValueResult<Probe> {
     let (name, kind) = match request.parse() {
         Ok(IpAddr::V4(ip)) => (
             ip.octets().iter().rev().map(|octet| format!("{octet}.")).collect::<String>() + "in-addr.arpa",
@@ -404,7 +408,7 @@ fn dns(request: &str, expect: String, over_tcp: bool) -> value::ValueResult<Prob
     Ok(Probe::Dns(Dns { name, kind, expect: Some(expect), over_tcp }))
 }
 
-fn maintenance(
+fn maintenance_check(
     directory: &str,
     server: SocketAddr,
     interval_ms: u32,
@@ -414,8 +418,8 @@ fn maintenance(
     let name = resolver.name_of(server.ip()).as_deref().and_then(value::server_name);
     let short = name.as_ref().and_then(|name| name.split_once('.')).map(|(short, _)| short.to_owned());
     let directory = directory.trim_end_matches('/');
-    let all = [Some(bracketed(server.ip())), name, short].into_iter().flatten();
-    let paths = all
+    let names = [Some(bracketed(server.ip())), name, short].into_iter().flatten();
+    let paths = names
         .flat_map(|name| [format!("{directory}/{name}:{}", server.port()), format!("{directory}/{name}")])
         .collect();
     Check {

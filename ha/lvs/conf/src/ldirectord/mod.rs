@@ -1,4 +1,5 @@
-//! Parses ldirectord.cf: `word=value` lines at the top level, and indented in the section of each `virtual=`.
+//! Parses ldirectord.cf, which consists of `keyword=value` lines. Global settings are not indented. Each `virtual=` line starts a
+//! section of indented settings.
 
 mod checks;
 mod real_server;
@@ -50,22 +51,22 @@ pub(crate) fn read(path: &str, text: &str, files: &mut dyn HostAccess) -> Result
             file.parse_line(line, &location)?;
         }
     }
-    let (mut names, mut services) = (CachingResolver::new(files), ServiceCollector::default());
-    let LdirectordFile { global: top, sections, mut notices, .. } = file;
+    let (mut resolver, mut services) = (CachingResolver::new(files), ServiceCollector::default());
+    let LdirectordFile { global, sections, mut notices, .. } = file;
     for section in &sections {
-        let desired = section.service(&top, &mut names, &mut notices)?;
+        let desired = section.service(&global, &mut resolver, &mut notices)?;
         services.add(desired, &section.value.location, &mut notices)?;
     }
     Ok(DesiredConfig {
         services: services.all,
-        auto_reloads: top.auto_reloads,
+        auto_reloads: global.auto_reloads,
         notices: notices.lines,
         ..DesiredConfig::default()
     })
 }
 
-/// Strips the comment. Quoted text may contain quotes, as in a `receive` for JSON, so it ends at a quote that is not immediately
-/// followed by `#`.
+/// Strips the comment from a line. A `#` inside quoted text is not a comment. Quoted text may itself contain quotes, as in a
+/// `receive` for JSON, so a `#` directly after a quote is also not a comment if another quote follows.
 fn without_comment(line: &str) -> &str {
     let mut quotes = 0usize;
     for (at, c) in line.char_indices().take(encoding::LINE_BYTES_MAX) {
@@ -181,13 +182,13 @@ impl LdirectordFile {
 }
 
 impl VirtualSection {
-    fn key(&self, names: &mut CachingResolver<'_>) -> Result<ServiceKey> {
+    fn key(&self, resolver: &mut CachingResolver<'_>) -> Result<ServiceKey> {
         let (text, family) = (self.value.unquoted_text(), self.family);
         let invalid = |reason| self.value.location.error(format!("virtual: {reason}"));
         let address = match resolver::split(text) {
             (host, Some(port)) => SocketAddr::new(
-                names.host(host, family).map_err(invalid)?,
-                names.port(port).map_err(invalid)?,
+                resolver.host(host, family).map_err(invalid)?,
+                resolver.port(port).map_err(invalid)?,
             ),
             (mark, None) => {
                 let mark = value::number(mark, 1..=u32::MAX)
@@ -215,60 +216,60 @@ impl VirtualSection {
 
     fn service(
         &self,
-        top: &LdirectordSettings,
-        names: &mut CachingResolver<'_>,
+        global: &LdirectordSettings,
+        resolver: &mut CachingResolver<'_>,
         notices: &mut Notices,
     ) -> Result<DesiredService> {
-        let (own, location, key) = (&self.settings, &self.value.location, self.key(names)?);
+        let (settings, location, key) = (&self.settings, &self.value.location, self.key(resolver)?);
         let service = Service {
-            flags: own.flags,
-            persistence: own
+            flags: settings.flags,
+            persistence: settings
                 .persistence_s
-                .map(|seconds| services::persistence(key, seconds, own.mask, location))
+                .map(|seconds| services::persistence(key, seconds, settings.mask, location))
                 .transpose()?,
-            one_packet: own.one_packet,
-            local_addresses: own.local.clone(),
-            ..Service::new(key, own.scheduler.unwrap_or(Scheduler::Wrr))
+            one_packet: settings.one_packet,
+            local_addresses: settings.local.clone(),
+            ..Service::new(key, settings.scheduler.unwrap_or(Scheduler::Wrr))
         };
-        if own.mask.is_some() && own.persistence_s.is_none() {
+        if settings.mask.is_some() && settings.persistence_s.is_none() {
             notices.warn_no_effect(location, "netmask", "the service is not persistent");
         }
         let mut desired = DesiredService::new(service, location.short());
-        desired.lists_idle_sorry_server = own.is_quiescent.or(top.is_quiescent).unwrap_or(true);
-        desired.slow_start_ms = own.slow_start_ms.or(top.slow_start_ms).unwrap_or(0);
-        desired.drain_ms = own.drain_ms.or(top.drain_ms).unwrap_or(desired.drain_ms);
-        self.servers(&mut desired, top, names, notices)?;
-        if own.check_type == Some(CheckType::Off) {
+        desired.lists_idle_sorry_server = settings.is_quiescent.or(global.is_quiescent).unwrap_or(true);
+        desired.slow_start_ms = settings.slow_start_ms.or(global.slow_start_ms).unwrap_or(0);
+        desired.drain_ms = settings.drain_ms.or(global.drain_ms).unwrap_or(desired.drain_ms);
+        self.add_servers(&mut desired, global, resolver, notices)?;
+        if settings.check_type == Some(CheckType::Off) {
             notices.record(location, format!("with checktype=off, no server of {key} receives connections"));
-            desired.servers.iter_mut().for_each(|one| one.server.weight = 0);
+            desired.servers.iter_mut().for_each(|real| real.server.weight = 0);
         } else {
-            self.fallback(&mut desired, top, names, notices)?;
+            self.add_fallback(&mut desired, global, resolver, notices)?;
         }
         Ok(desired)
     }
 
-    fn servers(
+    fn add_servers(
         &self,
         desired: &mut DesiredService,
-        top: &LdirectordSettings,
-        names: &mut CachingResolver<'_>,
+        global: &LdirectordSettings,
+        resolver: &mut CachingResolver<'_>,
         notices: &mut Notices,
     ) -> Result {
         let (key, inhibit) = (desired.service.key, desired.lists_idle_sorry_server);
-        let checks =
-            CheckBuilder::new(top, &self.settings, key, &self.value.location, names.files.hostname())?;
+        let check_builder =
+            CheckBuilder::new(global, &self.settings, key, &self.value.location, resolver.files.hostname())?;
         for DeferredValue { text, location } in &self.settings.servers {
-            let real = real_server::real(text, self.family, names)
+            let real = real_server::real(text, self.family, resolver)
                 .map_err(|reason| location.error(format!("real: {reason}")))?;
             for mut server in real.servers {
-                let checks = checks.of(
+                let checks = check_builder.build(
                     server.address,
                     real.request_and_response.as_ref().map(|pair| (pair, location)),
-                    names,
+                    resolver,
                     notices,
                 )?;
                 services::adapt_server_to_service(&mut server, key, location, notices)?;
-                services::is_new(desired, &server, location)?;
+                services::check_can_add_server(desired, &server, location)?;
                 desired.servers.push(DesiredServer {
                     alpha: !checks.is_empty(),
                     checks,
@@ -280,31 +281,31 @@ impl VirtualSection {
         Ok(())
     }
 
-    fn fallback(
+    fn add_fallback(
         &self,
         desired: &mut DesiredService,
-        top: &LdirectordSettings,
-        names: &mut CachingResolver<'_>,
+        global: &LdirectordSettings,
+        resolver: &mut CachingResolver<'_>,
         notices: &mut Notices,
     ) -> Result {
         let key = desired.service.key;
-        let of_family = |all: &LdirectordSettings| {
-            if self.family == Family::Inet { all.fallback.clone() } else { all.fallback6.clone() }
+        let of_family = |settings: &LdirectordSettings| {
+            if self.family == Family::Inet { settings.fallback.clone() } else { settings.fallback6.clone() }
         };
-        if let Some(DeferredValue { text, location }) = of_family(&self.settings).or(of_family(top)) {
-            let mut server = real_server::fallback(&text, self.family, names)
+        if let Some(DeferredValue { text, location }) = of_family(&self.settings).or(of_family(global)) {
+            let mut server = real_server::fallback(&text, self.family, resolver)
                 .map_err(|reason| location.error(format!("fallback: {reason}")))?;
             services::adapt_server_to_service(&mut server, key, &location, notices)?;
             desired.sorry = Some(server);
         }
-        if let Some(command) = self.settings.fallback_command.as_ref().or(top.fallback_command.as_ref()) {
+        if let Some(command) = self.settings.fallback_command.as_ref().or(global.fallback_command.as_ref()) {
             let protocol = match key {
                 ServiceKey::Port { protocol, .. } => protocol.to_string().to_lowercase(),
                 ServiceKey::Mark { .. } => "fwm".into(),
             };
-            let script = |what: &str| {
+            let script = |action: &str| {
                 let line =
-                    format!("{} {what} '{}:{}' {protocol}", command.text, service_name(key), key.port());
+                    format!("{} {action} '{}:{}' {protocol}", command.text, service_name(key), key.port());
                 Some(Script { args: vec!["/bin/sh".into(), "-c".into(), line], ..Script::default() })
             };
             (desired.quorum_down, desired.quorum_up) = (script("start"), script("stop"));
@@ -318,7 +319,7 @@ impl VirtualSection {
 #[cfg(test)]
 pub(crate) fn contexts() -> Vec<crate::keyword_audit::AuditContext> {
     let section =
-        |more: &str| format!("virtual=10.0.0.80:80;\treal=10.0.0.1:80 masq;\tpersistent=9;\t{more};");
+        |extra: &str| format!("virtual=10.0.0.80:80;\treal=10.0.0.1:80 masq;\tpersistent=9;\t{extra};");
     let kinds = [
         "service=http",
         "checktype=connect",
@@ -327,9 +328,9 @@ pub(crate) fn contexts() -> Vec<crate::keyword_audit::AuditContext> {
         "service=radius;\tlogin=a;\tpasswd=b;\tsecret=c",
         "service=mysql;\tlogin=a;\tdatabase=b;\trequest=c",
     ];
-    let six = "virtual6=[fd00::80]:80;";
+    let ipv6_section = "virtual6=[fd00::80]:80;";
     let texts = kinds.map(|kind| section(kind) + "\t@@").into_iter();
-    let texts = texts.chain([format!("@@;{}", section("service=http")), format!("{six}\t@@")]);
+    let texts = texts.chain([format!("@@;{}", section("service=http")), format!("{ipv6_section}\t@@")]);
     let keywords = || KEYWORDS.iter().flat_map(|(names, ..)| names.split(' ')).collect();
     texts
         .map(|text| crate::keyword_audit::AuditContext { path: "/a.cf", text, keywords: keywords() })

@@ -38,7 +38,7 @@ pub(super) fn real(
 ) -> ValueResult<RealServerLine> {
     let (hosts, port) = split(next_word(&mut rest));
     let (first, last) = hosts.split_once("->").unwrap_or((hosts, hosts));
-    let all =
+    let addresses =
         value::addresses_in_range(resolver.host(first, family)?, resolver.host(last, family)?, SERVERS_MAX)?;
     let port = port.map_or(Ok(0), |port| resolver.port(port))?;
     if rest.is_empty() {
@@ -57,8 +57,9 @@ pub(super) fn real(
     // ldirectord's manual shows thresholds in quotes and angle brackets, but the program expects them without.
     loop {
         let (before, last) = rest.rsplit_once(char::is_whitespace).unwrap_or(("", rest));
-        let is_whole = last.starts_with('"') == last.ends_with('"') && !before.trim_end().ends_with(',');
-        match last.trim_matches(['"', '<', '>']).split_once(':').filter(|_| is_whole) {
+        let is_separate_word =
+            last.starts_with('"') == last.ends_with('"') && !before.trim_end().ends_with(',');
+        match last.trim_matches(['"', '<', '>']).split_once(':').filter(|_| is_separate_word) {
             Some(("l", count)) => server.lower = value::number(count, 0..=WEIGHT_MAX)?,
             Some(("u", count)) => server.upper = value::number(count, 0..=WEIGHT_MAX)?,
             _ => break,
@@ -66,11 +67,14 @@ pub(super) fn real(
         rest = before.trim_end();
     }
     let invalid = || ValueError::RealServerOptions(rest.into());
-    let pair =
+    let request_and_response =
         if rest.is_empty() { None } else { Some(parse_request_and_response(rest).ok_or_else(invalid)?) };
     Ok(RealServerLine {
-        servers: all.into_iter().map(|ip| Server { address: SocketAddr::new(ip, port), ..server }).collect(),
-        request_and_response: pair,
+        servers: addresses
+            .into_iter()
+            .map(|ip| Server { address: SocketAddr::new(ip, port), ..server })
+            .collect(),
+        request_and_response,
     })
 }
 

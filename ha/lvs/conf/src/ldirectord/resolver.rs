@@ -15,6 +15,7 @@ pub(super) struct CachingResolver<'a> {
     pub files: &'a mut dyn HostAccess,
     hosts: BTreeMap<String, Vec<IpAddr>>,
     reverse: BTreeMap<IpAddr, Option<String>>,
+    /// The contents of /etc/services, once it has been read.
     services: Option<String>,
 }
 
@@ -37,18 +38,18 @@ impl<'a> CachingResolver<'a> {
 
     pub fn host(&mut self, text: &str, family: Family) -> ValueResult<IpAddr> {
         let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
-        let all = match bare {
+        let addresses = match bare {
             Some(bare) => vec![value::ip(bare)?],
             None if text.contains(':') => {
                 return Err(ValueError::MissingBrackets(text.into()));
             }
-            // The resolver would accept 10.1 or 010.0.0.1 as an address.
+            // Parse numeric addresses here, because the system's resolver would accept 10.1 or 010.0.0.1.
             None if text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.') => vec![value::ip(text)?],
             None => self.hosts.entry(text.into()).or_insert_with(|| self.files.addresses(text)).clone(),
         };
         // Use the lowest address, so that a name with several addresses resolves the same way after a reload.
-        all.iter().copied().filter(|ip| Family::of(*ip) == family).min().ok_or_else(|| {
-            match (all.is_empty(), family) {
+        addresses.iter().copied().filter(|ip| Family::of(*ip) == family).min().ok_or_else(|| {
+            match (addresses.is_empty(), family) {
                 (true, _) => ValueError::UnknownHost(text.into()),
                 (_, Family::Inet) => ValueError::HostNotIpv4(text.into()),
                 (_, Family::Inet6) => ValueError::HostNotIpv6(text.into()),

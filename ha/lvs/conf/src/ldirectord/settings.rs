@@ -142,7 +142,8 @@ pub(super) const KEYWORDS: &[(&str, KeywordScope, SettingAction)] = &[
         "httpmethod",
         Section,
         Set(|s, v| {
-            value::choice(v.unquoted_text(), &[("GET", false), ("HEAD", true)]).map(|is| s.is_head = is)
+            value::choice(v.unquoted_text(), &[("GET", false), ("HEAD", true)])
+                .map(|is_head| s.is_head = is_head)
         }),
     ),
     ("virtualhost", Section, Set(|s, v| v.unquoted().map(|v| s.host = v))),
@@ -153,7 +154,7 @@ pub(super) const KEYWORDS: &[(&str, KeywordScope, SettingAction)] = &[
     (
         "scheduler",
         Section,
-        Set(|s, v| value::scheduler(v.unquoted_text()).map(|one| s.scheduler = Some(one))),
+        Set(|s, v| value::scheduler(v.unquoted_text()).map(|scheduler| s.scheduler = Some(scheduler))),
     ),
     (
         "schedflags",
@@ -176,7 +177,7 @@ pub(super) const KEYWORDS: &[(&str, KeywordScope, SettingAction)] = &[
         Section,
         Set(|s, v| {
             value::choice(v.unquoted_text(), &PROTOCOLS)
-                .map(|one| s.protocol = Some((one, v.location.clone())))
+                .map(|protocol| s.protocol = Some((protocol, v.location.clone())))
         }),
     ),
     ("ops", Section, Set(|s, v| value::parse_bool(v.unquoted_text()).map(|on| s.one_packet = on))),
@@ -185,10 +186,10 @@ pub(super) const KEYWORDS: &[(&str, KeywordScope, SettingAction)] = &[
         Section,
         Set(|s, v| {
             value::range(&v.unquoted_text().replace("->", "-"), LOCAL_ADDRESSES_MAX)
-                .map(|all| s.local.extend(all))
+                .map(|addresses| s.local.extend(addresses))
         }),
     ),
-    // These names are used only in mail, and are effectively comments.
+    // ldirectord uses these values only in mail, so they are effectively comments.
     ("servicename comment", Section, Set(|_, _| Ok(()))),
     (
         "emailalert emailalertfrom emailalertfreq emailalertstatus smtp",

@@ -1,6 +1,6 @@
 //! Tests of the position and reason reported for invalid files.
 
-use crate::{changed, read};
+use crate::{read, read_edited};
 
 /// Each row has a valid file, the text to replace, its replacement, and part of the expected error.
 #[rustfmt::skip]
@@ -52,17 +52,17 @@ const INVALID_EDITS: &[(&str, &str, &str, &str)] = &[
 
 #[test]
 fn invalid_setting_is_reported_without_leaking_secrets() {
-    let wrong = INVALID_EDITS.iter().filter_map(|(name, old, new, wanted)| {
-        let found = changed(name, old, new).err().unwrap_or_default();
-        (!found.contains(wanted) || found.contains("s3cret")).then(|| format!("{new}: {found}"))
+    let mismatches = INVALID_EDITS.iter().filter_map(|(name, old, new, expected)| {
+        let error = read_edited(name, old, new).err().unwrap_or_default();
+        (!error.contains(expected) || error.contains("s3cret")).then(|| format!("{new}: {error}"))
     });
-    assert_eq!(wrong.collect::<Vec<_>>(), [""; 0]);
+    assert_eq!(mismatches.collect::<Vec<_>>(), [""; 0]);
 }
 
 #[test]
 fn unbounded_expansion_and_bad_includes_are_rejected() {
     let long = "x".repeat(4000);
-    for (text, wanted) in [
+    for (text, expected) in [
         ("include *", "/a includes itself"),
         ("include nothing", "no such file"),
         ("includew nothing*", "no such file"),
@@ -71,7 +71,7 @@ fn unbounded_expansion_and_bad_includes_are_rejected() {
         (&"a {\n".repeat(100), "nested too deeply"),
         ("virtual=10.9.0.5:80", "its name must end in .cf"),
     ] {
-        let found = read(&[("a", text.as_bytes())]).unwrap_err();
-        assert!(found.contains(wanted), "{found}");
+        let error = read(&[("a", text.as_bytes())]).unwrap_err();
+        assert!(error.contains(expected), "{error}");
     }
 }

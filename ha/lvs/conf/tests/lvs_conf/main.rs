@@ -24,7 +24,7 @@ const FILES: [(&str, &str); 9] = files!(
 );
 
 fn text(name: &str) -> &'static str {
-    FILES.iter().find(|(own, _)| *own == name).unwrap().1
+    FILES.iter().find(|(file_name, _)| *file_name == name).unwrap().1
 }
 
 /// Parses the first of `files`. The others are available for includes.
@@ -39,7 +39,8 @@ fn read(files: &[(&str, &[u8])]) -> Result<DesiredConfig, String> {
     plinth_lvs_conf::read(&format!("/{}", files[0].0), &mut host).map_err(|error| error.to_string())
 }
 
-fn changed(name: &str, old: &str, new: &str) -> Result<DesiredConfig, String> {
+/// Parses one of [`FILES`] after replacing the first occurrence of `old` with `new`.
+fn read_edited(name: &str, old: &str, new: &str) -> Result<DesiredConfig, String> {
     assert!(text(name).contains(old), "{old}");
     read(&[(name, text(name).replacen(old, new, 1).as_bytes())])
 }

@@ -4,30 +4,29 @@ use lvs_model::check::Probe;
 use lvs_model::desired::DesiredConfig;
 use lvs_model::{ForwardMethod, Timeouts, Tunnel, TunnelChecksum};
 
-use crate::{FILES, changed, read, text};
+use crate::{FILES, read, read_edited, text};
 
 fn file(name: &str) -> DesiredConfig {
-    changed(name, "", "").unwrap()
+    read_edited(name, "", "").unwrap()
 }
 
 /// Lists the services, their servers with weights, and each check with its interval, timeout and failure threshold.
-fn table(wanted: &DesiredConfig) -> Vec<String> {
+fn table(config: &DesiredConfig) -> Vec<String> {
     let mut lines = Vec::new();
-    for one in &wanted.services {
-        let persistence = one.service.persistence.map(|it| format!(" {}/{}", it.timeout_s, it.mask));
-        let sorry = one.sorry.map(|it| format!(" sorry {}", it.address));
+    for desired in &config.services {
+        let persistence = desired.service.persistence.map(|p| format!(" {}/{}", p.timeout_s, p.mask));
+        let sorry = desired.sorry.map(|server| format!(" sorry {}", server.address));
         lines.push(format!(
             "{} {}{}{}",
-            one.service.key,
-            one.service.scheduler.name(),
+            desired.service.key,
+            desired.service.scheduler.name(),
             persistence.unwrap_or_default(),
             sorry.unwrap_or_default()
         ));
-        for real in &one.servers {
-            let checks = real
-                .checks
-                .iter()
-                .map(|it| format!(", {} {}/{}/{}", it.describe(), it.interval_ms, it.timeout_ms, it.fall));
+        for real in &desired.servers {
+            let checks = real.checks.iter().map(|check| {
+                format!(", {} {}/{}/{}", check.describe(), check.interval_ms, check.timeout_ms, check.fall)
+            });
             lines.push(format!(
                 "{} {} {}{}",
                 real.server.address,
@@ -40,92 +39,96 @@ fn table(wanted: &DesiredConfig) -> Vec<String> {
     lines
 }
 
-fn notices(wanted: &DesiredConfig, parts: &[&str]) {
-    let fit = wanted.notices.len() == parts.len()
-        && wanted.notices.iter().zip(parts).all(|(notice, part)| notice.contains(part));
-    assert!(fit, "{:#?}", wanted.notices);
+fn assert_notices(config: &DesiredConfig, parts: &[&str]) {
+    let all_match = config.notices.len() == parts.len()
+        && config.notices.iter().zip(parts).all(|(notice, part)| notice.contains(part));
+    assert!(all_match, "{:#?}", config.notices);
 }
 
-fn probe(wanted: &DesiredConfig, service: usize, check: usize) -> &Probe {
-    &wanted.services[service].servers[0].checks[check].probe
+fn probe(config: &DesiredConfig, service: usize, check: usize) -> &Probe {
+    &config.services[service].servers[0].checks[check].probe
 }
 
 #[test]
 fn distribution_keepalived_conf_is_parsed() {
-    let wanted = file("packaged.conf");
+    let config = file("packaged.conf");
     let server =
         "10.9.1.1:443 Masq 0, HTTPS 10.9.1.1:443 / 6000/3000/4, HTTPS 10.9.1.1:443 /ready 6000/3000/4";
-    assert_eq!(table(&wanted), ["TCP 10.9.0.5:443 rr 50/255.255.255.255 sorry 10.9.1.9:8443", server]);
-    assert!(matches!(probe(&wanted, 0, 1), Probe::Http(http) if http.statuses == [(200, 204), (301, 301)]));
-    let instance = &wanted.vrrp.instances[0];
+    assert_eq!(table(&config), ["TCP 10.9.0.5:443 rr 50/255.255.255.255 sorry 10.9.1.9:8443", server]);
+    assert!(matches!(probe(&config, 0, 1), Probe::Http(http) if http.statuses == [(200, 204), (301, 301)]));
+    let instance = &config.vrrp.instances[0];
     assert_eq!(
         (instance.password, instance.starts_as_master, instance.checks_addresses),
         (None, false, false)
     );
-    notices(
-        &wanted,
+    assert_notices(
+        &config,
         &[":3: notification_email has no effect", "vrrp_garp_interval", "with vrrp_strict", "nat_mask"],
     );
 }
 
 #[test]
 fn vrrp_instances_and_sync_groups_are_parsed() {
-    let wanted = file("kubernetes.conf");
-    let (instance, script) = (&wanted.vrrp.instances[0], &wanted.vrrp.scripts["api"]);
+    let config = file("kubernetes.conf");
+    let (instance, script) = (&config.vrrp.instances[0], &config.vrrp.scripts["api"]);
     assert_eq!(
         (instance.password, instance.preempts, instance.tracks[0].weight),
         (Some(*b"longer-t"), false, -60)
     );
     assert_eq!(script.script.args, ["/bin/sh", "-c", "exec 3</dev/null"]);
     assert_eq!(instance.notify.master.as_ref().unwrap().args, ["/bin/echo", "master", "two words"]);
-    notices(&wanted, &["first 8 bytes", ":9: VI_1: nopreempt conflicts with the weight of script api"]);
-    notices(&changed("kubernetes.conf", "weight -60", "").unwrap(), &["first 8 bytes"]);
+    assert_notices(
+        &config,
+        &["first 8 bytes", ":9: VI_1: nopreempt conflicts with the weight of script api"],
+    );
+    assert_notices(&read_edited("kubernetes.conf", "weight -60", "").unwrap(), &["first 8 bytes"]);
 
-    let wanted = file("gateway.conf");
-    let [outside, inside] = &wanted.vrrp.instances[..] else { panic!() };
+    let config = file("gateway.conf");
+    let [outside, inside] = &config.vrrp.instances[..] else { panic!() };
     assert_eq!((outside.advert_ms, outside.vmac.as_deref()), (250, Some("vrrp.1")));
     assert_eq!((inside.addresses[0].broadcast, inside.routes[0].table), (Some([10, 9, 1, 255].into()), 100));
-    assert_eq!(wanted.vrrp.static_addresses[0].interface.as_deref(), Some("eth0"));
+    assert_eq!(config.vrrp.static_addresses[0].interface.as_deref(), Some("eth0"));
     assert_eq!(
-        (wanted.sync.as_ref().unwrap().id, wanted.timeouts),
+        (config.sync.as_ref().unwrap().id, config.timeouts),
         (2, Some(Timeouts { tcp: 7200, tcp_fin: 0, udp: 60 }))
     );
-    notices(&wanted, &["inside: nopreempt has no effect with state MASTER"]);
-    let old = changed("gateway.conf", "group {\n\t\toutside\n\t\tinside\n\t}", "outside\ninside").unwrap();
+    assert_notices(&config, &["inside: nopreempt has no effect with state MASTER"]);
+    let old =
+        read_edited("gateway.conf", "group {\n\t\toutside\n\t\tinside\n\t}", "outside\ninside").unwrap();
     assert_eq!(old.vrrp.groups[0].members, ["outside", "inside"]);
 }
 
 #[test]
 fn unusual_configs_that_keepalived_accepts_are_accepted() {
-    let cloud = changed("kubernetes.conf", "10.9.0.5/24 dev eth0 label eth0:1", "").unwrap();
+    let cloud = read_edited("kubernetes.conf", "10.9.0.5/24 dev eth0 label eth0:1", "").unwrap();
     assert_eq!(cloud.vrrp.instances[0].addresses, []);
-    notices(&cloud, &["first 8 bytes", "nopreempt"]);
+    assert_notices(&cloud, &["first 8 bytes", "nopreempt"]);
     let idle =
         read(&[("a", b"vrrp_instance V {\ninterface eth0\nvirtual_router_id 1\nstate EQUAL\n}")]).unwrap();
-    notices(&idle, &["V has no virtual_ipaddress"]);
-    let wanted = changed("gateway.conf", "table 100", "dev eth1 onlink scope 200").unwrap();
-    let route = &wanted.vrrp.instances[1].routes[0];
+    assert_notices(&idle, &["V has no virtual_ipaddress"]);
+    let config = read_edited("gateway.conf", "table 100", "dev eth1 onlink scope 200").unwrap();
+    let route = &config.vrrp.instances[1].routes[0];
     assert_eq!((route.is_onlink, route.scope), (true, Some(200)));
-    assert_eq!(changed("packaged.conf", "lb_algo rr", "quorum 0").unwrap().services[0].quorum, 1);
+    assert_eq!(read_edited("packaged.conf", "lb_algo rr", "quorum 0").unwrap().services[0].quorum, 1);
     assert!(read(&[("a", b"global_defs {\nrouter_id\n}")]).is_ok());
 }
 
 #[test]
 fn lowercase_values_are_interpreted_as_in_keepalived() {
-    let wanted = changed("gateway.conf", "state MASTER", "state master").unwrap();
-    assert!(!wanted.vrrp.instances[1].starts_as_master);
-    notices(&wanted, &["state master has no effect, as in keepalived; did you mean MASTER?"]);
-    let wanted = changed("kubernetes.conf", "PASS", "pass").unwrap();
-    assert_eq!(wanted.vrrp.instances[0].password, None);
+    let config = read_edited("gateway.conf", "state MASTER", "state master").unwrap();
+    assert!(!config.vrrp.instances[1].starts_as_master);
+    assert_notices(&config, &["state master has no effect, as in keepalived; did you mean MASTER?"]);
+    let config = read_edited("kubernetes.conf", "PASS", "pass").unwrap();
+    assert_eq!(config.vrrp.instances[0].password, None);
     let text = b"virtual_server 10.9.0.5 80 {\nprotocol tcp\nlb_kind dr\nreal_server 10.9.1.1 81\n}";
-    let wanted = read(&[("a", text)]).unwrap();
-    assert_eq!(table(&wanted), ["TCP 10.9.0.5:80 wlc", "10.9.1.1:81 Masq 1"]);
-    notices(&wanted, &["lb_kind dr has no effect"]);
+    let config = read(&[("a", text)]).unwrap();
+    assert_eq!(table(&config), ["TCP 10.9.0.5:80 wlc", "10.9.1.1:81 Masq 1"]);
+    assert_notices(&config, &["lb_kind dr has no effect"]);
 }
 
 #[test]
 fn script_that_stops_keepalived_causes_a_notice() {
-    for (command, script, is_named) in [
+    for (command, script, expects_notice) in [
         ("/check", "if ! pidof nginx; then\n  systemctl stop keepalived.service\nfi", true),
         ("/bin/bash /check", "/etc/init.d/keepalived stop", true),
         ("/check", "kill $(cat /run/keepalived.pid)", true),
@@ -133,32 +136,36 @@ fn script_that_stops_keepalived_causes_a_notice() {
         ("/check", "# killall keepalived\nkillall -0 keepalived\n/etc/keepalived/web stop", false),
     ] {
         let file = text("kubernetes.conf").replace("/bin/sh -c 'exec 3</dev/null'", command);
-        let wanted = read(&[("a", file.as_bytes()), ("check", script.as_bytes())]).unwrap();
-        assert_eq!(wanted.notices[0].contains("appears to stop keepalived"), is_named, "{command}: {script}");
+        let config = read(&[("a", file.as_bytes()), ("check", script.as_bytes())]).unwrap();
+        assert_eq!(
+            config.notices[0].contains("appears to stop keepalived"),
+            expects_notice,
+            "{command}: {script}"
+        );
     }
 }
 
 #[test]
 fn groups_templates_and_plinth_keywords_are_parsed() {
-    let wanted = file("resolvers.conf");
+    let config = file("resolvers.conf");
     let checks = "Tunnel 4, DNS 10.9.1.1:53 example.net 60000/5000/4, ping 10.9.1.1 60000/5000/2, UDP 10.9.1.1:53 60000/5000/2";
     assert_eq!(
-        table(&wanted)[2..],
+        table(&config)[2..],
         ["UDP 10.9.0.4:53 mh", &format!("10.9.1.1:53 {checks}"), "FWM 7 mh", &format!("10.9.1.1:0 {checks}")]
     );
-    let real = &wanted.services[0].servers[0];
-    assert!(real.alpha && real.inhibit && wanted.services[0].service.flags.port);
+    let real = &config.services[0].servers[0];
+    assert!(real.alpha && real.inhibit && config.services[0].service.flags.port);
     assert_eq!(
         real.server.forward,
         ForwardMethod::Tunnel(Tunnel::Gue { port: 5555, checksum: TunnelChecksum::None })
     );
     assert!(
-        matches!(probe(&wanted, 0, 2), Probe::Udp(udp) if udp.payload == [0xab, 0x12, 15, 3] && udp.reply == Some(vec![(0xab, 255), (2, 15)]))
+        matches!(probe(&config, 0, 2), Probe::Udp(udp) if udp.payload == [0xab, 0x12, 15, 3] && udp.reply == Some(vec![(0xab, 255), (2, 15)]))
     );
 
-    let wanted = file("templated.conf");
+    let config = file("templated.conf");
     assert_eq!(
-        table(&wanted)[3..],
+        table(&config)[3..],
         [
             "TCP 10.9.0.5:587 wrr",
             "10.9.1.1:587 Route 5, script /bin/echo 60000/60000/1",
@@ -166,28 +173,33 @@ fn groups_templates_and_plinth_keywords_are_parsed() {
         ]
     );
     assert!(
-        matches!(probe(&wanted, 1, 0), Probe::Script { script, sets_weight: true } if script.args[1..] == ["lb1", "1"])
+        matches!(probe(&config, 1, 0), Probe::Script { script, sets_weight: true } if script.args[1..] == ["lb1", "1"])
     );
-    assert_eq!(wanted.services[0].servers[0].checks, wanted.services[1].servers[0].checks);
+    assert_eq!(config.services[0].servers[0].checks, config.services[1].servers[0].checks);
 
-    let wanted = file("storage.conf");
+    let config = file("storage.conf");
     let first = "10.9.1.1:3260 FullNat 1, iSCSI 10.9.1.1:3260 iqn.2026-01.net.example:disk 60000/5000/2, file /run/pause 500/5000/1";
     assert_eq!(
-        table(&wanted)[1..],
+        table(&config)[1..],
         [first, "10.9.1.2:3261 FullNat 1, TCP 10.9.1.2:3261 60000/5000/2, SMTP 10.9.1.2:25 60000/5000/2"]
     );
-    let one = &wanted.services[0];
+    let desired = &config.services[0];
     assert_eq!(
-        (one.slow_start_ms, one.drain_ms, one.service.local_addresses.len(), one.servers[0].checks[0].rise),
+        (
+            desired.slow_start_ms,
+            desired.drain_ms,
+            desired.service.local_addresses.len(),
+            desired.servers[0].checks[0].rise
+        ),
         (30_000, 120_000, 2, 3)
     );
 }
 
 #[test]
 fn ldirectord_configs_are_parsed() {
-    let wanted = file("shop.cf");
+    let config = file("shop.cf");
     assert_eq!(
-        table(&wanted),
+        table(&config),
         [
             "TCP 10.9.0.5:80 rr sorry 127.0.0.1:80",
             "10.9.1.1:80 Route 1, HTTP 10.9.1.1:80 /ok.html 1000/3000/1",
@@ -195,72 +207,72 @@ fn ldirectord_configs_are_parsed() {
         ]
     );
     assert!(
-        wanted.auto_reloads && wanted.services[0].servers[0].alpha && !wanted.services[0].servers[0].inhibit
+        config.auto_reloads && config.services[0].servers[0].alpha && !config.services[0].servers[0].inhibit
     );
-    notices(&wanted, &["logfile", ":18: scheduler is already set on line 17"]);
-    assert_eq!(changed("shop.cf", "gate 3", "gate -w 3"), Ok(wanted));
+    assert_notices(&config, &["logfile", ":18: scheduler is already set on line 17"]);
+    assert_eq!(read_edited("shop.cf", "gate 3", "gate -w 3"), Ok(config));
 
-    let wanted = file("mail.cf");
+    let config = file("mail.cf");
     assert_eq!(
-        table(&wanted)[2..],
+        table(&config)[2..],
         [
             "10.9.1.2:25 Masq 2, maintenance 10.9.1.2:25 1000/5000/1, SMTP 10.9.1.2:25 or TCP 10000/30000/1",
             "TCP 10.9.0.5:993 wrr",
             "10.9.1.9:993 Tunnel 0, maintenance 10.9.1.9:0 1000/5000/1, IMAPS 10.9.1.9:993 10000/30000/3",
         ]
     );
-    let server = wanted.services[0].servers[0].server;
+    let server = config.services[0].servers[0].server;
     assert_eq!(
-        (&*table(&wanted)[0], server.lower, server.upper),
+        (&*table(&config)[0], server.lower, server.upper),
         ("TCP 10.9.0.5:25 wrr 600/255.255.255.0", 50, 100)
     );
     assert!(
-        matches!(probe(&wanted, 0, 0), Probe::Maintenance(paths) if paths.len() == 6 && paths[4] == "/etc/ha.d/off/r1:25")
+        matches!(probe(&config, 0, 0), Probe::Maintenance(paths) if paths.len() == 6 && paths[4] == "/etc/ha.d/off/r1:25")
     );
 
-    let wanted = file("marks.cf");
+    let config = file("marks.cf");
     assert!(
-        matches!(probe(&wanted, 0, 0), Probe::Script { script, .. } if script.args[1..] == ["1", "0", "10.9.1.1", "0"])
+        matches!(probe(&config, 0, 0), Probe::Script { script, .. } if script.args[1..] == ["1", "0", "10.9.1.1", "0"])
     );
-    assert_eq!(table(&wanted)[2], "UDP [2001:db8::5]:53 wrr sorry [::1]:53");
+    assert_eq!(table(&config)[2], "UDP [2001:db8::5]:53 wrr sorry [::1]:53");
     assert!(
-        matches!(probe(&wanted, 1, 0), Probe::Dns(dns) if dns.name == "5.0.9.10.in-addr.arpa" && !dns.over_tcp)
+        matches!(probe(&config, 1, 0), Probe::Dns(dns) if dns.name == "5.0.9.10.in-addr.arpa" && !dns.over_tcp)
     );
     assert_eq!(
-        table(&wanted)[5..],
+        table(&config)[5..],
         [
             "10.9.1.1:3307 Masq 1, MySQL 10.9.1.1:3307 10000/30000/1",
             "TCP 10.9.0.5:8000 wrr",
             "10.9.1.1:8000 Route 1"
         ]
     );
-    notices(&wanted, &["are not checked", "only NAT changes the port"]);
+    assert_notices(&config, &["are not checked", "only NAT changes the port"]);
 }
 
 #[test]
 fn perl_regular_expressions_are_translated() {
-    for (perl, found, not) in [
+    for (perl, matching, non_matching) in [
         (r#"{"a":"#, r#"{"a":1}"#, "a"),
         (r"^OK$", "OK\n", "OK\n\n"),
         (r"\<b\>\ [\w-.]{2}\/", "<b> -./", "b ab/"),
         (r"(?i)\Qa.b\E[]x[]", "A.B[", "axb["),
     ] {
-        let wanted = changed("shop.cf", r##"{"state":"#1"}"##, perl).unwrap();
-        let Probe::Http(http) = probe(&wanted, 0, 0) else { panic!() };
+        let config = read_edited("shop.cf", r##"{"state":"#1"}"##, perl).unwrap();
+        let Probe::Http(http) = probe(&config, 0, 0) else { panic!() };
         let pattern = regex_lite::Regex::new(&http.text.as_ref().unwrap().pattern).unwrap();
-        assert!(pattern.is_match(found) && !pattern.is_match(not), "{perl} as {pattern}");
+        assert!(pattern.is_match(matching) && !pattern.is_match(non_matching), "{perl} as {pattern}");
     }
 }
 
 #[test]
 fn conditional_lines_apply_only_to_the_named_host() {
     let other = text("templated.conf").replace("lb1", "main");
-    let weight = |wanted: &DesiredConfig| wanted.services[0].servers[0].server.weight;
-    let wanted = read(&[("a", other.as_bytes())]).unwrap();
-    assert_eq!(weight(&wanted), 6);
-    notices(&wanted, &["/a:2: no @ condition names this host (lb1)"]);
+    let weight = |config: &DesiredConfig| config.services[0].servers[0].server.weight;
+    let config = read(&[("a", other.as_bytes())]).unwrap();
+    assert_eq!(weight(&config), 6);
+    assert_notices(&config, &["/a:2: no @ condition names this host (lb1)"]);
     assert_eq!(weight(&read(&[("a", format!("$_INSTANCE=main\n{other}").as_bytes())]).unwrap()), 5);
-    let first = changed("templated.conf", "$SERVER= \\\n", "$SERVER= \\\n@main ops \\\n").unwrap();
+    let first = read_edited("templated.conf", "$SERVER= \\\n", "$SERVER= \\\n@main ops \\\n").unwrap();
     assert_eq!(table(&first), table(&file("templated.conf")));
 }
 
@@ -276,13 +288,13 @@ fn include_expands_globs_in_sorted_order() {
         ("conf.d/a.conf~", "x"),
         ("conf.d/../pool", "real_server 10.9.1.1"),
     ];
-    let wanted = read(&files.map(|(name, text)| (name, text.as_bytes()))).unwrap();
+    let config = read(&files.map(|(name, text)| (name, text.as_bytes()))).unwrap();
     assert_eq!(
-        table(&wanted),
+        table(&config),
         ["TCP 10.9.0.5:1 wlc", "10.9.1.1:1 Masq 1", "TCP 10.9.0.5:2 wlc", "10.9.1.1:2 Masq 1"]
     );
-    assert_eq!(wanted.services[1].location, "/conf.d/b.conf:1");
-    notices(&wanted, &["matches no file"]);
+    assert_eq!(config.services[1].location, "/conf.d/b.conf:1");
+    assert_notices(&config, &["matches no file"]);
 }
 
 #[test]
@@ -310,7 +322,7 @@ fn prefix_lengths_remarks_and_unused_scripts_are_accepted() {
              unicast_src_ip fd00::1{prefix};unicast_peer {{;fd00::2{prefix} {remark};}};virtual_ipaddress {{;fd00::80/64 preferred_lft 0;}};}};\
              virtual_server 10.0.0.80{prefix} 80 {{;protocol TCP;real_server 10.0.1.1{prefix} 80 {{;}};}};{script}"
         );
-        read(&[("a.conf", text.replace(';', "\n").as_bytes())]).map(|wanted| (wanted.vrrp, wanted.services))
+        read(&[("a.conf", text.replace(';', "\n").as_bytes())]).map(|config| (config.vrrp, config.services))
     };
     let (plain, broken) = (file("", "", "").unwrap(), "vrrp_script old {;script \"</dev/tcp/missing/25\";};");
     assert!(plain.0.instances[0].addresses[0].is_deprecated);

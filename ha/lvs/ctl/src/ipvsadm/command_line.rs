@@ -78,16 +78,16 @@ pub fn read(line: &[&str], names: &NameResolver) -> Result<IpvsadmAction, Comman
             "SCTP is not supported: use a TCP (-t), UDP (-u) or firewall mark (-f) service".into(),
         ));
     }
-    let show = |subject| Ok(IpvsadmAction::Show(subject, layout(&options)));
+    let show = |kind| Ok(IpvsadmAction::Show(kind, listing_options(&options)));
     Ok(IpvsadmAction::Change(match (command, options.key, options.server, options.local_address) {
         (IpvsadmCommand::Restore, ..) => return Ok(IpvsadmAction::Restore),
         (IpvsadmCommand::Save, ..) => return show(ListingKind::Rules),
-        (IpvsadmCommand::List, ..) => return show(subject(&options)?),
+        (IpvsadmCommand::List, ..) => return show(listing_kind(&options)?),
         (IpvsadmCommand::ListLocalAddresses, key, ..) => return show(ListingKind::LocalAddresses(key)),
         (IpvsadmCommand::Clear, ..) => TableChange::Clear,
         (IpvsadmCommand::Zero, key, ..) => TableChange::Zero(key),
         (IpvsadmCommand::Set, ..) => TableChange::SetTimeouts(timeouts),
-        (IpvsadmCommand::StartDaemon, ..) => TableChange::StartDaemon(role, daemon(&options)),
+        (IpvsadmCommand::StartDaemon, ..) => TableChange::StartDaemon(role, sync_settings(&options)),
         (IpvsadmCommand::StopDaemon, ..) => TableChange::StopDaemon(role),
         (IpvsadmCommand::AddService, Some(key), ..) => {
             TableChange::AddService(service(key, flags, &options)?)
@@ -96,13 +96,15 @@ pub fn read(line: &[&str], names: &NameResolver) -> Result<IpvsadmAction, Comman
             TableChange::EditService(service(key, flags, &options)?)
         }
         (IpvsadmCommand::DeleteService, Some(key), ..) => TableChange::DeleteService(key),
-        (IpvsadmCommand::AddServer, Some(key), Some(at), _) => {
-            TableChange::AddServer(key, server(key, at, &options)?)
+        (IpvsadmCommand::AddServer, Some(key), Some(address), _) => {
+            TableChange::AddServer(key, server(key, address, &options)?)
         }
-        (IpvsadmCommand::EditServer, Some(key), Some(at), _) => {
-            TableChange::EditServer(key, server(key, at, &options)?)
+        (IpvsadmCommand::EditServer, Some(key), Some(address), _) => {
+            TableChange::EditServer(key, server(key, address, &options)?)
         }
-        (IpvsadmCommand::DeleteServer, Some(key), Some(at), _) => TableChange::DeleteServer(key, at),
+        (IpvsadmCommand::DeleteServer, Some(key), Some(address), _) => {
+            TableChange::DeleteServer(key, address)
+        }
         (IpvsadmCommand::AddLocalAddress, Some(key), _, Some(ip)) => TableChange::AddLocalAddress(key, ip),
         (IpvsadmCommand::DeleteLocalAddress, Some(key), _, Some(ip)) => {
             TableChange::DeleteLocalAddress(key, ip)
@@ -186,16 +188,16 @@ fn server(
     Ok(Server { address, forward, weight: options.weight, upper: options.upper, lower: options.lower })
 }
 
-fn daemon(options: &IpvsadmOptions<'_>) -> sync::SyncSettings {
-    let reach = sync::SyncTransport::Group {
+fn sync_settings(options: &IpvsadmOptions<'_>) -> sync::SyncSettings {
+    let transport = sync::SyncTransport::Group {
         interface: options.interface.into(),
         address: options.group,
         ttl: options.ttl,
     };
-    sync::SyncSettings { id: options.sync_id, transport: reach, bytes_max: options.bytes_max }
+    sync::SyncSettings { id: options.sync_id, transport, bytes_max: options.bytes_max }
 }
 
-fn subject(options: &IpvsadmOptions<'_>) -> Result<ListingKind, CommandLineError> {
+fn listing_kind(options: &IpvsadmOptions<'_>) -> Result<ListingKind, CommandLineError> {
     let is_setting = options.has_any(&[OptionKind::Timeout, OptionKind::Daemon]);
     let has_stats = options.has_any(&[OptionKind::Stats, OptionKind::Rate, OptionKind::Thresholds]);
     if (has_stats && (is_setting || options.has(OptionKind::Connection)))
@@ -214,7 +216,7 @@ fn subject(options: &IpvsadmOptions<'_>) -> Result<ListingKind, CommandLineError
         .map_or(ListingKind::Services(options.key), |found| found.1))
 }
 
-fn layout(options: &IpvsadmOptions<'_>) -> ListingOptions {
+fn listing_options(options: &IpvsadmOptions<'_>) -> ListingOptions {
     let all = [
         (OptionKind::Stats, Columns::Stats),
         (OptionKind::Rate, Columns::Rates),

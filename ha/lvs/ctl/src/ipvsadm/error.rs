@@ -7,7 +7,8 @@ pub enum CommandLineError {
     NoCommand,
     /// The line is invalid. Exits with status 2.
     InvalidUsage(String),
-    /// The line has an unknown option or requests something unavailable. The status is 255, but a restore continues.
+    /// The line has an unknown option or requests an unsupported feature. Exits with status 255, except that a restore continues with
+    /// the next line.
     Refused(String),
 }
 

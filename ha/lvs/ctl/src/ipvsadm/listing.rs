@@ -12,7 +12,8 @@ use lvs_model::{
 use super::protocol;
 use super::resolver::NameResolver;
 
-/// Scripts skip this line or search for it. Its numbers are the same as for any ip_vs.
+/// The first line of a listing, which scripts skip or search for. It has the version and hash table size that ip_vs prints by
+/// default.
 pub(super) const BANNER: &str = "IP Virtual Server version 1.2.1 (size=4096)\n";
 
 /// The columns that a listing shows.
@@ -69,21 +70,21 @@ pub(super) fn sort(services: &mut Vec<ServiceView>) {
     }
 }
 
-/// ipvsadm compares by the sign of a 32-bit difference, so that 192.168.0.1 comes before 10.0.0.1. That is not a total order,
-/// which the sorts in `std` require.
-fn sort_wrapping<T>(all: &mut Vec<T>, key: impl Fn(&T) -> Vec<u32>) {
-    let mut keyed: Vec<(Vec<u32>, T)> = all.drain(..).map(|one| (key(&one), one)).collect();
+/// Sorts as ipvsadm does, by the sign of a 32-bit difference, so that 192.168.0.1 comes before 10.0.0.1. This is an insertion sort,
+/// because the comparison is not the total order that the sorts in `std` require.
+fn sort_wrapping<T>(items: &mut Vec<T>, key: impl Fn(&T) -> Vec<u32>) {
+    let mut keyed: Vec<(Vec<u32>, T)> = items.drain(..).map(|item| (key(&item), item)).collect();
     keyed.sort_by(|a, b| a.0.cmp(&b.0));
     let mut sorted: Vec<(Vec<u32>, T)> = Vec::with_capacity(keyed.len());
-    for one in keyed {
+    for item in keyed {
         let stays_before = |other: &(Vec<u32>, T)| {
-            let mut signs = other.0.iter().zip(&one.0).map(|(a, b)| (a.wrapping_sub(*b) as i32).cmp(&0));
+            let mut signs = other.0.iter().zip(&item.0).map(|(a, b)| (a.wrapping_sub(*b) as i32).cmp(&0));
             signs.find(|sign| sign.is_ne()) != Some(Ordering::Greater)
         };
         let at = sorted.iter().rposition(stays_before).map_or(0, |before| before + 1);
-        sorted.insert(at, one);
+        sorted.insert(at, item);
     }
-    all.extend(sorted.into_iter().map(|(_, one)| one));
+    items.extend(sorted.into_iter().map(|(_, item)| item));
 }
 
 /// The two header lines of a service listing.
@@ -105,7 +106,7 @@ pub(super) fn title(columns: Columns) -> String {
 }
 
 /// Formats a service and its servers.
-pub(super) fn service(view: &ServiceView, layout: ListingOptions, names: &NameResolver) -> String {
+pub(super) fn service(view: &ServiceView, listing_options: ListingOptions, names: &NameResolver) -> String {
     let service = &view.service;
     let name = match service.key {
         ServiceKey::Port { protocol, address } => {
@@ -114,16 +115,16 @@ pub(super) fn service(view: &ServiceView, layout: ListingOptions, names: &NameRe
         ServiceKey::Mark { mark, family: Family::Inet } => format!("FWM  {mark}"),
         ServiceKey::Mark { mark, family: Family::Inet6 } => format!("FWM  {mark} IPv6"),
     };
-    let mut text = match layout.columns {
-        Columns::Stats => format!("{name:<33}{}\n", format_counters(view.counters, layout)),
-        Columns::Rates => format!("{name:<33}{}\n", format_counters(view.rates, layout)),
+    let mut text = match listing_options.columns {
+        Columns::Stats => format!("{name:<33}{}\n", format_counters(view.counters, listing_options)),
+        Columns::Rates => format!("{name:<33}{}\n", format_counters(view.rates, listing_options)),
         _ => format!("{name} {}\n", settings(service)),
     };
     for server in &view.servers {
         text += &format!(
             "  -> {:<28}{}\n",
             format_truncated_address(server.server.address, service, names),
-            row(server, layout)
+            server_columns(server, listing_options)
         );
     }
     text
@@ -167,19 +168,20 @@ pub(super) fn mask(persistence: Persistence) -> Option<String> {
     }
 }
 
-fn row(view: &ServerView, layout: ListingOptions) -> String {
+fn server_columns(view: &ServerView, listing_options: ListingOptions) -> String {
     let ServerView { server, active, inactive, templates, counters, rates } = view;
     let (method, weight, connections) =
         (server.forward.as_str(), server.weight, format!("{active:<10} {inactive:<10}"));
-    match layout.columns {
+    match listing_options.columns {
         Columns::Standard => format!(" {method:<7} {weight:<6} {connections}"),
         Columns::Tunnels => format!(" {method:<7} {:<13} {weight:<6} {connections}", tunnel(server.forward)),
         Columns::Thresholds => format!(" {:<10} {:<10} {connections}", server.upper, server.lower),
         Columns::Templates => format!(" {weight:<9} {templates:<11} {connections}"),
-        Columns::Stats => format_counters(*counters, layout),
+        Columns::Stats => format_counters(*counters, listing_options),
         Columns::Rates => {
             let counts = [rates.connections, rates.in_packets, rates.out_packets].map(|n| format!(" {n:>8}"));
-            counts.concat() + &[rates.in_bytes, rates.out_bytes].map(|n| large(n, layout)).concat()
+            counts.concat()
+                + &[rates.in_bytes, rates.out_bytes].map(|n| format_with_unit(n, listing_options)).concat()
         }
     }
 }
@@ -201,12 +203,15 @@ fn tunnel(forward: ForwardMethod) -> String {
     }
 }
 
-fn format_counters(c: Counters, layout: ListingOptions) -> String {
-    [c.connections, c.in_packets, c.out_packets, c.in_bytes, c.out_bytes].map(|n| large(n, layout)).concat()
+fn format_counters(c: Counters, listing_options: ListingOptions) -> String {
+    [c.connections, c.in_packets, c.out_packets, c.in_bytes, c.out_bytes]
+        .map(|n| format_with_unit(n, listing_options))
+        .concat()
 }
 
-fn large(n: u64, layout: ListingOptions) -> String {
-    let (digits, unit) = match n.checked_ilog10().filter(|_| !layout.is_exact) {
+/// Formats a counter, with a K, M, G or T suffix if it has more than 8 digits and `--exact` is not given.
+fn format_with_unit(n: u64, listing_options: ListingOptions) -> String {
+    let (digits, unit) = match n.checked_ilog10().filter(|_| !listing_options.is_exact) {
         None | Some(0..8) => return format!(" {n:>8}"),
         Some(8) => (3, 'K'),
         Some(9 | 10) => (6, 'M'),
@@ -248,9 +253,9 @@ pub(super) fn daemon(role: SyncDaemonRole, settings: &sync::SyncSettings) -> Str
                 "{role} sync daemon (mcast={interface}, syncid={id}, maxlen={bytes}, group={group}, port={port}, ttl={ttl})\n"
             )
         }
-        sync::SyncTransport::Peers { local: own, peers: others } => {
-            let others: Vec<String> = others.iter().map(SocketAddr::to_string).collect();
-            format!("{role} sync daemon (own={own}, syncid={id}, peers={})\n", others.join(" "))
+        sync::SyncTransport::Peers { local, peers } => {
+            let peers: Vec<String> = peers.iter().map(SocketAddr::to_string).collect();
+            format!("{role} sync daemon (own={local}, syncid={id}, peers={})\n", peers.join(" "))
         }
     }
 }

@@ -127,7 +127,7 @@ impl CommandBatch<'_, '_> {
         }
     }
 
-    fn run_line(&mut self, line: &[&str], is_restored: bool) -> Result<(), ExitError> {
+    fn run_line(&mut self, line: &[&str], is_in_restore: bool) -> Result<(), ExitError> {
         let action = read(line, &self.names);
         if !matches!(action, Ok(IpvsadmAction::Change(_))) || self.changes.len() >= CHANGES_MAX {
             self.send()?;
@@ -136,10 +136,10 @@ impl CommandBatch<'_, '_> {
         let version = concat!("ipvsadm v1.31 (Plinth ", env!("CARGO_PKG_VERSION"), ", as IPVS v1.2.1)\n");
         match action {
             Ok(IpvsadmAction::Change(change)) => self.changes.push(change),
-            Ok(IpvsadmAction::Show(subject, layout)) => show::show(subject, layout, self.t)?,
+            Ok(IpvsadmAction::Show(kind, listing_options)) => show::show(kind, listing_options, self.t)?,
             Ok(IpvsadmAction::Help) => self.t.print(include_str!("help.txt")),
             Ok(IpvsadmAction::Version) => self.t.print(version),
-            Ok(IpvsadmAction::Restore) if !is_restored => self.restore()?,
+            Ok(IpvsadmAction::Restore) if !is_in_restore => self.restore()?,
             Ok(IpvsadmAction::Restore) | Err(CommandLineError::NoCommand) => {
                 return Err(ExitError::new(
                     EXIT_REJECTED,
@@ -147,12 +147,12 @@ impl CommandBatch<'_, '_> {
                 ));
             }
             Err(CommandLineError::InvalidUsage(text)) => return Err(ExitError::new(EXIT_USAGE, text)),
-            Err(CommandLineError::Refused(text)) => self.refused(&text),
+            Err(CommandLineError::Refused(text)) => self.report_rejection(&text),
         }
         Ok(())
     }
 
-    fn refused(&mut self, text: &str) {
+    fn report_rejection(&mut self, text: &str) {
         self.t.print_stderr(&format!("{text}\n"));
         self.code = EXIT_REJECTED;
     }
@@ -199,7 +199,7 @@ impl CommandBatch<'_, '_> {
         for (change, result) in changes.iter().zip(results) {
             self.code = 0;
             if let Some(refusal) = result {
-                self.refused(ipvsadm_error_text(change, &refusal));
+                self.report_rejection(ipvsadm_error_text(change, &refusal));
             }
         }
         Ok(())

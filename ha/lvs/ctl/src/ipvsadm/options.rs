@@ -11,7 +11,7 @@ use super::tokenizer::{ArgToken, IpvsadmCommand, OptionKind, TokenKind};
 
 /// The timeout for `-p` without a value.
 const DEFAULT_PERSISTENCE_S: u32 = 360;
-/// 31 days.
+/// The longest timeout: 31 days.
 const TIMEOUT_S_MAX: u32 = 31 * 86_400;
 /// The maximum UDP payload over IPv4.
 const DATAGRAM_BYTES_MAX: u16 = 65_507;
@@ -46,7 +46,7 @@ pub(super) struct IpvsadmOptions<'a> {
 struct AllowedOptions(
     /// Required options.
     &'static [OptionKind],
-    /// Allowed options.
+    /// Options that may be omitted.
     &'static [OptionKind],
     /// Mutually exclusive options.
     &'static [OptionKind],
@@ -90,20 +90,20 @@ fn allowed_options(command: IpvsadmCommand) -> AllowedOptions {
 
 impl AllowedOptions {
     fn check(&self, given: &BTreeSet<OptionKind>, context: &str) -> Result<(), CommandLineError> {
-        let AllowedOptions(needs, takes, one_of) = self;
+        let AllowedOptions(required, optional, exclusive) = self;
         let mut first: Option<&str> = None;
-        for kind in given.iter().chain(*needs).collect::<BTreeSet<_>>() {
+        for kind in given.iter().chain(*required).collect::<BTreeSet<_>>() {
             let name = kind.name();
             if !given.contains(kind) {
                 return Err(format!("You need to supply the '{name}' option for the {context}").into());
-            } else if one_of.contains(kind) {
+            } else if exclusive.contains(kind) {
                 if let Some(first) = first.replace(name) {
                     return Err(format!(
                         "The option '{name}' conflicts with the '{first}' option in the {context}"
                     )
                     .into());
                 }
-            } else if !needs.contains(kind) && !takes.contains(kind) {
+            } else if !required.contains(kind) && !optional.contains(kind) {
                 return Err(format!("Illegal '{name}' option with the {context}").into());
             }
         }
@@ -116,8 +116,8 @@ pub(super) fn timeout(text: &str, min: u32) -> Result<u32, CommandLineError> {
     number(text, min, TIMEOUT_S_MAX).ok_or_else(|| format!("invalid timeout value `{text}' specified").into())
 }
 
-fn illegal(what: &str) -> CommandLineError {
-    format!("illegal {what} specified").into()
+fn illegal(name: &str) -> CommandLineError {
+    format!("illegal {name} specified").into()
 }
 
 impl<'a> IpvsadmOptions<'a> {
@@ -170,7 +170,7 @@ impl<'a> IpvsadmOptions<'a> {
             }
             (TokenKind::Ipv6, _) => Err("-6 used before -f\n".into()),
             (TokenKind::NamedOption(kind), _) if self.specified.insert(kind) => {
-                self.value(kind, token, names)
+                self.apply_value(kind, token, names)
             }
             (TokenKind::NamedOption(kind), _) => {
                 Err(format!("multiple '{}' options specified", kind.name()).into())
@@ -178,17 +178,17 @@ impl<'a> IpvsadmOptions<'a> {
         }
     }
 
-    fn value(
+    fn apply_value(
         &mut self,
         kind: OptionKind,
         token: ArgToken<'a>,
         names: &NameResolver,
     ) -> Result<(), CommandLineError> {
         let text = token.value.unwrap_or_default();
-        let count = |what| number(text, 0, WEIGHT_MAX).ok_or_else(|| illegal(what));
-        let short = |what, max| number(text, 1, max).ok_or_else(|| illegal(what));
+        let count = |name| number(text, 0, WEIGHT_MAX).ok_or_else(|| illegal(name));
+        let parse_u16 = |name, max| number(text, 1, max).ok_or_else(|| illegal(name));
         match kind {
-            OptionKind::Service => self.service(token.spec.name, text, names)?,
+            OptionKind::Service => self.apply_service(token.spec.name, text, names)?,
             OptionKind::Scheduler if !text.is_empty() => self.scheduler = text,
             OptionKind::Persistent => {
                 self.persistence_s = Some(token.value.map_or(Ok(DEFAULT_PERSISTENCE_S), |t| timeout(t, 1))?);
@@ -226,19 +226,19 @@ impl<'a> IpvsadmOptions<'a> {
                 let group = text.parse().ok().filter(IpAddr::is_multicast);
                 self.group.set_ip(group.ok_or_else(|| format!("invalid IPv{version} mcast-group `{text}'"))?);
             }
-            OptionKind::Port => self.group.set_port(short("mcast-port", u16::MAX)?),
+            OptionKind::Port => self.group.set_port(parse_u16("mcast-port", u16::MAX)?),
             OptionKind::Ttl => self.ttl = number(text, 1, u8::MAX).ok_or_else(|| illegal("mcast-ttl"))?,
-            OptionKind::Length => self.bytes_max = short("sync-maxlen", DATAGRAM_BYTES_MAX)?,
+            OptionKind::Length => self.bytes_max = parse_u16("sync-maxlen", DATAGRAM_BYTES_MAX)?,
             OptionKind::TunnelType if ["ipip", "gue", "gre"].contains(&text) => self.tunnel = text,
             OptionKind::TunnelType => return Err(illegal("tunnel type")),
-            OptionKind::TunnelPort => self.tunnel_port = short("tunnel port", u16::MAX)?,
+            OptionKind::TunnelPort => self.tunnel_port = parse_u16("tunnel port", u16::MAX)?,
             OptionKind::LocalAddress => {
                 let found = names.endpoint(text, Protocol::Tcp).filter(|(_, port)| port.is_none());
                 self.local_address = Some(found.ok_or_else(|| illegal("local address"))?.0);
             }
             // An empty value selects the default, as in ipvsadm.
             OptionKind::Scheduler | OptionKind::Interface => {}
-            // These have no value. `read` takes them from `specified`.
+            // These options take no value. `command_line::read` looks them up in `specified`.
             OptionKind::Numeric
             | OptionKind::Connection
             | OptionKind::Timeout
@@ -259,7 +259,12 @@ impl<'a> IpvsadmOptions<'a> {
         Ok(())
     }
 
-    fn service(&mut self, option: &str, text: &str, names: &NameResolver) -> Result<(), CommandLineError> {
+    fn apply_service(
+        &mut self,
+        option: &str,
+        text: &str,
+        names: &NameResolver,
+    ) -> Result<(), CommandLineError> {
         if option == "fwmark-service" {
             let mark = number(text, 1, u32::MAX)
                 .ok_or_else(|| format!("invalid fwmark value `{text}' specified"))?;

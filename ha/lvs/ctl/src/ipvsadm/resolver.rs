@@ -82,7 +82,7 @@ impl NameResolver {
         let (family, (host, port)) = match text.strip_prefix('[') {
             Some(rest) => (Family::Inet6, rest.split_once("]:")?),
             None => match text.rsplit_once(':') {
-                Some(both) => (Family::Inet, both),
+                Some(host_and_port) => (Family::Inet, host_and_port),
                 None => return Some((self.address(text, Family::Inet)?, None)),
             },
         };
@@ -110,7 +110,7 @@ impl NameResolver {
     }
 
     /// Formats an address for saving. Uses names only if they resolve back to the same address.
-    pub(super) fn saved(&self, address: SocketAddr, protocol: Protocol) -> String {
+    pub(super) fn format_for_save(&self, address: SocketAddr, protocol: Protocol) -> String {
         let shown = self.format_address(address, Some(protocol));
         let round_trips = self.endpoint(&shown, protocol) == Some((address.ip(), Some(address.port())));
         if round_trips { shown } else { NameResolver::numeric().format_address(address, None) }
@@ -119,8 +119,8 @@ impl NameResolver {
 
 /// Parses a decimal number from `min` to `max`.
 pub(super) fn number<T: TryFrom<i64> + PartialOrd + Copy>(text: &str, min: T, max: T) -> Option<T> {
-    let read = T::try_from(text.trim_start().parse::<i64>().ok()?).ok()?;
-    (min..=max).contains(&read).then_some(read)
+    let value = T::try_from(text.trim_start().parse::<i64>().ok()?).ok()?;
+    (min..=max).contains(&value).then_some(value)
 }
 
 /// Parses an address like inet_aton(3): up to four numbers in C syntax, of which the last fills the remaining bytes.

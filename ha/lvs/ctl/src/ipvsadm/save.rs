@@ -11,7 +11,7 @@ pub fn rules(service: &Service, servers: &[Server], names: &NameResolver) -> Str
     let key = match service.key {
         ServiceKey::Port { address, .. } => {
             let letter = if protocol == lvs_model::Protocol::Tcp { 't' } else { 'u' };
-            format!("-{letter} {}", names.saved(address, protocol))
+            format!("-{letter} {}", names.format_for_save(address, protocol))
         }
         ServiceKey::Mark { mark, family: Family::Inet } => format!("-f {mark}"),
         ServiceKey::Mark { mark, family: Family::Inet6 } => format!("-f {mark} -6"),
@@ -28,7 +28,7 @@ pub fn rules(service: &Service, servers: &[Server], names: &NameResolver) -> Str
     for server in servers {
         text += &format!(
             "-a {key} -r {} {}",
-            names.saved(server.address, protocol),
+            names.format_for_save(server.address, protocol),
             format_forwarding_options(server)
         );
         let thresholds = [('x', server.upper), ('y', server.lower)].into_iter().filter(|(_, n)| *n > 0);

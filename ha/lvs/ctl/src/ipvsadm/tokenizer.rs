@@ -101,19 +101,19 @@ pub(super) struct OptionSpec {
 const fn command(
     name: &'static str,
     letters: &'static str,
-    takes: ArgumentRule,
+    argument: ArgumentRule,
     command: IpvsadmCommand,
 ) -> OptionSpec {
-    OptionSpec { name, letters, argument: takes, meaning: TokenKind::Command(command) }
+    OptionSpec { name, letters, argument, meaning: TokenKind::Command(command) }
 }
 
 const fn option(
     name: &'static str,
     letters: &'static str,
-    takes: ArgumentRule,
+    argument: ArgumentRule,
     kind: OptionKind,
 ) -> OptionSpec {
-    OptionSpec { name, letters, argument: takes, meaning: TokenKind::NamedOption(kind) }
+    OptionSpec { name, letters, argument, meaning: TokenKind::NamedOption(kind) }
 }
 
 static OPTION_SPECS: &[OptionSpec] = &[
@@ -183,7 +183,7 @@ static OPTION_SPECS: &[OptionSpec] = &[
 ];
 
 fn name_of(meaning: TokenKind) -> &'static str {
-    OPTION_SPECS.iter().find(|known| known.meaning == meaning).map_or("", |known| known.name)
+    OPTION_SPECS.iter().find(|spec| spec.meaning == meaning).map_or("", |spec| spec.name)
 }
 
 impl IpvsadmCommand {
@@ -217,6 +217,7 @@ pub(super) struct ArgToken<'a> {
 pub(super) struct ArgTokenizer<'a> {
     rest: Iter<'a, &'a str>,
     last_arg: &'a str,
+    /// The remaining letters of a group of short options, such as `-Ln`.
     cluster: &'a str,
     /// The non-option arguments seen so far.
     pub(super) operands: Vec<&'a str>,
@@ -229,24 +230,24 @@ impl<'a> ArgTokenizer<'a> {
 
     fn option_token(
         &mut self,
-        known: Option<&'static OptionSpec>,
-        joined: Option<&'a str>,
+        spec: Option<&'static OptionSpec>,
+        attached: Option<&'a str>,
     ) -> Result<ArgToken<'a>, CommandLineError> {
         let typed = self.last_arg;
         let refused = |problem| CommandLineError::Refused(format!("{typed}: {problem}"));
-        let known = known.ok_or_else(|| refused("unknown option"))?;
-        let is_followed = self.rest.as_slice().first().is_some_and(|next| !next.starts_with('-'));
-        let value = match (known.argument, joined) {
+        let spec = spec.ok_or_else(|| refused("unknown option"))?;
+        let next_is_value = self.rest.as_slice().first().is_some_and(|next| !next.starts_with('-'));
+        let value = match (spec.argument, attached) {
             (Nothing, Some(_)) => return Err(refused("option does not take an argument")),
-            (_, Some(joined)) => Some(joined),
+            (_, Some(attached)) => Some(attached),
             (Nothing, None) => None,
-            (Optional, None) if !is_followed => None,
+            (Optional, None) if !next_is_value => None,
             (_, None) => {
                 self.last_arg = self.rest.next().ok_or_else(|| refused("missing argument"))?;
                 Some(self.last_arg)
             }
         };
-        Ok(ArgToken { spec: known, value, last_arg: self.last_arg })
+        Ok(ArgToken { spec, value, last_arg: self.last_arg })
     }
 }
 
@@ -259,8 +260,8 @@ impl<'a> Iterator for ArgTokenizer<'a> {
             if self.last_arg == "--" {
                 self.operands.extend(self.rest.by_ref());
             } else if let Some(long) = self.last_arg.strip_prefix("--") {
-                let (name, joined) = long.split_once('=').map_or((long, None), |(name, v)| (name, Some(v)));
-                return Some(self.option_token(OPTION_SPECS.iter().find(|known| known.name == name), joined));
+                let (name, attached) = long.split_once('=').map_or((long, None), |(name, v)| (name, Some(v)));
+                return Some(self.option_token(OPTION_SPECS.iter().find(|spec| spec.name == name), attached));
             } else if let Some(cluster) = self.last_arg.strip_prefix('-').filter(|c| !c.is_empty()) {
                 self.cluster = cluster;
             } else {
@@ -270,10 +271,10 @@ impl<'a> Iterator for ArgTokenizer<'a> {
         let mut letters = self.cluster.chars();
         let letter = letters.next()?;
         self.cluster = letters.as_str();
-        let known = OPTION_SPECS.iter().find(|known| known.letters.contains(letter));
-        let takes_rest = known.is_some_and(|known| known.argument != Nothing) && !self.cluster.is_empty();
-        let joined = takes_rest.then(|| std::mem::take(&mut self.cluster));
-        Some(self.option_token(known, joined.map(|joined| joined.strip_prefix('=').unwrap_or(joined))))
+        let spec = OPTION_SPECS.iter().find(|spec| spec.letters.contains(letter));
+        let takes_rest = spec.is_some_and(|spec| spec.argument != Nothing) && !self.cluster.is_empty();
+        let attached = takes_rest.then(|| std::mem::take(&mut self.cluster));
+        Some(self.option_token(spec, attached.map(|attached| attached.strip_prefix('=').unwrap_or(attached))))
     }
 }
 
@@ -314,18 +315,18 @@ mod tests {
         let parse =
             |line: &str| read(&line.split_whitespace().collect::<Vec<_>>(), &NameResolver::numeric()).ok();
         let mut ignored = Vec::new();
-        for known in OPTION_SPECS.iter().filter(|known| !matches!(known.meaning, TokenKind::Command(_))) {
-            let values = if known.argument == Argument { &VALUES[..] } else { &[""] };
-            let row = no_effect.lines().find(|row| row.starts_with(&format!("| `--{}` |", known.name)));
+        for spec in OPTION_SPECS.iter().filter(|spec| !matches!(spec.meaning, TokenKind::Command(_))) {
+            let values = if spec.argument == Argument { &VALUES[..] } else { &[""] };
+            let row = no_effect.lines().find(|row| row.starts_with(&format!("| `--{}` |", spec.name)));
             for line in LINES {
                 let plain = parse(line).unwrap();
                 let accepted: Vec<_> =
-                    values.iter().filter_map(|v| parse(&format!("{line} --{} {v}", known.name))).collect();
+                    values.iter().filter_map(|v| parse(&format!("{line} --{} {v}", spec.name))).collect();
                 let command = line.split(' ').next().unwrap();
                 let is_documented =
                     row.is_some_and(|row| row.contains(command) || row.contains("| always |"));
                 if !accepted.is_empty() && accepted.iter().all(|action| *action == plain) && !is_documented {
-                    ignored.push(format!("{line} --{}", known.name));
+                    ignored.push(format!("{line} --{}", spec.name));
                 }
             }
         }

@@ -176,7 +176,7 @@ fn run(LvsArgs { command, json }: LvsArgs, t: &mut Terminal<'_>) -> Result<(), E
                 LONG_REQUEST_TIMEOUT,
             )?;
             let limit = if no_wait { None } else { Some(timeout.map_or(Duration::MAX, Duration::from_secs)) };
-            return drained(server, limit, json, t);
+            return wait_for_drain(server, limit, json, t);
         }
         LvsCommand::Undrain { server } => {
             tool::request::<op::Drain>(
@@ -280,7 +280,7 @@ fn explain(
 }
 
 /// Waits until the server has no active connections or `limit` has passed. Without a limit, it does not wait.
-fn drained(
+fn wait_for_drain(
     server: DrainedServer,
     limit: Option<Duration>,
     json: bool,
@@ -292,8 +292,9 @@ fn drained(
         if !status.drains.contains(&server) {
             return Err(format!("{server} was undrained while waiting for its connections to end").into());
         }
-        let all = status.services.iter().flat_map(|service| &service.servers).map(|server| &server.view);
-        let active: u64 = all.filter(|v| server.covers(v.server.address)).map(|v| u64::from(v.active)).sum();
+        let servers = status.services.iter().flat_map(|service| &service.servers).map(|server| &server.view);
+        let active: u64 =
+            servers.filter(|v| server.covers(v.server.address)).map(|v| u64::from(v.active)).sum();
         peak = peak.max(active);
         progress.of(peak);
         progress.at(peak - active);
@@ -357,7 +358,7 @@ fn path(args: DataPathArgs, json: bool, t: &mut Terminal<'_>) -> Result<(), Exit
         };
         match args.interface.as_slice() {
             [] => {}
-            [all] if all == "all" => settings.interfaces.clear(),
+            [name] if name == "all" => settings.interfaces.clear(),
             _ => settings.interfaces = args.interface,
         }
         tool::request::<op::SetPath>(&t.root, &settings, LONG_REQUEST_TIMEOUT)?;

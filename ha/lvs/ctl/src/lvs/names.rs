@@ -26,11 +26,11 @@ pub fn service(name: &str, status: &DirectorStatus, family: Option<Family>) -> R
         (.., rest) => (None, rest.unwrap_or(&lowercase)),
     };
     let is_match = |key: &ServiceKey| match *key {
-        ServiceKey::Port { protocol: own, address } => {
-            protocol.is_none_or(|p| p == own) && rest.parse() == Ok(address)
+        ServiceKey::Port { protocol: key_protocol, address } => {
+            protocol.is_none_or(|p| p == key_protocol) && rest.parse() == Ok(address)
         }
-        ServiceKey::Mark { mark, family: own } => {
-            protocol.is_none() && rest.parse() == Ok(mark) && family.is_none_or(|family| family == own)
+        ServiceKey::Mark { mark, family: key_family } => {
+            protocol.is_none() && rest.parse() == Ok(mark) && family.is_none_or(|family| family == key_family)
         }
     };
     let matching: Vec<ServiceKey> =
@@ -55,8 +55,8 @@ pub fn explain_request(
     status: &DirectorStatus,
 ) -> Result<ExplainClientRequest, ExitError> {
     let service = service(name, status, Some(Family::of(client.ip)))?;
-    let own = Connection::template_tuple(&service, client.ip, client.ip);
+    let template = Connection::template_tuple(&service, client.ip, client.ip);
     let (client, destination) =
-        (SocketAddr::new(client.ip, client.port.unwrap_or(0)), to.unwrap_or(own.destination));
-    Ok(ExplainClientRequest { service, protocol: own.protocol, client, destination })
+        (SocketAddr::new(client.ip, client.port.unwrap_or(0)), to.unwrap_or(template.destination));
+    Ok(ExplainClientRequest { service, protocol: template.protocol, client, destination })
 }

@@ -9,8 +9,8 @@ use lvs_engine::api::{
 use lvs_model::{Scheduling, sync, vrrp};
 use tool::{Table, size};
 
-fn pluralize(count: usize, what: &str) -> String {
-    format!("{count} {what}{}", if count == 1 { "" } else { "s" })
+fn pluralize(count: usize, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
 pub fn loaded(loaded: &LoadedFilesSummary) -> String {
@@ -23,7 +23,7 @@ pub fn loaded(loaded: &LoadedFilesSummary) -> String {
     format!(
         "{}: {}\n",
         pluralize(loaded.files.len(), "file"),
-        counts.map(|(n, what)| pluralize(n, what)).join(", ")
+        counts.map(|(n, noun)| pluralize(n, noun)).join(", ")
     )
 }
 
@@ -31,19 +31,19 @@ pub fn loaded(loaded: &LoadedFilesSummary) -> String {
 pub fn summary(status: &DirectorStatus) -> Vec<String> {
     let servers = || status.services.iter().flat_map(|service| &service.servers);
     let services = status.path.iter().map(|path| {
-        let (accepting, all) = (servers().filter(|s| s.view.server.weight > 0).count(), servers().count());
+        let (accepting, total) = (servers().filter(|s| s.view.server.weight > 0).count(), servers().count());
         let (services, entries) = (pluralize(status.services.len(), "service"), path.view.entries);
-        format!("{services}; {accepting} of {all} real servers accept connections; entries: {entries}")
+        format!("{services}; {accepting} of {total} real servers accept connections; entries: {entries}")
     });
     services.chain(status.routers.iter().map(router)).chain(admission_notes(status)).collect()
 }
 
-/// Why some services get no new connections on this host, although that need not be a fault.
+/// Explains why some services get no new connections on this host. These conditions are not necessarily faults.
 fn admission_notes(status: &DirectorStatus) -> Vec<String> {
     const SHOWN_MAX: usize = 8;
-    let of_routers = |ip: &&IpAddr| status.routers.iter().any(|router| router.addresses.contains(ip));
+    let is_vrrp_address = |ip: &&IpAddr| status.routers.iter().any(|router| router.addresses.contains(ip));
     let absent: Vec<String> =
-        status.absent_addresses.iter().filter(|ip| !of_routers(ip)).map(ToString::to_string).collect();
+        status.absent_addresses.iter().filter(|ip| !is_vrrp_address(ip)).map(ToString::to_string).collect();
     let absent = absent.first().map(|first| {
         let more = if absent.len() > 1 { format!(" and {} more", absent.len() - 1) } else { String::new() };
         format!(
@@ -84,21 +84,21 @@ pub fn status(status: &DirectorStatus) -> String {
 
 pub fn path(status: &DirectorStatus) -> String {
     let settings = &status.settings;
-    let only = if settings.interfaces.is_empty() {
+    let interfaces = if settings.interfaces.is_empty() {
         String::new()
     } else {
         format!(" on {}", settings.interfaces.join(", "))
     };
-    let chosen = format!("Path: {}{only}", settings.kind.as_str());
+    let heading = format!("Path: {}{interfaces}", settings.kind.as_str());
     let Some(path) = &status.path else {
-        return format!("{chosen}, capacity {} connections; not in use\n", settings.connections);
+        return format!("{heading}, capacity {} connections; not in use\n", settings.connections);
     };
     let view = &path.view;
     if path.kind == DataPathKind::Kernel {
-        return format!("{chosen}; {} entries\n", view.entries);
+        return format!("{heading}; {} entries\n", view.entries);
     }
     let mut text = format!(
-        "{chosen}; {} of {} entries, {}\n",
+        "{heading}; {} of {} entries, {}\n",
         view.entries,
         view.capacity,
         size::text(view.memory_bytes)

@@ -11,7 +11,7 @@ fn failed_server_keeps_tcp_connections_and_loses_udp_flows() {
     let (port, _) = fixture.connect(web());
     assert_eq!(fixture.packet(dns, 7, 0), Some(at(1)));
     fixture.load(&[desired_service(web(), &[1, 2]), desired_service(dns, &[1, 2])]);
-    fixture.verdict(1, false);
+    fixture.set_health(1, false);
     assert_eq!(fixture.listed(web()).unwrap(), [(at(2), 1)]);
     assert_eq!(fixture.packet(dns, 7, 0), Some(at(2)));
     assert_eq!(fixture.packet(web(), port, TcpFlags::ACK), Some(at(1)));
@@ -27,8 +27,8 @@ fn health_survives_reload_check_change_and_restart() {
         [fixture.server_state(1), fixture.server_state(2)],
         [Some(RealServerState::Up), Some(RealServerState::Unchecked)]
     );
-    fixture.verdict(1, false);
-    fixture.verdict(2, true);
+    fixture.set_health(1, false);
+    fixture.set_health(2, true);
     service.servers.iter_mut().for_each(|server| server.checks[0].interval_ms += 1);
     fixture.load(std::slice::from_ref(&service));
     assert_eq!(fixture.listed(web()).unwrap(), [(at(2), 1)]);
@@ -51,16 +51,16 @@ fn sorry_server_is_used_below_quorum_with_hysteresis() {
     (service.servers[0].notify_up, service.servers[0].notify_down) = (script("up"), script("down"));
     let mut fixture = DirectorFixture::new(&[service]);
     assert_eq!(fixture.scripts(), ["gained"]);
-    [1, 2].into_iter().for_each(|host| fixture.verdict(host, false));
+    [1, 2].into_iter().for_each(|host| fixture.set_health(host, false));
     assert_eq!((fixture.scripts(), fixture.listed(web()).unwrap().len()), (vec!["down".into()], 2));
-    fixture.verdict(3, false);
+    fixture.set_health(3, false);
     assert_eq!((fixture.scripts(), fixture.listed(web()).unwrap()), (vec!["lost".into()], vec![(at(9), 1)]));
-    [2, 3].into_iter().for_each(|host| fixture.verdict(host, true));
+    [2, 3].into_iter().for_each(|host| fixture.set_health(host, true));
     assert_eq!(
         (fixture.connect(web()).1, fixture.server_state(4)),
         (Some(at(9)), Some(RealServerState::NoQuorum))
     );
-    fixture.verdict(1, true);
+    fixture.set_health(1, true);
     assert_eq!(
         (fixture.scripts(), fixture.server_state(9)),
         (vec!["up".into(), "gained".into()], Some(RealServerState::Standby))
@@ -77,9 +77,9 @@ fn slow_start_ramps_up_recovered_server_even_with_weight_one() {
     let share =
         |fixture: &mut DirectorFixture| (0..660).filter(|_| fixture.connect(web()).1 == Some(at(1))).count();
     assert_eq!(share(&mut fixture), 330, "a server that is up from the start gets its full weight");
-    fixture.verdict(1, false);
+    fixture.set_health(1, false);
     fixture.advance(20);
-    fixture.verdict(1, true);
+    fixture.set_health(1, true);
     assert_eq!((share(&mut fixture), fixture.listed(web()).unwrap()), (60, vec![(at(1), 1), (at(2), 1)]));
     fixture.advance(4);
     assert_eq!((share(&mut fixture), fixture.server_state(1)), (220, Some(RealServerState::Starting)));
@@ -106,13 +106,13 @@ fn drain_requests_logout_once_and_only_for_iscsi() {
     let (port, _) = fixture.connect(iscsi);
     fixture.director.set_drains(&[DrainedServer { ip: at(1).ip(), port: None }]);
     fixture.advance(2);
-    let request: Vec<_> = fixture
+    let logout_requests: Vec<_> = fixture
         .director
         .take_effects()
         .into_iter()
         .filter(|e| matches!(e, DirectorEffect::RequestLogout(..)))
         .collect();
-    assert_eq!(request, [DirectorEffect::RequestLogout(iscsi, at(1))]);
+    assert_eq!(logout_requests, [DirectorEffect::RequestLogout(iscsi, at(1))]);
     assert_eq!((fixture.packet(iscsi, port, TcpFlags::ACK), fixture.connect(iscsi).1), (Some(at(1)), None));
 }
 
@@ -156,7 +156,7 @@ fn hashed_clients(
 fn hashing_schedulers_serve_all_clients_with_a_failed_or_a_sorry_server() {
     use lvs_model::Scheduler::{Dh, Mh, Sh};
     for (scheduler, inhibit, has_sorry) in
-        [Sh, Mh, Dh].into_iter().flat_map(|one| [(one, false, false), (one, true, false), (one, false, true)])
+        [Sh, Mh, Dh].into_iter().flat_map(|s| [(s, false, false), (s, true, false), (s, false, true)])
     {
         let mut service = desired_service(web(), &[1, 2, 3]);
         (service.service.scheduler, service.sorry) = (scheduler, has_sorry.then(|| server(9, 1)));
@@ -164,11 +164,11 @@ fn hashing_schedulers_serve_all_clients_with_a_failed_or_a_sorry_server() {
         let mut fixture = DirectorFixture::new(std::slice::from_ref(&service));
         let before = hashed_clients(&mut fixture);
         assert!(before.len() == 3 && before.values().all(|count| (55..105).contains(count)), "{before:?}");
-        fixture.verdict(2, false);
+        fixture.set_health(2, false);
         let servers: Vec<_> = hashed_clients(&mut fixture).into_keys().collect();
         assert_eq!(servers, [Some(at(1)), Some(at(3))], "{scheduler:?}");
         assert_eq!(fixture.director.table().services[0].service, service.service);
-        fixture.verdict(2, true);
+        fixture.set_health(2, true);
         assert_eq!(hashed_clients(&mut fixture), before);
     }
 }
@@ -179,7 +179,7 @@ fn fallback_command_runs_for_a_service_that_begins_without_servers() {
     (service.servers[0].alpha, service.notifies_at_start, service.quorum_down) =
         (true, true, script("start"));
     let mut fixture = DirectorFixture::new(&[service]);
-    fixture.verdict(1, false);
+    fixture.set_health(1, false);
     assert_eq!(fixture.scripts(), ["start"]);
 }
 
@@ -191,7 +191,7 @@ fn hashing_schedulers_serve_all_clients_when_a_check_sets_weight_0() {
         service.service.scheduler = scheduler;
         let mut fixture = DirectorFixture::new(&[service]);
         fixture.health.entry(check(2)).or_default().weight = Some(0);
-        fixture.verdict(2, true);
+        fixture.set_health(2, true);
         assert_eq!(hashed_clients(&mut fixture), [(Some(at(1)), 240)].into(), "{scheduler:?}");
     }
 }
@@ -201,18 +201,18 @@ fn hashing_schedulers_find_the_last_server_among_many_inhibited_ones() {
     use lvs_model::Scheduler::{Mh, Sh};
     for (scheduler, count, survivor) in [(Sh, 300, 0), (Sh, 300, 299), (Mh, 100, 0), (Mh, 100, 99)] {
         let mut service = desired_service(web(), &[1]);
-        let model = service.servers[0].clone();
+        let template = service.servers[0].clone();
         let numbered = |n: u16| {
-            let (mut one, host) = (model.clone(), if n == survivor { 1 } else { 2 });
-            one.server.address = ([10, host, (n >> 8) as u8, n as u8], 80).into();
-            (one.server.weight, one.inhibit) = (if n == survivor { 1 } else { 100 }, true);
-            one.checks = vec![check(host)];
-            one
+            let (mut real, host) = (template.clone(), if n == survivor { 1 } else { 2 });
+            real.server.address = ([10, host, (n >> 8) as u8, n as u8], 80).into();
+            (real.server.weight, real.inhibit) = (if n == survivor { 1 } else { 100 }, true);
+            real.checks = vec![check(host)];
+            real
         };
         (service.service.scheduler, service.servers) = (scheduler, (0..count).map(numbered).collect());
         let last = service.servers[usize::from(survivor)].server.address;
         let mut fixture = DirectorFixture::new(&[service]);
-        fixture.verdict(2, false);
+        fixture.set_health(2, false);
         assert_eq!(hashed_clients(&mut fixture), [(Some(last), 240)].into(), "{scheduler:?} {survivor}");
     }
 }

@@ -34,7 +34,7 @@ fn manual_changes_persist_until_the_config_file_changes() {
     let mut fixture = DirectorFixture::new(&services);
     fixture.change(&TableChange::DeleteServer(web(), at(1))).unwrap();
     fixture.change(&TableChange::AddServer(web(), server(5, 3))).unwrap();
-    fixture.verdict(1, true);
+    fixture.set_health(1, true);
     fixture.restart();
     fixture.load(&services);
     assert_eq!(fixture.listed(web()).unwrap(), [(at(2), 1), (at(5), 3)]);
@@ -49,7 +49,7 @@ fn manually_restored_server_is_managed_by_the_config_file_again() {
     fixture.change(&TableChange::DeleteServer(web(), at(1))).unwrap();
     fixture.change(&TableChange::AddServer(web(), server(1, 1))).unwrap();
     assert!(!fixture.director.report()[0].is_manual);
-    fixture.verdict(1, false);
+    fixture.set_health(1, false);
     assert_eq!(fixture.listed(web()).unwrap(), []);
 }
 
@@ -75,40 +75,40 @@ fn unreadable_config_at_startup_keeps_all_services() {
     fixture.restart();
     fixture.advance(2);
     assert_eq!(fixture.listed(web()).unwrap(), [(at(1), 1), (at(2), 0)]);
-    let (before, taken_back) = (fixture.director.retained_state(), key(Protocol::Tcp, 443));
-    fixture.change(&TableChange::AddService(Service::new(taken_back, Scheduler::Rr))).unwrap();
+    let (before, rolled_back) = (fixture.director.retained_state(), key(Protocol::Tcp, 443));
+    fixture.change(&TableChange::AddService(Service::new(rolled_back, Scheduler::Rr))).unwrap();
     fixture.director.restore(before);
     fixture.round();
-    assert_eq!(fixture.listed(taken_back), None);
+    assert_eq!(fixture.listed(rolled_back), None);
     assert_eq!(fixture.connect(web()).1, Some(at(1)));
 }
 
 #[test]
 fn foreign_services_are_kept_and_external_changes_are_repaired() {
-    let (mut fixture, theirs) =
+    let (mut fixture, foreign) =
         (DirectorFixture::new(&[desired_service(web(), &[1])]), key(Protocol::Tcp, 443));
-    fixture.table.set_service(&Service::new(theirs, Scheduler::Rr)).unwrap();
-    fixture.table.set_server(&theirs, &server(7, 1)).unwrap();
+    fixture.table.set_service(&Service::new(foreign, Scheduler::Rr)).unwrap();
+    fixture.table.set_server(&foreign, &server(7, 1)).unwrap();
     fixture.table.remove_service(&web()).unwrap();
     fixture.advance(2);
     assert_eq!(
-        [fixture.listed(web()).unwrap(), fixture.listed(theirs).unwrap()],
+        [fixture.listed(web()).unwrap(), fixture.listed(foreign).unwrap()],
         [[(at(1), 1)], [(at(7), 1)]]
     );
-    fixture.change(&TableChange::AddServer(theirs, server(8, 1))).unwrap();
-    assert_eq!(fixture.listed(theirs).unwrap(), [(at(7), 1), (at(8), 1)]);
+    fixture.change(&TableChange::AddServer(foreign, server(8, 1))).unwrap();
+    assert_eq!(fixture.listed(foreign).unwrap(), [(at(7), 1), (at(8), 1)]);
 }
 
 #[test]
 fn invalid_config_files_leave_the_table_unchanged() {
     let mut fixture = DirectorFixture::new(&[desired_service(web(), &[1])]);
-    let wrong = [
+    let invalid = [
         vec![desired_service(web(), &[1]), desired_service(web(), &[2])],
         vec![desired_service(web(), &[2, 2])],
         vec![desired_service(key(Protocol::Tcp, 0), &[1])],
     ];
     for (services, expected) in
-        wrong.iter().zip(["a service can be defined only once", "is listed twice", "requires persistence"])
+        invalid.iter().zip(["a service can be defined only once", "is listed twice", "requires persistence"])
     {
         let message = fixture.director.set_files(&[file(services)]).unwrap_err().to_string();
         assert!(message.starts_with("file:1: ") && message.contains(expected), "{message}");

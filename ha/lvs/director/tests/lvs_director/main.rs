@@ -21,6 +21,7 @@ use lvs_model::{
 use lvs_table::Table;
 use plinth_lvs_director::{Director, DirectorEffect, LoadedConfigFile, RealServerState};
 
+/// The address of the real server with this host number.
 fn at(host: u8) -> SocketAddr {
     ([10, 0, 1, host], 80).into()
 }
@@ -47,17 +48,18 @@ fn script(word: &str) -> Option<Script> {
 
 /// Builds a service with a server and a check for each of `hosts`.
 fn desired_service(key: ServiceKey, hosts: &[u8]) -> DesiredService {
-    let one = |&host: &u8| DesiredServer { checks: vec![check(host)], ..DesiredServer::new(server(host, 1)) };
+    let desired_server =
+        |&host: &u8| DesiredServer { checks: vec![check(host)], ..DesiredServer::new(server(host, 1)) };
     let service = DesiredService::new(Service::new(key, Scheduler::Wrr), "file:1".into());
-    DesiredService { servers: hosts.iter().map(one).collect(), ..service }
+    DesiredService { servers: hosts.iter().map(desired_server).collect(), ..service }
 }
 
 fn file(services: &[DesiredService]) -> LoadedConfigFile {
-    let print =
+    let checksum =
         format!("{services:?}").bytes().fold(0u32, |sum, byte| sum.wrapping_mul(31) ^ u32::from(byte));
     LoadedConfigFile {
         path: "file".into(),
-        print,
+        checksum,
         desired: DesiredConfig { services: services.to_vec(), ..DesiredConfig::default() },
     }
 }
@@ -83,7 +85,7 @@ impl DirectorFixture {
         self.table.maintain(self.now).unwrap();
         self.director.update_stats(self.table.stats().unwrap(), self.now);
         self.director.set_health(self.health.clone());
-        self.director.direct(&mut self.table, self.now);
+        self.director.reconcile(&mut self.table, self.now);
     }
 
     fn advance(&mut self, seconds: u64) {
@@ -105,7 +107,7 @@ impl DirectorFixture {
         self.health.clear();
     }
 
-    fn verdict(&mut self, host: u8, is_up: bool) {
+    fn set_health(&mut self, host: u8, is_up: bool) {
         self.health.entry(check(host)).or_default().is_up = Some(is_up);
         self.round();
     }
@@ -144,6 +146,7 @@ impl DirectorFixture {
         servers.into_iter().find(|server| server.view.server.address == at(host)).map(|server| server.state)
     }
 
+    /// Takes the pending effects, and returns the program names of the scripts among them.
     fn scripts(&mut self) -> Vec<String> {
         let run = |effect| {
             if let DirectorEffect::Run(script) = effect { script.args.first().cloned() } else { None }

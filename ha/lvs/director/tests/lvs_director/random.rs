@@ -1,5 +1,5 @@
-//! Property tests. Random ipvsadm changes are compared with a model. Mixed with files, checks and restarts, they must keep
-//! invariant I13 of tests/sim/src/lvs: no new connection goes to a server with weight 0.
+//! Property tests. The first compares random ipvsadm changes with a model. The second mixes such changes with files, checks and
+//! restarts, and checks invariant I13 of tests/sim/src/lvs: no new connection goes to a server with weight 0.
 
 use proptest::prelude::*;
 
@@ -23,7 +23,7 @@ fn change() -> impl Strategy<Value = TableChange> {
 
 type Model = BTreeMap<ServiceKey, (Service, Vec<Server>)>;
 
-fn modelled(model: &mut Model, change: &TableChange) -> Result<(), TableChangeError> {
+fn apply_to_model(model: &mut Model, change: &TableChange) -> Result<(), TableChangeError> {
     let position = |servers: &[Server], address| servers.iter().position(|server| server.address == address);
     match change {
         TableChange::AddService(service) if model.contains_key(&service.key) => {
@@ -57,11 +57,11 @@ proptest! {
     #[test]
     fn manual_changes_match_the_ip_vs_model(steps in prop::collection::vec((change(), 0..8), 0..60)) {
         let (mut fixture, mut model) = (DirectorFixture::new(&[]), Model::new());
-        for (change, then) in steps {
-            prop_assert_eq!(fixture.change(&change), modelled(&mut model, &change));
-            if then < 2 {
+        for (change, restart_choice) in steps {
+            prop_assert_eq!(fixture.change(&change), apply_to_model(&mut model, &change));
+            if restart_choice < 2 {
                 fixture.restart();
-                if then == 0 {
+                if restart_choice == 0 {
                     fixture.table = Table::new(4096, 2);
                 }
                 fixture.load(&[]);
@@ -84,7 +84,7 @@ proptest! {
                     services.truncate(usize::from(host > 1));
                     fixture.load(&services);
                 }
-                1 => fixture.verdict(host, hosts.len() > 1),
+                1 => fixture.set_health(host, hosts.len() > 1),
                 2 => {
                     fixture.restart();
                     fixture.load(&services);

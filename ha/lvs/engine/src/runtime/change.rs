@@ -1,4 +1,5 @@
-//! Applies ipvsadm's changes. A change to one service reads, traps and records only that service.
+//! Applies ipvsadm's changes. A change to one service refreshes the statistics, updates the trap and writes the journal for that
+//! service only.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -32,11 +33,11 @@ enum CommitError {
 }
 
 impl DirectorRuntime {
-    /// Applies a batch of changes. A refused change leaves no trace. Every other change is in the kernel and recorded for the
+    /// Applies a batch of changes. A rejected change has no effect. Every other change is applied to the kernel and saved for the
     /// next daemon.
     pub fn change(&mut self, changes: &[TableChange]) -> Vec<Option<TableChangeError>> {
         let fail_all = |error: String| vec![Some(TableChangeError::Failed(error)); changes.len()];
-        if self.has_ended || changes.len() > CHANGES_MAX {
+        if self.is_stopped || changes.len() > CHANGES_MAX {
             return fail_all(format!(
                 "the daemon is shutting down, or the request has more than {CHANGES_MAX} changes"
             ));
@@ -75,13 +76,13 @@ impl DirectorRuntime {
         };
         self.update_readiness();
         let Err(error) = committed else { return refusals };
-        let adds = |change: &TableChange| {
+        let needs_undo = |change: &TableChange| {
             !matches!(
                 change,
                 TableChange::Clear | TableChange::DeleteService(_) | TableChange::DeleteServer(..)
             )
         };
-        let error = if changes.iter().any(adds) {
+        let error = if changes.iter().any(needs_undo) {
             self.undo(undo);
             error.to_string()
         } else {
@@ -95,18 +96,18 @@ impl DirectorRuntime {
 
     /// Attempts every step even if one fails, and returns the first error.
     fn commit_services(&mut self, keys: &BTreeSet<ServiceKey>) -> Result<(), CommitError> {
-        let (captured, recorded) = (self.capture_services(keys), self.record(keys));
+        let (captured, recorded) = (self.capture_services(keys), self.append_to_journal(keys));
         captured?;
         Ok(recorded?)
     }
 
     /// Like `commit_services`. A sync error counts only if a change starts a sync daemon.
     fn commit_table(&mut self, changes: &[TableChange]) -> Result<(), CommitError> {
-        let starts = changes.iter().any(|change| matches!(change, TableChange::StartDaemon(..)));
-        let (shared, captured, saved) = (self.reconcile_sync(), self.update_capture(), self.save());
+        let starts_daemon = changes.iter().any(|change| matches!(change, TableChange::StartDaemon(..)));
+        let (synced, captured, saved) = (self.reconcile_sync(), self.update_capture(), self.save());
         captured?;
         saved?;
-        if starts { Ok(shared?) } else { Ok(()) }
+        if starts_daemon { Ok(synced?) } else { Ok(()) }
     }
 
     fn undo(&mut self, undo: UndoRecord) {
@@ -129,7 +130,8 @@ impl DirectorRuntime {
         keys.iter().map(|key| self.director.record(key)).collect()
     }
 
-    /// The trap keeps the rules of deleted services for a while, so only additions are urgent.
+    /// Makes the trap capture these services. Deletions can wait, because the trap keeps the rules of deleted services for a while
+    /// anyway.
     fn capture_services(&mut self, keys: &BTreeSet<ServiceKey>) -> Result<(), DataPathError> {
         let services: Vec<_> = keys.iter().filter_map(|key| self.director.listed_service(key)).collect();
         let path = self.path.as_mut().filter(|_| self.initial_sync_since.is_none());
@@ -140,13 +142,14 @@ impl DirectorRuntime {
         }
     }
 
-    fn record(&mut self, keys: &BTreeSet<ServiceKey>) -> io::Result<()> {
+    /// Journals the state of these services, or saves the whole state if the journal cannot be used.
+    fn append_to_journal(&mut self, keys: &BTreeSet<ServiceKey>) -> io::Result<()> {
         let has_base = self.saved_state.is_open
             && self.saved_state.generation != 0
             && !self.problems.contains_key("save");
         if has_base && self.journal_entries < journal::ENTRIES_MAX {
             self.journal_entries += 1;
-            // If the disk is full, `save` has blocks in reserve. It also reports any other error.
+            // On failure, fall back to `save`. It uses reserved blocks if the disk is full, and reports any other error.
             if journal::append(&self.root, self.saved_state.generation, self.records(keys)).is_ok() {
                 return Ok(());
             }

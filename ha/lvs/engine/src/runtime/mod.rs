@@ -39,9 +39,9 @@ const RECONCILE_TIME_DIVISOR: u32 = 20;
 const EMPTY_TABLE_GRACE: Duration = Duration::from_secs(10);
 /// How long a daemon that has lost its table waits for the other directors' connections before it handles packets.
 const INITIAL_SYNC_WAIT: Duration = Duration::from_secs(5);
-/// The topic of the error that nothing is forwarded.
+/// The key in `problems` for a data path that forwards nothing.
 const TOPIC_DATA_PATH: &str = "path";
-/// The topic of the error that a file has changed and needs a reload.
+/// The key in `problems` for a file that has changed and needs a reload.
 pub const TOPIC_FILE_EDITED: &str = "edited";
 
 pub struct DirectorRuntime {
@@ -72,11 +72,12 @@ pub struct DirectorRuntime {
     /// When the last round ended, and how long it took.
     last_round: (Instant, Duration),
     last_reconciled_at: Instant,
+    /// The current errors by topic; see [`Self::set_error`].
     problems: BTreeMap<&'static str, String>,
-    has_ended: bool,
+    is_stopped: bool,
 }
 
-fn stored<T: state::Stored + Default>(root: &Root, path: &str) -> (T, Option<String>) {
+fn read_or_default<T: state::Stored + Default>(root: &Root, path: &str) -> (T, Option<String>) {
     match state::read(&root.join(path)) {
         Ok(found) => (found.unwrap_or_default(), None),
         Err(e) => (T::default(), Some(format!("{e}; the saved settings are lost"))),
@@ -84,18 +85,18 @@ fn stored<T: state::Stored + Default>(root: &Root, path: &str) -> (T, Option<Str
 }
 
 impl DirectorRuntime {
-    pub fn new(root: &Root, node: Arc<dyn DirectorHost>, flags: Arc<SharedFlags>) -> DirectorRuntime {
-        let (settings, settings_error) = stored::<PersistedSettings>(root, SETTINGS_PATH);
+    pub fn new(root: &Root, node: Arc<dyn DirectorHost>, shared_flags: Arc<SharedFlags>) -> DirectorRuntime {
+        let (settings, settings_error) = read_or_default::<PersistedSettings>(root, SETTINGS_PATH);
         let ((restart_state, journal_entries), journal_error) = match journal::read(root) {
             Ok(found) => (found, None),
             Err(e) => (Default::default(), Some(format!("{e}; the previous daemon's saved state is lost"))),
         };
         let mut director = Director::new(restart_state.director.clone());
         director.set_drains(&settings.drains);
-        let mut running = DirectorRuntime {
+        let mut runtime = DirectorRuntime {
             root: root.clone(),
             node,
-            shared_flags: flags,
+            shared_flags,
             settings,
             saved_state: restart_state,
             journal_entries,
@@ -115,11 +116,11 @@ impl DirectorRuntime {
             last_round: (Instant::now(), Duration::ZERO),
             last_reconciled_at: Instant::now(),
             problems: BTreeMap::new(),
-            has_ended: false,
+            is_stopped: false,
         };
-        running.set_error("settings", settings_error);
-        running.set_error("left", journal_error);
-        running
+        runtime.set_error("settings", settings_error);
+        runtime.set_error("left", journal_error);
+        runtime
     }
 
     /// Records an error under `topic` and logs it once. `None` clears the error.
@@ -136,7 +137,7 @@ impl DirectorRuntime {
 
     pub fn has_work(&self) -> bool {
         let has_files = !self.loaded.files.is_empty() || self.problems.contains_key("files");
-        !self.has_ended && (self.path.is_some() || self.needs_path() || has_files)
+        !self.is_stopped && (self.path.is_some() || self.needs_path() || has_files)
     }
 
     fn needs_path(&self) -> bool {
@@ -153,14 +154,15 @@ impl DirectorRuntime {
 
     pub fn load(
         &mut self,
-        read: Result<CombinedConfig, ConfigError>,
+        config: Result<CombinedConfig, ConfigError>,
     ) -> Result<LoadedFilesSummary, LoadError> {
-        let unread = read.as_ref().ok().and_then(|read| read.first_error.as_ref()).map(ToString::to_string);
-        let loaded = read.map_err(LoadError::Config).and_then(|read| self.apply_config_files(read));
+        let skipped_file_error =
+            config.as_ref().ok().and_then(|config| config.first_error.as_ref()).map(ToString::to_string);
+        let loaded = config.map_err(LoadError::Config).and_then(|config| self.apply_config_files(config));
         if loaded.is_ok() {
             self.problems.remove(TOPIC_FILE_EDITED);
         }
-        match loaded.as_ref().err().map(ToString::to_string).or(unread) {
+        match loaded.as_ref().err().map(ToString::to_string).or(skipped_file_error) {
             None => self.problems.remove("files"),
             Some(error) => self
                 .problems
@@ -172,30 +174,30 @@ impl DirectorRuntime {
         fault.map_or(Ok(loaded), |fault| Err(LoadError::NotApplied(fault.clone())))
     }
 
-    fn apply_config_files(&mut self, read: CombinedConfig) -> Result<LoadedFilesSummary, LoadError> {
-        if self.has_ended {
+    fn apply_config_files(&mut self, config: CombinedConfig) -> Result<LoadedFilesSummary, LoadError> {
+        if self.is_stopped {
             return Err(LoadError::ShuttingDown);
         }
-        if self.checker.is_none() && read.loaded.checks > 0 {
-            let flags = Arc::clone(&self.shared_flags);
-            let checker = Checker::start(Box::new(move || flags.notify_check_result()));
+        if self.checker.is_none() && config.loaded.checks > 0 {
+            let shared_flags = Arc::clone(&self.shared_flags);
+            let checker = Checker::start(Box::new(move || shared_flags.notify_check_result()));
             self.checker = Some(checker.map_err(LoadError::StartChecker)?);
         }
-        if self.routers.is_none() && read.vrrp != lvs_model::vrrp::VrrpConfig::default() {
-            let flags = Arc::clone(&self.shared_flags);
-            let routers = Routers::start(Arc::new(move || flags.is_ready.load(Ordering::Acquire)));
+        if self.routers.is_none() && config.vrrp != lvs_model::vrrp::VrrpConfig::default() {
+            let shared_flags = Arc::clone(&self.shared_flags);
+            let routers = Routers::start(Arc::new(move || shared_flags.is_ready.load(Ordering::Acquire)));
             self.routers = Some(routers.map_err(LoadError::StartVrrp)?);
         }
-        if read.first_error.is_some() {
-            self.director.set_partial_files(&read.files)?;
+        if config.first_error.is_some() {
+            self.director.set_partial_files(&config.files)?;
         } else {
-            self.director.set_files(&read.files)?;
+            self.director.set_files(&config.files)?;
         }
-        for notice in read.loaded.notices.iter().filter(|notice| !self.loaded.notices.contains(notice)) {
+        for notice in config.loaded.notices.iter().filter(|notice| !self.loaded.notices.contains(notice)) {
             tracing::warn!("lvs: {notice}");
         }
-        if !(read.files.is_empty() && self.loaded.files.is_empty()) {
-            let LoadedFilesSummary { services, servers, checks, routers, .. } = read.loaded;
+        if !(config.files.is_empty() && self.loaded.files.is_empty()) {
+            let LoadedFilesSummary { services, servers, checks, routers, .. } = config.loaded;
             tracing::info!(
                 services,
                 real_servers = servers,
@@ -204,10 +206,10 @@ impl DirectorRuntime {
                 "lvs: loaded the configuration"
             );
         }
-        (self.loaded, self.configured_sync) = (read.loaded, read.sync);
+        (self.loaded, self.configured_sync) = (config.loaded, config.sync);
         self.checker.iter_mut().for_each(|checker| checker.set(&self.director.checks()));
         self.round();
-        self.routers.iter().for_each(|routers| routers.set(&read.vrrp));
+        self.routers.iter().for_each(|routers| routers.set(&config.vrrp));
         Ok(self.loaded.clone())
     }
 
@@ -238,13 +240,13 @@ impl DirectorRuntime {
             }
             tracing::info!(%server, "lvs: undrained real server");
         }
-        self.store(settings)?;
+        self.store_settings(settings)?;
         self.director.set_drains(&self.settings.drains);
         self.round();
         self.director.faults().next().map_or(Ok(()), |fault| Err(DrainError::NotApplied(fault.clone())))
     }
 
-    fn store(&mut self, settings: PersistedSettings) -> io::Result<()> {
+    fn store_settings(&mut self, settings: PersistedSettings) -> io::Result<()> {
         state::write(&self.root.join(SETTINGS_PATH), &settings, STATE_FILE_MODE)?;
         self.settings = settings;
         self.set_error("settings", None);
@@ -256,8 +258,8 @@ impl DirectorRuntime {
         if !self.has_work() {
             return false;
         }
-        let tended = self.plane().map_or(Ok(()), |plane| lock(&plane).maintain(now()));
-        self.set_error("tend", tended.err().map(|fault| fault.0));
+        let maintained = self.plane().map_or(Ok(()), |plane| lock(&plane).maintain(now()));
+        self.set_error("tend", maintained.err().map(|fault| fault.0));
         if self.last_reconciled_at.elapsed() >= RECONCILE_INTERVAL
             || self.path.as_ref().is_some_and(DataPath::is_flushed)
         {
@@ -278,22 +280,23 @@ impl DirectorRuntime {
         true
     }
 
+    /// Runs one reconciliation round: updates the plane, connection sync and the trap, then saves the state.
     pub fn round(&mut self) {
-        let (began, mut forwards) = (Instant::now(), Ok(()));
+        let (began, mut forwarding) = (Instant::now(), Ok(()));
         if self.needs_path() || self.path.is_some() {
-            forwards = self.open().and_then(|()| self.direct());
-            let shared = self.reconcile_sync();
+            forwarding = self.open().and_then(|()| self.reconcile_plane());
+            let synced = self.reconcile_sync();
             self.set_error(
                 "sync",
-                shared.err().map(|error| format!("cannot sync connections with other directors: {error}")),
+                synced.err().map(|error| format!("cannot sync connections with other directors: {error}")),
             );
-            forwards = forwards.and_then(|()| self.update_capture());
+            forwarding = forwarding.and_then(|()| self.update_capture());
             self.apply_effects();
             self.close_if_empty();
         }
         self.set_error(
             TOPIC_DATA_PATH,
-            forwards.err().map(|error| format!("packets are not forwarded: {error}")),
+            forwarding.err().map(|error| format!("packets are not forwarded: {error}")),
         );
         let saved = self.save();
         self.set_error(
@@ -310,14 +313,14 @@ impl DirectorRuntime {
         Ok(())
     }
 
-    fn direct(&mut self) -> Result<(), DataPathError> {
+    fn reconcile_plane(&mut self) -> Result<(), DataPathError> {
         self.refresh_stats()?;
         self.director.set_health(self.checker.as_ref().map(Checker::health).unwrap_or_default());
         if let Some(path) = &self.path {
             if path.kernel.is_none() {
                 self.director.adopt_all_services();
             }
-            self.director.direct(&mut *lock(&path.plane), now());
+            self.director.reconcile(&mut *lock(&path.plane), now());
         }
         Ok(())
     }
@@ -338,17 +341,17 @@ impl DirectorRuntime {
         let Some(path) = &self.path else { return Ok(()) };
         let manual_daemons = self.director.daemons();
         if let Some(kernel) = &path.kernel {
-            let mut wanted: Vec<_> =
+            let mut desired: Vec<_> =
                 manual_daemons.iter().map(|(role, settings)| (*role, settings.clone())).collect();
-            if let Some(settings) = self.configured_sync.as_ref().filter(|_| wanted.is_empty()) {
-                wanted = vec![
+            if let Some(settings) = self.configured_sync.as_ref().filter(|_| desired.is_empty()) {
+                desired = vec![
                     (SyncDaemonRole::Master, settings.clone()),
                     (SyncDaemonRole::Backup, settings.clone()),
                 ];
             }
-            if wanted != self.kernel_daemons {
-                lock(kernel).set_daemons(&wanted)?;
-                self.kernel_daemons = wanted;
+            if desired != self.kernel_daemons {
+                lock(kernel).set_daemons(&desired)?;
+                self.kernel_daemons = desired;
             }
             return Ok(());
         }
@@ -364,7 +367,7 @@ impl DirectorRuntime {
 
     fn update_readiness(&mut self) {
         let is_ready =
-            !self.has_ended && !self.problems.contains_key(TOPIC_DATA_PATH) && self.conn_sync.is_done();
+            !self.is_stopped && !self.problems.contains_key(TOPIC_DATA_PATH) && self.conn_sync.is_done();
         *lock(&self.shared_flags.not_forwarding_reason) = self.not_forwarding_reason();
         self.shared_flags.is_ready.store(is_ready && self.initial_sync_since.is_none(), Ordering::Release);
     }
@@ -402,7 +405,7 @@ impl DirectorRuntime {
         let has_daemons = path.kernel.is_some() && !self.kernel_daemons.is_empty();
         if !has_daemons
             && (since.elapsed() >= EMPTY_TABLE_GRACE
-                || self.has_ended
+                || self.is_stopped
                 || lock(&path.plane).path().entries == 0)
         {
             let closed = self.close(false);
@@ -444,11 +447,11 @@ impl DirectorRuntime {
 
     pub fn stop(&mut self, limit: Duration) {
         self.release_virtual_addresses();
-        self.has_ended = true;
+        self.is_stopped = true;
         self.update_readiness();
         self.checker = None;
-        // The next daemon would reset any connection that started after the last sync to the other directors, or after the table
-        // is saved.
+        // Stop processing packets first. The next daemon would reset any connection that started after the last sync to the other
+        // directors, or after the table was saved.
         self.path.iter_mut().for_each(DataPath::pause_processing);
         self.conn_sync = ConnectionSync::default();
         if self.path.is_some() {

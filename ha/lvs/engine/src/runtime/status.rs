@@ -37,7 +37,7 @@ impl DirectorRuntime {
     pub fn table(&mut self, only: Option<ServiceKey>) -> Result<TableView, DataPathError> {
         if let Some(key) = only.filter(|_| self.path.is_some()) {
             self.refresh_service_stats(&key)?;
-            return Ok(self.director.table_with(&key));
+            return Ok(self.director.table_for_service(&key));
         }
         if self.path.is_none() && self.settings.path.kind == crate::api::DataPathKind::Kernel {
             // ip_vs may have the services of another program.
@@ -52,11 +52,11 @@ impl DirectorRuntime {
     }
 
     pub(super) fn not_forwarding_reason(&self) -> Option<String> {
-        let empty =
+        let no_services =
             || "this director has no services: add some with `plinth lvs use FILE` or ipvsadm".to_owned();
         let is_empty = self.director.is_table_empty();
         let config_error = self.problems.get("files").filter(|_| is_empty);
-        self.problems.get(TOPIC_DATA_PATH).or(config_error).cloned().or_else(|| is_empty.then(empty))
+        self.problems.get(TOPIC_DATA_PATH).or(config_error).cloned().or_else(|| is_empty.then(no_services))
     }
 
     pub fn status(&mut self) -> DirectorStatus {
@@ -136,8 +136,8 @@ impl DirectorRuntime {
 /// Describes the problem of a service whose checks fail, or that does not match its file.
 fn service_problem(report: &ServiceReport) -> Option<String> {
     let key = report.service.key;
-    if let Some(remark) = report.status_note.as_ref().filter(|_| report.location.is_some()) {
-        return Some(format!("{key}: {remark}"));
+    if let Some(note) = report.status_note.as_ref().filter(|_| report.location.is_some()) {
+        return Some(format!("{key}: {note}"));
     }
     let down = report.servers.iter().filter(|server| server.state == RealServerState::Down);
     let down: Vec<String> = down.map(|server| server.view.server.address.to_string()).collect();

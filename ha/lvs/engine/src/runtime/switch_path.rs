@@ -20,7 +20,7 @@ use crate::state_files::{CONNECTIONS_PATH, PersistedSettings, STATE_FILE_MODE, S
 /// The maximum number of connections that fit into a `state` file.
 const SAVED_CONNECTIONS_MAX: usize = 300_000;
 
-fn has_interface(name: &str) -> Result<(), SwitchPathError> {
+fn require_interface(name: &str) -> Result<(), SwitchPathError> {
     let links = interfaces::RtnetlinkSocket::open().and_then(|kernel| kernel.links())?;
     if links.iter().any(|link| link.name == name) {
         return Ok(());
@@ -28,12 +28,13 @@ fn has_interface(name: &str) -> Result<(), SwitchPathError> {
     Err(SwitchPathError::UnknownInterface(name.into()))
 }
 
-/// A sync daemon starts only with the first service, so errors that can be detected earlier are rejected here.
+/// Validates the interface of a new sync daemon. The daemon starts only with the first service, which would be too late to reject the
+/// change.
 pub fn check_daemon(change: &TableChange) -> Result<(), TableChangeError> {
     match change {
         TableChange::StartDaemon(_, settings) => match &settings.transport {
             SyncTransport::Group { interface, .. } => {
-                has_interface(interface).map_err(|error| TableChangeError::Invalid(error.to_string()))
+                require_interface(interface).map_err(|error| TableChangeError::Invalid(error.to_string()))
             }
             SyncTransport::Peers { .. } => Ok(()),
         },
@@ -50,13 +51,13 @@ impl DirectorRuntime {
         let path = if was_open {
             DataPath::open(&self.settings.path)
         } else {
-            DataPath::first(&self.settings.path)
+            DataPath::open_first(&self.settings.path)
         }?;
         // A table that survived the daemon is more current than the connections that the daemon saved.
-        let is_lost = was_open && path.kernel.is_none() && path.status().view.entries == 0;
-        self.initial_sync_since = is_lost.then(Instant::now);
+        let is_table_lost = was_open && path.kernel.is_none() && path.status().view.entries == 0;
+        self.initial_sync_since = is_table_lost.then(Instant::now);
         let started =
-            self.activate_path(path, &if is_lost { self.load_saved_connections() } else { Vec::new() });
+            self.activate_path(path, &if is_table_lost { self.load_saved_connections() } else { Vec::new() });
         self.remove_saved_connections();
         started
     }
@@ -65,7 +66,7 @@ impl DirectorRuntime {
     fn activate_path(&mut self, path: DataPath, connections: &[Connection]) -> Result<(), DataPathError> {
         self.director.update_stats(Vec::new(), now());
         self.path = Some(path);
-        self.direct()?;
+        self.reconcile_plane()?;
         let Some(path) = &self.path else { return Ok(()) };
         if !connections.is_empty() {
             let lost = if path.kernel.is_some() { connections.len() } else { path.adopt(connections)? };
@@ -77,12 +78,12 @@ impl DirectorRuntime {
         path.attach()
     }
 
-    pub(super) fn close(&mut self, trap_stays: bool) -> Result<(), DataPathError> {
+    pub(super) fn close(&mut self, keep_trap: bool) -> Result<(), DataPathError> {
         (self.conn_sync, self.initial_sync_since) = (ConnectionSync::default(), None);
         let owned: Vec<ServiceKey> = self.director.owned().copied().collect();
         self.director.update_stats(Vec::new(), now());
         self.kernel_daemons.clear();
-        self.path.take().map_or(Ok(()), |path| path.close(&owned, trap_stays))
+        self.path.take().map_or(Ok(()), |path| path.close(&owned, keep_trap))
     }
 
     /// Switches the data path. If the new path does not work, the old path is restored.
@@ -90,7 +91,7 @@ impl DirectorRuntime {
         if !(CONNECTIONS_MIN..=CONNECTIONS_MAX).contains(&path.connections) {
             return Err(SwitchPathError::InvalidCapacity);
         }
-        path.interfaces.iter().try_for_each(|name| has_interface(name))?;
+        path.interfaces.iter().try_for_each(|name| require_interface(name))?;
         if path == self.settings.path
             && self.path.as_ref().is_none_or(|open| open.status().fallback_reason.is_none())
         {
@@ -102,7 +103,7 @@ impl DirectorRuntime {
             if !matches!(new.path.kind, DataPathKind::Auto | DataPathKind::Packet) {
                 DataPath::open(&new.path)?.close(&[], true)?;
             }
-            self.store(new)?;
+            self.store_settings(new)?;
             self.round();
             return Ok(());
         };
@@ -114,7 +115,8 @@ impl DirectorRuntime {
         if new.path.kind == DataPathKind::Kernel {
             DataPath::open(&new.path)?.close(&[], true)?;
         }
-        // During the switch, only the rules keep the kernel from resetting connections, and only the file survives a crash.
+        // Refresh the trap's rules and save the connections. During the switch, only those rules keep the kernel from resetting
+        // connections, and only the saved connections survive a crash.
         self.path.iter_mut().for_each(DataPath::maintain_trap);
         if let Err(error) = self.save_connections() {
             tracing::warn!(
@@ -123,7 +125,8 @@ impl DirectorRuntime {
             );
         }
         let mut connections = Vec::new();
-        let result = self.replace_path(&new.path, &mut connections).and_then(|()| Ok(self.store(new)?));
+        let result =
+            self.replace_path(&new.path, &mut connections).and_then(|()| Ok(self.store_settings(new)?));
         if result.is_err()
             && let Err(error) = self.replace_path(&old, &mut connections)
         {
@@ -139,15 +142,16 @@ impl DirectorRuntime {
         })
     }
 
-    /// If `connections` is empty, it is filled from the old path.
+    /// Replaces the data path, and loads `connections` into the new one. If `connections` is empty, it is first filled from the old
+    /// path.
     fn replace_path(
         &mut self,
         to: &PathSettings,
         connections: &mut Vec<Connection>,
     ) -> Result<(), SwitchPathError> {
         let ipvs = self.path.take_if(|path| path.kernel.is_some() && to.kind != DataPathKind::Kernel);
-        // The old path's connections are read once no packet can change them. ip_vs must keep running until the trap is in front
-        // of it.
+        // Read the old path's connections only after closing it, so that no packet can change them. ip_vs is the exception: it must
+        // keep running until the trap intercepts its packets.
         let old = ipvs.as_ref().or(self.path.as_ref()).map(|path| Arc::clone(&path.plane));
         self.close(to.kind != DataPathKind::Kernel)?;
         if let Some(old) = old.filter(|_| connections.is_empty()) {

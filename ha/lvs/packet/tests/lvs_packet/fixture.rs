@@ -32,13 +32,13 @@ pub fn forwarding_info(is_v4: bool, protocol: Protocol, forward: ForwardMethod) 
 }
 
 /// Returns the connection's tuple as the server sees it.
-pub fn behind(course: &ForwardingInfo) -> Tuple {
+pub fn server_side_tuple(forwarding: &ForwardingInfo) -> Tuple {
     let translated = Tuple {
-        source: course.local.unwrap_or(course.tuple.source),
-        destination: course.destination,
-        ..course.tuple
+        source: forwarding.local.unwrap_or(forwarding.tuple.source),
+        destination: forwarding.destination,
+        ..forwarding.tuple
     };
-    if course.forward.translates() { translated } else { course.tuple }
+    if forwarding.forward.translates() { translated } else { forwarding.tuple }
 }
 
 pub fn packet(tuple: &Tuple, options: &[u8], data: &[u8]) -> Vec<u8> {
@@ -59,13 +59,14 @@ pub struct SingleFlow {
 }
 
 impl Flows for SingleFlow {
-    fn packet(&mut self, seen: &PacketInfo, now: Mono) -> PacketVerdict {
-        self.received.push(*seen);
-        self.find(&seen.tuple, now).map_or(self.default_verdict, PacketVerdict::Forward)
+    fn packet(&mut self, packet: &PacketInfo, now: Mono) -> PacketVerdict {
+        self.received.push(*packet);
+        self.find(&packet.tuple, now).map_or(self.default_verdict, PacketVerdict::Forward)
     }
 
     fn find(&mut self, tuple: &Tuple, _: Mono) -> Option<FlowMatch> {
-        let is_reply = self.forwarding.forward.translates() && *tuple == behind(&self.forwarding).reversed();
+        let is_reply =
+            self.forwarding.forward.translates() && *tuple == server_side_tuple(&self.forwarding).reversed();
         let direction = if is_reply { Direction::Outbound } else { Direction::Inbound };
         (is_reply || *tuple == self.forwarding.tuple).then_some(FlowMatch {
             direction,
@@ -93,9 +94,9 @@ pub struct ForwarderFixture {
 }
 
 impl ForwarderFixture {
-    pub fn new(course: ForwardingInfo) -> ForwarderFixture {
+    pub fn new(forwarding: ForwardingInfo) -> ForwarderFixture {
         let flows = SingleFlow {
-            forwarding: course,
+            forwarding,
             is_in_handshake: false,
             default_verdict: PacketVerdict::Pass,
             received: Vec::new(),
@@ -109,7 +110,7 @@ impl ForwarderFixture {
         }
     }
 
-    pub fn all(&mut self, packet: &[u8]) -> Vec<(PacketEgress, Vec<u8>)> {
+    pub fn forward_all(&mut self, packet: &[u8]) -> Vec<(PacketEgress, Vec<u8>)> {
         let mut output = OutputPackets::default();
         let mut cx = ForwarderContext {
             now: self.now,
@@ -118,13 +119,13 @@ impl ForwarderFixture {
             output: &mut output,
         };
         self.forwarder.forward(&mut cx, packet, self.origin);
-        output.iter().map(|(exit, packet)| (exit, packet.to_vec())).collect()
+        output.iter().map(|(egress, packet)| (egress, packet.to_vec())).collect()
     }
 
     /// Forwards a packet and returns the single resulting packet, which must go to `to`.
     pub fn forward_one(&mut self, packet: &[u8], to: IpAddr) -> Vec<u8> {
-        let mut all = self.all(packet);
-        assert_eq!(all.iter().map(|(exit, _)| *exit).collect::<Vec<_>>(), [PacketEgress::To(to)]);
+        let mut all = self.forward_all(packet);
+        assert_eq!(all.iter().map(|(egress, _)| *egress).collect::<Vec<_>>(), [PacketEgress::To(to)]);
         all.remove(0).1
     }
 }
@@ -224,7 +225,7 @@ pub fn fragment(packet: &[u8], id: u16, from: usize, to: usize) -> Vec<u8> {
 }
 
 /// Reassembles the payload of fragments, which must be in order and belong to one datagram.
-pub fn joined(fragments: &[Vec<u8>]) -> Vec<u8> {
+pub fn reassemble(fragments: &[Vec<u8>]) -> Vec<u8> {
     let (mut whole, mut ids) = (Vec::new(), Vec::new());
     for (n, fragment) in fragments.iter().enumerate() {
         let payload = read(fragment).payload;
