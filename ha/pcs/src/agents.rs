@@ -18,8 +18,7 @@ pub struct ParameterProblems {
     pub not_unique: Vec<(String, String, Vec<String>)>,
 }
 
-/// Validates the parameters of `id` in `conf`. Unknown and duplicate values are reported only for the parameters that were just
-/// `given`.
+/// Validates the parameters of `id` in `conf`. Only the parameters in `given` are checked for unknown names and duplicate values.
 pub fn parameter_errors(
     conf: &Draft,
     id: &str,
@@ -27,7 +26,7 @@ pub fn parameter_errors(
     given: &NameValuePairs,
 ) -> ParameterProblems {
     let Some(primitive) = conf.resource(id) else { return ParameterProblems::default() };
-    let (own, mut found) = (parameters(primitive), ParameterProblems::default());
+    let (configured, mut problems) = (parameters(primitive), ParameterProblems::default());
     let same_kind = nested_resources(conf.rm())
         .into_iter()
         .filter(|other| other.id() != id && other.get("agent") == primitive.get("agent"));
@@ -37,23 +36,25 @@ pub fn parameter_errors(
         given.iter().filter(|(name, value)| !value.is_empty() && !TRACE_PARAMETERS.contains(&name.as_str()))
     {
         match agent.parameters.iter().find(|parameter| parameter.name == *name) {
-            None => found.unknown.push(name.clone()),
+            None => problems.unknown.push(name.clone()),
             Some(parameter) if parameter.unique => {
                 let duplicates = others
                     .iter()
                     .filter(|(_, other_parameters)| value_of(other_parameters, name) == Some(value));
                 let duplicates: Vec<String> = duplicates.map(|(id, _)| (*id).to_owned()).collect();
                 if !duplicates.is_empty() {
-                    found.not_unique.push((name.clone(), value.clone(), duplicates));
+                    problems.not_unique.push((name.clone(), value.clone(), duplicates));
                 }
             }
             Some(_) => {}
         }
     }
-    let needed =
-        agent.parameters.iter().filter(|p| p.required && !p.deprecated && value_of(&own, &p.name).is_none());
-    found.missing = needed.map(|parameter| parameter.name.clone()).collect();
-    found
+    let needed = agent
+        .parameters
+        .iter()
+        .filter(|p| p.required && !p.deprecated && value_of(&configured, &p.name).is_none());
+    problems.missing = needed.map(|parameter| parameter.name.clone()).collect();
+    problems
 }
 
 /// The `op`s that an agent recommends, limited to the actions that are ever invoked. A monitor is always included.

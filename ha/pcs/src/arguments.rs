@@ -29,18 +29,18 @@ pub fn pairs(words: &[String]) -> Result<NameValuePairs> {
 }
 
 pub fn value_of<'a>(pairs: &'a NameValuePairs, name: &str) -> Option<&'a str> {
-    pairs.iter().find(|(own, _)| own == name).map(|(_, value)| value.as_str())
+    pairs.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str())
 }
 
 /// Removes the pair with this name, and returns its value.
 pub fn take_pair(pairs: &mut NameValuePairs, name: &str) -> Option<String> {
-    Some(pairs.remove(pairs.iter().position(|(own, _)| own == name)?).1)
+    Some(pairs.remove(pairs.iter().position(|(key, _)| key == name)?).1)
 }
 
-/// Sets attributes on `element`. An empty value removes an attribute. The `fixed` attributes identify the element and cannot be
-/// set.
-pub fn assign(element: &mut Element, pairs: &NameValuePairs, fixed: &[&str]) -> Result {
-    if let Some((name, _)) = pairs.iter().find(|(name, _)| fixed.contains(&name.as_str())) {
+/// Sets attributes on `element`. An empty value removes an attribute. The attributes named in `reserved` identify the element and
+/// cannot be set.
+pub fn assign(element: &mut Element, pairs: &NameValuePairs, reserved: &[&str]) -> Result {
+    if let Some((name, _)) = pairs.iter().find(|(name, _)| reserved.contains(&name.as_str())) {
         return refuse(format!("'{name}' cannot be given as an option"));
     }
     pairs.iter().for_each(|(name, value)| element.assign(name, value));
@@ -91,9 +91,9 @@ pub fn sections<'a>(words: &'a [String], keywords: &[&str]) -> (&'a [String], Ve
     let (first, mut rest) = words.split_at(end(words));
     let mut all = Vec::new();
     while let Some((keyword, after)) = rest.split_first() {
-        let own;
-        (own, rest) = after.split_at(end(after));
-        all.push((keyword.as_str(), own));
+        let section;
+        (section, rest) = after.split_at(end(after));
+        all.push((keyword.as_str(), section));
     }
     (first, all)
 }
@@ -102,16 +102,18 @@ pub fn strs(words: &[String]) -> Vec<&str> {
     words.iter().map(String::as_str).collect()
 }
 
-/// Checks that `id` is a valid name for a `what`.
-pub fn check_id(id: &str, what: &str) -> Result {
+/// Checks that `id` is a valid identifier. `label` names the kind of identifier in error messages.
+pub fn check_id(id: &str, label: &str) -> Result {
     let is_valid_first = |c: char| c.is_ascii_alphabetic() || c == '_';
     let is_valid_char = |c: &char| is_valid_first(*c) || c.is_ascii_digit() || "-.".contains(*c);
     match (id.chars().next(), id.chars().find(|c| !is_valid_char(c))) {
-        (None, _) => refuse(format!("{what} cannot be empty")),
+        (None, _) => refuse(format!("{label} cannot be empty")),
         (Some(c), _) if !is_valid_first(c) => {
-            refuse(format!("invalid {what} '{id}', '{c}' is not a valid first character for a {what}"))
+            refuse(format!("invalid {label} '{id}', '{c}' is not a valid first character for a {label}"))
         }
-        (_, Some(c)) => refuse(format!("invalid {what} '{id}', '{c}' is not a valid character for a {what}")),
+        (_, Some(c)) => {
+            refuse(format!("invalid {label} '{id}', '{c}' is not a valid character for a {label}"))
+        }
         _ => Ok(()),
     }
 }
@@ -121,7 +123,7 @@ pub fn score(word: &str) -> Result<Score> {
         .ok_or_else(|| format!("invalid score '{word}', use integer or INFINITY or -INFINITY").into())
 }
 
-/// Returns the current name of a role.
+/// Returns a role's name in current Pacemaker releases, such as `Promoted` for `master`.
 pub fn role(word: &str) -> Option<&'static str> {
     match word.to_ascii_lowercase().as_str() {
         "started" => Some("Started"),

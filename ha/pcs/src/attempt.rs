@@ -1,4 +1,4 @@
-//! One attempt to run a command on one text of cluster.conf. It has no side effects, so it can be retried.
+//! One attempt to run a command on the text of cluster.conf. It has no side effects, so it can be retried.
 
 use ha_conf::draft::{Draft, Element, nested_resources};
 use ha_conf::{Diagnostic, PROBLEMS_MAX};
@@ -12,16 +12,16 @@ use crate::host_info::HostInfo;
 pub struct CommandReport {
     /// The text for standard output.
     pub out: String,
-    /// `out` is meant to be read back, so its control characters are sanitised only for a terminal.
+    /// Whether `out` may be used as input again. If so, its control characters are escaped only on a terminal.
     pub is_exact: bool,
     /// The messages for standard error.
-    pub messages: Vec<MessageLevel>,
+    pub messages: Vec<ReportMessage>,
     /// The JSON output, which replaces `out` if JSON is requested.
     pub json: Map<String, Value>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum MessageLevel {
+pub enum ReportMessage {
     Plain(String),
     Warning(String),
     /// A warning that a part of the command was left out of cluster.conf.
@@ -33,16 +33,16 @@ impl CommandReport {
         self.out.extend([line.as_ref(), "\n"]);
     }
 
-    pub fn add_message(&mut self, what: impl Into<String>) {
-        self.messages.push(MessageLevel::Plain(what.into()));
+    pub fn add_message(&mut self, message: impl Into<String>) {
+        self.messages.push(ReportMessage::Plain(message.into()));
     }
 
-    pub fn warn(&mut self, what: impl Into<String>) {
-        self.messages.push(MessageLevel::Warning(what.into()));
+    pub fn warn(&mut self, message: impl Into<String>) {
+        self.messages.push(ReportMessage::Warning(message.into()));
     }
 
-    pub fn warn_omitted(&mut self, what: impl Into<String>) {
-        self.messages.push(MessageLevel::Omitted(what.into()));
+    pub fn warn_omitted(&mut self, message: impl Into<String>) {
+        self.messages.push(ReportMessage::Omitted(message.into()));
     }
 
     pub fn add_result(&mut self, name: &str, value: Value) {
@@ -72,7 +72,7 @@ pub enum ExpectedState {
 pub struct CommandAttempt<'a> {
     pub conf: Draft,
     pub host: &'a dyn HostInfo,
-    /// Override the objections that come from agents.
+    /// Whether `--force` turns the errors from checks against agent metadata into warnings.
     pub force: bool,
     pub report: CommandReport,
     pub expected: Vec<(String, ExpectedState)>,
@@ -87,10 +87,10 @@ pub struct AttemptResult {
 }
 
 impl CommandAttempt<'_> {
-    /// Runs `command` on `text`. A change gets a version above both the text's version and `taken`.
+    /// Runs `command` on `text`. A change gets a version above both the text's version and `used_version`.
     pub fn attempt(
         text: &str,
-        taken: u64,
+        used_version: u64,
         host: &dyn HostInfo,
         force: bool,
         command: &dyn Fn(&mut CommandAttempt) -> Result,
@@ -104,29 +104,29 @@ impl CommandAttempt<'_> {
         };
         let mut attempt =
             CommandAttempt { conf, host, force, report: CommandReport::default(), expected: Vec::new() };
-        let next = command(&mut attempt).and_then(|()| attempt.finalize(text, taken));
+        let next = command(&mut attempt).and_then(|()| attempt.finalize(text, used_version));
         if next.is_err() {
             // The command failed, so its messages about completed steps are no longer true.
             attempt
                 .report
                 .messages
-                .retain(|remark| matches!(remark, MessageLevel::Warning(_) | MessageLevel::Omitted(_)));
+                .retain(|message| matches!(message, ReportMessage::Warning(_) | ReportMessage::Omitted(_)));
             attempt.report.json.clear();
         }
         AttemptResult { report: attempt.report, expected: attempt.expected, next }
     }
 
-    fn finalize(&mut self, before: &str, taken: u64) -> Result<Option<(String, u64)>> {
+    fn finalize(&mut self, before: &str, used_version: u64) -> Result<Option<(String, u64)>> {
         if self.conf.text()? == before {
             return Ok(None);
         }
-        let version = self.conf.version().max(taken).saturating_add(1);
+        let version = self.conf.version().max(used_version).saturating_add(1);
         self.conf.set_version(version);
         let text = self.conf.text()?;
-        let (mut known, found) = (findings(before).unwrap_or_default(), findings(&text));
+        let (mut known, found) = (parse_warnings(before).unwrap_or_default(), parse_warnings(&text));
         let found = found.map_err(|problems| {
             self.report.messages.clear();
-            let old = findings(before).err().unwrap_or_default();
+            let old = parse_warnings(before).err().unwrap_or_default();
             let describe = |problem: Diagnostic| match old.iter().find(|old| old.message == problem.message) {
                 Some(old) => format!("cluster.conf already has this error: {old}"),
                 None => problem.message,
@@ -149,7 +149,7 @@ impl CommandAttempt<'_> {
 
     /// Reports all errors and warnings for the current configuration.
     pub fn verify(&mut self) -> Result {
-        let found = findings(&self.conf.text()?)
+        let found = parse_warnings(&self.conf.text()?)
             .map_err(|all| Error::refused(all.iter().map(ToString::to_string).collect()))?;
         found.into_iter().for_each(|message| self.report.warn(message));
         Ok(())
@@ -163,23 +163,24 @@ impl CommandAttempt<'_> {
         }
     }
 
-    /// Returns whether `id` is a fence device, which runs on no particular node. If so, warns that `what` is ignored.
-    pub fn skip_if_fence_device(&mut self, id: &str, what: &str) -> bool {
+    /// Returns whether `id` is a fence device, which runs on no particular node. If so, warns that `setting`, such as "a
+    /// location", is ignored.
+    pub fn skip_if_fence_device(&mut self, id: &str, setting: &str) -> bool {
         let is_device = self.conf.resource(id).is_none() && self.conf.device(id).is_some();
         if is_device {
             self.report.warn_omitted(format!(
-                "ignoring {what} of '{id}': it has no effect because any node can use a fence device"
+                "ignoring {setting} of '{id}': it has no effect because any node can use a fence device"
             ));
         }
         is_device
     }
 
     /// Reports a problem that `--force` overrides: as a warning with `--force`, and otherwise by adding it to `errors`.
-    pub fn report_forceable(&mut self, what: String, errors: &mut Vec<String>) {
+    pub fn report_forceable(&mut self, message: String, errors: &mut Vec<String>) {
         if self.force {
-            self.report.warn(what);
+            self.report.warn(message);
         } else {
-            errors.push(format!("{what}, use --force to override"));
+            errors.push(format!("{message}, use --force to override"));
         }
     }
 
@@ -205,7 +206,7 @@ impl CommandAttempt<'_> {
     }
 
     /// Reports the constraints that were removed together with a resource.
-    pub fn removed(&mut self, constraints: Vec<String>) {
+    pub fn report_removed_constraints(&mut self, constraints: Vec<String>) {
         constraints.into_iter().for_each(|id| self.report.add_message(format!("Removing Constraint - {id}")));
     }
 
@@ -217,7 +218,7 @@ impl CommandAttempt<'_> {
 }
 
 /// The notes and warnings from parsing the file and its services.
-fn findings(text: &str) -> std::result::Result<Vec<String>, Vec<Diagnostic>> {
+fn parse_warnings(text: &str) -> std::result::Result<Vec<String>, Vec<Diagnostic>> {
     let (file, services) = (ha_conf::read(text)?, ha_conf::rm::read(text)?);
     let all = [file.notes, file.warnings, services.notes, services.warnings];
     Ok(all.into_iter().flatten().map(|problem| problem.message).collect())

@@ -38,9 +38,9 @@ impl Error {
     }
 
     /// Appends another sentence.
-    pub(crate) fn and(mut self, more: &str) -> Error {
+    pub(crate) fn and(mut self, problem: &str) -> Error {
         if let Error::Refused { problems, .. } = &mut self {
-            problems.push(more.into());
+            problems.push(problem.into());
         }
         self
     }
@@ -63,9 +63,9 @@ pub fn refuse<T>(reason: impl Into<String>) -> Result<T> {
     Err(Error::refused(vec![reason.into()]))
 }
 
-/// Fails with all messages in `all`, or succeeds if there are none.
-pub fn refuse_all(all: Vec<String>) -> Result {
-    if all.is_empty() { Ok(()) } else { Err(Error::refused(all)) }
+/// Fails with all of `problems`, or succeeds if there are none.
+pub fn refuse_all(problems: Vec<String>) -> Result {
+    if problems.is_empty() { Ok(()) } else { Err(Error::refused(problems)) }
 }
 
 impl From<String> for Error {
@@ -94,8 +94,9 @@ impl From<CallError> for Error {
 
 /// Formats words as `'a', 'b'`, sorted.
 pub fn quoted<'a>(words: impl IntoIterator<Item = &'a str>) -> String {
-    let all: std::collections::BTreeSet<String> = words.into_iter().map(|word| format!("'{word}'")).collect();
-    Vec::from_iter(all).join(", ")
+    let sorted: std::collections::BTreeSet<String> =
+        words.into_iter().map(|word| format!("'{word}'")).collect();
+    Vec::from_iter(sorted).join(", ")
 }
 
 /// The plural suffix for `count`.

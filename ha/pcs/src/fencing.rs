@@ -20,10 +20,10 @@ const DAEMON_PARAMETERS: [&str; 3] = ["action", "delay", "timeout"];
 /// Pacemaker's name for `delay`. It may have a value for each node.
 const PCMK_DELAY_BASE: &str = "pcmk_delay_base";
 
-/// The distinct ports in a node's uses of a device.
-fn ports(uses: &[&Element]) -> Vec<String> {
+/// The distinct ports in a node's `<device>` entries for one fence device.
+fn ports(entries: &[&Element]) -> Vec<String> {
     let mut all: Vec<String> = Vec::new();
-    for port in uses.iter().filter_map(|used| used.get("port").or(used.get("plug"))) {
+    for port in entries.iter().filter_map(|entry| entry.get("port").or(entry.get("plug"))) {
         if all.iter().all(|other| other != port) {
             all.push(port.into());
         }
@@ -33,8 +33,8 @@ fn ports(uses: &[&Element]) -> Vec<String> {
 
 /// The nodes that a device fences, each with its ports. The ports are empty if they equal the node's name.
 fn fenced_hosts(conf: &Draft, name: &str) -> NameValuePairs {
-    let host = |(node, uses): (&str, Vec<&Element>)| {
-        (node.to_owned(), Some(ports(&uses).join(",")).filter(|ports| ports != node).unwrap_or_default())
+    let host = |(node, entries): (&str, Vec<&Element>)| {
+        (node.to_owned(), Some(ports(&entries).join(",")).filter(|ports| ports != node).unwrap_or_default())
     };
     conf.fenced_by(name).into_iter().map(host).collect()
 }
@@ -43,8 +43,8 @@ fn fenced_hosts(conf: &Draft, name: &str) -> NameValuePairs {
 pub fn parameters(conf: &Draft, name: &str) -> NameValuePairs {
     let mut all = conf.device(name).map(|device| attributes(device, &["name", "agent"])).unwrap_or_default();
     let hosts = fenced_hosts(conf, name);
-    let delay = |(node, uses): (&str, Vec<&Element>)| {
-        Some(format!("{node}:{}", uses.iter().find_map(|used| used.get("delay"))?))
+    let delay = |(node, entries): (&str, Vec<&Element>)| {
+        Some(format!("{node}:{}", entries.iter().find_map(|entry| entry.get("delay"))?))
     };
     let delays: Vec<String> = conf.fenced_by(name).into_iter().filter_map(delay).collect();
     let mapped = hosts.iter().filter(|(_, port)| !port.is_empty());
@@ -64,7 +64,7 @@ pub fn parameters(conf: &Draft, name: &str) -> NameValuePairs {
     all
 }
 
-/// Converts a Pacemaker duration to the whole seconds that a device takes.
+/// Converts a Pacemaker duration to whole seconds, the unit of a device's `delay`.
 fn seconds(time: &str) -> Result<String> {
     match ha_conf::rm::duration_ms(time) {
         _ if time.is_empty() => Ok(String::new()),
@@ -104,7 +104,8 @@ impl CommandAttempt<'_> {
         self.set_device(name, agent, given, unfences)
     }
 
-    /// `unfences` means that the device is also used for unfencing.
+    /// Sets a device's agent, parameters and nodes, and validates them. `unfences` means that the device is also used for
+    /// unfencing.
     fn set_device(&mut self, name: &str, agent: &str, mut given: NameValuePairs, unfences: bool) -> Result {
         let (hosts, delays) = (self.hosts(name, &mut given)?, self.delays(name, &mut given)?);
         let action = take_pair(&mut given, "pcmk_reboot_action");
@@ -137,9 +138,9 @@ impl CommandAttempt<'_> {
                 .as_ref()
                 .is_some_and(|metadata| metadata.actions.iter().any(|a| a.name == "on" && a.automatic));
         // As in Pacemaker, an agent that needs a plug is given the node's name.
-        let shared =
+        let has_shared_port =
             self.conf.device(name).is_some_and(|device| device.get("port").or(device.get("plug")).is_some());
-        let wants_port = !shared
+        let wants_port = !has_shared_port
             && metadata.as_ref().is_some_and(|metadata| {
                 metadata.parameters.iter().any(|p| p.name == "plug" || (p.name == "port" && p.required))
             });
@@ -168,20 +169,21 @@ impl CommandAttempt<'_> {
                 self.conf.remove_device_from_node(&node, name);
                 continue;
             };
-            let uses = self.conf.fenced_by(name).into_iter().find(|(own, _)| *own == node);
-            let uses = uses.map(|(_, uses)| uses).unwrap_or_default();
-            let (now, has_plug) = (ports(&uses), uses.iter().any(|used| used.get("plug").is_some()));
-            let is_same =
-                !uses.is_empty() && (now.join(",") == wanted || (wanted.is_empty() && now == [&*node]));
-            let port = match now.len() {
+            let entries = self.conf.fenced_by(name).into_iter().find(|(fenced_node, _)| *fenced_node == node);
+            let entries = entries.map(|(_, entries)| entries).unwrap_or_default();
+            let (current, has_plug) =
+                (ports(&entries), entries.iter().any(|entry| entry.get("plug").is_some()));
+            let is_same = !entries.is_empty()
+                && (current.join(",") == wanted || (wanted.is_empty() && current == [&*node]));
+            let port = match current.len() {
                 _ if is_same && !begins_unfencing => continue,
                 2.. => {
                     return refuse(format!(
                         "{node} uses several ports ({}) of '{name}', each in a separate entry; edit cluster.conf to change them",
-                        now.join(", ")
+                        current.join(", ")
                     ));
                 }
-                _ if is_same => now.concat(),
+                _ if is_same => current.concat(),
                 _ if wanted.is_empty() && wants_port => node.clone(),
                 _ => wanted.to_owned(),
             };
@@ -206,13 +208,13 @@ impl CommandAttempt<'_> {
         if !for_all.is_empty() || value_of(given, "delay").is_none() {
             given.push(("delay".into(), for_all));
         }
-        let one = |entry: &str| {
+        let parse_entry = |entry: &str| {
             let (node, time) = entry.split_once(':').unwrap_or((entry, ""));
             Ok((self.node(node)?, seconds(time)?))
         };
         time.split([';', ' ', '\t'])
             .filter(|entry| is_map && !entry.is_empty())
-            .map(one)
+            .map(parse_entry)
             .collect::<Result<_>>()
             .map(Some)
     }
@@ -237,18 +239,18 @@ impl CommandAttempt<'_> {
         self.conf.nodes().map(|node| node.text("name").to_owned()).collect()
     }
 
-    /// Returns the nodes that the device should fence, each with its port, if any. If `pcmk_host_list` or `pcmk_host_map` is not
-    /// given, it keeps its value.
+    /// Returns the nodes that the device should fence, each with its port, if any. Of `pcmk_host_list` and `pcmk_host_map`, a
+    /// parameter that is not given keeps its current value.
     fn hosts(&self, name: &str, given: &mut NameValuePairs) -> Result<NameValuePairs> {
         let [list, map] = ["pcmk_host_list", "pcmk_host_map"].map(|name| take_pair(given, name));
         take_pair(given, "pcmk_host_check");
         let all: NameValuePairs = self.node_names().into_iter().map(|node| (node, String::new())).collect();
-        let now = fenced_hosts(&self.conf, name);
+        let current = fenced_hosts(&self.conf, name);
         if list.is_none() && map.is_none() {
-            return Ok(if self.conf.device(name).is_some() { now } else { all });
+            return Ok(if self.conf.device(name).is_some() { current } else { all });
         }
         let mut hosts: NameValuePairs =
-            now.iter().filter(|(_, port)| map.is_none() && !port.is_empty()).cloned().collect();
+            current.iter().filter(|(_, port)| map.is_none() && !port.is_empty()).cloned().collect();
         for entry in map.unwrap_or_default().split([';', ' ', '\t']).filter(|entry| !entry.is_empty()) {
             let Some((node, port)) = entry.split_once([':', '=']) else {
                 return refuse(format!(
@@ -257,10 +259,10 @@ impl CommandAttempt<'_> {
             };
             hosts.push((self.node(node)?, port.into()));
         }
-        // A device that fences all nodes is treated as having had no list.
-        if list.is_none() && now != all {
+        // Keep the current host list, unless the device fences all nodes, which is equivalent to having no list.
+        if list.is_none() && current != all {
             let is_emptied = hosts.is_empty();
-            let listed = now.into_iter().filter(|(_, port)| port.is_empty() || is_emptied);
+            let listed = current.into_iter().filter(|(_, port)| port.is_empty() || is_emptied);
             hosts.extend(listed.map(|(node, _)| (node, String::new())));
         }
         for node in list.unwrap_or_default().split([',', ';', ' ', '\t']).filter(|node| !node.is_empty()) {
@@ -272,8 +274,9 @@ impl CommandAttempt<'_> {
     /// Checks that the daemon can build a request for the device. Otherwise the error would show only when a node fails.
     fn check_requests(&mut self, name: &str, errors: &mut Vec<String>) -> Result {
         let Ok(conf) = ha_conf::parse(&self.conf.text()?) else { return Ok(()) };
-        let uses = conf.nodes.iter().flat_map(|node| &node.methods).flat_map(|method| &method.devices);
-        if let Some(reason) = uses.filter(|used| used.name == name).find_map(|used| conf.request(used).err())
+        let entries = conf.nodes.iter().flat_map(|node| &node.methods).flat_map(|method| &method.devices);
+        if let Some(reason) =
+            entries.filter(|entry| entry.name == name).find_map(|entry| conf.request(entry).err())
         {
             self.report_forceable(format!("'{name}' would never be able to fence: {reason}"), errors);
         }
@@ -309,7 +312,9 @@ impl CommandAttempt<'_> {
         }
         let mut all: ha_conf::Parameters = parameters(&self.conf, name).into_iter().collect();
         all.extend(["port", "plug"].map(|of_node| (of_node.to_owned(), String::new())));
-        all.extend(self.conf.fenced_by(name).into_iter().flat_map(|(_, uses)| attributes(uses[0], &[])));
+        all.extend(
+            self.conf.fenced_by(name).into_iter().flat_map(|(_, entries)| attributes(entries[0], &[])),
+        );
         let missing = agent.missing(&all);
         if !missing.is_empty() {
             let (s, are) = (plural(missing.len()), if missing.len() == 1 { "is" } else { "are" });
@@ -364,8 +369,8 @@ impl Session<'_, '_> {
     /// Asks the user for confirmation, unless the command is forced.
     pub fn confirm_unless_forced(&mut self, prompt: &str) -> Result {
         self.require_live_cluster()?;
-        let is_yes = |answer: String| ["y", "yes"].contains(&answer.to_lowercase().as_str());
-        if self.mode.force || self.t.prompt(&format!("{prompt} [y/N] ")).is_some_and(is_yes) {
+        let is_yes = |reply: String| ["y", "yes"].contains(&reply.to_lowercase().as_str());
+        if self.options.force || self.t.prompt(&format!("{prompt} [y/N] ")).is_some_and(is_yes) {
             Ok(())
         } else {
             refuse("Canceled")
@@ -373,7 +378,7 @@ impl Session<'_, '_> {
     }
 
     /// Confirms manually that a node is off.
-    pub fn confirm(&mut self, name: &str) -> Result {
+    pub fn confirm_fenced(&mut self, name: &str) -> Result {
         self.confirm_unless_forced(&format!(
             "If {name} is still running and can access its disks, confirming will destroy data. Is it powered off?"
         ))?;

@@ -34,7 +34,7 @@ pub trait HostInfo {
     fn fence_agent(&self, name: &str) -> AgentProbe;
     /// Returns the status of the services, or `None` if no running cluster uses the configuration being changed.
     fn status(&self) -> Result<Option<ManagerStatus>, CallError>;
-    /// The name of this node in that cluster.
+    /// This node's name in the running cluster, if that cluster uses the configuration being changed.
     fn local_node(&self) -> Option<String>;
     /// Reads a file that the command line names.
     fn read(&self, path: &str) -> Result<String>;
@@ -71,10 +71,11 @@ impl HostInfo for LocalHost {
 
     fn agents(&self) -> Vec<String> {
         let of = |standard: &str, provider: Option<&str>| {
-            let before = provider.map_or_else(|| standard.to_owned(), |own| format!("{standard}:{own}"));
+            let prefix = provider
+                .map_or_else(|| standard.to_owned(), |provider_name| format!("{standard}:{provider_name}"));
             ha_agents::list(&self.root, standard, provider)
                 .into_iter()
-                .map(move |name| format!("{before}:{name}"))
+                .map(move |name| format!("{prefix}:{name}"))
         };
         let mut all: Vec<String> =
             ha_agents::providers(&self.root).iter().flat_map(|p| of("ocf", Some(p))).collect();

@@ -1,12 +1,14 @@
 //! `pcs` and `crm`: manage services with Pacemaker's commands. docs/reference/pcs.md lists the differences.
 //!
-//! There is no CIB. A command that changes something is a function from one text of cluster.conf to the next (`attempt`). `session`
-//! fetches that text, submits the result to the cluster, and reruns the function if another change was committed first.
+//! There is no CIB. A command that changes something is a function that maps the old text of cluster.conf to the new text
+//! (`attempt`). `session` fetches that text, submits the result to the cluster, and reruns the function if another change was
+//! committed first.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod agents;
 mod arguments;
 mod attempt;
+mod cluster_settings;
 mod crm;
 mod error;
 mod fencing;
@@ -15,7 +17,6 @@ mod live_cluster;
 mod membership;
 mod moves;
 mod pcs;
-mod policy;
 mod session;
 mod ssh;
 #[cfg(test)]
@@ -25,7 +26,7 @@ use std::ffi::OsString;
 
 use tool::Terminal;
 
-use crate::attempt::{CommandAttempt, MessageLevel};
+use crate::attempt::{CommandAttempt, ReportMessage};
 pub use crate::error::Error as CommandError;
 use crate::host_info::FenceAgentsOnly;
 
@@ -73,7 +74,7 @@ pub fn apply(
         dry_run_command_line(attempt, words)
     });
     let next = result.next?.map_or_else(|| text.to_owned(), |(next, _)| next);
-    let warning = |remark| if let MessageLevel::Omitted(text) = remark { Some(text) } else { None };
+    let warning = |message| if let ReportMessage::Omitted(text) = message { Some(text) } else { None };
     Ok((next, result.report.messages.into_iter().filter_map(warning).collect()))
 }
 

@@ -24,14 +24,14 @@ pub const DEFAULT_WAIT_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The instances of a resource, or of the resources inside it, in any state.
 pub fn instances<'a>(rm: &Rm, status: &'a ManagerStatus, id: &str) -> Vec<&'a InstanceStatus> {
-    let own = &rm.resources[rm.resources_by_name(id).unwrap_or_default()];
-    status.instances.iter().filter(|instance| own.iter().any(|r| r.name == instance.resource)).collect()
+    let resources = &rm.resources[rm.resources_by_name(id).unwrap_or_default()];
+    status.instances.iter().filter(|instance| resources.iter().any(|r| r.name == instance.resource)).collect()
 }
 
 /// The nodes on which all enabled parts of the resource run, each with its role.
 fn active_locations<'a>(rm: &Rm, status: &'a ManagerStatus, id: &str) -> Vec<(&'a str, Role)> {
-    let own = &rm.resources[rm.resources_by_name(id).unwrap_or_default()];
-    let last = own.iter().take_while(|resource| !resource.meta.stopped).last().or(own.last());
+    let resources = &rm.resources[rm.resources_by_name(id).unwrap_or_default()];
+    let last = resources.iter().take_while(|resource| !resource.meta.stopped).last().or(resources.last());
     let running = status
         .instances
         .iter()
@@ -42,24 +42,26 @@ fn active_locations<'a>(rm: &Rm, status: &'a ManagerStatus, id: &str) -> Vec<(&'
 /// Describes where a resource runs, such as `resource 'a' is running on node 'n1'`.
 fn location_text(rm: &Rm, status: &ManagerStatus, id: &str) -> String {
     let active_locations = active_locations(rm, status, id);
-    let clone = rm.resources_by_name(id).and_then(|own| rm.service_of(own.start).clone);
+    let clone = rm.resources_by_name(id).and_then(|range| rm.service_of(range.start).clone);
     let plain =
         if clone.is_some_and(|clone| clone.promoted_max.is_some()) { "unpromoted" } else { "running" };
-    let on = |(role, word): (Role, &str)| {
+    let on = |(role, state): (Role, &str)| {
         let nodes: BTreeSet<&str> = active_locations
             .iter()
             .filter(|location| location.1 == role)
             .map(|location| location.0)
             .collect();
-        (!nodes.is_empty()).then(|| format!("{word} on node{} {}", plural(nodes.len()), quoted(nodes)))
+        (!nodes.is_empty()).then(|| format!("{state} on node{} {}", plural(nodes.len()), quoted(nodes)))
     };
     let all: Vec<String> =
         [(Role::Promoted, "promoted"), (Role::Started, plain)].into_iter().filter_map(on).collect();
-    let some: BTreeSet<&str> =
+    let instance_nodes: BTreeSet<&str> =
         instances(rm, status, id).iter().map(|instance| instance.node.as_str()).collect();
-    match (all.is_empty(), some.is_empty()) {
+    match (all.is_empty(), instance_nodes.is_empty()) {
         (true, true) => format!("resource '{id}' is not running on any node"),
-        (true, false) => format!("resource '{id}' is neither running nor stopped on {}", quoted(some)),
+        (true, false) => {
+            format!("resource '{id}' is neither running nor stopped on {}", quoted(instance_nodes))
+        }
         _ => format!("resource '{id}' is {}", all.join("; ")),
     }
 }
@@ -71,7 +73,7 @@ fn diagnostics_to_error(all: Vec<ha_conf::Diagnostic>) -> Error {
 impl Session<'_, '_> {
     /// The current services and their configuration.
     pub fn live_snapshot(&self) -> Result<ServiceSnapshot> {
-        if self.mode.file.is_some() {
+        if self.options.file.is_some() {
             return refuse("Specified option '-f' is not supported in this command");
         }
         // Members of the group `plinth` can reach only the read-only socket, which does not serve the configuration.
@@ -92,7 +94,7 @@ impl Session<'_, '_> {
 
     /// Like `live_snapshot`, but returns `None` if no cluster is running or the command works on a file.
     pub fn snapshot_if_live(&self) -> Result<Option<ServiceSnapshot>> {
-        if self.mode.file.is_some() || self.cluster()?.is_none() {
+        if self.options.file.is_some() || self.cluster()?.is_none() {
             Ok(None)
         } else {
             self.live_snapshot().map(Some)
@@ -101,7 +103,7 @@ impl Session<'_, '_> {
 
     /// Like `live_snapshot`, with the cluster's name. For a file, reports the status as if nothing were running.
     pub fn snapshot_or_idle(&self) -> Result<(String, ServiceSnapshot)> {
-        if self.mode.file.is_none() {
+        if self.options.file.is_none() {
             return Ok((self.cluster()?.ok_or_else(|| NOT_RUNNING.to_owned())?.name, self.live_snapshot()?));
         }
         let text = self.text()?;
@@ -123,24 +125,24 @@ impl Session<'_, '_> {
     /// Prints the resource lines as `crm_mon` does: all of them, or those of the service that contains `id`.
     pub fn show_resources(&mut self, id: Option<&str>, inactive: bool) -> Result {
         let (_, mut snapshot) = self.snapshot_or_idle()?;
-        let own = id
+        let range = id
             .map(|id| {
                 snapshot.rm.resources_by_name(id).ok_or_else(|| format!("resource '{id}' does not exist"))
             })
             .transpose()?;
-        let only = own.as_ref().map(|own| snapshot.rm.resources[own.start].service);
-        self.report.add_line(match ha_ctl::mon::resources(&snapshot, inactive, own).trim_end() {
+        let only = range.as_ref().map(|range| snapshot.rm.resources[range.start].service);
+        self.report.add_line(match ha_ctl::mon::resources(&snapshot, inactive, range).trim_end() {
             "" if snapshot.rm.services.is_empty() => "NO resources configured",
             "" => "No active resources",
             lines => lines,
         });
         if let Some(service) = only.map(|only| &snapshot.rm.services[only]) {
-            let is_own = |name: &String| {
+            let is_in_service = |name: &String| {
                 snapshot.rm.resources[service.resources.clone()].iter().any(|r| r.name == *name)
             };
-            snapshot.status.services.retain(|own| own.name == service.name);
-            snapshot.status.instances.retain(|instance| is_own(&instance.resource));
-            snapshot.status.failures.retain(|failure| is_own(&failure.resource));
+            snapshot.status.services.retain(|status| status.name == service.name);
+            snapshot.status.instances.retain(|instance| is_in_service(&instance.resource));
+            snapshot.status.failures.retain(|failure| is_in_service(&failure.resource));
         }
         self.report.add_result("status", ha_ctl::mon::json(&snapshot));
         Ok(())
@@ -196,7 +198,7 @@ impl Session<'_, '_> {
 
     /// Implements `--wait` after `text` has been submitted to the cluster.
     pub fn await_expected(&mut self, text: &str, expected: &[(String, ExpectedState)]) -> Result {
-        let Some(limit) = self.mode.wait.filter(|_| !self.mode.dry_run) else { return Ok(()) };
+        let Some(limit) = self.options.wait.filter(|_| !self.options.dry_run) else { return Ok(()) };
         let (version, rm) = (
             ha_conf::parse(text).map_err(diagnostics_to_error)?.version,
             ha_conf::rm::read(text).map_err(diagnostics_to_error)?.rm,
@@ -216,7 +218,9 @@ impl Session<'_, '_> {
         let mut errors = Vec::new();
         for (id, expected) in expected {
             let active_locations = active_locations(rm, status, id);
-            let is_on = |node: &str| active_locations.iter().any(|(own, _)| base::text::same_name(own, node));
+            let is_on = |node: &str| {
+                active_locations.iter().any(|(active_node, _)| base::text::same_name(active_node, node))
+            };
             let is_expected = match expected {
                 ExpectedState::Running => !active_locations.is_empty(),
                 ExpectedState::Stopped => instances(rm, status, id).is_empty(),
@@ -237,14 +241,15 @@ impl Session<'_, '_> {
 
     /// Lists a resource's failures and the reasons for the cluster's decisions, one per line.
     fn reasons(&self, rm: &Rm, status: &ManagerStatus, id: &str) -> String {
-        let own = &rm.resources[rm.resources_by_name(id).unwrap_or_default()];
+        let resources = &rm.resources[rm.resources_by_name(id).unwrap_or_default()];
         let mut lines = Vec::new();
-        for failure in status.failures.iter().filter(|failure| own.iter().any(|r| r.name == failure.resource))
+        for failure in
+            status.failures.iter().filter(|failure| resources.iter().any(|r| r.name == failure.resource))
         {
             let reason = if failure.reason.is_empty() { failure.code.description() } else { &failure.reason };
-            let (what, resource, node) = (failure.operation.as_str(), &failure.resource, &failure.node);
+            let (operation, resource, node) = (failure.operation.as_str(), &failure.resource, &failure.node);
             lines.push(format!(
-                "{what} of {resource} failed on {node}: {}",
+                "{operation} of {resource} failed on {node}: {}",
                 base::text::escape_unprintable(reason)
             ));
         }
@@ -262,14 +267,14 @@ impl Session<'_, '_> {
 
     /// Sends a request, and returns the status once the cluster has finished all resulting actions. Returns `None` for a dry run.
     fn send_admin_request(&mut self, request: AdminRequest) -> Result<Option<ManagerStatus>> {
-        if self.mode.dry_run {
+        if self.options.dry_run {
             return self.show_steps(&PreviewRequest { text: None, request: Some(request) }).map(|()| None);
         }
         self.flush();
         match tool::request::<Administer>(
             &self.t.root,
             &request,
-            self.mode.wait.unwrap_or(DEFAULT_WAIT_TIMEOUT),
+            self.options.wait.unwrap_or(DEFAULT_WAIT_TIMEOUT),
         ) {
             Ok(status) => Ok(Some(status)),
             Err(CallError::TimedOut { .. }) => {
@@ -301,7 +306,7 @@ impl Session<'_, '_> {
     pub fn relocate(&mut self, id: &str, node: Option<&str>, promoted: bool) -> Result {
         let (ServiceSnapshot { rm, status: before, .. }, node) =
             self.snapshot_for_resource(Some(id), node)?;
-        let clone = rm.resources_by_name(id).and_then(|own| rm.service_of(own.start).clone);
+        let clone = rm.resources_by_name(id).and_then(|range| rm.service_of(range.start).clone);
         let promotes = clone.is_some_and(|clone| clone.promoted_max.is_some());
         if promoted != promotes {
             return refuse(
@@ -346,8 +351,8 @@ impl Session<'_, '_> {
             node.as_deref().unwrap_or("all nodes")
         ));
         let has_failed = |name: &str| {
-            let own = &rm.resources[rm.resources_by_name(name).unwrap_or_default()];
-            before.failures.iter().any(|failure| own.iter().any(|r| r.name == failure.resource))
+            let resources = &rm.resources[rm.resources_by_name(name).unwrap_or_default()];
+            before.failures.iter().any(|failure| resources.iter().any(|r| r.name == failure.resource))
         };
         let failed = rm.services.iter().map(|service| service.name.as_str()).filter(|name| has_failed(name));
         for id in id.map_or_else(|| failed.collect(), |id| vec![id]) {

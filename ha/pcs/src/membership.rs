@@ -21,18 +21,19 @@ const START_COMMAND: [&str; 3] = ["pcs", "cluster", "start"];
 /// Returns the selected nodes other than this node: the members if `are_members` is set, otherwise the non-members.
 fn selected_remote_nodes<'a>(
     cluster: &'a ClusterStatus,
-    named: &[String],
+    node_names: &[String],
     all: bool,
     are_members: bool,
 ) -> Result<Vec<&'a str>> {
-    let is = |name: &String, node: &ha_node::api::NodeStatus| base::text::same_name(name, &node.name);
-    if let Some(name) = named.iter().find(|name| !cluster.nodes.iter().any(|node| is(name, node))) {
+    let has_name = |name: &String, node: &ha_node::api::NodeStatus| base::text::same_name(name, &node.name);
+    if let Some(name) = node_names.iter().find(|name| !cluster.nodes.iter().any(|node| has_name(name, node)))
+    {
         return refuse(format!("node '{name}' does not exist"));
     }
     let selected = cluster
         .nodes
         .iter()
-        .filter(|node| node.id != cluster.me && (all || named.iter().any(|name| is(name, node))));
+        .filter(|node| node.id != cluster.me && (all || node_names.iter().any(|name| has_name(name, node))));
     Ok(selected
         .filter(|node| (node.standing == NodeStanding::Member) == are_members)
         .map(|node| node.name.as_str())
@@ -41,33 +42,38 @@ fn selected_remote_nodes<'a>(
 
 impl Session<'_, '_> {
     /// Joins the cluster. With `--wait`, waits for quorum, for the other selected nodes, and for the services.
-    pub fn join(&mut self, named: &[String], all: bool) -> Result {
+    pub fn join(&mut self, node_names: &[String], all: bool) -> Result {
         self.require_live_cluster()?;
-        if !all && !named.is_empty() && self.cluster()?.is_none() && self.excludes_local_node(named)? {
-            let wait = self.mode.wait.map(|limit| format!("--wait={}", limit.as_secs().max(1)));
+        if !all
+            && !node_names.is_empty()
+            && self.cluster()?.is_none()
+            && self.excludes_local_node(node_names)?
+        {
+            let wait = self.options.wait.map(|limit| format!("--wait={}", limit.as_secs().max(1)));
             let args: Vec<&str> = START_COMMAND.into_iter().chain(wait.as_deref()).collect();
-            return refuse_all(self.run_on_nodes(&strs(named), &args));
+            return refuse_all(self.run_on_nodes(&strs(node_names), &args));
         }
         match tool::request::<JoinCluster>(&self.t.root, &(), LONG_REQUEST_TIMEOUT) {
             Err(CallError::Refused(failure)) if failure.kind == JOINED => {}
             Err(e) => return refuse(format!("Unable to start the cluster: {e}")),
             Ok(_) => self.report.add_message("Starting Cluster..."),
         }
-        let (begin, limit) = (Instant::now(), self.mode.wait.unwrap_or_default());
+        let (begin, limit) = (Instant::now(), self.options.wait.unwrap_or_default());
         let cluster = self.cluster()?.ok_or_else(|| NOT_RUNNING.to_owned())?;
         // Only warn, because these nodes may be starting, or may be members that this node has not contacted yet.
-        for failed in self.run_on_nodes(&selected_remote_nodes(&cluster, named, all, false)?, &START_COMMAND)
+        for failed in
+            self.run_on_nodes(&selected_remote_nodes(&cluster, node_names, all, false)?, &START_COMMAND)
         {
             self.report.warn(format!(
                 "{failed}; wait for that node to start automatically, or run `pcs cluster start` on it"
             ));
         }
-        if self.mode.wait.is_none() {
+        if self.options.wait.is_none() {
             return Ok(());
         }
         loop {
             let cluster = self.cluster()?.ok_or_else(|| NOT_RUNNING.to_owned())?;
-            let missing = selected_remote_nodes(&cluster, named, all, false)?;
+            let missing = selected_remote_nodes(&cluster, node_names, all, false)?;
             let advice = format!("{} not in the cluster", quoted(missing.clone()));
             // The service manager starts after the node has joined.
             let is_ready = cluster.state == MembershipState::Member
@@ -90,40 +96,43 @@ impl Session<'_, '_> {
         }
     }
 
-    /// Whether none of `named` is this node, as far as that can be determined outside the cluster.
-    fn excludes_local_node(&self, named: &[String]) -> Result<bool> {
+    /// Whether none of `node_names` is this node, as far as that can be determined outside the cluster.
+    fn excludes_local_node(&self, node_names: &[String]) -> Result<bool> {
         let read = |path: &Path| std::fs::read_to_string(path).ok();
-        let own =
+        let local_node =
             read(&self.t.root.join(ha_engine::NODE_NAME_PATH)).or_else(|| read(Path::new(HOSTNAME_PATH)));
         let Ok(conf) = ha_conf::parse(&self.text()?) else { return Ok(false) };
-        if let Some(name) = named.iter().find(|name| conf.node_by_name(name).is_none()) {
+        if let Some(name) = node_names.iter().find(|name| conf.node_by_name(name).is_none()) {
             return refuse(format!("node '{name}' does not exist"));
         }
-        let own = conf.node_of_host(own.unwrap_or_default().trim());
-        Ok(own.is_some_and(|own| named.iter().all(|name| !base::text::same_name(name, &own.name))))
+        let local_node = conf.node_of_host(local_node.unwrap_or_default().trim());
+        Ok(local_node.is_some_and(|local_node| {
+            node_names.iter().all(|name| !base::text::same_name(name, &local_node.name))
+        }))
     }
 
-    pub fn leave(&mut self, named: &[String], all: bool) -> Result {
+    pub fn leave(&mut self, node_names: &[String], all: bool) -> Result {
         self.require_live_cluster()?;
         let Some(cluster) = self.cluster()? else {
-            if all || !named.is_empty() {
+            if all || !node_names.is_empty() {
                 return refuse(NOT_RUNNING);
             }
             self.report.add_message(NOT_RUNNING);
             return Ok(());
         };
-        let others = selected_remote_nodes(&cluster, named, all, true)?;
-        let Some(own) = cluster.nodes.iter().find(|node| node.id == cluster.me) else {
+        let others = selected_remote_nodes(&cluster, node_names, all, true)?;
+        let Some(local_node) = cluster.nodes.iter().find(|node| node.id == cluster.me) else {
             return refuse(NOT_RUNNING);
         };
-        let is_leaving =
-            all || named.is_empty() || named.iter().any(|name| base::text::same_name(name, &own.name));
+        let is_leaving = all
+            || node_names.is_empty()
+            || node_names.iter().any(|name| base::text::same_name(name, &local_node.name));
         let members = cluster.nodes.iter().filter(|node| node.standing == NodeStanding::Member);
         let (leaving, staying): (Vec<_>, Vec<_>) = members.partition(|node| {
-            if node.id == own.id { is_leaving } else { others.contains(&node.name.as_str()) }
+            if node.id == local_node.id { is_leaving } else { others.contains(&node.name.as_str()) }
         });
         let (quorum, votes) = (&cluster.quorum, leaving.iter().map(|node| node.votes).sum());
-        if !self.mode.force
+        if !self.options.force
             && !cluster.two_node
             && quorum.quorate
             && !staying.is_empty()
@@ -140,7 +149,7 @@ impl Session<'_, '_> {
         }
         self.report.add_message("Stopping Cluster...");
         self.flush();
-        let limit = self.mode.wait.unwrap_or(DEFAULT_WAIT_TIMEOUT);
+        let limit = self.options.wait.unwrap_or(DEFAULT_WAIT_TIMEOUT);
         // Halt the services first. Otherwise each would move to the last node, only to be stopped there.
         let should_halt = staying.is_empty() && !others.is_empty() && quorum.quorate;
         if should_halt {

@@ -67,7 +67,7 @@ impl CommandAttempt<'_> {
         }
     }
 
-    fn locate(&mut self, id: &str, request: MoveRequest, node: &str, score: &str) {
+    fn set_location_constraint(&mut self, id: &str, request: MoveRequest, node: &str, score: &str) {
         let mut location = Element::new("location").with("id", id).with("rsc", request.id);
         location.set("role", if request.promoted { "Promoted" } else { "Started" });
         location = location.with("node", node).with("score", score);
@@ -84,7 +84,7 @@ impl CommandAttempt<'_> {
         self.check_move_request(request)?;
         let node = self.node_of(request)?;
         let id = format!("{BAN_ID_PREFIX}{}-on-{node}", request.id);
-        self.locate(&id, request, &node, "-INFINITY");
+        self.set_location_constraint(&id, request, &node, "-INFINITY");
         self.expect(
             request.id,
             if request.promoted { ExpectedState::Anything } else { ExpectedState::NotOn(node.clone()) },
@@ -105,7 +105,12 @@ impl CommandAttempt<'_> {
         let node = self.node_of(request)?;
         let ban = format!("{BAN_ID_PREFIX}{}-on-{node}", request.id);
         self.conf.remove_constraints(|id, _| id == ban);
-        self.locate(&format!("{PREFER_ID_PREFIX}{}", request.id), request, &node, "INFINITY");
+        self.set_location_constraint(
+            &format!("{PREFER_ID_PREFIX}{}", request.id),
+            request,
+            &node,
+            "INFINITY",
+        );
         self.expect(
             request.id,
             if request.promoted { ExpectedState::Promoted(node) } else { ExpectedState::On(node) },
@@ -132,7 +137,7 @@ impl CommandAttempt<'_> {
     /// attribute allows it.
     pub fn warn_of_blocking_relatives(&mut self, id: &str, name: &str, value: &[&str]) {
         let path = self.conf.path_to_resource(id);
-        let inner = path.last().map(|own| nested_resources(own)).unwrap_or_default();
+        let inner = path.last().map(|resource| nested_resources(resource)).unwrap_or_default();
         let is_blocking =
             |other: &&Element| value.iter().any(|value| other.text(name).trim().eq_ignore_ascii_case(value));
         let others = path.into_iter().chain(inner).filter(is_blocking);
@@ -141,12 +146,15 @@ impl CommandAttempt<'_> {
         all.into_iter().for_each(|warning| self.report.warn(warning));
     }
 
-    /// Returns a resource together with the clone directly around it or, for a clone, the resource directly inside it. They are
-    /// switched as one.
-    pub fn with_its_clone(&self, id: &str) -> Vec<String> {
+    /// Returns `id` together with its parent if that is a clone, or with its child if `id` is a clone. The two are enabled
+    /// together.
+    pub fn with_paired_clone(&self, id: &str) -> Vec<String> {
         let outer = self.conf.parent(id).filter(|parent| is_clone(parent));
-        let inside =
-            self.conf.resource(id).filter(|own| is_clone(own)).and_then(|clone| clone.children().next());
+        let inside = self
+            .conf
+            .resource(id)
+            .filter(|resource| is_clone(resource))
+            .and_then(|clone| clone.children().next());
         std::iter::once(id).chain(outer.into_iter().chain(inside).map(Element::id)).map(Into::into).collect()
     }
 }

@@ -1,4 +1,5 @@
-//! Reads the configuration from, and writes changes to, a file, the cluster, or this node's own cluster.conf.
+//! Reads the configuration and commits changes. The configuration comes from a file, the cluster, or this node's own
+//! cluster.conf.
 
 use std::io::IsTerminal;
 use std::os::unix::fs::PermissionsExt;
@@ -14,7 +15,7 @@ use ha_runner::operations::{GetConfiguration, Preview};
 use serde_json::{Value, json};
 use tool::{LONG_REQUEST_TIMEOUT, SHORT_REQUEST_TIMEOUT, Terminal};
 
-use crate::attempt::{AttemptResult, CommandAttempt, CommandReport, MessageLevel};
+use crate::attempt::{AttemptResult, CommandAttempt, CommandReport, ReportMessage};
 use crate::error::{Error, NOT_RUNNING, Result, refuse};
 use crate::host_info::LocalHost;
 
@@ -45,27 +46,27 @@ pub struct CommonOptions {
 
 pub struct Session<'a, 't> {
     pub t: &'a mut Terminal<'t>,
-    pub mode: CommonOptions,
+    pub options: CommonOptions,
     pub report: CommandReport,
     message_prefixes: MessagePrefixes,
-    /// Number of remarks that have already been printed.
+    /// Number of messages that have already been printed.
     printed_messages: usize,
 }
 
 impl<'a, 't> Session<'a, 't> {
-    pub fn new(t: &'a mut Terminal<'t>, mode: CommonOptions, message_prefixes: MessagePrefixes) -> Self {
-        Session { t, mode, report: CommandReport::default(), message_prefixes, printed_messages: 0 }
+    pub fn new(t: &'a mut Terminal<'t>, options: CommonOptions, message_prefixes: MessagePrefixes) -> Self {
+        Session { t, options, report: CommandReport::default(), message_prefixes, printed_messages: 0 }
     }
 
     /// Prints the output so far, unless the output format is JSON.
     pub fn flush(&mut self) {
-        if self.mode.json {
+        if self.options.json {
             return;
         }
-        for remark in &self.report.messages[self.printed_messages..] {
-            self.t.print_stderr(&sanitize(&match remark {
-                MessageLevel::Plain(text) => format!("{}{text}\n", self.message_prefixes.plain),
-                MessageLevel::Warning(text) | MessageLevel::Omitted(text) => {
+        for message in &self.report.messages[self.printed_messages..] {
+            self.t.print_stderr(&sanitize(&match message {
+                ReportMessage::Plain(text) => format!("{}{text}\n", self.message_prefixes.plain),
+                ReportMessage::Warning(text) | ReportMessage::Omitted(text) => {
                     format!("{}{text}\n", self.message_prefixes.warning)
                 }
             }));
@@ -77,22 +78,22 @@ impl<'a, 't> Session<'a, 't> {
     }
 
     /// Prints the remaining output, and returns the exit code.
-    pub fn finish(mut self, done: &Result, usage: &str) -> i32 {
+    pub fn finish(mut self, result: &Result, usage: &str) -> i32 {
         self.flush();
-        let errors = match done {
+        let errors = match result {
             Ok(()) => &[][..],
             Err(Error::Usage) => &[usage.trim_end().to_owned()],
             Err(error) => &error.messages(),
         };
-        let begin = if *done == Err(Error::Usage) { "" } else { self.message_prefixes.error };
-        errors.iter().for_each(|error| self.t.print_stderr(&sanitize(&format!("{begin}{error}\n"))));
-        if self.mode.json {
-            let CommandReport { messages: remarks, mut json, .. } = self.report;
+        let prefix = if *result == Err(Error::Usage) { "" } else { self.message_prefixes.error };
+        errors.iter().for_each(|error| self.t.print_stderr(&sanitize(&format!("{prefix}{error}\n"))));
+        if self.options.json {
+            let CommandReport { messages: all_messages, mut json, .. } = self.report;
             let (mut messages, mut warnings) = (Vec::new(), Vec::new());
-            for remark in remarks {
-                match remark {
-                    MessageLevel::Plain(text) => messages.push(text),
-                    MessageLevel::Warning(text) | MessageLevel::Omitted(text) => warnings.push(text),
+            for message in all_messages {
+                match message {
+                    ReportMessage::Plain(text) => messages.push(text),
+                    ReportMessage::Warning(text) | ReportMessage::Omitted(text) => warnings.push(text),
                 }
             }
             let lists = [("messages", &messages[..]), ("warnings", &warnings), ("errors", errors)];
@@ -104,12 +105,12 @@ impl<'a, 't> Session<'a, 't> {
             );
             self.t.print(&format!("{:#}\n", Value::Object(json)));
         }
-        i32::from(done.is_err())
+        i32::from(result.is_err())
     }
 
     /// Rejects a file or a dry run, for commands that can only act on the live cluster.
     pub fn require_live_cluster(&self) -> Result {
-        match self.mode.file.is_some() || self.mode.dry_run {
+        match self.options.file.is_some() || self.options.dry_run {
             true => refuse("this command acts on the live cluster, and cannot run on a file or as a dry run"),
             false => Ok(()),
         }
@@ -146,7 +147,7 @@ impl<'a, 't> Session<'a, 't> {
 
     /// The configuration that commands work on.
     pub fn text(&self) -> Result<String> {
-        match &self.mode.file {
+        match &self.options.file {
             Some(path) => Ok(read(path)?),
             None => self.live_text()?.map_or_else(|| Ok(read(&self.local_conf_path()?)?), Ok),
         }
@@ -154,18 +155,18 @@ impl<'a, 't> Session<'a, 't> {
 
     /// The file to use if no cluster is running.
     fn local_conf_path(&self) -> Result<PathBuf> {
-        let own = self.t.root.join(CONFIG_PATH);
-        if own.exists() {
-            Ok(own)
+        let path = self.t.root.join(CONFIG_PATH);
+        if path.exists() {
+            Ok(path)
         } else {
-            refuse(format!("{NOT_RUNNING}, and {} does not exist", own.display()))
+            refuse(format!("{NOT_RUNNING}, and {} does not exist", path.display()))
         }
     }
 
     /// Runs `command` on the configuration, and commits its change.
     pub fn run_command(&mut self, command: &dyn Fn(&mut CommandAttempt) -> Result) -> Result {
-        if let Some(path) = self.mode.file.clone() {
-            if self.mode.wait.is_some() {
+        if let Some(path) = self.options.file.clone() {
+            if self.options.wait.is_some() {
                 return refuse("Cannot use '-f' together with '--wait'");
             }
             if !path.exists() {
@@ -179,7 +180,7 @@ impl<'a, 't> Session<'a, 't> {
         if let Some(text) = self.live_text()? {
             return self.apply_to_cluster(text, command);
         }
-        if self.mode.wait.is_some() {
+        if self.options.wait.is_some() {
             return refuse(NOT_RUNNING);
         }
         self.apply_to_file(&self.local_conf_path()?, command)
@@ -190,8 +191,8 @@ impl<'a, 't> Session<'a, 't> {
         &self,
         command: &dyn Fn(&mut CommandAttempt) -> Result,
     ) -> Result<CommandReport> {
-        let host = LocalHost::new(&self.t.root, self.mode.file.is_none());
-        let result = CommandAttempt::attempt(&self.text()?, 0, &host, self.mode.force, command);
+        let host = LocalHost::new(&self.t.root, self.options.file.is_none());
+        let result = CommandAttempt::attempt(&self.text()?, 0, &host, self.options.force, command);
         result.next.map(|_| result.report)
     }
 
@@ -202,19 +203,19 @@ impl<'a, 't> Session<'a, 't> {
             &before,
             0,
             &LocalHost::new(&self.t.root, false),
-            self.mode.force,
+            self.options.force,
             command,
         );
         let Ok(Some((text, version))) = result.next else {
             self.report.append(result.report);
             return result.next.map(drop);
         };
-        if self.mode.dry_run {
+        if self.options.dry_run {
             self.report.append(result.report);
             self.show_change(&before, &text);
             return Ok(());
         }
-        if self.mode.file.is_some() {
+        if self.options.file.is_some() {
             write(path, &text)?;
         } else {
             replace_with_backup(path, &text)?;
@@ -234,11 +235,11 @@ impl<'a, 't> Session<'a, 't> {
         mut before: String,
         command: &dyn Fn(&mut CommandAttempt) -> Result,
     ) -> Result {
-        let (host, begin, mut taken) = (LocalHost::new(&self.t.root, true), Instant::now(), 0);
-        let mut last = None;
+        let (host, begin, mut used_version) = (LocalHost::new(&self.t.root, true), Instant::now(), 0);
+        let mut last_refusal = None;
         loop {
             let AttemptResult { report, expected, next } =
-                CommandAttempt::attempt(&before, taken, &host, self.mode.force, command);
+                CommandAttempt::attempt(&before, used_version, &host, self.options.force, command);
             let (text, version) = match next {
                 Ok(Some(next)) => next,
                 other => {
@@ -246,7 +247,7 @@ impl<'a, 't> Session<'a, 't> {
                     return other.and_then(|_| self.await_expected(&before, &expected));
                 }
             };
-            if self.mode.dry_run {
+            if self.options.dry_run {
                 self.report.append(report);
                 self.show_change(&before, &text);
                 return self.show_steps(&PreviewRequest { text: Some(text), request: None });
@@ -256,20 +257,21 @@ impl<'a, 't> Session<'a, 't> {
                 &ConfigureRequest { text: text.clone() },
                 LONG_REQUEST_TIMEOUT,
             ) {
-                Ok(done) => {
+                Ok(result) => {
                     self.report.append(report);
-                    done.deferred.into_iter().for_each(|note| self.report.warn(note));
+                    result.deferred.into_iter().for_each(|note| self.report.warn(note));
                     self.report.add_result("config_version", json!(version));
                     return self.await_expected(&text, &expected);
                 }
                 Err(CallError::Refused(failure))
                     if is_update_conflict(&failure) && begin.elapsed() < COMMIT_RETRY_TIMEOUT =>
                 {
-                    // Raising the version of an outdated text would undo the changes made in between. If the same version is
-                    // refused twice, while no change is in flight and none has been committed, a failed change has used it up.
+                    // Raising the version of an outdated text would undo the changes made in between. So skip a version only if
+                    // it is refused twice while no change is in flight and none has been committed: a failed change has then used
+                    // it up.
                     let refused = Some((version, version_in_use(&failure)));
-                    if std::mem::replace(&mut last, refused) == refused {
-                        taken = taken.max(version_in_use(&failure));
+                    if std::mem::replace(&mut last_refusal, refused) == refused {
+                        used_version = used_version.max(version_in_use(&failure));
                     }
                 }
                 Err(e) => return refuse(format!("Unable to update the configuration: {e}")),
@@ -349,17 +351,17 @@ fn pause() {
 
 /// The lines of `one` that `other` lacks, ignoring indentation.
 fn lines_missing_from<'a>(one: &'a str, other: &str) -> Vec<&'a str> {
-    let (mut own, mut others): (Vec<&str>, Vec<&str>) = (one.lines().collect(), other.lines().collect());
-    while own.last().is_some_and(|last| others.last() == Some(last)) {
-        own.pop();
+    let (mut lines, mut others): (Vec<&str>, Vec<&str>) = (one.lines().collect(), other.lines().collect());
+    while lines.last().is_some_and(|last| others.last() == Some(last)) {
+        lines.pop();
         others.pop();
     }
     let mut unmatched = std::collections::BTreeMap::<&str, usize>::new();
     others.iter().for_each(|line| *unmatched.entry(line.trim()).or_default() += 1);
-    own.retain(|line| {
+    lines.retain(|line| {
         unmatched.get_mut(line.trim()).filter(|count| **count > 0).map(|count| *count -= 1).is_none()
     });
-    own
+    lines
 }
 
 #[cfg(test)]

@@ -21,18 +21,18 @@ impl Session<'_, '_> {
             command.args(&ssh[1..]).args([node, "plinth"]).args(args);
             command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()
         };
-        let all: Vec<_> = nodes.iter().map(start).collect();
+        let children: Vec<_> = nodes.iter().map(start).collect();
         let finish = |(node, child): (&&str, std::io::Result<std::process::Child>)| {
             let reason = match child.and_then(std::process::Child::wait_with_output) {
-                Ok(done) if done.status.success() => return None,
-                Ok(done) => {
-                    let stderr = String::from_utf8_lossy(&done.stderr);
-                    stderr.lines().next_back().map_or_else(|| done.status.to_string(), Into::into)
+                Ok(output) if output.status.success() => return None,
+                Ok(output) => {
+                    let stderr = String::from_utf8_lossy(&output.stderr);
+                    stderr.lines().next_back().map_or_else(|| output.status.to_string(), Into::into)
                 }
                 Err(e) => e.to_string(),
             };
             Some(format!("`{} {node} plinth {}`: {reason}", ssh[0], args.join(" ")))
         };
-        nodes.iter().zip(all).filter_map(finish).collect()
+        nodes.iter().zip(children).filter_map(finish).collect()
     }
 }

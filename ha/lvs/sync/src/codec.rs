@@ -39,10 +39,10 @@ impl<'a> DatagramReader<'a> {
     }
 }
 
-pub(crate) fn put_address(out: &mut Vec<u8>, address: SocketAddr) {
+pub(crate) fn put_address(buffer: &mut Vec<u8>, address: SocketAddr) {
     match address.ip() {
-        IpAddr::V4(ip) => out.extend_from_slice(&ip.octets()),
-        IpAddr::V6(ip) => out.extend_from_slice(&ip.octets()),
+        IpAddr::V4(ip) => buffer.extend_from_slice(&ip.octets()),
+        IpAddr::V6(ip) => buffer.extend_from_slice(&ip.octets()),
     }
-    out.extend_from_slice(&address.port().to_be_bytes());
+    buffer.extend_from_slice(&address.port().to_be_bytes());
 }

@@ -1,6 +1,7 @@
-//! Parses version 1 of the ip_vs sync protocol. It is never sent, and is accepted only if there is no key. A director that
-//! replaces a stock director thus keeps the connections that the stock director announced: every connection with traffic, from
-//! its third packet on.
+//! Parses version 1 of the ip_vs sync protocol. Plinth never sends it, and accepts it only if no key is configured.
+//!
+//! This lets a director that replaces a stock director keep its connections. A stock director announces every connection with
+//! traffic, starting at the third packet.
 //!
 //! ```text
 //! datagram  0, sync id: u8, length: u16, count: u8, 1, 0 0, ENTRY.. (each padded to a multiple of four bytes)
@@ -47,11 +48,13 @@ pub(crate) fn parse(bytes: &[u8]) -> Option<(u8, Vec<IpvsSyncEntry>)> {
     let mut entries = Vec::new();
     for _ in 0..count {
         let ([family @ 0..=1, protocol], length @ 4..0x1000) = (r.array()?, r.u16()?) else { return None };
-        let mut e = DatagramReader(r.take(usize::from(length) - 4)?);
+        let mut fields = DatagramReader(r.take(usize::from(length) - 4)?);
         r.take(usize::from(length.next_multiple_of(4) - length).min(r.0.len()))?;
-        let (flags, state, ports) = (e.u32()?, e.u16()?, [e.u16()?, e.u16()?, e.u16()?]);
-        let (mark, seconds) = (e.u32()?, e.u32()?);
-        let [client, service, server] = ports.map(|port| Some(SocketAddr::new(e.ip(family == 1)?, port)));
+        let (flags, state, ports) =
+            (fields.u32()?, fields.u16()?, [fields.u16()?, fields.u16()?, fields.u16()?]);
+        let (mark, seconds) = (fields.u32()?, fields.u32()?);
+        let [client, service, server] =
+            ports.map(|port| Some(SocketAddr::new(fields.ip(family == 1)?, port)));
         let entry = IpvsSyncEntry {
             protocol,
             flags,
@@ -62,7 +65,7 @@ pub(crate) fn parse(bytes: &[u8]) -> Option<(u8, Vec<IpvsSyncEntry>)> {
             service: service?,
             server: server?,
         };
-        entries.extend(e.0.is_empty().then_some(entry));
+        entries.extend(fields.0.is_empty().then_some(entry));
     }
     Some((id, entries))
 }
@@ -93,23 +96,28 @@ impl IpvsSyncEntry {
         let protocol =
             if is_template && self.protocol == 0 { Protocol::Tcp } else { Protocol::of(self.protocol)? };
         let service = self.service_key(protocol, services);
-        let servers =
-            services.by_key.get(&service).into_iter().flat_map(|own| &own.servers).map(|own| own.server);
-        let candidates = servers.filter(|own| own.address.ip() == self.server.ip());
+        let servers = services
+            .by_key
+            .get(&service)
+            .into_iter()
+            .flat_map(|stats| &stats.servers)
+            .map(|stats| stats.server);
+        let candidates = servers.filter(|local_server| local_server.address.ip() == self.server.ip());
         let any_port = is_template || self.flags & FORWARD_METHOD_MASK != 0;
-        let own = (candidates.clone().find(|own| own.address == self.server))
-            .or_else(|| candidates.clone().find(|own| any_port || own.address.port() == 0));
-        let forward = match (self.flags & FORWARD_METHOD_MASK, own.map(|own| own.forward)) {
-            (0, _) => ForwardMethod::Nat,
-            (1 | 3, _) => ForwardMethod::Route,
-            (2, Some(tunnel @ ForwardMethod::Tunnel(_))) => tunnel,
-            (2, _) => ForwardMethod::Tunnel(Tunnel::Ipip),
-            _ => return None,
-        };
+        let local_server = (candidates.clone().find(|local_server| local_server.address == self.server))
+            .or_else(|| candidates.clone().find(|local_server| any_port || local_server.address.port() == 0));
+        let forward =
+            match (self.flags & FORWARD_METHOD_MASK, local_server.map(|local_server| local_server.forward)) {
+                (0, _) => ForwardMethod::Nat,
+                (1 | 3, _) => ForwardMethod::Route,
+                (2, Some(tunnel @ ForwardMethod::Tunnel(_))) => tunnel,
+                (2, _) => ForwardMethod::Tunnel(Tunnel::Ipip),
+                _ => return None,
+            };
         let (tuple, state) = match protocol {
             _ if is_template => {
-                let ones = Family::of(self.client.ip()).mask(128);
-                (Connection::template_tuple(&service, self.client.ip(), ones), FlowState::None)
+                let full_mask = Family::of(self.client.ip()).mask(128);
+                (Connection::template_tuple(&service, self.client.ip(), full_mask), FlowState::None)
             }
             Protocol::Udp => {
                 (Tuple { protocol, source: self.client, destination: self.service }, FlowState::Udp)
@@ -120,7 +128,10 @@ impl IpvsSyncEntry {
             }
         };
         let seconds = if self.seconds == 0 { services.timeouts.of(state) } else { self.seconds };
-        let (server, expires_ms) = (own.map_or(self.server, |own| own.address), seconds.saturating_mul(1000));
+        let (server, expires_ms) = (
+            local_server.map_or(self.server, |local_server| local_server.address),
+            seconds.saturating_mul(1000),
+        );
         let (local, is_adopted) = (None, false);
         Some(Connection {
             service,

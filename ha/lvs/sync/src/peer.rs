@@ -1,4 +1,4 @@
-//! The state of a peer: one run of another director.
+//! The state of a peer. A peer is one incarnation of another director: a restarted director is a new peer.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -20,7 +20,7 @@ pub(crate) struct TableWalk {
     pub is_stale: bool,
 }
 
-/// The state between two directors under one pair of tokens.
+/// The session between two directors. It lasts until the peer's token changes.
 #[derive(Default)]
 pub(crate) struct PeerSession {
     /// The peer's token, or 0 until it has addressed this director.
@@ -46,7 +46,7 @@ pub(crate) struct Peer {
     pub is_synced: bool,
     pub peer_handshake_at: Mono,
     pub last_received_at: Mono,
-    /// When the peer last reported that it hears this director.
+    /// When the peer last reported that it receives this director's datagrams.
     pub reachability_confirmed_at: Option<Mono>,
     /// When the peer's stream last made progress.
     pub stream_progress_at: Mono,
@@ -54,7 +54,7 @@ pub(crate) struct Peer {
     pub has_unreceived_changes: bool,
     /// A status should be sent to the peer.
     pub is_status_due: bool,
-    /// The peer has announced connections that it forwards, and these have not been extended since.
+    /// The peer has announced connections that it forwards, and this director has not extended their timeouts since.
     pub has_forwarded: bool,
     /// The peer has left. It is remembered only so that its last datagrams are not mistaken for a new peer's.
     pub has_left: bool,
@@ -97,7 +97,7 @@ impl Peer {
     }
 
     /// Records that changes did not make it into the peer's stream, so that another walk is needed.
-    pub fn missed(&mut self) {
+    pub fn mark_changes_missed(&mut self) {
         match &mut self.session.walk {
             Some(walk) => walk.is_stale |= walk.from != 0,
             None => self.session.walk = Some(TableWalk { from: 0, is_first: false, is_stale: false }),

@@ -39,23 +39,24 @@ fn gue_port(forward: ForwardMethod) -> Option<u16> {
 /// Whether a plane can hold this connection. No other connection is sent, or passed to a plane.
 pub(crate) fn is_self_consistent(c: &Connection) -> bool {
     let Tuple { protocol, source, destination } = c.tuple;
-    let is_served = match c.service {
+    let matches_service = match c.service {
         ServiceKey::Mark { mark, family } => mark != 0 && family == Family::of(source.ip()),
-        ServiceKey::Port { protocol: own, address } => {
-            own == protocol
+        ServiceKey::Port { protocol: service_protocol, address } => {
+            service_protocol == protocol
                 && address.ip() == destination.ip()
                 && [0, destination.port()].contains(&address.port())
         }
     };
-    let has_source = c.local.is_some_and(|local| local.is_ipv4() == c.server.is_ipv4());
-    is_served
+    let has_nat_source = c.local.is_some_and(|local| local.is_ipv4() == c.server.is_ipv4());
+    matches_service
         && source.is_ipv4() == destination.is_ipv4()
         && (source.is_ipv4() == c.server.is_ipv4() || matches!(c.forward, ForwardMethod::Tunnel(_)))
         && (c.is_template || (c.state == FlowState::Udp) == (protocol == Protocol::Udp))
-        && (c.is_template || if c.forward == ForwardMethod::FullNat { has_source } else { c.local.is_none() })
+        && (c.is_template
+            || if c.forward == ForwardMethod::FullNat { has_nat_source } else { c.local.is_none() })
 }
 
-fn encode_connection(out: &mut Vec<u8>, c: &Connection) {
+fn encode_connection(buffer: &mut Vec<u8>, c: &Connection) {
     let mark = if let ServiceKey::Mark { mark, .. } = c.service { Some(mark) } else { None };
     let flags = [
         (TEMPLATE, c.is_template),
@@ -68,15 +69,19 @@ fn encode_connection(out: &mut Vec<u8>, c: &Connection) {
     ];
     let port = gue_port(c.forward);
     let method = forward_methods(port.unwrap_or(0)).iter().take_while(|method| **method != c.forward).count();
-    out.extend([flags.iter().map(|(flag, is)| flag * u8::from(*is)).sum(), c.state as u8, method as u8]);
-    out.extend(port.into_iter().flat_map(u16::to_be_bytes));
-    out.extend(mark.into_iter().flat_map(u32::to_be_bytes));
-    out.extend_from_slice(&c.expires_ms.to_be_bytes());
+    buffer.extend([
+        flags.iter().map(|(flag, is_set)| flag * u8::from(*is_set)).sum(),
+        c.state as u8,
+        method as u8,
+    ]);
+    buffer.extend(port.into_iter().flat_map(u16::to_be_bytes));
+    buffer.extend(mark.into_iter().flat_map(u32::to_be_bytes));
+    buffer.extend_from_slice(&c.expires_ms.to_be_bytes());
     for address in [c.tuple.source, c.tuple.destination, c.server] {
-        put_address(out, address);
+        put_address(buffer, address);
     }
     if let Some(local) = c.local.filter(|_| !c.is_template) {
-        put_address(out, local);
+        put_address(buffer, local);
     }
 }
 
@@ -108,18 +113,18 @@ fn decode_connection(r: &mut DatagramReader<'_>) -> Option<Connection> {
 
 /// Encodes connections into chunks of at most `bytes_max` bytes, each with its number of connections.
 pub(crate) fn pack(connections: &[Connection], bytes_max: usize) -> Vec<(Arc<[u8]>, usize)> {
-    let (mut pieces, mut piece, mut count) = (Vec::new(), Vec::new(), 0);
+    let (mut chunks, mut chunk, mut count) = (Vec::new(), Vec::new(), 0);
     for connection in connections.iter().filter(|c| is_self_consistent(c)) {
-        let before = piece.len();
-        encode_connection(&mut piece, connection);
-        if piece.len() > bytes_max {
-            pieces.push((piece[..before].into(), std::mem::take(&mut count)));
-            piece.drain(..before);
+        let before = chunk.len();
+        encode_connection(&mut chunk, connection);
+        if chunk.len() > bytes_max {
+            chunks.push((chunk[..before].into(), std::mem::take(&mut count)));
+            chunk.drain(..before);
         }
         count += 1;
     }
-    pieces.extend((count > 0).then(|| (piece.into(), count)));
-    pieces
+    chunks.extend((count > 0).then(|| (chunk.into(), count)));
+    chunks
 }
 
 pub(crate) fn unpack(bytes: &[u8]) -> Option<Vec<Connection>> {

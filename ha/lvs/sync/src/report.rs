@@ -16,7 +16,7 @@ const INCIDENT_REPORT_TIME: Duration = Duration::from_secs(10);
 /// A line for the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Notice {
-    /// Whether something is wrong.
+    /// Whether to log it as a warning.
     pub is_warning: bool,
     /// The message.
     pub text: String,
@@ -84,7 +84,7 @@ impl SyncReport {
         self.incidents.iter().flatten().filter(move |(_, until)| now < *until).map(|(text, _)| text.clone())
     }
 
-    /// Logs the problems that are new.
+    /// Logs each of `problems` that the previous call did not report.
     pub fn log(&mut self, problems: Vec<String>) {
         let old = std::mem::take(&mut self.logged);
         for new in problems.iter().filter(|problem| !old.contains(problem)) {

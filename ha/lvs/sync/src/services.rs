@@ -27,22 +27,22 @@ impl ServiceCache {
         Ok(())
     }
 
-    /// Whether `received` ends a UDP connection or a template whose server still accepts clients here. Such an end reflects the other
-    /// director's verdict on the server, and that director may be the one that is cut off. Its clients must find their server
-    /// after the failover.
+    /// Whether `received` ends a UDP connection or a template whose server still accepts clients here. The other director ended
+    /// the entry because it considers the server down, but that director may itself be cut off from the server. The entry is kept
+    /// so that the client still reaches the same server after a failover.
     pub fn is_premature_expiry(&self, received: &Connection) -> bool {
-        let mut servers = self.by_key.get(&received.service).into_iter().flat_map(|own| &own.servers);
+        let mut servers = self.by_key.get(&received.service).into_iter().flat_map(|stats| &stats.servers);
         ends_udp_or_template(received)
-            && servers.any(|own| own.server.address == received.server && own.server.weight > 0)
+            && servers.any(|stats| stats.server.address == received.server && stats.server.weight > 0)
     }
 
-    /// Gives a connection the lifetime that it would have if a packet had just arrived. Returns false if that is no longer than
-    /// its current lifetime. Closing connections are left to expire.
+    /// Gives a connection the lifetime that it would have if a packet had just arrived. Returns whether this extended the
+    /// lifetime. Closing connections are left to expire.
     pub fn extend_expiry(&self, connection: &mut Connection) -> bool {
         let timeout_s = match connection.state {
             _ if connection.is_template => {
                 let persistence =
-                    self.by_key.get(&connection.service).and_then(|own| own.service.persistence);
+                    self.by_key.get(&connection.service).and_then(|stats| stats.service.persistence);
                 persistence.map_or(0, |persistence| persistence.timeout_s)
             }
             FlowState::Established | FlowState::Udp => self.timeouts.of(connection.state),

@@ -20,7 +20,7 @@ const GAP_TIMEOUT: Duration = Duration::from_millis(100);
 pub(crate) struct RecordChunk {
     pub records: Arc<[u8]>,
     pub is_end_of_table: bool,
-    pub chunk_created_at: Mono,
+    pub created_at: Mono,
     attempts: u32,
     sent_at: Mono,
     /// When to send the chunk next. [`Mono::NEVER`] once the peer has it.
@@ -29,36 +29,37 @@ pub(crate) struct RecordChunk {
 
 #[derive(Default)]
 pub(crate) struct Outbound {
-    /// The sequence number of the first chunk.
+    /// The sequence number of the first chunk in `chunks`.
     first: u64,
-    pieces: VecDeque<RecordChunk>,
+    chunks: VecDeque<RecordChunk>,
     round_trip: Duration,
 }
 
 impl Outbound {
     pub fn is_empty(&self) -> bool {
-        self.pieces.is_empty()
+        self.chunks.is_empty()
     }
 
     /// Whether a chunk has waited longer than it would on a healthy network.
-    pub fn lags(&self, now: Mono) -> bool {
-        self.pieces.front().is_some_and(|piece| now.since(piece.chunk_created_at) > GAP_TIMEOUT)
+    pub fn is_lagging(&self, now: Mono) -> bool {
+        self.chunks.front().is_some_and(|chunk| now.since(chunk.created_at) > GAP_TIMEOUT)
     }
 
-    /// Whether the queue is shorter than the window. A walk continues only then, so that changes never wait behind much of it.
+    /// Whether the queue is shorter than the window. A table walk continues only while this is true, so that changes never queue
+    /// behind many of the walk's chunks.
     pub fn has_window_space(&self) -> bool {
-        self.pieces.len() < WINDOW
+        self.chunks.len() < WINDOW
     }
 
-    pub fn has_backlog_space(&self, pieces: usize) -> bool {
-        self.pieces.len() + pieces <= BACKLOG_MAX
+    pub fn has_backlog_space(&self, chunks: usize) -> bool {
+        self.chunks.len() + chunks <= BACKLOG_MAX
     }
 
     pub fn push(&mut self, records: Arc<[u8]>, is_end_of_table: bool, now: Mono) {
-        self.pieces.push_back(RecordChunk {
+        self.chunks.push_back(RecordChunk {
             records,
             is_end_of_table,
-            chunk_created_at: now,
+            created_at: now,
             attempts: 0,
             sent_at: Mono::ZERO,
             send_at: Mono::ZERO,
@@ -66,51 +67,54 @@ impl Outbound {
     }
 
     pub fn deadline(&self) -> Mono {
-        self.pieces.iter().take(WINDOW).map(|piece| piece.send_at).min().unwrap_or(Mono::NEVER)
+        self.chunks.iter().take(WINDOW).map(|chunk| chunk.send_at).min().unwrap_or(Mono::NEVER)
     }
 
     /// Returns the next chunk to send, with its sequence number.
     pub fn transmit(&mut self, now: Mono) -> Option<(u64, &RecordChunk)> {
-        let (index, piece) =
-            self.pieces.iter_mut().take(WINDOW).enumerate().find(|(_, piece)| piece.send_at <= now)?;
+        let (index, chunk) =
+            self.chunks.iter_mut().take(WINDOW).enumerate().find(|(_, chunk)| chunk.send_at <= now)?;
         let timeout = (2 * self.round_trip).max(RETRANSMIT_TIMEOUT_MIN);
-        piece.send_at = now + (timeout * (1 << (piece.attempts / 2).min(5))).min(RETRANSMIT_TIMEOUT_MAX);
-        (piece.attempts, piece.sent_at) = (piece.attempts.saturating_add(1), now);
-        Some((self.first + index as u64, piece))
+        chunk.send_at = now + (timeout * (1 << (chunk.attempts / 2).min(5))).min(RETRANSMIT_TIMEOUT_MAX);
+        (chunk.attempts, chunk.sent_at) = (chunk.attempts.saturating_add(1), now);
+        Some((self.first + index as u64, chunk))
     }
 
-    pub fn acknowledged(&mut self, next: u64, held: u128, now: Mono) {
-        let sent = self.pieces.iter().take_while(|piece| piece.attempts > 0).count();
-        let Some(done) = next.checked_sub(self.first).filter(|done| *done <= sent as u64) else { return };
+    pub fn handle_ack(&mut self, next: u64, received_bitmap: u128, now: Mono) {
+        let sent = self.chunks.iter().take_while(|chunk| chunk.attempts > 0).count();
+        let Some(applied) = next.checked_sub(self.first).filter(|applied| *applied <= sent as u64) else {
+            return;
+        };
         let mut latest = None;
-        for (index, piece) in self.pieces.iter_mut().take(sent).enumerate() {
-            let is_acknowledged = index.checked_sub(done as usize).is_none_or(|bit| held >> bit & 1 != 0);
-            if is_acknowledged && std::mem::replace(&mut piece.send_at, Mono::NEVER) != Mono::NEVER {
-                latest = latest.max(Some((piece.sent_at, index, piece.attempts)));
+        for (index, chunk) in self.chunks.iter_mut().take(sent).enumerate() {
+            let is_acknowledged =
+                index.checked_sub(applied as usize).is_none_or(|bit| received_bitmap >> bit & 1 != 0);
+            if is_acknowledged && std::mem::replace(&mut chunk.send_at, Mono::NEVER) != Mono::NEVER {
+                latest = latest.max(Some((chunk.sent_at, index, chunk.attempts)));
             }
         }
-        if let Some((sent_at, index, tries)) = latest {
-            if tries == 1 {
+        if let Some((sent_at, index, attempts)) = latest {
+            if attempts == 1 {
                 self.round_trip = (self.round_trip * 7 + now.since(sent_at)) / 8;
             }
             // A chunk that a later chunk has overtaken is probably lost.
-            for piece in self
-                .pieces
+            for chunk in self
+                .chunks
                 .iter_mut()
                 .take(index)
                 .filter(|p| p.send_at != Mono::NEVER && p.sent_at <= sent_at)
             {
-                piece.send_at = piece.send_at.min(now + Duration::from_millis(1));
+                chunk.send_at = chunk.send_at.min(now + Duration::from_millis(1));
             }
         }
-        self.pieces.drain(..done as usize);
+        self.chunks.drain(..applied as usize);
         self.first = next;
     }
 
     /// Retransmits everything immediately, because the peer is back.
     pub fn expedite(&mut self) {
-        for piece in self.pieces.iter_mut().take(WINDOW).filter(|piece| piece.send_at != Mono::NEVER) {
-            piece.send_at = Mono::ZERO;
+        for chunk in self.chunks.iter_mut().take(WINDOW).filter(|chunk| chunk.send_at != Mono::NEVER) {
+            chunk.send_at = Mono::ZERO;
         }
     }
 }
@@ -118,7 +122,7 @@ impl Outbound {
 #[derive(Default)]
 pub(crate) struct Inbound {
     pub next: u64,
-    /// The received chunks, each with the time at which it is applied out of order.
+    /// The received chunks, each with the time at which it is applied even if an earlier chunk is still missing.
     waiting: BTreeMap<u64, (Data, Mono)>,
 }
 
@@ -134,7 +138,7 @@ impl Inbound {
     }
 
     pub fn received_bitmap(&self) -> u128 {
-        self.waiting.keys().fold(0, |held, number| held | 1 << (number - self.next))
+        self.waiting.keys().fold(0, |bitmap, number| bitmap | 1 << (number - self.next))
     }
 
     pub fn deadline(&self) -> Mono {
@@ -142,13 +146,14 @@ impl Inbound {
         self.waiting.values().map(due).min().unwrap_or(Mono::NEVER)
     }
 
-    /// Returns a chunk that should be applied to the table now. A chunk that is applied out of order is returned again in order.
+    /// Returns a chunk that should be applied to the table now. A chunk that is applied out of order is returned again when its
+    /// turn comes.
     pub fn ready(&self, now: Mono) -> Option<&Data> {
         self.waiting.values().find(|(data, at)| data.number == self.next || *at <= now).map(|(data, _)| data)
     }
 
     /// Marks a chunk as applied. Returns the chunk if it was applied in order.
-    pub fn used(&mut self, number: u64) -> Option<Data> {
+    pub fn mark_applied(&mut self, number: u64) -> Option<Data> {
         if number == self.next {
             self.next += 1;
             return self.waiting.remove(&number).map(|(data, _)| data);

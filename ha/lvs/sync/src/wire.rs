@@ -2,8 +2,8 @@
 //!
 //! ```text
 //! all     "PL" 0 0, version: u8, sync id: u8, kind: u8, keyed: u8, sender: u64, receiver: u64, token: u64, echo: u64, BODY, SEAL
-//! status  (kind 1) counter: u64, entries: u64, next: u64, held: u128, flags: u8 (1 the table is complete,
-//!         2 the sender hears the receiver, 4 the sender is leaving, 8 the sender has a backlog for the receiver)
+//! status  (kind 1) counter: u64, entries: u64, next: u64, bitmap: u128, flags: u8 (1 the table is complete,
+//!         2 the sender receives the receiver's datagrams, 4 the sender is leaving, 8 the sender has a backlog for the receiver)
 //! data    (kind 2) number: u64, age: u32, flags: u8 (1 this datagram completes the table), RECORD..
 //! RECORD  flags: u8 (1 template, 2 adopted, 4 UDP, 8 IPv6, 16 IPv6 server, 32 service with port 0, 64 service with a mark),
 //!         state: u8 (numbered as in ip_vs; 11 UDP), forwarding method: u8 (0 NAT, 1 route, 2 full NAT, 3 IPIP, 4 GRE,
@@ -13,15 +13,16 @@
 //!         Without a key: CRC-32C.
 //! ```
 //!
-//! ip_vs expects a datagram's length in the third and fourth bytes, so it drops these datagrams, and none of its own starts like
-//! them.
+//! ip_vs expects the datagram's length in the third and fourth bytes, which are zero here. It therefore drops these datagrams,
+//! and its own datagrams never start with the same four bytes.
 //!
-//! *sender* is a random number that identifies one run of a director. A status with *receiver* 0 is a hello to all directors. A
-//! director that hears a new sender draws a random *token* for it. Until that token comes back as *echo*, it trusts nothing from
-//! the sender except its presence, so replaying earlier recordings has no effect. From then on, a status is accepted only if its
-//! *counter* is the highest so far, and data only once for each *number*. A different token restarts both streams at number 0.
+//! *sender* is a random number that identifies one incarnation of a director. A status with *receiver* 0 is a hello to all
+//! directors. When a director receives a status from a new sender, it generates a random *token* for that sender. Until the token
+//! comes back as *echo*, the director trusts nothing from the sender except its presence, so replayed datagrams have no effect.
+//! From then on, a status is accepted only if its *counter* is the highest so far, and data only once for each *number*. A
+//! different token restarts both streams at number 0.
 //!
-//! *next* is the first number that has not been applied to the table. Bit n of *held* means that next + n has been received and
+//! *next* is the first number that has not been applied to the table. Bit n of *bitmap* means that next + n has been received and
 //! need not be retransmitted. *age* is the number of milliseconds that the records have waited at the sender.
 
 use hmac::{Hmac, KeyInit, Mac};
@@ -58,7 +59,7 @@ pub(crate) struct Status {
     pub is_synced: bool,
     pub is_receiving_from_peer: bool,
     pub is_leaving: bool,
-    pub lags: bool,
+    pub is_lagging: bool,
 }
 
 pub(crate) struct Data {
@@ -96,7 +97,7 @@ fn hmac(key: &[u8]) -> Hmac<Sha256> {
 }
 
 impl SyncCodec {
-    /// The key also has other uses, so a separate sync key is derived from it.
+    /// Creates a codec. `key` also has other uses, so a separate sync key is derived from it.
     pub fn new(id: u8, key: Option<&[u8]>) -> SyncCodec {
         SyncCodec {
             id,
@@ -121,49 +122,52 @@ impl SyncCodec {
         bytes
     }
 
-    fn head(&self, kind: u8, ends: DatagramEndpoints, more: usize) -> Vec<u8> {
-        let mut out = Vec::with_capacity(DATA_OVERHEAD_BYTES + more);
-        out.extend(MAGIC.into_iter().chain([VERSION, self.id, kind, self.is_keyed().into()]));
-        out.extend(
-            [ends.sender, ends.receiver, ends.token, ends.echo].into_iter().flat_map(u64::to_be_bytes),
+    fn header(&self, kind: u8, endpoints: DatagramEndpoints, body_bytes: usize) -> Vec<u8> {
+        let mut buffer = Vec::with_capacity(DATA_OVERHEAD_BYTES + body_bytes);
+        buffer.extend(MAGIC.into_iter().chain([VERSION, self.id, kind, self.is_keyed().into()]));
+        buffer.extend(
+            [endpoints.sender, endpoints.receiver, endpoints.token, endpoints.echo]
+                .into_iter()
+                .flat_map(u64::to_be_bytes),
         );
-        out
+        buffer
     }
 
-    pub(crate) fn status(&self, ends: DatagramEndpoints, s: &Status) -> Vec<u8> {
-        let mut out = self.head(STATUS, ends, 32);
-        out.extend([s.counter, s.entries, s.next].into_iter().flat_map(u64::to_be_bytes));
-        out.extend(s.received_bitmap.to_be_bytes());
-        out.push(
+    pub(crate) fn status(&self, endpoints: DatagramEndpoints, s: &Status) -> Vec<u8> {
+        let mut buffer = self.header(STATUS, endpoints, 32);
+        buffer.extend([s.counter, s.entries, s.next].into_iter().flat_map(u64::to_be_bytes));
+        buffer.extend(s.received_bitmap.to_be_bytes());
+        buffer.push(
             u8::from(s.is_synced)
                 | u8::from(s.is_receiving_from_peer) << 1
                 | u8::from(s.is_leaving) << 2
-                | u8::from(s.lags) << 3,
+                | u8::from(s.is_lagging) << 3,
         );
-        self.seal(out)
+        self.seal(buffer)
     }
 
     pub(crate) fn data(
         &self,
-        ends: DatagramEndpoints,
+        endpoints: DatagramEndpoints,
         number: u64,
         age_ms: u32,
         is_end_of_table: bool,
         records: &[u8],
     ) -> Vec<u8> {
-        let mut out = self.head(DATA, ends, records.len());
-        out.extend(number.to_be_bytes());
-        out.extend(age_ms.to_be_bytes());
-        out.push(is_end_of_table.into());
-        out.extend_from_slice(records);
-        self.seal(out)
+        let mut buffer = self.header(DATA, endpoints, records.len());
+        buffer.extend(number.to_be_bytes());
+        buffer.extend(age_ms.to_be_bytes());
+        buffer.push(is_end_of_table.into());
+        buffer.extend_from_slice(records);
+        self.seal(buffer)
     }
 
-    /// Verifies and decodes a datagram. Returns `None` if it is addressed to a director other than `own`, or was sent by `own`.
+    /// Verifies and decodes a datagram. Returns `None` if it is addressed to a director other than `local_id`, or was sent by
+    /// `local_id`.
     pub(crate) fn open(
         &self,
         bytes: &[u8],
-        own: u64,
+        local_id: u64,
     ) -> Result<Option<(DatagramEndpoints, DatagramBody)>, DatagramError> {
         let mut r = DatagramReader(bytes.strip_prefix(&MAGIC).ok_or(DatagramError::UnknownProtocol)?);
         let [version, id, kind, keyed] = r.array().ok_or(DatagramError::Malformed)?;
@@ -174,11 +178,11 @@ impl SyncCodec {
             (true, false) => return Err(DatagramError::Keyed),
             _ => {}
         }
-        let mut ends = || {
+        let mut endpoints = || {
             Some(DatagramEndpoints { sender: r.u64()?, receiver: r.u64()?, token: r.u64()?, echo: r.u64()? })
         };
-        let ends = ends().ok_or(DatagramError::Malformed)?;
-        if ends.sender == own || ![0, own].contains(&ends.receiver) {
+        let endpoints = endpoints().ok_or(DatagramError::Malformed)?;
+        if endpoints.sender == local_id || ![0, local_id].contains(&endpoints.receiver) {
             return Ok(None);
         }
         let tag_bytes = if self.is_keyed() { TAG_BYTES } else { 4 };
@@ -186,28 +190,29 @@ impl SyncCodec {
         if !bool::from(self.tag(&bytes[..bytes.len() - tag_bytes]).ct_eq(tag)) {
             return Err(if self.is_keyed() { DatagramError::OtherKey } else { DatagramError::Malformed });
         }
-        let body = body_of(kind, &mut DatagramReader(body))
-            .filter(|_| ends.sender != 0)
+        let body = decode_body(kind, &mut DatagramReader(body))
+            .filter(|_| endpoints.sender != 0)
             .ok_or(DatagramError::Malformed)?;
-        Ok(Some((ends, body)))
+        Ok(Some((endpoints, body)))
     }
 }
 
-fn body_of(kind: u8, r: &mut DatagramReader<'_>) -> Option<DatagramBody> {
+fn decode_body(kind: u8, r: &mut DatagramReader<'_>) -> Option<DatagramBody> {
     match kind {
         STATUS => {
             let (counter, entries, next) = (r.u64()?, r.u64()?, r.u64()?);
-            let (held, flags) = (u128::from_be_bytes(r.array()?), r.u8()?);
-            let [is_whole, is_receiving_from_peer, leaves, lags] = [1, 2, 4, 8].map(|flag| flags & flag != 0);
+            let (received_bitmap, flags) = (u128::from_be_bytes(r.array()?), r.u8()?);
+            let [is_synced, is_receiving_from_peer, is_leaving, is_lagging] =
+                [1, 2, 4, 8].map(|flag| flags & flag != 0);
             let status = Status {
                 counter,
                 entries,
                 next,
-                received_bitmap: held,
-                is_synced: is_whole,
+                received_bitmap,
+                is_synced,
                 is_receiving_from_peer,
-                is_leaving: leaves,
-                lags,
+                is_leaving,
+                is_lagging,
             };
             r.0.is_empty().then_some(DatagramBody::Status(status))
         }

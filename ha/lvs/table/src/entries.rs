@@ -15,7 +15,8 @@ const TICK_MS: u64 = 64;
 /// The size of the timer wheel. An entry that is due beyond the wheel's range is examined once per revolution.
 const WHEEL_TICKS: u64 = 1 << 14;
 
-/// An entry's number plus one, or 0 for none. The chain heads thus start as zeros, and take no memory until they are used.
+/// An entry's number plus one, or 0 for none. Empty chain heads are thus zeros, so their pages take no memory until they are
+/// used.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 struct EntryLink(u32);
 
@@ -103,7 +104,7 @@ pub(crate) struct EntryStore {
     key: [u64; 2],
     heads: [Vec<u32>; 2],
     wheel: Vec<EntryLink>,
-    /// Each server has two lists: one for TCP connections, and one for all other entries.
+    /// The heads of the per-server lists. Each server has one list for TCP connections, and one for all other entries.
     by_real: Vec<EntryLink>,
     /// The first tick that has not been processed.
     tick: u64,
@@ -154,7 +155,7 @@ impl EntryStore {
         self.slots.get(number).is_some_and(|slot| slot.serial == handle.serial).then_some(number)
     }
 
-    /// A keyed hash, so that a remote attacker cannot fill a single chain.
+    /// Hashes a tuple with a secret key, so that a remote attacker cannot fill a single chain.
     pub fn hash(&self, tuple: &Tuple) -> u64 {
         let (from, to) = (tuple.source, tuple.destination);
         let last =

@@ -17,7 +17,8 @@ use crate::tcp_state::next_state;
 /// The source ports for full NAT. They are below the ports that the kernel assigns to the host's own connections, including those
 /// of health checks.
 pub const FULL_NAT_PORTS: RangeInclusive<u16> = 1024..=32_767;
-/// Number of sources tried per connection, which is enough until 97% of them are in use.
+/// Number of random source address and port pairs that full NAT tries per connection. This is enough until 97% of the pairs are
+/// in use.
 const SOURCE_ATTEMPTS_MAX: usize = 256;
 /// Number of timers that each new connection processes, so that expiry keeps up with any connection rate.
 const TIMERS_PER_CONNECTION: usize = 4;
@@ -30,15 +31,19 @@ impl Flows for Table {
             Some((number, _)) if self.entries[number].is_expired_and_unused(now_ms) => {
                 self.remove_expired(number);
             }
-            Some((number, Direction::Inbound)) if self.must_reschedule(number, is_syn) => self.finish(number),
+            Some((number, Direction::Inbound)) if self.must_reschedule(number, is_syn) => {
+                self.remove_and_announce(number);
+            }
             Some((number, _)) if self.real_server_of(number).service.is_none() => return PacketVerdict::Drop,
             Some((number, direction)) => {
-                return PacketVerdict::Forward(self.step(number, direction, packet, now_ms));
+                return PacketVerdict::Forward(self.track_packet(number, direction, packet, now_ms));
             }
             None => {}
         }
-        let begins = is_syn || packet.tuple.protocol == Protocol::Udp;
-        let Some(service) = self.service_for(packet).filter(|_| begins) else { return PacketVerdict::Pass };
+        let can_open_connection = is_syn || packet.tuple.protocol == Protocol::Udp;
+        let Some(service) = self.service_for(packet).filter(|_| can_open_connection) else {
+            return PacketVerdict::Pass;
+        };
         let verdict = self
             .create_connection(service, packet, now_ms)
             .map_or_else(|verdict| verdict, PacketVerdict::Forward);
@@ -55,12 +60,12 @@ impl Flows for Table {
 
 fn flow_match(entry: &Entry, direction: Direction) -> FlowMatch {
     let Entry { tuple, destination, forward, local, state, .. } = *entry;
-    let is_opening =
+    let is_in_handshake =
         matches!(state, FlowState::None | FlowState::SynRecv | FlowState::SynSent | FlowState::SynAck);
     FlowMatch {
         direction,
         forwarding: ForwardingInfo { tuple, destination, forward, local },
-        is_in_handshake: is_opening,
+        is_in_handshake,
     }
 }
 
@@ -126,7 +131,13 @@ impl Table {
         }
     }
 
-    fn step(&mut self, number: usize, direction: Direction, packet: &PacketInfo, now_ms: u64) -> FlowMatch {
+    fn track_packet(
+        &mut self,
+        number: usize,
+        direction: Direction,
+        packet: &PacketInfo,
+        now_ms: u64,
+    ) -> FlowMatch {
         if std::mem::take(&mut self.entries[number].is_adopted) {
             self.link_template(number);
         }
@@ -150,9 +161,9 @@ impl Table {
     }
 
     pub(crate) fn set_state(&mut self, number: usize, state: FlowState) {
-        *self.count_of(number) -= 1;
+        *self.server_counter_of(number) -= 1;
         self.entries[number].state = state;
-        *self.count_of(number) += 1;
+        *self.server_counter_of(number) += 1;
     }
 
     pub(crate) fn has_capacity(&mut self, entries: usize, now_ms: u64) -> bool {
@@ -172,23 +183,27 @@ impl Table {
         packet: &PacketInfo,
         now_ms: u64,
     ) -> Result<FlowMatch, PacketVerdict> {
-        let (own, is_udp) = (&self.services[service].service, packet.tuple.protocol == Protocol::Udp);
-        let (key, persistence, is_retained) = (own.key, own.persistence, !(own.one_packet && is_udp));
+        let (config, is_udp) = (&self.services[service].service, packet.tuple.protocol == Protocol::Udp);
+        let (key, persistence, needs_entry) =
+            (config.key, config.persistence, !(config.one_packet && is_udp));
         let lacks_template = persistence.is_some()
             && self
                 .template(service, &packet.tuple)
                 .is_none_or(|template| self.entries[template].is_expired_and_unused(now_ms));
-        if !self.has_capacity(usize::from(is_retained) + usize::from(lacks_template), now_ms) {
+        if !self.has_capacity(usize::from(needs_entry) + usize::from(lacks_template), now_ms) {
             self.dropped_full += 1;
             return Err(PacketVerdict::Drop);
         }
         let template = self.template(service, &packet.tuple);
-        let held = template.filter(|template| self.is_template_usable(*template, service, now_ms));
-        template.into_iter().filter(|_| held.is_none()).for_each(|stale| self.finish(stale));
-        let real = match held {
+        let usable_template = template.filter(|template| self.is_template_usable(*template, service, now_ms));
+        template
+            .into_iter()
+            .filter(|_| usable_template.is_none())
+            .for_each(|stale| self.remove_and_announce(stale));
+        let real = match usable_template {
             Some(template) => self.entries[template].real as usize,
             None => {
-                let VirtualService { service, list, memory: scheduler, .. } = &mut self.services[service];
+                let VirtualService { service, list, scheduler, .. } = &mut self.services[service];
                 let index =
                     scheduler.pick(service, ServerPool { list, reals: &self.reals }, &packet.tuple, now_ms);
                 list[index.ok_or(PacketVerdict::Reject)?]
@@ -207,10 +222,10 @@ impl Table {
             is_adopted: false,
         };
         if new.forward == ForwardMethod::FullNat {
-            new.local = Some(self.source(service, &new, now_ms).ok_or(PacketVerdict::Drop)?);
+            new.local = Some(self.pick_full_nat_source(service, &new, now_ms).ok_or(PacketVerdict::Drop)?);
         }
         if let Some(persistence) = persistence {
-            let template = held.unwrap_or_else(|| {
+            let template = usable_template.unwrap_or_else(|| {
                 let tuple = Connection::template_tuple(&key, packet.tuple.source.ip(), persistence.mask);
                 let template =
                     Connection { tuple, local: None, state: FlowState::None, is_template: true, ..new };
@@ -222,24 +237,24 @@ impl Table {
         }
         self.services[service].counters.connections += 1;
         self.reals[real].stats.counters.connections += 1;
-        let number = self.insert(Entry { is_shared: is_udp && is_retained, ..Entry::of(&new, real, now_ms) });
+        let number = self.insert(Entry { is_shared: is_udp && needs_entry, ..Entry::of(&new, real, now_ms) });
         self.link_template(number);
-        let found = self.step(number, Direction::Inbound, packet, now_ms);
-        if !is_retained {
+        let found = self.track_packet(number, Direction::Inbound, packet, now_ms);
+        if !needs_entry {
             self.remove(number);
         }
         Ok(found)
     }
 
     /// Picks a source address and port that no other connection to the same server uses.
-    fn source(&mut self, service: usize, new: &Connection, now_ms: u64) -> Option<SocketAddr> {
+    fn pick_full_nat_source(&mut self, service: usize, new: &Connection, now_ms: u64) -> Option<SocketAddr> {
         let (server, protocol) = (new.destination(), new.tuple.protocol);
-        let given = self.services[service].service.local_addresses.iter();
-        let given = given.filter(|ip| ip.is_ipv4() == server.is_ipv4());
-        let (addresses, ports) = (given.clone().count() as u64, FULL_NAT_PORTS.count() as u64);
+        let configured = self.services[service].service.local_addresses.iter();
+        let configured = configured.filter(|ip| ip.is_ipv4() == server.is_ipv4());
+        let (addresses, ports) = (configured.clone().count() as u64, FULL_NAT_PORTS.count() as u64);
         for _ in 0..SOURCE_ATTEMPTS_MAX {
-            let given = given.clone().nth(self.random.below(addresses.max(1)) as usize);
-            let Some(ip) = given.or_else(|| self.sources.get(&server.ip())) else { break };
+            let configured = configured.clone().nth(self.random.below(addresses.max(1)) as usize);
+            let Some(ip) = configured.or_else(|| self.sources.get(&server.ip())) else { break };
             let destination = SocketAddr::new(*ip, FULL_NAT_PORTS.start() + self.random.below(ports) as u16);
             if self.entries.find_reply(&Tuple { protocol, source: server, destination }).is_none() {
                 return Some(destination);

@@ -17,7 +17,7 @@ pub const GOLDEN_RATIO_32: u32 = 0x61c8_8647;
 /// Both halves of the key with which mh hashes clients.
 pub const MH_KEY: u64 = 2_654_435_761;
 const MH_SKIP_KEY: u64 = 2_654_446_892;
-/// A server takes fewer than 2 to the power of this value buckets per turn.
+/// While the mh table is filled, a server takes fewer than `1 << MH_TURN_BITS` buckets per turn.
 const MH_TURN_BITS: u32 = 6;
 
 /// Folds an address into one 32-bit number.
@@ -29,7 +29,7 @@ pub fn fold(ip: IpAddr) -> u32 {
 }
 
 /// A client's sh bucket. `port` is 0 without sh-port. `offset` is normally 0. For the n-th attempt of sh-fallback (from 0 to
-/// 255), it is the first bucket plus n, modulo [`BUCKETS`].
+/// 255), `offset` is the client's first bucket plus n, modulo [`BUCKETS`].
 pub fn sh_bucket(client: IpAddr, port: u16, offset: usize) -> usize {
     let hash = fold(client).wrapping_add(port.into()).wrapping_mul(GOLDEN_RATIO_32) >> 24;
     (hash as usize + offset) % BUCKETS
@@ -50,7 +50,7 @@ pub fn mh_bucket(client: IpAddr, port: u16, offset: usize) -> usize {
     mh_hash(MH_KEY, client, port, offset) % MH_BUCKETS
 }
 
-/// A server, as [`hash_order`] needs it.
+/// The properties of a server that [`hash_order`] uses.
 #[derive(Clone, Copy, Debug)]
 pub struct HashMember {
     /// The server's address.
@@ -61,7 +61,7 @@ pub struct HashMember {
     pub last_weight: u32,
 }
 
-/// Builds the order for a service with these servers. It is empty if the scheduler does not hash.
+/// Builds the order for a service with these servers. The order is empty if the scheduler does not hash.
 pub fn hash_order(service: &Service, servers: impl Iterator<Item = HashMember>) -> Vec<u16> {
     let (indices, members): (Vec<u16>, Vec<HashMember>) =
         (0..).zip(servers).filter(|(_, server)| server.weight > 0 || !service.flags.third).unzip();

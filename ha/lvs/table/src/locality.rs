@@ -48,8 +48,8 @@ impl Locality {
             if set.servers.len() > 1 && now_ms > set.changed_ms + LBLC_EXPIRY_MS {
                 set.shrink(pool, now_ms);
             }
-            let open = set.server_indices(pool).filter(|index| pool.weight(*index) > 0);
-            let least = pool.least_loaded_by(open, |index| pool.overhead(index));
+            let available = set.server_indices(pool).filter(|index| pool.weight(*index) > 0);
+            let least = pool.least_loaded_by(available, |index| pool.overhead(index));
             if least.is_some_and(|index| !should_shed_load(pool, index)) {
                 return least;
             }
@@ -93,9 +93,9 @@ impl DestinationServers {
     /// Removes the server with the highest load relative to its weight, or the first such server on a tie.
     fn shrink(&mut self, pool: ServerPool<'_>, now_ms: u64) {
         let cross = |a, b| u128::from(pool.overhead(a)) * u128::from(pool.at(b).server.weight);
-        let weighty = self.server_indices(pool).filter(|index| pool.at(*index).server.weight > 0);
-        if let Some(most) = weighty.min_by(|a, b| cross(*b, *a).cmp(&cross(*a, *b))) {
-            self.servers.retain(|server| *server != pool.at(most).server.address);
+        let with_weight = self.server_indices(pool).filter(|index| pool.at(*index).server.weight > 0);
+        if let Some(most_loaded) = with_weight.min_by(|a, b| cross(*b, *a).cmp(&cross(*a, *b))) {
+            self.servers.retain(|server| *server != pool.at(most_loaded).server.address);
             self.changed_ms = now_ms;
         }
     }
@@ -104,5 +104,5 @@ impl DestinationServers {
 /// Whether the server has more active connections than its weight, while another server has fewer than half of its own weight.
 fn should_shed_load(pool: ServerPool<'_>, index: usize) -> bool {
     pool.at(index).active > pool.weight(index)
-        && pool.open().any(|other| u64::from(pool.at(other).active) * 2 < pool.weight(other).into())
+        && pool.available().any(|other| u64::from(pool.at(other).active) * 2 < pool.weight(other).into())
 }

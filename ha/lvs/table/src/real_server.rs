@@ -8,10 +8,11 @@ pub fn overhead(active: u32, inactive: u32) -> u64 {
     u64::from(active) * 257 + u64::from(inactive)
 }
 
-/// Whether `server` is overloaded with this many `connections`, active or inactive. `was` is its previous overload state.
-pub fn is_overloaded(server: &Server, was: bool, connections: u32) -> bool {
+/// Whether `server` is overloaded with this many `connections`, active or inactive. `was_overloaded` is its previous overload
+/// state.
+pub fn is_overloaded(server: &Server, was_overloaded: bool, connections: u32) -> bool {
     let lower = if server.lower == 0 { server.upper - server.upper / 4 } else { server.lower };
-    server.upper != 0 && connections >= if was { lower } else { server.upper }
+    server.upper != 0 && connections >= if was_overloaded { lower } else { server.upper }
 }
 
 /// A real server. It is retained after its removal for as long as entries refer to it.
@@ -33,13 +34,14 @@ impl RealServer {
     }
 
     pub fn update_overload(&mut self) {
-        let f = &mut self.stats;
-        f.is_overloaded = is_overloaded(&f.server, f.is_overloaded, f.active + f.inactive);
+        let stats = &mut self.stats;
+        stats.is_overloaded =
+            is_overloaded(&stats.server, stats.is_overloaded, stats.active + stats.inactive);
     }
 
     pub fn is_unused(&self) -> bool {
-        let f = &self.stats;
-        self.service.is_none() && f.active == 0 && f.inactive == 0 && f.templates == 0
+        let stats = &self.stats;
+        self.service.is_none() && stats.active == 0 && stats.inactive == 0 && stats.templates == 0
     }
 
     /// Whether clients with a template are still sent to the server.
@@ -62,8 +64,8 @@ impl ServerPool<'_> {
 
     /// The server's weight, or 0 if it accepts no new connections.
     pub fn weight(&self, index: usize) -> u32 {
-        let f = self.at(index);
-        if f.is_overloaded { 0 } else { f.server.weight }
+        let stats = self.at(index);
+        if stats.is_overloaded { 0 } else { stats.server.weight }
     }
 
     pub fn overhead(&self, index: usize) -> u64 {
@@ -71,7 +73,7 @@ impl ServerPool<'_> {
     }
 
     /// The servers that accept new connections.
-    pub fn open(&self) -> impl Iterator<Item = usize> {
+    pub fn available(&self) -> impl Iterator<Item = usize> {
         (0..self.list.len()).filter(|index| self.weight(*index) > 0)
     }
 
@@ -87,6 +89,6 @@ impl ServerPool<'_> {
 
     /// The server that wlc chooses.
     pub fn least_loaded(&self) -> Option<usize> {
-        self.least_loaded_by(self.open(), |index| self.overhead(index))
+        self.least_loaded_by(self.available(), |index| self.overhead(index))
     }
 }

@@ -24,16 +24,16 @@ pub(crate) struct SchedulerState {
 
 impl SchedulerState {
     /// Called when a server was inserted at the front of the list.
-    pub fn added(&mut self) {
+    pub fn on_server_added(&mut self) {
         self.position += usize::from(self.position > 0);
     }
 
-    pub fn removed(&mut self, index: usize) {
+    pub fn on_server_removed(&mut self, index: usize) {
         self.position -= usize::from(index < self.position);
     }
 
     /// Called after any change to the servers.
-    pub fn changed(&mut self, pool: ServerPool<'_>) {
+    pub fn on_servers_changed(&mut self, pool: ServerPool<'_>) {
         self.wrr.changed(&weights(pool));
         self.order = None;
     }
@@ -42,7 +42,7 @@ impl SchedulerState {
         self.locality.expire(now_ms);
     }
 
-    /// A copy that makes the same choice for `tuple`.
+    /// Returns a copy that makes the same choice for `tuple`.
     pub fn clone_for(&self, tuple: &Tuple) -> SchedulerState {
         let locality = self.locality.clone_for(tuple.destination.ip());
         SchedulerState { position: self.position, wrr: self.wrr, order: self.order.clone(), locality }
@@ -67,17 +67,18 @@ impl SchedulerState {
                 Some(index)
             }
             Scheduler::Wrr => self.wrr.pick(servers, |index| pool.weight(index)),
-            Scheduler::Lc => pool.open().min_by_key(|index| pool.overhead(*index)),
+            Scheduler::Lc => pool.available().min_by_key(|index| pool.overhead(*index)),
             Scheduler::Wlc => pool.least_loaded(),
-            Scheduler::Sed => pool.least_loaded_by(pool.open(), delay),
+            Scheduler::Sed => pool.least_loaded_by(pool.available(), delay),
             Scheduler::Nq => pool
-                .open()
+                .available()
                 .find(|index| pool.at(*index).active == 0)
-                .or_else(|| pool.least_loaded_by(pool.open(), delay)),
-            Scheduler::Fo => pool.open().min_by_key(heaviest),
-            Scheduler::Ovf => {
-                pool.open().filter(|index| pool.at(*index).active <= pool.weight(*index)).min_by_key(heaviest)
-            }
+                .or_else(|| pool.least_loaded_by(pool.available(), delay)),
+            Scheduler::Fo => pool.available().min_by_key(heaviest),
+            Scheduler::Ovf => pool
+                .available()
+                .filter(|index| pool.at(*index).active <= pool.weight(*index))
+                .min_by_key(heaviest),
             Scheduler::Lblc => self.locality.pick(pool, destination, false, now_ms),
             Scheduler::Lblcr => self.locality.pick(pool, destination, true, now_ms),
             Scheduler::Dh => available_server_at(self.order(service, pool), pool, dh_bucket(destination)),
@@ -97,7 +98,7 @@ impl SchedulerState {
         })
     }
 
-    /// The scheduler's flags have changed, and the hash table may depend on them.
+    /// Discards the hash table. Call this when the scheduler's flags change, because the table may depend on them.
     pub fn discard_order(&mut self) {
         self.order = None;
     }
@@ -122,7 +123,7 @@ fn pick_by_client_hash(
     let first = bucket(client, port, 0);
     available_server_at(order, pool, first).or_else(|| {
         // If all servers are down, avoid computing thousands of hashes per client.
-        pool.open().next().filter(|_| service.flags.fallback)?;
+        pool.available().next().filter(|_| service.flags.fallback)?;
         (0..order.len())
             .find_map(|n| available_server_at(order, pool, bucket(client, port, (first + n) % order.len())))
     })

@@ -20,8 +20,8 @@ pub fn local_entry_wins(local: &Connection, remote: &Connection, timeouts: &Time
         0 => !is_same_server,
         _ if local.is_adopted => false,
         left_ms if local.is_template => local.expires_ms > left_ms,
-        // If in doubt, do not break the established connection. This includes the case that the other director has longer
-        // timeouts.
+        // Keep the established connection unless the remote entry is clearly newer. If the other director has longer timeouts,
+        // its idle time can be negative, and then proves nothing.
         _ if local.state == FlowState::Established && !is_same_server => {
             !(0..idle_ms(local)).contains(&idle_ms(remote))
         }
@@ -48,7 +48,7 @@ impl Entry {
     /// Records that the other directors have the entry's current state.
     fn mark_announced(&mut self, now_ms: u64) {
         self.peer_copies_expire_ms = self.expires_ms;
-        // Before half of the lifetime has passed, with a margin for a late timer.
+        // Announce it again before half of its lifetime has passed, with a margin for a late timer.
         self.reannounce_at_ms = now_ms + self.expires_ms.saturating_sub(now_ms) * 3 / 8;
     }
 }
@@ -82,8 +82,8 @@ impl Table {
         }
     }
 
-    /// Announces an entry that will outlive the other directors' copies, if that is due. Returns when the entry must be examined
-    /// again.
+    /// Announces an entry again if it would outlive the other directors' copies and its announcement is due. Returns when the
+    /// entry must be examined again.
     pub(crate) fn announce_if_due(&mut self, number: usize, now_ms: u64) -> u64 {
         let Entry { expires_ms, peer_copies_expire_ms, reannounce_at_ms, is_shared, is_adopted, .. } =
             self.entries[number];
@@ -102,7 +102,7 @@ impl Table {
     }
 
     /// Removes an entry before it expires, here and on the other directors.
-    pub(crate) fn finish(&mut self, number: usize) {
+    pub(crate) fn remove_and_announce(&mut self, number: usize) {
         if self.entries[number].is_shared && !self.entries[number].is_adopted {
             let ended = Connection { expires_ms: 0, ..self.connection(number, 0) };
             if let Some(pending) = &mut self.pending_changes
@@ -116,10 +116,10 @@ impl Table {
 
     /// Removes an expired entry. The other directors know its expiry time, unless a change is still queued for them.
     pub(crate) fn remove_expired(&mut self, number: usize) {
-        if self.entries[number].is_queued { self.finish(number) } else { self.remove(number) }
+        if self.entries[number].is_queued { self.remove_and_announce(number) } else { self.remove(number) }
     }
 
-    pub(crate) fn take_pending_events(&mut self, now_ms: u64) -> ConnectionChanges {
+    pub(crate) fn take_pending_changes(&mut self, now_ms: u64) -> ConnectionChanges {
         let Some(pending) = &mut self.pending_changes else { return ConnectionChanges::default() };
         let overflowed = std::mem::take(&mut pending.overflowed);
         let (mut connections, mut changed) =
@@ -151,7 +151,7 @@ impl Table {
             if remote.expires_ms > 0 && forwarding(&local) == forwarding(remote) {
                 self.set_state(number, remote.state);
                 self.entries[number].expires_ms = expires_ms;
-                self.adopted(number, now_ms);
+                self.mark_adopted(number, now_ms);
                 return true;
             }
             self.remove(number);
@@ -164,11 +164,11 @@ impl Table {
         }
         let real = self.find_or_insert_real(remote.service, Server::new(remote.server, remote.forward, 0));
         let number = self.insert(Entry::of(remote, real, now_ms));
-        self.adopted(number, now_ms);
+        self.mark_adopted(number, now_ms);
         true
     }
 
-    fn adopted(&mut self, number: usize, now_ms: u64) {
+    fn mark_adopted(&mut self, number: usize, now_ms: u64) {
         let entry = &mut self.entries[number];
         (entry.is_adopted, entry.is_shared) = (true, true);
         entry.mark_announced(now_ms);

@@ -19,9 +19,9 @@ use crate::tcp_state::is_active;
 
 /// Number of slots that one chunk of a walk examines.
 const WALK_SLOTS_MAX: usize = 2048;
-/// Maximum number of timers that one call of `tend` processes.
+/// Maximum number of timers that one call of `maintain` processes.
 const TIMERS_PER_CALL_MAX: usize = 16_384;
-/// The extension for a template that still has connections when it expires.
+/// How much longer a template lives if it still has connections when it expires.
 const TEMPLATE_EXTENSION_MS: u64 = 60_000;
 
 pub(crate) fn millis(now: Mono) -> u64 {
@@ -33,7 +33,7 @@ pub(crate) struct VirtualService {
     pub counters: Counters,
     /// The service's servers, newest first.
     pub list: Vec<usize>,
-    pub memory: SchedulerState,
+    pub scheduler: SchedulerState,
 }
 
 /// The daemon's own plane.
@@ -102,12 +102,12 @@ impl Table {
     }
 
     fn servers_changed(&mut self, service: usize) {
-        let VirtualService { list, memory: scheduler, .. } = &mut self.services[service];
-        scheduler.changed(ServerPool { list, reals: &self.reals });
+        let VirtualService { list, scheduler, .. } = &mut self.services[service];
+        scheduler.on_servers_changed(ServerPool { list, reals: &self.reals });
     }
 
-    /// The counter of the entry's server that includes this entry.
-    pub(crate) fn count_of(&mut self, number: usize) -> &mut u32 {
+    /// Returns the server's counter that includes this entry: templates, active connections or inactive connections.
+    pub(crate) fn server_counter_of(&mut self, number: usize) -> &mut u32 {
         let entry = &self.entries[number];
         let stats = &mut self.reals[entry.real as usize].stats;
         match (entry.is_template, is_active(entry.state)) {
@@ -120,13 +120,13 @@ impl Table {
     pub(crate) fn insert(&mut self, entry: Entry) -> usize {
         let real = entry.real as usize;
         let number = self.entries.insert(entry);
-        *self.count_of(number) += 1;
+        *self.server_counter_of(number) += 1;
         self.reals[real].update_overload();
         number
     }
 
     pub(crate) fn remove(&mut self, number: usize) {
-        *self.count_of(number) -= 1;
+        *self.server_counter_of(number) -= 1;
         let entry = self.entries.remove(number);
         if let Some(template) = entry.template.and_then(|handle| self.entries.resolve(handle)) {
             self.entries[template].users -= 1;
@@ -201,9 +201,9 @@ impl Table {
     }
 
     fn collect_service_stats(&self, number: usize) -> ServiceStats {
-        let own = &self.services[number];
-        let servers = own.list.iter().map(|real| self.reals[*real].stats).collect();
-        ServiceStats { service: own.service.clone(), counters: own.counters, servers }
+        let virtual_service = &self.services[number];
+        let servers = virtual_service.list.iter().map(|real| self.reals[*real].stats).collect();
+        ServiceStats { service: virtual_service.service.clone(), counters: virtual_service.counters, servers }
     }
 
     fn service(&self, key: &ServiceKey) -> Result<usize, PlaneError> {
@@ -215,15 +215,14 @@ impl Plane for Table {
     fn set_service(&mut self, service: &Service) -> Result<(), PlaneError> {
         let Some(&number) = self.by_key.get(&service.key) else {
             let (counters, scheduler) = Default::default();
-            let new =
-                VirtualService { service: service.clone(), counters, list: Vec::new(), memory: scheduler };
+            let new = VirtualService { service: service.clone(), counters, list: Vec::new(), scheduler };
             self.by_key.insert(service.key, self.services.insert(new));
             return Ok(());
         };
         let old = std::mem::replace(&mut self.services[number].service, service.clone());
-        self.services[number].memory.discard_order();
+        self.services[number].scheduler.discard_order();
         if old.scheduler != service.scheduler {
-            self.services[number].memory = SchedulerState::default();
+            self.services[number].scheduler = SchedulerState::default();
             self.servers_changed(number);
         }
         Ok(())
@@ -242,17 +241,17 @@ impl Plane for Table {
     fn set_server(&mut self, service: &ServiceKey, server: &Server) -> Result<(), PlaneError> {
         let number = self.service(service)?;
         let index = self.find_or_insert_real(*service, *server);
-        let (real, own) = (&mut self.reals[index], &mut self.services[number]);
+        let (real, virtual_service) = (&mut self.reals[index], &mut self.services[number]);
         if real.service.is_none() {
-            if own.list.len() >= SERVERS_MAX {
+            if virtual_service.list.len() >= SERVERS_MAX {
                 self.drop_if_unused(index);
                 return Err(PlaneError(format!(
                     "{service} already has the maximum of {SERVERS_MAX} servers"
                 )));
             }
             (real.service, real.last_weight) = (Some(number), 0);
-            own.list.insert(0, index);
-            own.memory.added();
+            virtual_service.list.insert(0, index);
+            virtual_service.scheduler.on_server_added();
         }
         if server.weight > 0 {
             real.last_weight = server.weight;
@@ -266,10 +265,10 @@ impl Plane for Table {
     fn remove_server(&mut self, service: &ServiceKey, server: SocketAddr) -> Result<(), PlaneError> {
         let Some(&real) = self.by_address.get(&(*service, server)) else { return Ok(()) };
         let Some(number) = self.reals[real].service.take() else { return Ok(()) };
-        let own = &mut self.services[number];
-        if let Some(index) = own.list.iter().position(|listed| *listed == real) {
-            own.list.remove(index);
-            own.memory.removed(index);
+        let virtual_service = &mut self.services[number];
+        if let Some(index) = virtual_service.list.iter().position(|listed| *listed == real) {
+            virtual_service.list.remove(index);
+            virtual_service.scheduler.on_server_removed(index);
         }
         self.servers_changed(number);
         self.drop_if_unused(real);
@@ -285,12 +284,12 @@ impl Plane for Table {
         &mut self,
         service: &ServiceKey,
         server: SocketAddr,
-        which: ExpireScope,
+        scope: ExpireScope,
     ) -> Result<(), PlaneError> {
         let Some(&real) = self.by_address.get(&(*service, server)) else { return Ok(()) };
-        let bound = |entries: &EntryStore| entries.any_of(real, false).filter(|_| which == ExpireScope::All);
+        let bound = |entries: &EntryStore| entries.any_of(real, false).filter(|_| scope == ExpireScope::All);
         while let Some(number) = self.entries.any_of(real, true).or_else(|| bound(&self.entries)) {
-            self.finish(number);
+            self.remove_and_announce(number);
         }
         Ok(())
     }
@@ -305,10 +304,11 @@ impl Plane for Table {
 
     fn zero(&mut self, service: Option<&ServiceKey>) -> Result<(), PlaneError> {
         let only = service.map(|key| self.service(key)).transpose()?;
-        for (_, own) in self.services.iter_mut().filter(|(number, _)| only.is_none_or(|only| only == *number))
+        for (_, virtual_service) in
+            self.services.iter_mut().filter(|(number, _)| only.is_none_or(|only| only == *number))
         {
-            own.counters = Counters::default();
-            for real in &own.list {
+            virtual_service.counters = Counters::default();
+            for real in &virtual_service.list {
                 self.reals[*real].stats.counters = Counters::default();
             }
         }
@@ -342,9 +342,10 @@ impl Plane for Table {
         {
             return Ok(PredictedServer::Template(self.connection(template, now_ms)));
         }
-        let own = &self.services[number];
-        let pool = ServerPool { list: &own.list, reals: &self.reals };
-        let index = own.memory.clone_for(tuple).pick(&own.service, pool, tuple, now_ms);
+        let virtual_service = &self.services[number];
+        let pool = ServerPool { list: &virtual_service.list, reals: &self.reals };
+        let index =
+            virtual_service.scheduler.clone_for(tuple).pick(&virtual_service.service, pool, tuple, now_ms);
         Ok(index.map_or(PredictedServer::NoServer, |index| {
             PredictedServer::Scheduled(pool.at(index).server.address)
         }))
@@ -372,7 +373,7 @@ impl Plane for Table {
     }
 
     fn changes(&mut self, now: Mono) -> Result<ConnectionChanges, PlaneError> {
-        Ok(self.take_pending_events(millis(now)))
+        Ok(self.take_pending_changes(millis(now)))
     }
 
     fn adopt(&mut self, connections: &[Connection], now: Mono) -> Result<usize, PlaneError> {
@@ -382,7 +383,7 @@ impl Plane for Table {
     fn maintain(&mut self, now: Mono) -> Result<(), PlaneError> {
         let now_ms = millis(now);
         self.expire(TIMERS_PER_CALL_MAX, now_ms);
-        self.services.iter_mut().for_each(|(_, own)| own.memory.expire(now_ms));
+        self.services.iter_mut().for_each(|(_, virtual_service)| virtual_service.scheduler.expire(now_ms));
         self.source_exhausted.take_if(|(_, since_ms)| now_ms > *since_ms + 60_000);
         Ok(())
     }

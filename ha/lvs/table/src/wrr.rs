@@ -46,7 +46,7 @@ impl Wrr {
                 }
                 return None;
             }
-            // Skip all levels that only overloaded servers reach in one step, because there may be billions.
+            // Jump directly past the levels that only overloaded servers reach, because there may be billions of them.
             let next = if self.level > self.step { self.level - self.step } else { self.first_level };
             self.level = next.min((max_weight - 1) / self.step * self.step + 1);
             found = first(0, self.level);
@@ -55,8 +55,8 @@ impl Wrr {
         found
     }
 
-    /// One full cycle without overload, as pairs of level and index. Its length is the sum of the weights divided by their
-    /// greatest common divisor.
+    /// Returns one full cycle as pairs of level and server index, assuming that no server is overloaded. Its length is the sum of
+    /// the weights divided by their greatest common divisor.
     pub fn order(weights: &[u32]) -> impl Iterator<Item = (u32, usize)> {
         let mut wrr = Wrr::default();
         wrr.changed(weights);

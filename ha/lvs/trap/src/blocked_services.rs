@@ -13,10 +13,10 @@ use crate::nft::Nft;
 
 /// How long a checkpoint remembers a service.
 pub const CHECKPOINT_EXPIRY_S: u32 = 60;
-/// The sets that select services. Each checkpoint has a set with the same key for each of them.
+/// The nftables sets that select services. For each of these sets, every checkpoint has its own set with the same key type.
 pub const SELECTOR_SETS: [&str; 3] = ["services", "services_all_ports", "marks"];
 
-/// The places that a first packet passes, in order.
+/// The points in the host's network stack that a connection's first packet passes, in order.
 #[derive(Clone, Copy)]
 pub enum Checkpoint {
     /// The start of `prerouting`.
@@ -35,7 +35,7 @@ impl Checkpoint {
     pub const ALL: [Checkpoint; 5] =
         [Self::Arrived, Self::Prerouted, Self::Routed, Self::Admitted, Self::Returned];
 
-    /// The name of its chain, and the prefix of its sets.
+    /// The name of the checkpoint's chain, which is also the prefix of its set names.
     pub fn name(self) -> &'static str {
         match self {
             Self::Arrived => "seen_arrived",
@@ -82,7 +82,7 @@ pub struct BlockedService {
     pub message: String,
 }
 
-/// Each field of a concatenation is padded to four bytes.
+/// Decodes the key of a set element. Each field of a concatenated key is padded to four bytes.
 fn service_of(key: &[u8], family: Family) -> Option<ServiceKey> {
     if let Ok(mark) = key.try_into() {
         return Some(ServiceKey::Mark { mark: u32::from_ne_bytes(mark), family });
@@ -95,7 +95,8 @@ fn service_of(key: &[u8], family: Family) -> Option<ServiceKey> {
     Some(ServiceKey::Port { protocol: Protocol::of(*rest.first()?)?, address: SocketAddr::new(ip, port) })
 }
 
-/// Reads the checkpoints in the order of a packet's path, so that a packet in flight is found at a later one too.
+/// Returns the obstacle of each blocked service. The checkpoints are read in the order in which a packet passes them, so that a
+/// packet in flight is also found at the later checkpoints.
 pub fn obstacles(nft: &Nft, family: Family) -> io::Result<BTreeMap<ServiceKey, Obstacle>> {
     let mut found = BTreeMap::new();
     for checkpoint in Checkpoint::ALL {
@@ -112,7 +113,8 @@ pub fn obstacles(nft: &Nft, family: Family) -> io::Result<BTreeMap<ServiceKey, O
     Ok(found)
 }
 
-/// The command that makes `chain`, as [`crate::bypassed_chains`] names it, accept the service. None if the chain is for the other family.
+/// Returns the command that makes `chain` accept the service, or `None` if the chain is for the other address family. `chain` has
+/// the form that [`crate::bypassed_chains`] reports.
 fn accept_command(service: ServiceKey, chain: &str) -> Option<String> {
     let (ip, other) = if service.family() == Family::Inet { ("ip", "ip6") } else { ("ip6", "ip") };
     let (iptables, nft) = match service {
@@ -140,7 +142,8 @@ fn accept_command(service: ServiceKey, chain: &str) -> Option<String> {
 }
 
 impl BlockedService {
-    /// `input_chains` are the administrator's `input` chains that can drop. `is_local` says whether an address belongs to this host.
+    /// Builds the report for a service. `input_chains` are the administrator's `input` chains that can drop. `is_local` says
+    /// whether an address belongs to this host.
     pub(crate) fn new(
         service: ServiceKey,
         obstacle: Obstacle,

@@ -7,7 +7,8 @@ use std::path::Path;
 
 use netlink::{Message, Socket};
 
-/// Exists once br_netfilter is loaded. Each bridge also has its own switch, in addition to those in this directory.
+/// This directory exists once br_netfilter is loaded. Its sysctls are not conclusive, because each bridge also has its own
+/// setting.
 const BRIDGE_SYSCTL_DIR: &str = "/proc/sys/net/bridge";
 /// The size of `struct ifinfomsg`.
 const HEADER_BYTES: usize = 16;

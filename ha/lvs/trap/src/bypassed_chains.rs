@@ -1,4 +1,4 @@
-//! Finds the administrator's chains that would act on the packets of services with ip_vs, but may not see them here.
+//! Finds the administrator's firewall chains that service traffic would pass with ip_vs, but may bypass with the trap.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::{fs, io};
@@ -42,7 +42,7 @@ fn chain_of(message: &Message, name: u16) -> Option<[&str; 3]> {
     Some([family, fields.text(NFTA_TABLE)?, fields.text(name)?])
 }
 
-/// The kind of base chain to look for. The value is its hook.
+/// The kind of base chain to look for. The discriminant is the number of its netfilter hook.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum BaseChainKind {
     /// An `input` chain that can drop.
@@ -56,9 +56,12 @@ enum ExpressionEffect<'a> {
     JumpsTo(&'a str),
 }
 
-/// In an expression, attribute 1 is the name and attribute 2 the data. In a verdict, they are the code and the chain.
-fn effect(expression: ReceivedAttributes<'_>, purpose: BaseChainKind) -> Option<ExpressionEffect<'_>> {
-    let (name, is_filter) = (expression.text(1)?, purpose == BaseChainKind::Filter);
+/// Classifies one expression of a rule.
+///
+/// In an expression, netlink attribute 1 is the name and attribute 2 is the data. In a verdict, attribute 1 is the code and
+/// attribute 2 is the chain.
+fn effect(expression: ReceivedAttributes<'_>, kind: BaseChainKind) -> Option<ExpressionEffect<'_>> {
+    let (name, is_filter) = (expression.text(1)?, kind == BaseChainKind::Filter);
     if !is_filter && ["masq", "nat"].contains(&name) {
         return Some(ExpressionEffect::Matches);
     }
@@ -83,15 +86,15 @@ fn effect(expression: ReceivedAttributes<'_>, purpose: BaseChainKind) -> Option<
     (may_drop && is_filter).then_some(ExpressionEffect::Matches)
 }
 
-/// Lists the matching nftables chains, in the form `inet filter input`.
-pub fn chains(socket: &Socket, purpose: BaseChainKind) -> io::Result<Vec<String>> {
+/// Lists the administrator's nftables base chains of the given kind, in the form `inet filter input`.
+pub fn chains(socket: &Socket, kind: BaseChainKind) -> io::Result<Vec<String>> {
     let chains = socket.dump(NFT_MSG_GETCHAIN, &[0; HEADER_BYTES])?;
     let hook =
         |chain: &Message| chain.attributes(HEADER_BYTES).nested(NFTA_CHAIN_HOOK)?.u32(1).map(u32::from_be);
     let is_foreign = |chain: &&Message| chain.attributes(HEADER_BYTES).text(NFTA_TABLE) != Some(TABLE_NAME);
-    let inputs: Vec<_> =
-        chains.iter().filter(is_foreign).filter(|chain| hook(chain) == Some(purpose as u32)).collect();
-    if inputs.is_empty() {
+    let base_chains: Vec<_> =
+        chains.iter().filter(is_foreign).filter(|chain| hook(chain) == Some(kind as u32)).collect();
+    if base_chains.is_empty() {
         return Ok(Vec::new());
     }
     let rules = socket.dump(NFT_MSG_GETRULE, &[0; HEADER_BYTES])?;
@@ -100,7 +103,7 @@ pub fn chains(socket: &Socket, purpose: BaseChainKind) -> io::Result<Vec<String>
         let Some(chain @ [family, table, _]) = chain_of(rule, NFTA_RULE_CHAIN) else { continue };
         let expressions = rule.attributes(HEADER_BYTES).nested(NFTA_RULE_EXPRESSIONS).into_iter().flatten();
         for effect in
-            expressions.filter_map(|(_, expression)| effect(ReceivedAttributes::new(expression), purpose))
+            expressions.filter_map(|(_, expression)| effect(ReceivedAttributes::new(expression), kind))
         {
             match effect {
                 ExpressionEffect::Matches => found.push(chain),
@@ -110,18 +113,18 @@ pub fn chains(socket: &Socket, purpose: BaseChainKind) -> io::Result<Vec<String>
             }
         }
     }
-    let mut dropping = BTreeSet::new();
+    let mut matching = BTreeSet::new();
     while let Some(chain) = found.pop() {
-        dropping.insert(chain);
+        matching.insert(chain);
         found.extend(callers.remove(&chain).unwrap_or_default());
     }
-    let named = inputs.into_iter().filter_map(|chain| {
+    let names = base_chains.into_iter().filter_map(|chain| {
         let (name, policy) =
             (chain_of(chain, NFTA_CHAIN_NAME)?, chain.attributes(HEADER_BYTES).u32(NFTA_CHAIN_POLICY));
-        ((purpose == BaseChainKind::Filter && policy == Some(DROP)) || dropping.contains(&name))
+        ((kind == BaseChainKind::Filter && policy == Some(DROP)) || matching.contains(&name))
             .then(|| name.join(" "))
     });
-    Ok(named.collect())
+    Ok(names.collect())
 }
 
 /// Whether the filter table's INPUT chain has any rule or a drop policy. `entry_bytes` is the offset of the target in an entry.
@@ -144,7 +147,8 @@ fn is_legacy_used(domain: AddressFamily, level: i32, entry_bytes: usize) -> Opti
     Some(ne32(&entries, 40 + last as usize + entry_bytes + 32)? == u32::MAX)
 }
 
-/// Lists the matching legacy iptables chains. Only existing tables are inspected, because querying a table would create it.
+/// Lists the legacy iptables INPUT chains that may drop packets. Only existing tables are inspected, because querying a table
+/// would create it.
 pub fn legacy_chains() -> Vec<String> {
     let both = [
         ("ip", AddressFamily::INET, libc::IPPROTO_IP, 112),

@@ -9,8 +9,8 @@ use lvs_model::{ALL_SERVERS_MAX, Family, Protocol, Server, Service, ServiceKey};
 
 /// How long a server's replies are still captured after it has left the table. A client would reset an untranslated reply.
 const SERVER_LINGER: Duration = Duration::from_secs(900);
-/// The same for a service's packets, which the kernel would reset. A reload with `ipvsadm -C` and `-R` briefly removes all
-/// services.
+/// How long a service's packets are still captured after it has left the table. The kernel would answer them with a reset. A
+/// reload with `ipvsadm -C` and `-R` briefly removes all services.
 const SERVICE_LINGER: Duration = Duration::from_secs(60);
 const LINGERING_MAX: usize = 4 * ALL_SERVERS_MAX;
 
@@ -40,10 +40,10 @@ impl<T> Default for LingeringMembers<T> {
 impl<T: Copy + Ord> LingeringMembers<T> {
     /// Adds to `new` the members that only `old` has, so that they linger.
     fn retain_lingering(&mut self, old: &BTreeSet<T>, new: &mut BTreeSet<T>, now: Mono) {
-        self.0.retain(|one, _| !new.contains(one));
-        for one in old.difference(new) {
+        self.0.retain(|member, _| !new.contains(member));
+        for member in old.difference(new) {
             if self.0.len() < LINGERING_MAX {
-                self.0.entry(*one).or_insert(now);
+                self.0.entry(*member).or_insert(now);
             }
         }
         new.extend(self.0.keys());
@@ -51,16 +51,16 @@ impl<T: Copy + Ord> LingeringMembers<T> {
 
     /// Adds `new` to `set`, and leaves in `new` only what `set` did not have.
     fn add(&mut self, set: &mut BTreeSet<T>, new: &mut BTreeSet<T>) {
-        new.retain(|one| {
-            self.0.remove(one);
-            set.insert(*one)
+        new.retain(|member| {
+            self.0.remove(member);
+            set.insert(*member)
         });
     }
 
     /// Removes expired members from `set`, and returns whether there were any.
     fn expire(&mut self, set: &mut BTreeSet<T>, linger: Duration, now: Mono) -> bool {
         let before = set.len();
-        self.0.retain(|one, since| now.since(*since) < linger || !set.remove(one));
+        self.0.retain(|member, since| now.since(*since) < linger || !set.remove(member));
         set.len() != before
     }
 }
@@ -92,10 +92,13 @@ impl CaptureTracker {
             for Server { address, forward, .. } in servers {
                 new.families.insert(Family::of(address.ip()));
                 let port = if address.port() == 0 { service.key.port() } else { address.port() };
-                let ends = protocols.iter().map(|protocol| (*protocol, SocketAddr::new(address.ip(), port)));
+                let endpoints =
+                    protocols.iter().map(|protocol| (*protocol, SocketAddr::new(address.ip(), port)));
                 // Existing connections keep their original forwarding method.
                 new.servers.extend(
-                    ends.filter(|end| forward.translates() || self.capture_set.servers.contains(end)),
+                    endpoints.filter(|endpoint| {
+                        forward.translates() || self.capture_set.servers.contains(endpoint)
+                    }),
                 );
             }
         }
@@ -118,7 +121,8 @@ impl CaptureTracker {
         self.services.retain_lingering(&self.capture_set.services, &mut new.services, now);
         self.marks.retain_lingering(&self.capture_set.marks, &mut new.marks, now);
         self.servers.retain_lingering(&self.capture_set.servers, &mut new.servers, now);
-        new.families.extend(new.services.iter().chain(&new.servers).map(|(_, end)| Family::of(end.ip())));
+        new.families
+            .extend(new.services.iter().chain(&new.servers).map(|(_, endpoint)| Family::of(endpoint.ip())));
         new.families.extend(new.marks.iter().map(|(family, _)| *family));
         std::mem::replace(&mut self.capture_set, new) != self.capture_set
     }

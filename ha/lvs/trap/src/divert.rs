@@ -1,7 +1,7 @@
 //! The tc filter that moves stamped copies from `lo` into the TAP device.
 //!
-//! The nftables rules cannot name the TAP device: a saved ruleset would fail to load at boot, before the device exists. So they copy
-//! packets to `lo`, and this filter, which no firewall tool saves, redirects them.
+//! The nftables rules cannot name the TAP device: a saved ruleset would fail to load at boot, before the device exists. The rules
+//! therefore copy packets to `lo`, and this filter, which no firewall tool saves, redirects them.
 
 use std::io;
 
@@ -29,7 +29,7 @@ const EGRESS: u32 = 0xffff_fff3;
 /// The filter's priority and protocol.
 const FILTER: u32 = 0xc1b6 << 16 | (libc::ETH_P_ALL as u16).to_be() as u32;
 
-/// A u32 filter that redirects a frame to `link` if the word at `offset` from its IP header has `value` under `mask`.
+/// Builds a u32 filter that redirects a frame to `link` if the word at `offset` from its IP header has `value` under `mask`.
 pub fn redirect(offset: i32, mask: u32, value: u32, direction: u32, link: u32) -> Attributes {
     // struct tc_u32_sel with one struct tc_u32_key, struct tc_mirred
     let key = [mask.to_be_bytes(), value.to_be_bytes(), offset.to_ne_bytes(), [0; 4]];
@@ -63,12 +63,12 @@ pub fn install(socket: &Socket, tap: u32) -> io::Result<()> {
     if filters(socket)?.iter().any(|filter| target(filter) == Some(tap)) {
         return Ok(());
     }
-    let new = flag::CREATE | flag::EXCL;
+    let create_flags = flag::CREATE | flag::EXCL;
     let qdisc = request(CLSACT_HANDLE, CLSACT, 0, &Attributes::new().text(TCA_KIND, "clsact"));
-    tolerate_errno(libc::EEXIST, socket.request(libc::RTM_NEWQDISC, new, &qdisc))?;
+    tolerate_errno(libc::EEXIST, socket.request(libc::RTM_NEWQDISC, create_flags, &qdisc))?;
     remove(socket)?;
     let filter = redirect(-(ETHERNET_BYTES as i32), KIND_MASK, CAPTURED, TCA_EGRESS_REDIR, tap);
-    socket.request(libc::RTM_NEWTFILTER, new, &request(0, EGRESS, FILTER, &filter)).map(drop)
+    socket.request(libc::RTM_NEWTFILTER, create_flags, &request(0, EGRESS, FILTER, &filter)).map(drop)
 }
 
 /// Removes the filter. The qdisc stays, because others may use it.

@@ -1,4 +1,5 @@
-//! Notices immediately when a firewall reload deletes tables. Until the trap's rules are back, the kernel refuses new connections.
+//! Detects immediately when a firewall reload deletes tables. Until the trap's rules are back, the kernel refuses new
+//! connections.
 
 use std::io;
 use std::os::fd::OwnedFd;

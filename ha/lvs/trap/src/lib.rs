@@ -9,13 +9,14 @@
 //! Design notes:
 //!
 //! - nftables rules see the firewall's marks and verdicts, and the host's own packets, while AF_PACKET sees none of these. Not
-//!   every kernel has netfilter queues. A routing rule would need `ip_forward`, and applies after the host's own addresses.
+//!   every kernel has netfilter queues. A routing rule would need `ip_forward`, and would not apply to the host's own addresses,
+//!   which are looked up first.
 //! - For a device without offloads, the kernel segments merged packets and completes checksums.
-//! - The rules drop the packets that they have copied, and both the rules and the device outlive the daemon. While no daemon
-//!   runs, no packet is therefore answered with a reset.
+//! - The rules drop the packets that they have copied, and both the rules and the device outlive the daemon. Clients therefore
+//!   get no reset while the daemon is down.
 //! - The rules record clients that connect to a real server directly, and those clients get their replies without the daemon.
-//! - A first packet is tracked but never confirmed, as with ip_vs. All other packets of services are untracked, so neither
-//!   masquerading nor half-seen connections interfere with them.
+//! - As with ip_vs, conntrack tracks a connection's first packet but never confirms it. All other packets of services are
+//!   untracked, so neither masquerading nor half-seen connections interfere with them.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -57,7 +58,7 @@ use crate::tap_device::TapDevice;
 
 /// How long a packet that the firewall rejected is reported as a problem.
 const REJECTION_REPORT_TIME: Duration = Duration::from_secs(10);
-/// How long rules that appear intact are not rewritten, even though another program has changed the ruleset.
+/// After another program changes the ruleset, rules that appear intact are rewritten at most this often.
 const RULE_REWRITE_INTERVAL: Duration = Duration::from_secs(30);
 const OUTPUT_BLOCKED_MESSAGE: &str = "the firewall's output chain drops the director's packets: begin it with `ct state untracked accept` (iptables: `-m conntrack --ctstate UNTRACKED -j ACCEPT`)";
 const CAPABILITIES_HINT: &str =
@@ -77,7 +78,7 @@ fn tolerate_errno<T>(number: i32, result: io::Result<T>) -> io::Result<()> {
 }
 
 /// Statistics for the packets that reached the daemon since it opened its device. A fragmented datagram counts as one packet in
-/// all but the first counter.
+/// every counter except `received`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TrapView {
@@ -93,7 +94,7 @@ pub struct TrapView {
     /// The administrator's input chains that can drop, but that the packets of services bypass, such as `inet filter input`.
     #[serde(rename = "passed_chains")]
     pub bypassed_chains: Vec<String>,
-    /// The administrator's source NAT chains, which do not apply to packets for real servers: `ip nat POSTROUTING`.
+    /// The administrator's source NAT chains, such as `ip nat POSTROUTING`. They do not apply to packets for real servers.
     pub source_nat_chains: Vec<String>,
     /// Current problems.
     pub problems: Vec<String>,
@@ -106,8 +107,8 @@ pub struct Trap {
     scheduling: Scheduling,
     closed: ClosedServices,
     nft: Nft,
-    /// `None` while the device cannot be recreated.
-    open: Option<(PacketThread, TapDevice)>,
+    /// The packet thread and its device, or `None` while the device cannot be recreated.
+    running: Option<(PacketThread, TapDevice)>,
     /// `None` while the rules are those of an earlier daemon.
     capture_tracker: Option<CaptureTracker>,
     /// The bridges that the current rules refer to.
@@ -130,7 +131,7 @@ impl Trap {
             scheduling,
             closed: ClosedServices::default(),
             nft: Nft::open()?,
-            open: None,
+            running: None,
             capture_tracker: None,
             bridges: Bridges::default(),
             generation: None,
@@ -145,15 +146,15 @@ impl Trap {
     }
 
     fn reopen(&mut self) -> io::Result<()> {
-        (self.open, self.generation) = (None, None);
+        (self.running, self.generation) = (None, None);
         let device = TapDevice::open()?;
-        self.open =
+        self.running =
             Some((PacketThread::start(&device, Arc::clone(&self.plane), Arc::clone(&self.closed))?, device));
         Ok(())
     }
 
-    /// Once this returns, the packets of these services and the replies of their servers are captured. After an error,
-    /// [`Self::reconcile`] retries.
+    /// Replaces the set of services. Once this returns, the packets of these services and the replies of their servers are
+    /// captured. After an error, [`Self::reconcile`] retries.
     pub fn set(&mut self, table: &[(Service, Vec<Server>)]) -> io::Result<()> {
         if self.capture_tracker.get_or_insert_default().set(table, clock::now()) {
             self.generation = None;
@@ -167,7 +168,7 @@ impl Trap {
         let Some(capture_tracker) = &mut self.capture_tracker else { return Ok(false) };
         let new = capture_tracker.add(services);
         base::lock(&self.closed).retain(|key| services.iter().all(|(service, _)| service.key != *key));
-        let needs_routes = new.servers.iter().any(|(_, end)| end.ip().is_loopback());
+        let needs_routes = new.servers.iter().any(|(_, endpoint)| endpoint.ip().is_loopback());
         if new != CaptureSet::default() {
             let generation = self.generation.take().filter(|_| new.families.is_empty() && !needs_routes);
             // If the sets are gone, `repair_rules` writes all rules and reports any error.
@@ -177,7 +178,7 @@ impl Trap {
         if self.generation.is_some() { Ok(true) } else { self.repair_rules().map(|()| true) }
     }
 
-    /// These services only finish their connections. A new connection to one of them goes to the host, and is not refused.
+    /// Sets the services that are being drained. A new connection to one of them goes to the host instead of being refused.
     pub fn set_closing_services(&mut self, services: BTreeSet<ServiceKey>) {
         *base::lock(&self.closed) = services;
     }
@@ -206,7 +207,7 @@ impl Trap {
         let problem = match self
             .repair_rules()
             .and_then(|()| self.find_bypassed_chains())
-            .and_then(|()| self.is_blocked())
+            .and_then(|()| self.is_output_blocked())
         {
             Ok(is_blocked) => is_blocked.then(|| OUTPUT_BLOCKED_MESSAGE.to_owned()),
             Err(e) => Some(e.to_string()),
@@ -218,21 +219,21 @@ impl Trap {
     }
 
     fn repair_rules(&mut self) -> io::Result<()> {
-        if !self.open.as_ref().map_or(Ok(false), |(packet_thread, device)| {
-            device.ensure_up().map(|is| is && packet_thread.is_running())
+        if !self.running.as_ref().map_or(Ok(false), |(packet_thread, device)| {
+            device.ensure_up().map(|is_same_device| is_same_device && packet_thread.is_running())
         })? {
             self.reopen()?;
             self.repairs += 1;
             tracing::warn!(device = %DEVICE, "lvs: recreated the TAP device, which was removed or changed");
         }
-        let (Some((_, device)), Some(CaptureTracker { capture_set: catch, .. })) =
-            (&self.open, &self.capture_tracker)
+        let (Some((_, device)), Some(CaptureTracker { capture_set, .. })) =
+            (&self.running, &self.capture_tracker)
         else {
             return Ok(());
         };
         // A routing error must not keep the other services from being captured.
-        let routed = device.route(catch);
-        // If the list of links changes while it is read, it is read again in a second.
+        let routed = device.route(capture_set);
+        // Reading the links fails if they change meanwhile. The next reconciliation reads them again.
         if let Some(bridges) = device.bridges().ok().filter(|bridges| *bridges != self.bridges) {
             (self.bridges, self.generation) = (bridges, None);
         }
@@ -242,15 +243,14 @@ impl Trap {
             clock::now().since(*at) < RULE_REWRITE_INTERVAL
                 && self.nft.handles().is_ok_and(|now| now == *handles)
         };
-        if self
-            .generation
-            .is_none_or(|ours| ours != before && !self.installed_rules.as_ref().is_some_and(is_intact))
-        {
+        if self.generation.is_none_or(|written_generation| {
+            written_generation != before && !self.installed_rules.as_ref().is_some_and(is_intact)
+        }) {
             if self.generation.take().is_some() && !self.nft.has_table() {
                 self.repairs += 1;
                 tracing::warn!("lvs: the director's nftables rules were flushed; restoring them");
             }
-            let text = rules::text(catch, device.mac, &self.bridges, self.scheduling);
+            let text = rules::text(capture_set, device.mac, &self.bridges, self.scheduling);
             // Tables from another version, or for another device, cannot be updated in place.
             self.nft.run(&text).or_else(|_| self.nft.run(&(rules::removal() + &text)))?;
             self.generation = Some(before.wrapping_add(1));
@@ -265,9 +265,9 @@ impl Trap {
             .capture_tracker
             .as_ref()
             .is_some_and(|capture_tracker| !capture_tracker.capture_set.servers.is_empty());
-        let mut find = |is_relevant: bool, purpose| {
+        let mut find = |is_relevant: bool, kind| {
             if is_relevant {
-                self.nft.bypassed(purpose).map_err(error_context("cannot inspect the firewall's chains"))
+                self.nft.bypassed(kind).map_err(error_context("cannot inspect the firewall's chains"))
             } else {
                 Ok(Vec::new())
             }
@@ -284,18 +284,17 @@ impl Trap {
         Ok(())
     }
 
-    fn is_blocked(&self) -> io::Result<bool> {
-        let (Some((_, device)), Some(capture_tracker)) = (&self.open, &self.capture_tracker) else {
+    fn is_output_blocked(&self) -> io::Result<bool> {
+        let (Some((_, device)), Some(capture_tracker)) = (&self.running, &self.capture_tracker) else {
             return Ok(false);
         };
-        capture_tracker
-            .capture_set
-            .families
-            .iter()
-            .try_fold(false, |is, family| Ok(is || raw_output::is_blocked(*family, device.index)?))
+        capture_tracker.capture_set.families.iter().try_fold(false, |is_blocked, family| {
+            Ok(is_blocked || raw_output::is_blocked(*family, device.index)?)
+        })
     }
 
-    /// Those of `services`, in their order, whose recent new connections were stopped by the host's firewall or routing.
+    /// Returns the services whose new connections the host's firewall or routing has recently stopped, in the order of
+    /// `services`.
     pub fn blocked(&mut self, services: impl Iterator<Item = ServiceKey>) -> io::Result<Vec<BlockedService>> {
         const REPORTED_MAX: usize = 32;
         let mut obstacles = BTreeMap::new();
@@ -318,7 +317,7 @@ impl Trap {
     /// The trap's counters and problems.
     pub fn view(&self) -> TrapView {
         let mut problems = Vec::from_iter(self.problem.clone());
-        let Some((packet_thread, _)) = &self.open else {
+        let Some((packet_thread, _)) = &self.running else {
             return TrapView { repairs: self.repairs, problems, ..TrapView::default() };
         };
         let counters = packet_thread.thread_counters();
@@ -341,7 +340,7 @@ impl Trap {
     /// Removes the rules and the device from the kernel, including those of an earlier daemon.
     pub fn close(self) -> io::Result<()> {
         self.nft.run(&rules::removal())?;
-        let Some((packet_thread, device)) = self.open else { return Ok(()) };
+        let Some((packet_thread, device)) = self.running else { return Ok(()) };
         drop(packet_thread);
         device.remove()
     }

@@ -31,7 +31,7 @@ const HEADER_BYTES: usize = 4;
 pub struct Nft {
     program: PathBuf,
     socket: Socket,
-    /// The cached results of [`bypassed_chains::chains`] by purpose, each with the generation that it was read at.
+    /// The cached results of [`bypassed_chains::chains`] by chain kind, each with the generation that it was read at.
     bypassed: HashMap<u32, (Vec<String>, Option<u32>)>,
 }
 
@@ -120,15 +120,15 @@ impl Nft {
         Ok(lists.flatten().filter_map(|(_, element)| key(element)).collect())
     }
 
-    /// Lists the chains that [`bypassed_chains`] finds for `purpose`.
-    pub fn bypassed(&mut self, purpose: BaseChainKind) -> io::Result<Vec<String>> {
+    /// Lists the chains that [`bypassed_chains`] finds for `kind`.
+    pub fn bypassed(&mut self, kind: BaseChainKind) -> io::Result<Vec<String>> {
         let generation = Some(self.generation()?);
-        let cached = self.bypassed.entry(purpose as u32).or_default();
+        let cached = self.bypassed.entry(kind as u32).or_default();
         if cached.1 != generation {
-            *cached = (bypassed_chains::chains(&self.socket, purpose)?, generation);
+            *cached = (bypassed_chains::chains(&self.socket, kind)?, generation);
         }
         let legacy =
-            if purpose == BaseChainKind::Filter { bypassed_chains::legacy_chains() } else { Vec::new() };
+            if kind == BaseChainKind::Filter { bypassed_chains::legacy_chains() } else { Vec::new() };
         Ok([cached.0.clone(), legacy].concat())
     }
 

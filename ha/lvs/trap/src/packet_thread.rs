@@ -35,7 +35,7 @@ const ROUTE_CACHE_EXPIRY: Duration = Duration::from_secs(1);
 /// The services that take no new connections; see [`crate::Trap::set_closing_services`].
 pub type ClosedServices = Arc<Mutex<BTreeSet<ServiceKey>>>;
 
-/// A plane's connections, except that the host gets the packets that a closed service would refuse.
+/// Wraps a plane's connection table. If a closed service would reject a packet, the packet is passed to the host instead.
 struct FlowsWithClosed<'a>(&'a mut dyn Flows, &'a BTreeSet<ServiceKey>);
 
 impl Flows for FlowsWithClosed<'_> {
@@ -68,7 +68,7 @@ pub struct PacketThreadCounters {
 
 struct PacketThreadShared {
     thread_counters: Mutex<PacketThreadCounters>,
-    has_ended: AtomicBool,
+    should_stop: AtomicBool,
     wakeup_fd: OwnedFd,
 }
 
@@ -80,28 +80,28 @@ impl PacketThreadShared {
 
 /// The packet thread. It stops when this value is dropped.
 pub struct PacketThread {
-    common: Arc<PacketThreadShared>,
+    shared: Arc<PacketThreadShared>,
     thread: Option<Task>,
 }
 
 impl PacketThread {
     pub fn start(device: &TapDevice, plane: SharedPlane, closed: ClosedServices) -> io::Result<PacketThread> {
         let wakeup_fd = eventfd(0, EventfdFlags::CLOEXEC)?;
-        let common = Arc::new(PacketThreadShared {
+        let shared = Arc::new(PacketThreadShared {
             thread_counters: Mutex::default(),
-            has_ended: AtomicBool::new(false),
+            should_stop: AtomicBool::new(false),
             wakeup_fd,
         });
         let mut seed = [0; 4];
         rustix::rand::getrandom(&mut seed, rustix::rand::GetRandomFlags::empty())?;
         let worker = PacketWorker {
-            common: Arc::clone(&common),
+            shared: Arc::clone(&shared),
             tap: Arc::clone(&device.tap),
             plane,
             closed,
             forwarder: Forwarder::new(u32::from_ne_bytes(seed)),
             routes: RouteCache::open()?,
-            out: RawSockets::open()?,
+            raw_sockets: RawSockets::open()?,
             reinjector: Reinjector::open(device)?,
             buffer: vec![0; BUFFER_BYTES],
             frames: Vec::new(),
@@ -109,11 +109,11 @@ impl PacketThread {
             stamps: Vec::new(),
         };
         let thread = task::spawn("lvs-packets", move || worker.run())?;
-        Ok(PacketThread { common, thread: Some(thread) })
+        Ok(PacketThread { shared, thread: Some(thread) })
     }
 
     pub fn thread_counters(&self) -> MutexGuard<'_, PacketThreadCounters> {
-        self.common.thread_counters()
+        self.shared.thread_counters()
     }
 
     pub fn is_running(&self) -> bool {
@@ -123,21 +123,21 @@ impl PacketThread {
 
 impl Drop for PacketThread {
     fn drop(&mut self) {
-        self.common.has_ended.store(true, Ordering::Relaxed);
+        self.shared.should_stop.store(true, Ordering::Relaxed);
         // If the wakeup fails, the thread notices within a second. The panic hook has already reported any panic.
-        let _ = rustix::io::write(&self.common.wakeup_fd, &1_u64.to_ne_bytes());
+        let _ = rustix::io::write(&self.shared.wakeup_fd, &1_u64.to_ne_bytes());
         self.thread.take().and_then(Task::join);
     }
 }
 
 struct PacketWorker {
-    common: Arc<PacketThreadShared>,
+    shared: Arc<PacketThreadShared>,
     tap: Arc<OwnedFd>,
     plane: SharedPlane,
     closed: ClosedServices,
     forwarder: Forwarder,
     routes: RouteCache,
-    out: RawSockets,
+    raw_sockets: RawSockets,
     reinjector: Reinjector,
     buffer: Vec<u8>,
     frames: Vec<Range<usize>>,
@@ -156,7 +156,7 @@ impl PacketWorker {
             remedy: "new connections are dropped; run `systemctl restart plinthd`".into(),
         });
         probe.set_oldest(Some(Instant::now()));
-        while !self.common.has_ended.load(Ordering::Relaxed) {
+        while !self.shared.should_stop.load(Ordering::Relaxed) {
             if let Err(e) = self.read() {
                 tracing::warn!(
                     device = %crate::DEVICE,
@@ -173,8 +173,8 @@ impl PacketWorker {
                 self.forwarder.expire(now);
             }
             let received = if self.frames.is_empty() { 0 } else { self.forward(now) };
-            // Count before sending, so that any packet that has been seen to arrive is already counted.
-            let mut counters = self.common.thread_counters();
+            // Count before sending, so that the counters already include a packet when it reaches its destination.
+            let mut counters = self.shared.thread_counters();
             (counters.received, counters.counts) = (counters.received + received, self.forwarder.counts());
             drop(counters);
             self.send(now);
@@ -196,21 +196,24 @@ impl PacketWorker {
             }
         }
         if self.frames.is_empty() {
-            let mut both =
-                [PollFd::new(&self.tap, PollFlags::IN), PollFd::new(&self.common.wakeup_fd, PollFlags::IN)];
-            match poll(&mut both, Some(&Timespec { tv_sec: ROUTE_CACHE_EXPIRY.as_secs() as _, tv_nsec: 0 })) {
+            let mut poll_fds =
+                [PollFd::new(&self.tap, PollFlags::IN), PollFd::new(&self.shared.wakeup_fd, PollFlags::IN)];
+            match poll(
+                &mut poll_fds,
+                Some(&Timespec { tv_sec: ROUTE_CACHE_EXPIRY.as_secs() as _, tv_nsec: 0 }),
+            ) {
                 Ok(_) | Err(Errno::INTR) => {}
                 Err(e) => return Err(e.into()),
             }
             // A device that is down reports an error continuously.
-            if both[0].revents().contains(PollFlags::ERR) {
+            if poll_fds[0].revents().contains(PollFlags::ERR) {
                 std::thread::sleep(ROUTE_CACHE_EXPIRY / 20);
             }
         }
         Ok(())
     }
 
-    /// Returns how many of the frames came from the rules.
+    /// Passes the frames through the forwarder, and returns how many of them the nftables rules captured.
     fn forward(&mut self, now: Mono) -> u64 {
         let mut plane = self.plane.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(flows) = plane.flows() else { return 0 };
@@ -229,15 +232,16 @@ impl PacketWorker {
     }
 
     fn send(&mut self, now: Mono) {
-        let failed = &mut |e: io::Error| {
-            let mut counters = self.common.thread_counters();
+        let on_error = &mut |e: io::Error| {
+            let mut counters = self.shared.thread_counters();
             counters.unsent += 1;
             counters.failure = Some((e, now));
         };
         let mut outgoing: Vec<OutgoingPacket<'_>> = Vec::with_capacity(self.stamps.len());
-        for (((exit, packet), from), stamp) in self.output.iter().zip(self.output.sources()).zip(&self.stamps)
+        for (((egress, packet), from), stamp) in
+            self.output.iter().zip(self.output.sources()).zip(&self.stamps)
         {
-            match (exit, stamp.link) {
+            match (egress, stamp.link) {
                 (PacketEgress::Pass, _) if stamp.is_copy => {}
                 (PacketEgress::To(to), _) => outgoing.push(OutgoingPacket {
                     from,
@@ -246,8 +250,10 @@ impl PacketWorker {
                     mark: if from.is_some() { stamp.mark } else { 0 },
                 }),
                 (_, Some(link)) => {
-                    let may_begin = exit == PacketEgress::Pass && stamp.is_reply;
-                    self.reinjector.reinject(link, packet, may_begin, now).unwrap_or_else(&mut *failed);
+                    let may_open_connection = egress == PacketEgress::Pass && stamp.is_reply;
+                    self.reinjector
+                        .reinject(link, packet, may_open_connection, now)
+                        .unwrap_or_else(&mut *on_error);
                 }
                 (_, None) => outgoing.extend(Ip::quoted(packet).map(|ip| OutgoingPacket {
                     from: Some(ip.source),
@@ -257,7 +263,7 @@ impl PacketWorker {
                 })),
             }
         }
-        self.out.send(&outgoing, failed);
+        self.raw_sockets.send(&outgoing, on_error);
         self.output.clear();
         self.stamps.clear();
     }

@@ -19,7 +19,8 @@ use crate::sys::OutgoingPacket;
 use crate::tap_device::gateway;
 use crate::{error_context, sys};
 
-/// Packets that wait for a dead neighbour count against the buffer, and must leave space for other packets.
+/// The send buffer is large because packets that wait for a dead neighbour count against the buffer, and must leave space for
+/// other packets.
 const SEND_BUFFER_BYTES: usize = 32 << 20;
 /// Maximum number of cached routes.
 const CACHED_ROUTES_MAX: usize = 8192;
@@ -27,7 +28,7 @@ const DISCARD_PORT: u16 = 9;
 /// A protocol number reserved for experiments (RFC 3692).
 const PROBE_PROTOCOL: u8 = 253;
 
-fn raw(family: Family) -> io::Result<OwnedFd> {
+fn open_raw_socket(family: Family) -> io::Result<OwnedFd> {
     let domain = if family == Family::Inet { AddressFamily::INET } else { AddressFamily::INET6 };
     let socket = socket_with(
         domain,
@@ -49,7 +50,7 @@ fn raw(family: Family) -> io::Result<OwnedFd> {
 
 /// Whether the firewall's output chain drops packets that are sent to the device `link`.
 pub fn is_blocked(family: Family, link: u32) -> io::Result<bool> {
-    let (socket, to) = (raw(family)?, gateway(family));
+    let (socket, to) = (open_raw_socket(family)?, gateway(family));
     sys::set_option(&socket, libc::SOL_SOCKET, libc::SO_BINDTOIFINDEX, link)?;
     let probe = Header::new(to, to, PROBE_PROTOCOL).packet(&[]);
     Ok(sendto(&socket, &probe, SendFlags::empty(), &SocketAddr::new(to, 0)) == Err(Errno::PERM))
@@ -63,25 +64,29 @@ pub struct RawSockets {
 
 impl RawSockets {
     pub fn open() -> io::Result<RawSockets> {
-        let v6 = match raw(Family::Inet6) {
+        let v6 = match open_raw_socket(Family::Inet6) {
             Err(e) if e.raw_os_error() == Some(libc::EAFNOSUPPORT) => None,
             socket => Some(socket.map_err(error_context("cannot open a raw IPv6 socket"))?),
         };
-        Ok(RawSockets { v4: raw(Family::Inet).map_err(error_context("cannot open a raw IPv4 socket"))?, v6 })
+        Ok(RawSockets {
+            v4: open_raw_socket(Family::Inet).map_err(error_context("cannot open a raw IPv4 socket"))?,
+            v6,
+        })
     }
 
-    /// Sends each packet along the route to its address, and calls `failed` for each packet that the kernel rejects.
-    pub fn send(&self, packets: &[OutgoingPacket<'_>], failed: &mut dyn FnMut(io::Error)) {
+    /// Sends each packet along the route to its address, and calls `on_error` for each packet that the kernel rejects.
+    pub fn send(&self, packets: &[OutgoingPacket<'_>], on_error: &mut dyn FnMut(io::Error)) {
         for run in packets.chunk_by(|a, b| a.to.is_ipv4() == b.to.is_ipv4()) {
             match if run[0].to.is_ipv4() { Some(&self.v4) } else { self.v6.as_ref() } {
-                Some(socket) => sys::send_all(socket, run, failed),
-                None => run.iter().for_each(|_| failed(Errno::AFNOSUPPORT.into())),
+                Some(socket) => sys::send_all(socket, run, on_error),
+                None => run.iter().for_each(|_| on_error(Errno::AFNOSUPPORT.into())),
             }
         }
     }
 }
 
-/// Netlink cannot look up a route from an address that the host does not have, so this uses a socket that sends nothing.
+/// Returns the MTU of the route from `from` to `to`. Netlink cannot look up a route from an address that the host does not have,
+/// so this uses a socket that sends nothing.
 fn mtu_between(from: IpAddr, to: IpAddr, mark: u32) -> io::Result<u32> {
     let (domain, level, name) = match from {
         IpAddr::V4(_) => (AddressFamily::INET, libc::IPPROTO_IP, libc::IP_TRANSPARENT),
@@ -98,7 +103,7 @@ fn mtu_between(from: IpAddr, to: IpAddr, mark: u32) -> io::Result<u32> {
 /// A cache of the kernel's routes.
 pub struct RouteCache {
     kernel: RtnetlinkSocket,
-    /// Keyed by source and mark, which only replies have, and by destination.
+    /// Keyed by destination and, for replies only, by source and mark.
     routes: HashMap<(Option<(IpAddr, u32)>, IpAddr), RouteInfo>,
     mark: u32,
 }

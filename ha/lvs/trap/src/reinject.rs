@@ -32,7 +32,7 @@ pub struct Reinjector {
     mac: [u8; 6],
     socket: Socket,
     filters: BTreeSet<u32>,
-    until: Mono,
+    filters_expire_at: Mono,
 }
 
 impl Reinjector {
@@ -44,13 +44,13 @@ impl Reinjector {
             mac: device.mac,
             socket,
             filters: BTreeSet::new(),
-            until: Mono::ZERO,
+            filters_expire_at: Mono::ZERO,
         };
         // Detect a kernel without the required features now.
         reinjector
-            .prepare(device.index, Mono::ZERO)
+            .ensure_filter(device.index, Mono::ZERO)
             .map_err(error_context("cannot set up tc ingress, u32 and mirred"))?;
-        reinjector.until = Mono::ZERO;
+        reinjector.filters_expire_at = Mono::ZERO;
         Ok(reinjector)
     }
 
@@ -66,34 +66,40 @@ impl Reinjector {
         self.socket.request(kind, flags, &[&header, attributes.as_bytes()].concat()).map(drop)
     }
 
-    fn prepare(&mut self, link: u32, now: Mono) -> io::Result<()> {
-        let new = flag::CREATE | flag::EXCL;
-        if now >= self.until || self.filters.len() >= FILTERS_MAX {
+    fn ensure_filter(&mut self, link: u32, now: Mono) -> io::Result<()> {
+        let create_flags = flag::CREATE | flag::EXCL;
+        if now >= self.filters_expire_at || self.filters.len() >= FILTERS_MAX {
             let ingress = Attributes::new().text(TCA_KIND, "ingress");
             tolerate_errno(
                 libc::EEXIST,
-                self.send_tc_request(libc::RTM_NEWQDISC, new, [INGRESS, TC_H_INGRESS, 0], &ingress),
+                self.send_tc_request(libc::RTM_NEWQDISC, create_flags, [INGRESS, TC_H_INGRESS, 0], &ingress),
             )?;
             tolerate_errno(
                 libc::ENOENT,
                 self.send_tc_request(libc::RTM_DELTFILTER, 0, [0, INGRESS, 0], &Attributes::new()),
             )?;
-            (self.filters, self.until) = (BTreeSet::new(), now + FILTER_REFRESH_INTERVAL);
+            (self.filters, self.filters_expire_at) = (BTreeSet::new(), now + FILTER_REFRESH_INTERVAL);
         }
         if self.filters.contains(&link) {
             return Ok(());
         }
         let filter = redirect(LINK_INDEX_OFFSET, u32::MAX, link, TCA_INGRESS_REDIR, link);
         let top_priority = 1 << 16 | u32::from((libc::ETH_P_ALL as u16).to_be());
-        self.send_tc_request(libc::RTM_NEWTFILTER, new, [0, INGRESS, top_priority], &filter)?;
+        self.send_tc_request(libc::RTM_NEWTFILTER, create_flags, [0, INGRESS, top_priority], &filter)?;
         self.filters.insert(link);
         Ok(())
     }
 
-    /// Reinjects `packet` as arriving on `link`. If it `may_begin` a connection, the rules capture it again after it has passed
-    /// the `input` hook.
-    pub fn reinject(&mut self, link: u32, packet: &[u8], may_begin: bool, now: Mono) -> io::Result<()> {
-        self.prepare(link, now)?;
+    /// Reinjects `packet` as arriving on `link`. If `may_open_connection` is set, the rules capture the packet again after it has
+    /// passed the `input` hook.
+    pub fn reinject(
+        &mut self,
+        link: u32,
+        packet: &[u8],
+        may_open_connection: bool,
+        now: Mono,
+    ) -> io::Result<()> {
+        self.ensure_filter(link, now)?;
         let kind = if packet.first().is_some_and(|first| first >> 4 == 4) {
             libc::ETH_P_IP
         } else {
@@ -102,7 +108,7 @@ impl Reinjector {
         let mut header = [0; ETHERNET_BYTES];
         header[..6].copy_from_slice(&self.mac);
         header[6..10].copy_from_slice(&link.to_be_bytes());
-        header[11] = may_begin.into();
+        header[11] = may_open_connection.into();
         header[12..].copy_from_slice(&(kind as u16).to_be_bytes());
         rustix::io::writev(&self.tap, &[IoSlice::new(&header), IoSlice::new(packet)])?;
         Ok(())

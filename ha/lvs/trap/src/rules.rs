@@ -26,16 +26,17 @@ const PRIORITY_LAST: i32 = i32::MAX - 1;
 const DIRECT_FLOWS_MAX: usize = 65_536;
 /// The largest segments on `lo` are a few bytes larger than a TAP device accepts. The kernel only ever lowers the MSS option.
 const LOOPBACK_MSS: u32 = 65_400;
-/// The prefix of VRRP's MAC addresses. They always count as this host's, because one appears with a failover and its frames
-/// cannot wait for new rules.
+/// The prefix of VRRP's MAC addresses. These addresses always count as local, because a failover adds one and its frames must be
+/// served before the rules are rewritten.
 const VIRTUAL_MACS: u32 = 0x0000_5e00;
 
-/// Set in each mask of an interface index, because nft lists a mask that equals an index as that interface's name.
+/// This bit is set in every interface index mask. Otherwise, if a mask equaled an interface's index, nft would list it as that
+/// interface's name.
 const NO_INDEX: u32 = 1 << 30;
 /// Matches the TCP segments that can begin a connection.
 const SYN_MATCH: &str = "tcp flags & (syn | rst) == syn";
 
-/// One table, which is rewritten without its hooks ever being absent.
+/// The commands that rewrite one table in place, so that its hooks stay registered throughout.
 struct NftTable {
     name: String,
     declarations: String,
@@ -111,14 +112,14 @@ pub fn removal() -> String {
 
 /// The commands that set up the tables for `capture`. Frames addressed to `mac` are those that the daemon reinjects.
 pub fn text(capture: &CaptureSet, mac: [u8; 6], bridges: &Bridges, scheduling: Scheduling) -> String {
-    let of = |family| {
+    let family_text = |family| {
         if capture.families.contains(&family) {
             FamilyRules::new(family).text(mac, bridges, scheduling)
         } else {
             table_removal_commands(family_keyword(family))
         }
     };
-    stamp_rules() + &of(Family::Inet) + &of(Family::Inet6) + &elements(capture)
+    stamp_rules() + &family_text(Family::Inet) + &family_text(Family::Inet6) + &elements(capture)
 }
 
 /// Adds the members of `capture` to the sets of existing tables.
@@ -126,21 +127,22 @@ pub fn elements(capture: &CaptureSet) -> String {
     let mut sets = BTreeMap::<(Family, String), BTreeSet<String>>::new();
     let mut add =
         |family, set: &str, element| sets.entry((family, set.to_owned())).or_default().insert(element);
-    for (set, ends) in [("services", &capture.services), ("servers", &capture.servers)] {
-        for (protocol, end) in ends {
-            let (family, host) = (Family::of(end.ip()), format!("{} . {}", end.ip(), protocol.number()));
-            match end.port() {
+    for (set, endpoints) in [("services", &capture.services), ("servers", &capture.servers)] {
+        for (protocol, endpoint) in endpoints {
+            let (family, host) =
+                (Family::of(endpoint.ip()), format!("{} . {}", endpoint.ip(), protocol.number()));
+            match endpoint.port() {
                 0 => add(family, &format!("{set}_all_ports"), host),
                 port => add(family, set, format!("{host} . {port}")),
             };
         }
     }
-    for (_, end) in &capture.servers {
-        let number = match end.ip() {
+    for (_, endpoint) in &capture.servers {
+        let number = match endpoint.ip() {
             IpAddr::V4(ip) => u128::from(ip.to_bits()),
             IpAddr::V6(ip) => ip.to_bits(),
         };
-        add(Family::of(end.ip()), "server_hosts", format!("{number:#x}"));
+        add(Family::of(endpoint.ip()), "server_hosts", format!("{number:#x}"));
     }
     for (family, mark) in &capture.marks {
         add(*family, "marks", mark.to_string());
@@ -155,7 +157,8 @@ pub fn elements(capture: &CaptureSet) -> String {
     sets.into_iter().map(line).collect()
 }
 
-/// nft cannot copy a number into a field of another type, so the stamp is copied bit by bit. A zero byte costs only one rule.
+/// The rules that write the stamp into each captured frame. nft cannot copy a number into a field of another type, so the stamp
+/// is copied bit by bit. A zero byte costs only one rule.
 fn stamp_rules() -> String {
     let mut table = NftTable::new("netdev");
     let mut rules = vec![format!("meta priority & {} != {} accept", class(KIND_MASK), class(CAPTURED))];
@@ -251,7 +254,7 @@ impl FamilyRules {
     }
 
     /// Rules that apply `action` if the source (`s`) or destination (`d`) is in `set`.
-    fn among(&self, side: char, set: &str, action: &str) -> [String; 2] {
+    fn match_set(&self, side: char, set: &str, action: &str) -> [String; 2] {
         let host = format!("{} {side}addr . meta l4proto", self.ip);
         [format!("{host} . th {side}port @{set} {action}"), format!("{host} @{set}_all_ports {action}")]
     }
@@ -264,17 +267,18 @@ impl FamilyRules {
 
     /// Rules that apply `action` to a server's replies, except those to a client that connected to it directly.
     fn replies(&self, action: &str) -> Vec<String> {
-        [&[format!("{} @direct accept", self.flow('s'))], &self.among('s', "servers", action)[..]].concat()
+        [&[format!("{} @direct accept", self.flow('s'))], &self.match_set('s', "servers", action)[..]]
+            .concat()
     }
 
     /// Rules that apply `action` to packets for a service, by address or by mark.
     fn requests(&self, action: &str) -> Vec<String> {
         let rules = ["meta l4proto != { 6, 17 } accept".into(), format!("meta mark @marks {action}")];
-        [rules, self.among('d', "services", action)].concat()
+        [rules, self.match_set('d', "services", action)].concat()
     }
 
-    /// An ICMP error about a packet to a server must not continue unchanged, so it is captured. Any other error is copied,
-    /// because only the daemon knows whether it concerns a service.
+    /// Rules for ICMP errors. An error about a packet to a server must not continue unchanged, so it is captured. Any other error
+    /// is copied, because only the daemon knows whether it concerns a service.
     fn errors(&self, take: &str, copy: &str) -> Vec<String> {
         let error = self.select_by_family("icmp type { 3, 4, 11, 12 }", "icmpv6 type < 128");
         let quoted = self.quoted_destination();
@@ -282,7 +286,7 @@ impl FamilyRules {
     }
 
     fn direct_flow_rules(&self) -> Vec<String> {
-        self.among('d', "servers", &format!("update @direct {{ {} }}", self.flow('d'))).to_vec()
+        self.match_set('d', "servers", &format!("update @direct {{ {} }}", self.flow('d'))).to_vec()
     }
 
     /// A packet that can start a connection is tracked, routed, and captured at the end of `input`, as with ip_vs. Later segments
@@ -290,23 +294,24 @@ impl FamilyRules {
     /// admitted.
     fn inbound_hooks(&mut self, mac: [u8; 6], bridges: &Bridges, scheduling: Scheduling) {
         let reinjected = format!("@ll,0,48 {}", hex(&mac));
-        let mut others = vec!["iif lo accept".to_owned(), "meta pkttype != host accept".into()];
-        others.extend(bridged_frames_rule(bridges));
+        let mut exemptions = vec!["iif lo accept".to_owned(), "meta pkttype != host accept".into()];
+        exemptions.extend(bridged_frames_rule(bridges));
         let mut first_packets = vec!["meta l4proto != { 6, 17 } accept".to_owned()];
         if scheduling == Scheduling::AfterFirewall {
             for start in [SYN_MATCH, "meta l4proto udp"] {
                 first_packets
-                    .extend(self.among('d', "services", "accept").map(|rule| format!("{start} {rule}")));
+                    .extend(self.match_set('d', "services", "accept").map(|rule| format!("{start} {rule}")));
             }
         }
-        // Only routing knows whether a marked packet is for this host, so the first one always goes on to `input`.
+        // Only routing knows whether a marked packet is for this host, so a connection's first marked packet always continues to
+        // `input`.
         let established = |action: &str| {
             let marked = format!("meta mark @marks tcp flags & syn == 0 fib daddr type local {action}");
-            [&first_packets[..], &self.among('d', "services", action), &[marked]].concat()
+            [&first_packets[..], &self.match_set('d', "services", action), &[marked]].concat()
         };
         let untrack = "notrack accept";
         let early = [
-            others.clone(),
+            exemptions.clone(),
             vec![format!("{reinjected} accept"), jump_to_checkpoint(Checkpoint::Arrived)],
             established(untrack),
             self.replies(untrack),
@@ -319,7 +324,7 @@ impl FamilyRules {
         ];
         let late = [
             leftovers.to_vec(),
-            others,
+            exemptions,
             vec![format!("{reinjected} goto forwarded"), jump_to_checkpoint(Checkpoint::Prerouted)],
             self.errors("take_in", "copy_in"),
             established("goto take_in"),
@@ -386,7 +391,7 @@ impl FamilyRules {
         }
         self.table.chain("hand_over", "", &dup);
         // A drop on the output path would cause an error on the sender's socket, and TCP would treat the segment as unsent.
-        let spend = format!("meta priority set {} {} daddr set {loopback}", class(CONSUMED), self.ip);
+        let consume = format!("meta priority set {} {} daddr set {loopback}", class(CONSUMED), self.ip);
         for chain in ["take_in", "take_reply"] {
             // Routing would have dropped these packets. A server must not mistake a remote sender for this host.
             self.table.chain(chain, "", &["fib saddr type { local, broadcast, multicast } drop".into()]);
@@ -395,7 +400,7 @@ impl FamilyRules {
             ("take_in", CAPTURED, "drop"),
             ("take_reply", CAPTURED | REPLY, "drop"),
             ("copy_in", CAPTURED | COPY, "meta priority set 0:0"),
-            ("take_out", CAPTURED, &spend),
+            ("take_out", CAPTURED, &consume),
             ("copy_out", CAPTURED | COPY, "meta priority set 0:0"),
         ] {
             let link = if chain.ends_with("_out") { "" } else { "jump link" };

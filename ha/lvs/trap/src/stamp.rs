@@ -1,7 +1,7 @@
 //! The metadata that the rules and the daemon exchange about a packet.
 //!
 //! In the kernel it is stored in the packet's priority, because the mark belongs to the administrator. On the way into the
-//! device, both values are written over the frame's MAC addresses:
+//! device, the priority and the mark are written over the frame's MAC addresses:
 //!
 //! ```text
 //!   kind: 4 bits │ flags: 4 │ ingress interface: 24 │ mark: 32 │ 0: 32 │ Ethernet type: 16
@@ -11,7 +11,7 @@
 pub const KIND_MASK: u32 = 0xf000_0000;
 /// The packet is on its way to the daemon.
 pub const CAPTURED: u32 = 0xb000_0000;
-/// The packet did not have DF, which `dup` sets.
+/// The original packet did not have the DF bit, which `dup` sets on the copy.
 pub const MAY_FRAGMENT: u32 = 0x0100_0000;
 /// The packet is a copy, and the kernel also processes the original.
 pub const COPY: u32 = 0x0200_0000;
@@ -21,7 +21,7 @@ pub const REPLY: u32 = 0x0400_0000;
 pub const LINK_MASK: u32 = 0x00ff_ffff;
 /// The daemon sent the packet.
 pub const SENT: u32 = 0xa4c5_0001;
-/// The daemon has a copy of the packet, and the original is on its way to be dropped.
+/// The daemon has a copy of the packet, and the rules will drop the original.
 pub const CONSUMED: u32 = 0xa4c5_0002;
 
 /// The size of a frame's Ethernet header.

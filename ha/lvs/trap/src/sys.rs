@@ -98,8 +98,8 @@ fn socket_address(ip: IpAddr) -> [u8; 28] {
     address
 }
 
-/// Sends packets on a raw socket in batches, and calls `failed` for each packet that the kernel rejects.
-pub fn send_all(socket: &OwnedFd, packets: &[OutgoingPacket<'_>], failed: &mut dyn FnMut(io::Error)) {
+/// Sends packets on a raw socket in batches, and calls `on_error` for each packet that the kernel rejects.
+pub fn send_all(socket: &OwnedFd, packets: &[OutgoingPacket<'_>], on_error: &mut dyn FnMut(io::Error)) {
     let part = |outgoing: &OutgoingPacket<'_>| {
         let data = libc::iovec {
             iov_base: outgoing.packet.as_ptr().cast_mut().cast(),
@@ -126,7 +126,7 @@ pub fn send_all(socket: &OwnedFd, packets: &[OutgoingPacket<'_>], failed: &mut d
         // SAFETY: `rest` holds this many messages. They point to valid data in `parts` and `packets`, which the kernel only
         // reads.
         let sent = unsafe { libc::sendmmsg(socket.as_raw_fd(), rest.as_mut_ptr(), rest.len() as _, 0) };
-        checked(sent).unwrap_or_else(&mut *failed);
+        checked(sent).unwrap_or_else(&mut *on_error);
         at += sent.max(1) as usize;
     }
 }

@@ -68,8 +68,8 @@ fn attach() -> io::Result<OwnedFd> {
     for _ in 0..ATTACH_ATTEMPTS_MAX {
         match sys::attach_tap(&tun, NAME) {
             Err(e) if e.raw_os_error() == Some(libc::EBUSY) => thread::sleep(ATTACH_RETRY_DELAY),
-            done => {
-                return done
+            result => {
+                return result
                     .map(|()| tun)
                     .map_err(error_context(&format!("cannot attach to TAP device {NAME}")));
             }
@@ -99,7 +99,7 @@ impl TapDevice {
         let link = find()?.ok_or_else(|| io::Error::other(format!("device {NAME} disappeared")))?;
         let device = TapDevice { tap, index: link.index, mac: link.mac.unwrap_or_default(), kernel, socket };
         // Set the MAC address explicitly, because udev replaces an address that was not set.
-        device.raise(if is_new {
+        device.bring_up(if is_new {
             Attributes::new().bytes(libc::IFLA_ADDRESS, &device.mac)
         } else {
             Attributes::new()
@@ -114,9 +114,9 @@ impl TapDevice {
         self.socket.request(kind, 0, &[&header, attributes.as_bytes()].concat()).map(drop)
     }
 
-    fn raise(&self, more: Attributes) -> io::Result<()> {
-        let all = more.u32(libc::IFLA_MTU, MTU).u32(libc::IFLA_TXQLEN, QUEUE_MAX);
-        self.change(libc::RTM_SETLINK, (libc::IFF_UP | libc::IFF_NOARP) as u32, &all)
+    fn bring_up(&self, extra: Attributes) -> io::Result<()> {
+        let attributes = extra.u32(libc::IFLA_MTU, MTU).u32(libc::IFLA_TXQLEN, QUEUE_MAX);
+        self.change(libc::RTM_SETLINK, (libc::IFF_UP | libc::IFF_NOARP) as u32, &attributes)
             .map_err(error_context(NAME))
     }
 
@@ -129,7 +129,7 @@ impl TapDevice {
         divert::install(&self.socket, self.index)
             .map_err(error_context("cannot install the tc filter on lo"))?;
         if !link.carries || link.mtu != MTU {
-            self.raise(Attributes::new())?;
+            self.bring_up(Attributes::new())?;
         }
         Ok(link.mac == Some(self.mac))
     }
@@ -146,9 +146,13 @@ impl TapDevice {
             self.add_route(libc::AF_INET6, &octets(gateway(Family::Inet6)), libc::RT_TABLE_MAIN.into())?;
         }
         // The kernel routes nothing from 127.0.0.1 to a client, except through a device that allows it.
-        let ends =
-            capture.servers.iter().map(|(_, end)| end).filter(|end| end.is_ipv4() && end.ip().is_loopback());
-        let sources: BTreeSet<_> = ends.map(|end| (octets(end.ip()), end.port() % u16::MAX)).collect();
+        let endpoints = capture
+            .servers
+            .iter()
+            .map(|(_, endpoint)| endpoint)
+            .filter(|endpoint| endpoint.is_ipv4() && endpoint.ip().is_loopback());
+        let sources: BTreeSet<_> =
+            endpoints.map(|endpoint| (octets(endpoint.ip()), endpoint.port() % u16::MAX)).collect();
         if !sources.is_empty() {
             set_sysctl("ipv4", "route_localnet", "1")?;
             self.add_route(libc::AF_INET, &[], LOOPBACK_ROUTE_TABLE)?;
@@ -160,17 +164,17 @@ impl TapDevice {
     fn add_route(&self, family: i32, to: &[u8], table: u32) -> io::Result<()> {
         let (bits, scope) = (to.len() as u8 * 8, libc::RT_SCOPE_LINK);
         let header = [family as u8, bits, 0, 0, 0, libc::RTPROT_STATIC, scope, libc::RTN_UNICAST, 0, 0, 0, 0];
-        let all = Attributes::new().u32(libc::RTA_OIF, self.index).u32(libc::RTA_TABLE, table);
+        let attributes = Attributes::new().u32(libc::RTA_OIF, self.index).u32(libc::RTA_TABLE, table);
         let metrics = Attributes::new().u32(RTAX_LOCK, 1 << RTAX_MTU).u32(RTAX_MTU, LOOPBACK_MTU);
-        let all = if to.is_empty() {
-            all.nested(libc::RTA_METRICS, &metrics)
+        let attributes = if to.is_empty() {
+            attributes.nested(libc::RTA_METRICS, &metrics)
         } else {
-            all.bytes(libc::RTA_DST, to)
+            attributes.bytes(libc::RTA_DST, to)
         };
         let added = self.socket.request(
             libc::RTM_NEWROUTE,
             flag::CREATE | flag::EXCL,
-            &[&header, all.as_bytes()].concat(),
+            &[&header, attributes.as_bytes()].concat(),
         );
         tolerate_errno(libc::EEXIST, added)
             .map_err(error_context(&format!("cannot add a route through {NAME}")))
@@ -188,8 +192,8 @@ impl TapDevice {
             [FRA_TABLE, FRA_PRIORITY].map(|kind| rule.attributes(HEADER_BYTES).u32(kind))
                 == [Some(LOOPBACK_ROUTE_TABLE); 2]
         });
-        // A delete request without a port removes any rule for that address, so any rule that is missing afterwards is added
-        // again.
+        // A delete request without a port removes any rule for that address, so all wanted rules are added again after a
+        // deletion.
         let stale: Vec<_> = rules.iter().filter(|rule| !sources.contains(&source_of(rule))).collect();
         for rule in &stale {
             tolerate_errno(libc::ENOENT, self.socket.request(libc::RTM_DELRULE, 0, &rule.body))?;
@@ -199,13 +203,16 @@ impl TapDevice {
             sources.iter().filter(|s| !stale.is_empty() || !rules.iter().any(|rule| source_of(rule) == **s))
         {
             let (ip, port) = source;
-            let all = Attributes::new()
+            let attributes = Attributes::new()
                 .bytes(FRA_SRC, ip)
                 .u32(FRA_TABLE, LOOPBACK_ROUTE_TABLE)
                 .u32(FRA_PRIORITY, LOOPBACK_ROUTE_TABLE);
-            let all =
-                if *port == 0 { all } else { all.bytes(FRA_SPORT_RANGE, &port.to_ne_bytes().repeat(2)) };
-            let request = [&header, all.as_bytes()].concat();
+            let attributes = if *port == 0 {
+                attributes
+            } else {
+                attributes.bytes(FRA_SPORT_RANGE, &port.to_ne_bytes().repeat(2))
+            };
+            let request = [&header, attributes.as_bytes()].concat();
             tolerate_errno(
                 libc::EEXIST,
                 self.socket.request(libc::RTM_NEWRULE, flag::CREATE | flag::EXCL, &request),

@@ -30,7 +30,7 @@ impl AddressClaim {
                     });
                 }
                 [_, 0] => return None,
-                [_, eights] => options = options.get(usize::from(eights) * 8..)?,
+                [_, length_units] => options = options.get(usize::from(length_units) * 8..)?,
             }
         }
     }

@@ -112,8 +112,10 @@ pub fn read(instance: &Instance, packet: &VrrpPacket) -> Result<Advert, AdvertEr
         );
     }
     if checksum(packet, has_pseudo_header(instance)) != 0 {
-        let is_other = version == 3 && !instance.is_v6() && checksum(packet, instance.checksum_as_v2) == 0;
-        let hint = if is_other { "; set v3_checksum_as_v2 on all routers or on none" } else { "" };
+        let matches_other_variant =
+            version == 3 && !instance.is_v6() && checksum(packet, instance.checksum_as_v2) == 0;
+        let hint =
+            if matches_other_variant { "; set v3_checksum_as_v2 on all routers or on none" } else { "" };
         return reject("checksum", format!("invalid checksum{hint}"));
     }
     let (addresses, password) = rest.split_at(listed);

@@ -7,11 +7,13 @@ use lvs_model::vrrp::GarpSettings;
 
 use crate::ms;
 
-/// The refresh interval if the file configures none. It repairs the neighbours' caches after a partition that healed unnoticed.
+/// The refresh interval if the configuration sets none. A refresh repairs the neighbours' caches after a partition that healed
+/// unnoticed.
 const DEFAULT_REFRESH_INTERVAL: Duration = Duration::from_secs(30);
-/// The delay before answering a claim, because a new master's advert may arrive just after its announcement.
+/// The delay before replying to another host's claim of an address, because a new master's advert may arrive just after its
+/// announcement.
 const CLAIM_REPLY_DELAY: Duration = Duration::from_millis(50);
-/// The initial pause between answers. Two owners of an address answer each other with increasing pauses.
+/// The initial pause between replies to claims. If two hosts own an address, they reply to each other with increasing pauses.
 const CLAIM_REPLY_BACKOFF: Duration = Duration::from_secs(1);
 const CLAIM_REPLY_BACKOFF_MAX: Duration = Duration::from_secs(16);
 const REPEAT_MAX: u32 = 32;
@@ -19,26 +21,26 @@ const REPEAT_MAX: u32 = 32;
 /// The scheduled bursts, each with its time and its number of announcements.
 #[derive(Debug, Default)]
 pub struct AnnouncementSchedule {
-    first: Option<(Mono, u32)>,
+    first_burst: Option<(Mono, u32)>,
     second_burst: Option<(Mono, u32)>,
     refresh: Option<(Mono, u32)>,
-    /// The time of the last answer to another owner, and the pause after it.
+    /// The time of the last reply to a claim, and the pause after it.
     last_claim_reply: Option<(Mono, Duration)>,
 }
 
 impl AnnouncementSchedule {
     /// Called when the addresses are new on this host, or their link has changed.
     pub fn restart(&mut self, settings: &GarpSettings, now: Mono) {
-        self.plan(now, settings.repeat, settings.delay_ms);
+        self.schedule_bursts(now, settings.repeat, settings.delay_ms);
     }
 
-    /// Called when another master is heard and this router remains master.
+    /// Called when an advert arrives from another master and this router remains master.
     pub fn defend_mastership(&mut self, settings: &GarpSettings, now: Mono) {
         // Rate-limit the bursts, so that many adverts cannot cause a storm.
         let at = self.last_claim_reply.map_or(now, |(last, _)| now.max(last + CLAIM_REPLY_BACKOFF / 4));
-        if self.first.is_none_or(|(first, _)| first > at) {
+        if self.first_burst.is_none_or(|(first_burst, _)| first_burst > at) {
             self.last_claim_reply = Some((at, CLAIM_REPLY_BACKOFF / 4));
-            self.plan(
+            self.schedule_bursts(
                 at,
                 settings.lower_repeat.unwrap_or(settings.repeat),
                 settings.lower_delay_ms.unwrap_or(settings.delay_ms),
@@ -48,7 +50,7 @@ impl AnnouncementSchedule {
 
     /// Called when another host has claimed an address.
     pub fn defend_address(&mut self, now: Mono) {
-        if self.first.is_some() {
+        if self.first_burst.is_some() {
             return;
         }
         let soon = now + CLAIM_REPLY_DELAY;
@@ -56,17 +58,17 @@ impl AnnouncementSchedule {
             Some((last, pause)) => (soon.max(last + pause), CLAIM_REPLY_BACKOFF_MAX.min(pause * 2)),
             None => (soon, CLAIM_REPLY_BACKOFF),
         };
-        (self.first, self.last_claim_reply) = (Some((at, 1)), Some((at, pause)));
+        (self.first_burst, self.last_claim_reply) = (Some((at, 1)), Some((at, pause)));
     }
 
-    fn plan(&mut self, at: Mono, repeat: u32, delay_ms: u32) {
-        self.first = Some((at, repeat));
+    fn schedule_bursts(&mut self, at: Mono, repeat: u32, delay_ms: u32) {
+        self.first_burst = Some((at, repeat));
         self.second_burst = (delay_ms > 0).then_some((at + ms(delay_ms), repeat));
     }
 
     /// Takes the number of announcements that are due.
     pub fn take_due(&mut self, settings: &GarpSettings, now: Mono) -> u32 {
-        let rounds = [&mut self.first, &mut self.second_burst, &mut self.refresh];
+        let rounds = [&mut self.first_burst, &mut self.second_burst, &mut self.refresh];
         let due = rounds.into_iter().filter_map(|round| round.take_if(|(at, _)| *at <= now));
         let Some(repeat) = due.map(|(_, repeat)| repeat).max() else { return 0 };
         let pause = if settings.refresh_ms == 0 { DEFAULT_REFRESH_INTERVAL } else { ms(settings.refresh_ms) };
@@ -75,7 +77,7 @@ impl AnnouncementSchedule {
     }
 
     pub fn deadline(&self) -> Mono {
-        [self.first, self.second_burst, self.refresh]
+        [self.first_burst, self.second_burst, self.refresh]
             .iter()
             .flatten()
             .map(|(at, _)| *at)

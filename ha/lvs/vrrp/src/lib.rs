@@ -1,8 +1,8 @@
 //! VRRP versions 2 and 3 (RFC 3768, RFC 9568) as keepalived implements them, without any I/O.
 //!
 //! ```text
-//!   setup, links, readings, adverts, claims ─▶ VrrpStateMachine::tick ─▶ masters(): the routers whose addresses this host should hold
-//!                                                                     └▶ actions(): adverts, announcements, scripts, log lines
+//!   config, links, readings, adverts, claims ─▶ VrrpStateMachine::tick ─▶ masters(): the routers whose addresses this host should hold
+//!                                                                      └▶ actions(): adverts, announcements, scripts, log lines
 //! ```
 //!
 //! The driver of a [`VrrpStateMachine`] passes it all pending input, ticks it, reconciles the addresses, and only then performs its

@@ -15,8 +15,9 @@ use crate::{AddressClaim, VrrpAction, VrrpPacket, ms};
 
 /// A problem that has not recurred for this long is cleared.
 const PROBLEM_EXPIRY: Duration = Duration::from_secs(60);
-/// How long, and how many times, a router that has yielded waits for the winner's announcement.
+/// How long a router that has yielded waits for the winner's announcement before it sends a reminder.
 const YIELD_REMINDER_INTERVAL: Duration = Duration::from_millis(250);
+/// Maximum number of reminders that a router sends after it has yielded.
 const YIELD_REMINDERS_MAX: u8 = 3;
 /// Announcements that are closer together than this may have reached a neighbour in the opposite order.
 const ANNOUNCEMENT_RACE_WINDOW: Duration = Duration::from_secs(1);
@@ -44,7 +45,7 @@ pub enum NoPreemptReason {
 #[derive(Debug)]
 pub struct Router {
     pub instance: Instance,
-    /// The instance's own and its group's tracks, as far as they apply.
+    /// The tracks of the instance and of its sync group that apply to the instance.
     pub tracks: Vec<Track>,
     pub state: VrrpState,
     pub since: Mono,
@@ -93,8 +94,8 @@ impl Router {
         }
     }
 
-    pub fn emit(&self, action: VrrpAction, out: &mut Outbox) {
-        out.push((self.instance.name.clone(), action));
+    pub fn emit(&self, action: VrrpAction, outbox: &mut Outbox) {
+        outbox.push((self.instance.name.clone(), action));
     }
 
     pub fn fault(&self) -> Option<&String> {
@@ -102,9 +103,9 @@ impl Router {
     }
 
     /// Records a problem. It is logged once, however often it recurs.
-    pub fn record_problem(&mut self, kind: &'static str, message: String, now: Mono, out: &mut Outbox) {
+    pub fn record_problem(&mut self, kind: &'static str, message: String, now: Mono, outbox: &mut Outbox) {
         if self.problems.get(kind).is_none_or(|(_, last)| now > *last + PROBLEM_EXPIRY) {
-            self.emit(VrrpAction::Warn(message.clone()), out);
+            self.emit(VrrpAction::Warn(message.clone()), outbox);
         }
         self.problems.insert(kind, (message, now));
     }
@@ -126,7 +127,7 @@ impl Router {
     }
 
     /// Enters another state. If the instance stops being master, that is counted under the reason `kind`.
-    pub fn enter_state(&mut self, state: VrrpState, kind: &str, cause: &str, now: Mono, out: &mut Outbox) {
+    pub fn enter_state(&mut self, state: VrrpState, kind: &str, cause: &str, now: Mono, outbox: &mut Outbox) {
         let before = std::mem::replace(&mut self.state, state);
         (self.since, self.cause) = (now, cause.to_owned());
         (self.preempt_at, self.yield_reminders, self.announcement_schedule) =
@@ -138,14 +139,14 @@ impl Router {
                 VrrpState::Backup => {
                     self.yield_reminders = Some((now + YIELD_REMINDER_INTERVAL, YIELD_REMINDERS_MAX));
                 }
-                _ => self.send(0, out),
+                _ => self.send(0, outbox),
             }
         }
         match state {
             VrrpState::Master => {
                 self.counters.became_master += 1;
                 (self.master, self.master_interval) = (None, ms(self.instance.advert_ms));
-                self.advertise(now, out);
+                self.advertise(now, outbox);
                 self.announcement_schedule.restart(&self.instance.announcements, now);
             }
             VrrpState::Backup if before != VrrpState::Master && self.instance.priority == OWNER_PRIORITY => {
@@ -159,46 +160,46 @@ impl Router {
         let message = format!("{}: {cause}", state.as_str());
         self.emit(
             if state == VrrpState::Fault { VrrpAction::Warn(message) } else { VrrpAction::LogInfo(message) },
-            out,
+            outbox,
         );
-        notify(&self.instance.notify, "INSTANCE", &self.instance.name, state, self.tracking.priority, out);
+        notify(&self.instance.notify, "INSTANCE", &self.instance.name, state, self.tracking.priority, outbox);
     }
 
-    fn send(&mut self, priority: u8, out: &mut Outbox) {
+    fn send(&mut self, priority: u8, outbox: &mut Outbox) {
         let Some(source) = self.tracking.source else { return };
         let group = self.instance.peers.is_empty().then(|| self.instance.multicast_group());
         // Skip this router's own address, because all routers may share the same peer list.
         for to in self.instance.peers.iter().copied().filter(|peer| *peer != source).chain(group) {
-            self.emit(VrrpAction::Send(advert::write(&self.instance, priority, source, to)), out);
+            self.emit(VrrpAction::Send(advert::write(&self.instance, priority, source, to)), outbox);
         }
         self.counters.sent += 1;
     }
 
-    pub fn advertise(&mut self, now: Mono, out: &mut Outbox) {
-        self.send(self.tracking.priority, out);
+    pub fn advertise(&mut self, now: Mono, outbox: &mut Outbox) {
+        self.send(self.tracking.priority, outbox);
         self.sent_at = now;
     }
 
     /// Sends the adverts and announcements that are due.
-    pub fn send_due(&mut self, now: Mono, out: &mut Outbox) {
+    pub fn send_due(&mut self, now: Mono, outbox: &mut Outbox) {
         if self.state == VrrpState::Master {
             if now >= self.sent_at + ms(self.instance.advert_ms) {
-                self.advertise(now, out);
+                self.advertise(now, outbox);
             }
             let repeat = self.announcement_schedule.take_due(&self.instance.announcements, now);
             if repeat > 0 {
                 self.counters.announced += 1;
                 self.announced_at = now;
-                self.emit(VrrpAction::Announce(repeat), out);
+                self.emit(VrrpAction::Announce(repeat), outbox);
             }
         }
-        // After a partition heals, the winner may never have heard this router, whose MAC address the neighbours still cache. An
-        // advert with the lowest priority makes the winner announce, and cannot depose any master.
+        // After a partition heals, the neighbours may still cache this router's MAC address, and the winner may never have
+        // received its adverts. An advert with the lowest priority makes the winner announce, and cannot depose any master.
         if let Some((_, left)) = self.yield_reminders.take_if(|(at, _)| *at <= now)
             && self.instance.vmac.is_none()
             && self.master.is_some_and(|master| master.priority > 1)
         {
-            self.send(1, out);
+            self.send(1, outbox);
             self.yield_reminders = (left > 1).then_some((now + YIELD_REMINDER_INTERVAL, left - 1));
         }
     }
@@ -220,35 +221,35 @@ impl Router {
     }
 
     /// Decodes a packet. Returns `None` if it is rejected.
-    pub fn read(&mut self, packet: &VrrpPacket, now: Mono, out: &mut Outbox) -> Option<Advert> {
+    pub fn decode_advert(&mut self, packet: &VrrpPacket, now: Mono, outbox: &mut Outbox) -> Option<Advert> {
         let from = packet.source;
-        let read = advert::read(&self.instance, packet).and_then(|advert| match self.tracking.source {
-            Some(own) if own == from => Err(advert::AdvertError {
+        let decoded = advert::read(&self.instance, packet).and_then(|advert| match self.tracking.source {
+            Some(local_ip) if local_ip == from => Err(advert::AdvertError {
                 kind: "own",
                 reason: "its source is this router's own address".into(),
             }),
             _ => Ok(advert),
         });
-        match read {
+        match decoded {
             Ok(advert) => {
                 self.counters.received += 1;
-                let ours = &self.instance.addresses;
-                let are_same = ours.len() == advert.addresses.len()
-                    && ours.iter().all(|address| advert.addresses.contains(&address.ip));
-                // Only warn, because rejecting the advert would create two masters when the routers' files are changed one after
+                let configured = &self.instance.addresses;
+                let are_same = configured.len() == advert.addresses.len()
+                    && configured.iter().all(|address| advert.addresses.contains(&address.ip));
+                // Only warn, because rejecting the advert would create two masters while the routers are reconfigured one after
                 // the other.
                 if self.instance.checks_addresses && !are_same && advert.priority > 0 {
                     let message = format!(
                         "{from} advertises different addresses for virtual_router_id {}",
                         self.instance.id
                     );
-                    self.record_problem("addresses", message, now, out);
+                    self.record_problem("addresses", message, now, outbox);
                 }
                 Some(advert)
             }
             Err(advert::AdvertError { kind, reason }) => {
                 *self.counters.refused.entry(kind.to_owned()).or_default() += 1;
-                self.record_problem(kind, format!("rejected an advert from {from}: {reason}"), now, out);
+                self.record_problem(kind, format!("rejected an advert from {from}: {reason}"), now, outbox);
                 None
             }
         }
@@ -260,28 +261,28 @@ impl Router {
 
     /// Why this router does not preempt a master with `priority`, or `None` if it does.
     pub fn no_preempt_reason(&self, priority: u8, may_take_over: bool, now: Mono) -> Option<NoPreemptReason> {
-        let commits_immediately = self.instance.starts_as_master || self.instance.priority == OWNER_PRIORITY;
+        let preempts_immediately = self.instance.starts_as_master || self.instance.priority == OWNER_PRIORITY;
         if priority >= self.tracking.priority {
             Some(NoPreemptReason::Outranked)
-        } else if !self.instance.preempts && !commits_immediately {
+        } else if !self.instance.preempts && !preempts_immediately {
             Some(NoPreemptReason::Nopreempt)
         } else if !may_take_over {
             Some(NoPreemptReason::SyncPending)
         } else if now < self.probation.until {
             Some(NoPreemptReason::Probation(self.probation.until))
         } else {
-            self.preempt_at.filter(|at| now < *at && !commits_immediately).map(NoPreemptReason::Delay)
+            self.preempt_at.filter(|at| now < *at && !preempts_immediately).map(NoPreemptReason::Delay)
         }
     }
 
     /// Handles an advert for a router that is not master, or is about to yield.
-    pub fn listen(&mut self, from: IpAddr, advert: &Advert, may_take_over: bool, now: Mono) {
+    pub fn handle_advert_as_backup(&mut self, from: IpAddr, advert: &Advert, may_take_over: bool, now: Mono) {
         if advert.priority == 0 {
             (self.master, self.down_at) = (None, now + self.skew());
             return;
         }
         let is_outranked =
-            |one: LastAdvert| one.priority > advert.priority && now < one.at + self.master_interval;
+            |last: LastAdvert| last.priority > advert.priority && now < last.at + self.master_interval;
         if self.master.is_some_and(|master| master.address != from && is_outranked(master)) {
             return;
         }
@@ -297,9 +298,9 @@ impl Router {
     }
 
     /// Handles an advert for a master that remains master.
-    pub fn defend_mastership(&mut self, from: IpAddr, priority: u8, now: Mono, out: &mut Outbox) {
+    pub fn defend_mastership(&mut self, from: IpAddr, priority: u8, now: Mono, outbox: &mut Outbox) {
         if priority == 0 || self.instance.replies_to_lower_prio {
-            self.advertise(now, out);
+            self.advertise(now, outbox);
         }
         if priority == 0 {
             return;
@@ -309,16 +310,18 @@ impl Router {
         );
         let is_new =
             self.problems.get("rival").is_none_or(|(_, last)| now > *last + YIELD_REMINDER_INTERVAL * 2);
-        self.record_problem("rival", message, now, out);
+        self.record_problem("rival", message, now, outbox);
         if let Some(script) = self.instance.notify.lower_prio_received.clone().filter(|_| is_new) {
-            self.emit(VrrpAction::Run(script), out);
+            self.emit(VrrpAction::Run(script), outbox);
         }
     }
 
-    pub fn claimed(&mut self, interface: &str, claim: AddressClaim, now: Mono, out: &mut Outbox) {
-        let mut all = self.instance.addresses.iter().chain(&self.instance.excluded);
-        let own = &self.instance.interface;
-        if !all.any(|one| one.ip == claim.ip && one.interface.as_ref().unwrap_or(own) == interface) {
+    pub fn handle_claim(&mut self, interface: &str, claim: AddressClaim, now: Mono, outbox: &mut Outbox) {
+        let mut addresses = self.instance.addresses.iter().chain(&self.instance.excluded);
+        let default_interface = &self.instance.interface;
+        if !addresses.any(|address| {
+            address.ip == claim.ip && address.interface.as_ref().unwrap_or(default_interface) == interface
+        }) {
             return;
         }
         self.yield_reminders = self
@@ -333,7 +336,7 @@ impl Router {
                 "{} is also claimed by {mac} on {interface}; check that adverts (IP protocol 112) pass in both directions",
                 claim.ip
             );
-            self.record_problem("owner", message, now, out);
+            self.record_problem("owner", message, now, outbox);
         }
     }
 }
@@ -345,9 +348,9 @@ pub fn notify(
     name: &str,
     state: VrrpState,
     priority: u8,
-    out: &mut Outbox,
+    outbox: &mut Outbox,
 ) {
-    let own = match state {
+    let state_script = match state {
         VrrpState::Master => &scripts.master,
         VrrpState::Backup => &scripts.backup,
         VrrpState::Fault => &scripts.fault,
@@ -358,5 +361,7 @@ pub fn notify(
         script.args.extend([kind, name, state.as_str(), &priority.to_string()].map(str::to_owned));
         script
     });
-    out.extend(own.clone().into_iter().chain(any).map(|script| (name.to_owned(), VrrpAction::Run(script))));
+    outbox.extend(
+        state_script.clone().into_iter().chain(any).map(|script| (name.to_owned(), VrrpAction::Run(script))),
+    );
 }

@@ -9,7 +9,7 @@ use lvs_model::vrrp::{
 };
 
 use crate::router::{Outbox, Router, notify};
-use crate::tracking::HostFacts;
+use crate::tracking::HostState;
 use crate::{AddressClaim, TrackedLink, TrackerReading, VrrpAction, VrrpPacket, lease, ms, view};
 
 /// How long an instance stays in FAULT after the kernel refused its addresses.
@@ -27,13 +27,13 @@ struct InstanceGroup {
 /// The VRRP state machine for all instances of a host.
 #[derive(Debug, Default)]
 pub struct VrrpStateMachine {
-    setup: VrrpConfig,
-    facts: HostFacts,
+    config: VrrpConfig,
+    host_state: HostState,
     instance_groups: Vec<InstanceGroup>,
     may_take_over: bool,
-    /// The facts have changed since the standings were computed from them.
+    /// The host's state has changed since the tracking results were computed.
     is_stale: bool,
-    out: Outbox,
+    outbox: Outbox,
 }
 
 /// Whether other routers see both instances as the same virtual router.
@@ -47,7 +47,8 @@ fn tracks(instance: &Instance, group: Option<&SyncGroup>) -> Vec<Track> {
     let has_weights =
         instance.priority != OWNER_PRIORITY && group.is_none_or(|g| g.tracks_weights || g.members.len() < 2);
     let of_group = group.into_iter().flat_map(|group| &group.tracks);
-    let of_group = of_group.filter(|track| instance.tracks.iter().all(|own| own.object != track.object));
+    let of_group =
+        of_group.filter(|track| instance.tracks.iter().all(|existing| existing.object != track.object));
     let counted = |track: &Track| match track.object {
         _ if has_weights || track.weight == 0 => Some(track.clone()),
         Tracked::Interface(_) => Some(Track { weight: 0, ..track.clone() }),
@@ -57,8 +58,8 @@ fn tracks(instance: &Instance, group: Option<&SyncGroup>) -> Vec<Track> {
 }
 
 impl VrrpStateMachine {
-    /// Applies a setup that has passed [`VrrpConfig::check`]. An instance with the same interface, ID and address family as an earlier
-    /// instance continues in that instance's state.
+    /// Applies a configuration that has passed [`VrrpConfig::check`]. An instance with the same interface, ID and address family
+    /// as an earlier instance continues in that instance's state.
     pub fn set(&mut self, config: &VrrpConfig, now: Mono) {
         let (mut old, mut groups) = (Vec::new(), Vec::new());
         for instance_group in std::mem::take(&mut self.instance_groups) {
@@ -76,7 +77,8 @@ impl VrrpStateMachine {
             {
                 Some(instance_group) => instance_group.routers.push(router),
                 None => {
-                    let earlier = groups.iter().find(|(one, _)| Some(&one.name) == group.map(|g| &g.name));
+                    let earlier =
+                        groups.iter().find(|(old_group, _)| Some(&old_group.name) == group.map(|g| &g.name));
                     let state = earlier.map_or(VrrpState::Init, |(_, state)| *state);
                     self.instance_groups.push(InstanceGroup {
                         group: group.cloned(),
@@ -87,13 +89,15 @@ impl VrrpStateMachine {
             }
         }
         for mut router in old {
-            router.enter_state(VrrpState::Stop, "stop", "instance stopped", now, &mut self.out);
+            router.enter_state(VrrpState::Stop, "stop", "instance stopped", now, &mut self.outbox);
         }
-        for (group, _) in groups.iter().filter(|(one, _)| config.groups.iter().all(|g| g.name != one.name)) {
-            notify(&group.notify, "GROUP", &group.name, VrrpState::Stop, 0, &mut self.out);
+        for (group, _) in
+            groups.iter().filter(|(old_group, _)| config.groups.iter().all(|g| g.name != old_group.name))
+        {
+            notify(&group.notify, "GROUP", &group.name, VrrpState::Stop, 0, &mut self.outbox);
         }
-        self.facts.set(config);
-        (self.setup, self.is_stale) = (config.clone(), true);
+        self.host_state.set(config);
+        (self.config, self.is_stale) = (config.clone(), true);
     }
 
     fn carry_over(
@@ -103,29 +107,31 @@ impl VrrpStateMachine {
         instance: &Instance,
         now: Mono,
     ) -> Router {
-        let is_left =
-            |name: &str| name == instance.name || config.instances.iter().all(|one| one.name != name);
-        let is_match = |one: &Router| is_same_router(&one.instance, instance) && is_left(&one.instance.name);
+        let is_reusable =
+            |name: &str| name == instance.name || config.instances.iter().all(|other| other.name != name);
+        let is_match = |router: &Router| {
+            is_same_router(&router.instance, instance) && is_reusable(&router.instance.name)
+        };
         let Some(at) = old.iter().position(is_match) else { return Router::new(instance.clone(), now) };
         let mut router = old.swap_remove(at);
         let before = std::mem::replace(&mut router.instance, instance.clone());
         if before != *instance {
             router.host_failure = None;
         }
-        let held = |one: &Instance| (one.addresses.clone(), one.excluded.clone(), one.vmac.clone());
-        if router.state == VrrpState::Master && held(&before) != held(instance) {
+        let addresses_of = |i: &Instance| (i.addresses.clone(), i.excluded.clone(), i.vmac.clone());
+        if router.state == VrrpState::Master && addresses_of(&before) != addresses_of(instance) {
             router.announcement_schedule.restart(&instance.announcements, now);
         }
         if router.state == VrrpState::Master && before.advert_ms != instance.advert_ms {
-            router.advertise(now, &mut self.out);
+            router.advertise(now, &mut self.outbox);
         }
         router
     }
 
     /// Sets the state of all interfaces, by name.
     pub fn set_links(&mut self, links: BTreeMap<String, TrackedLink>) {
-        self.is_stale |= self.facts.links != links;
-        self.facts.links = links;
+        self.is_stale |= self.host_state.links != links;
+        self.host_state.links = links;
     }
 
     /// While this is false, no instance becomes master.
@@ -134,34 +140,34 @@ impl VrrpStateMachine {
     }
 
     /// Reports a reading. Call this after each run of a script, and after each poll of a file or process.
-    pub fn read(&mut self, what: &Tracked, reading: TrackerReading, now: Mono) {
-        if self.facts.read(&self.setup, what, reading, now) {
+    pub fn read(&mut self, object: &Tracked, reading: TrackerReading, now: Mono) {
+        if self.host_state.read(&self.config, object, reading, now) {
             self.reevaluate_tracking(now);
         }
     }
 
     /// Processes a received packet.
     pub fn handle_packet(&mut self, packet: &VrrpPacket, now: Mono) {
-        let is_meant = |one: &Instance| {
-            let is_family = one.is_v6() == packet.source.is_ipv6();
-            packet.bytes.get(1) == Some(&one.id) && one.interface == packet.interface && is_family
+        let is_addressed = |instance: &Instance| {
+            let is_family = instance.is_v6() == packet.source.is_ipv6();
+            packet.bytes.get(1) == Some(&instance.id) && instance.interface == packet.interface && is_family
         };
-        let fits = |one: &Instance| match packet.destination.is_multicast() {
-            true => one.peers.is_empty() && one.multicast_group() == packet.destination,
-            false => one.peers.contains(&packet.source),
+        let matches_transport = |instance: &Instance| match packet.destination.is_multicast() {
+            true => instance.peers.is_empty() && instance.multicast_group() == packet.destination,
+            false => instance.peers.contains(&packet.source),
         };
-        let all = self.instance_groups.iter().enumerate().flat_map(|(instance_group, one)| {
-            one.routers.iter().enumerate().map(move |(at, router)| (instance_group, at, &router.instance))
+        let all = self.instance_groups.iter().enumerate().flat_map(|(group_index, group)| {
+            group.routers.iter().enumerate().map(move |(at, router)| (group_index, at, &router.instance))
         });
-        if let Some((instance_group, at, _)) =
-            all.filter(|one| is_meant(one.2)).min_by_key(|one| !fits(one.2))
+        if let Some((group_index, at, _)) =
+            all.filter(|entry| is_addressed(entry.2)).min_by_key(|entry| !matches_transport(entry.2))
         {
-            self.instance_groups[instance_group].handle_packet(
+            self.instance_groups[group_index].handle_packet(
                 at,
                 packet,
                 self.may_take_over,
                 now,
-                &mut self.out,
+                &mut self.outbox,
             );
         }
     }
@@ -169,7 +175,7 @@ impl VrrpStateMachine {
     /// Reports that another host has claimed an address.
     pub fn claimed(&mut self, interface: &str, claim: AddressClaim, now: Mono) {
         for router in self.instance_groups.iter_mut().flat_map(|instance_group| &mut instance_group.routers) {
-            router.claimed(interface, claim, now, &mut self.out);
+            router.handle_claim(interface, claim, now, &mut self.outbox);
         }
     }
 
@@ -186,31 +192,32 @@ impl VrrpStateMachine {
         };
         let group = instance_group.group.iter().map(|group| &group.name);
         let names: Vec<&String> =
-            instance_group.routers.iter().map(|one| &one.instance.name).chain(group).collect();
+            instance_group.routers.iter().map(|router| &router.instance.name).chain(group).collect();
         if instance_group.state == VrrpState::Master {
-            self.out
+            self.outbox
                 .retain(|(owner, action)| matches!(action, VrrpAction::Warn(_)) || !names.contains(&owner));
         }
         if let Some(router) = instance_group.routers.iter_mut().find(|router| is_match(router)) {
             router.host_failure = Some((reason, now + FAULT_RETRY_DELAY));
         }
-        instance_group.update_state(self.may_take_over, now, &mut self.out);
+        instance_group.update_state(self.may_take_over, now, &mut self.outbox);
     }
 
-    /// Reports another error for an instance. Each `kind` is logged once, and is shown in the status for as long as it recurs.
+    /// Reports an error that does not put the instance into FAULT. Each `kind` is logged once, and is shown in the status for as
+    /// long as it recurs.
     pub fn record_problem(&mut self, name: &str, kind: &'static str, message: String, now: Mono) {
         let mut all = self.instance_groups.iter_mut().flat_map(|instance_group| &mut instance_group.routers);
         if let Some(router) = all.find(|router| router.instance.name == name) {
-            router.record_problem(kind, message, now, &mut self.out);
+            router.record_problem(kind, message, now, &mut self.outbox);
         }
     }
 
     fn reevaluate_tracking(&mut self, now: Mono) {
         self.is_stale = false;
         for router in self.instance_groups.iter_mut().flat_map(|instance_group| &mut instance_group.routers) {
-            let standing = self.facts.evaluate_tracking(&router.instance, &router.tracks);
-            router.probation.update(&self.setup, &router.tracking, &standing, now);
-            let before = std::mem::replace(&mut router.tracking, standing);
+            let tracking = self.host_state.evaluate_tracking(&router.instance, &router.tracks);
+            router.probation.update(&self.config, &router.tracking, &tracking, now);
+            let before = std::mem::replace(&mut router.tracking, tracking);
             if router.state == VrrpState::Master && before.link_changes != router.tracking.link_changes {
                 router.announcement_schedule.restart(&router.instance.announcements, now);
             }
@@ -219,7 +226,7 @@ impl VrrpStateMachine {
                     router.tracking.weights.iter().flat_map(|message| ["; ", message]).collect::<String>();
                 let message =
                     format!("priority is now {} (was {}){reason}", router.tracking.priority, before.priority);
-                router.emit(VrrpAction::LogInfo(message), &mut self.out);
+                router.emit(VrrpAction::LogInfo(message), &mut self.outbox);
             }
         }
     }
@@ -231,9 +238,9 @@ impl VrrpStateMachine {
         }
         let mut deadline = Mono::NEVER;
         for instance_group in &mut self.instance_groups {
-            instance_group.update_state(self.may_take_over, now, &mut self.out);
+            instance_group.update_state(self.may_take_over, now, &mut self.outbox);
             for router in &mut instance_group.routers {
-                router.send_due(now, &mut self.out);
+                router.send_due(now, &mut self.outbox);
                 deadline = deadline.min(router.deadline(now));
             }
         }
@@ -248,7 +255,7 @@ impl VrrpStateMachine {
 
     /// Takes the pending actions, in order, each with the name of its instance or group.
     pub fn actions(&mut self) -> Vec<(String, VrrpAction)> {
-        std::mem::take(&mut self.out)
+        std::mem::take(&mut self.outbox)
     }
 
     /// The status of each instance.
@@ -258,7 +265,7 @@ impl VrrpStateMachine {
             instance_group
                 .routers
                 .iter()
-                .map(|one| view::of(one, group, &instance_group.routers, self.may_take_over, now))
+                .map(|router| view::of(router, group, &instance_group.routers, self.may_take_over, now))
                 .collect()
         };
         self.instance_groups.iter().flat_map(of_group).collect()
@@ -272,25 +279,25 @@ impl InstanceGroup {
         packet: &VrrpPacket,
         may_take_over: bool,
         now: Mono,
-        out: &mut Outbox,
+        outbox: &mut Outbox,
     ) {
-        self.detect_stall(now, out);
+        self.detect_stall(now, outbox);
         let (router, from) = (&mut self.routers[at], packet.source);
-        let Some(advert) = router.read(packet, now, out) else { return };
+        let Some(advert) = router.decode_advert(packet, now, outbox) else { return };
         if router.state != VrrpState::Master {
-            router.listen(from, &advert, may_take_over, now);
+            router.handle_advert_as_backup(from, &advert, may_take_over, now);
         } else if router.is_outranked(from, advert.priority) {
             if router.instance.replies_to_higher_prio {
-                router.advertise(now, out);
+                router.advertise(now, outbox);
             }
-            router.listen(from, &advert, may_take_over, now);
+            router.handle_advert_as_backup(from, &advert, may_take_over, now);
             let (peer_priority, own_priority) = (advert.priority, router.tracking.priority);
             let tie =
                 if peer_priority == own_priority { " and wins the tie with its higher address" } else { "" };
             let cause = format!("{from} has priority {peer_priority} (this router has {own_priority}){tie}");
-            self.enter_state(VrrpState::Backup, Some(at), "outranked", &cause, now, out);
+            self.enter_state(VrrpState::Backup, Some(at), "outranked", &cause, now, outbox);
         } else {
-            router.defend_mastership(from, advert.priority, now, out);
+            router.defend_mastership(from, advert.priority, now, outbox);
             // Announce even if the other master is stepping down, because it has held the addresses.
             for router in self.routers.iter_mut().filter(|router| router.state == VrrpState::Master) {
                 router.announcement_schedule.defend_mastership(&router.instance.announcements, now);
@@ -298,39 +305,40 @@ impl InstanceGroup {
         }
     }
 
-    /// If a master's address leases have expired, it listens first, like a starting router.
-    fn detect_stall(&mut self, now: Mono, out: &mut Outbox) {
+    /// Demotes the group to backup if a master's address leases have expired. It then listens before it takes over again, like a
+    /// starting router.
+    fn detect_stall(&mut self, now: Mono, outbox: &mut Outbox) {
         let is_lease_expired =
-            |one: &Router| now > one.sent_at + ms(one.instance.advert_ms) + lease(&one.instance);
-        if self.routers.iter().any(|one| one.state == VrrpState::Master && is_lease_expired(one)) {
+            |router: &Router| now > router.sent_at + ms(router.instance.advert_ms) + lease(&router.instance);
+        if self.routers.iter().any(|router| router.state == VrrpState::Master && is_lease_expired(router)) {
             let cause = "this daemon stalled, and another router may have taken over";
-            self.enter_state(VrrpState::Backup, None, "stalled", cause, now, out);
+            self.enter_state(VrrpState::Backup, None, "stalled", cause, now, outbox);
         }
     }
 
-    fn update_state(&mut self, may_take_over: bool, now: Mono, out: &mut Outbox) {
-        self.detect_stall(now, out);
+    fn update_state(&mut self, may_take_over: bool, now: Mono, outbox: &mut Outbox) {
+        self.detect_stall(now, outbox);
         for router in &mut self.routers {
             router.host_failure.take_if(|(_, until)| *until <= now);
         }
         let any = |instance_group: &InstanceGroup, state| {
             instance_group.routers.iter().any(|router| router.state == state)
         };
-        let waits = |one: &Router| {
-            one.state == VrrpState::Init && (now < one.starts_at || !one.tracking.unknown.is_empty())
+        let is_waiting = |router: &Router| {
+            router.state == VrrpState::Init && (now < router.starts_at || !router.tracking.unknown.is_empty())
         };
-        let fault = self.routers.iter().enumerate().find_map(|(at, one)| Some((at, one.fault()?)));
+        let fault = self.routers.iter().enumerate().find_map(|(at, router)| Some((at, router.fault()?)));
         if let Some((at, cause)) = fault {
             if self.state != VrrpState::Fault
                 || self.routers.iter().any(|router| router.state != VrrpState::Fault)
             {
-                self.enter_state(VrrpState::Fault, Some(at), "fault", &cause.clone(), now, out);
+                self.enter_state(VrrpState::Fault, Some(at), "fault", &cause.clone(), now, outbox);
             }
         } else if any(self, VrrpState::Master) {
-            self.enter_state(VrrpState::Master, None, "", "its sync group is master", now, out);
-        } else if !self.routers.iter().any(waits) {
+            self.enter_state(VrrpState::Master, None, "", "its sync group is master", now, outbox);
+        } else if !self.routers.iter().any(is_waiting) {
             let cause = if any(self, VrrpState::Fault) { "fault cleared" } else { "instance started" };
-            self.enter_state(VrrpState::Backup, None, "", cause, now, out);
+            self.enter_state(VrrpState::Backup, None, "", cause, now, outbox);
             if may_take_over && self.routers.iter().all(|router| router.down_at <= now) {
                 self.enter_state(
                     VrrpState::Master,
@@ -338,7 +346,7 @@ impl InstanceGroup {
                     "",
                     &view::takeover_reason(&self.routers[0], now),
                     now,
-                    out,
+                    outbox,
                 );
             }
         }
@@ -352,16 +360,16 @@ impl InstanceGroup {
         kind: &str,
         cause: &str,
         now: Mono,
-        out: &mut Outbox,
+        outbox: &mut Outbox,
     ) {
         let blamed = because_of
             .map(|at| (at, format!("sync group member {}: {cause}", self.routers[at].instance.name)));
         for (at, router) in self.routers.iter_mut().enumerate().filter(|(_, router)| router.state != state) {
             let of_other = blamed.as_ref().filter(|(blamed, _)| *blamed != at);
-            router.enter_state(state, kind, of_other.map_or(cause, |(_, message)| message), now, out);
+            router.enter_state(state, kind, of_other.map_or(cause, |(_, message)| message), now, outbox);
         }
         if let (Some(group), true) = (&self.group, std::mem::replace(&mut self.state, state) != state) {
-            notify(&group.notify, "GROUP", &group.name, state, 0, out);
+            notify(&group.notify, "GROUP", &group.name, state, 0, outbox);
         }
     }
 }

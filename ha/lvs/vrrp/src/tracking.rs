@@ -9,13 +9,13 @@ use lvs_model::vrrp::{Instance, OWNER_PRIORITY, Track, Tracked, VrrpConfig};
 
 use crate::ms;
 
-/// A file's weighted number at or below this value means a fault.
+/// A tracked file causes a fault if its number, multiplied by the weight, is at or below this value.
 const FILE_FAULT: i64 = -254;
 const PROBATION_TIME_MAX: Duration = Duration::from_secs(120);
 /// Failures are forgotten after this long without a new failure.
 const FAILURE_EXPIRY: Duration = Duration::from_secs(600);
 
-/// An interface.
+/// The state of a network interface.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TrackedLink {
     /// Whether the interface has a carrier.
@@ -46,20 +46,20 @@ enum TrackerVerdict {
         /// Why the object is down.
         failure: Option<String>,
         /// The number of consecutive readings that contradict the verdict, and the time of the first.
-        against: Option<(u32, Mono)>,
+        contrary_readings: Option<(u32, Mono)>,
     },
 }
 
 /// The known state of the host.
 #[derive(Debug, Default)]
-pub struct HostFacts {
+pub struct HostState {
     pub links: BTreeMap<String, TrackedLink>,
     /// The virtual addresses of all instances. They are not used as the source of adverts if another address is available.
     virtual_addresses: BTreeSet<IpAddr>,
     verdicts: BTreeMap<Tracked, TrackerVerdict>,
 }
 
-/// The effect of the facts on an instance.
+/// The effect of the host's state on an instance.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TrackingResult {
     pub priority: u8,
@@ -76,28 +76,36 @@ pub struct TrackingResult {
     pub link_changes: u64,
 }
 
-impl HostFacts {
-    /// Applies a setup, and keeps the verdicts of the objects that remain.
+impl HostState {
+    /// Applies a configuration, and keeps the verdicts of the objects that remain.
     pub fn set(&mut self, config: &VrrpConfig) {
-        self.verdicts.retain(|what, _| match what {
+        self.verdicts.retain(|object, _| match object {
             Tracked::Script(name) => config.scripts.contains_key(name),
             Tracked::File(name) => config.files.contains_key(name),
             Tracked::Process(name) => config.processes.contains_key(name),
             Tracked::Interface(_) => false,
         });
         for (name, _) in config.scripts.iter().filter(|(_, script)| script.starts_failed) {
-            let failed = TrackerVerdict::Health { failure: Some("init_fail".into()), against: None };
+            let failed =
+                TrackerVerdict::Health { failure: Some("init_fail".into()), contrary_readings: None };
             self.verdicts.entry(Tracked::Script(name.clone())).or_insert(failed);
         }
-        let all = config.instances.iter().flat_map(|one| one.addresses.iter().chain(&one.excluded));
+        let all =
+            config.instances.iter().flat_map(|instance| instance.addresses.iter().chain(&instance.excluded));
         self.virtual_addresses = all.map(|address| address.ip).collect();
     }
 
     /// Records a reading, and returns whether the verdict has changed.
-    pub fn read(&mut self, config: &VrrpConfig, what: &Tracked, reading: TrackerReading, now: Mono) -> bool {
-        let (found, times, delay_ms) = match (what, reading) {
+    pub fn read(
+        &mut self,
+        config: &VrrpConfig,
+        object: &Tracked,
+        reading: TrackerReading,
+        now: Mono,
+    ) -> bool {
+        let (new_failure, required_count, delay_ms) = match (object, reading) {
             (Tracked::File(name), TrackerReading::Number(number)) if config.files.contains_key(name) => {
-                let before = self.verdicts.insert(what.clone(), TrackerVerdict::Number(number));
+                let before = self.verdicts.insert(object.clone(), TrackerVerdict::Number(number));
                 return !matches!(before, Some(TrackerVerdict::Number(before)) if before == number);
             }
             (Tracked::Script(name), reading) => match (config.scripts.get(name), reading) {
@@ -109,24 +117,27 @@ impl HostFacts {
                 _ => return false,
             },
             (Tracked::Process(name), TrackerReading::Count(count)) => match config.processes.get(name) {
-                Some(one) if (one.quorum..=one.quorum_max).contains(&count) => (None, 1, one.up_delay_ms),
-                Some(one) => (Some(format!("{count} running")), 1, one.down_delay_ms),
+                Some(process) if (process.quorum..=process.quorum_max).contains(&count) => {
+                    (None, 1, process.up_delay_ms)
+                }
+                Some(process) => (Some(format!("{count} running")), 1, process.down_delay_ms),
                 None => return false,
             },
             _ => return false,
         };
-        if let Some(TrackerVerdict::Health { failure, against }) = self.verdicts.get_mut(what) {
-            if failure.is_some() == found.is_some() {
-                *against = None;
+        if let Some(TrackerVerdict::Health { failure, contrary_readings }) = self.verdicts.get_mut(object) {
+            if failure.is_some() == new_failure.is_some() {
+                *contrary_readings = None;
                 return false;
             }
-            let (count, first) = against.get_or_insert((0, now));
+            let (count, first) = contrary_readings.get_or_insert((0, now));
             *count = count.saturating_add(1);
-            if *count < times || now < *first + ms(delay_ms) {
+            if *count < required_count || now < *first + ms(delay_ms) {
                 return false;
             }
         }
-        self.verdicts.insert(what.clone(), TrackerVerdict::Health { failure: found, against: None });
+        self.verdicts
+            .insert(object.clone(), TrackerVerdict::Health { failure: new_failure, contrary_readings: None });
         true
     }
 
@@ -142,7 +153,8 @@ impl HostFacts {
     }
 
     fn check_links(&self, instance: &Instance, result: &mut TrackingResult) {
-        let of_addresses = instance.addresses.iter().chain(&instance.excluded).map(|one| &one.interface);
+        let of_addresses =
+            instance.addresses.iter().chain(&instance.excluded).map(|address| &address.interface);
         let others = of_addresses.chain(instance.routes.iter().map(|route| &route.interface)).flatten();
         let others = others.filter(|name| Some(*name) != instance.vmac.as_ref());
         for name in others.chain([&instance.interface]).collect::<BTreeSet<_>>() {
@@ -178,24 +190,24 @@ impl HostFacts {
 
     /// Returns the amount that the track adds to the priority.
     fn priority_adjustment(&self, track: &Track, result: &mut TrackingResult) -> i64 {
-        let Track { object: what, is_reversed, .. } = track;
+        let Track { object, is_reversed, .. } = track;
         let (weight, sign) = (i64::from(track.weight), if *is_reversed { -1 } else { 1 });
-        let (is_up, description) = match (what, self.verdicts.get(what)) {
+        let (is_up, description) = match (object, self.verdicts.get(object)) {
             (Tracked::Interface(name), _) => {
                 let is_up = self.links.get(name).is_some_and(|link| link.is_up);
-                (is_up, format!("{what} is {}", if is_up { "up" } else { "down" }))
+                (is_up, format!("{object} is {}", if is_up { "up" } else { "down" }))
             }
             (_, None) => {
-                result.unknown.push(what.clone());
+                result.unknown.push(object.clone());
                 return 0;
             }
-            (_, Some(TrackerVerdict::Health { failure: None, .. })) => (true, format!("{what} is passing")),
+            (_, Some(TrackerVerdict::Health { failure: None, .. })) => (true, format!("{object} is passing")),
             (_, Some(TrackerVerdict::Health { failure: Some(reason), .. })) => {
-                (false, format!("{what} is failing ({reason})"))
+                (false, format!("{object} is failing ({reason})"))
             }
             (_, Some(TrackerVerdict::Number(number))) => {
                 let (description, added) =
-                    (format!("{what} contains {number}"), number.saturating_mul(weight * sign));
+                    (format!("{object} contains {number}"), number.saturating_mul(weight * sign));
                 if added <= FILE_FAULT || (weight == 0 && (*number != 0) != *is_reversed) {
                     result.faults.push(description);
                 } else if added != 0 {
@@ -205,8 +217,8 @@ impl HostFacts {
             }
         };
         let counts_against = is_up == *is_reversed;
-        if counts_against && !matches!(what, Tracked::Interface(_)) {
-            result.failing.push(what.clone());
+        if counts_against && !matches!(object, Tracked::Interface(_)) {
+            result.failing.push(object.clone());
         }
         let added = if is_up == (weight > 0) { weight * sign } else { 0 };
         if weight == 0 && counts_against {
@@ -237,7 +249,7 @@ impl Probation {
         after: &TrackingResult,
         now: Mono,
     ) {
-        let is_new = |what: &Tracked| !before.failing.contains(what) && !before.unknown.contains(what);
+        let is_new = |object: &Tracked| !before.failing.contains(object) && !before.unknown.contains(object);
         if now > self.last + FAILURE_EXPIRY && after.failing.iter().any(is_new) {
             self.failures = 0;
         }
@@ -245,7 +257,7 @@ impl Probation {
             (self.failures, self.last) = (self.failures.saturating_add(1), now);
         }
         for recovered in
-            before.failing.iter().filter(|what| self.failures > 0 && !after.failing.contains(what))
+            before.failing.iter().filter(|object| self.failures > 0 && !after.failing.contains(object))
         {
             let first = match recovered {
                 Tracked::Script(name) => config.scripts.get(name).map_or(0, |script| script.interval_ms),

@@ -31,7 +31,7 @@ fn backup_reason(router: &Router, members: &[Router], may_take_over: bool, now: 
     let left = |until: Mono| format!("{:.1} s", until.since(now).as_secs_f64());
     let own_priority = router.tracking.priority;
     let Some(LastAdvert { address, priority, .. }) = master(router, now) else {
-        return match members.iter().find(|one| one.down_at > now) {
+        return match members.iter().find(|member| member.down_at > now) {
             _ if router.down_at > now => {
                 format!("no master is advertising; listening for another {}", left(router.down_at))
             }
@@ -64,23 +64,23 @@ fn backup_reason(router: &Router, members: &[Router], may_take_over: bool, now: 
 
 fn state_reasons(router: &Router, members: &[Router], may_take_over: bool, now: Mono) -> Vec<String> {
     let tracking = &router.tracking;
-    let mut all: Vec<String> = match router.state {
+    let mut reasons: Vec<String> = match router.state {
         VrrpState::Init if now < router.starts_at => vec!["waiting for vrrp_startup_delay to expire".into()],
         VrrpState::Init => {
-            let unknown = members.iter().flat_map(|one| &one.tracking.unknown);
-            unknown.map(|what| format!("waiting for the first result from {what}")).collect()
+            let unknown = members.iter().flat_map(|member| &member.tracking.unknown);
+            unknown.map(|object| format!("waiting for the first result from {object}")).collect()
         }
         VrrpState::Backup => vec![backup_reason(router, members, may_take_over, now)],
         VrrpState::Master => vec![format!("became master because {}", router.cause)],
         VrrpState::Fault if !tracking.faults.is_empty() => tracking.faults.clone(),
         VrrpState::Fault | VrrpState::Stop => {
-            let describe = |one: &Router| Some(format!("{}: {}", one.instance.name, one.fault()?));
+            let describe = |member: &Router| Some(format!("{}: {}", member.instance.name, member.fault()?));
             members.iter().filter_map(describe).collect()
         }
     };
-    all.extend(tracking.weights.iter().cloned());
+    reasons.extend(tracking.weights.iter().cloned());
     if router.state == VrrpState::Master && !tracking.failing.is_empty() {
-        all.push(match router.instance.preempts {
+        reasons.push(match router.instance.preempts {
             true => {
                 "a weight causes a failover only if another router preempts and has a higher priority".into()
             }
@@ -90,7 +90,7 @@ fn state_reasons(router: &Router, members: &[Router], may_take_over: bool, now: 
             }
         });
     }
-    all
+    reasons
 }
 
 pub fn of(

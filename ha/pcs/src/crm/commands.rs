@@ -30,8 +30,8 @@ impl CrmCommand {
     }
 
     /// Turns a usage error into a message that shows the command's syntax.
-    pub fn with_usage_message(&self, done: Result) -> Result {
-        done.map_err(
+    pub fn with_usage_message(&self, result: Result) -> Result {
+        result.map_err(
             |error| if error == Error::Usage { format!("syntax: {}", self.usage()).into() } else { error },
         )
     }
@@ -40,11 +40,11 @@ impl CrmCommand {
 const fn command(
     level: &'static str,
     names: &'static str,
-    takes: &'static str,
-    about: &'static str,
+    syntax: &'static str,
+    help: &'static str,
     run: CrmHandler,
 ) -> CrmCommand {
-    CrmCommand { level, names, syntax: takes, help: about, run }
+    CrmCommand { level, names, syntax, help, run }
 }
 
 pub static COMMANDS: &[CrmCommand] = &[

@@ -22,7 +22,7 @@ pub fn property(attempt: &mut CommandAttempt, args: &[String]) -> Result {
     if args.is_empty() { Err(Error::Usage) } else { Ok(()) }
 }
 
-fn missing(id: &str) -> String {
+fn not_found_message(id: &str) -> String {
     format!("object {id} does not exist")
 }
 
@@ -30,7 +30,7 @@ pub fn monitor(attempt: &mut CommandAttempt, args: &[String]) -> Result {
     let [resource, times] = args else { return Err(Error::Usage) };
     let [(id, role), (interval, timeout)] =
         [resource, times].map(|word| word.split_once(':').unwrap_or((word, "")));
-    attempt.resource(id, missing(id))?;
+    attempt.resource(id, not_found_message(id))?;
     let mut op = Element::new("op").with("name", "monitor").with("interval", interval);
     op.assign("timeout", timeout);
     op.assign("role", role);
@@ -46,10 +46,10 @@ pub fn modgroup(attempt: &mut CommandAttempt, args: &[String]) -> Result {
         [group, "remove", id] => (group, id, None),
         _ => return Err(Error::Usage),
     };
-    if attempt.conf.resource(group).is_none_or(|own| own.tag() != "group") {
+    if attempt.conf.resource(group).is_none_or(|resource| resource.tag() != "group") {
         return refuse(format!("group {group} does not exist"));
     }
-    let is_primitive = attempt.resource(id, missing(id))?.tag() == "primitive";
+    let is_primitive = attempt.resource(id, not_found_message(id))?.tag() == "primitive";
     let removed = match (position, attempt.conf.parent(id).map(Element::id)) {
         (Some(position), None) if is_primitive => attempt.conf.group(group, &[id], position)?,
         (Some(_), None) => return refuse(format!("{id} is not a primitive")),
@@ -57,7 +57,7 @@ pub fn modgroup(attempt: &mut CommandAttempt, args: &[String]) -> Result {
         (None, Some(parent)) if parent == group => attempt.conf.release(id)?,
         (None, _) => return refuse(format!("{id} is not member of {group}")),
     };
-    attempt.removed(removed);
+    attempt.report_removed_constraints(removed);
     Ok(())
 }
 
@@ -67,8 +67,8 @@ fn constraints_naming(attempt: &CommandAttempt, resource: &str) -> Vec<String> {
         .conf
         .constraints()
         .into_iter()
-        .filter(|(_, own)| referenced_resources(own).any(|id| id == resource));
-    all.map(|(id, own)| format!("{}:{id}", own.tag())).collect()
+        .filter(|(_, constraint)| referenced_resources(constraint).any(|id| id == resource));
+    all.map(|(id, constraint)| format!("{}:{id}", constraint.tag())).collect()
 }
 
 fn report_retargeted(attempt: &mut CommandAttempt, old: &str, new: &str) {
@@ -77,14 +77,14 @@ fn report_retargeted(attempt: &mut CommandAttempt, old: &str, new: &str) {
     });
 }
 
-/// Refuses to change running resources from under the cluster.
-fn check_stopped(attempt: &CommandAttempt, ids: &[String], what: &str) -> Result {
+/// Fails if any of the resources is running, unless the command is forced.
+fn check_stopped(attempt: &CommandAttempt, ids: &[String], action: &str) -> Result {
     if attempt.force || ids.is_empty() {
         return Ok(());
     }
     let status = attempt.host.status()?.unwrap_or_default();
     match ids.iter().find(|id| status.instances.iter().any(|instance| instance.resource == **id)) {
-        Some(id) => refuse(format!("resource {id} is running, can't {what} it")),
+        Some(id) => refuse(format!("resource {id} is running, can't {action} it")),
         None => Ok(()),
     }
 }
@@ -95,13 +95,15 @@ pub fn rename(attempt: &mut CommandAttempt, args: &[String]) -> Result {
     if attempt.conf.is_used(new) {
         return refuse(format!("object {new} already exists"));
     }
-    if let Some((_, old)) = attempt.conf.constraints().into_iter().find(|(own, _)| own == id) {
+    if let Some((_, old)) =
+        attempt.conf.constraints().into_iter().find(|(constraint_id, _)| constraint_id == id)
+    {
         let renamed = old.clone().with("id", new);
-        attempt.conf.remove_constraints(|own, _| own == id);
+        attempt.conf.remove_constraints(|constraint_id, _| constraint_id == id);
         attempt.conf.set_constraint(renamed);
         return Ok(());
     }
-    attempt.resource(id, missing(id))?;
+    attempt.resource(id, not_found_message(id))?;
     check_stopped(attempt, &attempt.self_and_descendants(id), "rename")?;
     report_retargeted(attempt, id, new);
     Ok(attempt.conf.rename(id, new)?)
@@ -117,7 +119,7 @@ fn dissolve(attempt: &mut CommandAttempt, id: &str) -> Result {
         .resource(id)
         .into_iter()
         .flat_map(Element::children)
-        .map(|own| own.id().into())
+        .map(|resource| resource.id().into())
         .collect();
     let Some(first) = members.first() else { return Ok(attempt.conf.delete(id).map(drop)?) };
     let sides = [
@@ -127,11 +129,14 @@ fn dissolve(attempt: &mut CommandAttempt, id: &str) -> Result {
         ("first", "first-action"),
         ("then", "then-action"),
     ];
-    let promotes = |own: &Element, (name, how): &(&str, &str)| {
-        own.text(name) == id && (own.text(how) == "promote" || role(own.text(how)) == Some("Promoted"))
+    let promotes = |constraint: &Element, (name, qualifier): &(&str, &str)| {
+        constraint.text(name) == id
+            && (constraint.text(qualifier) == "promote"
+                || role(constraint.text(qualifier)) == Some("Promoted"))
     };
-    let removed = attempt.conf.remove_constraints(|_, own| sides.iter().any(|side| promotes(own, side)));
-    attempt.removed(removed);
+    let removed =
+        attempt.conf.remove_constraints(|_, constraint| sides.iter().any(|side| promotes(constraint, side)));
+    attempt.report_removed_constraints(removed);
     report_retargeted(attempt, id, first);
     attempt.conf.retarget(id, first);
     members.iter().try_for_each(|member| Ok(attempt.conf.release(member).map(drop)?))
@@ -139,7 +144,7 @@ fn dissolve(attempt: &mut CommandAttempt, id: &str) -> Result {
 
 pub fn delete(attempt: &mut CommandAttempt, args: &[String]) -> Result {
     if let Some(id) = args.iter().find(|id| kind_of(attempt, id).is_none()) {
-        return refuse(missing(id));
+        return refuse(not_found_message(id));
     }
     for id in args {
         match attempt.conf.resource(id).map(Element::tag) {
@@ -149,7 +154,7 @@ pub fn delete(attempt: &mut CommandAttempt, args: &[String]) -> Result {
                     .conf
                     .constraints()
                     .into_iter()
-                    .map(|(id, own)| (id, own.tag().to_owned()))
+                    .map(|(id, constraint)| (id, constraint.tag().to_owned()))
                     .collect();
                 let removed = attempt.conf.delete(id)?;
                 let hanging = before.iter().filter(|(id, _)| removed.contains(id));
@@ -160,7 +165,7 @@ pub fn delete(attempt: &mut CommandAttempt, args: &[String]) -> Result {
             Some(_) => dissolve(attempt, id)?,
             None if attempt.conf.device(id).is_some() => attempt.conf.delete_device(id),
             None if attempt.conf.has_rgmanager_service(id) => attempt.resource(id, "").map(drop)?,
-            None => drop(attempt.conf.remove_constraints(|own, _| own == id)),
+            None => drop(attempt.conf.remove_constraints(|constraint_id, _| constraint_id == id)),
         }
     }
     if args.is_empty() { Err(Error::Usage) } else { Ok(()) }
@@ -175,7 +180,7 @@ fn wipe(attempt: &mut CommandAttempt) {
 }
 
 fn all_ids(attempt: &CommandAttempt) -> Vec<String> {
-    ha_conf::draft::nested_resources(attempt.conf.rm()).iter().map(|own| own.id().into()).collect()
+    ha_conf::draft::nested_resources(attempt.conf.rm()).iter().map(|resource| resource.id().into()).collect()
 }
 
 pub fn erase(attempt: &mut CommandAttempt, args: &[String]) -> Result {
@@ -188,18 +193,18 @@ pub fn erase(attempt: &mut CommandAttempt, args: &[String]) -> Result {
 }
 
 pub fn load(attempt: &mut CommandAttempt, args: &[String]) -> Result {
-    let [how @ ("update" | "replace"), path] = strs(args)[..] else { return Err(Error::Usage) };
+    let [method @ ("update" | "replace"), path] = strs(args)[..] else { return Err(Error::Usage) };
     let (mut statements, mut before) = (Vec::new(), all_ids(attempt));
     for (line, args) in script(&attempt.host.read(path)?)? {
         let kind = args[0].replace("master", "ms").replace("collocation", "colocation");
-        match STATEMENT_KINDS.iter().position(|own| *own == kind) {
+        match STATEMENT_KINDS.iter().position(|known| *known == kind) {
             Some(rank) => statements.push((rank, line, args)),
             None if kind == "commit" => {}
             None => return Err(Error::from(format!("{kind}: No such command")).at(line)),
         }
     }
     statements.sort();
-    if how == "replace" {
+    if method == "replace" {
         if statements.is_empty() {
             return refuse(format!(
                 "{path} contains no statements; use `crm configure erase` to remove everything"

@@ -38,9 +38,10 @@ pub fn new(attempt: &mut CommandAttempt, kind: &str, args: &[String]) -> Result 
 
 /// The kind of the object with this ID.
 pub fn kind_of(attempt: &CommandAttempt, id: &str) -> Option<String> {
-    let constraint = || attempt.conf.constraints().into_iter().find(|(own, _)| own == id).map(|(_, own)| own);
+    let constraint =
+        || attempt.conf.constraints().into_iter().find(|(other, _)| other == id).map(|(_, element)| element);
     match attempt.conf.resource(id).or_else(constraint) {
-        Some(own) => Some(own.tag().replace("master", "ms")),
+        Some(element) => Some(element.tag().replace("master", "ms")),
         None if attempt.conf.device(id).is_some() => Some("primitive".into()),
         None => attempt.conf.has_rgmanager_service(id).then(|| "service".into()),
     }
@@ -81,7 +82,7 @@ pub fn set(attempt: &mut CommandAttempt, kind: &str, args: &[String]) -> Result 
     }
 }
 
-/// Parses names and values, skipping the ID that their set has in a CIB.
+/// Parses `name=value` words. A leading attribute set ID, which only a CIB uses, is skipped.
 fn settings(args: &[String]) -> Result<NameValuePairs> {
     let is_id = |word: &String| word.starts_with("$id=") || (word.ends_with(':') && !word.contains('='));
     match &args[usize::from(args.first().is_some_and(is_id))..] {
@@ -91,10 +92,10 @@ fn settings(args: &[String]) -> Result<NameValuePairs> {
 }
 
 fn node(attempt: &mut CommandAttempt, args: &[String]) -> Result {
-    let (first, more) = sections(args, &["attributes"]);
+    let (first, keyword_sections) = sections(args, &["attributes"]);
     let ([name] | [_, name]) = first else { return Err(Error::Usage) };
     let mut given = Element::new("node");
-    more.into_iter().try_for_each(|(_, own)| assign(&mut given, &pairs(own)?, &[]))?;
+    keyword_sections.into_iter().try_for_each(|(_, words)| assign(&mut given, &pairs(words)?, &[]))?;
     if let Some((other, _)) = given.attributes().find(|(name, _)| !["standby", "maintenance"].contains(name))
     {
         return refuse(format!(
@@ -126,9 +127,9 @@ fn topology(attempt: &mut CommandAttempt, args: &[String]) -> Result {
     }
     for node in &all {
         let new: Vec<&Vec<&str>> =
-            wanted.iter().filter(|(own, _)| own == node).map(|(_, level)| level).collect();
+            wanted.iter().filter(|(target, _)| target == node).map(|(_, level)| level).collect();
         let mut old = attempt.conf.levels();
-        old.retain(|(own, ..)| own == node);
+        old.retain(|(target, ..)| target == node);
         // Leave unchanged levels alone, because a fence method may have settings that this syntax cannot express.
         if old.iter().map(|(.., devices)| devices).eq(new.iter().copied()) {
             continue;
@@ -154,13 +155,13 @@ pub fn agent_name(host: &dyn HostInfo, name: &str) -> String {
 
 fn primitive(attempt: &mut CommandAttempt, id: &str, args: &[String]) -> Result {
     let [agent, rest @ ..] = args else { return Err(Error::Usage) };
-    let (first, more) = sections(rest, &["params", "meta", "op", "operations", "utilization"]);
+    let (first, keyword_sections) = sections(rest, &["params", "meta", "op", "operations", "utilization"]);
     let (mut given, mut meta, mut ops) = (pairs(first)?, NameValuePairs::new(), Vec::new());
     meta.extend(take_pair(&mut given, "description").map(|text| ("description".into(), text)));
-    for (keyword, own) in more {
-        match (keyword, own) {
-            ("params", _) => given.extend(pairs(own)?),
-            ("meta", _) => meta.extend(pairs(own)?),
+    for (keyword, words) in keyword_sections {
+        match (keyword, words) {
+            ("params", _) => given.extend(pairs(words)?),
+            ("meta", _) => meta.extend(pairs(words)?),
             ("op", [name, options @ ..]) if !name.contains('=') => {
                 let mut op = Element::new("op").with("name", name);
                 assign(&mut op, &pairs(options)?, &["name"])?;
@@ -182,7 +183,7 @@ fn primitive(attempt: &mut CommandAttempt, id: &str, args: &[String]) -> Result 
         let old =
             crate::fencing::parameters(&attempt.conf, id).into_iter().map(|(name, _)| (name, String::new()));
         let cleared: NameValuePairs =
-            old.filter(|(name, _)| given.iter().all(|(own, _)| own != name)).collect();
+            old.filter(|(name, _)| given.iter().all(|(key, _)| key != name)).collect();
         meta.retain(|(name, value)| name != "target-role" || value != "Started");
         return attempt.set_stonith(id, agent, [cleared, given].concat(), meta, !ops.is_empty());
     }
@@ -227,23 +228,28 @@ pub fn check(attempt: &mut CommandAttempt, id: &str, agent: &str, given: &NameVa
 }
 
 /// Parses the members and attributes of a group or clone.
-fn contents<'a>(
+fn parse_members_and_meta<'a>(
     attempt: &CommandAttempt,
     kind: &str,
     id: &str,
     args: &'a [String],
 ) -> Result<(Vec<&'a str>, NameValuePairs)> {
-    let (first, more) = sections(args, &["meta", "params"]);
-    let (members, own) = first.split_at(first.iter().take_while(|word| !word.contains('=')).count());
-    let all: Vec<String> = more.into_iter().flat_map(|(_, own)| own).chain(own).cloned().collect();
+    let (first, keyword_sections) = sections(args, &["meta", "params"]);
+    let (members, attributes) = first.split_at(first.iter().take_while(|word| !word.contains('=')).count());
+    let all: Vec<String> =
+        keyword_sections.into_iter().flat_map(|(_, words)| words).chain(attributes).cloned().collect();
     for (at, member) in members.iter().enumerate() {
-        let own = attempt.resource(member, format!("{id} refers to missing object {member}"))?;
+        let resource = attempt.resource(member, format!("{id} refers to missing object {member}"))?;
         if let Some(parent) = attempt.conf.parent(member).filter(|parent| parent.id() != id) {
-            let reason = format!("Child {}:{member} already in {}:{}", own.tag(), parent.tag(), parent.id());
+            let reason =
+                format!("Child {}:{member} already in {}:{}", resource.tag(), parent.tag(), parent.id());
             return refuse(format!("Cannot create {kind}:{id}: {reason}"));
         }
-        if is_clone(own) || own.tag() == kind || members[..at].contains(member) {
-            return refuse(format!("Cannot create {kind}:{id}: {}:{member} cannot be a member", own.tag()));
+        if is_clone(resource) || resource.tag() == kind || members[..at].contains(member) {
+            return refuse(format!(
+                "Cannot create {kind}:{id}: {}:{member} cannot be a member",
+                resource.tag()
+            ));
         }
     }
     if members.is_empty() { Err(Error::Usage) } else { Ok((strs(members), pairs(&all)?)) }
@@ -252,14 +258,14 @@ fn contents<'a>(
 /// Replaces all of the resource's meta attributes with `given`.
 fn replace_meta(attempt: &mut CommandAttempt, id: &str, given: &NameValuePairs) -> Result {
     let resource = attempt.conf.resource_mut(id)?;
-    for (name, _) in meta(resource).iter().filter(|(name, _)| given.iter().all(|(own, _)| own != name)) {
+    for (name, _) in meta(resource).iter().filter(|(name, _)| given.iter().all(|(key, _)| key != name)) {
         resource.unset(name);
     }
     assign_meta(resource, given)
 }
 
 fn group(attempt: &mut CommandAttempt, id: &str, args: &[String]) -> Result {
-    let (members, given) = contents(attempt, "group", id, args)?;
+    let (members, given) = parse_members_and_meta(attempt, "group", id, args)?;
     let old: Vec<String> = attempt.self_and_descendants(id).split_off(1);
     if old != members {
         attempt.conf.group(id, &members, GroupPosition::End)?;
@@ -274,7 +280,7 @@ fn clone(attempt: &mut CommandAttempt, tag: &str, id: &str, args: &[String]) -> 
     if args.first().is_some_and(|inner| attempt.skip_if_fence_device(inner, "a clone")) {
         return Ok(());
     }
-    let (members, given) = contents(attempt, tag, id, args)?;
+    let (members, given) = parse_members_and_meta(attempt, tag, id, args)?;
     let [inner] = members[..] else { return Err(Error::Usage) };
     match attempt.self_and_descendants(id).get(1) {
         None => attempt.conf.wrap(inner, Element::new(tag).with("id", id))?,
@@ -303,7 +309,7 @@ fn add_constraint(attempt: &mut CommandAttempt, mut new: Element, options: &[Str
 }
 
 /// Parses a score with its colon, such as `inf:`.
-fn points(word: &str) -> Result<Score> {
+fn parse_score(word: &str) -> Result<Score> {
     match word.strip_suffix(':').ok_or(Error::Usage)? {
         "mandatory" | "Mandatory" => Ok(Score::ALWAYS),
         "advisory" => Ok(Score::ZERO),
@@ -335,18 +341,19 @@ fn location(attempt: &mut CommandAttempt, id: &str, args: &[String]) -> Result {
     }
     let new =
         Element::new("location").with("id", id).with("rsc", resource).with("node", &attempt.node(node)?);
-    add_constraint(attempt, new.with("score", &points(score)?.to_string()), &options)
+    add_constraint(attempt, new.with("score", &parse_score(score)?.to_string()), &options)
 }
 
-/// Sets the attribute `name` of `constraint` to the resource in `word`, and the attribute `more` to the part after its colon.
+/// Sets the attribute `name` of `constraint` to the resource in `word`, and the attribute `suffix_name` to the part after its
+/// colon.
 fn with_resource_operand(
     attempt: &CommandAttempt,
     constraint: Element,
     word: &str,
-    [name, more]: [&str; 2],
+    [name, suffix_name]: [&str; 2],
 ) -> Element {
     match word.rsplit_once(':').filter(|_| !attempt.conf.has_rgmanager_service(word)) {
-        Some((id, how)) => constraint.with(name, id).with(more, how),
+        Some((id, suffix)) => constraint.with(name, id).with(suffix_name, suffix),
         None => constraint.with(name, word),
     }
 }
@@ -363,10 +370,14 @@ fn adjacent_pairs<'a>(
         ));
     }
     let name = |at| if at == 0 { id.to_owned() } else { format!("{id}-{at}") };
-    let pairs: Vec<_> = all.windows(2).enumerate().map(|(at, two)| (name(at), two)).collect();
+    let pairs: Vec<_> = all.windows(2).enumerate().map(|(at, pair)| (name(at), pair)).collect();
     let kind = kind_of(attempt, id);
-    match pairs.iter().skip(1).find(|(own, _)| attempt.conf.is_used(own) && kind_of(attempt, own) != kind) {
-        Some((own, _)) => refuse(duplicate_id_message(attempt, "constraint", own)),
+    match pairs
+        .iter()
+        .skip(1)
+        .find(|(pair_id, _)| attempt.conf.is_used(pair_id) && kind_of(attempt, pair_id) != kind)
+    {
+        Some((pair_id, _)) => refuse(duplicate_id_message(attempt, "constraint", pair_id)),
         None if pairs.is_empty() => Err(Error::Usage),
         None => Ok(pairs),
     }
@@ -375,17 +386,17 @@ fn adjacent_pairs<'a>(
 fn colocation(attempt: &mut CommandAttempt, id: &str, args: &[String]) -> Result {
     let (plain, options) = split(args)?;
     let [score, all @ ..] = &plain[..] else { return Err(Error::Usage) };
-    for (id, two) in adjacent_pairs(attempt, id, all)? {
+    for (id, pair) in adjacent_pairs(attempt, id, all)? {
         // With two resources, the first follows the second. In a set, each resource follows the previous one.
-        let (own, with) = if all.len() == 2 { (&two[0], &two[1]) } else { (&two[1], &two[0]) };
+        let (dependent, with) = if all.len() == 2 { (&pair[0], &pair[1]) } else { (&pair[1], &pair[0]) };
         let new = with_resource_operand(
             attempt,
             Element::new("colocation").with("id", &id),
-            own,
+            dependent,
             ["rsc", "rsc-role"],
         );
         let new = with_resource_operand(attempt, new, with, ["with-rsc", "with-rsc-role"]);
-        add_constraint(attempt, new.with("score", &points(score)?.to_string()), &options)?;
+        add_constraint(attempt, new.with("score", &parse_score(score)?.to_string()), &options)?;
     }
     Ok(())
 }
@@ -397,18 +408,18 @@ fn order(attempt: &mut CommandAttempt, id: &str, args: &[String]) -> Result {
             (kind.trim_end_matches(':'), all)
         }
         [score, all @ ..] if score.ends_with(':') => {
-            (if points(score)? > Score::ZERO { "Mandatory" } else { "Optional" }, all)
+            (if parse_score(score)? > Score::ZERO { "Mandatory" } else { "Optional" }, all)
         }
         all => ("", all),
     };
-    for (id, two) in adjacent_pairs(attempt, id, all)? {
+    for (id, pair) in adjacent_pairs(attempt, id, all)? {
         let new = with_resource_operand(
             attempt,
             Element::new("order").with("id", &id),
-            &two[0],
+            &pair[0],
             ["first", "first-action"],
         );
-        let mut new = with_resource_operand(attempt, new, &two[1], ["then", "then-action"]);
+        let mut new = with_resource_operand(attempt, new, &pair[1], ["then", "then-action"]);
         // In Pacemaker, the second action defaults to the first.
         if new.get("then-action").is_none() && new.get("first-action") == Some("promote") {
             let is_promotable =

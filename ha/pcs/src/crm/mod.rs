@@ -71,7 +71,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let parsed = parse(&line, &OptionSpec { long: LONG_OPTIONS, ..OptionSpec::short("f:c:D:Fwh") });
     let unmarked = |word: String| word.strip_prefix(' ').map_or_else(|| word.clone(), Into::into);
     let mut words: Vec<String> = parsed.operands.into_iter().map(unmarked).collect();
-    let mut mode = CommonOptions {
+    let mut options = CommonOptions {
         file: t.variable("CIB_file").filter(|file| !file.is_empty()).map(Into::into),
         ..CommonOptions::default()
     };
@@ -79,10 +79,10 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     for item in parsed.items {
         match item {
             ParsedOption::Option('f', path) => file = path.map(unmarked),
-            ParsedOption::Option('F', _) => mode.force = true,
-            ParsedOption::Option('w', _) => mode.wait = Some(DEFAULT_WAIT_TIMEOUT),
-            ParsedOption::Option('S', _) => mode.dry_run = true,
-            ParsedOption::Option(JSON, _) => mode.json = true,
+            ParsedOption::Option('F', _) => options.force = true,
+            ParsedOption::Option('w', _) => options.wait = Some(DEFAULT_WAIT_TIMEOUT),
+            ParsedOption::Option('S', _) => options.dry_run = true,
+            ParsedOption::Option(JSON, _) => options.json = true,
             ParsedOption::Option('h', _) => words.push("help".into()),
             ParsedOption::Option('V', _) => words = vec!["version".into()],
             ParsedOption::Option('c', _) => {
@@ -97,13 +97,13 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         }
     }
     let mut shell = CrmShell {
-        session: Session::new(t, mode, MESSAGE_PREFIXES),
+        session: Session::new(t, options, MESSAGE_PREFIXES),
         level: "",
         number: 0,
         pending: Vec::new(),
     };
-    let done = read.and_then(|()| shell.run(&words, file.as_deref()));
-    shell.session.finish(&done, USAGE)
+    let result = read.and_then(|()| shell.run(&words, file.as_deref()));
+    shell.session.finish(&result, USAGE)
 }
 
 /// Runs a command as far as it can run without access to the host.
@@ -128,8 +128,8 @@ fn find<'a>(level: &str, words: &'a [String]) -> Result<(&'static CrmCommand, &'
     let (name, rest) = words.split_first().ok_or(Error::Usage)?;
     let of_level = || COMMANDS.iter().filter(|command| command.level == level);
     let mut by_prefix =
-        of_level().filter(|command| command.names.split('|').any(|own| own.starts_with(name.as_str())));
-    let exact = of_level().find(|command| command.names.split('|').any(|own| own == name));
+        of_level().filter(|command| command.names.split('|').any(|alias| alias.starts_with(name.as_str())));
+    let exact = of_level().find(|command| command.names.split('|').any(|alias| alias == name));
     let command = exact.or_else(|| by_prefix.next().filter(|_| by_prefix.next().is_none()));
     let dot = if level.is_empty() { "" } else { "." };
     Ok((command.ok_or_else(|| format!("{level}{dot}{name}: No such command"))?, rest))
@@ -137,8 +137,8 @@ fn find<'a>(level: &str, words: &'a [String]) -> Result<(&'static CrmCommand, &'
 
 fn help(level: &str) -> String {
     let entry = |command: &CrmCommand| format!("  {}\n      {}\n", command.usage(), command.help);
-    let own: String = COMMANDS.iter().filter(|command| command.level == level).map(entry).collect();
-    if level.is_empty() { USAGE.into() } else { format!("Usage:\n{own}") }
+    let entries: String = COMMANDS.iter().filter(|command| command.level == level).map(entry).collect();
+    if level.is_empty() { USAGE.into() } else { format!("Usage:\n{entries}") }
 }
 
 /// A configuration command, with its arguments and its line number.
@@ -218,8 +218,8 @@ impl CrmShell<'_, '_> {
                 }
                 Ok(_) => return Ok(()),
                 Err(error @ Error::Refused { .. }) if is_interactive => {
-                    error.messages().iter().for_each(|one| {
-                        self.session.t.print_stderr(&format!("{}{one}\n", MESSAGE_PREFIXES.error));
+                    error.messages().iter().for_each(|message| {
+                        self.session.t.print_stderr(&format!("{}{message}\n", MESSAGE_PREFIXES.error));
                     });
                 }
                 Err(error) => return Err(error),
@@ -229,8 +229,8 @@ impl CrmShell<'_, '_> {
 
     /// Runs one line, and returns whether to continue reading. If the input is interactive, mistakes are reported immediately.
     fn run_line(&mut self, words: &[String], is_interactive: bool) -> Result<bool> {
-        let is_own = !self.level.is_empty() && find(self.level, words).is_ok();
-        let (level, words) = level_of(words).filter(|_| !is_own).unwrap_or((self.level, words));
+        let is_in_current_level = !self.level.is_empty() && find(self.level, words).is_ok();
+        let (level, words) = level_of(words).filter(|_| !is_in_current_level).unwrap_or((self.level, words));
         let Some(first) = words.first() else {
             self.level = level;
             return Ok(true);
@@ -269,7 +269,7 @@ impl CrmShell<'_, '_> {
         is_interactive: bool,
     ) -> Result {
         let step = [(command, words.to_vec(), self.number)];
-        let both = |attempt: &mut CommandAttempt| {
+        let apply_all = |attempt: &mut CommandAttempt| {
             apply(attempt, &self.pending)?;
             attempt.report = crate::attempt::CommandReport::default();
             apply(attempt, &step)
@@ -279,7 +279,7 @@ impl CrmShell<'_, '_> {
                 return command.with_usage_message(handler(&mut self.session, words));
             }
             CrmHandler::Show(_) => {
-                let report = self.session.run_without_commit(&both)?;
+                let report = self.session.run_without_commit(&apply_all)?;
                 self.session.report.append(report);
             }
             CrmHandler::Change(_) if command.level != "configure" => {
@@ -291,7 +291,7 @@ impl CrmShell<'_, '_> {
             }
             CrmHandler::Change(_) => {
                 if is_interactive {
-                    self.session.run_without_commit(&both)?;
+                    self.session.run_without_commit(&apply_all)?;
                 }
                 self.pending.extend(step);
             }

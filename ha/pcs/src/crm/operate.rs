@@ -34,7 +34,7 @@ pub fn resources(session: &mut Session, args: &[String]) -> Result {
     }
 }
 
-fn missing(id: &str) -> String {
+fn not_found_message(id: &str) -> String {
     format!("Resource not found: {id}")
 }
 
@@ -47,15 +47,15 @@ pub fn set_meta_recursively(
     value: &str,
 ) -> Result {
     for id in args {
-        attempt.resource(id, missing(id))?;
-        let own = attempt
+        attempt.resource(id, not_found_message(id))?;
+        let outer_id = attempt
             .conf
             .parent(id)
             .filter(|parent| ha_conf::draft::is_clone(parent))
             .map_or(id.as_str(), |clone| clone.id())
             .to_owned();
-        for inner in attempt.self_and_descendants(&own) {
-            attempt.conf.resource_mut(&inner)?.assign(name, if inner == own { value } else { "" });
+        for inner in attempt.self_and_descendants(&outer_id) {
+            attempt.conf.resource_mut(&inner)?.assign(name, if inner == outer_id { value } else { "" });
         }
     }
     if args.is_empty() { Err(Error::Usage) } else { Ok(()) }
@@ -87,7 +87,7 @@ pub fn restart(session: &mut Session, args: &[String]) -> Result {
     if args.is_empty() { Err(Error::Usage) } else { args.iter().try_for_each(|id| session.restart(id)) }
 }
 
-fn order<'a>(attempt: &CommandAttempt, args: &'a [String]) -> Result<MoveRequest<'a>> {
+fn parse_move_request<'a>(attempt: &CommandAttempt, args: &'a [String]) -> Result<MoveRequest<'a>> {
     let mut args = strs(args);
     args.pop_if(|last| *last == "force");
     let (id, node, time) = match args[..] {
@@ -100,23 +100,27 @@ fn order<'a>(attempt: &CommandAttempt, args: &'a [String]) -> Result<MoveRequest
     Ok(MoveRequest { id, node, promoted: false, lifetime: time.map(lifetime).transpose()? })
 }
 
-fn report_move_constraint(attempt: &mut CommandAttempt, what: &str, id: &str, node: &str) {
-    attempt.report.add_message(format!("{what} constraint created for {id} to {node}"));
+fn report_move_constraint(attempt: &mut CommandAttempt, action: &str, id: &str, node: &str) {
+    attempt.report.add_message(format!("{action} constraint created for {id} to {node}"));
     attempt.report.add_message(format!("Use `crm resource clear {id}` to remove this constraint"));
 }
 
 pub fn pin(attempt: &mut CommandAttempt, args: &[String]) -> Result {
-    let mut order = order(attempt, args)?;
-    order.promoted = attempt.conf.enclosing_clone(order.id).is_some_and(is_promotable);
-    match order.node {
-        Some(node) => attempt.prefer(order).map(|()| report_move_constraint(attempt, "Move", order.id, node)),
-        None => attempt.ban(order).map(|(_, node)| report_move_constraint(attempt, "Ban", order.id, &node)),
+    let mut request = parse_move_request(attempt, args)?;
+    request.promoted = attempt.conf.enclosing_clone(request.id).is_some_and(is_promotable);
+    match request.node {
+        Some(node) => {
+            attempt.prefer(request).map(|()| report_move_constraint(attempt, "Move", request.id, node))
+        }
+        None => {
+            attempt.ban(request).map(|(_, node)| report_move_constraint(attempt, "Ban", request.id, &node))
+        }
     }
 }
 
 pub fn ban(attempt: &mut CommandAttempt, args: &[String]) -> Result {
-    let order = order(attempt, args)?;
-    attempt.ban(order).map(|(_, node)| report_move_constraint(attempt, "Ban", order.id, &node))
+    let request = parse_move_request(attempt, args)?;
+    attempt.ban(request).map(|(_, node)| report_move_constraint(attempt, "Ban", request.id, &node))
 }
 
 pub fn clear(attempt: &mut CommandAttempt, args: &[String]) -> Result {
@@ -142,15 +146,16 @@ pub fn attribute(attempt: &mut CommandAttempt, args: &[String], is_meta: bool) -
         [id, "show", name] => (id, name, None),
         _ => return Err(Error::Usage),
     };
-    let own = attempt.resource(id, missing(id))?;
+    let resource = attempt.resource(id, not_found_message(id))?;
     let Some(value) = value else {
-        let all = if is_meta { meta(own) } else { parameters(own) };
+        let all = if is_meta { meta(resource) } else { parameters(resource) };
         let value = value_of(&all, name).ok_or_else(|| format!("Attribute '{name}' not found for '{id}'"))?;
         attempt.report.add_line(value);
         attempt.report.add_result(name, value.into());
         return Ok(());
     };
-    let (given, agent) = (vec![(name.to_owned(), value.to_owned())], own.get("agent").map(str::to_owned));
+    let (given, agent) =
+        (vec![(name.to_owned(), value.to_owned())], resource.get("agent").map(str::to_owned));
     match agent.filter(|_| !is_meta) {
         Some(agent) => {
             assign_parameters(attempt.conf.resource_mut(id)?, &given)?;
@@ -185,7 +190,7 @@ pub fn fence(session: &mut Session, args: &[String]) -> Result {
 
 pub fn confirm(session: &mut Session, args: &[String]) -> Result {
     let [node] = args else { return Err(Error::Usage) };
-    session.confirm(node)
+    session.confirm_fenced(node)
 }
 
 pub fn classes(session: &mut Session, args: &[String]) -> Result {

@@ -21,50 +21,54 @@ fn format_pairs_line(keyword: &str, pairs: &NameValuePairs) -> Option<String> {
     (!pairs.is_empty()).then(|| format!("{keyword}{}", format_pairs(pairs)))
 }
 
-fn resource(own: &Element) -> Statement {
-    let kind = STATEMENT_KINDS.into_iter().find(|kind| *kind == own.tag()).unwrap_or("ms");
-    let what = match own.get("agent") {
+fn resource(element: &Element) -> Statement {
+    let kind = STATEMENT_KINDS.into_iter().find(|kind| *kind == element.tag()).unwrap_or("ms");
+    let definition = match element.get("agent") {
         Some(agent) => agent.trim_start_matches("ocf:heartbeat:").to_owned(),
-        None => own.children().map(Element::id).collect::<Vec<_>>().join(" "),
+        None => element.children().map(Element::id).collect::<Vec<_>>().join(" "),
     };
-    let mut lines = vec![format!("{kind} {} {what}", own.id())];
-    lines.extend(own.get("description").map(|text| format!("description={}", quote(text))));
-    lines.extend(format_pairs_line("params", &parameters(own)));
-    for op in own.children_named("op") {
+    let mut lines = vec![format!("{kind} {} {definition}", element.id())];
+    lines.extend(element.get("description").map(|text| format!("description={}", quote(text))));
+    lines.extend(format_pairs_line("params", &parameters(element)));
+    for op in element.children_named("op") {
         let interval = if op.get("interval").is_some() { "" } else { " interval=0" };
         lines.push(format!("op {}{}{interval}", op.text("name"), format_pairs(&attributes(op, &["name"]))));
     }
-    lines.extend(format_pairs_line("meta", &meta(own)));
-    (kind, own.id().into(), lines)
+    lines.extend(format_pairs_line("meta", &meta(element)));
+    (kind, element.id().into(), lines)
 }
 
-fn constraint(id: &str, own: &Element) -> Statement {
-    let score = match Score::parse(own.text("score")) {
+fn constraint(id: &str, element: &Element) -> Statement {
+    let score = match Score::parse(element.text("score")) {
         Some(Score::ALWAYS) => "inf",
         Some(Score::NEVER) => "-inf",
-        _ => own.text("score").trim(),
+        _ => element.text("score").trim(),
     };
-    let side = |name, more| {
-        own.get(more).map_or_else(|| own.text(name).to_owned(), |how| format!("{}:{how}", own.text(name)))
+    let side = |name, suffix_name| {
+        element.get(suffix_name).map_or_else(
+            || element.text(name).to_owned(),
+            |suffix| format!("{}:{suffix}", element.text(name)),
+        )
     };
-    let (kind, definition) = match own.tag() {
+    let (kind, definition) = match element.tag() {
         "location" => {
-            let options = format_pairs(&attributes(own, &["id", "rsc", "node", "score"]));
-            ("location", format!("{}{options} {score}: {}", own.text("rsc"), own.text("node")))
+            let options = format_pairs(&attributes(element, &["id", "rsc", "node", "score"]));
+            ("location", format!("{}{options} {score}: {}", element.text("rsc"), element.text("node")))
         }
         "colocation" => (
             "colocation",
             format!("{score}: {} {}", side("rsc", "rsc-role"), side("with-rsc", "with-rsc-role")),
         ),
         _ => {
-            let kind = own.get("kind").map(|kind| format!("{kind}: ")).unwrap_or_default();
-            let start = if own.get("first-action") == Some("promote") && own.get("then-action").is_none() {
-                ":start"
-            } else {
-                ""
-            };
+            let kind = element.get("kind").map(|kind| format!("{kind}: ")).unwrap_or_default();
+            let start =
+                if element.get("first-action") == Some("promote") && element.get("then-action").is_none() {
+                    ":start"
+                } else {
+                    ""
+                };
             let options = format_pairs(&attributes(
-                own,
+                element,
                 &["id", "kind", "first", "first-action", "then", "then-action"],
             ));
             (
@@ -113,7 +117,7 @@ fn statements(attempt: &CommandAttempt) -> Vec<Statement> {
     };
     let mut all: Vec<Statement> = attempt.conf.nodes().map(node).collect();
     all.extend(nested_resources(attempt.conf.rm()).into_iter().map(resource));
-    all.extend(attempt.conf.constraints().into_iter().map(|(id, own)| constraint(&id, own)));
+    all.extend(attempt.conf.constraints().into_iter().map(|(id, element)| constraint(&id, element)));
     all.extend(fencing(attempt));
     let sets = [
         ("property", "cib-bootstrap-options", attempt.settings(is_property)),
@@ -124,15 +128,18 @@ fn statements(attempt: &CommandAttempt) -> Vec<Statement> {
         let lines = pairs.iter().map(|(name, value)| format!("{name}={}", quote(value)));
         all.push((kind, id.into(), std::iter::once(format!("{kind} {id}:")).chain(lines).collect()));
     }
-    all.sort_by_key(|(kind, id, _)| (STATEMENT_KINDS.iter().position(|own| own == kind), id.clone()));
+    all.sort_by_key(|(kind, id, _)| (STATEMENT_KINDS.iter().position(|known| known == kind), id.clone()));
     all
 }
 
 pub fn show(attempt: &mut CommandAttempt, args: &[String]) -> Result {
     let mut all = statements(attempt);
-    let is =
+    let is_selected =
         |(kind, id, _): &Statement, word: &String| id == word || word.strip_prefix("type:") == Some(kind);
-    match args.iter().find(|word| !word.starts_with("type:") && !all.iter().any(|own| is(own, word))) {
+    match args
+        .iter()
+        .find(|word| !word.starts_with("type:") && !all.iter().any(|statement| is_selected(statement, word)))
+    {
         Some(word) if word == "xml" => {
             return refuse(
                 "XML output is not supported because there is no CIB; `pcs cluster cib` prints cluster.conf",
@@ -140,7 +147,7 @@ pub fn show(attempt: &mut CommandAttempt, args: &[String]) -> Result {
         }
         Some(word) => return refuse(format!("object {word} does not exist")),
         None if args.is_empty() => attempt.note_rgmanager_services(),
-        None => all.retain(|own| args.iter().any(|word| is(own, word))),
+        None => all.retain(|statement| args.iter().any(|word| is_selected(statement, word))),
     }
     attempt.report.is_exact = true;
     all.iter().for_each(|(.., lines)| attempt.report.add_line(lines.join(" \\\n\t")));

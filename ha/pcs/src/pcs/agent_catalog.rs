@@ -15,11 +15,11 @@ use crate::host_info::{HostInfo, LocalHost};
 use crate::session::Session;
 
 pub fn add_result(report: &mut CommandReport, name: &str, all: &[impl AsRef<str>]) {
-    all.iter().for_each(|one| report.add_line(one));
+    all.iter().for_each(|item| report.add_line(item));
     report.add_result(name, all.iter().map(AsRef::as_ref).collect());
 }
 
-fn optional(args: &[String]) -> Result<&str> {
+fn optional_arg(args: &[String]) -> Result<&str> {
     super::require_no_args(args.get(1..).unwrap_or_default())
         .map(|()| args.first().map_or("", String::as_str))
 }
@@ -35,10 +35,10 @@ pub fn providers(session: &mut Session, _: &PcsCommandLine, args: &[String]) -> 
 }
 
 pub fn agents(session: &mut Session, _: &PcsCommandLine, args: &[String]) -> Result {
-    let kind = optional(args)?;
-    let (all, before) =
+    let kind = optional_arg(args)?;
+    let (all, prefix) =
         (LocalHost::new(&session.t.root, false).agents(), format!("{}:", kind.trim_end_matches(':')));
-    let matching = all.iter().filter(|agent| kind.is_empty() || agent.starts_with(&before));
+    let matching = all.iter().filter(|agent| kind.is_empty() || agent.starts_with(&prefix));
     let mut names =
         Vec::from_iter(matching.filter_map(|agent| agent.rsplit(':').next()).collect::<BTreeSet<_>>());
     if names.is_empty() {
@@ -58,14 +58,14 @@ fn one_line(text: &str) -> String {
 }
 
 /// Lists the agents in `all` that match the command line's filter, each with its description from `short`.
-fn listed(
+fn list_matching_agents(
     report: &mut CommandReport,
     line: &PcsCommandLine,
     args: &[String],
     mut all: Vec<String>,
     short: impl Fn(&str) -> String,
 ) -> Result<usize> {
-    let filter = optional(args)?.to_lowercase();
+    let filter = optional_arg(args)?.to_lowercase();
     all.retain(|name| name.to_lowercase().contains(&filter));
     all.sort_by_key(|name| name.to_lowercase());
     let is_bare = line.has("--nodesc");
@@ -82,7 +82,7 @@ fn listed(
 pub fn list(session: &mut Session, line: &PcsCommandLine, args: &[String]) -> Result {
     let host = LocalHost::new(&session.t.root, false);
     let short = |name: &str| host.agent(name).map(|metadata| metadata.short).unwrap_or_default();
-    match listed(&mut session.report, line, args, host.agents(), short)? {
+    match list_matching_agents(&mut session.report, line, args, host.agents(), short)? {
         0 => refuse("No resource agents matching the filter."),
         _ => Ok(()),
     }
@@ -139,7 +139,7 @@ pub fn fence_agents(session: &mut Session, line: &PcsCommandLine, args: &[String
             String::new()
         }
     };
-    match listed(&mut session.report, line, args, all_fence_agents(), short)? {
+    match list_matching_agents(&mut session.report, line, args, all_fence_agents(), short)? {
         0 => refuse("No stonith agents matching the filter."),
         _ => Ok(()),
     }

@@ -47,10 +47,12 @@ pub fn cib(session: &mut Session, _: &PcsCommandLine, args: &[String]) -> Result
 
 fn open(attempt: &CommandAttempt, path: &str) -> Result<Draft> {
     let copy = Draft::open(&attempt.host.read(path)?).map_err(|problem| format!("{path}: {problem}"))?;
-    let (name, own) = (copy.cluster().text("name"), attempt.conf.cluster().text("name"));
+    let (name, local_name) = (copy.cluster().text("name"), attempt.conf.cluster().text("name"));
     match copy.cluster().tag() {
-        "cluster" if name == own => Ok(copy),
-        "cluster" => refuse(format!("{path} belongs to cluster '{name}', but this cluster is '{own}'")),
+        "cluster" if name == local_name => Ok(copy),
+        "cluster" => {
+            refuse(format!("{path} belongs to cluster '{name}', but this cluster is '{local_name}'"))
+        }
         _ => refuse(format!(
             "{path} is not a cluster.conf; there is no CIB, so use `pcs cluster cib FILE` to make a working copy"
         )),
@@ -70,11 +72,12 @@ pub fn push(attempt: &mut CommandAttempt, line: &PcsCommandLine, args: &[String]
             attempt.conf.merge(&original, &new).map_err(|error| format!("unable to push cib: {error}"))?;
         }
         None => {
-            let resources = nested_resources(attempt.conf.rm()).into_iter().map(|own| own.id().to_owned());
+            let resources =
+                nested_resources(attempt.conf.rm()).into_iter().map(|element| element.id().to_owned());
             let constraints = attempt.conf.constraints().into_iter().map(|(id, _)| id);
             let mut removed: Vec<String> = resources
                 .chain(constraints)
-                .chain(attempt.conf.devices().map(|own| own.text("name").into()))
+                .chain(attempt.conf.devices().map(|element| element.text("name").into()))
                 .collect();
             removed.retain(|id| !new.is_used(id));
             if !removed.is_empty() {

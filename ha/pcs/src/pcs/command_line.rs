@@ -13,7 +13,7 @@ const OPTIONS_WITH_VALUE: [&str; 6] = ["-f", "--group", "--before", "--after", "
 #[derive(Clone, Debug, Default)]
 pub struct PcsCommandLine {
     pub args: Vec<String>,
-    /// The options, by their current names.
+    /// The options, with aliases replaced by their canonical names.
     pub options: Vec<(String, Option<String>)>,
 }
 
@@ -60,7 +60,7 @@ impl PcsCommandLine {
                 }
                 other => other,
             };
-            let earlier = line.options.iter().find(|(own, _)| own == name);
+            let earlier = line.options.iter().find(|(option, _)| option == name);
             if earlier.is_some_and(|(_, earlier)| earlier.as_deref() != value) {
                 return refuse(format!("{name} can only be used once"));
             }
@@ -72,16 +72,16 @@ impl PcsCommandLine {
     pub fn has(&self, name: &str) -> bool {
         #[cfg(test)]
         crate::tests::options::record_lookup(name);
-        self.options.iter().any(|(own, _)| own == name)
+        self.options.iter().any(|(option, _)| option == name)
     }
 
     pub fn value(&self, name: &str) -> Option<&str> {
         #[cfg(test)]
         crate::tests::options::record_lookup(name);
-        self.options.iter().rfind(|(own, _)| own == name)?.1.as_deref()
+        self.options.iter().rfind(|(option, _)| option == name)?.1.as_deref()
     }
 
-    pub fn mode(&self) -> Result<CommonOptions> {
+    pub fn common_options(&self) -> Result<CommonOptions> {
         let wait = match self.value("--wait").map(|time| (time, ha_conf::rm::duration_ms(time))) {
             None | Some((_, Some(0))) => self.has("--wait").then_some(DEFAULT_WAIT_TIMEOUT),
             Some((_, Some(ms))) => Some(Duration::from_millis(ms.min(u32::MAX.into()))),

@@ -36,11 +36,11 @@ pub struct PcsCommand {
 
 const fn command(
     name: &'static str,
-    takes: &'static str,
-    about: &'static str,
+    syntax: &'static str,
+    help: &'static str,
     run: PcsHandler,
 ) -> PcsCommand {
-    PcsCommand { name, syntax: takes, help: about, run }
+    PcsCommand { name, syntax, help, run }
 }
 
 pub static COMMANDS: &[PcsCommand] = &[

@@ -41,9 +41,9 @@ pub fn format_constraint(constraint: &Element, id: Option<&str>) -> String {
 }
 
 /// Formats a constraint with the keys of `--output-format=json`.
-fn to_pcs_json(id: &str, own: &Element) -> Value {
-    let (get, role) = (|name| own.get(name), |name| role(own.text(name)));
-    match own.tag() {
+fn to_pcs_json(id: &str, constraint: &Element) -> Value {
+    let (get, role) = (|name| constraint.get(name), |name| role(constraint.text(name)));
+    match constraint.tag() {
         "location" => json!({
             "resource_id": get("rsc"), "resource_pattern": null, "role": role("role"),
             "attributes": {
@@ -61,7 +61,7 @@ fn to_pcs_json(id: &str, own: &Element) -> Value {
             "first_action": get("first-action").unwrap_or("start"), "then_action": get("then-action").unwrap_or("start"),
             "attributes": {
                 "constraint_id": id, "kind": get("kind"), "score": null, "require_all": null,
-                "symmetrical": get("symmetrical").map(|_| own.is_on("symmetrical")),
+                "symmetrical": get("symmetrical").map(|_| constraint.is_on("symmetrical")),
             },
         }),
     }
@@ -78,13 +78,15 @@ fn constraints_of_kind(
         options.has("--all") || expiry(constraint).is_none_or(|end| end > attempt.host.now())
     };
     let mut all = attempt.conf.constraints();
-    all.retain(|(_, own)| {
-        own.tag() == tag && is_listed(own) && (only.is_empty() || only.contains(&own.text("rsc")))
+    all.retain(|(_, constraint)| {
+        constraint.tag() == tag
+            && is_listed(constraint)
+            && (only.is_empty() || only.contains(&constraint.text("rsc")))
     });
     let object = |(id, constraint): &(String, &Element)| -> Value {
         let mut object = to_pcs_json(id, constraint);
-        let own = attributes(constraint, &["id"]).into_iter().chain([("id".to_owned(), id.clone())]);
-        own.for_each(|(name, value)| object[name] = value.into());
+        let fields = attributes(constraint, &["id"]).into_iter().chain([("id".to_owned(), id.clone())]);
+        fields.for_each(|(name, value)| object[name] = value.into());
         object
     };
     attempt.report.add_result(&format!("{tag}_set"), json!([]));
@@ -152,7 +154,9 @@ pub fn references(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[Stri
     for id in super::require_args(args)? {
         let ids = [id.as_str(), attempt.conf.enclosing_clone(id).map_or(id, Element::id)];
         let mut found = attempt.conf.constraints();
-        found.retain(|(_, constraint)| referenced_resources(constraint).any(|own| ids.contains(&own)));
+        found.retain(|(_, constraint)| {
+            referenced_resources(constraint).any(|resource| ids.contains(&resource))
+        });
         found.sort_by_key(|(_, constraint)| constraint.tag());
         attempt.report.add_line(format!("Resource: {id}"));
         found.iter().for_each(|(id, _)| attempt.report.add_line(format!("  {id}")));

@@ -26,7 +26,7 @@ fn check_resource(attempt: &CommandAttempt, id: &str) -> Result {
     }
 }
 
-/// The attributes that make two constraints duplicates, regardless of their strength.
+/// The attributes that make two constraints duplicates, regardless of their score or kind.
 fn significant_attributes(constraint: &Element) -> Vec<&str> {
     let roles =
         ["role", "rsc-role", "with-rsc-role"].map(|name| role(constraint.text(name)).unwrap_or("Started"));
@@ -73,7 +73,7 @@ fn add(attempt: &mut CommandAttempt, constraint: &Element, mut options: NameValu
     Ok(())
 }
 
-fn locate(
+fn add_location_constraint(
     attempt: &mut CommandAttempt,
     id: &str,
     node: &str,
@@ -88,12 +88,14 @@ fn locate(
 }
 
 pub fn location(attempt: &mut CommandAttempt, line: &PcsCommandLine, args: &[String]) -> Result {
-    let (id, how, rest) = match args {
+    let (id, keyword, rest) = match args {
         [] => return constraint_listing::locations(attempt, line, args),
-        [id, how, rest @ ..] if !rest.is_empty() => (id.trim_start_matches("resource%"), how.as_str(), rest),
+        [id, keyword, rest @ ..] if !rest.is_empty() => {
+            (id.trim_start_matches("resource%"), keyword.as_str(), rest)
+        }
         _ => return Err(Error::Usage),
     };
-    if how == "rule" {
+    if keyword == "rule" {
         let options = rest.iter().take_while(|word| word.contains('=')).count();
         let ["#uname", "eq", node] = strs(&rest[options..])[..] else {
             return refuse(
@@ -102,19 +104,19 @@ pub fn location(attempt: &mut CommandAttempt, line: &PcsCommandLine, args: &[Str
         };
         let mut options = pairs(&rest[..options])?;
         let score = take_pair(&mut options, "score").map_or(Ok(Score::ALWAYS), |word| score(&word))?;
-        return locate(attempt, id, node, score, options);
+        return add_location_constraint(attempt, id, node, score, options);
     }
-    if how != "prefers" && how != "avoids" {
+    if keyword != "prefers" && keyword != "avoids" {
         return Err(Error::Usage);
     }
     for word in rest {
-        let (node, points) = word.split_once('=').unwrap_or((word, "INFINITY"));
-        let points = score(points)?;
-        locate(
+        let (node, score_value) = word.split_once('=').unwrap_or((word, "INFINITY"));
+        let score_value = score(score_value)?;
+        add_location_constraint(
             attempt,
             id,
             node,
-            if how == "avoids" { points.weighted(Score::NEVER) } else { points },
+            if keyword == "avoids" { score_value.weighted(Score::NEVER) } else { score_value },
             NameValuePairs::new(),
         )?;
     }
@@ -122,9 +124,9 @@ pub fn location(attempt: &mut CommandAttempt, line: &PcsCommandLine, args: &[Str
 }
 
 pub fn add_location(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
-    let [name, id, node, points, options @ ..] = args else { return Err(Error::Usage) };
+    let [name, id, node, score_value, options @ ..] = args else { return Err(Error::Usage) };
     let options = pairs(&[options, &[format!("id={name}")]].concat())?;
-    locate(attempt, id, node, score(points.trim_start_matches("score="))?, options)
+    add_location_constraint(attempt, id, node, score(score_value.trim_start_matches("score="))?, options)
 }
 
 /// Separates plain words from `name=value` words.
@@ -136,17 +138,19 @@ fn split(args: &[String]) -> Result<(Vec<&str>, NameValuePairs)> {
 fn colocate(
     attempt: &mut CommandAttempt,
     pair: [(Option<&str>, &str); 2],
-    points: Option<&str>,
+    score_value: Option<&str>,
     mut options: NameValuePairs,
 ) -> Result {
-    let [(own_role, id), (other_role, other)] = pair;
+    let [(dependent_role, id), (other_role, other)] = pair;
     let given = take_pair(&mut options, "score");
-    let points = score(points.or(given.as_deref()).unwrap_or("INFINITY"))?;
-    let mut new =
-        Element::new("colocation").with("rsc", id).with("with-rsc", other).with("score", &points.to_string());
-    if own_role.or(other_role).is_some() {
+    let score_value = score(score_value.or(given.as_deref()).unwrap_or("INFINITY"))?;
+    let mut new = Element::new("colocation")
+        .with("rsc", id)
+        .with("with-rsc", other)
+        .with("score", &score_value.to_string());
+    if dependent_role.or(other_role).is_some() {
         new = new
-            .with("rsc-role", own_role.unwrap_or("Started"))
+            .with("rsc-role", dependent_role.unwrap_or("Started"))
             .with("with-rsc-role", other_role.unwrap_or("Started"));
     }
     add(attempt, &new, options)
@@ -154,13 +158,13 @@ fn colocate(
 
 pub fn colocation(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
     let (mut plain, options) = split(args)?;
-    let points = if plain.len() > 2 { plain.pop_if(|last| Score::parse(last).is_some()) } else { None };
-    let (own, other) = match plain.iter().position(|word| *word == "with") {
+    let score_value = if plain.len() > 2 { plain.pop_if(|last| Score::parse(last).is_some()) } else { None };
+    let (dependent, other) = match plain.iter().position(|word| *word == "with") {
         Some(at) => (&plain[..at], &plain[at + 1..]),
         // pcs 0.9 omits the word `with`.
         None => plain.split_at(plain.len().min(1)),
     };
-    let [own, other] = [own, other].map(|side| match side {
+    let [dependent, other] = [dependent, other].map(|side| match side {
         [id] => Ok((None, *id)),
         [word, id] => match role(word) {
             Some(role) => Ok((Some(role), *id)),
@@ -168,15 +172,15 @@ pub fn colocation(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[Stri
         },
         _ => Err(Error::Usage),
     });
-    colocate(attempt, [own?, other?], points, options)
+    colocate(attempt, [dependent?, other?], score_value, options)
 }
 
-fn sequence(attempt: &mut CommandAttempt, pair: [(&str, &str); 2], mut options: NameValuePairs) -> Result {
+fn add_order(attempt: &mut CommandAttempt, pair: [(&str, &str); 2], mut options: NameValuePairs) -> Result {
     let [(first_action, first), (then_action, then)] = pair;
-    if let Some(points) = take_pair(&mut options, "score") {
+    if let Some(score_value) = take_pair(&mut options, "score") {
         options.push((
             "kind".into(),
-            if score(&points)? > Score::ZERO { "Mandatory" } else { "Optional" }.into(),
+            if score(&score_value)? > Score::ZERO { "Mandatory" } else { "Optional" }.into(),
         ));
     }
     let mut new = Element::new("order").with("first", first);
@@ -209,7 +213,7 @@ pub fn order(attempt: &mut CommandAttempt, line: &PcsCommandLine, args: &[String
         [action, id] if ACTIONS.contains(action) => Ok((*action, *id)),
         _ => Err(Error::Usage),
     });
-    sequence(attempt, [first?, then?], options)
+    add_order(attempt, [first?, then?], options)
 }
 
 /// Expands a resource set into pairs of adjacent resources, each with its options.
@@ -217,18 +221,18 @@ fn adjacent_pairs<'a>(
     attempt: &mut CommandAttempt,
     args: &'a [String],
 ) -> Result<Vec<([&'a str; 2], NameValuePairs)>> {
-    let (first, more) = sections(args, &["set", "setoptions"]);
+    let (first, keyword_sections) = sections(args, &["set", "setoptions"]);
     let ((ids, mut set_options), mut options) = (split(first)?, NameValuePairs::new());
     set_options
         .retain(|(name, value)| !(["sequential", "require-all"].contains(&name.as_str()) && value == "true"));
-    for (keyword, own) in more {
+    for (keyword, words) in keyword_sections {
         if keyword == "set" {
             return refuse(
                 "multiple resource sets are not supported; specify one `set` at a time, which becomes a constraint for each pair of \
                  adjacent resources",
             );
         }
-        options.extend(pairs(own)?);
+        options.extend(pairs(words)?);
     }
     if let Some((name, _)) = set_options.first() {
         return refuse(format!(
@@ -242,18 +246,18 @@ fn adjacent_pairs<'a>(
         .report
         .warn("resource sets are not supported; creating a constraint for each pair of adjacent resources");
     let name = take_pair(&mut options, "id");
-    let pair = |(at, two): (usize, &[&'a str])| {
+    let pair = |(at, window): (usize, &[&'a str])| {
         let id = name
             .iter()
             .map(|name| ("id".to_owned(), if at == 0 { name.clone() } else { format!("{name}-{at}") }));
-        ([two[0], two[1]], options.iter().cloned().chain(id).collect())
+        ([window[0], window[1]], options.iter().cloned().chain(id).collect())
     };
     Ok(ids.windows(2).enumerate().map(pair).collect())
 }
 
 pub fn order_set(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
     let all = adjacent_pairs(attempt, args)?;
-    all.into_iter().try_for_each(|(ids, options)| sequence(attempt, ids.map(|id| ("start", id)), options))
+    all.into_iter().try_for_each(|(ids, options)| add_order(attempt, ids.map(|id| ("start", id)), options))
 }
 
 pub fn colocation_set(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
@@ -293,6 +297,6 @@ pub fn remove_colocation(attempt: &mut CommandAttempt, _: &PcsCommandLine, args:
 pub fn remove_orders(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
     super::require_args(args)?;
     remove_matching_constraints(attempt, "order", |old| {
-        referenced_resources(old).any(|own| args.iter().any(|id| id == own))
+        referenced_resources(old).any(|resource| args.iter().any(|id| id == resource))
     })
 }

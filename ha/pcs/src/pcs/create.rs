@@ -28,16 +28,16 @@ fn parse_resource_args(args: &[String]) -> Result<ResourceArgs<'_>> {
     let (first, sections) = sections(args, &["op", "meta", "clone", "promotable"]);
     let (mut parts, mut meta) =
         (ResourceArgs { parameters: pairs(first)?, ..ResourceArgs::default() }, Vec::new());
-    for (keyword, own) in sections {
+    for (keyword, words) in sections {
         let follows_clone = matches!(parts.keywords.last(), Some(&"clone" | &"promotable"));
         match (keyword, &mut parts.clone) {
-            ("op", _) => parts.ops.extend(ops::read(own)?),
+            ("op", _) => parts.ops.extend(ops::read(words)?),
             ("meta", Some((_, args))) if follows_clone && args.iter().all(|word| !word.contains('=')) => {
-                args.extend_from_slice(own);
+                args.extend_from_slice(words);
             }
-            ("meta", _) => meta.extend_from_slice(own),
+            ("meta", _) => meta.extend_from_slice(words),
             (_, Some(_)) => return refuse("you can specify only one of clone, promotable or --group"),
-            (_, None) => parts.clone = Some((keyword == "promotable", own.to_vec())),
+            (_, None) => parts.clone = Some((keyword == "promotable", words.to_vec())),
         }
         parts.keywords.push(keyword);
     }
@@ -61,7 +61,7 @@ pub fn agent_name(host: &dyn HostInfo, name: &str, report: &mut CommandReport) -
     let mut found = host.agents();
     found.retain(|agent| {
         !agent.starts_with("service:")
-            && agent.rsplit(':').next().is_some_and(|own| own.eq_ignore_ascii_case(name))
+            && agent.rsplit(':').next().is_some_and(|base_name| base_name.eq_ignore_ascii_case(name))
     });
     // A Plinth agent must not make a name ambiguous that is otherwise unique.
     if found.len() > 1 {
@@ -94,7 +94,7 @@ fn fetch_agent_metadata(attempt: &mut CommandAttempt, agent: &str) -> Result<Opt
     refuse_all(errors).map(|()| metadata.ok())
 }
 
-fn check(
+fn check_parameters(
     attempt: &mut CommandAttempt,
     id: &str,
     name: &str,
@@ -155,17 +155,17 @@ pub fn create(attempt: &mut CommandAttempt, line: &PcsCommandLine, args: &[Strin
     let recommended = recommended_ops(&metadata.clone().unwrap_or_default());
     let is_missing = |op: &Element| {
         (op.text("name") == "monitor" || !line.has("--no-default-ops"))
-            && ops.iter().all(|own| own.get("name") != op.get("name"))
+            && ops.iter().all(|given| given.get("name") != op.get("name"))
     };
     ops.extend(recommended.into_iter().filter(is_missing).collect::<Vec<_>>());
     ops.sort_by(|one, other| one.text("name").cmp(other.text("name")));
     ops::check_no_duplicate_ops(&ops)?;
     let disabled = line.has("--disabled").then(|| ("target-role".to_owned(), "Stopped".to_owned()));
     match &mut clone {
-        Some((_, own)) => {
+        Some((_, clone_args)) => {
             // Scripts put these attributes before `--clone`, but intend them for the clone.
             let clone_meta = meta.extract_if(.., |(name, _)| is_clone_attribute(name)).chain(disabled);
-            own.extend(clone_meta.map(|(name, value)| format!("{name}={value}")));
+            clone_args.extend(clone_meta.map(|(name, value)| format!("{name}={value}")));
         }
         None => meta.extend(disabled),
     }
@@ -175,7 +175,7 @@ pub fn create(attempt: &mut CommandAttempt, line: &PcsCommandLine, args: &[Strin
     assign_parameters(&mut primitive, &parameters)?;
     attempt.conf.add(ops.into_iter().fold(primitive, Element::with_child));
     if let Some(metadata) = metadata {
-        check(attempt, id, &agent, &metadata, &parameters, true)?;
+        check_parameters(attempt, id, &agent, &metadata, &parameters, true)?;
     }
     if let Some(group) = group {
         groups::add_to_group(attempt, group, &[id], position)?;
@@ -187,7 +187,7 @@ pub fn create(attempt: &mut CommandAttempt, line: &PcsCommandLine, args: &[Strin
         .conf
         .path_to_resource(id)
         .iter()
-        .any(|own| own.text("target-role").eq_ignore_ascii_case("Stopped"));
+        .any(|resource| resource.text("target-role").eq_ignore_ascii_case("Stopped"));
     attempt.expected =
         vec![(id.clone(), if is_stopped { ExpectedState::Stopped } else { ExpectedState::Running })];
     Ok(())
@@ -216,6 +216,6 @@ pub fn update(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String])
     match parameters.is_empty() {
         true => Ok(()),
         false => fetch_agent_metadata(attempt, &agent)?
-            .map_or(Ok(()), |metadata| check(attempt, id, &agent, &metadata, &parameters, false)),
+            .map_or(Ok(()), |metadata| check_parameters(attempt, id, &agent, &metadata, &parameters, false)),
     }
 }

@@ -38,7 +38,7 @@ pub fn add_to_group(
 ) -> Result {
     let mut errors = Vec::new();
     match attempt.conf.resource(group) {
-        Some(own) if own.tag() == "group" => {}
+        Some(resource) if resource.tag() == "group" => {}
         _ if attempt.conf.is_used(group) => errors.push(format!("'{group}' is not a group")),
         _ => check_id(group, "group name")?,
     }
@@ -55,8 +55,8 @@ pub fn add_to_group(
         errors.extend(
             match (attempt.resource(id, format!("'{id}' does not exist"))?, attempt.conf.parent(id)) {
                 _ if members[..at].contains(id) => Some(format!("'{id}' is specified more than once")),
-                (own, _) if own.tag() != "primitive" => {
-                    Some(format!("'{id}' is a {}, and cannot be put into a group", own.tag()))
+                (resource, _) if resource.tag() != "primitive" => {
+                    Some(format!("'{id}' is a {}, and cannot be put into a group", resource.tag()))
                 }
                 (_, Some(parent)) if is_clone(parent) => Some(format!(
                     "'{id}' cannot be put into a group because its parent '{}' is a clone resource",
@@ -71,7 +71,7 @@ pub fn add_to_group(
     }
     refuse_all(errors)?;
     let removed = attempt.conf.group(group, members, group_position)?;
-    attempt.removed(removed);
+    attempt.report_removed_constraints(removed);
     Ok(())
 }
 
@@ -82,15 +82,15 @@ pub fn add(attempt: &mut CommandAttempt, line: &PcsCommandLine, args: &[String])
 }
 
 pub fn remove(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
-    let [group, named @ ..] = args else { return Err(Error::Usage) };
-    let own = attempt.conf.resource(group).filter(|own| own.tag() == "group");
-    let own = own.ok_or_else(|| format!("Group '{group}' does not exist"))?;
-    let mut members: Vec<String> = own.children().map(|member| member.id().to_owned()).collect();
-    if let Some(id) = named.iter().find(|id| !members.contains(id)) {
+    let [group, requested @ ..] = args else { return Err(Error::Usage) };
+    let resource = attempt.conf.resource(group).filter(|resource| resource.tag() == "group");
+    let resource = resource.ok_or_else(|| format!("Group '{group}' does not exist"))?;
+    let mut members: Vec<String> = resource.children().map(|member| member.id().to_owned()).collect();
+    if let Some(id) = requested.iter().find(|id| !members.contains(id)) {
         return refuse(format!("Resource '{id}' does not exist in group '{group}'"));
     }
     let before = members.len();
-    members.retain(|id| named.is_empty() || named.contains(id));
+    members.retain(|id| requested.is_empty() || requested.contains(id));
     if members.len() == before && attempt.conf.enclosing_clone(group).is_some() {
         return refuse(format!(
             "Cannot remove all resources from a cloned group; run `pcs resource unclone {group}` first"
@@ -98,21 +98,21 @@ pub fn remove(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String])
     }
     for id in members {
         let removed = attempt.conf.release(&id)?;
-        attempt.removed(removed);
+        attempt.report_removed_constraints(removed);
     }
     Ok(())
 }
 
 /// Wraps a resource in a clone. `args` holds the clone's optional ID and its attributes.
 pub fn wrap(attempt: &mut CommandAttempt, id: &str, promotable: bool, args: &[String]) -> Result {
-    let own = attempt.resource(id, format!("unable to find group or resource: {id}"))?;
+    let resource = attempt.resource(id, format!("unable to find group or resource: {id}"))?;
     if attempt.conf.enclosing_clone(id).is_some() {
-        let what = if own.tag() == "group" {
+        let reason = if resource.tag() == "group" {
             "cannot clone a group that has already been cloned".into()
         } else {
             format!("{id} is already a clone resource")
         };
-        return refuse(what);
+        return refuse(reason);
     }
     let mut args: Vec<String> = args.iter().filter(|word| *word != "meta").cloned().collect();
     let name = match args.first().filter(|word| !word.contains('=')) {
@@ -133,7 +133,7 @@ pub fn wrap(attempt: &mut CommandAttempt, id: &str, promotable: bool, args: &[St
     assign_meta(&mut clone, &meta)?;
     if attempt.conf.parent(id).is_some() {
         let removed = attempt.conf.release(id)?;
-        attempt.removed(removed);
+        attempt.report_removed_constraints(removed);
     }
     attempt.conf.wrap(id, clone)?;
     attempt.expect(&name, ExpectedState::Anything);
@@ -169,7 +169,7 @@ pub fn unclone(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]
         attempt.conf.parent(id).is_some_and(|group| !is_clone(group) && group.children().count() > 1);
     let freed = if is_one_of_many { id } else { &inner };
     let removed = attempt.conf.release(freed)?;
-    attempt.removed(removed);
+    attempt.report_removed_constraints(removed);
     attempt.expect(freed, ExpectedState::Anything);
     Ok(())
 }

@@ -53,14 +53,14 @@ Options:
 
 /// Runs the command and returns its exit code.
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
-    let read =
-        PcsCommandLine::read(args.get(1..).unwrap_or_default()).and_then(|line| Ok((line.mode()?, line)));
-    let (mode, mut line) = match read {
+    let read = PcsCommandLine::read(args.get(1..).unwrap_or_default())
+        .and_then(|line| Ok((line.common_options()?, line)));
+    let (options, mut line) = match read {
         Ok(read) => read,
         Err(error) => {
-            let mode =
+            let options =
                 CommonOptions { json: args.iter().any(|arg| arg == "--json"), ..CommonOptions::default() };
-            return Session::new(t, mode, MESSAGE_PREFIXES).finish(&Err(error), USAGE);
+            return Session::new(t, options, MESSAGE_PREFIXES).finish(&Err(error), USAGE);
         }
     };
     if line.has("--version") {
@@ -73,8 +73,8 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         t.print(&usage);
         return 0;
     }
-    let mut session = Session::new(t, mode, MESSAGE_PREFIXES);
-    let done = find(&line).and_then(|(command, words)| match command.run {
+    let mut session = Session::new(t, options, MESSAGE_PREFIXES);
+    let result = find(&line).and_then(|(command, words)| match command.run {
         PcsHandler::Change(change) | PcsHandler::Show(change) => {
             session.run_command(&|attempt| change(attempt, &line, words))
         }
@@ -84,13 +84,13 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         }
         PcsHandler::Request(handler) => handler(&mut session, &line, words),
     });
-    session.finish(&done, &usage)
+    session.finish(&result, &usage)
 }
 
 /// Runs a command as far as it can run without access to the host.
 pub fn run_offline(attempt: &mut CommandAttempt, args: &[String]) -> Result {
     let line = PcsCommandLine::read(args)?;
-    line.mode()?;
+    line.common_options()?;
     match find(&line)? {
         (
             PcsCommand {
@@ -104,8 +104,8 @@ pub fn run_offline(attempt: &mut CommandAttempt, args: &[String]) -> Result {
 }
 
 /// The number of leading `words` that match the command.
-fn shared(command: &PcsCommand, words: &[String]) -> usize {
-    let fits = |(own, word): &(&str, &String)| own.split('|').any(|own| own == *word);
+fn matching_words(command: &PcsCommand, words: &[String]) -> usize {
+    let fits = |(aliases, word): &(&str, &String)| aliases.split('|').any(|alias| alias == *word);
     command.name.split(' ').zip(words).take_while(fits).count()
 }
 
@@ -115,36 +115,42 @@ fn find(line: &PcsCommandLine) -> Result<(&'static PcsCommand, &[String])> {
         return refuse(reason);
     }
     let length = |command: &PcsCommand| command.name.split(' ').count();
-    let whole = COMMANDS.iter().filter(|command| shared(command, &line.args) == length(command));
-    let command = whole.max_by_key(|command| length(command)).ok_or(Error::Usage)?;
+    let full_matches =
+        COMMANDS.iter().filter(|command| matching_words(command, &line.args) == length(command));
+    let command = full_matches.max_by_key(|command| length(command)).ok_or(Error::Usage)?;
     let common_options = match command.run {
         PcsHandler::Change(_) | PcsHandler::Prepared(..) => "--json -f --force --wait --dry-run",
         PcsHandler::Show(_) => "--json -f",
         PcsHandler::Request(_) => "--json",
     };
-    let takes = |name: &&str| {
+    let is_accepted = |name: &&str| {
         common_options
             .split(' ')
             .chain(command.syntax.split([' ', '[', ']', '|', '=']))
-            .any(|own| own == *name)
+            .any(|option| option == *name)
     };
-    let others: Vec<&str> =
-        line.options.iter().map(|(name, _)| name.as_str()).filter(|name| !takes(name)).collect();
-    if !others.is_empty() {
-        let (s, are) = (plural(others.len()), if others.len() == 1 { "is" } else { "are" });
-        return refuse(format!("Specified option{s} {} {are} not supported in this command", quoted(others)));
+    let rejected: Vec<&str> =
+        line.options.iter().map(|(name, _)| name.as_str()).filter(|name| !is_accepted(name)).collect();
+    if !rejected.is_empty() {
+        let (s, are) = (plural(rejected.len()), if rejected.len() == 1 { "is" } else { "are" });
+        return refuse(format!(
+            "Specified option{s} {} {are} not supported in this command",
+            quoted(rejected)
+        ));
     }
     Ok((command, &line.args[length(command)..]))
 }
 
 /// The usage text of the commands that share the longest prefix with `words`.
 fn usage(words: &[String]) -> String {
-    let longest_match = COMMANDS.iter().map(|command| shared(command, words)).max().unwrap_or_default();
+    let longest_match =
+        COMMANDS.iter().map(|command| matching_words(command, words)).max().unwrap_or_default();
     if longest_match == 0 {
         return USAGE.into();
     }
-    let matching =
-        COMMANDS.iter().filter(|command| shared(command, words) == longest_match && !command.help.is_empty());
+    let matching = COMMANDS
+        .iter()
+        .filter(|command| matching_words(command, words) == longest_match && !command.help.is_empty());
     let entry = |command: &PcsCommand| {
         format!(
             "  {}\n      {}\n",

@@ -33,8 +33,8 @@ fn new(name: &str, args: &[String]) -> Result<Element> {
 /// Parses ops such as `monitor interval=10s start timeout=20s`.
 pub fn read(args: &[String]) -> Result<Vec<Element>> {
     let mut all = Vec::new();
-    for own in args.chunk_by(|_, next| next.contains('=')) {
-        match own {
+    for words in args.chunk_by(|_, next| next.contains('=')) {
+        match words {
             [name, ..] if name.contains('=') => {
                 return refuse("When using 'op' you must specify an operation name after 'op'");
             }
@@ -90,15 +90,15 @@ fn primitive<'a>(attempt: &'a CommandAttempt, id: &str) -> Result<&'a Element> {
 
 pub fn add(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
     let [resource, name, options @ ..] = args else { return Err(Error::Usage) };
-    let (op, own) = (new(name, options)?, primitive(attempt, resource)?);
+    let (op, element) = (new(name, options)?, primitive(attempt, resource)?);
     let shown = |old: &Element| {
         let others: String = attributes(old, &["id", "name", "interval"])
             .iter()
             .map(|(name, value)| format!(" {name}={value}"))
             .collect();
-        format!("{name} interval={}{others} ({})", interval(old), id(own, old))
+        format!("{name} interval={}{others} ({})", interval(old), id(element, old))
     };
-    if let Some(old) = own
+    if let Some(old) = element
         .children_named("op")
         .find(|old| has_same_name_and_interval(old, &op) && has_same_name_and_scope(old, &op))
     {
@@ -109,7 +109,7 @@ pub fn add(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) ->
         ));
     }
     if let Some(old) =
-        own.children_named("op").find(|old| has_same_name_and_scope(old, &op) && !attempt.force)
+        element.children_named("op").find(|old| has_same_name_and_scope(old, &op) && !attempt.force)
     {
         return refuse(format!(
             "operation {name} already specified for {resource}, use --force to override:\n{}",
@@ -126,13 +126,13 @@ pub fn remove(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String])
         [wanted] => {
             let mut all = nested_resources(attempt.conf.rm())
                 .into_iter()
-                .flat_map(|own| own.children_named("op").map(move |op| (own, op)));
-            let found = all.find(|(own, op)| id(own, op) == *wanted);
-            let (own, op) = found.ok_or_else(|| format!("unable to find operation id: {wanted}"))?;
-            (own.id().into(), vec![op.clone()])
+                .flat_map(|element| element.children_named("op").map(move |op| (element, op)));
+            let found = all.find(|(element, op)| id(element, op) == *wanted);
+            let (element, op) = found.ok_or_else(|| format!("unable to find operation id: {wanted}"))?;
+            (element.id().into(), vec![op.clone()])
         }
         [resource, name, options @ ..] => {
-            let (own, options) = (primitive(attempt, resource)?, pairs(options)?);
+            let (element, options) = (primitive(attempt, resource)?, pairs(options)?);
             let has = |op: &Element, name: &str, value: &str| match name {
                 "interval" => duration_ms(interval(op)) == duration_ms(value),
                 "role" => role(op.text(name)) == role(value),
@@ -141,7 +141,7 @@ pub fn remove(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String])
             let fits = |op: &&Element| {
                 op.text("name") == name && options.iter().all(|(name, value)| has(op, name, value))
             };
-            (resource.clone(), own.children_named("op").filter(fits).cloned().collect())
+            (resource.clone(), element.children_named("op").filter(fits).cloned().collect())
         }
     };
     if to_remove.is_empty() {

@@ -29,7 +29,7 @@ pub fn options(op: &Element) -> NameValuePairs {
         "on-fail",
     ];
     let mut all = attributes(op, &["id", "name", "interval"]);
-    all.sort_by_key(|(name, _)| order.iter().position(|own| own == name).unwrap_or(order.len()));
+    all.sort_by_key(|(name, _)| order.iter().position(|known| known == name).unwrap_or(order.len()));
     all.insert(0, ("interval".into(), ops::interval(op).into()));
     all
 }
@@ -46,7 +46,7 @@ pub fn show_pairs(report: &mut CommandReport, indent: &str, heading: &str, pairs
 
 fn show(report: &mut CommandReport, indent: &str, resource: &Element) {
     let (id, inner) = (resource.id(), format!("{indent}  "));
-    let mut own = meta(resource);
+    let mut meta_attributes = meta(resource);
     report.add_line(match (resource.tag(), agent(resource)) {
         ("primitive", (standard, Some(provider), name)) => {
             format!("{indent}Resource: {id} (class={standard} provider={provider} type={name})")
@@ -57,12 +57,12 @@ fn show(report: &mut CommandReport, indent: &str, resource: &Element) {
         ("group", _) => format!("{indent}Group: {id}"),
         _ => format!("{indent}Clone: {id}"),
     });
-    own.extend(implied(resource));
+    meta_attributes.extend(implied_promotable(resource));
     if let Some(description) = resource.get("description") {
         report.add_line(format!("{inner}Description: {}", escape_unprintable(description)));
     }
     show_pairs(report, &inner, &format!("Attributes: {id}-instance_attributes"), &parameters(resource));
-    show_pairs(report, &inner, &format!("Meta Attributes: {id}-meta_attributes"), &own);
+    show_pairs(report, &inner, &format!("Meta Attributes: {id}-meta_attributes"), &meta_attributes);
     if resource.children_named("op").next().is_some() {
         report.add_line(format!("{inner}Operations:"));
     }
@@ -78,7 +78,7 @@ fn show(report: &mut CommandReport, indent: &str, resource: &Element) {
 }
 
 /// The `promotable=true` that a `master` implies.
-fn implied(resource: &Element) -> Option<(String, String)> {
+fn implied_promotable(resource: &Element) -> Option<(String, String)> {
     (resource.tag() == "master" && resource.get("promotable").is_none())
         .then(|| ("promotable".into(), "true".into()))
 }
@@ -103,7 +103,7 @@ fn object(resource: &Element) -> Value {
     let mut object = json!({
         "id": id,
         "description": resource.get("description"),
-        "meta_attributes": set(id, "meta", &meta(resource).into_iter().chain(implied(resource)).collect()),
+        "meta_attributes": set(id, "meta", &meta(resource).into_iter().chain(implied_promotable(resource)).collect()),
         "instance_attributes": set(id, "instance", &parameters(resource)),
     });
     let switch = |op: &Element, name| op.get(name).map(|_| op.is_on(name));
@@ -134,35 +134,36 @@ fn rank(resource: &Element) -> usize {
     usize::from(resource.tag() == "group") + 2 * usize::from(is_clone(resource))
 }
 
-/// Reports the resources in `all` that are `named`, or the `outermost` resources if none is named.
+/// Reports the resources in `all` whose IDs are in `ids`. If `ids` is empty, reports the `outermost` resources.
 fn report(
     report: &mut CommandReport,
     all: &[&Element],
     mut outermost: Vec<Element>,
-    named: &[String],
+    ids: &[String],
 ) -> Result {
-    if !named.is_empty() {
-        let missing = named.iter().filter(|id| all.iter().all(|own| own.id() != *id));
+    if !ids.is_empty() {
+        let missing = ids.iter().filter(|id| all.iter().all(|element| element.id() != *id));
         missing.for_each(|id| report.warn(format!("Unable to find resource '{id}'")));
         outermost = all
             .iter()
-            .filter(|own| named.iter().any(|id| id == own.id()))
-            .map(|own| (*own).clone())
+            .filter(|element| ids.iter().any(|id| id == element.id()))
+            .map(|element| (*element).clone())
             .collect();
-        outermost.sort_by_key(|own| named.iter().position(|id| id == own.id()));
+        outermost.sort_by_key(|element| ids.iter().position(|id| id == element.id()));
         if outermost.is_empty() {
             return refuse("No resource found");
         }
         let inner: Vec<String> =
-            outermost.iter().flat_map(nested_resources).map(|own| own.id().to_owned()).collect();
-        outermost.retain(|own| inner.iter().all(|id| id != own.id()));
+            outermost.iter().flat_map(nested_resources).map(|element| element.id().to_owned()).collect();
+        outermost.retain(|element| inner.iter().all(|id| id != element.id()));
     }
     outermost.sort_by_key(rank);
     outermost.iter().for_each(|resource| show(report, "", resource));
     for (wanted, name) in ["primitives", "groups", "clones", "bundles"].into_iter().enumerate() {
-        let each = outermost.iter().flat_map(|own| std::iter::once(own).chain(nested_resources(own)));
+        let each =
+            outermost.iter().flat_map(|element| std::iter::once(element).chain(nested_resources(element)));
         if let Value::Array(list) = report.json.entry(name).or_insert(json!([])) {
-            list.extend(each.filter(|own| rank(own) == wanted).map(object));
+            list.extend(each.filter(|element| rank(element) == wanted).map(object));
         }
     }
     Ok(())
@@ -180,12 +181,12 @@ pub fn devices(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]
     let mut all = Vec::new();
     for device in attempt.conf.devices() {
         let name = device.text("name");
-        let mut own = Element::new("primitive")
+        let mut primitive = Element::new("primitive")
             .with("id", name)
             .with("agent", &format!("stonith:{}", device.text("agent")));
-        own.assign("provides", if attempt.conf.unfences(name) { "unfencing" } else { "" });
-        assign_parameters(&mut own, &crate::fencing::parameters(&attempt.conf, name))?;
-        all.push(own);
+        primitive.assign("provides", if attempt.conf.unfences(name) { "unfencing" } else { "" });
+        assign_parameters(&mut primitive, &crate::fencing::parameters(&attempt.conf, name))?;
+        all.push(primitive);
     }
     report(&mut attempt.report, &all.iter().collect::<Vec<_>>(), all.clone(), args)
 }

@@ -28,8 +28,8 @@ fn require_existing_resources<'a>(attempt: &CommandAttempt, args: &'a [String]) 
 
 pub fn enable(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
     for id in require_existing_resources(attempt, args)? {
-        for own in attempt.with_its_clone(id) {
-            attempt.conf.resource_mut(&own)?.unset("target-role");
+        for affected_id in attempt.with_paired_clone(id) {
+            attempt.conf.resource_mut(&affected_id)?.unset("target-role");
         }
         attempt.expect(id, ExpectedState::Running);
     }
@@ -53,10 +53,15 @@ fn set_managed(
     managed: bool,
 ) -> Result {
     for id in require_existing_resources(attempt, args)? {
-        let ancestors: Vec<String> =
-            attempt.conf.path_to_resource(id).iter().filter(|_| managed).map(|own| own.id().into()).collect();
-        for own in attempt.self_and_descendants(id).into_iter().chain(ancestors) {
-            let resource = attempt.conf.resource_mut(&own)?;
+        let ancestors: Vec<String> = attempt
+            .conf
+            .path_to_resource(id)
+            .iter()
+            .filter(|_| managed)
+            .map(|ancestor| ancestor.id().into())
+            .collect();
+        for affected_id in attempt.self_and_descendants(id).into_iter().chain(ancestors) {
+            let resource = attempt.conf.resource_mut(&affected_id)?;
             if managed || resource.tag() == "primitive" {
                 resource.assign("is-managed", if managed { "" } else { "false" });
             }
@@ -71,7 +76,7 @@ fn set_managed(
             }
             if managed && is_off {
                 attempt.report.warn(format!(
-                    "Resource '{own}' has a disabled monitor operation. Re-run with '--monitor' to enable it."
+                    "Resource '{affected_id}' has a disabled monitor operation. Re-run with '--monitor' to enable it."
                 ));
             }
         }
@@ -95,7 +100,7 @@ fn check_deletable(attempt: &CommandAttempt, args: &[String]) -> Result {
 
 /// Stops running resources before they are deleted, while the cluster still knows how to stop them and in which order.
 pub fn stop_before_delete(session: &mut Session, line: &PcsCommandLine, args: &[String]) -> Result {
-    if session.mode.force || session.mode.dry_run {
+    if session.options.force || session.options.dry_run {
         return Ok(());
     }
     let Some(snapshot) = session.snapshot_if_live()? else { return Ok(()) };
@@ -104,12 +109,12 @@ pub fn stop_before_delete(session: &mut Session, line: &PcsCommandLine, args: &[
     if running.is_empty() {
         return Ok(());
     }
-    let wait = session.mode.wait;
-    session.mode.wait = wait.or(Some(DEFAULT_WAIT_TIMEOUT));
+    let wait = session.options.wait;
+    session.options.wait = wait.or(Some(DEFAULT_WAIT_TIMEOUT));
     let stopped = session.run_command(&|attempt| {
         check_deletable(attempt, args).and_then(|()| disable(attempt, line, &running))
     });
-    session.mode.wait = wait;
+    session.options.wait = wait;
     stopped.map_err(|error| error.and("nothing was deleted (re-run with --force to force deletion)"))
 }
 
@@ -117,26 +122,27 @@ pub fn delete(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String])
     check_deletable(attempt, args)?;
     for id in args {
         // The resource may have been deleted together with one named earlier.
-        let Some(own) = attempt.conf.resource(id) else { continue };
-        if own.tag() == "group" {
+        let Some(resource) = attempt.conf.resource(id) else { continue };
+        if resource.tag() == "group" {
             attempt.report.add_message(format!("Removing group: {id} (and all resources within group)"));
         }
-        let all =
-            std::iter::once(own).chain(nested_resources(own)).filter(|inner| inner.tag() == "primitive");
+        let all = std::iter::once(resource)
+            .chain(nested_resources(resource))
+            .filter(|inner| inner.tag() == "primitive");
         for primitive in all.map(|primitive| primitive.id().to_owned()).collect::<Vec<_>>() {
             let group = attempt.conf.parent(&primitive).filter(|parent| parent.tag() == "group");
             let group_note =
                 if group.is_some_and(|group| group.children().count() == 1) { " (and group)" } else { "" };
             let mut removed = attempt.conf.delete(&primitive)?;
             removed.sort();
-            attempt.removed(removed);
+            attempt.report_removed_constraints(removed);
             attempt.report.add_message(format!("Deleting Resource{group_note} - {primitive}"));
         }
     }
     Ok(())
 }
 
-fn order<'a>(line: &PcsCommandLine, args: &'a [String]) -> Result<MoveRequest<'a>> {
+fn parse_move_request<'a>(line: &PcsCommandLine, args: &'a [String]) -> Result<MoveRequest<'a>> {
     let (lifetimes, names): (Vec<&str>, Vec<&str>) =
         strs(args).into_iter().partition(|word| word.starts_with("lifetime="));
     let (id, node) = match (&names[..], lifetimes.len()) {
@@ -150,48 +156,50 @@ fn order<'a>(line: &PcsCommandLine, args: &'a [String]) -> Result<MoveRequest<'a
 }
 
 pub fn ban(attempt: &mut CommandAttempt, line: &PcsCommandLine, args: &[String]) -> Result {
-    let order = order(line, args)?;
-    let ((constraint, node), id) = (attempt.ban(order)?, order.id);
-    let what = if order.promoted { "being promoted" } else { "running" };
+    let request = parse_move_request(line, args)?;
+    let ((constraint, node), id) = (attempt.ban(request)?, request.id);
+    let activity = if request.promoted { "being promoted" } else { "running" };
     attempt.report.warn(format!(
         "Creating location constraint '{constraint}' with a score of -INFINITY for resource {id} on {node}.\n\
-         \tThis will prevent {id} from {what} on {node} until the constraint is removed\n\
+         \tThis will prevent {id} from {activity} on {node} until the constraint is removed\n\
          \tThis will be the case even if {node} is the last node in the cluster"
     ));
     Ok(())
 }
 
 pub fn pin(attempt: &mut CommandAttempt, line: &PcsCommandLine, args: &[String]) -> Result {
-    let order = order(line, args)?;
-    if order.node.is_none() {
+    let request = parse_move_request(line, args)?;
+    if request.node.is_none() {
         ban(attempt, line, args)?;
-        attempt.expect(order.id, ExpectedState::Running);
+        attempt.expect(request.id, ExpectedState::Running);
         return Ok(());
     }
-    attempt.prefer(order)?;
+    attempt.prefer(request)?;
     attempt.report.warn(format!(
         "A move constraint has been created and the resource '{}' may or may not move depending on other configuration",
-        order.id
+        request.id
     ));
     Ok(())
 }
 
 pub fn clear(attempt: &mut CommandAttempt, line: &PcsCommandLine, args: &[String]) -> Result {
-    let order @ MoveRequest { lifetime: None, .. } = order(line, args)? else { return Err(Error::Usage) };
-    for id in attempt.clear(order, line.has("--expired"))? {
+    let request @ MoveRequest { lifetime: None, .. } = parse_move_request(line, args)? else {
+        return Err(Error::Usage);
+    };
+    for id in attempt.clear(request, line.has("--expired"))? {
         attempt.report.add_message(format!("Removing constraint: {id}"));
     }
     Ok(())
 }
 
 pub fn relocate(session: &mut Session, line: &PcsCommandLine, args: &[String]) -> Result {
-    let order = order(line, args)?;
-    if order.lifetime.is_some() {
+    let request = parse_move_request(line, args)?;
+    if request.lifetime.is_some() {
         return refuse(
             "move does not accept a lifetime because it leaves no constraint; use move-with-constraint",
         );
     }
-    session.relocate(order.id, order.node, order.promoted)
+    session.relocate(request.id, request.node, request.promoted)
 }
 
 pub fn restart(session: &mut Session, _: &PcsCommandLine, args: &[String]) -> Result {

@@ -154,12 +154,14 @@ pub fn attributes(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[Stri
     {
         let modes =
             ["maintenance", "standby"].into_iter().filter(|mode| attempt.conf.is_node_in_mode(node, mode));
-        let own: NameValuePairs = modes.map(|mode| (mode.into(), "on".into())).collect();
-        if !own.is_empty() {
+        let active_modes: NameValuePairs = modes.map(|mode| (mode.into(), "on".into())).collect();
+        if !active_modes.is_empty() {
             attempt.report.add_line(
-                own.iter().fold(format!(" {node}:"), |line, (mode, on)| format!("{line} {mode}={on}")),
+                active_modes
+                    .iter()
+                    .fold(format!(" {node}:"), |line, (mode, on)| format!("{line} {mode}={on}")),
             );
-            all.insert(node.into(), object(&own));
+            all.insert(node.into(), object(&active_modes));
         }
     }
     attempt.report.add_result("node_attributes", all.into());

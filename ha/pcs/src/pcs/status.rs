@@ -11,14 +11,14 @@ use crate::session::Session;
 
 pub fn all(session: &mut Session, line: &PcsCommandLine, args: &[String]) -> Result {
     super::require_no_args(args)?;
-    let show = MonitorLayout {
+    let layout = MonitorLayout {
         inactive: !line.has("--hide-inactive"),
         failcounts: line.has("--full"),
         by_node: false,
     };
     let (name, snapshot) = session.snapshot_or_idle()?;
-    session.report.add_line(format!("Cluster name: {name}\n{}", mon::text(&snapshot, show).trim_end()));
-    if session.mode.file.is_none() {
+    session.report.add_line(format!("Cluster name: {name}\n{}", mon::text(&snapshot, layout).trim_end()));
+    if session.options.file.is_none() {
         session.report.add_line("\nDaemon Status:\n  plinthd: active");
     }
     session.report.add_result("cluster", name.into());
@@ -79,7 +79,7 @@ pub fn nodes(session: &mut Session, _: &PcsCommandLine, args: &[String]) -> Resu
         _ if matches!(node.state, NodeState::Offline | NodeState::Unclean | NodeState::Pending) => 4,
         Some(host) if host.maintenance => 3,
         Some(host) if host.standby => {
-            1 + usize::from(snapshot.status.instances.iter().any(|own| own.node == node.name))
+            1 + usize::from(snapshot.status.instances.iter().any(|instance| instance.node == node.name))
         }
         _ => 0,
     };
@@ -102,14 +102,14 @@ pub fn nodes(session: &mut Session, _: &PcsCommandLine, args: &[String]) -> Resu
 
 pub fn failcounts(session: &mut Session, line: &PcsCommandLine, args: &[String]) -> Result {
     let ((id, node), snapshot) = (resources::resource_and_node(line, args)?, session.live_snapshot()?);
-    let Some(own) = id.map_or(Some(0..snapshot.rm.resources.len()), |id| snapshot.rm.resources_by_name(id))
+    let Some(range) = id.map_or(Some(0..snapshot.rm.resources.len()), |id| snapshot.rm.resources_by_name(id))
     else {
         return refuse(format!("resource '{}' does not exist", id.unwrap_or_default()));
     };
     let mut all = snapshot.status.failures;
     all.retain(|failure| node.as_ref().is_none_or(|node| base::text::same_name(node, &failure.node)));
     all.retain(|failure| {
-        snapshot.rm.resources[own.clone()].iter().any(|resource| resource.name == failure.resource)
+        snapshot.rm.resources[range.clone()].iter().any(|resource| resource.name == failure.resource)
     });
     all.sort_by_key(|failure| (failure.resource.clone(), failure.node.clone()));
     if all.is_empty() {
@@ -117,9 +117,9 @@ pub fn failcounts(session: &mut Session, line: &PcsCommandLine, args: &[String])
             .report
             .add_line(id.map_or("No failcounts".into(), |id| format!("No failcounts for resource '{id}'")));
     }
-    for of_one in all.chunk_by(|one, other| one.resource == other.resource) {
-        session.report.add_line(format!("Failcounts for resource '{}'", of_one[0].resource));
-        of_one
+    for of_resource in all.chunk_by(|one, other| one.resource == other.resource) {
+        session.report.add_line(format!("Failcounts for resource '{}'", of_resource[0].resource));
+        of_resource
             .iter()
             .for_each(|failure| session.report.add_line(format!("  {}: {}", failure.node, failure.count)));
     }

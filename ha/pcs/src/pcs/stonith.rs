@@ -30,13 +30,19 @@ pub fn status(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String])
 }
 
 fn set(attempt: &mut CommandAttempt, name: &str, agent: &str, args: &[String]) -> Result {
-    let (first, more) = sections(args, &["op", "meta"]);
+    let (first, keyword_sections) = sections(args, &["op", "meta"]);
     let (mut given, mut meta) = (pairs(first)?, NameValuePairs::new());
     given.sort();
-    for (_, own) in more.iter().filter(|(keyword, _)| *keyword == "meta") {
-        meta.extend(pairs(own)?);
+    for (_, words) in keyword_sections.iter().filter(|(keyword, _)| *keyword == "meta") {
+        meta.extend(pairs(words)?);
     }
-    attempt.set_stonith(name, agent, given, meta, more.iter().any(|(keyword, _)| *keyword == "op"))
+    attempt.set_stonith(
+        name,
+        agent,
+        given,
+        meta,
+        keyword_sections.iter().any(|(keyword, _)| *keyword == "op"),
+    )
 }
 
 pub fn create(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
@@ -96,7 +102,7 @@ pub fn add_level(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[Strin
         return refuse(format!("Stonith resource(s) {} do not exist", quoted(missing)));
     }
     if let Some((.., old)) =
-        attempt.conf.levels().into_iter().find(|(own, level, _)| *own == node && *level == number)
+        attempt.conf.levels().into_iter().find(|(target, level, _)| *target == node && *level == number)
     {
         return refuse(format!(
             "Fencing level for '{node}' at level '{number}' with device(s) {} already exists",
@@ -116,8 +122,8 @@ fn remove(attempt: &mut CommandAttempt, number: Option<u32>, args: &[String]) ->
     };
     let all = attempt.conf.levels().into_iter().map(|(node, level, _)| (node.to_owned(), level));
     let to_remove: Vec<_> = all
-        .filter(|(own, level)| {
-            node.as_ref().is_none_or(|node| node == own) && number.is_none_or(|n| n == *level)
+        .filter(|(target, level)| {
+            node.as_ref().is_none_or(|node| node == target) && number.is_none_or(|n| n == *level)
         })
         .collect();
     to_remove.iter().for_each(|(node, level)| attempt.conf.remove_level(node, *level));
@@ -143,5 +149,5 @@ pub fn fence(session: &mut Session, _: &PcsCommandLine, args: &[String]) -> Resu
 
 pub fn confirm(session: &mut Session, _: &PcsCommandLine, args: &[String]) -> Result {
     let [node] = args else { return Err(Error::Usage) };
-    session.confirm(node)
+    session.confirm_fenced(node)
 }

@@ -36,9 +36,12 @@ const QUORUM_HINT: &str = "`cman_tool status` and `plinth cluster status` show m
 
 /// Returns the error message if `words` starts with an unimplemented command.
 pub fn unsupported_command_message(words: &[String]) -> Option<String> {
-    UNSUPPORTED_COMMANDS.iter().find_map(|(own, advice)| {
-        let given = words.get(..own.split(' ').count())?;
-        let fits = own.split(' ').zip(given).all(|(own, word)| own.split('|').any(|own| own == word));
+    UNSUPPORTED_COMMANDS.iter().find_map(|(command, advice)| {
+        let given = words.get(..command.split(' ').count())?;
+        let fits = command
+            .split(' ')
+            .zip(given)
+            .all(|(aliases, word)| aliases.split('|').any(|alias| alias == word));
         fits.then(|| format!("`pcs {}` is not supported: {advice}", given.join(" ")))
     })
 }

@@ -255,8 +255,8 @@ fn json_output_uses_the_keys_of_stock_pcs() {
         pcs constraint colocation add c with g 5
         pcs resource defaults resource-stickiness=7
         pcs property set maintenance-mode=true");
-    let json = |what: &str| {
-        let (code, out, err) = node.run(&format!("pcs {what} config --output-format=json"));
+    let json = |command: &str| {
+        let (code, out, err) = node.run(&format!("pcs {command} config --output-format=json"));
         assert_eq!(code, 0, "{err}");
         serde_json::from_str::<Value>(&out).unwrap()
     };

@@ -49,7 +49,7 @@ pub fn record_lookup(option: &str) {
 }
 
 fn entry(table: &[(&str, &'static str)], command: &str) -> &'static str {
-    table.iter().find(|(own, _)| *own == command).map_or("", |(_, entry)| entry)
+    table.iter().find(|(name, _)| *name == command).map_or("", |(_, entry)| entry)
 }
 
 fn is_read(node: &TestNode, name: &str, command: &PcsCommand, option: &str) -> bool {
@@ -59,7 +59,7 @@ fn is_read(node: &TestNode, name: &str, command: &PcsCommand, option: &str) -> b
     }
     if SESSION_OPTIONS.contains(&option) {
         return !matches!(command.run, PcsHandler::Request(_))
-            || entry(APPLIED, name).split(' ').any(|own| own == option);
+            || entry(APPLIED, name).split(' ').any(|applied| applied == option);
     }
     LOOKUPS.take();
     node.run(&line);

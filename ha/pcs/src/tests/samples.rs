@@ -88,9 +88,9 @@ fn crm_script_applies_atomically_and_round_trips_through_show() {
         [Operation::Start, Operation::Stop, Operation::Monitor].map(timeout),
         [Some(5000), Some(60_000), None]
     );
-    for (other, how) in [(&TestNode::with(EMPTY), "update"), (&node, "update"), (&node, "replace")] {
+    for (other, method) in [(&TestNode::with(EMPTY), "update"), (&node, "update"), (&node, "replace")] {
         other.0.write_file("shown", &shown);
-        other.ok(&format!("crm -F configure load {how} @shown"));
-        assert_eq!(other.run("crm configure show").1, shown, "{how}");
+        other.ok(&format!("crm -F configure load {method} @shown"));
+        assert_eq!(other.run("crm configure show").1, shown, "{method}");
     }
 }

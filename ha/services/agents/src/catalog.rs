@@ -78,13 +78,14 @@ fn is_program(path: &Path) -> bool {
     path.metadata().is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0)
 }
 
-fn ocf(root: &Root) -> PathBuf {
+fn ocf_agent_dir(root: &Root) -> PathBuf {
     root.join(OCF_ROOT).join("resource.d")
 }
 
 /// The OCF agent providers, sorted.
 pub fn providers(root: &Root) -> Vec<String> {
-    let all: BTreeSet<String> = entries(&ocf(root), Path::is_dir).chain([PROVIDER.to_owned()]).collect();
+    let all: BTreeSet<String> =
+        entries(&ocf_agent_dir(root), Path::is_dir).chain([PROVIDER.to_owned()]).collect();
     all.into_iter().collect()
 }
 
@@ -93,7 +94,7 @@ pub fn list(root: &Root, standard: &str, provider: Option<&str>) -> Vec<String> 
     let mut all = BTreeSet::new();
     let is_wanted = |name: &String| standard == "ocf" && provider.is_none_or(|wanted| wanted == name);
     for provider in providers(root).into_iter().filter(is_wanted) {
-        all.extend(entries(&ocf(root).join(&provider), is_program));
+        all.extend(entries(&ocf_agent_dir(root).join(&provider), is_program));
         if provider == PROVIDER {
             all.extend(
                 BUILT_IN.iter().map(|(name, _)| *name).chain(["Filesystem", "drbd"]).map(str::to_owned),

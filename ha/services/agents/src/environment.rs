@@ -42,7 +42,7 @@ const LOGGED_CHARS: usize = 400;
 
 pub struct AgentEnvironment {
     pub root: Root,
-    /// The path of the daemon's executable. After an upgrade, it names a different file.
+    /// The path of the daemon's executable. After an upgrade, the file at this path is the new release.
     program: io::Result<PathBuf>,
     is_prepared: Mutex<bool>,
 }
@@ -87,7 +87,7 @@ impl AgentEnvironment {
     pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = Command::new(program);
         let is_daemon_only = |name: &OsString| {
-            DAEMON_ENV_PREFIXES.iter().any(|own| name.as_encoded_bytes().starts_with(own.as_bytes()))
+            DAEMON_ENV_PREFIXES.iter().any(|prefix| name.as_encoded_bytes().starts_with(prefix.as_bytes()))
         };
         for (name, _) in env::vars_os().filter(|(name, _)| is_daemon_only(name)) {
             command.env_remove(name);
@@ -129,13 +129,14 @@ impl AgentEnvironment {
 
     pub fn set_call_variables(&self, command: &mut Command, call: &AgentCall) {
         self.set_ocf_variables(command, &call.agent);
-        let own = [
+        let call_meta = [
             ("globally_unique", "false".to_owned()),
             ("name", call.operation.as_str().to_owned()),
             ("timeout", call.timeout_ms.to_string()),
             ("interval", call.interval_ms.to_string()),
         ];
-        for (name, value) in own.iter().map(|(n, v)| (*n, v)).chain(call.meta.iter().map(|(n, v)| (&**n, v)))
+        for (name, value) in
+            call_meta.iter().map(|(n, v)| (*n, v)).chain(call.meta.iter().map(|(n, v)| (&**n, v)))
         {
             command.env(format!("OCF_RESKEY_CRM_meta_{}", name.replace('-', "_")), value);
         }
@@ -148,10 +149,10 @@ impl AgentEnvironment {
 }
 
 /// Runs a program for `call`.
-pub fn run_to_exit(command: &mut Command, call: &AgentCall, until: Instant) -> StepResult<ProgramExit> {
+pub fn run_to_exit(command: &mut Command, call: &AgentCall, deadline: Instant) -> StepResult<ProgramExit> {
     let effect =
         if call.operation == Operation::Monitor { ProcessEffect::ReadOnly } else { ProcessEffect::Change };
-    let ProcessResult { status, out, err } = process::run(command, until, effect).map_err(|e| {
+    let ProcessResult { status, out, err } = process::run(command, deadline, effect).map_err(|e| {
         let code = match e.kind() {
             io::ErrorKind::NotFound => OcfCode::NotInstalled,
             io::ErrorKind::PermissionDenied => OcfCode::NoPermission,
@@ -183,9 +184,9 @@ impl ProgramExit {
 
     /// Builds the outcome with the agent's exit reason. A failure without a reason uses the last line of output.
     pub fn outcome(&self, call: &AgentCall, code: OcfCode) -> AgentOutcome {
-        let is_state =
+        let is_monitor_result =
             call.operation == Operation::Monitor && matches!(code, OcfCode::NotRunning | OcfCode::Promoted);
-        let has_failed = code != OcfCode::Ok && !is_state;
+        let has_failed = code != OcfCode::Ok && !is_monitor_result;
         self.log(call, has_failed);
         let reason = self.reason().or(has_failed.then(|| self.output_tail()));
         AgentOutcome::because(code, reason.filter(|_| code != OcfCode::Ok).unwrap_or_default())

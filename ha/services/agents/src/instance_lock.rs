@@ -15,10 +15,10 @@ pub struct InstanceGuard(Arc<InstanceLocks>, String);
 
 impl InstanceLocks {
     pub fn acquire(self: &Arc<Self>, instance: String, limit: Duration) -> Option<InstanceGuard> {
-        let taken = self.locked.lock().unwrap_or_else(PoisonError::into_inner);
-        let waited = self.released.wait_timeout_while(taken, limit, |taken| taken.contains(&instance));
-        let (mut taken, _) = waited.unwrap_or_else(PoisonError::into_inner);
-        taken.insert(instance.clone()).then(|| InstanceGuard(self.clone(), instance))
+        let locked = self.locked.lock().unwrap_or_else(PoisonError::into_inner);
+        let waited = self.released.wait_timeout_while(locked, limit, |locked| locked.contains(&instance));
+        let (mut locked, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        locked.insert(instance.clone()).then(|| InstanceGuard(self.clone(), instance))
     }
 }
 

@@ -30,9 +30,9 @@ pub enum AgentKind {
     SystemdUnit(String),
 }
 
-/// Whether `word` is a safe name: it cannot escape a directory or be mistaken for an option.
-pub fn is_name(word: &str) -> bool {
-    !word.is_empty() && !word.starts_with(['.', '-']) && !word.contains(['/', '\0'])
+/// Whether `name` is a safe name: it cannot escape a directory or be mistaken for an option.
+pub fn is_name(name: &str) -> bool {
+    !name.is_empty() && !name.starts_with(['.', '-']) && !name.contains(['/', '\0'])
 }
 
 /// An agent's name has no known form.
@@ -73,6 +73,6 @@ impl AgentKind {
 
 fn full_unit_name(name: &str) -> String {
     const TYPES: &[&str] = &["service", "socket", "mount", "timer", "path", "target", "swap", "automount"];
-    let has_type = name.rsplit_once('.').is_some_and(|(_, end)| TYPES.contains(&end));
+    let has_type = name.rsplit_once('.').is_some_and(|(_, suffix)| TYPES.contains(&suffix));
     if has_type { name.to_owned() } else { format!("{name}.service") }
 }

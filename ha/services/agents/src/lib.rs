@@ -1,7 +1,7 @@
 //! Resource agents, which start, monitor and stop one resource on this node.
 //!
 //! ```text
-//!   Call ─▶ its resource's lock ─▶ a thread ─┬─▶ built-in agents: the daemon's subsystems, address, volume group
+//!   call ─▶ its resource's lock ─▶ a thread ─┬─▶ built-in agents: the daemon's subsystems, address, volume group
 //!                                            └─▶ a program: OCF, LSB, systemctl, rgmanager's scripts, `plinth ocf-filesystem`
 //! ```
 //!
@@ -63,7 +63,7 @@ pub trait BuiltInAgent: Send + Sync {
 
 /// All agents of a node.
 pub struct Agents {
-    all: Arc<AgentBackends>,
+    backends: Arc<AgentBackends>,
     instance_locks: Arc<InstanceLocks>,
     is_prerequisite_pending: Box<dyn Fn(&AgentCall) -> bool + Send + Sync>,
     review: OutcomeHook,
@@ -81,13 +81,13 @@ impl Agents {
     /// Creates the agents. Those in `built_in` take precedence over all others.
     pub fn new(root: &Root, built_in: Vec<Arc<dyn BuiltInAgent>>) -> Agents {
         sys::cloexec_inherited_fds();
-        let all = AgentBackends {
+        let backends = AgentBackends {
             built_in,
             addresses: AddressAgent::default(),
             agent_environment: AgentEnvironment::new(root),
         };
         Agents {
-            all: Arc::new(all),
+            backends: Arc::new(backends),
             instance_locks: Arc::default(),
             is_prerequisite_pending: Box::new(|_| false),
             review: Box::new(|_, outcome| outcome),
@@ -132,9 +132,10 @@ impl Agents {
         // Round down, so that a brief wait does not change the timeout that agents see.
         let waited_ms = started.elapsed().as_millis() as u64 / 100 * 100;
         let call = AgentCall { timeout_ms: call.timeout_ms.saturating_sub(waited_ms), ..call.clone() };
-        let (all, until, (sender, receiver)) = (self.all.clone(), started + timeout, sync_channel(1));
+        let (backends, deadline, (sender, receiver)) =
+            (self.backends.clone(), started + timeout, sync_channel(1));
         let work = move || {
-            let outcome = all.run(&call, until);
+            let outcome = backends.run(&call, deadline);
             drop(guard);
             // The receiver is gone if the call has timed out.
             let _ = sender.send(outcome);
@@ -159,30 +160,32 @@ impl Agents {
     /// Renews address leases and sends the announcements that are due. Call this about every 250 ms while the node holds a valid
     /// cluster lease.
     pub fn renew(&self) {
-        self.all.addresses.renew();
+        self.backends.addresses.renew();
     }
 
     /// Restarts the announcement schedule of every address at the next renewal. Call this when the network may have changed.
     pub fn announce(&self) {
-        self.all.addresses.announce();
+        self.backends.addresses.announce();
     }
 }
 
 impl AgentBackends {
-    fn run(&self, call: &AgentCall, until: Instant) -> AgentOutcome {
+    fn run(&self, call: &AgentCall, deadline: Instant) -> AgentOutcome {
         if let Some(agent) = self.built_in.iter().find(|agent| agent.serves(&call.agent)) {
             return agent.run(call);
         }
-        let around = &self.agent_environment;
-        let result = match AgentKind::of(&around.root, &call.agent) {
-            Err(e) => scripts::missing(around, call, &e.to_string()),
+        let environment = &self.agent_environment;
+        let result = match AgentKind::of(&environment.root, &call.agent) {
+            Err(e) => scripts::handle_missing_agent(environment, call, &e.to_string()),
             Ok(AgentKind::Address) => self.addresses.run(call),
-            Ok(AgentKind::Filesystem) => filesystem::run(around, call, until),
-            Ok(AgentKind::Volumes) => volumes::run(around, call, until),
-            Ok(AgentKind::Service) => scripts::service(around, call),
-            Ok(AgentKind::Script) => scripts::script(around, call, until),
-            Ok(AgentKind::Program(convention, path)) => scripts::run(around, convention, &path, call, until),
-            Ok(AgentKind::SystemdUnit(unit)) => systemd::run(around, &unit, call, until),
+            Ok(AgentKind::Filesystem) => filesystem::run(environment, call, deadline),
+            Ok(AgentKind::Volumes) => volumes::run(environment, call, deadline),
+            Ok(AgentKind::Service) => scripts::service(environment, call),
+            Ok(AgentKind::Script) => scripts::script(environment, call, deadline),
+            Ok(AgentKind::Program(convention, path)) => {
+                scripts::run(environment, convention, &path, call, deadline)
+            }
+            Ok(AgentKind::SystemdUnit(unit)) => systemd::run(environment, &unit, call, deadline),
         };
         result.unwrap_or_else(|outcome| outcome)
     }

@@ -123,43 +123,43 @@ fn depth(xml: &str) -> usize {
     max_depth
 }
 
-fn children<'a, 'x>(of: Node<'a, 'x>, name: &'static str) -> impl Iterator<Item = Node<'a, 'x>> {
-    of.children().filter(move |child| child.has_tag_name(name))
+fn children<'a, 'x>(node: Node<'a, 'x>, name: &'static str) -> impl Iterator<Item = Node<'a, 'x>> {
+    node.children().filter(move |child| child.has_tag_name(name))
 }
 
-fn attribute(of: Node<'_, '_>, name: &str) -> Option<String> {
-    of.attribute(name).map(str::to_owned)
+fn attribute(node: Node<'_, '_>, name: &str) -> Option<String> {
+    node.attribute(name).map(str::to_owned)
 }
 
-fn name(of: Node<'_, '_>) -> Result<String, MetadataError> {
-    attribute(of, "name").ok_or_else(|| MetadataError::Unnamed(of.tag_name().name().to_owned()))
+fn name(node: Node<'_, '_>) -> Result<String, MetadataError> {
+    attribute(node, "name").ok_or_else(|| MetadataError::Unnamed(node.tag_name().name().to_owned()))
 }
 
 /// Returns the English description, or else the first one.
-fn description(of: Node<'_, '_>, element: &'static str) -> String {
-    let found = children(of, element).min_by_key(|text| text.attribute("lang") != Some("en"));
+fn description(node: Node<'_, '_>, element: &'static str) -> String {
+    let found = children(node, element).min_by_key(|text| text.attribute("lang") != Some("en"));
     let pieces =
         found.iter().flat_map(Node::descendants).filter(Node::is_text).filter_map(|piece| piece.text());
     pieces.collect::<String>().trim().to_owned()
 }
 
-fn parameter(of: Node<'_, '_>) -> Result<OcfParameter, MetadataError> {
-    let is_set = |name| of.attribute(name).and_then(base::parse_bool) == Some(true);
-    let content = |name| children(of, "content").find_map(|content| attribute(content, name));
+fn parameter(node: Node<'_, '_>) -> Result<OcfParameter, MetadataError> {
+    let is_set = |name| node.attribute(name).and_then(base::parse_bool) == Some(true);
+    let content = |name| children(node, "content").find_map(|content| attribute(content, name));
     Ok(OcfParameter {
-        name: name(of)?,
-        short: description(of, "shortdesc"),
-        long: description(of, "longdesc"),
+        name: name(node)?,
+        short: description(node, "shortdesc"),
+        long: description(node, "longdesc"),
         kind: content("type").unwrap_or_else(|| "string".into()),
         default: content("default").filter(|default| !default.is_empty()),
         required: is_set("required"),
-        unique: is_set("unique") || of.has_attribute("unique-group"),
-        deprecated: is_set("deprecated") || children(of, "deprecated").next().is_some(),
+        unique: is_set("unique") || node.has_attribute("unique-group"),
+        deprecated: is_set("deprecated") || children(node, "deprecated").next().is_some(),
     })
 }
 
-fn action(of: Node<'_, '_>) -> Result<OcfAction, MetadataError> {
+fn action(node: Node<'_, '_>) -> Result<OcfAction, MetadataError> {
     let [timeout, interval, role, depth] =
-        ["timeout", "interval", "role", "depth"].map(|name| attribute(of, name));
-    Ok(OcfAction { name: name(of)?, timeout, interval, role, depth })
+        ["timeout", "interval", "role", "depth"].map(|name| attribute(node, name));
+    Ok(OcfAction { name: name(node)?, timeout, interval, role, depth })
 }

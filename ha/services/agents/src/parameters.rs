@@ -27,7 +27,7 @@ pub fn is_probe(call: &AgentCall) -> bool {
 }
 
 fn value<'c>(all: &'c [(String, String)], name: &str) -> Option<&'c str> {
-    all.iter().rfind(|(known, _)| known == name).map(|(_, value)| value.as_str()).filter(|v| !v.is_empty())
+    all.iter().rfind(|(key, _)| key == name).map(|(_, value)| value.as_str()).filter(|v| !v.is_empty())
 }
 
 /// Looks up a parameter. An empty value counts as unset.
@@ -44,16 +44,16 @@ pub fn required<'c>(call: &'c AgentCall, name: &str) -> StepResult<&'c str> {
 }
 
 pub fn flag(call: &AgentCall, name: &str, default: bool) -> StepResult<bool> {
-    let read = |word| {
-        base::parse_bool(word)
-            .ok_or_else(|| config_error(format!("invalid {name} '{word}': expected true or false")))
+    let read = |text| {
+        base::parse_bool(text)
+            .ok_or_else(|| config_error(format!("invalid {name} '{text}': expected true or false")))
     };
     nonempty_parameter(call, name).map_or(Ok(default), read)
 }
 
 pub fn number<T: FromStr>(call: &AgentCall, name: &str, default: T) -> StepResult<T> {
-    let read = |word: &str| {
-        word.parse().map_err(|_| config_error(format!("invalid {name} '{word}': expected a number")))
+    let read = |text: &str| {
+        text.parse().map_err(|_| config_error(format!("invalid {name} '{text}': expected a number")))
     };
     nonempty_parameter(call, name).map_or(Ok(default), read)
 }

@@ -1,5 +1,8 @@
-//! Runs an agent's process. Unlike with [`service::program`], a process that times out may clean up first, a process with a lot
-//! of output keeps running, and any processes that it leaves behind are meant to keep running.
+//! Runs an agent's process. This differs from [`service::program`] in three ways:
+//!
+//! - A process that times out gets time to clean up before it is killed.
+//! - A process is not killed for producing a lot of output.
+//! - Any processes that it leaves behind keep running.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -110,14 +113,14 @@ impl OutputCapture {
     }
 }
 
-/// Runs `command` in its own process group. Kills the group if its leader is still running at `until`.
-pub fn run(command: &mut Command, until: Instant, effect: ProcessEffect) -> io::Result<ProcessResult> {
+/// Runs `command` in its own process group. Kills the group if its leader is still running at `deadline`.
+pub fn run(command: &mut Command, deadline: Instant, effect: ProcessEffect) -> io::Result<ProcessResult> {
     command.process_group(0).current_dir("/");
     let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
     let pid = Pid::from_child(&child);
     let guard = (effect == ProcessEffect::Change).then(|| ProcessGroupGuard::of(pid)).transpose();
     reset_child_limits(pid);
-    let watched = guard.and_then(|_guard| wait_and_capture(&mut child, until));
+    let watched = guard.and_then(|_guard| wait_and_capture(&mut child, deadline));
     let status = if matches!(watched, Ok((true, _))) {
         Some(child.wait()?)
     } else {
@@ -147,31 +150,31 @@ fn reset_child_limits(pid: Pid) {
 }
 
 /// Returns whether the child exited in time, and its output streams.
-fn wait_and_capture(child: &mut Child, until: Instant) -> io::Result<(bool, [OutputCapture; 2])> {
+fn wait_and_capture(child: &mut Child, deadline: Instant) -> io::Result<(bool, [OutputCapture; 2])> {
     let pid = Pid::from_child(child);
-    let end = pidfd_open(pid, PidfdFlags::empty())?;
+    let pidfd = pidfd_open(pid, PidfdFlags::empty())?;
     let mut outputs = [OutputCapture::of(child.stdout.take())?, OutputCapture::of(child.stderr.take())?];
-    let in_time = wait_for_exit(&end, &mut outputs, until)?;
+    let in_time = wait_for_exit(&pidfd, &mut outputs, deadline)?;
     if !in_time {
         let _ = kill_process_group(pid, Signal::TERM);
-        wait_for_exit(&end, &mut outputs, Instant::now() + SIGKILL_DELAY)?;
+        wait_for_exit(&pidfd, &mut outputs, Instant::now() + SIGKILL_DELAY)?;
     }
     Ok((in_time, outputs))
 }
 
-fn wait_for_exit(end: &OwnedFd, outputs: &mut [OutputCapture; 2], until: Instant) -> io::Result<bool> {
+fn wait_for_exit(pidfd: &OwnedFd, outputs: &mut [OutputCapture; 2], deadline: Instant) -> io::Result<bool> {
     loop {
-        let remaining = until.saturating_duration_since(Instant::now());
+        let remaining = deadline.saturating_duration_since(Instant::now());
         let pipes = outputs.iter().filter_map(|output| output.pipe.as_ref());
-        let mut all = vec![PollFd::new(end, PollFlags::IN)];
-        all.extend(pipes.map(|pipe| PollFd::new(pipe, PollFlags::IN)));
-        match poll(&mut all, Some(&Timespec::try_from(remaining).map_err(io::Error::other)?)) {
+        let mut poll_fds = vec![PollFd::new(pidfd, PollFlags::IN)];
+        poll_fds.extend(pipes.map(|pipe| PollFd::new(pipe, PollFlags::IN)));
+        match poll(&mut poll_fds, Some(&Timespec::try_from(remaining).map_err(io::Error::other)?)) {
             Ok(_) | Err(Errno::INTR) => {}
             Err(e) => return Err(e.into()),
         }
-        let has_ended = !all[0].revents().is_empty();
-        if has_ended || remaining.is_zero() {
-            return Ok(has_ended);
+        let has_exited = !poll_fds[0].revents().is_empty();
+        if has_exited || remaining.is_zero() {
+            return Ok(has_exited);
         }
         outputs.iter_mut().for_each(OutputCapture::read);
     }

@@ -12,8 +12,8 @@ use crate::parameters::{StepResult, is_probe, nonempty_parameter, roles_unsuppor
 use crate::start_marker::StartMarker;
 
 /// Handles a missing agent. Stopping a resource that never ran here succeeds, because a typo must not get the node fenced.
-pub fn missing(around: &AgentEnvironment, call: &AgentCall, reason: &str) -> StepResult {
-    if call.operation == Operation::Stop && !StartMarker::of(&around.root, call).is() {
+pub fn handle_missing_agent(environment: &AgentEnvironment, call: &AgentCall, reason: &str) -> StepResult {
+    if call.operation == Operation::Stop && !StartMarker::of(&environment.root, call).is() {
         return Ok(AgentOutcome::of(OcfCode::Ok));
     }
     Ok(AgentOutcome::because(OcfCode::NotInstalled, reason))
@@ -33,11 +33,11 @@ pub fn not_installed_message(agent: &str, path: &Path) -> String {
 
 /// Runs `work`, and records whether the instance may be running afterwards.
 pub fn run_and_record_state(
-    around: &AgentEnvironment,
+    environment: &AgentEnvironment,
     call: &AgentCall,
     work: impl FnOnce() -> StepResult,
 ) -> StepResult {
-    let marker = StartMarker::of(&around.root, call);
+    let marker = StartMarker::of(&environment.root, call);
     if call.operation == Operation::Start {
         marker.set(true)?;
     }
@@ -56,9 +56,9 @@ pub fn run_and_record_state(
     Ok(outcome)
 }
 
-/// The agent for the root of a tree. It does nothing, and counts as running between a start and a stop.
-pub fn service(around: &AgentEnvironment, call: &AgentCall) -> StepResult {
-    let marker = StartMarker::of(&around.root, call);
+/// The agent for the root of an rgmanager resource tree. It does nothing, and counts as running between a start and a stop.
+pub fn service(environment: &AgentEnvironment, call: &AgentCall) -> StepResult {
+    let marker = StartMarker::of(&environment.root, call);
     match call.operation {
         Operation::Start => marker.set(true)?,
         Operation::Stop => marker.set(false)?,
@@ -69,28 +69,28 @@ pub fn service(around: &AgentEnvironment, call: &AgentCall) -> StepResult {
     Ok(AgentOutcome::of(OcfCode::Ok))
 }
 
-pub fn script(around: &AgentEnvironment, call: &AgentCall, until: Instant) -> StepResult {
+pub fn script(environment: &AgentEnvironment, call: &AgentCall, deadline: Instant) -> StepResult {
     let file = Path::new(nonempty_parameter(call, "file").unwrap_or_default());
     if !file.is_absolute() {
-        return missing(
-            around,
+        return handle_missing_agent(
+            environment,
             call,
             &format!("invalid file '{}': expected an absolute path", file.display()),
         );
     }
     // The script may be on a file system that its own service mounts.
-    if is_probe(call) && !file.exists() && !StartMarker::of(&around.root, call).is() {
+    if is_probe(call) && !file.exists() && !StartMarker::of(&environment.root, call).is() {
         return Ok(AgentOutcome::of(OcfCode::NotRunning));
     }
-    run(around, CallingConvention::Lsb, file, call, until)
+    run(environment, CallingConvention::Lsb, file, call, deadline)
 }
 
 pub fn run(
-    around: &AgentEnvironment,
+    environment: &AgentEnvironment,
     convention: CallingConvention,
     path: &Path,
     call: &AgentCall,
-    until: Instant,
+    deadline: Instant,
 ) -> StepResult {
     let action = match (call.operation, convention) {
         (operation, CallingConvention::Ocf) | (operation @ (Operation::Start | Operation::Stop), _) => {
@@ -101,25 +101,25 @@ pub fn run(
     };
     if rustix::fs::access(path, rustix::fs::Access::EXEC_OK).is_err() {
         let unusable = || format!("{} is not executable", path.display());
-        return missing(
-            around,
+        return handle_missing_agent(
+            environment,
             call,
             &if path.exists() { unusable() } else { not_installed_message(&call.agent, path) },
         );
     }
-    around.prepare()?;
+    environment.prepare()?;
     if call.operation == Operation::Start && convention == CallingConvention::Ocf {
-        attach(around, call, until)?;
+        attach_volumes(environment, call, deadline)?;
     }
-    let mut command = around.command(path);
-    around.set_call_variables(command.arg(action), call);
-    run_and_record_state(around, call, || {
-        let exit = run_to_exit(&mut command, call, until)?;
+    let mut command = environment.command(path);
+    environment.set_call_variables(command.arg(action), call);
+    run_and_record_state(environment, call, || {
+        let exit = run_to_exit(&mut command, call, deadline)?;
         let code = match (convention, OcfCode::of(exit.code)) {
             (CallingConvention::Lsb, _) => map_lsb_exit_code(call.operation, exit.code),
             // rgmanager has no probes, and its agents use the same exit code for "not running" and "failed".
             (CallingConvention::Rgmanager, OcfCode::Error)
-                if is_probe(call) && !StartMarker::of(&around.root, call).is() =>
+                if is_probe(call) && !StartMarker::of(&environment.root, call).is() =>
             {
                 OcfCode::NotRunning
             }
@@ -131,10 +131,10 @@ pub fn run(
 }
 
 /// Attaches the resource's volumes, because agents expect them in /dev. If that fails, the agent reports the missing device.
-fn attach(around: &AgentEnvironment, call: &AgentCall, until: Instant) -> StepResult<()> {
+fn attach_volumes(environment: &AgentEnvironment, call: &AgentCall, deadline: Instant) -> StepResult<()> {
     let devices = ["device", "path"].into_iter().filter_map(|name| nonempty_parameter(call, name));
     for device in devices.filter(|device| device.starts_with("/dev/") && !Path::new(device).exists()) {
-        let exit = run_to_exit(around.self_command("attach").arg(device), call, until)?;
+        let exit = run_to_exit(environment.self_command("attach").arg(device), call, deadline)?;
         if exit.code != 0 {
             tracing::warn!(resource = %call.resource, device, error = exit.output_tail(), "cannot attach the device");
         }

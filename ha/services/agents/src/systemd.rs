@@ -9,7 +9,7 @@ use ha_manager::agent::{AgentCall, AgentOutcome, OcfCode};
 
 use crate::environment::{AgentEnvironment, ProgramExit, run_to_exit};
 use crate::parameters::{StepResult, error, is_probe, roles_unsupported};
-use crate::scripts::{missing, run_and_record_state};
+use crate::scripts::{handle_missing_agent, run_and_record_state};
 
 /// Exists if systemd is running; see sd_booted(3).
 const SYSTEMD_BOOTED_PATH: &str = "/run/systemd/system";
@@ -57,18 +57,18 @@ struct SystemdUnit<'a> {
     systemctl: &'a Path,
     name: &'a str,
     call: &'a AgentCall,
-    until: Instant,
+    deadline: Instant,
 }
 
-pub fn run(around: &AgentEnvironment, name: &str, call: &AgentCall, until: Instant) -> StepResult {
-    let systemctl = match systemctl(&around.root) {
+pub fn run(environment: &AgentEnvironment, name: &str, call: &AgentCall, deadline: Instant) -> StepResult {
+    let systemctl = match systemctl(&environment.root) {
         Ok(program) => program,
-        Err(reason) => return missing(around, call, &reason.to_string()),
+        Err(reason) => return handle_missing_agent(environment, call, &reason.to_string()),
     };
-    let unit = SystemdUnit { environment: around, systemctl: &systemctl, name, call, until };
-    run_and_record_state(around, call, || match call.operation {
-        Operation::Start => unit.change(UnitState::is_active),
-        Operation::Stop => unit.change(UnitState::is_down),
+    let unit = SystemdUnit { environment, systemctl: &systemctl, name, call, deadline };
+    run_and_record_state(environment, call, || match call.operation {
+        Operation::Start => unit.start_or_stop(UnitState::is_active),
+        Operation::Stop => unit.start_or_stop(UnitState::is_down),
         Operation::Monitor => unit.monitor(),
         Operation::Promote | Operation::Demote => Ok(roles_unsupported(call)),
     })
@@ -77,7 +77,7 @@ pub fn run(around: &AgentEnvironment, name: &str, call: &AgentCall, until: Insta
 impl SystemdUnit<'_> {
     fn run_systemctl(&self, arguments: &[&str]) -> StepResult<ProgramExit> {
         let mut command = self.environment.command(self.systemctl);
-        run_to_exit(command.args(arguments).args(["--", self.name]), self.call, self.until)
+        run_to_exit(command.args(arguments).args(["--", self.name]), self.call, self.deadline)
     }
 
     /// Waits until the unit is not in a transition, and returns its state.
@@ -92,7 +92,7 @@ impl SystemdUnit<'_> {
             if state.is_active() || state.is_down() || state.get("SubState").starts_with("auto-restart") {
                 return Ok(state);
             }
-            if Instant::now() + 2 * POLL_INTERVAL > self.until {
+            if Instant::now() + 2 * POLL_INTERVAL > self.deadline {
                 return Err(AgentOutcome::because(
                     OcfCode::TimedOut,
                     &format!("{} is {}", self.name, state.describe()),
@@ -102,20 +102,20 @@ impl SystemdUnit<'_> {
         }
     }
 
-    fn unusable(&self, state: &UnitState) -> Option<AgentOutcome> {
+    fn not_loaded_outcome(&self, state: &UnitState) -> Option<AgentOutcome> {
         let load = state.get("LoadState");
         (load != "loaded")
             .then(|| AgentOutcome::because(OcfCode::NotInstalled, &format!("{} is {load}", self.name)))
     }
 
-    fn change(&self, is_done: fn(&UnitState) -> bool) -> StepResult {
+    fn start_or_stop(&self, is_done: fn(&UnitState) -> bool) -> StepResult {
         let exit = self.run_systemctl(&[self.call.operation.as_str()])?;
         let state = self.wait_until_settled()?;
         if is_done(&state) {
             return Ok(AgentOutcome::of(OcfCode::Ok));
         }
         let failed = || error(format!("{} is {}. {}", self.name, state.describe(), exit.output_tail()));
-        Ok(self.unusable(&state).unwrap_or_else(failed))
+        Ok(self.not_loaded_outcome(&state).unwrap_or_else(failed))
     }
 
     fn monitor(&self) -> StepResult {
@@ -130,7 +130,7 @@ impl SystemdUnit<'_> {
         }
         let reason = format!("{} is {}", self.name, state.describe());
         Ok(match state.get("ActiveState") {
-            "inactive" => self.unusable(&state).unwrap_or(AgentOutcome::of(OcfCode::NotRunning)),
+            "inactive" => self.not_loaded_outcome(&state).unwrap_or(AgentOutcome::of(OcfCode::NotRunning)),
             "failed" => AgentOutcome::because(OcfCode::NotRunning, &reason),
             _ => error(reason),
         })

@@ -1,6 +1,6 @@
 //! Volume groups: rgmanager's `lvm` and `ocf:plinth:LVM-activate`, implemented with Plinth's lvm commands.
 //!
-//! The only metadata that a start changes is the group's owner, and it does so only if all of the group's disks are present.
+//! The only metadata that a start changes is the group's owner, and only if all of the group's disks are present.
 
 use std::time::Instant;
 
@@ -47,17 +47,17 @@ struct VgProperties {
 struct LvmAgent<'a> {
     environment: &'a AgentEnvironment,
     call: &'a AgentCall,
-    until: Instant,
+    deadline: Instant,
     group: &'a str,
     volume: Option<&'a str>,
     is_rgmanager_agent: bool,
 }
 
 /// Validates an LVM name or tag, so that it cannot be mistaken for an option or close a quoted string.
-fn name<'n>(what: &str, name: &'n str) -> StepResult<&'n str> {
+fn checked_name<'n>(label: &str, name: &'n str) -> StepResult<&'n str> {
     if name.starts_with('-') || !name.bytes().all(|b| b.is_ascii_alphanumeric() || b"+_.-".contains(&b)) {
         return Err(config_error(format!(
-            "invalid {what} '{name}': only letters, digits and +_.- are allowed"
+            "invalid {label} '{name}': only letters, digits and +_.- are allowed"
         )));
     }
     Ok(name)
@@ -67,16 +67,16 @@ fn split_comma_list(list: &str) -> Vec<String> {
     list.split(',').map(str::trim).filter(|word| !word.is_empty()).map(str::to_owned).collect()
 }
 
-pub fn run(around: &AgentEnvironment, call: &AgentCall, until: Instant) -> StepResult {
+pub fn run(environment: &AgentEnvironment, call: &AgentCall, deadline: Instant) -> StepResult {
     let is_rgmanager_agent = call.agent == "lvm";
     let (group, volume) = if is_rgmanager_agent { ("vg_name", "lv_name") } else { ("vgname", "lvname") };
     let read = || {
-        let volume = nonempty_parameter(call, volume).map(|word| name(volume, word)).transpose()?;
+        let volume = nonempty_parameter(call, volume).map(|word| checked_name(volume, word)).transpose()?;
         Ok(LvmAgent {
-            environment: around,
+            environment,
             call,
-            until,
-            group: name(group, required(call, group)?)?,
+            deadline,
+            group: checked_name(group, required(call, group)?)?,
             volume,
             is_rgmanager_agent,
         })
@@ -106,7 +106,7 @@ impl LvmAgent<'_> {
     }
 
     fn lvm(&self, command: &str, args: &[&str]) -> StepResult<ProgramExit> {
-        let exit = run_to_exit(self.environment.self_command(command).args(args), self.call, self.until)?;
+        let exit = run_to_exit(self.environment.self_command(command).args(args), self.call, self.deadline)?;
         if exit.code == 0 {
             return Ok(exit);
         }
@@ -114,7 +114,8 @@ impl LvmAgent<'_> {
         Err(error(format!("{command}: {}", output.collect::<Vec<_>>().join(" "))))
     }
 
-    /// Reads no disk, because the disks of a group that is active elsewhere may not respond.
+    /// Whether the volume, or any volume of the group, is active on this node. This reads no disk, because the disks of a group
+    /// that is active elsewhere may not respond.
     fn is_active(&self) -> StepResult<bool> {
         let volume = self.volume.map(|volume| format!(" && lv_name={volume}")).unwrap_or_default();
         let select = format!("vg_name={}{volume}", self.group);
@@ -124,7 +125,7 @@ impl LvmAgent<'_> {
                 .env(UNKNOWN_STATE_VARIABLE, UNKNOWN_STATE_CODE.to_string())
                 .args(["info", "--noheadings", "--noflush", "-c", "-S", &select]),
             self.call,
-            self.until,
+            self.deadline,
         )?;
         // All other failures come from the host's own dmsetup, which runs if the daemon has no such volume.
         if exit.code == UNKNOWN_STATE_CODE {
@@ -162,12 +163,12 @@ impl LvmAgent<'_> {
         if self.is_rgmanager_agent {
             return Ok(());
         }
-        let word = required(self.call, "vg_access_mode")?;
+        let mode = required(self.call, "vg_access_mode")?;
         let expected =
-            ACCESS_MODES.iter().find(|(_, access)| *access == group.access).map_or("", |(word, _)| word);
-        if word != expected {
+            ACCESS_MODES.iter().find(|(_, access)| *access == group.access).map_or("", |(mode, _)| mode);
+        if mode != expected {
             return Err(config_error(format!(
-                "vg_access_mode is '{word}', but volume group {} requires {expected}",
+                "vg_access_mode is '{mode}', but volume group {} requires {expected}",
                 self.group
             )));
         }
@@ -177,17 +178,17 @@ impl LvmAgent<'_> {
     /// The ownership tag. rgmanager uses the node's name.
     fn tag(&self) -> StepResult<&str> {
         match self.is_rgmanager_agent {
-            true => name(
+            true => checked_name(
                 "node name",
                 meta(self.call, "on_node").ok_or_else(|| error("the node's name is unknown"))?,
             ),
-            false => name("tag", nonempty_parameter(self.call, "tag").unwrap_or("pacemaker")),
+            false => checked_name("tag", nonempty_parameter(self.call, "tag").unwrap_or("pacemaker")),
         }
     }
 
     /// Returns the tagging command, the object to tag, and its current tags. For a single volume, rgmanager tags the volume
     /// instead of the group.
-    fn tagged(&self, group: &VgProperties) -> StepResult<(&'static str, String, Vec<String>)> {
+    fn tag_target(&self, group: &VgProperties) -> StepResult<(&'static str, String, Vec<String>)> {
         if self.is_rgmanager_agent && self.volume.is_some() {
             let tags = self.lvm("lvs", &["--noheadings", "-o", "lv_tags", &self.path()])?.out;
             return Ok(("lvchange", self.path(), split_comma_list(&tags)));
@@ -196,34 +197,37 @@ impl LvmAgent<'_> {
     }
 
     fn acquire_tag(&self, group: &VgProperties) -> StepResult<()> {
-        let (own, (command, what, tags)) = (self.tag()?, self.tagged(group)?);
+        let (owner_tag, (command, object, tags)) = (self.tag()?, self.tag_target(group)?);
         let mut change: Vec<&str> =
-            tags.iter().filter(|tag| *tag != own).flat_map(|tag| ["--deltag", tag]).collect();
-        if !tags.iter().any(|tag| tag == own) {
-            change.extend(["--addtag", own]);
+            tags.iter().filter(|tag| *tag != owner_tag).flat_map(|tag| ["--deltag", tag]).collect();
+        if !tags.iter().any(|tag| tag == owner_tag) {
+            change.extend(["--addtag", owner_tag]);
         }
         if change.is_empty() {
             Ok(())
         } else {
-            self.lvm(command, &[&change[..], &[&what]].concat()).map(drop)
+            self.lvm(command, &[&change[..], &[&object]].concat()).map(drop)
         }
     }
 
     fn acquire_system_id(&self, group: &VgProperties) -> StepResult<()> {
         let output = self.lvm("lvm", &["systemid"])?.out;
-        let own = output.split_once(':').map_or("", |(_, id)| id.trim());
-        if own.is_empty() {
+        let local_id = output.split_once(':').map_or("", |(_, id)| id.trim());
+        if local_id.is_empty() {
             let reason = "this node has no system ID; set global/system_id_source in lvm.conf";
             return Err(AgentOutcome::because(OcfCode::InvalidParameter, reason));
         }
-        if own == group.owner {
+        if local_id == group.owner {
             return Ok(());
         }
         let config =
-            format!("local/extra_system_ids=[\"{}\"]", name("volume group system ID", &group.owner)?);
+            format!("local/extra_system_ids=[\"{}\"]", checked_name("volume group system ID", &group.owner)?);
         let partial: &[&str] = if group.is_partial { &["--majoritypvs"] } else { &[] };
-        self.lvm("vgchange", &[&["-y", "--config", &config, "--systemid", own, self.group], partial].concat())
-            .map(drop)
+        self.lvm(
+            "vgchange",
+            &[&["-y", "--config", &config, "--systemid", local_id, self.group], partial].concat(),
+        )
+        .map(drop)
     }
 
     fn start(&self) -> StepResult<()> {
@@ -298,10 +302,10 @@ impl LvmAgent<'_> {
         if group.access != VgAccessMode::Tagging {
             return Ok(());
         }
-        let (own, (command, what, tags)) = (self.tag()?, self.tagged(&group)?);
+        let (owner_tag, (command, object, tags)) = (self.tag()?, self.tag_target(&group)?);
         let is_needed = command == "vgchange" && LvmAgent { volume: None, ..*self }.is_active()?;
-        if tags.iter().any(|tag| tag == own) && !is_needed {
-            self.lvm(command, &["--deltag", own, &what])?;
+        if tags.iter().any(|tag| tag == owner_tag) && !is_needed {
+            self.lvm(command, &["--deltag", owner_tag, &object])?;
         }
         Ok(())
     }

@@ -19,7 +19,7 @@ impl SyncStateMachine {
         self.joining_since.is_none() && !self.peers.values().any(|peer| peer.has_unreceived_changes)
     }
 
-    /// The peers, excluding those that have left and earlier runs of current peers.
+    /// The peers, excluding those that have left and earlier incarnations of current peers.
     fn active_peers(&self) -> impl Iterator<Item = &Peer> {
         let rank = |peer: &Peer| (peer.session.is_verified, peer.last_received_at);
         let is_superseded = move |peer: &Peer| {
@@ -29,7 +29,7 @@ impl SyncStateMachine {
         self.peers.values().filter(move |peer| !peer.has_left && !is_superseded(peer))
     }
 
-    pub(super) fn join(&mut self, now: Mono) {
+    pub(super) fn update_join_progress(&mut self, now: Mono) {
         for peer in self.peers.values_mut() {
             peer.has_unreceived_changes &=
                 peer.is_alive(now) && now.since(peer.stream_progress_at) < JOIN_STALL_TIMEOUT;
@@ -42,8 +42,8 @@ impl SyncStateMachine {
         };
         let is_discovery_done = match &self.settings.transport {
             _ if now.since(self.started_at) >= DISCOVERY_TIME => true,
-            SyncTransport::Peers { peers: others, .. } => {
-                others.iter().all(|to| self.active_peers().any(|peer| peer.address == *to))
+            SyncTransport::Peers { peers, .. } => {
+                peers.iter().all(|to| self.active_peers().any(|peer| peer.address == *to))
             }
             SyncTransport::Group { .. } => false,
         };
@@ -52,11 +52,11 @@ impl SyncStateMachine {
         }
         let (is_warning, text) = match incomplete().next() {
             Some(Peer { address, session, entries, .. }) => {
-                let (got, from) = (session.received, address.ip());
+                let (received, from) = (session.received, address.ip());
                 (
                     true,
                     format!(
-                        "initial sync from the director at {from} timed out; continuing with {got} of its {entries} entries"
+                        "initial sync from the director at {from} timed out; continuing with {received} of its {entries} entries"
                     ),
                 )
             }
@@ -94,7 +94,7 @@ impl SyncStateMachine {
         {
             let endpoint = match &self.settings.transport {
                 SyncTransport::Group { interface, address, .. } => format!("{address} on {interface}"),
-                SyncTransport::Peers { local: own, .. } => own.to_string(),
+                SyncTransport::Peers { local, .. } => local.to_string(),
             };
             let id = self.settings.id;
             problems.push(format!("no other director found (UDP {endpoint}, sync id {id}): a failover would break all connections"));

@@ -20,7 +20,7 @@ use crate::wire::{
     DATA_OVERHEAD_BYTES, Data, DatagramBody, DatagramEndpoints, DatagramError, Status, SyncCodec,
 };
 
-/// Maximum number of other directors, including their earlier runs that are still remembered.
+/// Maximum number of other directors, including their earlier incarnations that are still remembered.
 pub const PEERS_MAX: usize = 64;
 /// How long a starting director looks for peers.
 pub const DISCOVERY_TIME: Duration = Duration::from_secs(1);
@@ -59,7 +59,7 @@ pub struct SyncStateMachine {
     peers: BTreeMap<u64, Peer>,
     hellos: VecDeque<(SocketAddr, Vec<u8>)>,
     started_at: Mono,
-    /// When another director was last heard from, or this director started.
+    /// When the last status arrived from another director, or the start time if none has arrived.
     peer_last_seen_at: Mono,
     /// When the wait for the peers' tables began, or `None` if this director's table is complete.
     joining_since: Option<Mono>,
@@ -81,7 +81,7 @@ pub struct SyncStateMachine {
 }
 
 impl SyncStateMachine {
-    /// Creates a state machine that starts at `now`. `seed` must differ for each director and each of its runs.
+    /// Creates a state machine that starts at `now`. `seed` must differ for each director and each of its incarnations.
     pub fn new(settings: &SyncSettings, key: Option<&[u8]>, seed: u64, now: Mono) -> SyncStateMachine {
         let mut random = SeededRandom::new(seed);
         SyncStateMachine {
@@ -111,7 +111,7 @@ impl SyncStateMachine {
         }
     }
 
-    /// Sets the plane's timeouts, which a dead director's connections are given.
+    /// Sets the timeouts that the plane uses. They are applied to the connections of a director that has died.
     pub fn set_timeouts(&mut self, timeouts: Timeouts) {
         self.services.timeouts = timeouts;
     }
@@ -133,29 +133,29 @@ impl SyncStateMachine {
         self.report.notices.pop_front()
     }
 
-    /// When `work` and `transmit` should next be called. The time may be in the past.
+    /// When `exchange_with_plane` and `transmit` should next be called. The time may be in the past.
     pub fn deadline(&self) -> Mono {
         if self.has_left() {
             return Mono::NEVER;
         }
-        let walks = self.extend_walk_cursor.is_some() || self.peers.values().any(Peer::can_continue_walk);
-        let work = (self.peers.values().map(|peer| peer.session.inbound.deadline()))
-            .chain([self.next_change_poll_at, if walks { self.next_walk_step_at } else { Mono::NEVER }])
+        let has_walk = self.extend_walk_cursor.is_some() || self.peers.values().any(Peer::can_continue_walk);
+        let exchange_at = (self.peers.values().map(|peer| peer.session.inbound.deadline()))
+            .chain([self.next_change_poll_at, if has_walk { self.next_walk_step_at } else { Mono::NEVER }])
             .fold(Mono::NEVER, Mono::min);
         (self
             .peers
             .values()
             .filter(|peer| peer.accepts_sync_data())
             .map(|peer| peer.session.outbound.deadline()))
-        .fold(self.next_hello_at.min(work.max(self.backoff_until)), Mono::min)
+        .fold(self.next_hello_at.min(exchange_at.max(self.backoff_until)), Mono::min)
     }
 
     /// Processes a received datagram.
     pub fn receive(&mut self, from: SocketAddr, bytes: &[u8], now: Mono) {
         let from = match &self.settings.transport {
             SyncTransport::Group { .. } => SocketAddr::new(from.ip(), from.port()),
-            SyncTransport::Peers { peers: others, .. } => {
-                let mut candidates = others.iter().filter(|other| other.ip() == from.ip());
+            SyncTransport::Peers { peers, .. } => {
+                let mut candidates = peers.iter().filter(|other| other.ip() == from.ip());
                 let Some(other) =
                     candidates.clone().find(|other| other.port() == from.port()).or(candidates.next())
                 else {
@@ -170,8 +170,10 @@ impl SyncStateMachine {
             }
         };
         match self.wire.open(bytes, self.local_id) {
-            Ok(Some((ends, DatagramBody::Status(status)))) => self.status(from, ends, &status, now),
-            Ok(Some((ends, DatagramBody::Data(data)))) => self.data(ends, data, now),
+            Ok(Some((endpoints, DatagramBody::Status(status)))) => {
+                self.handle_status(from, endpoints, &status, now);
+            }
+            Ok(Some((endpoints, DatagramBody::Data(data)))) => self.handle_data(endpoints, data, now),
             Ok(None) => {}
             Err(DatagramError::UnknownProtocol) => self.handle_ipvs_datagram(from, bytes, now),
             Err(error) => self.report.record_rejected(from, error, now),
@@ -186,23 +188,23 @@ impl SyncStateMachine {
             Some(_) if self.wire.is_keyed() => self.report.record_rejected(from, DatagramError::Unkeyed, now),
             Some((_, entries)) => {
                 self.ipvs_queue.extend(entries.into_iter().take(IPVS_QUEUE_MAX - self.ipvs_queue.len()));
-                let is_other = self
+                let has_other_recent_peer = self
                     .last_ipvs_peer
                     .is_some_and(|(old, at)| old != from && now.since(at) < 10 * DISCOVERY_TIME);
-                if !is_other {
+                if !has_other_recent_peer {
                     self.last_ipvs_peer = Some((from, now));
                 }
             }
         }
     }
 
-    fn status(&mut self, from: SocketAddr, ends: DatagramEndpoints, status: &Status, now: Mono) {
-        if !self.peers.contains_key(&ends.sender) && !self.reserve_peer_slot(now) {
+    fn handle_status(&mut self, from: SocketAddr, endpoints: DatagramEndpoints, status: &Status, now: Mono) {
+        if !self.peers.contains_key(&endpoints.sender) && !self.reserve_peer_slot(now) {
             let text = format!("too many directors (the limit is {PEERS_MAX}); ignoring additional ones");
             return self.report.record_incident(IncidentKind::TooManyPeers, text, now);
         }
         let new = || Peer::new(from, self.random.next_u64().max(1), now);
-        let peer = self.peers.entry(ends.sender).or_insert_with(new);
+        let peer = self.peers.entry(endpoints.sender).or_insert_with(new);
         if status.counter <= peer.counter || peer.has_left {
             return;
         }
@@ -217,26 +219,28 @@ impl SyncStateMachine {
         if status.is_leaving && peer.session.is_verified {
             self.report.push_notice(false, format!("the director at {} has left", from.ip()));
         }
-        if ends.receiver == 0 || ends.token == 0 {
+        if endpoints.receiver == 0 || endpoints.token == 0 {
             return;
         }
-        if ends.token != peer.session.echo {
+        if endpoints.token != peer.session.echo {
             (peer.session, peer.is_status_due) =
-                (PeerSession { echo: ends.token, ..PeerSession::default() }, true);
+                (PeerSession { echo: endpoints.token, ..PeerSession::default() }, true);
         }
-        if ends.echo == peer.token {
-            peer.session.outbound.acknowledged(status.next, status.received_bitmap, now);
+        if endpoints.echo == peer.token {
+            peer.session.outbound.handle_ack(status.next, status.received_bitmap, now);
             if status.is_receiving_from_peer {
                 peer.reachability_confirmed_at = Some(now);
-                peer.has_unreceived_changes &= status.lags;
+                peer.has_unreceived_changes &= status.is_lagging;
             }
-            self.handle_peer_verified(ends.sender, now);
+            self.handle_peer_verified(endpoints.sender, now);
         }
     }
 
-    fn data(&mut self, ends: DatagramEndpoints, data: Data, now: Mono) {
-        let peer = self.peers.get_mut(&ends.sender).filter(|peer| ends.token != 0 && !peer.has_left);
-        let Some(peer) = peer.filter(|peer| (peer.token, peer.session.echo) == (ends.echo, ends.token))
+    fn handle_data(&mut self, endpoints: DatagramEndpoints, data: Data, now: Mono) {
+        let peer =
+            self.peers.get_mut(&endpoints.sender).filter(|peer| endpoints.token != 0 && !peer.has_left);
+        let Some(peer) =
+            peer.filter(|peer| (peer.token, peer.session.echo) == (endpoints.echo, endpoints.token))
         else {
             self.report.refused += 1;
             return;
@@ -244,7 +248,7 @@ impl SyncStateMachine {
         peer.is_status_due = true;
         if peer.session.inbound.insert(data, now) {
             peer.stream_progress_at = now;
-            self.handle_peer_verified(ends.sender, now);
+            self.handle_peer_verified(endpoints.sender, now);
         }
     }
 
@@ -267,10 +271,11 @@ impl SyncStateMachine {
 
     fn reserve_peer_slot(&mut self, now: Mono) -> bool {
         if self.peers.len() >= PEERS_MAX {
-            let spare =
+            let evictable =
                 self.peers.iter().filter(|(_, peer)| !peer.session.is_verified || !peer.is_alive(now));
-            if let Some((&id, _)) =
-                spare.filter(|(_, peer)| !peer.has_forwarded).min_by_key(|(_, peer)| peer.last_received_at)
+            if let Some((&id, _)) = evictable
+                .filter(|(_, peer)| !peer.has_forwarded)
+                .min_by_key(|(_, peer)| peer.last_received_at)
             {
                 self.peers.remove(&id);
             }
@@ -280,9 +285,9 @@ impl SyncStateMachine {
 
     fn local_status(&mut self) -> Status {
         self.counter += 1;
-        let (counter, entries, is_whole, leaves) =
+        let (counter, entries, is_synced, is_leaving) =
             (self.counter, self.entries, self.joining_since.is_none(), self.has_left());
-        Status { counter, entries, is_synced: is_whole, is_leaving: leaves, ..Status::default() }
+        Status { counter, entries, is_synced, is_leaving, ..Status::default() }
     }
 
     fn send_hello(&mut self, now: Mono) {
@@ -290,12 +295,17 @@ impl SyncStateMachine {
         let hello = self
             .wire
             .status(DatagramEndpoints { sender: self.local_id, ..DatagramEndpoints::default() }, &status);
-        let all = match &self.settings.transport {
+        let destinations = match &self.settings.transport {
             SyncTransport::Group { address, .. } => std::slice::from_ref(address),
-            SyncTransport::Peers { peers: others, .. } => others,
+            SyncTransport::Peers { peers, .. } => peers,
         };
         let times = if self.has_left() { GOODBYES } else { 1 };
-        self.hellos = all.iter().cycle().take(times * all.len()).map(|to| (*to, hello.clone())).collect();
+        self.hellos = destinations
+            .iter()
+            .cycle()
+            .take(times * destinations.len())
+            .map(|to| (*to, hello.clone()))
+            .collect();
         self.peers.values_mut().for_each(|peer| peer.is_status_due = true);
         self.next_hello_at = now
             + if now.since(self.started_at) < DISCOVERY_TIME {
@@ -313,7 +323,7 @@ impl SyncStateMachine {
         }
         let status = self.local_status();
         for (id, peer) in self.peers.iter_mut().filter(|(_, peer)| !peer.has_left) {
-            let ends = DatagramEndpoints {
+            let endpoints = DatagramEndpoints {
                 sender: self.local_id,
                 receiver: *id,
                 token: peer.token,
@@ -325,22 +335,23 @@ impl SyncStateMachine {
                 peer.address
             };
             if std::mem::take(&mut peer.is_status_due) {
-                let (next, held) = (peer.session.inbound.next, peer.session.inbound.received_bitmap());
-                let lags = peer.session.walk.is_some() || peer.session.outbound.lags(now);
+                let (next, received_bitmap) =
+                    (peer.session.inbound.next, peer.session.inbound.received_bitmap());
+                let is_lagging = peer.session.walk.is_some() || peer.session.outbound.is_lagging(now);
                 let status = Status {
                     next,
-                    received_bitmap: held,
-                    lags,
+                    received_bitmap,
+                    is_lagging,
                     is_receiving_from_peer: peer.is_alive(now),
                     ..status
                 };
-                return Some((to, self.wire.status(ends, &status)));
+                return Some((to, self.wire.status(endpoints, &status)));
             }
-            if let Some((number, piece)) = peer.session.outbound.transmit(now) {
-                let age_ms = now.since(piece.chunk_created_at).as_millis().try_into().unwrap_or(u32::MAX);
+            if let Some((number, chunk)) = peer.session.outbound.transmit(now) {
+                let age_ms = now.since(chunk.created_at).as_millis().try_into().unwrap_or(u32::MAX);
                 return Some((
                     to,
-                    self.wire.data(ends, number, age_ms, piece.is_end_of_table, &piece.records),
+                    self.wire.data(endpoints, number, age_ms, chunk.is_end_of_table, &chunk.records),
                 ));
             }
         }

@@ -57,10 +57,11 @@ impl SyncStateMachine {
             }
         }
         self.peers.retain(|_, peer| now.since(peer.last_received_at) < PEER_EXPIRY || peer.has_forwarded);
-        self.join(now);
+        self.update_join_progress(now);
         if let RunPhase::Leaving(until) = self.phase {
-            let waits = |peer: &Peer| peer.session.walk.is_some() || !peer.session.outbound.is_empty();
-            if now >= until || !self.peers.values().any(|peer| peer.is_alive(now) && waits(peer)) {
+            let has_pending_data =
+                |peer: &Peer| peer.session.walk.is_some() || !peer.session.outbound.is_empty();
+            if now >= until || !self.peers.values().any(|peer| peer.is_alive(now) && has_pending_data(peer)) {
                 (self.phase, self.next_hello_at) = (RunPhase::Left, now);
                 if let Err(error) = plane.track_changes(false) {
                     self.report
@@ -105,24 +106,24 @@ impl SyncStateMachine {
     fn send_changes(&mut self, plane: &mut dyn Plane, now: Mono) -> Result<(), PlaneError> {
         let changes = plane.changes(now);
         let is_partial = changes.as_ref().map_or(true, |changes| changes.overflowed);
-        let pieces = changes
+        let chunks = changes
             .as_ref()
             .map_or(Vec::new(), |changes| pack(&changes.connections, self.record_bytes_max()));
         let mut is_queued = false;
         for peer in self.peers.values_mut().filter(|peer| peer.accepts_sync_data()) {
-            let fits = peer.session.outbound.has_backlog_space(pieces.len());
+            let fits = peer.session.outbound.has_backlog_space(chunks.len());
             if fits {
-                pieces
+                chunks
                     .iter()
                     .for_each(|(records, _)| peer.session.outbound.push(records.clone(), false, now));
                 is_queued = true;
             }
-            if is_partial || !fits && !pieces.is_empty() {
-                peer.missed();
+            if is_partial || !fits && !chunks.is_empty() {
+                peer.mark_changes_missed();
             }
         }
         if is_queued {
-            self.report.sent += pieces.iter().map(|(_, count)| *count as u64).sum::<u64>();
+            self.report.sent += chunks.iter().map(|(_, count)| *count as u64).sum::<u64>();
         }
         changes.map(drop)
     }
@@ -132,7 +133,8 @@ impl SyncStateMachine {
             let mut count = 0;
             while let Some(data) = peer.session.inbound.ready(now).filter(|_| count < ADOPT_MAX) {
                 let (number, mut connections) = (data.number, data.connections.clone());
-                // The director that forwarded these connections may be dead without the peer knowing it yet.
+                // The director that forwarded these connections may have died, and the peer that relays them may not know that
+                // yet.
                 for relayed in connections.iter_mut().filter(|c| c.is_adopted) {
                     self.services.refresh(plane, now)?;
                     self.services.extend_expiry(relayed);
@@ -145,7 +147,7 @@ impl SyncStateMachine {
                 adopt(plane, &connections, &mut self.report, now)?;
                 peer.has_forwarded |= connections.iter().any(|c| !c.is_adopted);
                 count += received_count.max(1);
-                let Some(data) = peer.session.inbound.used(number) else { continue };
+                let Some(data) = peer.session.inbound.mark_applied(number) else { continue };
                 peer.is_status_due = true;
                 peer.session.received += received_count as u64;
                 self.report.received += received_count as u64;

@@ -16,20 +16,22 @@ fn at(text: &str) -> SocketAddr {
 #[test]
 fn every_entry_kind_syncs_unchanged() {
     let gue = |checksum| Tunnel::Gue { port: 6080, checksum };
-    let sums = [TunnelChecksum::None, TunnelChecksum::Outer, TunnelChecksum::Remote];
+    let checksums = [TunnelChecksum::None, TunnelChecksum::Outer, TunnelChecksum::Remote];
     let tunnels = [Tunnel::Ipip, Tunnel::Gre { checksum: false }, Tunnel::Gre { checksum: true }]
         .into_iter()
-        .chain(sums.map(gue));
+        .chain(checksums.map(gue));
     let (mut site, mut entries) = (SimulatedSite::pair(None), Vec::new());
-    let shards =
+    let addresses_by_family =
         [["11.0.0.1:0", "192.0.2.7:80", "10.1.0.1:8080"], ["[fd01::1]:0", "[fd02::7]:80", "[fd03::1]:8080"]];
     for forward in [ForwardMethod::Nat, ForwardMethod::Route, ForwardMethod::FullNat]
         .into_iter()
         .chain(tunnels.map(ForwardMethod::Tunnel))
     {
         for n in 0..24 {
-            let [mut source, destination, _] = shards[n % 2].map(at);
-            let server = at(shards[(n + usize::from(matches!(forward, ForwardMethod::Tunnel(_)))) % 2][2]);
+            let [mut source, destination, _] = addresses_by_family[n % 2].map(at);
+            let server =
+                at(addresses_by_family[(n + usize::from(matches!(forward, ForwardMethod::Tunnel(_)))) % 2]
+                    [2]);
             let (protocol, is_template) = ([Protocol::Tcp, Protocol::Udp][n / 2 % 2], n / 4 % 2 == 1);
             let service = [
                 ServiceKey::Port { protocol, address: destination },
@@ -55,14 +57,14 @@ fn every_entry_kind_syncs_unchanged() {
         }
     }
     let now = site.time.now();
-    site.at(0).table.adopt(&entries, now).unwrap();
+    site.director(0).table.adopt(&entries, now).unwrap();
     site.start(1);
     site.run_until_synced(1);
-    let (ours, theirs) = (site.all(0), site.all(1));
-    assert_eq!((ours.len(), theirs.len()), (entries.len(), entries.len()));
-    for (ours, theirs) in ours.into_iter().zip(theirs) {
-        assert!(ours.expires_ms.abs_diff(theirs.expires_ms) <= 2);
-        assert_eq!(Connection { expires_ms: ours.expires_ms, ..theirs }, ours);
+    let (original, synced) = (site.connections(0), site.connections(1));
+    assert_eq!((original.len(), synced.len()), (entries.len(), entries.len()));
+    for (original, synced) in original.into_iter().zip(synced) {
+        assert!(original.expires_ms.abs_diff(synced.expires_ms) <= 2);
+        assert_eq!(Connection { expires_ms: original.expires_ms, ..synced }, original);
     }
 }
 
@@ -100,8 +102,8 @@ fn wrong_or_missing_key_is_rejected_and_logged() {
 }
 
 /// Records everything that a director sends while a connection is established, and then ends the connection.
-fn recording(key_of_both: Option<&'static [u8]>) -> (SimulatedSite, Vec<Vec<u8>>) {
-    let mut site = SimulatedSite::pair(key_of_both);
+fn record_datagrams(shared_key: Option<&'static [u8]>) -> (SimulatedSite, Vec<Vec<u8>>) {
+    let mut site = SimulatedSite::pair(shared_key);
     site.recorded = Some(Vec::new());
     site.start(0);
     let server = site.connect(0, tuple(80, 1, 1)).destination;
@@ -115,14 +117,14 @@ fn recording(key_of_both: Option<&'static [u8]>) -> (SimulatedSite, Vec<Vec<u8>>
         .filter(|(node, _)| *node == 0)
         .map(|(_, bytes)| bytes)
         .collect();
-    site.at(0).table.expire_connections(&key(80), server, ExpireScope::All).unwrap();
+    site.director(0).table.expire_connections(&key(80), server, ExpireScope::All).unwrap();
     site.run(20);
     (site, datagrams)
 }
 
 #[test]
 fn replayed_datagrams_add_no_entries_and_are_not_heartbeats() {
-    let (mut site, datagrams) = recording(Some(b"secret"));
+    let (mut site, datagrams) = record_datagrams(Some(b"secret"));
     site.directors.remove(&0);
     // Replay while the sender is known, after it goes silent, after it is forgotten, and after the receiver restarts.
     for (round, wait_ms) in [0, 3000, 61_000, 0].into_iter().enumerate() {
@@ -161,7 +163,7 @@ fn bit_flips_and_truncation_are_rejected() {
 
 /// The datagram that ip_vs in Linux 6.1 sent with sync ID 7 for four connections: NAT, UDP, persistent, and persistent by
 /// firewall mark.
-fn ipvs_queue() -> Vec<u8> {
+fn ipvs_datagram() -> Vec<u8> {
     let digits: String = include_str!("ip_vs.hex").split_whitespace().collect();
     (0..digits.len()).step_by(2).map(|at| u8::from_str_radix(&digits[at..at + 2], 16).unwrap()).collect()
 }
@@ -172,14 +174,17 @@ fn connections_from_stock_ip_vs_director_are_adopted() {
     let marked = ServiceKey::Mark { mark: 9, family: Family::Inet6 };
     let persistence = Some(Persistence { timeout_s: 300, mask: Family::Inet6.mask(128) });
     let gre = ForwardMethod::Tunnel(Tunnel::Gre { checksum: true });
-    site.at(0).table.set_service(&Service { persistence, ..Service::new(marked, Scheduler::Rr) }).unwrap();
-    site.at(0).table.set_server(&marked, &Server::new(at("[fd03::1]:0"), gre, 1)).unwrap();
-    let (from, datagram) = (at("10.0.0.9:40000"), ipvs_queue());
+    site.director(0)
+        .table
+        .set_service(&Service { persistence, ..Service::new(marked, Scheduler::Rr) })
+        .unwrap();
+    site.director(0).table.set_server(&marked, &Server::new(at("[fd03::1]:0"), gre, 1)).unwrap();
+    let (from, datagram) = (at("10.0.0.9:40000"), ipvs_datagram());
     site.deliver(from, 0, &[&[0, 8], &datagram[2..]].concat());
     (0..datagram.len()).for_each(|length| site.deliver(from, 0, &datagram[..length]));
     assert_eq!(site.entries(0), 0);
     site.deliver(from, 0, &datagram);
-    let all = site.all(0);
+    let all = site.connections(0);
     let of_mark = all.iter().filter(|c| (c.service, c.server, c.forward) == (marked, at("[fd03::1]:0"), gre));
     assert_eq!((all.len(), of_mark.count(), all[0].expires_ms), (6, 2, 600_000));
     let servers = [(80, ACK), (53, 0), (443, SYN)]
@@ -196,7 +201,7 @@ fn connections_from_stock_ip_vs_director_are_adopted() {
 fn unsupported_entries_in_stock_datagram_are_skipped() {
     // Change the first entry to SCTP, to FTP with shifted sequence numbers, and to an invalid TCP state.
     for (offset, byte) in [(9, 132), (14, 6), (17, 11)] {
-        let (mut site, mut datagram) = (SimulatedSite::pair(None), ipvs_queue());
+        let (mut site, mut datagram) = (SimulatedSite::pair(None), ipvs_datagram());
         datagram[offset] = byte;
         site.deliver(at("10.0.0.9:40000"), 0, &datagram);
         assert_eq!((site.entries(0), site.send(0, tuple(80, 1, 1), ACK)), (5, None));

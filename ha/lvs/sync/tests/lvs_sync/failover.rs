@@ -25,13 +25,13 @@ struct FailoverScenario {
 }
 
 impl FailoverScenario {
-    fn traffic(&mut self, ms: u64) {
+    fn run_traffic(&mut self, ms: u64) {
         for _ in 0..ms / 50 {
             for _ in 0..self.site.random.pick(&[0, 1, 1, 2, 30]) {
                 self.ports += 1;
                 let new = tuple(self.site.random.pick(&PORTS), self.site.random.below(40) as u32, self.ports);
-                let course = self.site.connect(self.owner, new);
-                self.flows.push(Flow { forwarding: course, since: self.site.time.now() });
+                let forwarding = self.site.connect(self.owner, new);
+                self.flows.push(Flow { forwarding, since: self.site.time.now() });
             }
             while self.flows.len() > 300 {
                 let flow = self.flows.swap_remove(self.site.random.below(300) as usize);
@@ -42,7 +42,7 @@ impl FailoverScenario {
     }
 
     /// Moves the address to another director as soon as that director is ready.
-    fn move_on(&mut self) {
+    fn fail_over(&mut self) {
         let others: Vec<usize> =
             self.site.directors.keys().copied().filter(|node| *node != self.owner).collect();
         self.owner = self.site.random.pick(&others);
@@ -53,11 +53,11 @@ impl FailoverScenario {
     }
 
     fn retain_synced_flows(&mut self) {
-        let (now, settled) = (self.site.time.now(), self.sync_delay);
-        self.flows.retain(|flow| now.since(flow.since) > settled);
+        let (now, sync_delay) = (self.site.time.now(), self.sync_delay);
+        self.flows.retain(|flow| now.since(flow.since) > sync_delay);
     }
 
-    fn accident(&mut self) {
+    fn inject_random_fault(&mut self) {
         let (owner, other) = (
             self.owner,
             (self.owner + 1 + self.site.random.below(self.nodes as u64 - 1) as usize) % self.nodes,
@@ -66,18 +66,18 @@ impl FailoverScenario {
             0 => {
                 self.retain_synced_flows();
                 self.site.directors.remove(&owner);
-                self.move_on();
-                let away = self.site.random.pick(&[0, 500, 3000]);
-                self.traffic(away);
+                self.fail_over();
+                let downtime_ms = self.site.random.pick(&[0, 500, 3000]);
+                self.run_traffic(downtime_ms);
                 self.site.start(owner);
             }
             // Nothing is lost if the director has time to send its updates.
             1 => {
                 let now = self.site.time.now();
-                self.site.at(owner).state_machine.leave(now);
+                self.site.director(owner).state_machine.leave(now);
                 self.site.run(1001);
                 assert!(self.site.directors.remove(&owner).unwrap().state_machine.has_left());
-                self.move_on();
+                self.fail_over();
                 self.site.start(owner);
             }
             // A director restarts with an empty table, and takes the address as soon as it is allowed to.
@@ -85,19 +85,19 @@ impl FailoverScenario {
                 self.site.start(other);
                 self.site.run_until_synced(other);
                 self.retain_synced_flows();
-                self.move_on();
+                self.fail_over();
             }
             3 => {
                 let (from, to) = self.site.random.pick(&[(owner, other), (other, owner)]);
                 self.site.net.cut(self.site.time.now(), id(from), id(to));
-                self.traffic(2500);
-                let more = self.site.random.pick(&[0, 0, 0, 62_000]);
-                self.site.run(more);
+                self.run_traffic(2500);
+                let extra_ms = self.site.random.pick(&[0, 0, 0, 62_000]);
+                self.site.run(extra_ms);
                 self.site.net.restore();
             }
             _ => {
                 self.retain_synced_flows();
-                self.move_on();
+                self.fail_over();
             }
         }
     }
@@ -111,21 +111,21 @@ fn flows_keep_their_server_through_loss_crashes_and_partitions() {
         site.key = site.random.one_in(2).then_some(b"secret");
         site.bytes_max = site.random.pick(&[0, 300]);
         (0..nodes).for_each(|node| site.start(node));
-        let settled = Duration::from_millis(if lost == 0 { 11 } else { 700 });
+        let sync_delay = Duration::from_millis(if lost == 0 { 11 } else { 700 });
         let mut scenario =
-            FailoverScenario { site, nodes, owner: 0, flows: Vec::new(), ports: 0, sync_delay: settled };
+            FailoverScenario { site, nodes, owner: 0, flows: Vec::new(), ports: 0, sync_delay };
         for _ in 0..4 {
-            scenario.traffic(3000);
-            scenario.accident();
+            scenario.run_traffic(3000);
+            scenario.inject_random_fault();
         }
         scenario.site.run(11_000);
         for node in 0..nodes {
             let view = scenario.site.view(node);
             assert_eq!((view.is_synced, view.peers.len(), view.problems), (true, nodes - 1, vec![]));
-            let stats = scenario.site.at(node).table.stats().unwrap();
-            let counted = stats.iter().flat_map(|f| &f.servers).map(|f| f.active + f.inactive + f.templates);
-            assert_eq!(counted.sum::<u32>() as usize, scenario.site.all(node).len());
+            let stats = scenario.site.director(node).table.stats().unwrap();
+            let counted = stats.iter().flat_map(|s| &s.servers).map(|s| s.active + s.inactive + s.templates);
+            assert_eq!(counted.sum::<u32>() as usize, scenario.site.connections(node).len());
         }
-        scenario.move_on();
+        scenario.fail_over();
     });
 }

@@ -10,10 +10,10 @@ use crate::simulation::{ACK, PERSISTENCE_S, SYN, SimulatedSite, id, key, tuple};
 #[test]
 fn new_and_expired_connections_sync_within_11_ms() {
     let mut site = SimulatedSite::pair(None);
-    let course = site.connect(1, tuple(80, 1, 1));
+    let forwarding = site.connect(1, tuple(80, 1, 1));
     site.run(11);
-    assert_eq!(site.all(0)[0].server, course.destination);
-    site.at(1).table.expire_connections(&key(80), course.destination, ExpireScope::All).unwrap();
+    assert_eq!(site.connections(0)[0].server, forwarding.destination);
+    site.director(1).table.expire_connections(&key(80), forwarding.destination, ExpireScope::All).unwrap();
     site.run(11);
     assert_eq!((site.entries(0), site.view(0).received, site.view(1).sent), (0, 2, 2));
 }
@@ -34,7 +34,7 @@ fn joining_director_gets_paced_full_sync_including_adopted_entries() {
     assert!(site.in_flight_max < 1500, "{}", site.in_flight_max);
     assert!(site.has_logged(1, false, &format!("received {count} entries from the director at 10.0.0.1")));
     let servers =
-        |site: &mut SimulatedSite, node| site.all(node).iter().map(|c| c.server).collect::<Vec<_>>();
+        |site: &mut SimulatedSite, node| site.connections(node).iter().map(|c| c.server).collect::<Vec<_>>();
     let first = servers(&mut site, 0);
     site.directors.remove(&0);
     site.start(2);
@@ -71,7 +71,7 @@ fn lone_director_proceeds_after_one_second_and_warns_once() {
     site.run(30_000);
     let warning = "no other director found (UDP 224.0.0.81:8848 on eth0, sync id 7)";
     assert!(site.view(0).problems[0].starts_with(warning) && site.has_logged(0, true, warning));
-    assert_eq!(site.at(0).log.len(), 2);
+    assert_eq!(site.director(0).log.len(), 2);
     site.start(1);
     site.run(10);
     assert_eq!((site.view(0).problems.len(), site.view(0).is_synced), (0, true));
@@ -167,7 +167,7 @@ fn entries_after_a_sequence_gap_are_applied_when_sender_dies() {
     site.run(10);
     site.directors.remove(&0);
     site.run(150);
-    assert_eq!(site.all(1).iter().map(|c| c.tuple).collect::<Vec<_>>(), [tuple(80, 2, 1)]);
+    assert_eq!(site.connections(1).iter().map(|c| c.tuple).collect::<Vec<_>>(), [tuple(80, 2, 1)]);
 }
 
 /// Both directors took the address while partitioned, and they assigned the same client to different servers.
@@ -185,32 +185,37 @@ fn delayed_update_does_not_replace_a_newer_entry() {
     assert_eq!([0, 1].map(|node| site.send(node, new.tuple, 0)), [Some(new); 2]);
 }
 
-/// A connection's last packet arrives before the next update to the other directors is due. Then its director dies.
+/// A director forwards a connection's last packet, and dies before its next update to the other directors is due.
 #[test]
 fn entries_do_not_expire_early_on_survivor_or_new_director() {
     let mut site = SimulatedSite::pair(None);
     let timeouts = Timeouts { tcp: 30, ..Timeouts::default() };
     let set = |site: &mut SimulatedSite, node| {
-        site.at(node).table.set_timeouts(timeouts).unwrap();
-        site.at(node).state_machine.set_timeouts(timeouts);
+        site.director(node).table.set_timeouts(timeouts).unwrap();
+        site.director(node).state_machine.set_timeouts(timeouts);
     };
     (0..2).for_each(|node| set(&mut site, node));
-    let course = site.connect(0, tuple(80, 1, 1));
+    let forwarding = site.connect(0, tuple(80, 1, 1));
     site.send(0, tuple(443, 1, 1), SYN);
     let template_server = site.send(0, tuple(443, 2, 1), SYN).unwrap().destination;
     site.run(7000);
-    site.send(0, course.tuple, ACK);
+    site.send(0, forwarding.tuple, ACK);
     site.send(0, tuple(443, 2, 2), SYN);
     let last = site.time.now();
     site.start(0);
     set(&mut site, 0);
     site.run(u64::from(PERSISTENCE_S) * 1000 - 100);
     assert_eq!(
-        [0, 1].map(|node| site.all(node).iter().find(|c| c.tuple == tuple(443, 2, 0)).unwrap().server),
+        [0, 1].map(|node| site
+            .connections(node)
+            .iter()
+            .find(|c| c.tuple == tuple(443, 2, 0))
+            .unwrap()
+            .server),
         [template_server; 2]
     );
     site.run((Duration::from_millis(29_900) - site.time.now().since(last)).as_millis() as u64);
-    assert_eq!([0, 1].map(|node| site.send(node, course.tuple, ACK)), [Some(course); 2]);
+    assert_eq!([0, 1].map(|node| site.send(node, forwarding.tuple, ACK)), [Some(forwarding); 2]);
 }
 
 /// Covers the usual cause of a failover: the director has lost its link to the servers, so its checks report them all as down.
@@ -219,21 +224,24 @@ fn failed_check_expires_synced_entries_only_if_peer_agrees() {
     let mut site = SimulatedSite::pair(None);
     let [udp, tcp] = [53, 443].map(|port| [1, 2].map(|client| site.connect(0, tuple(port, client, 1)))[1]);
     site.run(1000);
-    for (port, course) in [(53, udp), (443, tcp)] {
-        site.at(0).table.expire_connections(&key(port), course.destination, ExpireScope::Unbound).unwrap();
+    for (port, forwarding) in [(53, udp), (443, tcp)] {
+        site.director(0)
+            .table
+            .expire_connections(&key(port), forwarding.destination, ExpireScope::Unbound)
+            .unwrap();
     }
     site.run(1000);
     assert_eq!(site.send(1, udp.tuple, 0), Some(udp));
     assert_eq!(site.connect(1, tuple(443, 2, 2)).destination, tcp.destination);
 
-    site.at(1).table.set_server(&key(53), &Server::new(udp.destination, udp.forward, 0)).unwrap();
-    site.at(1).table.expire_connections(&key(53), udp.destination, ExpireScope::Unbound).unwrap();
+    site.director(1).table.set_server(&key(53), &Server::new(udp.destination, udp.forward, 0)).unwrap();
+    site.director(1).table.expire_connections(&key(53), udp.destination, ExpireScope::Unbound).unwrap();
     let late = [3, 4, 5, 6, 7].map(|client| site.connect(0, tuple(53, client, 1)))[4];
     assert_eq!(late.destination, udp.destination);
-    let exists = |site: &mut SimulatedSite| site.all(1).iter().any(|c| c.tuple == late.tuple);
+    let exists = |site: &mut SimulatedSite| site.connections(1).iter().any(|c| c.tuple == late.tuple);
     site.run(1000);
     assert!(exists(&mut site));
-    site.at(0).table.expire_connections(&key(53), udp.destination, ExpireScope::Unbound).unwrap();
+    site.director(0).table.expire_connections(&key(53), udp.destination, ExpireScope::Unbound).unwrap();
     site.run(11);
     assert!(!exists(&mut site));
 }
@@ -246,17 +254,17 @@ fn rejoining_director_replaces_stale_entries_with_newer_ones() {
     site.run(1000);
     let old = site.directors.remove(&0).unwrap().table;
     site.run(3000);
-    for course in [closed, reused] {
-        site.send(1, course.tuple, TcpFlags::RST);
+    for forwarding in [closed, reused] {
+        site.send(1, forwarding.tuple, TcpFlags::RST);
     }
     let new = site.connect(1, reused.tuple);
     assert_ne!(new, reused);
     site.run(1000);
     site.start(0);
-    site.at(0).table = old;
+    site.director(0).table = old;
     site.run(1100);
     for node in 0..2 {
-        let all: Vec<_> = site.all(node).iter().map(|c| (c.state, c.server)).collect();
+        let all: Vec<_> = site.connections(node).iter().map(|c| (c.state, c.server)).collect();
         assert_eq!(all, [(FlowState::Close, closed.destination), (FlowState::Established, new.destination)]);
     }
 }

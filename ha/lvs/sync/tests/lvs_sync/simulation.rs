@@ -21,9 +21,9 @@ pub const ACK: u8 = TcpFlags::ACK;
 pub const PORTS: [u16; 4] = [80, 53, 81, 443];
 pub const PERSISTENCE_S: u32 = 20;
 
-pub fn tuple(port: u16, client: u32, from: u16) -> Tuple {
+pub fn tuple(port: u16, client: u32, source_port: u16) -> Tuple {
     let protocol = if port == 53 { Protocol::Udp } else { Protocol::Tcp };
-    let source = ((0x0b00_0000 + client).to_be_bytes(), from).into();
+    let source = ((0x0b00_0000 + client).to_be_bytes(), source_port).into();
     Tuple { protocol, source, destination: ([192, 0, 2, 1], port).into() }
 }
 
@@ -113,7 +113,7 @@ impl SimulatedSite {
                 table.set_server(&key(port), &Server::new(([10, 1, 0, n], port).into(), forward, 1)).unwrap();
             }
         }
-        let reach = if self.is_group {
+        let transport = if self.is_group {
             SyncTransport::Group { interface: "eth0".into(), address: IPVS_SYNC_GROUP, ttl: 1 }
         } else {
             SyncTransport::Peers {
@@ -121,16 +121,13 @@ impl SimulatedSite {
                 peers: (0..self.nodes).filter(|n| *n != node).map(address).collect(),
             }
         };
-        let (settings, now) =
-            (SyncSettings { id: 7, transport: reach, bytes_max: self.bytes_max }, self.time.now());
-        let machine = SyncStateMachine::new(&settings, self.key, self.random.next_u64(), now);
-        self.directors.insert(
-            node,
-            SimulatedDirector { table, state_machine: machine, log: Vec::new(), next_maintenance: now },
-        );
+        let (settings, now) = (SyncSettings { id: 7, transport, bytes_max: self.bytes_max }, self.time.now());
+        let state_machine = SyncStateMachine::new(&settings, self.key, self.random.next_u64(), now);
+        self.directors
+            .insert(node, SimulatedDirector { table, state_machine, log: Vec::new(), next_maintenance: now });
     }
 
-    pub fn at(&mut self, node: usize) -> &mut SimulatedDirector {
+    pub fn director(&mut self, node: usize) -> &mut SimulatedDirector {
         self.directors.get_mut(&node).unwrap()
     }
 
@@ -145,22 +142,23 @@ impl SimulatedSite {
             .any(|notice| notice.is_warning == is_warning && notice.text.contains(expected))
     }
 
-    pub fn all(&mut self, node: usize) -> Vec<Connection> {
+    pub fn connections(&mut self, node: usize) -> Vec<Connection> {
         let (mut found, mut next, now) = (Vec::new(), Some(0), self.time.now());
         while let Some(from) = next {
-            next = self.at(node).table.walk(from, now, &mut found).unwrap();
+            next = self.director(node).table.walk(from, now, &mut found).unwrap();
         }
         found.sort_by_key(|c| c.tuple);
         found
     }
 
     pub fn entries(&mut self, node: usize) -> u64 {
-        self.at(node).table.path().entries
+        self.director(node).table.path().entries
     }
 
     pub fn send(&mut self, node: usize, tuple: Tuple, flags: u8) -> Option<ForwardingInfo> {
-        let (seen, now) = (PacketInfo { tuple, flags: TcpFlags(flags), mark: 0, bytes: 64 }, self.time.now());
-        if let PacketVerdict::Forward(found) = self.at(node).table.packet(&seen, now) {
+        let (packet, now) =
+            (PacketInfo { tuple, flags: TcpFlags(flags), mark: 0, bytes: 64 }, self.time.now());
+        if let PacketVerdict::Forward(found) = self.director(node).table.packet(&packet, now) {
             Some(found.forwarding)
         } else {
             None

@@ -23,9 +23,9 @@ fn tcp_state_transitions_match_ip_vs() {
             let next = |(state, _): &(FlowState, _)| {
                 next_state(*state, direction, sees_replies, TcpFlags(flags)) as u8
             };
-            let ours: String =
+            let actual: String =
                 FlowState::ALL[..11].iter().map(|state| format!("{:x}", next(state))).collect();
-            assert_eq!(ours, row, "{direction:?} {sees_replies} {flags}");
+            assert_eq!(actual, row, "{direction:?} {sees_replies} {flags}");
         }
     }
 }
@@ -92,51 +92,51 @@ fn persistent(timeout_s: u32) -> TableFixture {
 #[test]
 fn a_template_lives_as_long_as_its_connections() {
     let mut fixture = persistent(5);
-    assert_eq!([SYN, ACK].map(|flags| fixture.to(fixture.tuple(1, 1), flags)), [2, 2]);
+    assert_eq!([SYN, ACK].map(|flags| fixture.server_for(fixture.tuple(1, 1), flags)), [2, 2]);
     fixture.advance(800);
-    assert_eq!([SYN, ACK, RST].map(|flags| fixture.to(fixture.tuple(1, 2), flags)), [2, 2, 2]);
-    fixture.to(fixture.tuple(1, 1), RST);
+    assert_eq!([SYN, ACK, RST].map(|flags| fixture.server_for(fixture.tuple(1, 2), flags)), [2, 2, 2]);
+    fixture.server_for(fixture.tuple(1, 1), RST);
     fixture.advance(71);
-    assert_eq!((fixture.all(), fixture.to(fixture.tuple(1, 3), SYN)), (vec![], 1));
+    assert_eq!((fixture.connections(), fixture.server_for(fixture.tuple(1, 3), SYN)), (vec![], 1));
 }
 
 #[test]
 fn a_quiesced_server_keeps_its_clients_only_while_it_has_connections() {
     let mut fixture = persistent(10_800);
-    assert_eq!([SYN, ACK].map(|flags| fixture.to(fixture.tuple(1, 1), flags)), [2, 2]);
+    assert_eq!([SYN, ACK].map(|flags| fixture.server_for(fixture.tuple(1, 1), flags)), [2, 2]);
     fixture.set_weight(2, 0);
-    assert_eq!([SYN, ACK, FIN].map(|flags| fixture.to(fixture.tuple(1, 2), flags)), [2, 2, 2]);
-    fixture.to(fixture.tuple(1, 1), FIN);
-    assert_eq!((fixture.to(fixture.tuple(1, 3), SYN), fixture.server_stats(2).templates), (1, 0));
+    assert_eq!([SYN, ACK, FIN].map(|flags| fixture.server_for(fixture.tuple(1, 2), flags)), [2, 2, 2]);
+    fixture.server_for(fixture.tuple(1, 1), FIN);
+    assert_eq!((fixture.server_for(fixture.tuple(1, 3), SYN), fixture.server_stats(2).templates), (1, 0));
 }
 
 #[test]
 fn removed_server_keeps_tcp_entries_and_udp_is_rescheduled() {
     let mut fixture = TableFixture::tcp(Scheduler::Rr, &[1, 1]);
     let tuple = fixture.tuple(1, 1);
-    assert_eq!([SYN, ACK].map(|flags| fixture.to(tuple, flags)), [2, 2]);
+    assert_eq!([SYN, ACK].map(|flags| fixture.server_for(tuple, flags)), [2, 2]);
     fixture.remove(2);
     assert_eq!(fixture.packet(tuple, ACK), PacketVerdict::Drop);
     fixture.set_weight(2, 0);
-    assert_eq!((fixture.to(tuple, ACK), fixture.server_stats(2).active), (2, 1));
+    assert_eq!((fixture.server_for(tuple, ACK), fixture.server_stats(2).active), (2, 1));
 
     let mut fixture = TableFixture::new(Protocol::Udp, Scheduler::Fo, ForwardMethod::Route, &[1, 2, 3]);
     let tuple = fixture.tuple(1, 1);
-    assert_eq!(fixture.to(tuple, 0), 3);
+    assert_eq!(fixture.server_for(tuple, 0), 3);
     fixture.set_weight(3, 0);
-    assert_eq!(fixture.to(tuple, 0), 3);
+    assert_eq!(fixture.server_for(tuple, 0), 3);
     fixture.table.expire_connections(&fixture.service.key, server(3), ExpireScope::Unbound).unwrap();
-    assert_eq!(fixture.to(tuple, 0), 2);
+    assert_eq!(fixture.server_for(tuple, 0), 2);
     fixture.remove(2);
-    assert_eq!(fixture.to(tuple, 0), 1);
+    assert_eq!(fixture.server_for(tuple, 0), 1);
 }
 
 #[test]
 fn one_packet_scheduling_creates_no_entry() {
     let mut fixture = TableFixture::new(Protocol::Udp, Scheduler::Rr, ForwardMethod::Route, &[1, 1]);
     fixture.change(|service| service.one_packet = true);
-    assert_eq!([0; 3].map(|_| fixture.to(fixture.tuple(1, 1), 0)), [2, 1, 2]);
-    assert_eq!((fixture.all().len(), fixture.server_stats(2).counters.connections), (0, 2));
+    assert_eq!([0; 3].map(|_| fixture.server_for(fixture.tuple(1, 1), 0)), [2, 1, 2]);
+    assert_eq!((fixture.connections().len(), fixture.server_stats(2).counters.connections), (0, 2));
 }
 
 #[test]
@@ -147,27 +147,27 @@ fn full_nat_sources_are_unique_per_server_and_exhaustion_is_reported() {
         fixture.table.path().problems[0]
             .starts_with("full NAT has no free source address and port for 10.1.0.2:80")
     );
-    let own = address("10.1.0.254:0").ip();
-    fixture.table.set_sources(BTreeMap::from([1, 2].map(|n| (server(n).ip(), own))));
-    let mut taken = BTreeSet::new();
+    let director_ip = address("10.1.0.254:0").ip();
+    fixture.table.set_sources(BTreeMap::from([1, 2].map(|n| (server(n).ip(), director_ip))));
+    let mut used_sources = BTreeSet::new();
     // Open more connections than there are ports.
     for client in 0..50_000 {
-        let course = fixture.forwarding_info(fixture.tuple(client, 1), 0);
-        let local = course.local.unwrap();
+        let forwarding = fixture.forwarding_info(fixture.tuple(client, 1), 0);
+        let local = forwarding.local.unwrap();
         assert!(
-            local.ip() == own
+            local.ip() == director_ip
                 && FULL_NAT_PORTS.contains(&local.port())
-                && taken.insert((course.destination, local))
+                && used_sources.insert((forwarding.destination, local))
         );
-        let reply = Tuple { source: course.destination, destination: local, ..course.tuple };
-        assert_eq!(fixture.forwarding_info(reply, 0), course);
+        let reply = Tuple { source: forwarding.destination, destination: local, ..forwarding.tuple };
+        assert_eq!(fixture.forwarding_info(reply, 0), forwarding);
     }
-    let given = ["10.1.0.200:0", "[fd00::1]:0", "10.1.0.201:0"].map(|text| address(text).ip());
-    fixture.change(|service| service.local_addresses = given.to_vec());
+    let local_ips = ["10.1.0.200:0", "[fd00::1]:0", "10.1.0.201:0"].map(|text| address(text).ip());
+    fixture.change(|service| service.local_addresses = local_ips.to_vec());
     let used: BTreeSet<_> = (0..50)
         .map(|client| fixture.forwarding_info(fixture.tuple(client, 2), 0).local.unwrap().ip())
         .collect();
-    assert_eq!(used, BTreeSet::from([given[0], given[2]]));
+    assert_eq!(used, BTreeSet::from([local_ips[0], local_ips[2]]));
     fixture.advance(310);
     assert_eq!((fixture.table.path().entries, fixture.table.path().problems.len()), (0, 0));
 }
@@ -176,20 +176,23 @@ fn full_nat_sources_are_unique_per_server_and_exhaustion_is_reported() {
 fn full_table_evicts_nothing_and_reclaims_expired_entries_on_demand() {
     let mut fixture =
         TableFixture::of(TableFixture::tcp(Scheduler::Rr, &[]).service, 10, ForwardMethod::Route, &[1]);
-    assert_eq!(fixture.next(10), [1; 10]);
+    assert_eq!(fixture.schedule_new_clients(10), [1; 10]);
     assert_eq!(
         (fixture.packet(fixture.tuple(99, 1), SYN), fixture.table.path().dropped_full),
         (PacketVerdict::Drop, 1)
     );
-    assert_eq!(fixture.to(fixture.tuple(1, 1000), ACK), 1);
+    assert_eq!(fixture.server_for(fixture.tuple(1, 1000), ACK), 1);
     fixture.ms += 61_000;
-    assert_eq!((fixture.next(9), fixture.to(fixture.tuple(1, 1000), ACK)), (vec![1; 9], 1));
+    assert_eq!(
+        (fixture.schedule_new_clients(9), fixture.server_for(fixture.tuple(1, 1000), ACK)),
+        (vec![1; 9], 1)
+    );
 }
 
 #[test]
 fn expiry_runs_in_batches() {
     let mut fixture = TableFixture::tcp(Scheduler::Rr, &[1]);
-    fixture.next(40_000);
+    fixture.schedule_new_clients(40_000);
     fixture.ms += 3_600_000;
     fixture.table.maintain(fixture.now()).unwrap();
     assert!((1..40_000).contains(&fixture.table.path().entries));

@@ -111,7 +111,7 @@ impl TableFixture {
     }
 
     /// Returns the number of the server that a packet goes to, or 0 if the packet is refused.
-    fn to(&mut self, tuple: Tuple, flags: u8) -> u8 {
+    fn server_for(&mut self, tuple: Tuple, flags: u8) -> u8 {
         match self.packet(tuple, flags) {
             PacketVerdict::Forward(found) => number(found.forwarding.destination),
             PacketVerdict::Reject => 0,
@@ -120,10 +120,10 @@ impl TableFixture {
     }
 
     /// Returns the servers chosen for `count` new clients.
-    fn next(&mut self, count: usize) -> Vec<u8> {
+    fn schedule_new_clients(&mut self, count: usize) -> Vec<u8> {
         let mut one = |_| {
             self.clients += 1;
-            self.to(self.tuple(self.clients, 1000), SYN)
+            self.server_for(self.tuple(self.clients, 1000), SYN)
         };
         (0..count).map(&mut one).collect()
     }
@@ -133,7 +133,7 @@ impl TableFixture {
         servers.into_iter().find(|stats| stats.server.address == server(n)).unwrap()
     }
 
-    fn all(&mut self) -> Vec<Connection> {
+    fn connections(&mut self) -> Vec<Connection> {
         let (mut found, mut next) = (Vec::new(), Some(0));
         while let Some(from) = next {
             next = self.table.walk(from, self.now(), &mut found).unwrap();

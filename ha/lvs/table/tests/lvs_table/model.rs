@@ -34,7 +34,7 @@ struct Model {
 impl Model {
     fn count(&self, server: SocketAddr) -> [u32; 3] {
         let of = |is: fn(&Connection) -> bool| {
-            self.entries.iter().filter(|k| k.c.server == server && is(&k.c)).count() as u32
+            self.entries.iter().filter(|entry| entry.c.server == server && is(&entry.c)).count() as u32
         };
         [
             of(|c| !c.is_template && is_active(c.state)),
@@ -66,8 +66,8 @@ impl Model {
 
     /// Chooses a server. Schedulers that have their own tests only need to choose one with a non-zero weight.
     fn choose(&mut self, scheduler: Scheduler, actual: Option<SocketAddr>) -> Option<SocketAddr> {
-        let open: Vec<Server> = self.list.iter().copied().filter(|s| s.weight > 0).collect();
-        open.first()?;
+        let available: Vec<Server> = self.list.iter().copied().filter(|s| s.weight > 0).collect();
+        available.first()?;
         if matches!(scheduler, Scheduler::Rr | Scheduler::Wrr) {
             let mut index = self.list.iter().position(|s| Some(s.address) == self.last).map_or(0, |p| p + 1);
             loop {
@@ -96,7 +96,7 @@ impl Model {
                 _ => (Some(s.address) == actual).then_some(0.0),
             }
         };
-        let costs = open.iter().filter_map(|s| Some((cost(s)?, s.address)));
+        let costs = available.iter().filter_map(|s| Some((cost(s)?, s.address)));
         costs.min_by(|a, b| a.0.total_cmp(&b.0)).map(|(_, address)| address)
     }
 
@@ -113,16 +113,20 @@ impl Model {
         actual: Option<SocketAddr>,
     ) -> Option<usize> {
         let Service { key, persistence, scheduler, .. } = fixture.service;
-        let known = persistence.map(|p| Connection::template_tuple(&key, tuple.source.ip(), p.mask));
-        let is_its = |k: &ModelEntry| k.c.is_template && Some(k.c.tuple) == known;
-        let holds =
-            |k: &ModelEntry| self.weight(k.c.server).is_some_and(|w| w > 0 || self.count(k.c.server)[0] > 0);
-        let held = self.entries.iter().position(|k| is_its(k) && holds(k));
-        if held.is_none() {
-            self.entries.retain(|k| !is_its(k));
+        let template_key = persistence.map(|p| Connection::template_tuple(&key, tuple.source.ip(), p.mask));
+        let is_clients_template =
+            |entry: &ModelEntry| entry.c.is_template && Some(entry.c.tuple) == template_key;
+        let is_usable = |entry: &ModelEntry| {
+            self.weight(entry.c.server).is_some_and(|w| w > 0 || self.count(entry.c.server)[0] > 0)
+        };
+        let usable_template =
+            self.entries.iter().position(|entry| is_clients_template(entry) && is_usable(entry));
+        if usable_template.is_none() {
+            self.entries.retain(|entry| !is_clients_template(entry));
         }
-        let server =
-            held.map(|index| self.entries[index].c.server).or_else(|| self.choose(scheduler, actual))?;
+        let server = usable_template
+            .map(|index| self.entries[index].c.server)
+            .or_else(|| self.choose(scheduler, actual))?;
         let state = if tuple.protocol == Protocol::Udp { FlowState::Udp } else { FlowState::None };
         let (forward, local, is_template, is_adopted) = (fixture.forward, None, false, false);
         let c = Connection {
@@ -136,8 +140,8 @@ impl Model {
             is_template,
             is_adopted,
         };
-        let template = known.zip(persistence).map(|(tuple, persistence)| {
-            let index = held.unwrap_or_else(|| {
+        let template = template_key.zip(persistence).map(|(tuple, persistence)| {
+            let index = usable_template.unwrap_or_else(|| {
                 self.add_entry(Connection { tuple, state: FlowState::None, is_template: true, ..c }, None)
             });
             self.entries[index].until_ms = fixture.ms + u64::from(persistence.timeout_s) * 1000;
@@ -154,10 +158,10 @@ impl Model {
         now_ms: u64,
     ) -> Result<SocketAddr, PacketVerdict> {
         self.weight(self.entries[index].c.server).ok_or(PacketVerdict::Drop)?;
-        let k = &mut self.entries[index];
-        k.c.state = next_state(k.c.state, direction, k.c.forward.translates(), TcpFlags(flags));
-        k.until_ms = now_ms + u64::from(Timeouts::default().of(k.c.state)) * 1000;
-        Ok(k.c.server)
+        let entry = &mut self.entries[index];
+        entry.c.state = next_state(entry.c.state, direction, entry.c.forward.translates(), TcpFlags(flags));
+        entry.until_ms = now_ms + u64::from(Timeouts::default().of(entry.c.state)) * 1000;
+        Ok(entry.c.server)
     }
 
     fn inbound(
@@ -168,10 +172,12 @@ impl Model {
         actual: Option<SocketAddr>,
     ) -> Result<SocketAddr, PacketVerdict> {
         let (is_udp, is_syn) = (tuple.protocol == Protocol::Udp, flags == SYN);
-        if let Some(index) = self.entries.iter().position(|k| !k.c.is_template && k.c.tuple == tuple) {
-            let (k, weight) = (&self.entries[index], self.weight(self.entries[index].c.server));
+        if let Some(index) =
+            self.entries.iter().position(|entry| !entry.c.is_template && entry.c.tuple == tuple)
+        {
+            let (entry, weight) = (&self.entries[index], self.weight(self.entries[index].c.server));
             let is_finished =
-                matches!(k.c.state, FlowState::TimeWait | FlowState::Close) && k.template.is_none();
+                matches!(entry.c.state, FlowState::TimeWait | FlowState::Close) && entry.template.is_none();
             let is_quiesced = weight == Some(0);
             if !if is_udp {
                 weight.is_none()
@@ -191,17 +197,19 @@ impl Model {
 
     /// Expires entries. If a template and its last connection expire together, the table may process either first.
     fn expire(&mut self, now_ms: u64, actual: &[Connection]) {
-        let held =
-            |entries: &[ModelEntry]| entries.iter().filter_map(|k| k.template).collect::<BTreeSet<u32>>();
-        let before = held(&self.entries);
-        self.entries.retain(|k| k.c.is_template || k.until_ms > now_ms);
-        let after = held(&self.entries);
-        self.entries.retain_mut(|k| {
-            if k.until_ms > now_ms {
+        let referenced_templates = |entries: &[ModelEntry]| {
+            entries.iter().filter_map(|entry| entry.template).collect::<BTreeSet<u32>>()
+        };
+        let before = referenced_templates(&self.entries);
+        self.entries.retain(|entry| entry.c.is_template || entry.until_ms > now_ms);
+        let after = referenced_templates(&self.entries);
+        self.entries.retain_mut(|entry| {
+            if entry.until_ms > now_ms {
                 return true;
             }
-            k.until_ms = now_ms + 60_000;
-            after.contains(&k.id) || before.contains(&k.id) && actual.iter().any(|c| c.tuple == k.c.tuple)
+            entry.until_ms = now_ms + 60_000;
+            after.contains(&entry.id)
+                || before.contains(&entry.id) && actual.iter().any(|c| c.tuple == entry.c.tuple)
         });
     }
 }
@@ -232,17 +240,17 @@ fn apply_random_action(fixture: &mut TableFixture, model: &mut Model, random: &m
             model.changed(fixture.service.scheduler);
         }
         8 => {
-            let which = random.pick(&[ExpireScope::All, ExpireScope::Unbound]);
-            fixture.table.expire_connections(&fixture.service.key, server(n), which).unwrap();
-            let stays =
-                |c: &Connection| which == ExpireScope::Unbound && !c.is_template && c.state != FlowState::Udp;
-            model.entries.retain(|k| k.c.server != server(n) || stays(&k.c));
+            let scope = random.pick(&[ExpireScope::All, ExpireScope::Unbound]);
+            fixture.table.expire_connections(&fixture.service.key, server(n), scope).unwrap();
+            let is_retained =
+                |c: &Connection| scope == ExpireScope::Unbound && !c.is_template && c.state != FlowState::Udp;
+            model.entries.retain(|entry| entry.c.server != server(n) || is_retained(&entry.c));
         }
         9..14 => {
             // Advance by whole ticks of the table's timers.
             fixture.ms += 8000 * random.pick(&[1, 1, 2, 8, 40, 500]);
             fixture.table.maintain(fixture.now()).unwrap();
-            model.expire(fixture.ms, &fixture.all());
+            model.expire(fixture.ms, &fixture.connections());
         }
         14..30 if !model.entries.is_empty() => {
             let index = random.below(model.entries.len() as u64) as usize;
@@ -254,7 +262,7 @@ fn apply_random_action(fixture: &mut TableFixture, model: &mut Model, random: &m
         }
         _ => {
             let tuple = fixture.tuple(random.below(12) as u32, 1 + random.below(4) as u16);
-            let is_new = !model.entries.iter().any(|k| k.c.tuple == tuple);
+            let is_new = !model.entries.iter().any(|entry| entry.c.tuple == tuple);
             let predicted = fixture.table.predict(&fixture.service.key, &tuple, fixture.now()).unwrap();
             let actual = outcome(fixture.packet(tuple, flags));
             assert_eq!(actual, model.inbound(fixture, tuple, flags, actual.ok()));
@@ -286,10 +294,13 @@ fn table_matches_reference_model() {
         for _ in 0..500 {
             apply_random_action(&mut fixture, &mut model, &mut random);
             fixture.table.changes(fixture.now()).unwrap();
-            let facts = |c: &Connection, left| (c.tuple, c.server, c.state, c.is_template, left);
+            let summary = |c: &Connection, left| (c.tuple, c.server, c.state, c.is_template, left);
             let actual: BTreeSet<_> =
-                fixture.all().iter().map(|c| facts(c, u64::from(c.expires_ms))).collect();
-            assert_eq!(actual, model.entries.iter().map(|k| facts(&k.c, k.until_ms - fixture.ms)).collect());
+                fixture.connections().iter().map(|c| summary(c, u64::from(c.expires_ms))).collect();
+            assert_eq!(
+                actual,
+                model.entries.iter().map(|entry| summary(&entry.c, entry.until_ms - fixture.ms)).collect()
+            );
             let servers = fixture.table.stats().unwrap().remove(0).servers;
             let actual: Vec<_> =
                 servers.iter().map(|f| (f.server, [f.active, f.inactive, f.templates])).collect();

@@ -8,20 +8,23 @@ use crate::{SYN, TableFixture, address, server};
 #[test]
 fn rr_continues_after_the_last_selected_server() {
     let mut fixture = TableFixture::tcp(Scheduler::Rr, &[1, 9, 1]);
-    assert_eq!(fixture.next(5), [3, 2, 1, 3, 2]);
+    assert_eq!(fixture.schedule_new_clients(5), [3, 2, 1, 3, 2]);
     fixture.set_weight(4, 1);
-    assert_eq!(fixture.next(3), [1, 4, 3]);
+    assert_eq!(fixture.schedule_new_clients(3), [1, 4, 3]);
     fixture.remove(3);
     fixture.set_weight(1, 0);
-    assert_eq!(fixture.next(3), [2, 4, 2]);
+    assert_eq!(fixture.schedule_new_clients(3), [2, 4, 2]);
 }
 
 #[test]
 fn wrr_selects_servers_by_descending_weight_level() {
     let order: Vec<usize> = Wrr::order(&[40, 30, 0, 20]).map(|(_, index)| index).collect();
     assert_eq!(order, [0, 0, 1, 0, 1, 3, 0, 1, 3]);
-    assert_eq!(TableFixture::tcp(Scheduler::Wrr, &[3, 2, 1]).next(9), [3, 2, 1, 1, 2, 1, 3, 2, 1]);
-    assert_eq!(TableFixture::tcp(Scheduler::Wrr, &[0, 0]).next(1), [0]);
+    assert_eq!(
+        TableFixture::tcp(Scheduler::Wrr, &[3, 2, 1]).schedule_new_clients(9),
+        [3, 2, 1, 1, 2, 1, 3, 2, 1]
+    );
+    assert_eq!(TableFixture::tcp(Scheduler::Wrr, &[0, 0]).schedule_new_clients(1), [0]);
 }
 
 #[test]
@@ -29,8 +32,8 @@ fn wrr_skips_overloaded_server_with_maximum_weight() {
     let mut fixture = TableFixture::tcp(Scheduler::Wrr, &[1]);
     let giant = Server { upper: 1, ..Server::new(server(2), ForwardMethod::Nat, WEIGHT_MAX) };
     fixture.table.set_server(&fixture.service.key, &giant).unwrap();
-    assert_eq!(fixture.next(1), [2]);
-    assert_eq!(fixture.next(1000), [1; 1000]);
+    assert_eq!(fixture.schedule_new_clients(1), [2]);
+    assert_eq!(fixture.schedule_new_clients(1000), [1; 1000]);
 }
 
 #[test]
@@ -43,7 +46,7 @@ fn load_based_schedulers_break_ties_by_list_order() {
         (Scheduler::Fo, [2, 2, 1], [2; 8]),
         (Scheduler::Ovf, [1, 2, 1], [2, 2, 2, 3, 3, 1, 1, 0]),
     ] {
-        assert_eq!(TableFixture::tcp(scheduler, &weights).next(8), order, "{scheduler:?}");
+        assert_eq!(TableFixture::tcp(scheduler, &weights).schedule_new_clients(8), order, "{scheduler:?}");
     }
 }
 
@@ -58,13 +61,13 @@ fn overload_starts_at_upper_threshold_and_ends_below_lower() {
         )
         .unwrap();
     for _ in 0..4 {
-        assert_eq!(fixture.next(1), [2]);
+        assert_eq!(fixture.schedule_new_clients(1), [2]);
         fixture.advance(10);
     }
     fixture.advance(21);
-    assert_eq!((fixture.server_stats(2).active, fixture.next(1)), (3, vec![1]));
+    assert_eq!((fixture.server_stats(2).active, fixture.schedule_new_clients(1)), (3, vec![1]));
     fixture.advance(10);
-    assert_eq!(fixture.next(3), [2, 2, 1]);
+    assert_eq!(fixture.schedule_new_clients(3), [2, 2, 1]);
 }
 
 #[test]
@@ -85,7 +88,7 @@ fn quiescing_a_hashed_server_affects_only_its_own_clients() {
     for scheduler in [Scheduler::Sh, Scheduler::Mh] {
         let mut fixture = TableFixture::tcp(scheduler, &[1, 1, 1]);
         let all = |fixture: &mut TableFixture, port| {
-            (0..300).map(|client| fixture.to(fixture.tuple(client, port), SYN)).collect()
+            (0..300).map(|client| fixture.server_for(fixture.tuple(client, port), SYN)).collect()
         };
         let before: Vec<u8> = all(&mut fixture, 1);
         assert_eq!(before, all(&mut fixture, 2));
@@ -119,7 +122,7 @@ fn fwmark_fixture(scheduler: Scheduler, weights: &[u32]) -> TableFixture {
 fn schedule_clients(fixture: &mut TableFixture, destination: u8, count: usize) -> Vec<u8> {
     let one = |_| {
         fixture.clients += 1;
-        fixture.to(
+        fixture.server_for(
             Tuple { destination: ([8, 8, 8, destination], 80).into(), ..fixture.tuple(fixture.clients, 1) },
             SYN,
         )

@@ -30,20 +30,20 @@ impl TableFixture {
 fn tcp_is_synced_once_established_and_refreshed_before_half_timeout() {
     let mut fixture = TableFixture::tcp(Scheduler::Rr, &[1]).with_change_tracking();
     let tuple = fixture.tuple(1, 1);
-    fixture.to(tuple, SYN);
+    fixture.server_for(tuple, SYN);
     assert_eq!(fixture.reported_states(), []);
-    fixture.to(tuple, ACK);
+    fixture.server_for(tuple, ACK);
     assert_eq!(fixture.reported_states(), [(FlowState::Established, 900)]);
     fixture.advance(100);
-    fixture.to(tuple, ACK);
+    fixture.server_for(tuple, ACK);
     assert_eq!(fixture.reported_states(), []);
     fixture.advance(349);
     assert_eq!(fixture.reported_states(), [(FlowState::Established, 551)]);
     fixture.advance(500);
     assert_eq!(fixture.reported_states(), []);
-    fixture.to(tuple, ACK);
+    fixture.server_for(tuple, ACK);
     assert_eq!(fixture.reported_states(), [(FlowState::Established, 900)]);
-    fixture.to(tuple, FIN);
+    fixture.server_for(tuple, FIN);
     assert_eq!(fixture.reported_states(), [(FlowState::CloseWait, 60)]);
     fixture.table.expire_connections(&fixture.service.key, server(1), ExpireScope::All).unwrap();
     assert_eq!(fixture.reported_states(), [(FlowState::CloseWait, 0)]);
@@ -53,7 +53,7 @@ fn tcp_is_synced_once_established_and_refreshed_before_half_timeout() {
 fn change_queue_overflow_is_reported() {
     let mut fixture =
         TableFixture::new(Protocol::Udp, Scheduler::Rr, ForwardMethod::Route, &[1]).with_change_tracking();
-    fixture.next(CHANGES_MAX + 1);
+    fixture.schedule_new_clients(CHANGES_MAX + 1);
     let changes = fixture.table.changes(fixture.now()).unwrap();
     assert_eq!((changes.connections.len(), changes.overflowed), (CHANGES_MAX, true));
     assert_eq!(fixture.table.changes(fixture.now()).unwrap(), Default::default());
@@ -64,47 +64,52 @@ fn adopted_entry_is_not_echoed_and_counts_once_its_server_is_added() {
     let [mut first, mut second] =
         [&[1, 1][..], &[1]].map(|weights| TableFixture::tcp(Scheduler::Rr, weights).with_change_tracking());
     let tuple = first.tuple(1, 1);
-    assert_eq!([SYN, ACK].map(|flags| first.to(tuple, flags)), [2, 2]);
+    assert_eq!([SYN, ACK].map(|flags| first.server_for(tuple, flags)), [2, 2]);
     second.adopt(&first.changes());
     second.advance(600);
     second.set_weight(2, 1);
     assert_eq!((second.server_stats(2).active, second.reported_states()), (1, vec![]));
-    assert_eq!((second.to(tuple, ACK), second.reported_states()), (2, vec![(FlowState::Established, 900)]));
+    assert_eq!(
+        (second.server_for(tuple, ACK), second.reported_states()),
+        (2, vec![(FlowState::Established, 900)])
+    );
 }
 
 #[test]
 fn local_entry_is_not_replaced_by_conflicting_or_relayed_update() {
     let mut fixture = TableFixture::tcp(Scheduler::Rr, &[1, 1]);
-    assert_eq!([SYN, ACK].map(|flags| fixture.to(fixture.tuple(1, 1), flags)), [2, 2]);
-    let own = fixture.all()[0];
+    assert_eq!([SYN, ACK].map(|flags| fixture.server_for(fixture.tuple(1, 1), flags)), [2, 2]);
+    let local = fixture.connections()[0];
     for update in [
-        Connection { server: server(1), ..own },
-        Connection { server: server(1), expires_ms: 0, ..own },
-        Connection { state: FlowState::Close, is_adopted: true, ..own },
-        Connection { expires_ms: 5000, ..own },
+        Connection { server: server(1), ..local },
+        Connection { server: server(1), expires_ms: 0, ..local },
+        Connection { state: FlowState::Close, is_adopted: true, ..local },
+        Connection { expires_ms: 5000, ..local },
     ] {
         fixture.adopt(&[update]);
-        assert_eq!(fixture.all(), [own]);
+        assert_eq!(fixture.connections(), [local]);
     }
-    fixture.adopt(&[Connection { state: FlowState::FinWait, ..own }]);
-    assert_eq!((fixture.all()[0].is_adopted, fixture.server_stats(2).inactive), (true, 1));
-    fixture.adopt(&[Connection { expires_ms: 0, ..own }]);
-    assert_eq!(fixture.all(), []);
+    fixture.adopt(&[Connection { state: FlowState::FinWait, ..local }]);
+    assert_eq!((fixture.connections()[0].is_adopted, fixture.server_stats(2).inactive), (true, 1));
+    fixture.adopt(&[Connection { expires_ms: 0, ..local }]);
+    assert_eq!(fixture.connections(), []);
 }
 
 #[test]
 fn most_recent_packet_wins_a_conflict_between_directors() {
     let mut fixture = TableFixture::tcp(Scheduler::Rr, &[1, 1]);
-    assert_eq!([SYN, ACK].map(|flags| fixture.to(fixture.tuple(1, 1), flags)), [2, 2]);
+    assert_eq!([SYN, ACK].map(|flags| fixture.server_for(fixture.tuple(1, 1), flags)), [2, 2]);
     fixture.advance(10);
-    let own = fixture.all()[0];
-    let other = |expires_ms| Connection { server: server(1), expires_ms, ..own };
+    let local = fixture.connections()[0];
+    let other = |expires_ms| Connection { server: server(1), expires_ms, ..local };
     // Older entries, and one of unknown age.
-    for update in
-        [Connection { state: FlowState::FinWait, expires_ms: 100_000, ..own }, other(880_000), other(901_000)]
-    {
+    for update in [
+        Connection { state: FlowState::FinWait, expires_ms: 100_000, ..local },
+        other(880_000),
+        other(901_000),
+    ] {
         fixture.adopt(&[update]);
-        assert_eq!(fixture.all(), [own]);
+        assert_eq!(fixture.connections(), [local]);
     }
     fixture.adopt(&[other(895_000)]);
     assert_eq!([1, 2].map(|n| fixture.server_stats(n).active), [1, 0]);
@@ -119,9 +124,9 @@ fn an_adopted_connection_keeps_its_template() {
         });
         fixture
     });
-    first.next(1);
-    assert_eq!([SYN, ACK].map(|flags| first.to(first.tuple(9, 1), flags)), [1, 1]);
+    first.schedule_new_clients(1);
+    assert_eq!([SYN, ACK].map(|flags| first.server_for(first.tuple(9, 1), flags)), [1, 1]);
     second.adopt(&first.changes());
     second.advance(600);
-    assert_eq!(second.to(second.tuple(9, 2), SYN), 1);
+    assert_eq!(second.server_for(second.tuple(9, 2), SYN), 1);
 }

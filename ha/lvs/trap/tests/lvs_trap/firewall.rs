@@ -20,7 +20,7 @@ fn bans_in_prerouting_and_input_stop_new_connections_needs_root() {
     for family in FAMILIES {
         let (service, server) = (at(family, 9, 1, 80), at(family, 2, 2, 8080));
         net.serve(service, server, ForwardMethod::Nat);
-        let (near, far) = connection(&net.client, service, &net.server, server);
+        let (client_end, server_end) = connection(&net.client, service, &net.server, server);
         let before = entries(&net);
         for hook in [
             "input priority filter",
@@ -49,7 +49,7 @@ fn bans_in_prerouting_and_input_stop_new_connections_needs_root() {
         net.director.sh("nft 'table inet admin { chain c { type nat hook prerouting priority dstnat; tcp dport 80 redirect to :8081; }; }'");
         let (redirected, page) = connection(&net.client, service, &net.director, any(family, 8081));
         transfer(&redirected, &page);
-        transfer(&near, &far);
+        transfer(&client_end, &server_end);
         net.director.sh("nft delete table inet admin");
     }
 }
@@ -63,8 +63,8 @@ fn packets_for_other_hosts_are_routed_needs_root() {
         net.add(ServiceKey::Mark { mark: 1, family }, Some((at(family, 2, 2, 8081), ForwardMethod::Nat)));
         net.serve(at(family, 1, 2, 82), at(family, 2, 2, 8082), ForwardMethod::Nat);
         for elsewhere in [81, 82].map(|port| at(family, 1, 2, port)) {
-            let (near, far) = connection(&net.server, elsewhere, &net.client, elsewhere);
-            transfer(&near, &far);
+            let (client_end, server_end) = connection(&net.server, elsewhere, &net.client, elsewhere);
+            transfer(&client_end, &server_end);
             datagram(&net.server.udp(any(family, 0)), elsewhere, &net.client.udp(elsewhere), 1);
         }
         assert_eq!(entries(&net), 0);
@@ -95,8 +95,8 @@ fn replies_follow_a_routing_rule_for_their_mark_needs_root() {
     for family in FAMILIES {
         let (service, server) = (at(family, 9, 1, 80), at(family, 2, 2, 8080));
         net.serve(service, server, ForwardMethod::Nat);
-        let (near, far) = connection(&net.client, service, &net.server, server);
-        transfer(&near, &far);
+        let (client_end, server_end) = connection(&net.client, service, &net.server, server);
+        transfer(&client_end, &server_end);
     }
 }
 
@@ -126,7 +126,7 @@ fn source_nat_chains_are_reported_needs_root() {
     net.serve(at(Family::Inet, 9, 1, 80), at(Family::Inet, 2, 2, 8080), ForwardMethod::Nat);
     net.director
         .sh("nft 'table ip nat { chain out { type nat hook postrouting priority srcnat; masquerade; }; }'");
-    net.maintain();
+    net.reconcile();
     assert_eq!(net.view().source_nat_chains, ["ip nat out"]);
 }
 
@@ -139,7 +139,7 @@ fn added_service_rewrites_no_rule_and_a_closed_one_frees_its_port_needs_root() {
     let key = ServiceKey::Port { protocol: Protocol::Tcp, address };
     net.add(key, Some((server, ForwardMethod::Nat)));
     assert!(net.director.run(|| net.trap.as_mut().unwrap().add(&net.services[2..])).unwrap());
-    let (near, far) = connection(&net.client, address, &net.server, server);
+    let (client_end, server_end) = connection(&net.client, address, &net.server, server);
     net.set();
     assert_eq!(rules(&net), before);
 
@@ -147,24 +147,24 @@ fn added_service_rewrites_no_rule_and_a_closed_one_frees_its_port_needs_root() {
     net.trap.as_mut().unwrap().set_closing_services([key].into());
     let (new, local) = connection(&net.client, address, &net.director, address);
     transfer(&new, &local);
-    transfer(&near, &far);
+    transfer(&client_end, &server_end);
 }
 
 #[test]
 fn ruleset_flush_is_detected_needs_root() {
     let mut net = TestNetwork::new();
     net.serve(at(Family::Inet, 9, 1, 80), at(Family::Inet, 2, 2, 8080), ForwardMethod::Nat);
-    let (watcher, mut is_noticed) = (net.director.run(plinth_lvs_trap::FlushWatcher::open).unwrap(), false);
+    let (watcher, mut is_detected) = (net.director.run(plinth_lvs_trap::FlushWatcher::open).unwrap(), false);
     net.director.sh("nft flush ruleset");
     wait_for("the event", || {
-        watcher.watch(std::time::Duration::from_millis(10), || is_noticed = true).unwrap();
-        is_noticed
+        watcher.watch(std::time::Duration::from_millis(10), || is_detected = true).unwrap();
+        is_detected
     });
     assert!(net.trap.as_ref().unwrap().is_flushed());
 }
 
 /// Sends a datagram to `address`, and returns the report of the only blocked service once it names `obstacle`.
-fn knock(net: &mut TestNetwork, address: SocketAddr, obstacle: Obstacle) -> String {
+fn probe_blocked_service(net: &mut TestNetwork, address: SocketAddr, obstacle: Obstacle) -> String {
     net.client.udp(any(Family::of(address.ip()), 0)).send_to(b"x", address).unwrap();
     wait_for_value(&format!("{obstacle:?} for {address}"), || match &net.blocked()[..] {
         [only] if only.obstacle == obstacle => Some(only.message.clone()),
@@ -197,9 +197,9 @@ fn blocked_service_names_a_command_that_repairs_it_needs_root() {
                 chain marks { type filter hook prerouting priority mangle; udp dport 81 meta mark set 7; }
                 chain guard { type filter hook input priority filter; meta l4proto udp drop; }
             }'");
-            let message = knock(&mut net, address, Obstacle::Routing);
+            let message = probe_blocked_service(&mut net, address, Obstacle::Routing);
             net.director.sh(message.split('`').nth(1).unwrap());
-            let message = knock(&mut net, address, Obstacle::Input);
+            let message = probe_blocked_service(&mut net, address, Obstacle::Input);
             repair(&mut net, &message, address, server);
             net.director.sh("nft delete table inet admin");
         }
@@ -212,9 +212,9 @@ fn prerouting_and_rp_filter_are_named_when_they_block_a_service_needs_root() {
     let (address, server) = (at(family, 9, 1, 80), at(family, 2, 2, 8080));
     net.serve(address, server, ForwardMethod::Nat);
     net.director.sh("nft 'table ip admin { chain c { type nat hook prerouting priority dstnat; udp dport 80 redirect to :81; }; }'");
-    knock(&mut net, address, Obstacle::Prerouting);
+    probe_blocked_service(&mut net, address, Obstacle::Prerouting);
     net.director.sh("nft delete table ip admin; ip route add 10.1.0.2 dev n2");
-    let message = knock(&mut net, address, Obstacle::Routing);
+    let message = probe_blocked_service(&mut net, address, Obstacle::Routing);
     repair(&mut net, &message, address, server);
 }
 
@@ -226,7 +226,7 @@ fn output_rule_that_reroutes_direct_routing_is_named_needs_root() {
         net.services.clear();
         net.serve(address, at(family, 2, 2, 80), ForwardMethod::Route);
         net.director.sh("nft 'table inet admin { chain c { type route hook output priority mangle; udp dport 80 meta mark set 5; }; }'");
-        let message = knock(&mut net, address, Obstacle::Output);
+        let message = probe_blocked_service(&mut net, address, Obstacle::Output);
         net.director.sh(&format!("nft insert rule inet admin c {}", message.split('`').nth(1).unwrap()));
         datagram(&net.client.udp(any(family, 0)), address, &net.server.udp(address), 1);
         net.director.sh("nft delete table inet admin");

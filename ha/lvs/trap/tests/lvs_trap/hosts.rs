@@ -64,12 +64,12 @@ impl TestHost {
     }
 
     /// Connects two hosts with a veth pair. Both ends are named `nN`, where N is `net`.
-    fn join(&self, host: u8, other: &TestHost, others: u8, net: u8) {
+    fn join(&self, host: u8, other: &TestHost, other_host: u8, net: u8) {
         let peer = other.0.name();
         // Use interface indexes that need more than one byte.
         let index = u32::from(net) * 70_001;
         self.sh(&format!("ip link add n{net} index {index} type veth peer name n{net} netns {peer}"));
-        for (test_host, host) in [(self, host), (other, others)] {
+        for (test_host, host) in [(self, host), (other, other_host)] {
             test_host.sh(&format!(
                 "ip addr add 10.{net}.0.{host}/24 dev n{net}; ip addr add fd00:{net}::{host}/64 dev n{net} nodad; ip link set n{net} up"
             ));
@@ -160,7 +160,7 @@ impl TestNetwork {
         self.director.run(|| self.trap.as_mut().unwrap().set(&self.services)).unwrap();
     }
 
-    pub fn maintain(&mut self) {
+    pub fn reconcile(&mut self) {
         self.director.run(|| self.trap.as_mut().unwrap().reconcile());
     }
 
@@ -205,39 +205,40 @@ pub fn connection(
     client: &TestHost,
     to: SocketAddr,
     server: &TestHost,
-    listens: SocketAddr,
+    listen_address: SocketAddr,
 ) -> (TcpStream, TcpStream) {
-    let listener = server.listen(listens);
-    let near = client.connect(to).unwrap_or_else(|e| panic!("{to} for {listens}: {e}"));
-    (near, listener.accept().unwrap().0)
+    let listener = server.listen(listen_address);
+    let client_end = client.connect(to).unwrap_or_else(|e| panic!("{to} for {listen_address}: {e}"));
+    (client_end, listener.accept().unwrap().0)
 }
 
 /// Sends one megabyte in each direction, each followed by end of file.
-pub fn transfer(near: &TcpStream, far: &TcpStream) {
+pub fn transfer(client_end: &TcpStream, server_end: &TcpStream) {
     let data = pattern(1 << 20);
-    for (mut from, mut to) in [(near, far), (far, near)] {
+    for (mut from, mut to) in [(client_end, server_end), (server_end, client_end)] {
         from.set_write_timeout(Some(TEST_TIMEOUT)).unwrap();
         to.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
-        let mut got = Vec::new();
+        let mut received = Vec::new();
         thread::scope(|scope| {
             scope.spawn(|| from.write_all(&data).and_then(|()| from.shutdown(Shutdown::Write)).unwrap());
-            to.read_to_end(&mut got).unwrap_or_else(|e| panic!("{to:?} after {} bytes: {e}", got.len()));
+            to.read_to_end(&mut received)
+                .unwrap_or_else(|e| panic!("{to:?} after {} bytes: {e}", received.len()));
         });
-        assert!(got == data, "{to:?} got {} bytes", got.len());
+        assert!(received == data, "{to:?} got {} bytes", received.len());
     }
 }
 
 /// Resends a datagram until it arrives, because the first may only trigger path MTU discovery. Returns the source address that
 /// the receiver saw.
 pub fn datagram(from: &UdpSocket, to: SocketAddr, receiver: &UdpSocket, bytes: usize) -> SocketAddr {
-    let (data, mut got, mut source) = (pattern(bytes), vec![0; 1 << 16], None);
+    let (data, mut received, mut source) = (pattern(bytes), vec![0; 1 << 16], None);
     receiver.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
     wait_for(&format!("{bytes} bytes from {from:?} to {to}"), || {
         from.send_to(&data, to).unwrap();
-        while let Ok((n, sender)) = receiver.recv_from(&mut got) {
+        while let Ok((n, sender)) = receiver.recv_from(&mut received) {
             // Datagrams of other sizes are duplicates of earlier ones.
             if n == bytes {
-                assert!(got[..n] == data);
+                assert!(received[..n] == data);
                 source = Some(sender);
                 break;
             }
@@ -249,14 +250,14 @@ pub fn datagram(from: &UdpSocket, to: SocketAddr, receiver: &UdpSocket, bytes: u
 
 /// Runs large TCP transfers and sends datagrams of up to many fragments, in both directions. Returns the client address that the
 /// server saw.
-pub fn exchange(client: &TestHost, to: SocketAddr, server: &TestHost, listens: SocketAddr) -> IpAddr {
-    let (near, far) = connection(client, to, server, listens);
-    let seen = far.peer_addr().unwrap().ip();
-    transfer(&near, &far);
-    let (near, far) = (client.udp(any(Family::of(to.ip()), 0)), server.udp(listens));
+pub fn exchange(client: &TestHost, to: SocketAddr, server: &TestHost, listen_address: SocketAddr) -> IpAddr {
+    let (client_end, server_end) = connection(client, to, server, listen_address);
+    let client_ip = server_end.peer_addr().unwrap().ip();
+    transfer(&client_end, &server_end);
+    let (client_end, server_end) = (client.udp(any(Family::of(to.ip()), 0)), server.udp(listen_address));
     for bytes in [1, 1452, 1472, 4001, 30_000] {
-        let source = datagram(&near, to, &far, bytes);
-        assert_eq!((source.ip(), datagram(&far, source, &near, bytes)), (seen, to));
+        let source = datagram(&client_end, to, &server_end, bytes);
+        assert_eq!((source.ip(), datagram(&server_end, source, &client_end, bytes)), (client_ip, to));
     }
-    seen
+    client_ip
 }

@@ -41,7 +41,7 @@ fn before_the_firewall_nat_maps_ports_whether_or_not_the_address_is_local_needs_
             assert_eq!(exchange(&net.client, service, &net.server, server), ip(family, 1, 2));
         }
     }
-    net.maintain();
+    net.reconcile();
     let view = net.view();
     assert_eq!(
         (view.counts.malformed, view.unsent, view.repairs, &view.problems[..]),
@@ -100,7 +100,7 @@ fn servers_and_clients_can_run_on_the_director_needs_root() {
     let mut net = TestNetwork::new();
     for family in FAMILIES {
         let service = |port| at(family, 9, 1, port);
-        for (port, server, forward, listens) in [
+        for (port, server, forward, listen_address) in [
             (80, loopback(family, 80), ForwardMethod::Route, service(80)),
             (81, at(family, 2, 1, 81), ForwardMethod::Route, service(81)),
             (82, at(family, 2, 1, 8082), ForwardMethod::Nat, at(family, 2, 1, 8082)),
@@ -110,8 +110,8 @@ fn servers_and_clients_can_run_on_the_director_needs_root() {
             (86, loopback(family, 86), ForwardMethod::Nat, loopback(family, 86)),
         ] {
             net.serve(service(port), server, forward);
-            assert_eq!(exchange(&net.client, service(port), &net.director, listens), ip(family, 1, 2));
-            exchange(&net.director, service(port), &net.director, listens);
+            assert_eq!(exchange(&net.client, service(port), &net.director, listen_address), ip(family, 1, 2));
+            exchange(&net.director, service(port), &net.director, listen_address);
         }
         // Connect directly, as a health check does.
         exchange(&net.director, loopback(family, 8085), &net.director, loopback(family, 8085));
@@ -123,8 +123,9 @@ fn servers_and_clients_can_run_on_the_director_needs_root() {
     let stats = net.table.lock().unwrap().stats().unwrap();
     assert!(stats.iter().all(|service| service.counters.connections > 0), "{stats:?}");
     net.director.run(|| net.trap.take().unwrap().close()).unwrap();
-    let left = net.director.sh("nft list ruleset; ip link | sed 's/link-netns .*//'; ip rule; ip -6 route");
-    assert!(!left.contains("plinth") && !left.contains("127.0.0.1"), "{left}");
+    let leftovers =
+        net.director.sh("nft list ruleset; ip link | sed 's/link-netns .*//'; ip rule; ip -6 route");
+    assert!(!leftovers.contains("plinth") && !leftovers.contains("127.0.0.1"), "{leftovers}");
 }
 
 /// The service covers all ports, so all of the server's packets are trapped.
@@ -166,7 +167,7 @@ fn segment_without_a_connection_is_reset_by_the_host_needs_root() {
     for family in FAMILIES {
         let (address, server) = (at(family, 9, 1, 80), at(family, 2, 2, 8080));
         net.serve(address, server, ForwardMethod::Nat);
-        let (mut near, _far) = connection(&net.client, address, &net.server, server);
+        let (mut client_end, _far) = connection(&net.client, address, &net.server, server);
         net.table
             .lock()
             .unwrap()
@@ -176,9 +177,9 @@ fn segment_without_a_connection_is_reset_by_the_host_needs_root() {
                 ExpireScope::All,
             )
             .unwrap();
-        near.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
-        near.write_all(b"x").unwrap();
-        assert_eq!(near.read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionReset);
+        client_end.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
+        client_end.write_all(b"x").unwrap();
+        assert_eq!(client_end.read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionReset);
     }
 }
 
@@ -192,7 +193,7 @@ fn daemon_outage_resets_nothing_and_spares_other_traffic_needs_root() {
         let flows =
             [&net.client, &net.director].map(|client| connection(client, service, &net.server, server));
         net.trap = None;
-        for mut end in flows.iter().flat_map(|(near, far)| [near, far]) {
+        for mut end in flows.iter().flat_map(|(client_end, server_end)| [client_end, server_end]) {
             end.write_all(b"x").unwrap();
         }
         // These exchanges follow the writes above on the same links.
@@ -201,12 +202,12 @@ fn daemon_outage_resets_nothing_and_spares_other_traffic_needs_root() {
         exchange(&net.client, at(family, 9, 1, 22), &net.director, at(family, 9, 1, 22));
         net.start();
         net.set();
-        for (near, far) in &flows {
-            for mut end in [near, far] {
+        for (client_end, server_end) in &flows {
+            for mut end in [client_end, server_end] {
                 end.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
                 end.read_exact(&mut [0]).unwrap();
             }
-            transfer(near, far);
+            transfer(client_end, server_end);
         }
     }
 }
@@ -251,9 +252,9 @@ fn path_mtu_discovery_works_in_both_directions_needs_root() {
                 if narrow == 1 { (&net.server, ip(family, 1, 2)) } else { (&net.client, service.ip()) };
             assert!(sender.sh(&format!("ip route get {to}")).contains("mtu 1300"));
             exchange(&net.director, service, &net.server, server);
-            for (port, here) in [(81, loopback(family, 8081)), (82, at(family, 2, 1, 8082))] {
-                net.serve(at(family, 9, 1, port), here, ForwardMethod::Nat);
-                exchange(&net.client, at(family, 9, 1, port), &net.director, here);
+            for (port, local_server) in [(81, loopback(family, 8081)), (82, at(family, 2, 1, 8082))] {
+                net.serve(at(family, 9, 1, port), local_server, ForwardMethod::Nat);
+                exchange(&net.client, at(family, 9, 1, port), &net.director, local_server);
             }
         }
     }
@@ -271,15 +272,15 @@ fn client_icmp_error_reaches_the_real_server_needs_root() {
             let service = at(family, 9, 1, 80);
             let server = at(family, 2, 2, if forward == ForwardMethod::Route { 80 } else { 8080 });
             net.serve(service, server, forward);
-            let (near, far) = (
+            let (client_end, server_end) = (
                 net.client.udp(any(family, 0)),
                 net.server.udp(if forward == ForwardMethod::Route { service } else { server }),
             );
-            let source = datagram(&near, service, &far, 1);
-            drop(near);
-            far.connect(source).unwrap();
+            let source = datagram(&client_end, service, &server_end, 1);
+            drop(client_end);
+            server_end.connect(source).unwrap();
             wait_for("port unreachable", || {
-                far.send(b"x").is_err_and(|e| e.kind() == ErrorKind::ConnectionRefused)
+                server_end.send(b"x").is_err_and(|e| e.kind() == ErrorKind::ConnectionRefused)
             });
         }
     }
@@ -301,7 +302,7 @@ fn deleted_rules_and_interfaces_are_restored_needs_root() {
         "rules=$(nft list ruleset); printf 'flush ruleset\n%s\n' \"$rules\" | nft -f -",
     ] {
         net.director.sh(disruption);
-        net.maintain();
+        net.reconcile();
         for family in FAMILIES {
             connection(&net.client, at(family, 9, 1, 80), &net.server, at(family, 2, 2, 8080));
             connection(&net.client, at(family, 9, 1, 81), &net.director, loopback(family, 8081));
@@ -310,7 +311,7 @@ fn deleted_rules_and_interfaces_are_restored_needs_root() {
     }
     assert_eq!(net.view().repairs, 2);
     let handles = net.director.sh("nft -a list chain ip plinth_lvs incoming");
-    net.maintain();
+    net.reconcile();
     net.set();
     assert_eq!(net.director.sh("nft -a list chain ip plinth_lvs incoming"), handles, "nothing has changed");
 }
@@ -322,10 +323,10 @@ fn blocking_output_chain_is_reported_needs_root() {
     net.serve(service, server, ForwardMethod::Nat);
     net.director
         .sh("nft 'table inet admin { chain outward { type filter hook output priority 0; policy drop; }; }'");
-    net.maintain();
+    net.reconcile();
     assert!(net.view().problems.concat().contains("ct state untracked accept"), "{:?}", net.view());
     net.director.sh("nft insert rule inet admin outward ct state untracked accept");
-    net.maintain();
+    net.reconcile();
     assert_eq!(net.view().problems, [""; 0]);
     exchange(&net.client, service, &net.server, server);
 }
@@ -336,23 +337,24 @@ fn director_decrements_ttl_and_preserves_other_ip_fields_needs_root() {
     let (client, service, server) = (at(family, 1, 2, 999), at(family, 9, 1, 80), at(family, 2, 2, 8080));
     net.serve(service, server, ForwardMethod::FullNat);
     connection(&net.client, service, &net.server, server);
-    let (sender, receiver, mut got) = (net.client.raw(family, 255), net.server.raw(family, 6), [0; 2000]);
+    let (sender, receiver, mut received) =
+        (net.client.raw(family, 255), net.server.raw(family, 6), [0; 2000]);
     for (may_fragment, class) in [(true, 0x28), (false, 0x4b)] {
         let syn = build::tcp(client, service, &build::Segment { flags: 2, ..Default::default() });
         let header =
             build::Header { ttl: 2, may_fragment, class, ..build::Header::new(client.ip(), service.ip(), 6) };
         sendto(&sender, &header.packet(&syn[20..]), SendFlags::empty(), &service).unwrap();
         let headers = loop {
-            recv(&receiver, &mut got, RecvFlags::empty()).unwrap();
-            if let Some(headers) = Headers::parse(&got).filter(|headers| headers.ip.class == class) {
+            recv(&receiver, &mut received, RecvFlags::empty()).unwrap();
+            if let Some(headers) = Headers::parse(&received).filter(|headers| headers.ip.class == class) {
                 break headers;
             }
         };
         assert_eq!(
-            (headers.ip.ttl, headers.ip.may_fragment, headers.is_intact(&got)),
+            (headers.ip.ttl, headers.ip.may_fragment, headers.is_intact(&received)),
             (1, may_fragment, true)
         );
-        assert_eq!(got[40..headers.data_at], [254, 8, 3, 231, 10, 1, 0, 2]);
+        assert_eq!(received[40..headers.data_at], [254, 8, 3, 231, 10, 1, 0, 2]);
     }
 }
 
@@ -393,11 +395,11 @@ fn interception_works_with_maximum_table_size_needs_root() {
 fn foreign_ruleset_change_does_not_rewrite_our_rules_needs_root() {
     let mut net = TestNetwork::new();
     net.serve(at(Family::Inet, 9, 1, 80), at(Family::Inet, 2, 2, 8080), ForwardMethod::Nat);
-    net.maintain();
+    net.reconcile();
     let ours = |net: &TestNetwork| net.director.sh("nft --handle list chain ip plinth_lvs incoming");
     let before = ours(&net);
     net.director.sh("nft add table inet admin");
-    net.maintain();
+    net.reconcile();
     assert_eq!(ours(&net), before);
 }
 
@@ -433,13 +435,13 @@ fn bypassed_input_chains_are_reported_needs_root() {
     table ip6 other {
         chain shut { type filter hook input priority 0; policy drop; }
     }'");
-    net.maintain();
+    net.reconcile();
     assert_eq!(
         net.view().bypassed_chains,
         ["inet admin deep", "inet admin rude", "inet admin mapped", "ip6 other shut"]
     );
     net.director.sh("nft delete table inet admin");
-    net.maintain();
+    net.reconcile();
     assert_eq!(net.view().bypassed_chains, ["ip6 other shut"]);
 }
 
@@ -469,17 +471,17 @@ fn connections_survive_table_clear_and_restore_needs_root() {
     let (mut net, family) = (TestNetwork::new(), Family::Inet);
     let (service, server) = (at(family, 9, 1, 80), at(family, 2, 2, 8080));
     net.serve(service, server, ForwardMethod::Nat);
-    let (near, far) = connection(&net.client, service, &net.server, server);
+    let (client_end, server_end) = connection(&net.client, service, &net.server, server);
     for (service, _) in std::mem::take(&mut net.services) {
         net.table.lock().unwrap().remove_service(&service.key).unwrap();
     }
     net.set();
-    (&near).write_all(b"x").unwrap();
+    (&client_end).write_all(b"x").unwrap();
     wait_for("the segment is dropped", || net.view().counts.dropped > 0);
     net.serve(service, server, ForwardMethod::Nat);
-    far.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
-    (&far).read_exact(&mut [0]).unwrap();
-    transfer(&near, &far);
+    server_end.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
+    (&server_end).read_exact(&mut [0]).unwrap();
+    transfer(&client_end, &server_end);
 }
 
 #[test]
@@ -496,17 +498,18 @@ fn frames_that_are_only_bridged_are_not_served_needs_root() {
     for mac in 1..=2 {
         net.director.sh(&format!("ip link set br0 address 02:00:00:00:00:0{mac}"));
         [&net.client, &net.server].iter().for_each(|host| drop(host.sh("ip neigh flush all")));
-        net.maintain();
+        net.reconcile();
         for family in FAMILIES {
             let [ours, theirs] = [1, 2].map(|host| at(family, 9, host, 80 + mac));
             let server = at(family, 2, 2, 8080 + mac);
             net.serve(ours, server, ForwardMethod::FullNat);
             net.serve(theirs, server, ForwardMethod::FullNat);
-            for (to, listens, seen) in [(theirs, theirs, ip(family, 1, 2)), (ours, server, ip(family, 2, 1))]
+            for (to, listen_address, seen) in
+                [(theirs, theirs, ip(family, 1, 2)), (ours, server, ip(family, 2, 1))]
             {
-                let (near, far) = connection(&net.client, to, &net.server, listens);
-                assert_eq!(far.peer_addr().unwrap().ip(), seen);
-                transfer(&near, &far);
+                let (client_end, server_end) = connection(&net.client, to, &net.server, listen_address);
+                assert_eq!(server_end.peer_addr().unwrap().ip(), seen);
+                transfer(&client_end, &server_end);
             }
         }
     }
@@ -517,11 +520,11 @@ fn frames_that_are_only_bridged_are_not_served_needs_root() {
 fn missing_capability_is_named_in_the_error_needs_root() {
     let net = TestNetwork::new();
     let plane = std::sync::Arc::clone(&net.table);
-    let refusal = net.client.run(|| {
-        let mut rights = rustix::thread::capabilities(None).unwrap();
-        rights.effective.remove(rustix::thread::CapabilitySet::NET_ADMIN);
-        rustix::thread::set_capabilities(None, rights).unwrap();
+    let error = net.client.run(|| {
+        let mut capabilities = rustix::thread::capabilities(None).unwrap();
+        capabilities.effective.remove(rustix::thread::CapabilitySet::NET_ADMIN);
+        rustix::thread::set_capabilities(None, capabilities).unwrap();
         plinth_lvs_trap::Trap::start(plane, Scheduling::default()).err().unwrap().to_string()
     });
-    assert!(refusal.contains("plinth-lvs") && refusal.contains("CAP_NET_ADMIN"), "{refusal}");
+    assert!(error.contains("plinth-lvs") && error.contains("CAP_NET_ADMIN"), "{error}");
 }

@@ -21,29 +21,29 @@ impl Drop for StopGuard<'_> {
     }
 }
 
-fn through(net: &mut TestNetwork, tunnel: Tunnel, inner: Family, outer: Family, port: u16) {
-    let (from, before) = match tunnel {
+fn assert_tunnel_forwards(net: &mut TestNetwork, tunnel: Tunnel, inner: Family, outer: Family, port: u16) {
+    let (from, header_bytes) = match tunnel {
         Tunnel::Gue { port, .. } => (net.server.udp(at(outer, 2, 2, port)).into(), 4),
         Tunnel::Gre { .. } => (net.server.raw(outer, 47), 8),
         Tunnel::Ipip => (net.server.raw(outer, if inner == Family::Inet { 4 } else { 41 }), 0),
     };
     let has_header = outer == Family::Inet && !matches!(tunnel, Tunnel::Gue { .. });
-    let (before, to) = (before + if has_header { 20 } else { 0 }, net.server.raw(inner, 255));
+    let (header_bytes, to) = (header_bytes + if has_header { 20 } else { 0 }, net.server.raw(inner, 255));
     set_socket_timeout(&from, Timeout::Recv, Some(Duration::from_millis(20))).unwrap();
     set_socket_recv_buffer_size_force(&from, 8 << 20).unwrap();
-    let (service, has_ended) = (at(inner, 9, 1, port), AtomicBool::new(false));
+    let (service, should_stop) = (at(inner, 9, 1, port), AtomicBool::new(false));
     net.serve(service, at(outer, 2, 2, port), ForwardMethod::Tunnel(tunnel));
     thread::scope(|scope| {
         scope.spawn(|| {
             let mut buffer = vec![0; 1 << 16];
-            while !has_ended.load(Ordering::Relaxed) {
+            while !should_stop.load(Ordering::Relaxed) {
                 let Ok((bytes, _)) = recv(&from, &mut buffer[..], RecvFlags::empty()) else { continue };
-                let packet = &buffer[before..bytes];
+                let packet = &buffer[header_bytes..bytes];
                 let destination = Ip::parse(packet).unwrap().destination;
                 sendto(&to, packet, SendFlags::empty(), &SocketAddr::new(destination, 0)).unwrap();
             }
         });
-        let _end = StopGuard(&has_ended);
+        let _stop_guard = StopGuard(&should_stop);
         assert_eq!(exchange(&net.client, service, &net.server, service), ip(inner, 1, 2));
     });
 }
@@ -58,7 +58,7 @@ fn tunnels_carry_all_inner_and_outer_address_families_needs_root() {
         for tunnel in [Tunnel::Ipip, Tunnel::Gre { checksum: true }, gue] {
             for inner in FAMILIES {
                 port += 1;
-                through(&mut net, tunnel, inner, outer, port);
+                assert_tunnel_forwards(&mut net, tunnel, inner, outer, port);
             }
         }
     }

@@ -19,31 +19,34 @@ fn v2_and_v3_adverts_match_the_rfc_wire_format() {
 
 #[test]
 fn each_rejected_advert_reports_its_reason() {
-    let ours = Instance { password: Some(*b"s3cret\0\0"), ..instance(100) };
-    let refusal_kind = |packet: VrrpPacket| advert::read(&ours, &packet).err().map(|refusal| refusal.kind);
-    let good = || encoded_advert(&ours);
-    assert_eq!(refusal_kind(good()), None);
-    assert_eq!(refusal_kind(VrrpPacket { ttl: 254, ..good() }), Some("ttl"));
-    assert_eq!(refusal_kind(VrrpPacket { destination: VIP, ..good() }), Some("destination"));
-    assert_eq!(refusal_kind(encoded_advert(&instance(100))), Some("authentication"));
+    let local = Instance { password: Some(*b"s3cret\0\0"), ..instance(100) };
+    let error_kind = |packet: VrrpPacket| advert::read(&local, &packet).err().map(|error| error.kind);
+    let valid_packet = || encoded_advert(&local);
+    assert_eq!(error_kind(valid_packet()), None);
+    assert_eq!(error_kind(VrrpPacket { ttl: 254, ..valid_packet() }), Some("ttl"));
+    assert_eq!(error_kind(VrrpPacket { destination: VIP, ..valid_packet() }), Some("destination"));
+    assert_eq!(error_kind(encoded_advert(&instance(100))), Some("authentication"));
     assert_eq!(
-        refusal_kind(encoded_advert(&Instance { password: Some([1; 8]), ..ours.clone() })),
+        error_kind(encoded_advert(&Instance { password: Some([1; 8]), ..local.clone() })),
         Some("password")
     );
-    assert_eq!(refusal_kind(encoded_advert(&Instance { version: 3, ..ours.clone() })), Some("version"));
-    assert_eq!(refusal_kind(encoded_advert(&Instance { advert_ms: 2000, ..ours.clone() })), Some("interval"));
-    for at in 0..good().bytes.len() {
-        assert_eq!(refusal_kind(VrrpPacket { bytes: good().bytes[..at].to_vec(), ..good() }), Some("length"));
-        let mut flipped = good();
+    assert_eq!(error_kind(encoded_advert(&Instance { version: 3, ..local.clone() })), Some("version"));
+    assert_eq!(error_kind(encoded_advert(&Instance { advert_ms: 2000, ..local.clone() })), Some("interval"));
+    for at in 0..valid_packet().bytes.len() {
+        assert_eq!(
+            error_kind(VrrpPacket { bytes: valid_packet().bytes[..at].to_vec(), ..valid_packet() }),
+            Some("length")
+        );
+        let mut flipped = valid_packet();
         flipped.bytes[at] ^= 4;
-        assert!(refusal_kind(flipped).is_some(), "byte {at}");
+        assert!(error_kind(flipped).is_some(), "byte {at}");
     }
     let v3 = Instance { version: 3, ..instance(100) };
     let other = advert::read(&v3, &encoded_advert(&Instance { checksum_as_v2: true, ..v3.clone() }));
-    assert!(other.is_err_and(|refusal| refusal.reason.contains("v3_checksum_as_v2")));
+    assert!(other.is_err_and(|error| error.reason.contains("v3_checksum_as_v2")));
     let strict = Instance { peers: vec![[10, 0, 0, 9].into()], checks_source: true, ..instance(100) };
     let unknown_sender = advert::read(&strict, &VrrpPacket { destination: VIP, ..encoded_advert(&strict) });
-    assert!(unknown_sender.is_err_and(|refusal| refusal.kind == "source"));
+    assert!(unknown_sender.is_err_and(|error| error.kind == "source"));
 }
 
 #[test]
@@ -59,17 +62,17 @@ fn address_claims_are_parsed_from_arp_and_neighbour_adverts() {
 
 #[test]
 fn conflicting_config_files_are_not_merged() {
-    let mut setup = single_instance_config(instance(100));
+    let mut config = single_instance_config(instance(100));
     let second = Instance { name: "W".into(), location: "other:7".into(), ..instance(100) };
     let refused = "other:7: vrrp_instance W: V (file:1) already uses virtual_router_id 51 on eth0";
-    assert_eq!(setup.merge(single_instance_config(second.clone())).unwrap_err().to_string(), refused);
-    assert_eq!(setup, single_instance_config(instance(100)));
+    assert_eq!(config.merge(single_instance_config(second.clone())).unwrap_err().to_string(), refused);
+    assert_eq!(config, single_instance_config(instance(100)));
     assert_eq!(
-        setup.merge(single_instance_config(Instance {
+        config.merge(single_instance_config(Instance {
             addresses: vec![Address::new([9; 16].into())],
             ..second
         })),
         Ok(())
     );
-    assert_eq!(setup.instances.len(), 2);
+    assert_eq!(config.instances.len(), 2);
 }

@@ -123,9 +123,9 @@ fn announcements_are_repeated_and_follow_the_carrier() {
     lan.link(0, true, 2);
     lan.advance(40_000);
     let rounds = lan
-        .done
+        .actions
         .iter()
-        .filter_map(|(_, one)| if let VrrpAction::Announce(n) = one { Some(*n) } else { None });
+        .filter_map(|(_, action)| if let VrrpAction::Announce(n) = action { Some(*n) } else { None });
     assert_eq!(rounds.collect::<Vec<_>>(), [5, 5, 5, 5, 1]);
     lan.link(0, false, 3);
     lan.advance(1000);

@@ -26,25 +26,25 @@ pub struct Lan {
     pub blocked_pairs: Vec<(usize, usize)>,
     /// The link is partitioned, so announcements are dropped too.
     pub is_split: bool,
-    pub done: Vec<(usize, VrrpAction)>,
+    pub actions: Vec<(usize, VrrpAction)>,
     /// The router that announced last.
     pub announcer: Option<usize>,
 }
 
 impl Lan {
-    pub fn of(setups: impl IntoIterator<Item = VrrpConfig>) -> Lan {
+    pub fn of(configs: impl IntoIterator<Item = VrrpConfig>) -> Lan {
         let mut lan = Lan::default();
-        for (at, setup) in setups.into_iter().enumerate() {
+        for (at, config) in configs.into_iter().enumerate() {
             lan.routers.push(VrrpStateMachine::default());
-            lan.start(at, &setup);
+            lan.start(at, &config);
         }
         lan
     }
 
-    pub fn start(&mut self, at: usize, setup: &VrrpConfig) {
-        assert_eq!(setup.check(), Ok(()));
+    pub fn start(&mut self, at: usize, config: &VrrpConfig) {
+        assert_eq!(config.check(), Ok(()));
         self.routers[at] = VrrpStateMachine::default();
-        self.routers[at].set(setup, self.now);
+        self.routers[at].set(config, self.now);
         self.routers[at].set_may_become_master(true);
         self.link(at, true, 0);
     }
@@ -79,7 +79,7 @@ impl Lan {
             if matches!(action, VrrpAction::Announce(_)) {
                 self.announcer = Some(at);
             }
-            self.done.push((at, action));
+            self.actions.push((at, action));
         }
     }
 
@@ -92,18 +92,18 @@ impl Lan {
     }
 
     pub fn states(&self) -> Vec<VrrpState> {
-        self.routers.iter().flat_map(|one| one.views(self.now)).map(|view| view.state).collect()
+        self.routers.iter().flat_map(|router| router.views(self.now)).map(|view| view.state).collect()
     }
 
     pub fn warnings(&self, of: usize, with: &str) -> usize {
         let is_match = |action: &VrrpAction| matches!(action, VrrpAction::Warn(text) if text.contains(with));
-        self.done.iter().filter(|(at, action)| *at == of && is_match(action)).count()
+        self.actions.iter().filter(|(at, action)| *at == of && is_match(action)).count()
     }
 
     pub fn scripts(&self, of: usize) -> Vec<String> {
         let text = |action: &VrrpAction| {
-            if let VrrpAction::Run(one) = action { Some(one.args.join(" ")) } else { None }
+            if let VrrpAction::Run(script) = action { Some(script.args.join(" ")) } else { None }
         };
-        self.done.iter().filter(|(at, _)| *at == of).filter_map(|(_, action)| text(action)).collect()
+        self.actions.iter().filter(|(at, _)| *at == of).filter_map(|(_, action)| text(action)).collect()
     }
 }

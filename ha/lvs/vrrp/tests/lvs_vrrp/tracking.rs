@@ -7,13 +7,13 @@ use plinth_lvs_vrrp::TrackerReading;
 
 use crate::lan::{Lan, instance, single_instance_config};
 
-fn script(word: &str) -> Script {
-    Script { args: vec![word.into()], ..Script::default() }
+fn script(command: &str) -> Script {
+    Script { args: vec![command.into()], ..Script::default() }
 }
 
-fn tracking(mut instance: Instance, weight: i32, how: TrackedScript) -> VrrpConfig {
+fn tracking(mut instance: Instance, weight: i32, tracked_script: TrackedScript) -> VrrpConfig {
     instance.tracks.push(Track { object: Tracked::Script("api".into()), weight, is_reversed: false });
-    VrrpConfig { scripts: [("api".into(), how)].into(), ..single_instance_config(instance) }
+    VrrpConfig { scripts: [("api".into(), tracked_script)].into(), ..single_instance_config(instance) }
 }
 
 fn default_tracked_script() -> TrackedScript {
@@ -21,7 +21,7 @@ fn default_tracked_script() -> TrackedScript {
 }
 
 /// Reports a result of the first router's script, and advances time.
-fn ran(lan: &mut Lan, is_healthy: bool, ms: u64) {
+fn report_script_result(lan: &mut Lan, is_healthy: bool, ms: u64) {
     let reading = TrackerReading::Exited(i32::from(!is_healthy));
     lan.routers[0].read(&Tracked::Script("api".into()), reading, lan.now);
     lan.advance(ms);
@@ -35,7 +35,7 @@ fn track_script_uses_first_result_then_fall_and_rise() {
     assert_eq!(lan.reasons(0), "waiting for the first result from script api");
     let mut states = lan.states();
     for is_healthy in [true, false, true, false, false, true, true, true] {
-        ran(&mut lan, is_healthy, 4000);
+        report_script_result(&mut lan, is_healthy, 4000);
         states.extend(lan.states());
     }
     assert_eq!(states, [Init, Master, Master, Master, Master, Fault, Fault, Fault, Master]);
@@ -51,8 +51,8 @@ fn weight_causes_failover_unless_nopreempt_and_fault_always_does() {
     ] {
         let first = tracking(Instance { preempts, ..instance(150) }, weight, default_tracked_script());
         let mut lan = Lan::of([first, single_instance_config(Instance { preempts, ..instance(100) })]);
-        ran(&mut lan, true, 10_000);
-        ran(&mut lan, false, 10_000);
+        report_script_result(&mut lan, true, 10_000);
+        report_script_result(&mut lan, false, 10_000);
         assert_eq!(lan.states(), states);
         assert!(lan.reasons(0).contains(reason), "{}", lan.reasons(0));
     }
@@ -64,12 +64,13 @@ fn flapping_script_causes_only_one_failover() {
         let first =
             tracking(instance(150), weight, TrackedScript { interval_ms, ..default_tracked_script() });
         let mut lan = Lan::of([first, single_instance_config(instance(100))]);
-        ran(&mut lan, true, 10_000);
-        (0..300_000 / interval_ms).for_each(|run| ran(&mut lan, run % 3 > 0, interval_ms.into()));
+        report_script_result(&mut lan, true, 10_000);
+        (0..300_000 / interval_ms)
+            .for_each(|run| report_script_result(&mut lan, run % 3 > 0, interval_ms.into()));
         assert_eq!([0, 1].map(|at| lan.view(at).counters.became_master), [1, 1], "{interval_ms}");
-        ran(&mut lan, true, 2000);
+        report_script_result(&mut lan, true, 2000);
         assert!(lan.reasons(0).contains("failed recently"), "{}", lan.reasons(0));
-        ran(&mut lan, true, 185_000);
+        report_script_result(&mut lan, true, 185_000);
         assert_eq!(lan.states(), [Master, Backup]);
     }
 }
@@ -77,7 +78,7 @@ fn flapping_script_causes_only_one_failover() {
 #[test]
 fn flap_damping_never_leaves_addresses_without_a_master() {
     let mut lan = Lan::of([tracking(instance(150), 0, default_tracked_script())]);
-    (0..21).for_each(|run| ran(&mut lan, run % 2 == 0, 1000));
+    (0..21).for_each(|run| report_script_result(&mut lan, run % 2 == 0, 1000));
     lan.advance(2500);
     assert_eq!(lan.states(), [Master]);
 }
@@ -94,14 +95,14 @@ fn track_file_value_is_multiplied_by_the_weight() {
         (0, false, 1, None),
         (0, true, 0, None),
     ] {
-        let what = Tracked::File("f".into());
-        let one =
-            Instance { tracks: vec![Track { object: what.clone(), weight, is_reversed }], ..instance(100) };
+        let object = Tracked::File("f".into());
+        let tracking_instance =
+            Instance { tracks: vec![Track { object: object.clone(), weight, is_reversed }], ..instance(100) };
         let mut lan = Lan::of([VrrpConfig {
             files: [("f".into(), TrackedFile::default())].into(),
-            ..single_instance_config(one)
+            ..single_instance_config(tracking_instance)
         }]);
-        lan.routers[0].read(&what, TrackerReading::Number(number), lan.now);
+        lan.routers[0].read(&object, TrackerReading::Number(number), lan.now);
         lan.advance(10);
         let view = lan.view(0);
         assert_eq!((view.state != Fault).then_some(view.effective_priority), priority, "{weight} {number}");
@@ -110,14 +111,14 @@ fn track_file_value_is_multiplied_by_the_weight() {
 
 #[test]
 fn sync_group_fails_over_together_and_runs_notify_scripts() {
-    let group = |mut setup: VrrpConfig| {
+    let group = |mut config: VrrpConfig| {
         let notify = NotifyScripts {
             master: Some(script("up")),
             any: Some(script("any")),
             ..NotifyScripts::default()
         };
-        let priority = setup.instances[0].priority;
-        setup.instances.push(Instance {
+        let priority = config.instances[0].priority;
+        config.instances.push(Instance {
             name: "W".into(),
             id: 52,
             notify: notify.clone(),
@@ -126,16 +127,16 @@ fn sync_group_fails_over_together_and_runs_notify_scripts() {
         let members = vec!["V".into(), "W".into()];
         VrrpConfig {
             groups: vec![SyncGroup { name: "G".into(), members, notify, ..SyncGroup::default() }],
-            ..setup
+            ..config
         }
     };
     let mut lan = Lan::of([
         group(tracking(instance(150), 0, default_tracked_script())),
         group(single_instance_config(instance(100))),
     ]);
-    ran(&mut lan, true, 10_000);
+    report_script_result(&mut lan, true, 10_000);
     assert_eq!(lan.states(), [Master, Master, Backup, Backup]);
-    ran(&mut lan, false, 700);
+    report_script_result(&mut lan, false, 700);
     assert_eq!(lan.states(), [Fault, Fault, Master, Master]);
     assert_eq!(lan.routers[0].views(lan.now)[1].reasons, ["V: script api is failing (exit status 1)"]);
     lan.routers[0].set(&VrrpConfig::default(), lan.now);

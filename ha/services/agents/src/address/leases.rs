@@ -9,7 +9,7 @@ use interfaces::{Address, Announcer, INFINITE_LIFETIME, Link, RtnetlinkSocket};
 
 use super::spec::AddressSpec;
 
-/// The kernel checks for expiry once a second, so an address may last one second longer.
+/// The lifetime of a leased address. The kernel checks for expiry once a second, so an address may last one second longer.
 const LEASE_S: u32 = 3;
 /// The interval between renewals. Each renewal sends an event to every program that watches addresses.
 const RENEW_INTERVAL: Duration = Duration::from_millis(400);
@@ -86,12 +86,12 @@ fn announce(announcer: &mut Announcer, link: &Link, ip: IpAddr) -> io::Result<()
 pub fn add_or_renew_address(
     kernel: &RtnetlinkSocket,
     address: &Address,
-    wanted: &AddressSpec,
+    spec: &AddressSpec,
 ) -> io::Result<()> {
     kernel.add_or_update_address(
         address,
-        if wanted.is_leased { LEASE_S } else { INFINITE_LIFETIME },
-        wanted.preferred_lifetime_s,
+        if spec.is_leased { LEASE_S } else { INFINITE_LIFETIME },
+        spec.preferred_lifetime_s,
     )
 }
 
@@ -101,24 +101,24 @@ impl HeldAddresses {
     }
 
     /// Tracks an address that was already configured. It is not announced immediately, because another node may also have it.
-    pub fn adopt(&mut self, wanted: AddressSpec, link: &Link) {
+    pub fn adopt(&mut self, spec: AddressSpec, link: &Link) {
         let now = Instant::now();
-        let (carrier_changes, due) =
+        let (carrier_changes, announce_at) =
             (link.carries.then_some(link.carrier_changes), vec![now + ANNOUNCE_INTERVAL]);
         let held = HeldAddress {
-            spec: wanted,
+            spec,
             link: link.index,
             renewed_at: now,
             carrier_changes,
-            announce_at: due,
+            announce_at,
             has_logged_error: false,
         };
         self.all.insert(held.spec.ip, held);
     }
 
-    pub fn started(&mut self, wanted: AddressSpec, link: &Link) {
-        let ip = wanted.ip;
-        self.adopt(wanted, link);
+    pub fn add_and_announce(&mut self, spec: AddressSpec, link: &Link) {
+        let ip = spec.ip;
+        self.adopt(spec, link);
         if let Some(held) = self.all.get_mut(&ip) {
             held.restart_announcements();
             held.announce_if_due(link, &mut self.announcer);

@@ -19,10 +19,10 @@ pub enum AddressLocality {
 impl AddressLocality {
     /// Classifies `ip` by querying the kernel.
     pub fn of(ip: IpAddr) -> io::Result<AddressLocality> {
-        let all = RtnetlinkSocket::open()?.addresses()?;
-        Ok(if ip.is_loopback() || all.iter().any(|own| own.ip == ip) {
+        let addresses = RtnetlinkSocket::open()?.addresses()?;
+        Ok(if ip.is_loopback() || addresses.iter().any(|address| address.ip == ip) {
             AddressLocality::Local
-        } else if all.iter().any(|own| own.covers(ip)) {
+        } else if addresses.iter().any(|address| address.covers(ip)) {
             AddressLocality::OnLink
         } else {
             AddressLocality::OffLink

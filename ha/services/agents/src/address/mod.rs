@@ -1,7 +1,7 @@
 //! Virtual addresses: rgmanager's `ip` and `ocf:plinth:IPaddr2`.
 //!
-//! A separate thread renews and announces them, because interface queries can block in the kernel. The thread has no timer. A
-//! node without a valid cluster lease does not wake it, and so neither renews nor announces addresses.
+//! A separate thread renews and announces them, because interface queries can block in the kernel. The thread has no timer. It
+//! runs only when the node wakes it, so a node without a valid cluster lease neither renews nor announces addresses.
 
 mod leases;
 pub mod locality;
@@ -25,7 +25,7 @@ use crate::parameters::{StepResult, config_error, error, is_probe, nonempty_para
 
 /// How long a confirmation of the node's cluster lease remains valid.
 const LEASE_CONFIRMATION_TTL: Duration = Duration::from_secs(1);
-/// IFNAMSIZ, without the zero.
+/// IFNAMSIZ, without the terminating NUL.
 const LABEL_BYTES_MAX: usize = 15;
 
 #[derive(Default)]
@@ -78,7 +78,7 @@ impl AddressAgent {
         }
     }
 
-    /// Starts the renewal thread if it is not running. The caller must hold the `lock_held_addresses` lock.
+    /// Starts the renewal thread if it is not running. The caller must hold the lock on the held addresses.
     fn ensure_renewal_thread(&self) -> StepResult<()> {
         if self.renewal_sender.get().is_none() {
             let ((sender, receiver), shared) = (sync_channel(1), self.shared.clone());
@@ -97,58 +97,58 @@ impl AddressAgent {
         Ok(())
     }
 
-    fn start(&self, wanted: AddressSpec) -> StepResult {
-        let ip = wanted.ip;
+    fn start(&self, spec: AddressSpec) -> StepResult {
+        let ip = spec.ip;
         // Reset connections left from an earlier run that ended when its lease expired. Their peers abandoned them long ago.
-        if InterfaceSnapshot::now()?.of(ip, None).next().is_none() {
+        if InterfaceSnapshot::query()?.find_ip(ip, None).next().is_none() {
             reset(ip);
         }
         let mut held = self.shared.lock_held_addresses();
-        let snapshot = InterfaceSnapshot::now()?;
+        let snapshot = InterfaceSnapshot::query()?;
         let found =
-            snapshot.of(ip, wanted.nic.as_deref()).next().map(|(address, link)| (address.clone(), link));
-        let (address, link) = found.map_or_else(|| snapshot.choose_interface(&wanted), Ok)?;
-        require_carrier(&wanted, link)?;
+            snapshot.find_ip(ip, spec.nic.as_deref()).next().map(|(address, link)| (address.clone(), link));
+        let (address, link) = found.map_or_else(|| snapshot.choose_interface(&spec), Ok)?;
+        require_carrier(&spec, link)?;
         self.ensure_renewal_thread()?;
         if ip.is_ipv4() && !snapshot.has_subnet(&address) {
             enable_promote_secondaries(link)?;
         }
-        let added = leases::add_or_renew_address(&snapshot.kernel, &address, &wanted);
+        let added = leases::add_or_renew_address(&snapshot.kernel, &address, &spec);
         added.map_err(|e| error(format!("cannot add {ip}/{} to {}: {e}", address.prefix, link.name)))?;
-        held.started(wanted, link);
+        held.add_and_announce(spec, link);
         Ok(AgentOutcome::of(OcfCode::Ok))
     }
 
-    fn monitor(&self, wanted: AddressSpec, is_probe: bool) -> StepResult {
-        let (mut held, ip) = (self.shared.lock_held_addresses(), wanted.ip);
-        let snapshot = InterfaceSnapshot::now()?;
-        let Some((address, link)) = snapshot.of(ip, wanted.nic.as_deref()).next() else {
+    fn monitor(&self, spec: AddressSpec, is_probe: bool) -> StepResult {
+        let (mut held, ip) = (self.shared.lock_held_addresses(), spec.ip);
+        let snapshot = InterfaceSnapshot::query()?;
+        let Some((address, link)) = snapshot.find_ip(ip, spec.nic.as_deref()).next() else {
             held.remove(ip);
             let reason =
                 if is_probe { String::new() } else { format!("{ip} is not configured on any interface") };
             return Ok(AgentOutcome::because(OcfCode::NotRunning, &reason));
         };
-        let carrier_check = require_carrier(&wanted, link);
+        let carrier_check = require_carrier(&spec, link);
         if !held.has(ip) {
             self.ensure_renewal_thread()?;
-            if wanted.is_leased {
-                leases::add_or_renew_address(&snapshot.kernel, address, &wanted)
+            if spec.is_leased {
+                leases::add_or_renew_address(&snapshot.kernel, address, &spec)
                     .map_err(|e| error(format!("cannot set the lease of {ip}: {e}")))?;
             }
-            held.adopt(wanted, link);
+            held.adopt(spec, link);
         }
         carrier_check.map(|()| AgentOutcome::of(OcfCode::Ok))
     }
 
     fn stop(&self, ip: IpAddr, nic: Option<&str>) -> StepResult {
-        if InterfaceSnapshot::now()?.of(ip, nic).next().is_some() {
+        if InterfaceSnapshot::query()?.find_ip(ip, nic).next().is_some() {
             reset(ip);
         }
         let mut held = self.shared.lock_held_addresses();
         held.remove(ip);
-        let snapshot = InterfaceSnapshot::now()?;
-        for (address, link) in snapshot.of(ip, nic) {
-            // An address that was found rather than started may be the primary address of its subnet.
+        let snapshot = InterfaceSnapshot::query()?;
+        for (address, link) in snapshot.find_ip(ip, nic) {
+            // An address that this agent adopted rather than added may be the primary address of its subnet.
             if ip.is_ipv4()
                 && snapshot.has_subnet(address)
                 && let Err(failed) = enable_promote_secondaries(link)
@@ -160,7 +160,7 @@ impl AddressAgent {
         }
         drop(held);
         // Reset connections that arrived since the first reset, unless another interface also has the address.
-        if snapshot.of(ip, None).count() == snapshot.of(ip, nic).count() {
+        if snapshot.find_ip(ip, None).count() == snapshot.find_ip(ip, nic).count() {
             reset(ip);
         }
         Ok(AgentOutcome::of(OcfCode::Ok))
@@ -174,8 +174,8 @@ fn reset(ip: IpAddr) {
     }
 }
 
-fn require_carrier(wanted: &AddressSpec, link: &Link) -> StepResult<()> {
-    if wanted.needs_carrier && !link.carries {
+fn require_carrier(spec: &AddressSpec, link: &Link) -> StepResult<()> {
+    if spec.needs_carrier && !link.carries {
         Err(error(format!("{} has no carrier", link.name)))
     } else {
         Ok(())
@@ -199,7 +199,7 @@ struct InterfaceSnapshot {
 }
 
 impl InterfaceSnapshot {
-    fn now() -> StepResult<InterfaceSnapshot> {
+    fn query() -> StepResult<InterfaceSnapshot> {
         let query = |kernel: RtnetlinkSocket| {
             Ok(InterfaceSnapshot { addresses: kernel.addresses()?, links: kernel.links()?, kernel })
         };
@@ -208,7 +208,10 @@ impl InterfaceSnapshot {
             .map_err(|e| error(format!("cannot query the kernel for interfaces and addresses: {e}")))
     }
 
-    fn on<'s>(&'s self, nic: Option<&str>) -> impl Iterator<Item = (&'s Address, &'s Link)> + use<'s> {
+    fn addresses_on<'s>(
+        &'s self,
+        nic: Option<&str>,
+    ) -> impl Iterator<Item = (&'s Address, &'s Link)> + use<'s> {
         let link = |address: &'s Address| {
             Some((address, self.links.iter().find(|link| link.index == address.link)?))
         };
@@ -216,12 +219,12 @@ impl InterfaceSnapshot {
         all.filter(|(_, link)| nic.is_none_or(|name| link.name == name)).collect::<Vec<_>>().into_iter()
     }
 
-    fn of<'s>(
+    fn find_ip<'s>(
         &'s self,
         ip: IpAddr,
         nic: Option<&str>,
     ) -> impl Iterator<Item = (&'s Address, &'s Link)> + use<'s> {
-        self.on(nic).filter(move |(address, _)| address.ip == ip)
+        self.addresses_on(nic).filter(move |(address, _)| address.ip == ip)
     }
 
     /// Whether the interface of `new` has another address in the same subnet.
@@ -232,13 +235,13 @@ impl InterfaceSnapshot {
     }
 
     /// Chooses the interface for a new address: the one with the best matching subnet.
-    fn choose_interface(&self, wanted: &AddressSpec) -> StepResult<(Address, &Link)> {
-        let (ip, nic) = (wanted.ip, wanted.nic.as_deref());
+    fn choose_interface(&self, spec: &AddressSpec) -> StepResult<(Address, &Link)> {
+        let (ip, nic) = (spec.ip, spec.nic.as_deref());
         let matching = self
-            .on(nic)
+            .addresses_on(nic)
             .filter(|(old, link)| old.covers(ip) && (nic.is_some() || link.is_loopback == ip.is_loopback()));
         let best = matching.max_by_key(|(old, link)| {
-            (wanted.preferred_nic.as_ref() == Some(&link.name), old.prefix, link.carries)
+            (spec.preferred_nic.as_ref() == Some(&link.name), old.prefix, link.carries)
         });
         let link = match nic {
             Some(name) => self
@@ -251,15 +254,15 @@ impl InterfaceSnapshot {
             }),
         };
         let link = link.map_err(|reason| AgentOutcome::because(OcfCode::InvalidParameter, &reason))?;
-        let prefix = wanted.prefix.or(best.map(|(old, _)| old.prefix)).unwrap_or(bits(ip));
+        let prefix = spec.prefix.or(best.map(|(old, _)| old.prefix)).unwrap_or(bits(ip));
         let broadcast = match ip {
             IpAddr::V4(ip) if prefix < 31 => {
-                wanted.broadcast.or(Some(ip | Ipv4Addr::from_bits(u32::MAX >> prefix)))
+                spec.broadcast.or(Some(ip | Ipv4Addr::from_bits(u32::MAX >> prefix)))
             }
             _ => None,
         };
         let label =
-            wanted.label.as_ref().filter(|_| ip.is_ipv4()).map(|label| format!("{}:{label}", link.name));
+            spec.label.as_ref().filter(|_| ip.is_ipv4()).map(|label| format!("{}:{label}", link.name));
         if let Some(label) = label.as_ref().filter(|label| label.len() > LABEL_BYTES_MAX) {
             return Err(config_error(format!("label {label} is longer than {LABEL_BYTES_MAX} bytes")));
         }
@@ -267,12 +270,12 @@ impl InterfaceSnapshot {
             link: link.index,
             ip,
             prefix,
-            adds_prefix_route: wanted.adds_prefix_route,
+            adds_prefix_route: spec.adds_prefix_route,
             broadcast,
             label,
         };
         // IPv6 has a single route per subnet, which would inherit this address's lifetime.
-        address.adds_prefix_route &= !(ip.is_ipv6() && wanted.is_leased && self.has_subnet(&address));
+        address.adds_prefix_route &= !(ip.is_ipv6() && spec.is_leased && self.has_subnet(&address));
         Ok((address, link))
     }
 }

@@ -88,9 +88,9 @@ impl AddressSpec {
                 "{ip} would be active on several nodes: a clone needs unique_clone_address or nic=lo"
             )));
         }
-        let broadcast = nonempty_parameter(call, "broadcast").filter(|word| *word != "+").map(|word| {
-            word.parse().map_err(|_| {
-                config_error(format!("invalid broadcast '{word}': expected an IPv4 address or +"))
+        let broadcast = nonempty_parameter(call, "broadcast").filter(|value| *value != "+").map(|value| {
+            value.parse().map_err(|_| {
+                config_error(format!("invalid broadcast '{value}': expected an IPv4 address or +"))
             })
         });
         let is_forever = nonempty_parameter(call, "preferred_lft") == Some("forever");

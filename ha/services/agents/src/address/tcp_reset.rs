@@ -9,8 +9,9 @@ use netlink::{Protocol, Socket};
 
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const SOCK_DESTROY: u16 = 21;
-/// The position of `struct inet_diag_sockid` in `struct inet_diag_msg`, and the offset of the source address in the former.
+/// The position of `struct inet_diag_sockid` in `struct inet_diag_msg`.
 const SOCKID_RANGE: std::ops::Range<usize> = 4..52;
+/// The offset of the source address in `struct inet_diag_sockid`.
 const SOURCE_OFFSET: usize = 4;
 /// One bit for each TCP state except CLOSE and LISTEN, so that a server bound to the address keeps its socket.
 const TCP_STATE_MASK: u32 = 0x1fff & !(1 << 7 | 1 << 10);
@@ -28,20 +29,20 @@ pub fn reset(ip: IpAddr) -> io::Result<()> {
         IpAddr::V6(_) => vec![(libc::AF_INET6, ip)],
     };
     for (family, form) in forms {
-        let (all, local_octets) = (
+        let (sockets, local_octets) = (
             socket
                 .dump(SOCK_DIAG_BY_FAMILY, &request(family, &[0; SOCKID_RANGE.end - SOCKID_RANGE.start]))?,
             octets(form),
         );
-        for id in all
+        for id in sockets
             .iter()
-            .filter_map(|found| found.body.get(SOCKID_RANGE))
+            .filter_map(|entry| entry.body.get(SOCKID_RANGE))
             .filter(|id| id[SOURCE_OFFSET..].starts_with(&local_octets))
         {
             match socket.request(SOCK_DESTROY, 0, &request(family, id)) {
                 // The connection has closed since the dump. Also, older kernels cannot destroy sockets in TIME-WAIT.
                 Err(e) if matches!(e.raw_os_error(), Some(libc::ENOENT | libc::ESTALE)) => {}
-                Err(e) if e.raw_os_error() == Some(libc::EOPNOTSUPP) && is_socket_orphaned(&all, id) => {}
+                Err(e) if e.raw_os_error() == Some(libc::EOPNOTSUPP) && is_socket_orphaned(&sockets, id) => {}
                 result => drop(result?),
             }
         }
@@ -50,7 +51,8 @@ pub fn reset(ip: IpAddr) -> io::Result<()> {
 }
 
 /// Whether the socket no longer has a file: its inode, the last field of `struct inet_diag_msg`, is 0.
-fn is_socket_orphaned(all: &[netlink::Message], id: &[u8]) -> bool {
-    all.iter()
-        .any(|found| found.body.get(SOCKID_RANGE) == Some(id) && found.body.get(68..72) == Some(&[0; 4]))
+fn is_socket_orphaned(sockets: &[netlink::Message], id: &[u8]) -> bool {
+    sockets
+        .iter()
+        .any(|entry| entry.body.get(SOCKID_RANGE) == Some(id) && entry.body.get(68..72) == Some(&[0; 4]))
 }

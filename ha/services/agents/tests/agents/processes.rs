@@ -99,9 +99,12 @@ impl BuiltInAgent for BlockingAgent {
 fn stop_does_not_overtake_timed_out_start() {
     let (node, (sender, waiting)) = (Node::new(), channel());
     let agents = Agents::new(&node.root, vec![Arc::new(BlockingAgent(Mutex::new(waiting)))]);
-    let soon =
+    let run_with_short_timeout =
         |operation| agents.run(&AgentCall { timeout_ms: 20, ..agent_call(operation, "service", &[]) }).code;
-    assert_eq!([soon(Start), soon(Stop)], [OcfCode::TimedOut, OcfCode::TimedOut]);
+    assert_eq!(
+        [run_with_short_timeout(Start), run_with_short_timeout(Stop)],
+        [OcfCode::TimedOut, OcfCode::TimedOut]
+    );
     assert_eq!(
         agents.run(&AgentCall { resource: "other".into(), ..agent_call(Stop, "service", &[]) }).reason,
         "built in"
@@ -121,8 +124,8 @@ fn only_start_waits_for_pending_dependency() {
         *polls += 1;
         *polls < 3
     });
-    for (operation, so_far) in [(Monitor, 0), (Stop, 0), (Start, 3)] {
+    for (operation, expected_polls) in [(Monitor, 0), (Stop, 0), (Start, 3)] {
         let code = agents.run(&agent_call(operation, "service", &[])).code;
-        assert_eq!((code == OcfCode::Ok, *polls.lock().unwrap()), (operation != Monitor, so_far));
+        assert_eq!((code == OcfCode::Ok, *polls.lock().unwrap()), (operation != Monitor, expected_polls));
     }
 }

@@ -5,7 +5,7 @@ use plinth_ha_agents::{AgentCall, Agents, OcfCode};
 
 use crate::{AGENT, Node, OCF, agent_call, pairs};
 
-const EXITS: &str = "echo $1 >>asked; exit $OCF_RESKEY_code";
+const EXIT_CODE_SCRIPT: &str = "echo $1 >>asked; exit $OCF_RESKEY_code";
 
 #[test]
 fn ocf_agent_gets_pacemaker_environment() {
@@ -40,7 +40,7 @@ fn ocf_agent_gets_pacemaker_environment() {
 #[test]
 fn exit_codes_and_reasons_are_propagated() {
     let node = Node::new();
-    node.write(OCF, EXITS);
+    node.write(OCF, EXIT_CODE_SCRIPT);
     for exit in (0..=9).chain([190, 191]) {
         assert_eq!(node.code(Monitor, AGENT, &[("code", &exit.to_string())]).number(), exit);
     }
@@ -84,7 +84,7 @@ fn stop_with_missing_agent_succeeds_only_if_never_started() {
 #[test]
 fn init_script_status_codes_map_to_ocf_codes() {
     let node = Node::new();
-    let file = node.write("/etc/init.d/web", EXITS).display().to_string();
+    let file = node.write("/etc/init.d/web", EXIT_CODE_SCRIPT).display().to_string();
     for agent in ["lsb:web", "service:web", "script"] {
         let code = |operation, exit| node.code(operation, agent, &[("code", exit), ("file", &file)]);
         let all = ["0", "1", "3", "4", "8", "150"].map(|exit| code(Monitor, exit));
@@ -114,7 +114,7 @@ fn init_script_status_codes_map_to_ocf_codes() {
 #[test]
 fn rgmanager_status_error_is_failure_only_after_start() {
     let node = Node::new();
-    node.write("/usr/share/cluster/apache.sh", EXITS);
+    node.write("/usr/share/cluster/apache.sh", EXIT_CODE_SCRIPT);
     let code = |operation, exit| node.code(operation, "apache", &[("code", exit)]);
     let all = [code(Monitor, "1"), code(Start, "0"), code(Monitor, "1"), code(Stop, "0"), code(Monitor, "1")];
     assert_eq!(all, [OcfCode::NotRunning, OcfCode::Ok, OcfCode::Error, OcfCode::Ok, OcfCode::NotRunning]);

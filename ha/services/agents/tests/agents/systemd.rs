@@ -21,35 +21,36 @@ fn node() -> Node {
     node
 }
 
-fn is(node: &Node, states: &[&str]) {
+fn set_unit_states(node: &Node, states: &[&str]) {
     std::fs::write(node.root.join("states"), states.join("\n") + "\n").unwrap();
 }
 
 #[test]
 fn result_follows_final_unit_state() {
     let (up, down) = ("loaded active running disabled", "loaded inactive dead disabled");
-    let (coming, going) = ("loaded activating start disabled", "loaded deactivating stop disabled");
+    let (activating, deactivating) =
+        ("loaded activating start disabled", "loaded deactivating stop disabled");
     let (failed, none) = ("loaded failed failed disabled", "not-found inactive dead");
     let node = node();
     for (operation, states, code) in [
-        (Start, &[coming, coming, up][..], OcfCode::Ok),
-        (Start, &[coming, failed], OcfCode::Error),
+        (Start, &[activating, activating, up][..], OcfCode::Ok),
+        (Start, &[activating, failed], OcfCode::Error),
         (Start, &[none], OcfCode::NotInstalled),
-        (Monitor, &[coming, up], OcfCode::Ok),
-        (Monitor, &[going, down], OcfCode::NotRunning),
+        (Monitor, &[activating, up], OcfCode::Ok),
+        (Monitor, &[deactivating, down], OcfCode::NotRunning),
         (Monitor, &["loaded reloading reload disabled"], OcfCode::Ok),
         (Monitor, &["loaded activating auto-restart disabled"], OcfCode::Error),
         (Monitor, &[failed], OcfCode::NotRunning),
         (Monitor, &["masked inactive dead masked"], OcfCode::NotInstalled),
-        (Stop, &[going, down], OcfCode::Ok),
+        (Stop, &[deactivating, down], OcfCode::Ok),
         (Stop, &[up], OcfCode::Error),
         (Stop, &[none], OcfCode::Ok),
     ] {
-        is(&node, states);
+        set_unit_states(&node, states);
         assert_eq!(node.code(operation, UNIT, &[]), code, "{operation:?} {states:?}");
     }
     assert!(node.read("asked").starts_with("start -- web.service\nshow "));
-    is(&node, &[going]);
+    set_unit_states(&node, &[deactivating]);
     assert_eq!(
         node.agents.run(&AgentCall { timeout_ms: 300, ..agent_call(Stop, UNIT, &[]) }).code,
         OcfCode::TimedOut
@@ -59,7 +60,7 @@ fn result_follows_final_unit_state() {
 #[test]
 fn probe_warns_about_enabled_unit() {
     let node = node();
-    is(&node, &["loaded active running enabled"]);
+    set_unit_states(&node, &["loaded active running enabled"]);
     let (code, reason) = node.run_agent(Monitor, "service:web", &[]);
     assert!(code == OcfCode::Ok && reason.ends_with("run `systemctl disable web.service`"), "{reason}");
     assert_eq!(describe(&node.root, UNIT).unwrap().long, "A server");
