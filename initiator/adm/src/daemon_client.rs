@@ -25,7 +25,7 @@ pub fn request<O: Operation>(
     tool::request::<O>(root, body, timeout).map_err(|e| adm_error(&e))
 }
 
-/// Gives a failed request its exit code.
+/// Converts a failed request to an error with the matching exit code.
 pub fn adm_error(e: &CallError) -> AdmError {
     let code = match e {
         CallError::NoDaemon { source, .. } if source.kind() == std::io::ErrorKind::PermissionDenied => {
@@ -52,8 +52,7 @@ pub fn logout_reply_timeout(connect: &ConnectParams) -> Duration {
     Duration::from_secs(u64::from(connect.limits.logout_timeout)) + DAEMON_TIMEOUT_MARGIN
 }
 
-/// Runs `work` on all `jobs` concurrently. Passes the results to `report` in job order, each as soon as all earlier ones have been
-/// passed.
+/// Runs `work` on all `jobs` concurrently. Passes the results to `report` in job order, without waiting for later jobs.
 pub fn run_concurrently<J: Sync, T: Send>(
     jobs: &[J],
     work: &(impl Fn(&J) -> Result<T, AdmError> + Sync),

@@ -2,7 +2,7 @@
 //!
 //! Each command is a function from its arguments, starting with the name it was invoked by, to its exit code. The Plinth binary
 //! calls it. Options, messages and exit codes match open-iscsi's (docs/migration/open-iscsi.md lists the differences). The node
-//! daemon uses [`startup::wanted`] to read the records of the sessions that it creates automatically.
+//! daemon uses [`startup::startup_records`] to read the records of the sessions that it creates automatically.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod daemon_client;

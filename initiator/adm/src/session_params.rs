@@ -24,7 +24,8 @@ pub fn sessions(node: &NodeRecord, names: &InitiatorName) -> Result<Vec<ConnectP
     (0..count).map(|n| session(node, names, u16::try_from(n).unwrap_or(0))).collect()
 }
 
-/// Returns the session of `node` with this qualifier, which distinguishes sessions with the same initiator, target and portal.
+/// Returns the parameters of one session of `node`. `qualifier` distinguishes sessions with the same initiator, target and
+/// portal.
 pub fn session(node: &NodeRecord, names: &InitiatorName, qualifier: u16) -> Result<ConnectParams, AdmError> {
     let (session, conn) = (&node.session, &node.conn);
     let text = |key: &str, value: &dyn RecordValue| (key.to_owned(), value.text());
@@ -55,11 +56,11 @@ pub fn session(node: &NodeRecord, names: &InitiatorName, qualifier: u16) -> Resu
             .clamp(1, u32::from(u16::MAX)) as u16,
         limits: limits(node)?,
         shared: node.plinth.shared.on(),
-        ..common(&conn.address, conn.port, &node.iface, names)?
+        ..common_params(&conn.address, conn.port, &node.iface, names)?
     })
 }
 
-/// Returns the discovery session for `record` through `iface`.
+/// Returns the parameters of a discovery session for `record` through `iface`.
 pub fn discovery(
     record: &DiscoveryRecord,
     iface: &IfaceRecord,
@@ -77,11 +78,11 @@ pub fn discovery(
             initial_login_retry_max: unsigned("discovery.sendtargets.reopen_max", record.reopen_max)?,
             ..SessionLimits::default()
         },
-        ..common(&record.address, record.port, iface, names)?
+        ..common_params(&record.address, record.port, iface, names)?
     })
 }
 
-fn common(
+fn common_params(
     host: &str,
     port: i32,
     iface: &IfaceRecord,
@@ -152,12 +153,12 @@ fn accounts(auth: &AuthSettings, keys: &str) -> Result<(Option<Account>, Option<
             "{keys}.username{suffix} and {keys}.password{suffix} must be set together"
         ))),
     };
-    let own = account(&auth.username, &auth.password, "")?;
-    if own.is_none() {
+    let initiator_account = account(&auth.username, &auth.password, "")?;
+    if initiator_account.is_none() {
         let text = format!("{keys}.authmethod is CHAP, but {keys}.username and password are not set");
         return Err(AdmError::invalid(text));
     }
-    Ok((own, account(&auth.username_in, &auth.password_in, "_in")?))
+    Ok((initiator_account, account(&auth.username_in, &auth.password_in, "_in")?))
 }
 
 fn algorithms(auth: &AuthSettings) -> Vec<String> {

@@ -70,10 +70,10 @@ impl RecordSessionKey {
         Some(RecordSessionKey { target, host, port: *port, iface: iface.clone(), qualifier: *qualifier })
     }
 
-    fn names(&self, node: &NodeRecord) -> bool {
+    fn matches_node(&self, node: &NodeRecord) -> bool {
         let (at, iface) = (&node.conn, &node.iface.name);
         let names = [(&self.target, &*node.name), (&self.host, &*at.address), (&self.iface, &**iface)];
-        names.iter().all(|(own_name, record_name)| own_name.eq_ignore_ascii_case(record_name))
+        names.iter().all(|(key_name, record_name)| key_name.eq_ignore_ascii_case(record_name))
             && i32::from(self.port) == at.port
     }
 
@@ -85,7 +85,7 @@ impl RecordSessionKey {
             db.nodes(Some(&self.target))?
         };
         let names = db.initiator()?.unwrap_or_default();
-        let Some(stored) = nodes.readable.iter().find(|stored| self.names(&stored.node)) else {
+        let Some(stored) = nodes.readable.iter().find(|stored| self.matches_node(&stored.node)) else {
             return Ok(None);
         };
         let sessions = session_params::sessions(&stored.node, &names)?;
@@ -94,9 +94,13 @@ impl RecordSessionKey {
     }
 }
 
-/// Returns every node record below `root` whose startup is `automatic` or `onboot`, or that is listed in `also`. Broken records
-/// are included with their errors, because they may have been meant to start. An error result concerns the whole database.
-pub fn startup_records(root: &Root, also: &[RecordSessionKey]) -> Result<Vec<StartupRecord>, AdmError> {
+/// Returns every node record below `root` whose startup is `automatic` or `onboot`, or that is listed in `restored_sessions`.
+/// Unreadable records are included with their errors, because they may have been meant to start. An error result concerns the
+/// whole database.
+pub fn startup_records(
+    root: &Root,
+    restored_sessions: &[RecordSessionKey],
+) -> Result<Vec<StartupRecord>, AdmError> {
     let db = Database::new(root);
     let nodes = {
         let _lock = db.lock()?;
@@ -108,15 +112,15 @@ pub fn startup_records(root: &Root, also: &[RecordSessionKey]) -> Result<Vec<Sta
         logins: Err(b.error.into()),
     });
     let starts = |n: &NodeRecord| n.starts(Startup::Automatic) || n.starts(Startup::OnBoot);
-    let is_selected = |n: &NodeRecord| starts(n) || also.iter().any(|key| key.names(n));
-    let good: Vec<_> =
+    let is_selected = |n: &NodeRecord| starts(n) || restored_sessions.iter().any(|key| key.matches_node(n));
+    let readable: Vec<_> =
         crate::db::drop_untagged_duplicates(nodes.readable).into_iter().filter(is_selected).collect();
     let mut wanted: Vec<_> = broken.collect();
-    if good.is_empty() {
+    if readable.is_empty() {
         return Ok(wanted);
     }
     let names = db.initiator()?.unwrap_or_default();
-    wanted.extend(good.iter().map(|node| StartupRecord {
+    wanted.extend(readable.iter().map(|node| StartupRecord {
         record: format!(
             "{} at {}:{} via iface {}",
             node.name, node.conn.address, node.conn.port, node.iface.name
@@ -124,7 +128,7 @@ pub fn startup_records(root: &Root, also: &[RecordSessionKey]) -> Result<Vec<Sta
         leading: node.leading_login.on(),
         logins: session_params::sessions(node, &names).map(|mut all| {
             all.retain(|connect| {
-                starts(node) || RecordSessionKey::of(connect).is_some_and(|p| also.contains(&p))
+                starts(node) || RecordSessionKey::of(connect).is_some_and(|p| restored_sessions.contains(&p))
             });
             all.into_iter().map(|connect| LoginParams::of(node, connect)).collect()
         }),
@@ -137,9 +141,9 @@ pub fn recorded_targets(root: &Root) -> Result<Vec<String>, AdmError> {
     let db = Database::new(root);
     let _lock = db.lock()?;
     let records = db.nodes(None)?;
-    let (good, broken) =
+    let (readable, broken) =
         (crate::db::drop_untagged_duplicates(records.readable), records.unreadable.into_iter());
-    Ok(good.iter().map(|node| node.name.to_string()).chain(broken.map(|record| record.target)).collect())
+    Ok(readable.iter().map(|node| node.name.to_string()).chain(broken.map(|record| record.target)).collect())
 }
 
 /// Returns the lines of `iscsid.conf` below `root` that have no effect, each prefixed with the file's path. If the file cannot be

@@ -23,15 +23,16 @@ struct CheckpointState {
     position: u64,
     /// The hash state for the data before `position`, as encoded by [`Sha256::serialize_hash_state`].
     sha256: String,
-    /// Identifies the file or disk to which each name referred; see [`Identity::mark`].
+    /// The fingerprint of the source; see [`Identity::fingerprint`].
     from_mark: Option<String>,
+    /// The fingerprint of the destination.
     to_mark: Option<String>,
 }
 
 impl Stored for CheckpointState {
     const VERSION: u32 = 3;
 
-    /// Upgrades an older file. Version 1 stored a library's internal hash state, and version 2 had no marks.
+    /// Upgrades an older file. Version 1 stored a library's internal hash state, and version 2 had no fingerprints.
     fn next(version: u32, mut fields: Map<String, Value>) -> Result<Map<String, Value>, UpgradeError> {
         match version {
             1 => {}
@@ -85,13 +86,17 @@ impl Checkpoint {
         if is_new_destination {
             // Remove the stale checkpoint. Otherwise, if this copy were also interrupted, the next one could resume at the old
             // offset.
-            self.done()?;
+            self.remove()?;
             return Ok(None);
         }
-        for ((name, identity), saved_mark) in [(&self.from, &state.from_mark), (&self.to, &state.to_mark)] {
-            let other = saved_mark.is_some() && identity.mark.is_some() && *saved_mark != identity.mark;
+        for ((name, identity), saved_fingerprint) in
+            [(&self.from, &state.from_mark), (&self.to, &state.to_mark)]
+        {
+            let is_replaced = saved_fingerprint.is_some()
+                && identity.fingerprint.is_some()
+                && *saved_fingerprint != identity.fingerprint;
             ensure!(
-                !other,
+                !is_replaced,
                 "{shown}: {name} has been replaced or modified since this copy started; {advice}"
             );
         }
@@ -110,14 +115,14 @@ impl Checkpoint {
             size_bytes: self.size_bytes,
             position,
             sha256: hash.serialize_hash_state(),
-            from_mark: self.from.1.mark.clone(),
-            to_mark: self.to.1.mark.clone(),
+            from_mark: self.from.1.fingerprint.clone(),
+            to_mark: self.to.1.fingerprint.clone(),
         };
         Ok(state::write(&self.path, &state, 0o600)?)
     }
 
     /// Removes the checkpoint, because the copy is complete or starts over.
-    pub fn done(&self) -> Result<()> {
+    pub fn remove(&self) -> Result<()> {
         match std::fs::remove_file(&self.path) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => {
                 Err(e).with_context(|| self.path.display().to_string())
@@ -168,8 +173,8 @@ mod tests {
                 one.load(false).unwrap_err().to_string().contains("position or checksum state is invalid")
             );
         }
-        one.done().unwrap();
-        one.done().unwrap();
+        one.remove().unwrap();
+        one.remove().unwrap();
         assert!(!path.exists());
     }
 
@@ -197,8 +202,7 @@ mod tests {
         std::fs::write(&path, text.replace("0000400000000000", "0000300000000000")).unwrap();
         let error = format!("{:#}", checkpoint.load(false).unwrap_err());
         assert!(
-            error.contains("position or checksum state is invalid")
-                && error.contains("remove the state file"),
+            error.contains("the field checksum is invalid") && error.contains("remove the state file"),
             "{error}"
         );
     }

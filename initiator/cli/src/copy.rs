@@ -37,7 +37,7 @@ pub struct CopyArgs {
 /// The result of a copy.
 #[derive(Debug, Default)]
 struct CopyResult {
-    /// The number of bytes in holes and all-zero pieces.
+    /// The number of bytes in holes and all-zero chunks.
     zero_bytes: u64,
     sha256: String,
 }
@@ -48,7 +48,7 @@ impl CopyArgs {
         let from = luns.source(&self.from)?;
         let size = from.device.geometry().size_bytes;
         let (mut to, created) = luns.destination(&self.to)?;
-        to.check(&from)?;
+        to.check_can_copy_from(&from)?;
         let checkpoint = self.state.as_ref().map(|path| Checkpoint::new(path, &from, &to));
         let partial = checkpoint.as_ref().map(|c| c.load(created)).transpose()?.flatten();
         if partial.is_none() {
@@ -56,17 +56,17 @@ impl CopyArgs {
         }
         let (start, hash) = partial.unwrap_or_default();
         let progress = Progress::bytes(Some(size), json);
-        let done = self.copy(&from, &to, (start, size), hash, checkpoint.as_ref(), &progress)?;
+        let result = self.copy(&from, &to, (start, size), hash, checkpoint.as_ref(), &progress)?;
         let took = progress.done();
         if self.verify {
-            self.read_back(&to, size, &done.sha256, json)?;
+            self.read_back(&to, size, &result.sha256, json)?;
         }
         // Remove the checkpoint only after verification, so that a corrupt copy does not look complete to the next run.
-        checkpoint.map_or(Ok(()), |c| c.done())?;
+        checkpoint.map_or(Ok(()), |c| c.remove())?;
         if json {
             return print_json(&json!({
-                "from": from.name, "to": to.name, "bytes": size, "resumed_at": start, "zero_bytes": done.zero_bytes,
-                "seconds": took.as_secs_f64(), "sha256": done.sha256, "verified": self.verify,
+                "from": from.name, "to": to.name, "bytes": size, "resumed_at": start, "zero_bytes": result.zero_bytes,
+                "seconds": took.as_secs_f64(), "sha256": result.sha256, "verified": self.verify,
             }));
         }
         let verified = if self.verify { ", verified" } else { "" };
@@ -74,9 +74,9 @@ impl CopyArgs {
             "copied {} in {:.1} s, including {} of zeroes{verified}",
             size::text(size),
             took.as_secs_f64(),
-            size::text(done.zero_bytes)
+            size::text(result.zero_bytes)
         );
-        println!("{}  {}", done.sha256, from.name);
+        println!("{}  {}", result.sha256, from.name);
         Ok(())
     }
 
@@ -97,13 +97,13 @@ impl CopyArgs {
         let mut writer =
             PipelinedWriter::new(&pipeline, &to.device, self.flow.depth()).with_context(writing)?;
         let (mut at, mut saved, mut zero_bytes) = (start, start, 0);
-        while let Some(piece) = reader.next().with_context(reading)? {
-            let len = piece.len();
-            let piece = hash_chunk(&mut hash, piece);
-            let zeroes = matches!(piece, ContentChunk::Hole(_));
+        while let Some(chunk) = reader.next().with_context(reading)? {
+            let len = chunk.len();
+            let chunk = hash_chunk(&mut hash, chunk);
+            let zeroes = matches!(chunk, ContentChunk::Hole(_));
             zero_bytes += if zeroes { len } else { 0 };
-            if !(zeroes && to.empty) {
-                writer.submit_write(at, piece).with_context(writing)?;
+            if !(zeroes && to.is_zeroed) {
+                writer.submit_write(at, chunk).with_context(writing)?;
             }
             at += len;
             progress.at(at);
@@ -133,9 +133,9 @@ impl CopyArgs {
     }
 }
 
-/// Adds `piece` to the checksum and returns it. Data that is all zero is returned as a hole.
-fn hash_chunk(hash: &mut Sha256, piece: ContentChunk) -> ContentChunk {
-    match piece {
+/// Adds `chunk` to the checksum and returns it. Data that is all zero is returned as a hole.
+fn hash_chunk(hash: &mut Sha256, chunk: ContentChunk) -> ContentChunk {
+    match chunk {
         ContentChunk::Data(buf) => {
             hash.update(&buf);
             if is_zero(&buf) { ContentChunk::Hole(buf.len() as u64) } else { ContentChunk::Data(buf) }
@@ -164,9 +164,9 @@ pub fn checksum(of: &OpenEndpoint, size: u64, flow: IoOptions, progress: &Progre
     let mut reader =
         PipelinedReader::new(&pipeline, &of.device, (0, size), flow.depth()).with_context(reading)?;
     let (mut hash, mut at) = (Sha256::default(), 0);
-    while let Some(piece) = reader.next().with_context(reading)? {
-        at += piece.len();
-        hash_chunk(&mut hash, piece);
+    while let Some(chunk) = reader.next().with_context(reading)? {
+        at += chunk.len();
+        hash_chunk(&mut hash, chunk);
         progress.at(at);
     }
     Ok(hash.finish())

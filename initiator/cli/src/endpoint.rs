@@ -43,14 +43,14 @@ pub struct LoginOptions {
     replacement_timeout: u32,
 }
 
-fn variable(name: &str) -> Option<String> {
+fn env_variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|v| !v.is_empty())
 }
 
 impl LoginOptions {
     /// The initiator's and target's CHAP accounts for `url`. The environment variables are those of libiscsi.
     fn accounts(&self, url: &Url) -> Result<(Option<Account>, Option<Account>)> {
-        let Some(user) = url.user.clone().or_else(|| variable("LIBISCSI_CHAP_USERNAME")) else {
+        let Some(user) = url.user.clone().or_else(|| env_variable("LIBISCSI_CHAP_USERNAME")) else {
             return Ok((None, None));
         };
         let in_file = self.password_file.as_ref().map(|path| {
@@ -58,16 +58,17 @@ impl LoginOptions {
             anyhow::Ok(text.lines().next().unwrap_or_default().to_owned())
         });
         let secret =
-            url.password.clone().or(in_file.transpose()?).or_else(|| variable("LIBISCSI_CHAP_PASSWORD"));
+            url.password.clone().or(in_file.transpose()?).or_else(|| env_variable("LIBISCSI_CHAP_PASSWORD"));
         let secret = secret.with_context(|| {
             format!("no CHAP password for user {user}; use --password-file or set LIBISCSI_CHAP_PASSWORD")
         })?;
-        let target = variable("LIBISCSI_CHAP_TARGET_USERNAME").zip(variable("LIBISCSI_CHAP_TARGET_PASSWORD"));
+        let target =
+            env_variable("LIBISCSI_CHAP_TARGET_USERNAME").zip(env_variable("LIBISCSI_CHAP_TARGET_PASSWORD"));
         let target = target.map(|(user, secret)| Account { user, secret });
         Ok((Some(Account { user, secret }), target))
     }
 
-    fn connect(&self, url: &Url, root: &Root) -> Result<ConnectParams> {
+    fn connect_params(&self, url: &Url, root: &Root) -> Result<ConnectParams> {
         let named = match &self.initiator {
             Some(name) => Some(name.clone()),
             None => {
@@ -110,7 +111,7 @@ impl LoginOptions {
 
 /// This process's iSCSI sessions, which are logged out on drop.
 pub struct LunSessions {
-    access: LoginOptions,
+    login_options: LoginOptions,
     diagnose: ReactorDiagnosis,
     registry: Arc<Registry>,
     engine: Option<(ReactorThread, Initiator)>,
@@ -127,21 +128,21 @@ pub struct OpenEndpoint {
     /// The file or disk to which the name referred.
     pub identity: Identity,
     /// Whether it is known to contain only zeroes.
-    pub empty: bool,
+    pub is_zeroed: bool,
     /// Set if the destination is a regular file, which is resized to match the source.
     file: Option<File>,
 }
 
 impl OpenEndpoint {
     /// Fails if `from` cannot be copied to this destination.
-    pub fn check(&self, from: &OpenEndpoint) -> Result<()> {
-        let same = from.name == self.name || from.identity.is_same(&self.identity);
-        ensure!(!same, "{} is both the source and the destination", from.name);
-        let mut own = self.device.geometry();
+    pub fn check_can_copy_from(&self, from: &OpenEndpoint) -> Result<()> {
+        let is_same = from.name == self.name || from.identity.is_same(&self.identity);
+        ensure!(!is_same, "{} is both the source and the destination", from.name);
+        let mut geometry = self.device.geometry();
         if self.file.is_some() {
-            own.size_bytes = from.device.geometry().size_bytes;
+            geometry.size_bytes = from.device.geometry().size_bytes;
         }
-        let fits = check_destination_fits(&from.device.geometry(), &own);
+        let fits = check_destination_fits(&from.device.geometry(), &geometry);
         fits.map_err(|error| anyhow::anyhow!("cannot copy {} to {}: {error}", from.name, self.name))
     }
 
@@ -153,14 +154,14 @@ impl OpenEndpoint {
             file.set_len(size_bytes).and_then(|()| file.set_len(0)).and_then(|()| file.set_len(size_bytes));
         sized.with_context(|| self.name.clone())?;
         self.device.refresh().with_context(|| self.name.clone())?;
-        self.empty = true;
+        self.is_zeroed = true;
         Ok(())
     }
 }
 
 /// Opens a regular file for writing without truncating it, and creates it if necessary. Fails if another process uses it as a
 /// device. The flag is true if the file was created.
-pub fn claim(path: &Path) -> Result<(File, FileDevice, bool)> {
+pub fn open_exclusive(path: &Path) -> Result<(File, FileDevice, bool)> {
     let shown = || path.display().to_string();
     let created = !path.exists();
     let file = File::options().write(true).create(true).truncate(false).open(path).with_context(shown)?;
@@ -170,8 +171,14 @@ pub fn claim(path: &Path) -> Result<(File, FileDevice, bool)> {
 
 impl LunSessions {
     /// Creates an empty set of sessions.
-    pub fn new(access: LoginOptions, diagnose: ReactorDiagnosis) -> LunSessions {
-        LunSessions { access, diagnose, registry: Arc::default(), engine: None, sessions: BTreeMap::new() }
+    pub fn new(login_options: LoginOptions, diagnose: ReactorDiagnosis) -> LunSessions {
+        LunSessions {
+            login_options,
+            diagnose,
+            registry: Arc::default(),
+            engine: None,
+            sessions: BTreeMap::new(),
+        }
     }
 
     /// The reactor thread that handles the sessions' requests.
@@ -198,7 +205,7 @@ impl LunSessions {
         let sid = match self.sessions.get(&key) {
             Some(sid) => *sid,
             None => {
-                let connect = self.access.connect(url, &tool::root())?;
+                let connect = self.login_options.connect_params(url, &tool::root())?;
                 let sid = initiator.login(&connect).with_context(|| url.to_string())?;
                 self.sessions.insert(key, sid);
                 sid
@@ -223,7 +230,7 @@ impl LunSessions {
             device,
             name: url.to_string(),
             identity: Identity::from_lun_wwid(wwid),
-            empty: false,
+            is_zeroed: false,
             file: None,
         })
     }
@@ -254,7 +261,7 @@ impl LunSessions {
         let path = Path::new(text);
         let (file, device, created) = match std::fs::metadata(path) {
             Ok(meta) if !meta.is_file() => (None, FileDevice::open(path, FileOptions::default())?, false),
-            _ => claim(path).map(|(file, device, created)| (Some(file), device, created))?,
+            _ => open_exclusive(path).map(|(file, device, created)| (Some(file), device, created))?,
         };
         let identity = Identity::of_destination(path).with_context(|| text.to_owned())?;
         Ok((opened(path, device, identity, file), created))
@@ -263,7 +270,7 @@ impl LunSessions {
 
 fn opened(path: &Path, device: FileDevice, identity: Identity, file: Option<File>) -> OpenEndpoint {
     let name = std::path::absolute(path).unwrap_or_else(|_| path.to_owned()).display().to_string();
-    OpenEndpoint { device: Arc::new(device), name, identity, empty: false, file }
+    OpenEndpoint { device: Arc::new(device), name, identity, is_zeroed: false, file }
 }
 
 impl Drop for LunSessions {

@@ -17,13 +17,13 @@ pub struct Identity {
     /// The backing file of a loop device.
     backing: Option<FileNumbers>,
     /// A value that changes if the file or disk is replaced. `None` if a replacement cannot be detected.
-    pub mark: Option<String>,
+    pub fingerprint: Option<String>,
 }
 
 impl Identity {
     /// The identity of a LUN with the given WWID.
     pub fn from_lun_wwid(wwid: Option<String>) -> Identity {
-        Identity { mark: wwid.filter(|w| !w.is_empty()), ..Identity::default() }
+        Identity { fingerprint: wwid.filter(|w| !w.is_empty()), ..Identity::default() }
     }
 
     /// The identity of a source file or block device. A file that has been modified since counts as a different file.
@@ -48,12 +48,16 @@ impl Identity {
             return Ok(Identity {
                 node: Some((true, meta.rdev(), 0)),
                 backing,
-                mark: kernel_disk_identity(meta.rdev()),
+                fingerprint: kernel_disk_identity(meta.rdev()),
             });
         }
         // Omit the file system's device number, because it can change after a reboot.
-        let mark = format!("inode {} {}", meta.ino(), time(&meta).unwrap_or_default());
-        Ok(Identity { node: Some((false, meta.dev(), meta.ino())), backing: None, mark: Some(mark) })
+        let fingerprint = format!("inode {} {}", meta.ino(), time(&meta).unwrap_or_default());
+        Ok(Identity {
+            node: Some((false, meta.dev(), meta.ino())),
+            backing: None,
+            fingerprint: Some(fingerprint),
+        })
     }
 
     /// Whether both refer to the same file or device, or one is a loop device backed by the other.
@@ -111,14 +115,14 @@ mod tests {
             assert_eq!(Identity::of_destination(&path_of(name)).unwrap().is_same(&source), same, "{name}");
         }
         assert!(!Identity::from_lun_wwid(None).is_same(&Identity::from_lun_wwid(None)));
-        let device = |number, backing| Identity { node: Some((true, number, 0)), backing, mark: None };
+        let device = |number, backing| Identity { node: Some((true, number, 0)), backing, fingerprint: None };
         assert!(device(7, source.node).is_same(&source) && source.is_same(&device(7, source.node)));
         assert!(!device(7, source.node).is_same(&device(8, source.node)), "two partitions of one image");
-        let initial_mark = Identity::of_destination(&path_of("a")).unwrap().mark;
+        let initial_fingerprint = Identity::of_destination(&path_of("a")).unwrap().fingerprint;
         std::fs::write(path_of("a"), "more").unwrap();
-        assert_eq!(Identity::of_destination(&path_of("a")).unwrap().mark, initial_mark);
+        assert_eq!(Identity::of_destination(&path_of("a")).unwrap().fingerprint, initial_fingerprint);
         std::fs::rename(path_of("b"), path_of("a")).unwrap();
-        assert_ne!(Identity::of_destination(&path_of("a")).unwrap().mark, initial_mark);
-        assert_ne!(Identity::from_source_file(&path_of("a")).unwrap().mark, source.mark);
+        assert_ne!(Identity::of_destination(&path_of("a")).unwrap().fingerprint, initial_fingerprint);
+        assert_ne!(Identity::from_source_file(&path_of("a")).unwrap().fingerprint, source.fingerprint);
     }
 }

@@ -41,8 +41,8 @@ impl IoPipeline {
         if self.0.completions().run() > 0 {
             return Ok(());
         }
-        let turned = self.0.submit_and_wait(clock::now() + Duration::from_secs(1));
-        turned.map_err(|e| IoError { errno: e.raw_os_error(), ..IoErrorKind::Other.into() })?;
+        let waited = self.0.submit_and_wait(clock::now() + Duration::from_secs(1));
+        waited.map_err(|e| IoError { errno: e.raw_os_error(), ..IoErrorKind::Other.into() })?;
         while self.0.next_event().is_some() {}
         self.0.completions().run();
         Ok(())
@@ -59,7 +59,7 @@ impl CompletionHandler for CompletedRequests {
     }
 }
 
-/// A piece of a device's content.
+/// A chunk of a device's content.
 pub enum ContentChunk {
     /// Data that was read.
     Data(Buf),
@@ -89,12 +89,12 @@ pub struct PipelinedReader {
     completed: Rc<CompletedRequests>,
     depth: usize,
     /// Whether the device reports holes.
-    maps: bool,
+    reports_holes: bool,
     mapped: VecDeque<Extent>,
     next: u64,
     end: u64,
     /// The token of the first slot in `window`.
-    first: u64,
+    first_token: u64,
     window: VecDeque<ReadSlot>,
 }
 
@@ -111,24 +111,24 @@ impl PipelinedReader {
             channel: pipeline.open(device)?,
             completed: Rc::default(),
             depth,
-            maps: device.features().maps,
+            reports_holes: device.features().maps,
             mapped: VecDeque::new(),
             next: start,
             end,
-            first: 0,
+            first_token: 0,
             window: VecDeque::new(),
         })
     }
 
-    /// Returns the next piece, or `None` at the end.
+    /// Returns the next chunk, or `None` at the end.
     pub fn next(&mut self) -> Result<Option<ContentChunk>, IoError> {
         loop {
             self.fill()?;
-            self.sort();
+            self.collect_completions();
             match self.window.pop_front() {
-                Some(ReadSlot::Ready(piece)) => {
-                    self.first += 1;
-                    return piece.map(Some);
+                Some(ReadSlot::Ready(chunk)) => {
+                    self.first_token += 1;
+                    return chunk.map(Some);
                 }
                 Some(ReadSlot::Pending) => {
                     self.window.push_front(ReadSlot::Pending);
@@ -140,7 +140,7 @@ impl PipelinedReader {
     }
 
     fn submit(&mut self, mut request: Request) {
-        let token = self.first + self.window.len() as u64;
+        let token = self.first_token + self.window.len() as u64;
         request.push_frame(Rc::clone(&self.completed) as Rc<dyn CompletionHandler>, token);
         self.window.push_back(ReadSlot::Pending);
         self.channel.submit(request);
@@ -148,10 +148,10 @@ impl PipelinedReader {
 
     fn fill(&mut self) -> Result<(), IoError> {
         while self.next < self.end && self.window.len() < self.depth {
-            if self.maps && self.mapped.is_empty() && !self.request_extents()? {
+            if self.reports_holes && self.mapped.is_empty() && !self.request_extents()? {
                 continue;
             }
-            let run = self.mapped.front().copied().filter(|_| self.maps);
+            let run = self.mapped.front().copied().filter(|_| self.reports_holes);
             let left = run.map_or(self.end, |e| e.offset + e.len).min(self.end) - self.next;
             let hole = run.is_some_and(|e| e.state == ExtentState::Hole);
             let len = left.min(if hole { MAP_RANGE_BYTES } else { CHUNK_BYTES });
@@ -190,21 +190,21 @@ impl PipelinedReader {
             at = e.offset.saturating_add(e.len);
             fits
         });
-        self.maps = done.result.is_ok() && is_contiguous && !done.extents.is_empty();
-        self.mapped = if self.maps { done.extents.into() } else { VecDeque::new() };
-        Ok(self.maps)
+        self.reports_holes = done.result.is_ok() && is_contiguous && !done.extents.is_empty();
+        self.mapped = if self.reports_holes { done.extents.into() } else { VecDeque::new() };
+        Ok(self.reports_holes)
     }
 
-    fn sort(&mut self) {
+    fn collect_completions(&mut self) {
         while let Some((token, mut request)) = self.completed.0.borrow_mut().pop_front() {
-            let slot = token.checked_sub(self.first).and_then(|at| self.window.get_mut(at as usize));
-            let piece = match (request.result, request.bufs.pop()) {
+            let slot = token.checked_sub(self.first_token).and_then(|at| self.window.get_mut(at as usize));
+            let chunk = match (request.result, request.bufs.pop()) {
                 (Ok(()), Some(buf)) => Ok(ContentChunk::Data(buf)),
                 (Ok(()), None) => Err(IoErrorKind::Other.into()),
                 (Err(e), _) => Err(e),
             };
             if let Some(slot) = slot {
-                *slot = ReadSlot::Ready(piece);
+                *slot = ReadSlot::Ready(chunk);
             }
         }
     }
@@ -214,11 +214,11 @@ impl Drop for PipelinedReader {
     /// Waits for the reads in flight and discards them, because the ring must outlive them.
     fn drop(&mut self) {
         while self.window.iter().any(|slot| matches!(slot, ReadSlot::Pending)) {
-            self.sort();
+            self.collect_completions();
             if self.pipeline.poll_completions().is_err() {
                 return;
             }
-            self.sort();
+            self.collect_completions();
         }
     }
 }
@@ -231,7 +231,7 @@ pub struct PipelinedWriter {
     depth: usize,
     in_flight: usize,
     /// Whether the device supports write-zeroes requests.
-    zeroes: bool,
+    supports_write_zeroes: bool,
     failed: Option<IoError>,
 }
 
@@ -249,14 +249,14 @@ impl PipelinedWriter {
             completed: Rc::default(),
             depth,
             in_flight: 0,
-            zeroes: true,
+            supports_write_zeroes: true,
             failed: None,
         })
     }
 
-    /// Submits a write of `piece` at `offset`. An error may belong to an earlier piece.
-    pub fn submit_write(&mut self, offset: u64, piece: ContentChunk) -> Result<(), IoError> {
-        match piece {
+    /// Submits a write of `chunk` at `offset`. An error may belong to an earlier chunk.
+    pub fn submit_write(&mut self, offset: u64, chunk: ContentChunk) -> Result<(), IoError> {
+        match chunk {
             ContentChunk::Data(buf) => {
                 self.submit(Request::write(offset, std::iter::once(buf).collect(), false))
             }
@@ -265,7 +265,7 @@ impl PipelinedWriter {
     }
 
     fn submit_zeroes(&mut self, offset: u64, len: u64) -> Result<(), IoError> {
-        if self.zeroes {
+        if self.supports_write_zeroes {
             return self.submit(Request::new(Op::WriteZeroes { unmap: true }, offset, len));
         }
         let mut done = 0;
@@ -307,7 +307,7 @@ impl PipelinedWriter {
                 return Err(e);
             }
             for (offset, len) in unsupported {
-                self.zeroes = false;
+                self.supports_write_zeroes = false;
                 self.submit_zeroes(offset, len)?;
             }
             if self.in_flight <= max_in_flight {

@@ -14,7 +14,7 @@ use tool::output::CheckedStdout;
 use tool::size::{self, Size};
 
 use super::IoOptions;
-use super::endpoint::{LunSessions, OpenEndpoint, claim};
+use super::endpoint::{LunSessions, OpenEndpoint, open_exclusive};
 use super::pipeline::{CHUNK_BYTES, ContentChunk, IoPipeline, PipelinedReader, PipelinedWriter};
 use super::url::Url;
 use crate::print_json;
@@ -74,14 +74,14 @@ impl Sink {
             "{} is not a regular file; use `plinth iscsi copy` to write to a device",
             path.display()
         );
-        let (file, claimed, _) = claim(path)?;
+        let (file, claimed, _) = open_exclusive(path)?;
         file.set_len(0).with_context(|| path.display().to_string())?;
         Ok(Sink::File { file, _claimed: claimed })
     }
 
-    /// Writes bytes `from..to` of `piece`.
-    fn write_range(&mut self, piece: &ContentChunk, from: u64, to: u64) -> io::Result<()> {
-        match (self, piece) {
+    /// Writes bytes `from..to` of `chunk`.
+    fn write_range(&mut self, chunk: &ContentChunk, from: u64, to: u64) -> io::Result<()> {
+        match (self, chunk) {
             (Sink::File { file, .. }, ContentChunk::Data(buf)) => {
                 file.write_all(&buf[from as usize..to as usize])
             }
@@ -129,10 +129,10 @@ impl ReadArgs {
         let mut reader = PipelinedReader::new(&pipeline, &from.device, (low, high), self.flow.depth())
             .with_context(reading)?;
         let mut at = low;
-        while let Some(piece) = reader.next().with_context(reading)? {
-            let (first, last) = (start.max(at) - at, end.min(at + piece.len()) - at);
-            sink.write_range(&piece, first, last).context("writing the output")?;
-            at += piece.len();
+        while let Some(chunk) = reader.next().with_context(reading)? {
+            let (first, last) = (start.max(at) - at, end.min(at + chunk.len()) - at);
+            sink.write_range(&chunk, first, last).context("writing the output")?;
+            at += chunk.len();
             progress.at(at.min(end).saturating_sub(start));
         }
         sink.finish(length).context("writing the output")?;

@@ -51,8 +51,8 @@ pub struct UrlError {
     message: String,
 }
 
-fn url_error<T>(what: impl Into<String>) -> Result<T, UrlError> {
-    Err(UrlError { message: what.into() })
+fn url_error<T>(message: impl Into<String>) -> Result<T, UrlError> {
+    Err(UrlError { message: message.into() })
 }
 
 /// Whether `text` starts with the iSCSI URL scheme.

@@ -82,7 +82,7 @@ impl VerifyArgs {
         let (mut hash, mut at) = (Sha256::default(), 0);
         while at < size {
             let [a, b] = &mut sides;
-            let len = a.ready()?.min(b.ready()?);
+            let len = a.available_bytes()?.min(b.available_bytes()?);
             ensure!(len > 0, "{} or {} ended unexpectedly at byte {at}", one.name, other.name);
             let (left, right) = (a.consume(len), b.consume(len));
             if let Some(first) = first_difference(left, right) {
@@ -115,8 +115,8 @@ impl<'a> ComparedDevice<'a> {
         Ok(ComparedDevice { reader, name: &of.name, chunk: ContentChunk::Hole(0), used: 0 })
     }
 
-    /// The number of bytes available in the current piece, or 0 at the end.
-    fn ready(&mut self) -> Result<u64> {
+    /// The number of bytes available in the current chunk, or 0 at the end.
+    fn available_bytes(&mut self) -> Result<u64> {
         if self.used == self.chunk.len() {
             let next = self.reader.next().with_context(|| format!("reading {}", self.name))?;
             (self.chunk, self.used) = (next.unwrap_or(ContentChunk::Hole(0)), 0);

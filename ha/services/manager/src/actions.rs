@@ -17,11 +17,11 @@ pub struct Ticket(pub(crate) u64);
 pub enum ManagerAction {
     /// Send the message to the group. No message may be dropped unless the node is evicted.
     Broadcast(Vec<u8>),
-    /// Run an agent, and pass its result to [`crate::Manager::answered`].
+    /// Run an agent, and pass its result to [`crate::Manager::on_agent_result`].
     Run(Ticket, AgentCall),
     /// Save the ledger for the next daemon, before running any agent.
     SaveLedger(Ledger),
-    /// Persist the settings permanently.
+    /// Write the settings to stable storage.
     PersistSettings(AdminSettings),
     /// Ask the cluster to fence a member.
     Fence(NodeId),
@@ -29,7 +29,7 @@ pub enum ManagerAction {
     Announce,
     /// Log the event.
     LogEvent(ManagerEvent),
-    /// Call the group's `released`.
+    /// Report that this evicted node has released its resources, by calling the group's `released`.
     Release,
     /// Leave the group. This is the last action.
     LeaveGroup,

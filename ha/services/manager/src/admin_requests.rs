@@ -20,7 +20,7 @@ pub(crate) struct RequestValidator<'a> {
     pub at: ClockReadings,
 }
 
-fn no<T>(refusal: AdminRefusal, message: String) -> Result<T, RefusedRequest> {
+fn refuse<T>(refusal: AdminRefusal, message: String) -> Result<T, RefusedRequest> {
     Err(RefusedRequest { refusal, message })
 }
 
@@ -55,7 +55,7 @@ impl Catalog {
 
 impl RequestValidator<'_> {
     /// Validates a request, and returns the change and the service that it affects.
-    pub fn change(&self, request: &AdminRequest) -> Result<(AdminChange, Option<usize>), RefusedRequest> {
+    pub fn validate(&self, request: &AdminRequest) -> Result<(AdminChange, Option<usize>), RefusedRequest> {
         let catalog = self.catalog;
         let name = match request {
             AdminRequest::Enable { service, .. }
@@ -70,7 +70,7 @@ impl RequestValidator<'_> {
                 let service = resources.as_ref().map(|all| catalog.rm.resources[all.start].service);
                 let node = node.as_ref().map(|name| catalog.node_by_name(name)).transpose()?;
                 return Ok((
-                    AdminChange::Cleanup { resources: resources.map(|all| self.names(all)), node },
+                    AdminChange::Cleanup { resources: resources.map(|all| self.resource_names(all)), node },
                     service,
                 ));
             }
@@ -83,27 +83,32 @@ impl RequestValidator<'_> {
             AdminRequest::Release { node: name } => {
                 let node = catalog.node_by_name(name)?;
                 if !matches!(self.replicated.absent.get(&node), Some(Absence::Detached { .. })) {
-                    return no(AdminRefusal::Impossible, format!("{name} is not detached"));
+                    return refuse(AdminRefusal::Impossible, format!("{name} is not detached"));
                 }
                 return Ok((AdminChange::Release(node), None));
             }
         };
         let index = catalog.service_by_name(name)?;
-        Ok((self.of_service(request, index)?, Some(index)))
+        Ok((self.validate_service_request(request, index)?, Some(index)))
     }
 
-    fn names(&self, resources: std::ops::Range<usize>) -> Vec<String> {
+    fn resource_names(&self, resources: std::ops::Range<usize>) -> Vec<String> {
         self.catalog.rm.resources[resources].iter().map(|resource| resource.name.clone()).collect()
     }
 
-    fn of_service(&self, request: &AdminRequest, index: usize) -> Result<AdminChange, RefusedRequest> {
-        let (settings, of) = (&self.replicated.settings, &self.catalog.rm.services[index]);
-        let (service, resources) = (of.name.clone(), self.names(of.resources.clone()));
+    fn validate_service_request(
+        &self,
+        request: &AdminRequest,
+        index: usize,
+    ) -> Result<AdminChange, RefusedRequest> {
+        let (settings, configured) = (&self.replicated.settings, &self.catalog.rm.services[index]);
+        let (service, resources) =
+            (configured.name.clone(), self.resource_names(configured.resources.clone()));
         let is_new = !settings.enabled.contains_key(&service) && !settings.frozen.contains(&service);
         let bytes: usize = settings.enabled.keys().chain(&settings.frozen).map(|name| name.len() + 4).sum();
         if is_new && bytes > BATCH_BYTES_MAX {
             let message = "too many services are manually enabled, disabled or frozen; use autostart or target-role instead";
-            return no(AdminRefusal::Impossible, message.into());
+            return refuse(AdminRefusal::Impossible, message.into());
         }
         if let AdminRequest::Freeze { .. } | AdminRequest::Unfreeze { .. } = request {
             return Ok(AdminChange::Freeze {
@@ -112,19 +117,22 @@ impl RequestValidator<'_> {
             });
         }
         if settings.frozen.contains(&service) {
-            return no(AdminRefusal::Frozen, format!("{service} is frozen; unfreeze it with `clusvcadm -U`"));
+            return refuse(
+                AdminRefusal::Frozen,
+                format!("{service} is frozen; unfreeze it with `clusvcadm -U`"),
+            );
         }
         match request {
             AdminRequest::Disable { .. } => return Ok(AdminChange::Disable { service }),
             AdminRequest::Stop { .. } => return Ok(AdminChange::Stop { service }),
             _ if settings.locked => {
-                return no(
+                return refuse(
                     AdminRefusal::Locked,
                     "services are locked; unlock them with `clusvcadm -u`".into(),
                 );
             }
             _ if self.replicated.members.iter().all(|member| member.is_halted) => {
-                return no(
+                return refuse(
                     AdminRefusal::Locked,
                     "services are halted; resume them with `plinth service resume`".into(),
                 );
@@ -132,14 +140,15 @@ impl RequestValidator<'_> {
             _ => {}
         }
         let input = PlannerInput::of(self.replicated, self.catalog, self.conditions, self.at);
-        if let Some((&node, _)) = input.state.nodes.iter().find(|(_, is)| **is == NodePresence::AwaitingFence)
+        if let Some((&node, _)) =
+            input.state.nodes.iter().find(|(_, presence)| **presence == NodePresence::AwaitingFence)
         {
-            return no(
+            return refuse(
                 AdminRefusal::Pending,
                 format!("{} has not been fenced yet", self.catalog.node_name(node)),
             );
         }
-        let owners = self.owners(of, &input.state);
+        let owners = self.owners(configured, &input.state);
         match request {
             AdminRequest::Enable { node, .. } => {
                 let is_stopped =
@@ -148,42 +157,42 @@ impl RequestValidator<'_> {
                     input.state.running.iter().any(|(one, run)| one.resource == *name && run.failed.is_none())
                 });
                 if is_fully_running && !is_stopped {
-                    return no(AdminRefusal::Running, format!("{service} is already running"));
+                    return refuse(AdminRefusal::Running, format!("{service} is already running"));
                 }
-                Ok(AdminChange::Enable { service, resources, to: self.member(node.as_deref())? })
+                Ok(AdminChange::Enable { service, resources, to: self.member_by_name(node.as_deref())? })
             }
             AdminRequest::Move { node, .. } => {
-                self.validate_move(index, &owners, self.member(node.as_deref())?, &input.state)
+                self.validate_move(index, &owners, self.member_by_name(node.as_deref())?, &input.state)
             }
             AdminRequest::Restart { resource } if !owners.is_empty() => {
                 let resource =
                     self.catalog.rm.resources[self.catalog.resources_by_name(resource)?.start].name.clone();
-                let is_held = |one: &Instance| {
+                let is_unmanaged = |one: &Instance| {
                     one.resource == resource
                         && (self.catalog.is_unmanaged(&resource, one.node)
                             || self.replicated.member(one.node).is_none())
                 };
-                if input.state.running.keys().any(is_held) {
-                    return no(
+                if input.state.running.keys().any(is_unmanaged) {
+                    return refuse(
                         AdminRefusal::Impossible,
                         format!(
                             "cannot restart {resource}: it is unmanaged, in maintenance, or on a detached node"
                         ),
                     );
                 }
-                let stays = owners.first().copied().filter(|_| owners.len() == 1);
-                Ok(AdminChange::Restart { service, resource, pin_to: stays })
+                let pin_to = owners.first().copied().filter(|_| owners.len() == 1);
+                Ok(AdminChange::Restart { service, resource, pin_to })
             }
-            _ => no(AdminRefusal::NotRunning, format!("{service} is not currently running")),
+            _ => refuse(AdminRefusal::NotRunning, format!("{service} is not currently running")),
         }
     }
 
-    fn member(&self, name: Option<&str>) -> Result<Option<NodeId>, RefusedRequest> {
+    fn member_by_name(&self, name: Option<&str>) -> Result<Option<NodeId>, RefusedRequest> {
         let Some(name) = name else { return Ok(None) };
         let node = self.catalog.node_by_name(name)?;
         match self.replicated.member(node) {
             Some(_) => Ok(Some(node)),
-            None => no(AdminRefusal::UnknownNode, format!("{name} is not a cluster member")),
+            None => refuse(AdminRefusal::UnknownNode, format!("{name} is not a cluster member")),
         }
     }
 
@@ -213,16 +222,16 @@ impl RequestValidator<'_> {
         let (catalog, service) = (self.catalog, &self.catalog.rm.services[index]);
         let name = &service.name;
         if let Some(to) = to.filter(|to| owners.contains(to)) {
-            return no(
+            return refuse(
                 AdminRefusal::Running,
                 format!("{name} is already running on {}", catalog.node_name(to)),
             );
         }
         if owners.is_empty() && !state.stopped.contains(name) {
-            return no(AdminRefusal::NotRunning, format!("{name} is not currently running"));
+            return refuse(AdminRefusal::NotRunning, format!("{name} is not currently running"));
         }
         if owners.len() > 1 {
-            return no(
+            return refuse(
                 AdminRefusal::Impossible,
                 format!(
                     "cannot move {name}: it is running on {} nodes; ban it from the node that it should leave",
@@ -234,12 +243,12 @@ impl RequestValidator<'_> {
             service: name.clone(),
             target: MoveTarget { to, from: owners.iter().copied().collect() },
         };
-        let after = with(self.replicated, &change);
+        let after = state_after(self.replicated, &change);
         let PlannerInput { rm, mut state, .. } = PlannerInput::of(&after, catalog, self.conditions, self.at);
         let explanation = explain(&rm, &state, index);
         state.apply_plan(&plan(&rm, &state));
-        let reached = self.owners(service, &state);
-        if to.map_or_else(|| reached.difference(owners).next().is_some(), |to| reached.contains(&to)) {
+        let new_owners = self.owners(service, &state);
+        if to.map_or_else(|| new_owners.difference(owners).next().is_some(), |to| new_owners.contains(&to)) {
             state.moves.remove(name);
             state.apply_plan(&plan(&rm, &state));
             if service.tree.is_none() && self.owners(service, &state) == *owners {
@@ -247,7 +256,7 @@ impl RequestValidator<'_> {
                     "cannot move {name}: its scores would move it back immediately (see `plinth service explain {name}`); ban it from \
                      its current node, or increase its stickiness"
                 );
-                return no(AdminRefusal::Impossible, message);
+                return refuse(AdminRefusal::Impossible, message);
             }
             return Ok(change);
         }
@@ -255,30 +264,30 @@ impl RequestValidator<'_> {
             Some(to) => catalog.node_name(to) == node,
             None => owners.iter().all(|&owner| catalog.node_name(owner) != node),
         };
-        let promoting = explanation.promotion.iter().map(|one| &one.node).collect::<Vec<_>>();
+        let promotion_nodes = explanation.promotion.iter().map(|one| &one.node).collect::<Vec<_>>();
         let candidates = explanation
             .nodes
             .iter()
-            .filter(|one| !promoting.contains(&&one.node))
+            .filter(|one| !promotion_nodes.contains(&&one.node))
             .chain(&explanation.promotion);
         let describe = |one: &Candidate| {
             let negative = one.terms.iter().find(|term| term.counted && term.score < Score::ZERO);
             format!("; {}: {}", one.node, negative.map_or(&one.verdict, |term| &term.reason))
         };
         let reasons = candidates.filter(|one| is_destination(&one.node)).map(describe);
-        no(
+        refuse(
             AdminRefusal::Impossible,
             format!("cannot move {name}, so it stays where it is{}", reasons.collect::<String>()),
         )
     }
 }
 
-/// Returns the state after `change`, assuming that the probes that it triggers find nothing new.
-pub(crate) fn with(agreed: &ReplicatedState, change: &AdminChange) -> ReplicatedState {
-    let mut after = agreed.clone();
-    if let Some(from) = agreed.coordinator() {
+/// Returns the state after `change`, assuming that any resulting probes find nothing new.
+pub(crate) fn state_after(replicated: &ReplicatedState, change: &AdminChange) -> ReplicatedState {
+    let mut after = replicated.clone();
+    if let Some(from) = replicated.coordinator() {
         after.apply_message(from, 0, &ManagerMessage::AdminCommand { ticket: 0, change: change.clone() });
     }
-    after.members.clone_from(&agreed.members);
+    after.members.clone_from(&replicated.members);
     after
 }

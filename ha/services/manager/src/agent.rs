@@ -33,7 +33,8 @@ pub struct AgentOutcome {
     pub code: OcfCode,
     /// The agent's one-line explanation (`ocf-exit-reason`), which may be empty.
     pub reason: String,
-    /// The instance's promotion score, if a built-in agent reports one. [`Score::NEVER`]: the instance must not be promoted.
+    /// The instance's promotion score, if a built-in agent reports one. [`Score::NEVER`] means that the instance must not be
+    /// promoted.
     pub promotion: Option<Score>,
 }
 

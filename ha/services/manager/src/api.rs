@@ -1,7 +1,7 @@
 //! The requests and replies of the `services.*` operations, which `ha_runner::operations` declares.
 //!
-//! Configuration changes use `cluster.configure`. A node whose cluster.conf has no services replies with a [`ManagerStatus`] that lists
-//! none. Refusals have the kinds of [`AdminRefusal`], or `not_joined`.
+//! Configuration changes use `cluster.configure`. A node whose cluster.conf has no services replies with a [`ManagerStatus`] that
+//! lists none. The failure kind of a refused request is an [`AdminRefusal`] or `not_joined`.
 
 use base::NodeId;
 use ha_conf::rm::{Operation, Rm, Role, Score};
@@ -39,7 +39,7 @@ pub enum AdminRequest {
     Restart {
         resource: String,
     },
-    /// Neither manage the service nor take it over.
+    /// Suspend the management and failover of the service.
     Freeze {
         service: String,
     },
@@ -51,7 +51,7 @@ pub enum AdminRequest {
         resource: Option<String>,
         node: Option<String>,
     },
-    /// Start nothing on any node.
+    /// Prevent services from starting on any node.
     Lock,
     Unlock,
     /// All members stop their services in order, and accept none until they rejoin. This prepares for all of them to leave.
@@ -102,7 +102,8 @@ impl AdminRefusal {
 
 /// Formats the error message for an unknown service.
 pub fn unknown_service_message(rm: &Rm, name: &str) -> String {
-    let known = rm.names.keys().map(|name| name.split_once(':').map_or(name.as_str(), |(_, own)| own));
+    let known =
+        rm.names.keys().map(|name| name.split_once(':').map_or(name.as_str(), |(_, short_name)| short_name));
     let hint = base::nearest(name, known).map_or(String::new(), |near| format!("; did you mean {near}?"));
     format!("unknown service {name:?}{hint}")
 }
@@ -117,7 +118,7 @@ pub fn unknown_node_message(rm: &Rm, name: &str) -> String {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct WaitRequest {
-    /// The minimum version: having settled under an earlier cluster.conf does not count.
+    /// The minimum `config_version`. A cluster that has settled with an earlier cluster.conf does not end the wait.
     pub config_version: u64,
     /// The timeout in milliseconds.
     pub limit_ms: u64,
@@ -189,7 +190,7 @@ pub struct DetachRequest {
     pub detach: bool,
 }
 
-/// The state of the services as this node sees it. Their configuration is not repeated here.
+/// The state of the services as this node sees it. It does not include their configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ManagerStatus {
@@ -319,7 +320,7 @@ pub struct InstanceStatus {
     pub took_ms: u64,
 }
 
-/// A failure that has not been cleared or expired.
+/// A failure that has not been cleared and has not expired.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FailureStatus {
     /// [`ha_conf::rm::Resource::name`].

@@ -12,14 +12,17 @@ use serde::{Deserialize, Serialize};
 use crate::agent::AgentCall;
 use crate::wire::InstanceKey;
 
-/// The minimum grace period. Quorum is briefly absent while a view is replaced, and while a witness or quorum disk changes sides.
+/// The minimum grace period without quorum. Quorum is briefly absent while a view is replaced, and while a witness or quorum disk
+/// changes sides.
 const QUORUM_GRACE_MIN: Duration = Duration::from_secs(3);
-/// With `two_node`, the survivor has no quorum until it has waited its turn and a power switch has fenced its peer.
+/// The grace period with `two_node`. The survivor has no quorum until its fence delay has passed and a power switch has fenced
+/// its peer.
 const TWO_NODE_GRACE: Duration = Duration::from_secs(30);
 /// Pacemaker's default operation timeout.
 const TIMEOUT_MS: u64 = 20_000;
-/// rgmanager waits forever, but a hung stop must eventually lead to a fence.
+/// The default timeout for rgmanager resources. rgmanager itself waits forever, but a hung stop must eventually lead to a fence.
 const TREE_TIMEOUT_MS: u64 = 300_000;
+/// The default timeout for the monitor of an rgmanager resource.
 const STATUS_TIMEOUT_MS: u64 = 60_000;
 
 /// The services of one cluster.conf.
@@ -186,7 +189,7 @@ impl Catalog {
         Some(digest(&self.rm.resources[self.resource(resource)?]))
     }
 
-    pub(crate) fn job(&self, key: &InstanceKey, me: NodeId) -> Option<AgentSpec> {
+    pub(crate) fn agent_spec(&self, key: &InstanceKey, me: NodeId) -> Option<AgentSpec> {
         let resource = &self.rm.resources[self.resource(&key.resource).filter(|_| self.has(key))?];
         let service = &self.rm.services[resource.service];
         let ops = |operation| resource.ops.iter().filter(move |op| op.operation == operation);
@@ -197,7 +200,8 @@ impl Catalog {
         };
         let timeout =
             |operation| ops(operation).filter_map(|op| op.timeout_ms).max().unwrap_or(default_ms(operation));
-        // The monitor of a promoted replica is what detects that it has lost its data, so it runs even without its own `op`.
+        // Only a monitor detects that a promoted replica has lost its data, so the replica is monitored even without an `op` for
+        // that role.
         let inherits_monitor = ["ocf:plinth:drbd", "ocf:linbit:drbd"].contains(&resource.agent.as_str())
             && ops(Operation::Monitor).all(|op| op.role != Role::Promoted);
         let interval = |role| {
@@ -263,7 +267,7 @@ fn default_interval_ms(resource: &Resource) -> Option<u64> {
 
 fn digest(resource: &Resource) -> u32 {
     /// Attributes of a `service` or `vm` that affect only its placement.
-    const PLACING: &[&str] = &[
+    const PLACEMENT_ATTRIBUTES: &[&str] = &[
         "domain",
         "autostart",
         "exclusive",
@@ -278,7 +282,7 @@ fn digest(resource: &Resource) -> u32 {
     let mut parameters: Vec<_> = resource
         .parameters
         .iter()
-        .filter(|(name, _)| !(is_root && PLACING.contains(&name.as_str())))
+        .filter(|(name, _)| !(is_root && PLACEMENT_ATTRIBUTES.contains(&name.as_str())))
         .collect();
     parameters.sort();
     let strings = parameters.into_iter().flat_map(|(name, value)| [name, value]);
@@ -287,7 +291,7 @@ fn digest(resource: &Resource) -> u32 {
 }
 
 fn compute_constraint_groups(rm: &Rm) -> Vec<usize> {
-    fn head(parents: &mut [usize], mut at: usize) -> usize {
+    fn find_root(parents: &mut [usize], mut at: usize) -> usize {
         while parents[at] != at {
             parents[at] = parents[parents[at]];
             at = parents[at];
@@ -301,21 +305,22 @@ fn compute_constraint_groups(rm: &Rm) -> Vec<usize> {
     let mut parents: Vec<usize> = (0..rm.services.len()).collect();
     let colocations = rm.colocations.iter().map(|c| (c.resource, c.with));
     for (one, other) in colocations.chain(rm.orders.iter().map(|order| (order.needed, order.then.start))) {
-        let [one, other] = [one, other].map(|resource| head(&mut parents, rm.resources[resource].service));
+        let [one, other] =
+            [one, other].map(|resource| find_root(&mut parents, rm.resources[resource].service));
         parents[one.max(other)] = one.min(other);
     }
-    (0..parents.len()).map(|service| head(&mut parents, service)).collect()
+    (0..parents.len()).map(|service| find_root(&mut parents, service)).collect()
 }
 
 /// Returns the grace period without quorum. It covers the time that surviving nodes usually need to regain quorum, so that they
 /// keep their services.
 fn grace(conf: &ClusterConf) -> Duration {
-    let views = Duration::from_millis(conf.timers.dead_after().into()) * 4;
+    let view_changes = Duration::from_millis(conf.timers.dead_after().into()) * 4;
     let disk = conf.quorumd.iter().filter(|quorumd| quorumd.witness.is_none());
-    let master = disk.map(|quorumd| Duration::from_millis(quorumd.recovery_ms()) + QUORUM_GRACE_MIN);
-    master
+    let disk_recovery = disk.map(|quorumd| Duration::from_millis(quorumd.recovery_ms()) + QUORUM_GRACE_MIN);
+    disk_recovery
         .chain(conf.cman.two_node.then_some(TWO_NODE_GRACE))
-        .fold(QUORUM_GRACE_MIN.max(views), Duration::max)
+        .fold(QUORUM_GRACE_MIN.max(view_changes), Duration::max)
 }
 
 #[cfg(test)]

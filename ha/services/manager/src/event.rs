@@ -56,8 +56,12 @@ impl fmt::Display for ManagerEvent {
                 resource, node, operation, interval_ms, code, reason, took_ms, ..
             } => {
                 let is_probe = *operation == Operation::Monitor && *interval_ms == 0;
-                let what = if is_probe { "probe" } else { operation.as_str() };
-                write!(f, "Result of {what} operation for {resource} on {node}: {}", code.description())?;
+                let operation_name = if is_probe { "probe" } else { operation.as_str() };
+                write!(
+                    f,
+                    "Result of {operation_name} operation for {resource} on {node}: {}",
+                    code.description()
+                )?;
                 if !reason.is_empty() {
                     write!(f, " ({reason})")?;
                 }

@@ -4,18 +4,19 @@
 //! ```text
 //!            ┌──────────────── the group's total order ◀───────────────────────────────────┐
 //!            ▼                                                                             │
-//!   agreed state, same on all nodes ─▶ on the oldest member: ha_services' plan ─▶ orders ──┤
+//!   replicated state on every node ──▶ on the oldest member: ha_services' plan ─▶ orders ──┤
 //!            └─▶ orders for this node ─▶ worker ─▶ agents ─▶ done, failed, probe results ──┘
 //! ```
 //!
 //! Only one node plans, so that releases with different placement rules can share a cluster. All nodes have the state and know
 //! what is in flight, so the next coordinator continues where the last one stopped. The invariants are:
 //!
-//! - An order is valid only if nothing that affects plans has happened since the state that it was computed from.
+//! - An order is valid only if nothing that affects plans has happened since its plan was computed.
 //! - Only a node itself reports what runs on it. Nothing starts until every member has reported for the current configuration.
-//! - A fence proves only that a *daemon* can do no damage. If the node has rejoined, the proof may be just a daemon restart,
-//!   which services survive. The cluster then waits for the node's own report.
-//! - A slow agent delays only its constraint group, which is the set of services that constraints tie to its own.
+//! - A fence proves only that a node's *daemon* can do no damage. A node also counts as fenced when it rejoins after a daemon
+//!   restart, and its services survive such a restart. The cluster then waits for the node's own report.
+//! - A slow agent delays only its constraint group, which consists of the agent's service and all services that constraints tie
+//!   to it.
 //! - An evicted node stops its services before it rejoins. A node without quorum stops them after a grace period.
 //! - A resource is recorded in the node's ledger before its agent starts it, so that the next daemon can stop it even if the
 //!   configuration has changed.

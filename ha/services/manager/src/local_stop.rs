@@ -20,9 +20,9 @@ const STOP_RETRY_DELAY: Duration = Duration::from_secs(5);
 pub(crate) enum LocalStopReason {
     /// Follow `no-quorum-policy`.
     NoQuorum,
-    /// Stop everything that is not left to administrators.
+    /// Stop all managed resources.
     ShuttingDown,
-    /// Also stop the resources of a node in maintenance, because the other nodes take them over.
+    /// Like `ShuttingDown`, but stop the resources even if the node is in maintenance, because the other nodes take them over.
     Evicted,
 }
 
@@ -34,8 +34,8 @@ pub(crate) struct LocalStop {
 }
 
 impl LocalStop {
-    pub fn ended(&mut self, key: &InstanceKey, me: NodeId, is_success: bool, now: Mono) {
-        self.progress.ended(&key.on(me), is_success);
+    pub fn on_step_finished(&mut self, key: &InstanceKey, me: NodeId, is_success: bool, now: Mono) {
+        self.progress.on_step_finished(&key.on(me), is_success);
         if !is_success {
             self.backoff_until = now + STOP_RETRY_DELAY;
         }
@@ -53,10 +53,10 @@ impl LocalStop {
         at: (NodeId, Mono),
         config: (&Catalog, &BTreeSet<String>),
         worker: &mut Worker,
-        out: &mut ManagerOutbox,
+        outbox: &mut ManagerOutbox,
     ) -> bool {
         let ((me, now), (catalog, frozen)) = (at, config);
-        worker.decline(out);
+        worker.decline(outbox);
         if self.progress.is_finished() {
             if now < self.backoff_until {
                 return false;
@@ -87,7 +87,7 @@ impl LocalStop {
             });
         }
         while let Some((operation, instance)) = self.progress.next() {
-            worker.order(InstanceKey::of(&instance), PendingOrder { operation, version: None }, out);
+            worker.order(InstanceKey::of(&instance), PendingOrder { operation, version: None }, outbox);
         }
         self.progress.is_finished() && worker.is_idle()
     }

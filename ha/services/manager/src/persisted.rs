@@ -48,14 +48,15 @@ impl Stored for Ledger {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LedgerEntry {
-    pub job: AgentSpec,
+    #[serde(rename = "job")]
+    pub spec: AgentSpec,
     /// The highest role that the instance may have.
     pub role: Role,
     /// Whether a manager started the instance.
     #[serde(rename = "is_ours")]
     pub is_started_by_manager: bool,
-    /// Whether an agent has begun to change the instance and has not succeeded. No monitor can then prove that nothing of it is
-    /// left.
+    /// Whether an agent has begun to change the instance and has not succeeded. The instance may then be partly running, whatever
+    /// a monitor reports.
     #[serde(rename = "is_torn")]
     pub is_incomplete: bool,
     /// The instance's position in this node's start order.

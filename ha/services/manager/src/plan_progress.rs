@@ -14,8 +14,8 @@ pub(crate) struct PlanProgress {
 }
 
 impl PlanProgress {
-    /// Prepares a plan for execution. Steps that are not `allowed` never start, nor do those that depend on them. Probes and
-    /// fences are never allowed, because their completion leads to a new plan.
+    /// Prepares a plan for execution. Steps that are not `allowed` never start, nor do those that depend on them. Probe and fence
+    /// steps never start here either, because their completion leads to a new plan.
     pub fn new(plan: &Plan, allowed: impl Fn(Operation, &Instance) -> bool) -> PlanProgress {
         let mut progress = PlanProgress::default();
         for step in &plan.steps {
@@ -50,7 +50,7 @@ impl PlanProgress {
 
     /// Records that the step for `instance` has finished, and returns whether it belonged to this plan. A failed step does not
     /// release its dependents.
-    pub fn ended(&mut self, instance: &Instance, is_success: bool) -> bool {
+    pub fn on_step_finished(&mut self, instance: &Instance, is_success: bool) -> bool {
         let step = self.running_steps.remove(instance);
         step.filter(|_| is_success).into_iter().for_each(|step| self.finish(step));
         step.is_some()

@@ -1,4 +1,4 @@
-//! Builds the planner's input from the agreed state, this node's configuration, and its view of the nodes outside the group.
+//! Builds the planner's input from the replicated state, this node's configuration, and its view of the nodes outside the group.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,12 +34,14 @@ pub(crate) struct NodeConditions(BTreeMap<NodeId, (NodeCondition, Mono)>);
 
 impl NodeConditions {
     /// Replaces the conditions, and returns whether they have changed.
-    pub fn set(&mut self, now: Mono, signs: &BTreeMap<NodeId, NodeCondition>) -> bool {
+    pub fn set(&mut self, now: Mono, conditions: &BTreeMap<NodeId, NodeCondition>) -> bool {
         let since = |node, condition| {
             self.0.get(&node).filter(|(old, _)| *old == condition).map_or(now, |(_, since)| *since)
         };
-        let new =
-            signs.iter().map(|(&node, &condition)| (node, (condition, since(node, condition)))).collect();
+        let new = conditions
+            .iter()
+            .map(|(&node, &condition)| (node, (condition, since(node, condition))))
+            .collect();
         std::mem::replace(&mut self.0, new) != self.0
     }
 
@@ -48,8 +50,8 @@ impl NodeConditions {
     }
 
     /// Returns the deadline for waiting for cluster members that do not have the state yet.
-    pub fn join_deadline(&self, agreed: &ReplicatedState, now: Mono) -> Option<Mono> {
-        let is_new = |node| !agreed.member(node).is_some_and(|member| member.has_state);
+    pub fn join_deadline(&self, replicated: &ReplicatedState, now: Mono) -> Option<Mono> {
+        let is_new = |node| !replicated.member(node).is_some_and(|member| member.has_state);
         let new = self
             .0
             .iter()
@@ -72,18 +74,18 @@ pub(crate) struct PlannerInput<'a> {
     pub state: PlannerState,
     /// The fenced nodes from which no further report is expected.
     pub vacant: Vec<NodeId>,
-    /// The time at which the view changes even without an event.
+    /// The time at which this input changes even without an event.
     pub until: Mono,
 }
 
 impl<'a> PlannerInput<'a> {
     pub fn of(
-        agreed: &ReplicatedState,
+        replicated: &ReplicatedState,
         catalog: &'a Catalog,
-        signs: &NodeConditions,
+        conditions: &NodeConditions,
         at: ClockReadings,
     ) -> PlannerInput<'a> {
-        let settings = agreed.settings.clone();
+        let settings = replicated.settings.clone();
         let state = PlannerState {
             now_ms: at.cluster_time_ms,
             quorate: true,
@@ -91,11 +93,11 @@ impl<'a> PlannerInput<'a> {
             enabled: settings.enabled,
             frozen: settings.frozen,
             locked: settings.locked,
-            ..agreed.state.clone()
+            ..replicated.state.clone()
         };
         let mut input =
             PlannerInput { rm: Cow::Borrowed(&catalog.rm), state, vacant: Vec::new(), until: Mono::NEVER };
-        for member in &agreed.members {
+        for member in &replicated.members {
             let presence = match member {
                 _ if member.probed != Some(catalog.version) => NodePresence::Joining,
                 _ if member.is_leaving || member.is_halted => NodePresence::Leaving,
@@ -103,27 +105,27 @@ impl<'a> PlannerInput<'a> {
             };
             input.state.nodes.insert(member.node, presence);
         }
-        let others: BTreeSet<&NodeId> = agreed.absent.keys().chain(signs.0.keys()).collect();
-        for &node in others.into_iter().filter(|node| agreed.member(**node).is_none()) {
-            input.add_non_member(agreed, node, signs.0.get(&node).copied(), at.mono);
+        let non_members: BTreeSet<&NodeId> = replicated.absent.keys().chain(conditions.0.keys()).collect();
+        for &node in non_members.into_iter().filter(|node| replicated.member(**node).is_none()) {
+            input.add_non_member(replicated, node, conditions.0.get(&node).copied(), at.mono);
         }
-        input.add_instance_faults(agreed, catalog);
-        input.expire(at);
+        input.add_instance_faults(replicated, catalog);
+        input.expire_locations(at);
         input
     }
 
     fn add_non_member(
         &mut self,
-        agreed: &ReplicatedState,
+        replicated: &ReplicatedState,
         node: NodeId,
         condition: Option<(NodeCondition, Mono)>,
         now: Mono,
     ) {
         let ends = condition.map(|(_, since)| since + GROUP_JOIN_TIMEOUT).filter(|&ends| ends > now);
         self.until = self.until.min(ends.unwrap_or(Mono::NEVER));
-        let (is_awaited, has_running_instances) = (ends.is_some(), agreed.has_running_instances(node));
-        let presence = match (agreed.absent.get(&node), condition.map(|(condition, _)| condition)) {
-            (None, _) if agreed.left_cleanly.contains(&node) => return,
+        let (is_awaited, has_running_instances) = (ends.is_some(), replicated.has_running_instances(node));
+        let presence = match (replicated.absent.get(&node), condition.map(|(condition, _)| condition)) {
+            (None, _) if replicated.left_cleanly.contains(&node) => return,
             (Some(Absence::AwaitingFence), _) | (_, Some(NodeCondition::Victim)) => {
                 NodePresence::AwaitingFence
             }
@@ -144,30 +146,30 @@ impl<'a> PlannerInput<'a> {
         self.state.nodes.insert(node, presence);
     }
 
-    fn add_instance_faults(&mut self, agreed: &ReplicatedState, catalog: &Catalog) {
+    fn add_instance_faults(&mut self, replicated: &ReplicatedState, catalog: &Catalog) {
         for (instance, run) in &mut self.state.running {
             // A failed probe is no reason to restart a resource that runs well elsewhere.
             let is_suspect =
                 |run: &RunningInstance| run.flaw == Some(StopReason::LeftOver) || run.failed.is_some();
             if is_suspect(run) {
                 let on = |node| Instance { node: NodeId(node), ..instance.clone() };
-                let mut all = agreed.state.running.range(on(0)..=on(u32::MAX));
+                let mut all = replicated.state.running.range(on(0)..=on(u32::MAX));
                 let has_other = catalog.is_single(&instance.resource)
-                    && all.any(|(other, run)| !is_suspect(run) && agreed.member(other.node).is_some());
+                    && all.any(|(other, run)| !is_suspect(run) && replicated.member(other.node).is_some());
                 run.flaw = if has_other {
                     Some(StopReason::LeftOver)
                 } else {
                     run.flaw.filter(|&flaw| flaw != StopReason::LeftOver)
                 };
             }
-            let digest = agreed.instance_info.get(instance).map(|info| info.digest);
+            let digest = replicated.instance_info.get(instance).map(|info| info.digest);
             if run.flaw.is_none() && digest.is_some() && digest != catalog.digest(&instance.resource) {
                 run.flaw = Some(StopReason::Outdated);
             }
         }
     }
 
-    fn expire(&mut self, at: ClockReadings) {
+    fn expire_locations(&mut self, at: ClockReadings) {
         let remaining_ms = |unix: u64| unix.saturating_mul(1000).saturating_sub(at.unix_ms);
         let ends: Vec<u64> =
             self.rm.locations.iter().filter_map(|one| one.expires_unix).map(remaining_ms).collect();
@@ -205,21 +207,22 @@ pub(crate) struct PlanSnapshot {
 
 impl PlanSnapshot {
     pub fn of(
-        agreed: &ReplicatedState,
+        replicated: &ReplicatedState,
         catalog: &Catalog,
-        signs: &NodeConditions,
+        conditions: &NodeConditions,
         at: ClockReadings,
     ) -> PlanSnapshot {
-        let PlannerInput { rm, mut state, vacant, until } = PlannerInput::of(agreed, catalog, signs, at);
-        // All steps wait for the operations that belong to no constraint group.
+        let PlannerInput { rm, mut state, vacant, until } =
+            PlannerInput::of(replicated, catalog, conditions, at);
+        // An operation on a leftover or unconfigured instance belongs to no constraint group, and all steps wait for it.
         let constraint_group = |state: &PlannerState, instance: &Instance| {
             let is_leftover =
                 state.running.get(instance).is_some_and(|run| run.flaw == Some(StopReason::LeftOver));
             catalog.constraint_group_of(&instance.resource).filter(|_| !is_leftover)
         };
         let busy: BTreeSet<_> =
-            agreed.in_flight.keys().map(|instance| constraint_group(&state, instance)).collect();
-        for (instance, operation) in &agreed.in_flight {
+            replicated.in_flight.keys().map(|instance| constraint_group(&state, instance)).collect();
+        for (instance, operation) in &replicated.in_flight {
             state.done(&Action::Agent(*operation, instance.clone()));
         }
         let plan = plan(&rm, &state);

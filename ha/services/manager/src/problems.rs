@@ -24,13 +24,13 @@ impl StatusBuilder<'_> {
         }
         let mut all = Vec::new();
         for (index, (service, status)) in rm.services.iter().zip(services).enumerate() {
-            let mut lines: BTreeSet<String> = self.failed_instances(service).collect();
+            let mut lines: BTreeSet<String> = self.describe_failed_instances(service).collect();
             if self.should_run(service) {
                 lines.extend(
-                    bans.get(&index).into_iter().flatten().filter_map(|ban| self.banned(service, *ban)),
+                    bans.get(&index).into_iter().flatten().filter_map(|ban| self.describe_ban(service, *ban)),
                 );
                 if lines.is_empty() && self.snapshot.is_settled(Some(self.catalog.constraint_group(index))) {
-                    lines.extend(self.unplaced(service, status));
+                    lines.extend(self.describe_unplaced(service, status));
                 }
             }
             all.extend(lines);
@@ -59,10 +59,10 @@ impl StatusBuilder<'_> {
         node: Option<NodeId>,
     ) -> Option<String> {
         let (first, last) = node.map_or((NodeId(0), NodeId(u32::MAX)), |node| (node, node));
-        let troubles = resources.flat_map(|name| {
+        let failures = resources.flat_map(|name| {
             self.replicated.last_failures.range((name.clone(), first)..=(name.clone(), last))
         });
-        let ((resource, node), (agent_failure, _)) = troubles.max_by_key(|(_, (_, at_ms))| *at_ms)?;
+        let ((resource, node), (agent_failure, _)) = failures.max_by_key(|(_, (_, at_ms))| *at_ms)?;
         let reason = if agent_failure.reason.is_empty() {
             agent_failure.code.description()
         } else {
@@ -73,7 +73,7 @@ impl StatusBuilder<'_> {
     }
 
     /// Describes the instances that have failed and have not recovered yet.
-    fn failed_instances(&self, service: &Service) -> impl Iterator<Item = String> {
+    fn describe_failed_instances(&self, service: &Service) -> impl Iterator<Item = String> {
         let resources = self.catalog.rm.resources[service.resources.clone()].iter();
         let instances = resources.flat_map(|one| self.instances_of(&one.name).map(move |found| (one, found)));
         instances.filter_map(|(resource, (instance, run))| {
@@ -92,7 +92,7 @@ impl StatusBuilder<'_> {
     }
 
     /// Describes a ban. Returns `None` if it concerns an absent node, because that node's next join lifts the ban.
-    fn banned(&self, service: &Service, ban: Ban) -> Option<String> {
+    fn describe_ban(&self, service: &Service, ban: Ban) -> Option<String> {
         let (rm, name) = (&self.catalog.rm, &service.name);
         let host = ban.host.map(|host| &rm.hosts[host]);
         if host.is_some_and(|host| self.replicated.member(host.id).is_none()) {
@@ -111,7 +111,7 @@ impl StatusBuilder<'_> {
     }
 
     /// Describes a service that has no pending actions, but still lacks a resource or its promoted role.
-    fn unplaced(&self, service: &Service, status: &ServiceStatus) -> Option<String> {
+    fn describe_unplaced(&self, service: &Service, status: &ServiceStatus) -> Option<String> {
         let (rm, name) = (&self.catalog.rm, &service.name);
         let resources = &rm.resources[service.resources.clone()];
         // These states have their own notices, or are the administrator's choice.
@@ -126,12 +126,12 @@ impl StatusBuilder<'_> {
         let wants_promotion = service.clone.and_then(|clone| clone.promoted_max).is_some_and(|max| max > 0)
             && !resources[0].meta.unpromoted;
         let is_promoted = || self.instances_of(&resources[0].name).any(|(_, run)| run.role == Role::Promoted);
-        let what = match wanted.find(|resource| self.instances_of(&resource.name).next().is_none()) {
+        let problem = match wanted.find(|resource| self.instances_of(&resource.name).next().is_none()) {
             Some(_) if status.owners.is_empty() => "is not running on any node".to_owned(),
             Some(missing) => format!("is running without {}", missing.name),
             None if wants_promotion && !is_promoted() => "is not promoted on any node".to_owned(),
             None => return None,
         };
-        Some(format!("service {name} {what}: `plinth service explain {name}` shows why"))
+        Some(format!("service {name} {problem}: `plinth service explain {name}` shows why"))
     }
 }

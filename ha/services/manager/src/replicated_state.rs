@@ -38,7 +38,7 @@ pub(crate) struct ReplicatedState {
     left_voluntarily: BTreeSet<NodeId>,
     #[serde(rename = "kept")]
     pub settings: AdminSettings,
-    /// The planner's state, excluding the nodes and the settings in `settings`.
+    /// The planner's state. Its node list and administrative settings are not used; they come from `members` and `settings`.
     pub state: PlannerState,
     /// The orders that are in flight.
     #[serde(rename = "under_way")]
@@ -57,12 +57,12 @@ pub(crate) struct ReplicatedState {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Member {
     pub node: NodeId,
-    /// Whether the member has this state.
+    /// Whether the member has received the replicated state.
     #[serde(rename = "is_informed")]
     pub has_state: bool,
     /// The `config_version` for which the member has reported its running resources.
     pub probed: Option<u64>,
-    /// Whether the member has reported them for any version.
+    /// Whether the member has reported its running resources for any version.
     pub has_reported: bool,
     pub is_leaving: bool,
     /// Whether an administrator is about to make the member leave, together with all others.
@@ -74,7 +74,8 @@ pub(crate) enum Absence {
     /// The node has not been fenced yet.
     #[serde(rename = "Lost")]
     AwaitingFence,
-    /// The node's daemon is fenced. If the proof is only that a new daemon has started, its services are still running.
+    /// The node's daemon is fenced. If it counts as fenced only because a new daemon has started, the node's services are still
+    /// running.
     Fenced,
     /// The node left with its services running. `are_services_known` is false if the list of those services has been lost.
     Detached {
@@ -107,13 +108,13 @@ pub(crate) enum StopCause {
 }
 
 impl ReplicatedState {
-    /// Creates the initial state for a group in which no member has one.
+    /// Creates the initial state for a group in which no member has any state.
     pub fn initial_group_state(members: &GroupMembers, now_ms: u64) -> ReplicatedState {
-        let mut agreed = ReplicatedState::default();
-        agreed.state.now_ms = now_ms;
-        agreed.on_membership_change(members, &members.all);
-        agreed.mark_state_transferred();
-        agreed
+        let mut replicated = ReplicatedState::default();
+        replicated.state.now_ms = now_ms;
+        replicated.on_membership_change(members, &members.all);
+        replicated.mark_state_transferred();
+        replicated
     }
 
     pub fn coordinator(&self) -> Option<NodeId> {
@@ -179,10 +180,10 @@ impl ReplicatedState {
     fn remove_member(&mut self, node: NodeId, runs_nothing: bool) {
         let is_known = self.member(node).is_some_and(|member| member.has_reported);
         self.members.retain(|member| member.node != node);
-        let (open, others) =
+        let (outstanding, others) =
             std::mem::take(&mut self.in_flight).into_iter().partition(|(one, _)| one.node == node);
         self.in_flight = others;
-        for (instance, operation) in BTreeMap::into_iter(open) {
+        for (instance, operation) in BTreeMap::into_iter(outstanding) {
             if matches!(operation, Operation::Start | Operation::Promote) {
                 self.state.done(&Action::Agent(operation, instance));
             }
@@ -215,8 +216,8 @@ impl ReplicatedState {
         }
     }
 
-    /// Increments the serial, to at least the current time. If two clusters continued from the same settings one after the other,
-    /// the later one wins.
+    /// Increments the serial of the settings, and raises it to at least the current time. If two sets of nodes have changed the
+    /// same settings at different times, the later change therefore wins.
     fn bump_settings_serial(&mut self) {
         self.settings.serial = self.settings.serial.saturating_add(1).max(self.state.now_ms);
     }
@@ -234,13 +235,13 @@ impl ReplicatedState {
             self.last_failures.len(),
             self.last_transitions.len(),
         ];
-        let adds = matches!(
+        let adds_entry = matches!(
             message,
             ManagerMessage::InstanceProbed { .. }
                 | ManagerMessage::Failed { .. }
                 | ManagerMessage::Score { .. }
         );
-        if adds && sizes.iter().any(|&size| size >= ENTRIES_MAX) {
+        if adds_entry && sizes.iter().any(|&size| size >= ENTRIES_MAX) {
             return false;
         }
         // A joining node does not apply these messages, so their timestamps must not count either.
@@ -249,28 +250,32 @@ impl ReplicatedState {
         }
         match message {
             ManagerMessage::NoState { .. } | ManagerMessage::StateChunk { .. } => return false,
-            ManagerMessage::Orders { generation: turn, .. }
-            | ManagerMessage::MoveFinished { generation: turn, .. }
-            | ManagerMessage::Vacant { generation: turn, .. }
-            | ManagerMessage::Purge { generation: turn, .. }
-                if *turn != self.generation || self.coordinator() != Some(from) =>
+            ManagerMessage::Orders { generation, .. }
+            | ManagerMessage::MoveFinished { generation, .. }
+            | ManagerMessage::Vacant { generation, .. }
+            | ManagerMessage::Purge { generation, .. }
+                if *generation != self.generation || self.coordinator() != Some(from) =>
             {
                 return false;
             }
-            ManagerMessage::Orders { orders, .. } => return self.order(orders),
+            ManagerMessage::Orders { orders, .. } => return self.apply_orders(orders),
             ManagerMessage::Done { key, operation, digest, took_ms } => {
-                if self.done(&key.on(from), *operation, InstanceInfo { digest: *digest, took_ms: *took_ms }) {
+                if self.apply_done(
+                    &key.on(from),
+                    *operation,
+                    InstanceInfo { digest: *digest, took_ms: *took_ms },
+                ) {
                     return true;
                 }
             }
             ManagerMessage::Failed { key, digest, agent_failure } => {
-                self.failed(&key.on(from), *digest, agent_failure);
+                self.apply_failure(&key.on(from), *digest, agent_failure);
             }
             ManagerMessage::Declined(key) => drop(self.in_flight.remove(&key.on(from))),
             ManagerMessage::Recovered(key) => {
                 self.state.running.get_mut(&key.on(from)).into_iter().for_each(|run| run.failed = None);
             }
-            ManagerMessage::Hello(settings) => self.hello(settings),
+            ManagerMessage::Hello(settings) => self.merge_settings(settings),
             ManagerMessage::MaybeDetached(nodes) => {
                 self.assume_services_running(nodes.iter().take(base::NODES_MAX));
             }
@@ -291,7 +296,7 @@ impl ReplicatedState {
                 };
             }
             ManagerMessage::AdminCommand { change, .. } => self.apply_admin_change(change),
-            ManagerMessage::MoveFinished { service, pin_to: stays, .. } => self.pin(service, *stays),
+            ManagerMessage::MoveFinished { service, pin_to, .. } => self.pin(service, *pin_to),
             ManagerMessage::Vacant { node, .. } if self.absent.get(node) == Some(&Absence::Fenced) => {
                 self.clear_node_instances(*node, StopCause::Fenced);
             }
@@ -304,7 +309,7 @@ impl ReplicatedState {
         true
     }
 
-    fn order(&mut self, orders: &[(Operation, Instance)]) -> bool {
+    fn apply_orders(&mut self, orders: &[(Operation, Instance)]) -> bool {
         let is_possible = |(operation, instance): &(Operation, Instance)| {
             *operation != Operation::Monitor
                 && self.member(instance.node).is_some()
@@ -318,7 +323,7 @@ impl ReplicatedState {
     }
 
     /// Records a completed operation. Returns whether it had been ordered, in which case the plan remains valid.
-    fn done(&mut self, instance: &Instance, operation: Operation, info: InstanceInfo) -> bool {
+    fn apply_done(&mut self, instance: &Instance, operation: Operation, info: InstanceInfo) -> bool {
         let is_ordered = self.in_flight.get(instance) == Some(&operation);
         if is_ordered {
             self.in_flight.remove(instance);
@@ -340,7 +345,7 @@ impl ReplicatedState {
         is_ordered
     }
 
-    fn failed(&mut self, instance: &Instance, digest: u32, agent_failure: &AgentFailure) {
+    fn apply_failure(&mut self, instance: &Instance, digest: u32, agent_failure: &AgentFailure) {
         if self.in_flight.get(instance) == Some(&agent_failure.operation) {
             self.in_flight.remove(instance);
         }
@@ -384,7 +389,7 @@ impl ReplicatedState {
         self.instance_info.entry(instance).or_default().digest = probe_result.digest;
     }
 
-    fn hello(&mut self, settings: &AdminSettings) {
+    fn merge_settings(&mut self, settings: &AdminSettings) {
         if settings.serial <= self.settings.serial {
             return;
         }
@@ -452,11 +457,11 @@ impl ReplicatedState {
                 self.state.stopped.remove(service);
                 self.state.moves.insert(service.clone(), target.clone());
             }
-            AdminChange::Restart { service, resource, pin_to: stays } => {
+            AdminChange::Restart { service, resource, pin_to } => {
                 let all =
                     self.state.running.iter_mut().filter(|(instance, _)| instance.resource == *resource);
                 all.for_each(|(_, run)| run.flaw = run.flaw.or(Some(StopReason::Outdated)));
-                self.pin(service, *stays);
+                self.pin(service, *pin_to);
             }
             AdminChange::Freeze { service, is_frozen: true } => {
                 self.settings.frozen.insert(service.clone());
@@ -487,14 +492,14 @@ impl ReplicatedState {
         }
     }
 
-    /// Whether one of `resources` has failed since the last start of the first one.
+    /// Whether any of `resources` has failed since `resources[0]` last started.
     pub fn is_recovering(&self, resources: &[Resource]) -> bool {
         let transition = resources.first().and_then(|root| self.last_transitions.get(&root.name));
-        let of = |name: &String| {
+        let failures_of = |name: &String| {
             self.last_failures.range((name.clone(), NodeId(0))..=(name.clone(), NodeId(u32::MAX)))
         };
-        let mut troubles = resources.iter().flat_map(|resource| of(&resource.name));
-        troubles.any(|(_, (_, at_ms))| transition.is_none_or(|transition| *at_ms > transition.started_ms))
+        let mut failures = resources.iter().flat_map(|resource| failures_of(&resource.name));
+        failures.any(|(_, (_, at_ms))| transition.is_none_or(|transition| *at_ms > transition.started_ms))
     }
 
     /// Returns the names of all services and resources that have any recorded state.

@@ -20,7 +20,7 @@ use crate::local_stop::{LocalStop, LocalStopReason};
 use crate::persisted::{AdminSettings, Ledger};
 use crate::planner_input::{ClockReadings, NodeCondition, NodeConditions, PlanSnapshot};
 use crate::replicated_state::ReplicatedState;
-use crate::state_transfer::{StateTransfer, pieces};
+use crate::state_transfer::{StateTransfer, state_chunks};
 use crate::wire::{self, AdminChange, InstanceKey, ManagerMessage};
 use crate::worker::{PendingOrder, Worker, WorkerContext};
 
@@ -56,10 +56,9 @@ pub struct ManagerSetup {
 }
 
 enum JoinState {
-    /// Not in the group.
-    Out,
-    New(StateTransfer),
-    In(Box<ReplicatedState>),
+    NotJoined,
+    Joining(StateTransfer),
+    Joined(Box<ReplicatedState>),
     Evicted,
 }
 
@@ -84,11 +83,11 @@ pub struct Manager {
     persisted_settings: AdminSettings,
     join_state: JoinState,
     /// The nodes that were lost before this node first had the shared state. `None` once it has had the state.
-    missed: Option<BTreeSet<NodeId>>,
+    lost_before_join: Option<BTreeSet<NodeId>>,
     shutdown_state: ShutdownState,
     /// `None` while the node is active, or else the end of the grace period.
-    inactive: Option<Mono>,
-    /// The agreed time, and the local time at which it was observed.
+    inactive_grace_end: Option<Mono>,
+    /// The cluster time, and the local time at which it was observed.
     clock: Option<(u64, Mono)>,
     node_conditions: NodeConditions,
     worker: Worker,
@@ -100,9 +99,9 @@ pub struct Manager {
     pending_requests: BTreeMap<Ticket, (Option<String>, bool)>,
     last_request_ticket: u64,
     service_log: service_log::ServiceLog,
-    automatic: auto_repair::AutoRepair,
+    auto_repair: auto_repair::AutoRepair,
     deadline: Mono,
-    out: ManagerOutbox,
+    outbox: ManagerOutbox,
 }
 
 impl Manager {
@@ -116,10 +115,10 @@ impl Manager {
             me,
             catalog,
             persisted_settings: settings,
-            join_state: JoinState::Out,
-            missed: Some(BTreeSet::new()),
+            join_state: JoinState::NotJoined,
+            lost_before_join: Some(BTreeSet::new()),
             shutdown_state: ShutdownState::Serving,
-            inactive: Some(now.mono + START_GRACE.max(grace)),
+            inactive_grace_end: Some(now.mono + START_GRACE.max(grace)),
             clock: None,
             node_conditions: NodeConditions::default(),
             worker,
@@ -130,9 +129,9 @@ impl Manager {
             // An earlier daemon's requests may still be in flight, so do not reuse their tickets.
             last_request_ticket: now.unix_ms << 16,
             service_log: service_log::ServiceLog::default(),
-            automatic: auto_repair::AutoRepair::default(),
+            auto_repair: auto_repair::AutoRepair::default(),
             deadline: now.mono,
-            out: ManagerOutbox::default(),
+            outbox: ManagerOutbox::default(),
         };
         manager.log_config_error();
         manager
@@ -147,27 +146,27 @@ impl Manager {
         self.log_config_error();
     }
 
-    /// Updates the cluster's view of its nodes, and returns whether that has changed. After each group event, the caller must
-    /// look the view up again and pass it here before [`Manager::poll`].
+    /// Updates the cluster's view of its nodes, and returns whether it has changed. After each group event, the caller must query
+    /// the cluster again and pass the result here before [`Manager::poll`].
     pub fn update_node_conditions(
         &mut self,
         now: TimeAndLease,
-        signs: &BTreeMap<NodeId, NodeCondition>,
+        conditions: &BTreeMap<NodeId, NodeCondition>,
     ) -> bool {
-        let has_changed = self.node_conditions.set(now.mono, signs);
+        let has_changed = self.node_conditions.set(now.mono, conditions);
         if has_changed {
             self.coordinator.invalidate_plan();
         }
         has_changed
     }
 
-    /// Reports an agent's result. `is_strained` means that the host is so overloaded that anything may time out.
+    /// Reports an agent's result. `is_overloaded` means that the host is so overloaded that anything may time out.
     pub fn on_agent_result(
         &mut self,
         now: TimeAndLease,
         ticket: Ticket,
         outcome: &AgentOutcome,
-        is_strained: bool,
+        is_overloaded: bool,
     ) {
         let context = WorkerContext {
             now: now.mono,
@@ -175,8 +174,8 @@ impl Manager {
             frozen: &self.persisted_settings.frozen,
             catalog: &self.catalog,
         };
-        self.worker.on_agent_result(ticket, outcome, is_strained, &context, &mut self.out);
-        if self.out.messages.iter().any(|message| matches!(message, ManagerMessage::Probing)) {
+        self.worker.on_agent_result(ticket, outcome, is_overloaded, &context, &mut self.outbox);
+        if self.outbox.messages.iter().any(|message| matches!(message, ManagerMessage::Probing)) {
             self.probed = None;
         }
     }
@@ -187,7 +186,7 @@ impl Manager {
         if self.shutdown_state == ShutdownState::Serving {
             self.shutdown_state =
                 if detach { ShutdownState::Detaching } else { ShutdownState::HandingOver(now.mono) };
-            self.out.messages.extend((!detach).then_some(ManagerMessage::Leaving));
+            self.outbox.messages.extend((!detach).then_some(ManagerMessage::Leaving));
         }
     }
 
@@ -203,28 +202,31 @@ impl Manager {
         match event {
             GroupEvent::Members(members) => self.on_membership_change(members),
             GroupEvent::Message { from, bytes } => match wire::decode(bytes) {
-                Ok((at_ms, message)) => self.message(now, *from, at_ms, message),
+                Ok((at_ms, message)) => self.on_message(now, *from, at_ms, message),
                 Err(reason) => self.log_line(
                     Level::Error,
                     format!("cannot decode a message from {}: {reason}", self.catalog.node_name(*from)),
                 ),
             },
             GroupEvent::Fenced(incarnation) => match &mut self.join_state {
-                JoinState::In(agreed) => agreed.on_node_fenced(incarnation.node),
-                JoinState::New(transfer) => transfer.on_node_fenced(incarnation.node),
-                JoinState::Out | JoinState::Evicted => {}
+                JoinState::Joined(replicated) => replicated.on_node_fenced(incarnation.node),
+                JoinState::Joining(transfer) => transfer.on_node_fenced(incarnation.node),
+                JoinState::NotJoined | JoinState::Evicted => {}
             },
             GroupEvent::Active { .. } => {
-                self.inactive = None;
-                self.out.actions.push(ManagerAction::Announce);
+                self.inactive_grace_end = None;
+                self.outbox.actions.push(ManagerAction::Announce);
             }
-            GroupEvent::Suspended => self.inactive = self.inactive.or(Some(now.mono + self.catalog.grace)),
+            GroupEvent::Suspended => {
+                self.inactive_grace_end = self.inactive_grace_end.or(Some(now.mono + self.catalog.grace));
+            }
             GroupEvent::Evicted { reason } => {
                 self.log_line(
                     Level::Warning,
                     format!("this node was evicted ({reason}); stopping its services"),
                 );
-                (self.join_state, self.inactive, self.probed) = (JoinState::Evicted, Some(now.mono), None);
+                (self.join_state, self.inactive_grace_end, self.probed) =
+                    (JoinState::Evicted, Some(now.mono), None);
                 self.coordinator = Coordinator::default();
                 self.pending_requests.clear();
             }
@@ -241,45 +243,45 @@ impl Manager {
         let joined: Vec<NodeId> = members.joined.iter().map(|incarnation| incarnation.node).collect();
         for (nodes, is_member) in [(&members.left, false), (&joined, true)] {
             nodes.iter().for_each(|&id| {
-                self.out.log_event(ManagerEvent::Node { id, name: self.catalog.node_name(id), is_member });
+                self.outbox.log_event(ManagerEvent::Node { id, name: self.catalog.node_name(id), is_member });
             });
         }
-        self.out.actions.push(ManagerAction::Announce);
+        self.outbox.actions.push(ManagerAction::Announce);
         let lost = members
             .awaiting_fence
             .iter()
             .map(|incarnation| incarnation.node)
             .filter(|node| !members.all.contains(node));
-        self.missed.iter_mut().for_each(|missed| missed.extend(lost.clone()));
+        self.lost_before_join.iter_mut().for_each(|nodes| nodes.extend(lost.clone()));
         match &mut self.join_state {
-            JoinState::In(agreed) => {
-                agreed.on_membership_change(members, &joined);
-                if agreed.coordinator() == Some(self.me)
-                    && agreed.members.iter().any(|member| !member.has_state)
+            JoinState::Joined(replicated) => {
+                replicated.on_membership_change(members, &joined);
+                if replicated.coordinator() == Some(self.me)
+                    && replicated.members.iter().any(|member| !member.has_state)
                 {
-                    self.out.messages.extend(pieces(agreed));
+                    self.outbox.messages.extend(state_chunks(replicated));
                 }
             }
             JoinState::Evicted => {}
-            JoinState::Out | JoinState::New(_) => {
-                self.join_state = JoinState::New(StateTransfer::new(members));
-                self.out.broadcast(ManagerMessage::NoState { sequence: members.position });
+            JoinState::NotJoined | JoinState::Joining(_) => {
+                self.join_state = JoinState::Joining(StateTransfer::new(members));
+                self.outbox.broadcast(ManagerMessage::NoState { sequence: members.position });
             }
         }
     }
 
-    fn message(&mut self, now: TimeAndLease, from: NodeId, at_ms: u64, message: ManagerMessage) {
-        let agreed = match &mut self.join_state {
-            JoinState::In(agreed) => agreed,
-            JoinState::New(transfer) => {
+    fn on_message(&mut self, now: TimeAndLease, from: NodeId, at_ms: u64, message: ManagerMessage) {
+        let replicated = match &mut self.join_state {
+            JoinState::Joined(replicated) => replicated,
+            JoinState::Joining(transfer) => {
                 match transfer.on_message(from, at_ms, message) {
-                    Ok(Some(agreed)) => {
+                    Ok(Some(replicated)) => {
                         let is_new_group = transfer.is_new_group();
-                        self.complete_group_join(now, agreed, is_new_group);
+                        self.complete_group_join(now, replicated, is_new_group);
                     }
                     Ok(None) => {}
                     Err(reason) => {
-                        self.join_state = JoinState::Out;
+                        self.join_state = JoinState::NotJoined;
                         self.log_line(
                             Level::Error,
                             format!("cannot receive the service state from the other nodes: {reason}"),
@@ -288,14 +290,14 @@ impl Manager {
                 }
                 return;
             }
-            JoinState::Out | JoinState::Evicted => return,
+            JoinState::NotJoined | JoinState::Evicted => return,
         };
-        let is_applied = agreed.apply_message(from, at_ms, &message);
-        if matches!(message, ManagerMessage::StateChunk { sequence, is_last: true, .. } if sequence == agreed.sequence)
+        let is_applied = replicated.apply_message(from, at_ms, &message);
+        if matches!(message, ManagerMessage::StateChunk { sequence, is_last: true, .. } if sequence == replicated.sequence)
         {
-            agreed.mark_state_transferred();
+            replicated.mark_state_transferred();
         }
-        let now_ms = agreed.state.now_ms;
+        let now_ms = replicated.state.now_ms;
         if now_ms > self.clock_readings(now).cluster_time_ms {
             self.clock = Some((now_ms, now.mono));
         }
@@ -320,18 +322,20 @@ impl Manager {
                     let order = PendingOrder { operation: *operation, version: Some(*version) };
                     // Actions that the node has started on its own may invalidate the plan's assumptions.
                     match self.probed {
-                        Some(_) => self.worker.order(InstanceKey::of(instance), order, &mut self.out),
-                        None => self.out.broadcast(ManagerMessage::Declined(InstanceKey::of(instance))),
+                        Some(_) => self.worker.order(InstanceKey::of(instance), order, &mut self.outbox),
+                        None => self.outbox.broadcast(ManagerMessage::Declined(InstanceKey::of(instance))),
                     }
                 }
             }
-            ManagerMessage::Done { key, .. } if is_applied => self.coordinator.done(&key.on(from)),
+            ManagerMessage::Done { key, .. } if is_applied => self.coordinator.on_order_done(&key.on(from)),
             ManagerMessage::InstanceProbed { key, probe_result: Some(_) } if is_applied => {
                 self.log_if_multiple_active(key);
             }
             ManagerMessage::AdminCommand { ticket, change } if is_applied => {
                 if from == self.me {
-                    self.pending_requests.entry(Ticket(*ticket)).and_modify(|(_, is_heard)| *is_heard = true);
+                    self.pending_requests
+                        .entry(Ticket(*ticket))
+                        .and_modify(|(_, is_delivered)| *is_delivered = true);
                 }
                 self.request_reprobe(change);
             }
@@ -342,7 +346,8 @@ impl Manager {
         }
     }
 
-    /// Probes again, but only the resources that an administrator may have touched, because all services wait for a probe.
+    /// Schedules new probes after `change`. It probes only the resources that an administrator may have touched, because all
+    /// services wait for a probe.
     fn request_reprobe(&mut self, change: &AdminChange) {
         let catalog = &self.catalog;
         match change {
@@ -358,19 +363,20 @@ impl Manager {
         self.probed = None;
     }
 
-    fn complete_group_join(&mut self, now: TimeAndLease, agreed: ReplicatedState, is_new_group: bool) {
-        self.clock = Some((agreed.state.now_ms, now.mono));
-        (self.join_state, self.probed) = (JoinState::In(Box::new(agreed)), None);
+    fn complete_group_join(&mut self, now: TimeAndLease, replicated: ReplicatedState, is_new_group: bool) {
+        self.clock = Some((replicated.state.now_ms, now.mono));
+        (self.join_state, self.probed) = (JoinState::Joined(Box::new(replicated)), None);
         // Messages that were queued before the node had the state are obsolete.
-        self.out.messages.retain(|message| matches!(message, ManagerMessage::NoState { .. }));
-        self.out.broadcast(ManagerMessage::Hello(self.persisted_settings.clone()));
-        // A node that left cleanly is never fenced, and only the lost nodes knew whether its services are still running.
-        if let Some(lost) = self.missed.take().filter(|lost| is_new_group && !lost.is_empty()) {
+        self.outbox.messages.retain(|message| matches!(message, ManagerMessage::NoState { .. }));
+        self.outbox.broadcast(ManagerMessage::Hello(self.persisted_settings.clone()));
+        // The state was lost with the failed nodes. Any other absent node may have detached with its services running, and a node
+        // that left voluntarily is never fenced.
+        if let Some(lost) = self.lost_before_join.take().filter(|lost| is_new_group && !lost.is_empty()) {
             let others = self.catalog.rm.hosts.iter().map(|host| host.id).filter(|id| !lost.contains(id));
-            self.out.broadcast(ManagerMessage::MaybeDetached(others.collect()));
+            self.outbox.broadcast(ManagerMessage::MaybeDetached(others.collect()));
         }
-        self.worker.report(&mut self.out);
-        self.out.messages.extend(
+        self.worker.report(&mut self.outbox);
+        self.outbox.messages.extend(
             matches!(self.shutdown_state, ShutdownState::HandingOver(_)).then_some(ManagerMessage::Leaving),
         );
     }
@@ -386,7 +392,7 @@ impl Manager {
 
     fn announce_probing(&mut self) {
         if self.probed.take().is_some() {
-            self.out.broadcast(ManagerMessage::Probing);
+            self.outbox.broadcast(ManagerMessage::Probing);
         }
     }
 
@@ -398,50 +404,50 @@ impl Manager {
     /// Returns the actions that result from all inputs so far.
     pub fn poll(&mut self, now: TimeAndLease) -> Vec<ManagerAction> {
         if self.shutdown_state == ShutdownState::Left {
-            self.out = ManagerOutbox::default();
+            self.outbox = ManagerOutbox::default();
             return Vec::new();
         }
         self.deadline = Mono::NEVER;
-        if let JoinState::In(agreed) = &self.join_state
-            && agreed.settings.serial > self.persisted_settings.serial
+        if let JoinState::Joined(replicated) = &self.join_state
+            && replicated.settings.serial > self.persisted_settings.serial
         {
-            self.persisted_settings = agreed.settings.clone();
-            self.out.actions.push(ManagerAction::PersistSettings(self.persisted_settings.clone()));
+            self.persisted_settings = replicated.settings.clone();
+            self.outbox.actions.push(ManagerAction::PersistSettings(self.persisted_settings.clone()));
         }
         self.process_finished_orders(now);
         let reason = self.local_stop_reason(now);
         let has_stopped = self.stop_locally(now, reason);
         if self.shutdown_state == ShutdownState::Detaching {
-            self.worker.decline(&mut self.out);
+            self.worker.decline(&mut self.outbox);
         }
         let frozen: &BTreeSet<String> = &self.persisted_settings.frozen;
         let context =
             WorkerContext { now: now.mono, has_lease: now.has_lease, frozen, catalog: &self.catalog };
-        self.worker.start_ready_agents(&context, &mut self.out);
+        self.worker.start_ready_agents(&context, &mut self.outbox);
         self.deadline = self.deadline.min(self.worker.deadline);
         self.log_started_operations();
         if reason.is_none() {
-            self.participate(now);
+            self.report_probes_and_coordinate(now);
         }
         let end = self.final_actions(now, has_stopped);
         let at_ms = self.clock_readings(now).cluster_time_ms;
-        let is_in = matches!(self.join_state, JoinState::In(_));
-        let is_heard = |message: &ManagerMessage| {
-            is_in || matches!(message, ManagerMessage::NoState { .. } | ManagerMessage::Departed { .. })
+        let is_joined = matches!(self.join_state, JoinState::Joined(_));
+        let may_send = |message: &ManagerMessage| {
+            is_joined || matches!(message, ManagerMessage::NoState { .. } | ManagerMessage::Departed { .. })
         };
         let sends = self
-            .out
+            .outbox
             .messages
             .drain(..)
-            .filter(is_heard)
+            .filter(may_send)
             .map(|message| ManagerAction::Broadcast(wire::encode(at_ms, &message)));
-        self.out.actions.drain(..).chain(sends).chain(end).collect()
+        self.outbox.actions.drain(..).chain(sends).chain(end).collect()
     }
 
     fn process_finished_orders(&mut self, now: TimeAndLease) {
-        for (key, order, is_success) in std::mem::take(&mut self.worker.ended) {
+        for (key, order, is_success) in std::mem::take(&mut self.worker.finished_orders) {
             if order.version.is_none() {
-                self.local_stop_state.ended(&key, self.me, is_success, now.mono);
+                self.local_stop_state.on_step_finished(&key, self.me, is_success, now.mono);
             }
             if is_success {
                 self.log_finished_operation(&key, order.operation);
@@ -451,20 +457,25 @@ impl Manager {
     }
 
     fn local_stop_reason(&mut self, now: TimeAndLease) -> Option<LocalStopReason> {
-        let has_lost_quorum = self.inactive.is_some_and(|until| until <= now.mono);
-        self.deadline = self.deadline.min(self.inactive.filter(|_| !has_lost_quorum).unwrap_or(Mono::NEVER));
+        let has_lost_quorum = self.inactive_grace_end.is_some_and(|until| until <= now.mono);
+        self.deadline =
+            self.deadline.min(self.inactive_grace_end.filter(|_| !has_lost_quorum).unwrap_or(Mono::NEVER));
         if let ShutdownState::HandingOver(last) = self.shutdown_state {
             let is_waiting =
-                matches!(&self.join_state, JoinState::In(agreed) if !agreed.in_flight.is_empty());
-            let is_over = last + LEAVE_STALL_TIMEOUT <= now.mono;
-            let is_grace_expired =
-                self.inactive.is_some_and(|until| until.since(now.mono) + LEAVE_GRACE <= self.catalog.grace);
-            if self.inactive.is_some() {
+                matches!(&self.join_state, JoinState::Joined(replicated) if !replicated.in_flight.is_empty());
+            let is_stalled = last + LEAVE_STALL_TIMEOUT <= now.mono;
+            let is_grace_expired = self
+                .inactive_grace_end
+                .is_some_and(|until| until.since(now.mono) + LEAVE_GRACE <= self.catalog.grace);
+            if self.inactive_grace_end.is_some() {
                 self.deadline = self.deadline.min(now.mono + LEAVE_GRACE / 4);
             }
-            if is_grace_expired || matches!(self.join_state, JoinState::Out) || is_over && !is_waiting {
+            if is_grace_expired
+                || matches!(self.join_state, JoinState::NotJoined)
+                || is_stalled && !is_waiting
+            {
                 self.shutdown_state = ShutdownState::ShuttingDown;
-            } else if !is_over {
+            } else if !is_stalled {
                 self.deadline = self.deadline.min(last + LEAVE_STALL_TIMEOUT);
             }
         }
@@ -476,7 +487,7 @@ impl Manager {
         }
     }
 
-    /// Stops this node's services on its own if there is a reason to. Returns true once that has finished.
+    /// Stops this node's services without the coordinator if `reason` is set. Returns true once they have stopped.
     fn stop_locally(&mut self, now: TimeAndLease, reason: Option<LocalStopReason>) -> bool {
         let Some(reason) = reason else {
             self.local_stop_state.cancel();
@@ -485,10 +496,15 @@ impl Manager {
         };
         self.announce_probing();
         let config = (&self.catalog, &self.persisted_settings.frozen);
-        let is_over =
-            self.local_stop_state.step(reason, (self.me, now.mono), config, &mut self.worker, &mut self.out);
+        let is_finished = self.local_stop_state.step(
+            reason,
+            (self.me, now.mono),
+            config,
+            &mut self.worker,
+            &mut self.outbox,
+        );
         if reason == LocalStopReason::NoQuorum
-            && !is_over
+            && !is_finished
             && !std::mem::replace(&mut self.service_log.is_stopping_locally, true)
         {
             self.log_line(Level::Warning, "#1: Quorum Dissolved: releasing this node's services".into());
@@ -496,34 +512,34 @@ impl Manager {
         if self.local_stop_state.backoff_until > now.mono {
             self.deadline = self.deadline.min(self.local_stop_state.backoff_until);
         }
-        is_over && self.worker.is_fully_probed()
+        is_finished && self.worker.is_fully_probed()
     }
 
-    fn participate(&mut self, now: TimeAndLease) {
+    fn report_probes_and_coordinate(&mut self, now: TimeAndLease) {
         if !self.worker.is_fully_probed() {
             self.announce_probing();
         }
         self.release_powered_off();
         let at = self.clock_readings(now);
-        let JoinState::In(agreed) = &self.join_state else { return };
+        let JoinState::Joined(replicated) = &self.join_state else { return };
         if self.probed.is_none() && self.worker.is_fully_probed() && !self.worker.has_local_orders() {
-            self.worker.attribute(&mut self.out);
-            let (version, cleanups) = *self.probed.insert((self.catalog.version, agreed.cleanups));
-            self.out.broadcast(ManagerMessage::Probed { version, cleanups });
+            self.worker.assign_shared_resources(&mut self.outbox);
+            let (version, cleanups) = *self.probed.insert((self.catalog.version, replicated.cleanups));
+            self.outbox.broadcast(ManagerMessage::Probed { version, cleanups });
         }
-        if self.inactive.is_none() && agreed.coordinator() == Some(self.me) {
-            self.coordinator.step(agreed, &self.catalog, &self.node_conditions, at, &mut self.out);
+        if self.inactive_grace_end.is_none() && replicated.coordinator() == Some(self.me) {
+            self.coordinator.step(replicated, &self.catalog, &self.node_conditions, at, &mut self.outbox);
             self.deadline = self.deadline.min(self.coordinator.deadline());
         }
     }
 
     /// Returns the final actions of this group membership, if they are due.
     fn final_actions(&mut self, now: TimeAndLease, has_stopped: bool) -> Vec<ManagerAction> {
-        let mut acts = Vec::new();
+        let mut actions = Vec::new();
         if matches!(self.join_state, JoinState::Evicted) && has_stopped {
-            self.join_state = JoinState::Out;
-            self.out.messages.clear();
-            acts.push(ManagerAction::Release);
+            self.join_state = JoinState::NotJoined;
+            self.outbox.messages.clear();
+            actions.push(ManagerAction::Release);
         }
         let runs_nothing = self.worker.entries().next().is_none();
         let is_steady_state = self.worker.is_idle() && self.worker.is_fully_probed();
@@ -537,48 +553,50 @@ impl Manager {
             }
         };
         if !is_ready {
-            return acts;
+            return actions;
         }
         let detaches = !runs_nothing || self.shutdown_state == ShutdownState::Detaching;
-        if let JoinState::In(agreed) = &self.join_state
-            && (detaches || !agreed.settings.detached.is_empty())
+        if let JoinState::Joined(replicated) = &self.join_state
+            && (detaches || !replicated.settings.detached.is_empty())
         {
             // Wait for a node that has just joined, because it may become the only one that knows about detached nodes.
-            if let Some(until) = self.node_conditions.join_deadline(agreed, now.mono).filter(|_| {
+            if let Some(until) = self.node_conditions.join_deadline(replicated, now.mono).filter(|_| {
                 !matches!(self.shutdown_state, ShutdownState::ShuttingDown | ShutdownState::Abandoning)
             }) {
                 self.deadline = self.deadline.min(until);
-                return acts;
+                return actions;
             }
         }
-        if let JoinState::In(agreed) = &self.join_state
+        if let JoinState::Joined(replicated) = &self.join_state
             && detaches
         {
             // This node will not learn which others detach after it, and it may be the first to return.
-            let nodes = agreed.members.iter().map(|member| member.node);
-            self.persisted_settings.detached.extend(nodes.filter(|&node| agreed.has_running_instances(node)));
+            let nodes = replicated.members.iter().map(|member| member.node);
+            self.persisted_settings
+                .detached
+                .extend(nodes.filter(|&node| replicated.has_running_instances(node)));
             self.persisted_settings.serial = self.persisted_settings.serial.saturating_add(1);
-            self.out.actions.push(ManagerAction::PersistSettings(self.persisted_settings.clone()));
+            self.outbox.actions.push(ManagerAction::PersistSettings(self.persisted_settings.clone()));
         }
         if !runs_nothing {
             self.log_services_left_running();
         }
-        self.out.broadcast(ManagerMessage::Departed { runs_nothing });
+        self.outbox.broadcast(ManagerMessage::Departed { runs_nothing });
         (self.shutdown_state, self.deadline) = (ShutdownState::Left, Mono::NEVER);
-        acts.push(ManagerAction::LeaveGroup);
-        acts
+        actions.push(ManagerAction::LeaveGroup);
+        actions
     }
 
     /// Whether the group knows that this node is leaving, and has nothing more for it to stop.
     fn is_handover_complete(&self, now: TimeAndLease) -> bool {
-        let JoinState::In(agreed) = &self.join_state else { return false };
-        if !agreed.member(self.me).is_some_and(|me| me.is_leaving) || !agreed.in_flight.is_empty() {
+        let JoinState::Joined(replicated) = &self.join_state else { return false };
+        if !replicated.member(self.me).is_some_and(|me| me.is_leaving) || !replicated.in_flight.is_empty() {
             return false;
         }
         let snapshot =
-            PlanSnapshot::of(agreed, &self.catalog, &self.node_conditions, self.clock_readings(now));
+            PlanSnapshot::of(replicated, &self.catalog, &self.node_conditions, self.clock_readings(now));
         let is_known =
-            self.worker.entries().all(|(key, _)| agreed.state.running.contains_key(&key.on(self.me)));
+            self.worker.entries().all(|(key, _)| replicated.state.running.contains_key(&key.on(self.me)));
         is_known
             && snapshot.plan.steps.iter().all(|step| match &step.action {
                 Action::Agent(_, instance) => instance.node != self.me,

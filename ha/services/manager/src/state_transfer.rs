@@ -1,5 +1,5 @@
 //! State transfer to a node that joins the group. The coordinator sends the state as of the last membership change, and the
-//! joining node replays all events since then. If no member has a state, all start with the same empty one.
+//! joining node replays all events since then. If no member has any state, all start with the same empty state.
 
 use std::collections::BTreeSet;
 
@@ -34,23 +34,23 @@ pub(crate) struct StateTransfer {
     members: GroupMembers,
     /// The members that have reported having no state, and the latest timestamp among their reports.
     members_without_state: (BTreeSet<NodeId>, u64),
-    pieces: Vec<u8>,
-    missed: Vec<BufferedEvent>,
+    received_bytes: Vec<u8>,
+    buffered_events: Vec<BufferedEvent>,
 }
 
 /// Encodes the state as a series of messages.
-pub(crate) fn pieces(agreed: &ReplicatedState) -> Vec<ManagerMessage> {
+pub(crate) fn state_chunks(replicated: &ReplicatedState) -> Vec<ManagerMessage> {
     // postcard can serialize every field.
-    let encoded = postcard::to_stdvec(agreed);
+    let encoded = postcard::to_stdvec(replicated);
     debug_assert!(encoded.is_ok(), "{encoded:?}");
     let bytes = encoded.unwrap_or_default();
     let count = bytes.len().div_ceil(BATCH_BYTES_MAX);
-    let piece = |(at, bytes): (usize, &[u8])| ManagerMessage::StateChunk {
-        sequence: agreed.sequence,
+    let chunk = |(at, bytes): (usize, &[u8])| ManagerMessage::StateChunk {
+        sequence: replicated.sequence,
         bytes: bytes.to_vec(),
         is_last: at + 1 == count,
     };
-    bytes.chunks(BATCH_BYTES_MAX).enumerate().map(piece).collect()
+    bytes.chunks(BATCH_BYTES_MAX).enumerate().map(chunk).collect()
 }
 
 impl StateTransfer {
@@ -59,8 +59,8 @@ impl StateTransfer {
         StateTransfer {
             members: members.clone(),
             members_without_state: Default::default(),
-            pieces: Vec::new(),
-            missed: Vec::new(),
+            received_bytes: Vec::new(),
+            buffered_events: Vec::new(),
         }
     }
 
@@ -70,7 +70,7 @@ impl StateTransfer {
     }
 
     pub fn on_node_fenced(&mut self, node: NodeId) {
-        self.missed.push(BufferedEvent::Fenced(node));
+        self.buffered_events.push(BufferedEvent::Fenced(node));
     }
 
     /// Handles a message, and returns the state once it is complete. After an error, the node has no state until the membership
@@ -81,7 +81,7 @@ impl StateTransfer {
         at_ms: u64,
         message: ManagerMessage,
     ) -> Result<Option<ReplicatedState>, StateTransferError> {
-        let mut agreed = match message {
+        let mut replicated = match message {
             ManagerMessage::NoState { sequence } if sequence == self.members.position => {
                 let (nodes, latest_ms) = &mut self.members_without_state;
                 nodes.insert(from);
@@ -92,33 +92,33 @@ impl StateTransfer {
                 ReplicatedState::initial_group_state(&self.members, *latest_ms)
             }
             ManagerMessage::StateChunk { sequence, bytes, is_last } if sequence == self.members.position => {
-                self.pieces.extend(bytes);
-                if self.pieces.len() > STATE_BYTES_MAX {
+                self.received_bytes.extend(bytes);
+                if self.received_bytes.len() > STATE_BYTES_MAX {
                     return Err(StateTransferError::TooLarge);
                 }
                 if !is_last {
                     return Ok(None);
                 }
-                postcard::from_bytes(&self.pieces)?
+                postcard::from_bytes(&self.received_bytes)?
             }
             ManagerMessage::NoState { .. } | ManagerMessage::StateChunk { .. } => return Ok(None),
-            _ if self.missed.len() >= BACKLOG_MAX => {
+            _ if self.buffered_events.len() >= BACKLOG_MAX => {
                 return Err(StateTransferError::BacklogFull);
             }
             other => {
-                self.missed.push(BufferedEvent::Message(from, at_ms, other));
+                self.buffered_events.push(BufferedEvent::Message(from, at_ms, other));
                 return Ok(None);
             }
         };
-        for missed in std::mem::take(&mut self.missed) {
-            match missed {
+        for event in std::mem::take(&mut self.buffered_events) {
+            match event {
                 BufferedEvent::Message(from, at_ms, message) => {
-                    agreed.apply_message(from, at_ms, &message);
+                    replicated.apply_message(from, at_ms, &message);
                 }
-                BufferedEvent::Fenced(node) => agreed.on_node_fenced(node),
+                BufferedEvent::Fenced(node) => replicated.on_node_fenced(node),
             }
         }
-        agreed.mark_state_transferred();
-        Ok(Some(agreed))
+        replicated.mark_state_transferred();
+        Ok(Some(replicated))
     }
 }

@@ -25,14 +25,15 @@ pub(crate) struct StatusBuilder<'a> {
 struct ServiceActivity {
     owners: BTreeSet<NodeId>,
     failed: BTreeSet<Operation>,
-    /// The operations in flight, followed by the planned ones.
-    pending_operations: BTreeSet<Operation>,
+    /// The operations in flight.
+    in_flight_operations: BTreeSet<Operation>,
+    /// The operations that are planned but have not started.
     planned: BTreeSet<Operation>,
 }
 
 impl StatusBuilder<'_> {
     pub fn status(&self) -> ManagerStatus {
-        let (agreed, catalog) = (self.replicated, self.catalog);
+        let (replicated, catalog) = (self.replicated, self.catalog);
         let node = |host: &ha_conf::rm::Host| NodeStatus {
             id: host.id,
             name: host.name.clone(),
@@ -42,8 +43,8 @@ impl StatusBuilder<'_> {
         nodes.sort_by_key(|node| node.id);
         let status = ManagerStatus {
             config_version: catalog.version,
-            coordinator: agreed.coordinator().map(|node| catalog.node_name(node)),
-            locked: agreed.settings.locked,
+            coordinator: replicated.coordinator().map(|node| catalog.node_name(node)),
+            locked: replicated.settings.locked,
             services: self.services(),
             instances: self.instances(),
             failures: self.failures(),
@@ -54,7 +55,7 @@ impl StatusBuilder<'_> {
         ManagerStatus { problems: self.problems(&status.services), ..status }
     }
 
-    fn unix(&self, ms: u64) -> u64 {
+    fn unix_seconds(&self, ms: u64) -> u64 {
         self.at.unix_ms.saturating_sub(self.at.cluster_time_ms.saturating_sub(ms)) / 1000
     }
 
@@ -63,7 +64,7 @@ impl StatusBuilder<'_> {
             _ if matches!(self.replicated.absent.get(&node), Some(Absence::Detached { .. })) => {
                 NodeState::Detached
             }
-            // A node that is probing for a new configuration has been online all along.
+            // A member that is only probing again for a new configuration is still online.
             Some(NodePresence::Joining)
                 if self.replicated.member(node).is_some_and(|member| member.has_reported) =>
             {
@@ -79,26 +80,26 @@ impl StatusBuilder<'_> {
 
     fn activities(&self) -> BTreeMap<usize, ServiceActivity> {
         let mut all: BTreeMap<usize, ServiceActivity> = BTreeMap::new();
-        let of = |instance: &Instance| {
+        let service_of = |instance: &Instance| {
             self.catalog.resource(&instance.resource).map(|at| self.catalog.rm.resources[at].service)
         };
         for (instance, run) in &self.replicated.state.running {
-            let Some(activity) = of(instance).map(|service| all.entry(service).or_default()) else {
+            let Some(activity) = service_of(instance).map(|service| all.entry(service).or_default()) else {
                 continue;
             };
             activity.owners.insert(instance.node);
             activity.failed.extend(run.failed.map(|(operation, _)| operation));
         }
         for (instance, operation) in &self.replicated.in_flight {
-            let Some(activity) = of(instance).map(|service| all.entry(service).or_default()) else {
+            let Some(activity) = service_of(instance).map(|service| all.entry(service).or_default()) else {
                 continue;
             };
             activity.owners.insert(instance.node);
-            activity.pending_operations.insert(*operation);
+            activity.in_flight_operations.insert(*operation);
         }
         for step in &self.snapshot.plan.steps {
             if let Action::Agent(operation, instance) = &step.action {
-                of(instance)
+                service_of(instance)
                     .into_iter()
                     .for_each(|service| _ = all.entry(service).or_default().planned.insert(*operation));
             }
@@ -107,42 +108,47 @@ impl StatusBuilder<'_> {
     }
 
     fn services(&self) -> Vec<ServiceStatus> {
-        let (agreed, rm) = (self.replicated, &self.catalog.rm);
-        let (mut activity, off) = (self.activities(), disabled_by_failures(rm, &agreed.state));
+        let (replicated, rm) = (self.replicated, &self.catalog.rm);
+        let (mut activity, disabled) = (self.activities(), disabled_by_failures(rm, &replicated.state));
         let one = |(index, service): (usize, &Service)| {
             let (activity, resources) =
                 (activity.remove(&index).unwrap_or_default(), &rm.resources[service.resources.clone()]);
-            let transition = agreed.last_transitions.get(&resources[0].name);
+            let transition = replicated.last_transitions.get(&resources[0].name);
             let locations =
                 resources.iter().flat_map(|one| activity.owners.iter().map(|&node| (one.name.clone(), node)));
-            let failures = locations.filter_map(|key| agreed.state.failures.get(&key)).flatten();
+            let failures = locations.filter_map(|key| replicated.state.failures.get(&key)).flatten();
             ServiceStatus {
                 name: service.name.clone(),
-                state: self.state(service, &activity, off.contains(&service.resources.start)),
+                state: self.state(service, &activity, disabled.contains(&service.resources.start)),
                 owners: activity.owners.iter().map(|&node| self.catalog.node_name(node)).collect(),
                 last_owner: transition
                     .and_then(|transition| transition.before)
                     .map(|(node, _)| self.catalog.node_name(node)),
-                frozen: agreed.settings.frozen.contains(&service.name),
+                frozen: replicated.settings.frozen.contains(&service.name),
                 restarts: failures.filter(|failure| !failure.forgiven).count(),
-                changed_unix: transition.map_or(0, |transition| self.unix(transition.at_ms)),
+                changed_unix: transition.map_or(0, |transition| self.unix_seconds(transition.at_ms)),
             }
         };
         rm.services.iter().enumerate().map(one).collect()
     }
 
-    fn state(&self, service: &Service, activity: &ServiceActivity, is_switched_off: bool) -> ServiceState {
+    fn state(
+        &self,
+        service: &Service,
+        activity: &ServiceActivity,
+        is_disabled_by_failure: bool,
+    ) -> ServiceState {
         let resources = &self.catalog.rm.resources[service.resources.clone()];
         let is_lost = |node: &NodeId| self.snapshot.nodes.get(node) == Some(&NodePresence::AwaitingFence);
         let runs = !activity.owners.is_empty();
         let is_state_change_pending =
-            !activity.pending_operations.is_empty() || runs && !activity.planned.is_empty();
+            !activity.in_flight_operations.is_empty() || runs && !activity.planned.is_empty();
         let enabled = self.replicated.settings.enabled.get(&service.name).copied();
         let is_disabled =
             !enabled.unwrap_or(service.tree.is_none_or(|tree| tree.autostart)) || resources[0].meta.stopped;
         let has = |operation| {
-            activity.pending_operations.contains(&operation)
-                || activity.pending_operations.is_empty() && activity.planned.contains(&operation)
+            activity.in_flight_operations.contains(&operation)
+                || activity.in_flight_operations.is_empty() && activity.planned.contains(&operation)
         };
         match () {
             () if activity.failed.contains(&Operation::Stop) => ServiceState::Failed,
@@ -156,24 +162,25 @@ impl StatusBuilder<'_> {
             () if is_state_change_pending && has(Operation::Stop) => ServiceState::Stopping,
             () if is_state_change_pending && has(Operation::Start) => ServiceState::Starting,
             () if runs => ServiceState::Started,
-            () if is_disabled || is_switched_off => ServiceState::Disabled,
+            () if is_disabled || is_disabled_by_failure => ServiceState::Disabled,
             () => ServiceState::Stopped,
         }
     }
 
     fn instances(&self) -> Vec<InstanceStatus> {
-        let agreed = self.replicated;
-        let all: BTreeSet<&Instance> = agreed.state.running.keys().chain(agreed.in_flight.keys()).collect();
+        let replicated = self.replicated;
+        let all: BTreeSet<&Instance> =
+            replicated.state.running.keys().chain(replicated.in_flight.keys()).collect();
         let one = |instance: &Instance| {
-            let run = agreed.state.running.get(instance);
+            let run = replicated.state.running.get(instance);
             InstanceStatus {
                 resource: instance.resource.clone(),
                 number: instance.number,
                 node: self.catalog.node_name(instance.node),
                 role: run.map(|run| run.role),
-                in_flight: agreed.in_flight.get(instance).copied(),
+                in_flight: replicated.in_flight.get(instance).copied(),
                 failed: run.and_then(|run| run.failed).map(|(operation, _)| operation),
-                took_ms: agreed.instance_info.get(instance).map_or(0, |info| info.took_ms),
+                took_ms: replicated.instance_info.get(instance).map_or(0, |info| info.took_ms),
             }
         };
         all.into_iter().map(one).collect()
@@ -197,7 +204,7 @@ impl StatusBuilder<'_> {
                     interval_ms: agent_failure.interval_ms,
                     code: agent_failure.code,
                     reason: agent_failure.reason.clone(),
-                    unix: self.unix(*at_ms),
+                    unix: self.unix_seconds(*at_ms),
                     took_ms: agent_failure.took_ms,
                 });
             }
@@ -207,7 +214,7 @@ impl StatusBuilder<'_> {
     }
 
     fn notices(&self, nodes: &[NodeStatus]) -> Vec<String> {
-        let (agreed, catalog) = (self.replicated, self.catalog);
+        let (replicated, catalog) = (self.replicated, self.catalog);
         let mut all = Vec::new();
         all.extend(catalog.rm.third_party_resources.iter().map(|(element, line)| {
             format!("<{element}> on line {line} of cluster.conf is ignored: move it into a <service>, or remove it")
@@ -218,7 +225,7 @@ impl StatusBuilder<'_> {
                 NodeState::Unclean => Some(format!("nothing starts until {name} is fenced (see `plinth cluster explain {name}`)")),
                 _ if is_fenced => Some(format!("a resource has failed on {name}: nothing starts until that node is fenced")),
                 NodeState::Pending => Some(format!("nothing starts or stops until {name} has reported its running resources")),
-                NodeState::Detached if agreed.absent.get(id) == Some(&Absence::Detached { are_services_known: false }) => Some(format!(
+                NodeState::Detached if replicated.absent.get(id) == Some(&Absence::Detached { are_services_known: false }) => Some(format!(
                     "{name} may have left with services running: nothing starts until it rejoins or you run `plinth service release {name}`"
                 )),
                 NodeState::Detached => Some(format!(
@@ -229,7 +236,7 @@ impl StatusBuilder<'_> {
             });
         }
         let halted =
-            nodes.iter().filter(|node| agreed.member(node.id).is_some_and(|member| member.is_halted));
+            nodes.iter().filter(|node| replicated.member(node.id).is_some_and(|member| member.is_halted));
         let halted: Vec<&str> = halted.map(|node| node.name.as_str()).collect();
         if !halted.is_empty() {
             all.push(format!(
@@ -237,18 +244,19 @@ impl StatusBuilder<'_> {
                 halted.join(", ")
             ));
         }
-        let frozen = agreed.settings.frozen.iter();
+        let frozen = replicated.settings.frozen.iter();
         all.extend(frozen.map(|name| {
             format!("{name} is frozen: it is neither monitored nor failed over until you run `clusvcadm -U {name}`")
         }));
         all.extend(
-            agreed
+            replicated
                 .settings
                 .locked
                 .then(|| "services are locked: nothing fails over until you run `clusvcadm -u`".to_owned()),
         );
         let mut locations: BTreeMap<(&String, usize), Vec<String>> = BTreeMap::new();
-        for instance in agreed.state.running.keys().filter(|instance| agreed.member(instance.node).is_some())
+        for instance in
+            replicated.state.running.keys().filter(|instance| replicated.member(instance.node).is_some())
         {
             locations
                 .entry((&instance.resource, instance.number))

@@ -10,7 +10,7 @@ use crate::persisted::AdminSettings;
 
 /// The first byte of each message.
 const VERSION: u8 = 1;
-/// The maximum size of a message that carries a list or a piece of the state. The rest follows in further messages.
+/// The maximum size of a message that carries a list or a chunk of the state. The rest follows in further messages.
 pub(crate) const BATCH_BYTES_MAX: usize = ha_node::group::MESSAGE_BYTES_MAX / 2;
 
 /// Identifies a resource instance on the sending node.
@@ -102,7 +102,7 @@ pub(crate) enum ManagerMessage {
         #[serde(rename = "place")]
         sequence: u64,
     },
-    /// A piece of the state as of that membership.
+    /// A chunk of the state as of the membership change `sequence`.
     #[serde(rename = "Piece")]
     StateChunk {
         #[serde(rename = "place")]

@@ -29,12 +29,12 @@ struct InstanceSlot {
     entry: Option<LedgerEntry>,
     order: Option<PendingOrder>,
     run: Option<RunningAgent>,
-    /// The digest with which the instance's state was last known, and whether it was unmanaged then. `None` means that it must be
-    /// probed.
+    /// The parameter digest at the last probe, and whether the instance was unmanaged then. `None` means that the instance must
+    /// be probed.
     probed_config: Option<(u32, bool)>,
     /// When the next monitor is due.
     next_monitor_at: Mono,
-    /// Since when monitors have been timing out, and how many have.
+    /// When the current series of monitor timeouts began, and the number of timeouts in it.
     monitor_timeouts: Option<(Mono, u32)>,
     /// The failure that was last reported to the other nodes, until the instance recovers.
     agent_failure: Option<AgentFailure>,
@@ -48,7 +48,7 @@ pub(crate) struct PendingOrder {
 }
 
 struct RunningAgent {
-    job: AgentSpec,
+    spec: AgentSpec,
     since: Mono,
     /// The order being executed, or `None` for a probe or monitor.
     order: Option<PendingOrder>,
@@ -74,10 +74,11 @@ pub(crate) struct Worker {
     tickets: BTreeMap<Ticket, InstanceKey>,
     next_ticket: u64,
     /// Whether the ledger has changed since it was last written.
-    is_changed: bool,
-    /// The orders that have started, followed by those that have finished, each with whether it succeeded.
+    is_ledger_dirty: bool,
+    /// The orders that have started since the manager last collected them.
     pub started_orders: Vec<(InstanceKey, Operation)>,
-    pub ended: Vec<(InstanceKey, PendingOrder, bool)>,
+    /// The orders that have finished since the manager last collected them, each with whether it succeeded.
+    pub finished_orders: Vec<(InstanceKey, PendingOrder, bool)>,
     pub deadline: Mono,
 }
 
@@ -103,14 +104,9 @@ impl Worker {
                 interval_ms: 0,
                 took_ms: 0,
             };
-            let (known, agent_failure) =
-                entry.is_incomplete.then_some(((entry.job.digest, false), agent_failure)).unzip();
-            InstanceSlot {
-                probed_config: known,
-                agent_failure,
-                entry: Some(entry),
-                ..InstanceSlot::default()
-            }
+            let (probed_config, agent_failure) =
+                entry.is_incomplete.then_some(((entry.spec.digest, false), agent_failure)).unzip();
+            InstanceSlot { probed_config, agent_failure, entry: Some(entry), ..InstanceSlot::default() }
         };
         Worker {
             me,
@@ -118,9 +114,9 @@ impl Worker {
             scores: ledger.scores,
             tickets: BTreeMap::new(),
             next_ticket: 0,
-            is_changed: false,
+            is_ledger_dirty: false,
             started_orders: Vec::new(),
-            ended: Vec::new(),
+            finished_orders: Vec::new(),
             deadline: Mono::NEVER,
         }
     }
@@ -167,23 +163,24 @@ impl Worker {
     pub fn configure(&mut self, catalog: &Catalog) {
         catalog.keys().for_each(|key| _ = self.slots.entry(key).or_default());
         for (key, slot) in &mut self.slots {
-            let (job, is_unmanaged) =
-                (catalog.job(key, self.me), catalog.is_unmanaged(&key.resource, self.me));
-            if let Some((entry, job)) = slot.entry.as_mut().zip(job.as_ref()) {
-                let before = entry.job.clone();
-                if entry.job.digest == job.digest {
-                    entry.job = job.clone();
+            let (spec, is_unmanaged) =
+                (catalog.agent_spec(key, self.me), catalog.is_unmanaged(&key.resource, self.me));
+            if let Some((entry, spec)) = slot.entry.as_mut().zip(spec.as_ref()) {
+                let before = entry.spec.clone();
+                if entry.spec.digest == spec.digest {
+                    entry.spec = spec.clone();
                 } else {
-                    entry.job.copy_timings_from(job);
+                    entry.spec.copy_timings_from(spec);
                 }
-                if entry.job != before {
-                    (self.is_changed, slot.next_monitor_at) = (true, Mono::ZERO);
+                if entry.spec != before {
+                    (self.is_ledger_dirty, slot.next_monitor_at) = (true, Mono::ZERO);
                 }
             }
-            let digest = slot.entry.as_ref().map(|entry| &entry.job).or(job.as_ref()).map(|job| job.digest);
+            let digest =
+                slot.entry.as_ref().map(|entry| &entry.spec).or(spec.as_ref()).map(|spec| spec.digest);
             match &mut slot.probed_config {
-                Some((known, was_unmanaged))
-                    if Some(*known) == digest && (is_unmanaged || !*was_unmanaged) =>
+                Some((probed_digest, was_unmanaged))
+                    if Some(*probed_digest) == digest && (is_unmanaged || !*was_unmanaged) =>
                 {
                     *was_unmanaged = is_unmanaged;
                 }
@@ -204,37 +201,37 @@ impl Worker {
     }
 
     /// Reports the complete local state to a group that knows nothing about this node.
-    pub fn report(&self, out: &mut ManagerOutbox) {
+    pub fn report(&self, outbox: &mut ManagerOutbox) {
         for (key, slot) in self.slots.iter().filter(|(_, slot)| slot.probed_config.is_some()) {
             let Some(entry) = &slot.entry else { continue };
-            out.broadcast(probe_message(key, Some(entry)));
+            outbox.broadcast(probe_message(key, Some(entry)));
             if let Some(agent_failure) = &slot.agent_failure {
                 // A failed stop has already caused its fence, so report it as a failed monitor.
                 let agent_failure = AgentFailure { operation: Operation::Monitor, ..agent_failure.clone() };
-                out.broadcast(ManagerMessage::Failed {
+                outbox.broadcast(ManagerMessage::Failed {
                     key: key.clone(),
-                    digest: entry.job.digest,
+                    digest: entry.spec.digest,
                     agent_failure,
                 });
             }
         }
         for (service, score) in &self.scores {
-            out.broadcast(ManagerMessage::Score { service: service.clone(), score: Some(*score) });
+            outbox.broadcast(ManagerMessage::Score { service: service.clone(), score: Some(*score) });
         }
     }
 
-    pub fn order(&mut self, key: InstanceKey, order: PendingOrder, out: &mut ManagerOutbox) {
+    pub fn order(&mut self, key: InstanceKey, order: PendingOrder, outbox: &mut ManagerOutbox) {
         let slot = self.slots.entry(key.clone()).or_default();
         if slot.order.replace(order).is_some_and(|earlier| earlier.version.is_some()) {
-            out.broadcast(ManagerMessage::Declined(key));
+            outbox.broadcast(ManagerMessage::Declined(key));
         }
     }
 
     /// Declines the coordinator's orders that have not started.
-    pub fn decline(&mut self, out: &mut ManagerOutbox) {
+    pub fn decline(&mut self, outbox: &mut ManagerOutbox) {
         for (key, slot) in &mut self.slots {
             if slot.order.take_if(|order| order.version.is_some()).is_some() {
-                out.broadcast(ManagerMessage::Declined(key.clone()));
+                outbox.broadcast(ManagerMessage::Declined(key.clone()));
             }
         }
     }
@@ -243,20 +240,20 @@ impl Worker {
         self.scores.get(service).copied()
     }
 
-    pub fn set_score(&mut self, service: &str, score: Score, out: &mut ManagerOutbox) {
+    pub fn set_score(&mut self, service: &str, score: Score, outbox: &mut ManagerOutbox) {
         let score = (score != Score::NEVER).then_some(score);
         if self.score(service) != score {
             match score {
                 Some(score) => self.scores.insert(service.to_owned(), score),
                 None => self.scores.remove(service),
             };
-            self.is_changed = true;
-            out.broadcast(ManagerMessage::Score { service: service.to_owned(), score });
+            self.is_ledger_dirty = true;
+            outbox.broadcast(ManagerMessage::Score { service: service.to_owned(), score });
         }
     }
 
     /// Starts all agents that are ready to run.
-    pub fn start_ready_agents(&mut self, context: &WorkerContext, out: &mut ManagerOutbox) {
+    pub fn start_ready_agents(&mut self, context: &WorkerContext, outbox: &mut ManagerOutbox) {
         let catalog = context.catalog;
         self.slots.retain(|key, slot| {
             slot.entry.is_some() || slot.order.is_some() || slot.run.is_some() || catalog.has(key)
@@ -270,71 +267,74 @@ impl Worker {
             CONCURRENT_CHANGES_MAX.saturating_sub(changes),
             CONCURRENT_MONITORS_MAX.saturating_sub(self.tickets.len() - changes),
         ];
-        let wants = |slot: &InstanceSlot| {
+        let has_work = |slot: &InstanceSlot| {
             slot.order.is_some() || slot.probed_config.is_none() || slot.entry.is_some()
         };
-        let mut free: Vec<_> =
-            self.slots.iter().filter(|(_, slot)| slot.run.is_none() && wants(slot)).collect();
+        let mut available: Vec<_> =
+            self.slots.iter().filter(|(_, slot)| slot.run.is_none() && has_work(slot)).collect();
         // Probes come first because everything waits for them. Monitors that are always due must not starve the others.
-        free.sort_by_key(|(_, slot)| (slot.probed_config.is_some(), slot.next_monitor_at));
-        let free: Vec<InstanceKey> = free.into_iter().map(|(key, _)| key.clone()).collect();
+        available.sort_by_key(|(_, slot)| (slot.probed_config.is_some(), slot.next_monitor_at));
+        let available: Vec<InstanceKey> = available.into_iter().map(|(key, _)| key.clone()).collect();
         let mut calls = Vec::new();
         self.deadline = Mono::NEVER;
-        for key in free {
+        for key in available {
             let is_monitor = self.slots[&key].order.is_none();
             if capacity[usize::from(is_monitor)] == 0 {
                 continue;
             }
-            let run =
-                if is_monitor { self.next_monitor(&key, context) } else { self.change(&key, context, out) };
+            let run = if is_monitor {
+                self.next_monitor(&key, context)
+            } else {
+                self.next_change(&key, context, outbox)
+            };
             if let Some((run, slot)) = run.zip(self.slots.get_mut(&key)) {
                 let operation = run.order.map_or(Operation::Monitor, |order| order.operation);
                 self.next_ticket += 1;
                 calls.push(ManagerAction::Run(
                     Ticket(self.next_ticket),
-                    run.job.build_call(&key, operation, run.interval_ms),
+                    run.spec.build_call(&key, operation, run.interval_ms),
                 ));
                 slot.run = Some(run);
                 self.tickets.insert(Ticket(self.next_ticket), key);
                 capacity[usize::from(is_monitor)] -= 1;
             }
         }
-        if std::mem::take(&mut self.is_changed) {
+        if std::mem::take(&mut self.is_ledger_dirty) {
             let entries = self.entries().map(|(key, entry)| (key.clone(), entry.clone())).collect();
-            out.actions.push(ManagerAction::SaveLedger(Ledger { entries, scores: self.scores.clone() }));
+            outbox.actions.push(ManagerAction::SaveLedger(Ledger { entries, scores: self.scores.clone() }));
         }
-        out.actions.extend(calls);
+        outbox.actions.extend(calls);
     }
 
     fn next_monitor(&mut self, key: &InstanceKey, context: &WorkerContext) -> Option<RunningAgent> {
         let slot = &self.slots[key];
-        let running = |job, interval_ms| RunningAgent {
-            job,
+        let running = |spec, interval_ms| RunningAgent {
+            spec,
             since: context.now,
             order: None,
             interval_ms,
             is_superseded: false,
         };
         if slot.probed_config.is_none() {
-            let job = slot.entry.as_ref().map(|entry| entry.job.clone());
-            return Some(running(job.or_else(|| context.catalog.job(key, self.me))?, 0));
+            let spec = slot.entry.as_ref().map(|entry| entry.spec.clone());
+            return Some(running(spec.or_else(|| context.catalog.agent_spec(key, self.me))?, 0));
         }
         let entry = slot.entry.as_ref().filter(|entry| !entry.is_incomplete)?;
         let is_monitored =
-            !context.frozen.contains(&entry.job.service) && !context.catalog.is_in_maintenance(self.me);
-        let interval_ms = entry.job.interval_ms(entry.role).filter(|_| is_monitored)?;
+            !context.frozen.contains(&entry.spec.service) && !context.catalog.is_in_maintenance(self.me);
+        let interval_ms = entry.spec.interval_ms(entry.role).filter(|_| is_monitored)?;
         if slot.next_monitor_at > context.now {
             self.deadline = self.deadline.min(slot.next_monitor_at);
             return None;
         }
-        Some(running(entry.job.clone(), interval_ms))
+        Some(running(entry.spec.clone(), interval_ms))
     }
 
-    fn change(
+    fn next_change(
         &mut self,
         key: &InstanceKey,
         context: &WorkerContext,
-        out: &mut ManagerOutbox,
+        outbox: &mut ManagerOutbox,
     ) -> Option<RunningAgent> {
         let (catalog, slot) = (context.catalog, &self.slots[key]);
         let order = slot.order?;
@@ -343,10 +343,11 @@ impl Worker {
             self.deadline = self.deadline.min(context.now + LEASE_POLL_INTERVAL);
             return None;
         }
-        let job = slot.entry.as_ref().map(|entry| entry.job.clone());
-        let job = job.or_else(|| catalog.job(key, self.me).filter(|_| order.operation == Operation::Start));
+        let spec = slot.entry.as_ref().map(|entry| entry.spec.clone());
+        let spec =
+            spec.or_else(|| catalog.agent_spec(key, self.me).filter(|_| order.operation == Operation::Start));
         let sharers: Vec<&InstanceSlot> =
-            job.as_ref().map_or(Vec::new(), |job| self.sharers(key, job).collect());
+            spec.as_ref().map_or(Vec::new(), |spec| self.sharers(key, spec).collect());
         if sharers.iter().any(|other| other.run.as_ref().is_some_and(|run| run.order.is_some())) {
             return None;
         }
@@ -355,16 +356,17 @@ impl Worker {
             self.entries().map(|(_, entry)| entry.serial.saturating_add(1)).max().unwrap_or_default();
         let slot = self.slots.get_mut(key)?;
         slot.order = None;
-        let Some(job) = job.filter(|_| order.version.is_none_or(|version| version == catalog.version)) else {
+        let Some(spec) = spec.filter(|_| order.version.is_none_or(|version| version == catalog.version))
+        else {
             if order.version.is_some() {
-                out.broadcast(ManagerMessage::Declined(key.clone()));
+                outbox.broadcast(ManagerMessage::Declined(key.clone()));
             }
-            self.ended.push((key.clone(), order, order.version.is_none()));
+            self.finished_orders.push((key.clone(), order, order.version.is_none()));
             self.deadline = context.now;
             return None;
         };
         let new = LedgerEntry {
-            job: job.clone(),
+            spec: spec.clone(),
             role: Role::Started,
             is_started_by_manager: true,
             is_incomplete: true,
@@ -375,22 +377,22 @@ impl Worker {
         if order.operation == Operation::Promote {
             entry.role = Role::Promoted;
         }
-        self.is_changed = true;
+        self.is_ledger_dirty = true;
         self.started_orders.push((key.clone(), order.operation));
         let run = RunningAgent {
-            job,
+            spec,
             since: context.now,
             order: Some(order),
             interval_ms: 0,
             is_superseded: false,
         };
         if is_still_shared {
-            self.changed(
+            self.handle_order_result(
                 key,
                 &run,
                 &AgentOutcome::because(OcfCode::Ok, "still in use by another service"),
                 context,
-                out,
+                outbox,
             );
             self.deadline = context.now;
             return None;
@@ -402,31 +404,31 @@ impl Worker {
     fn sharers<'a>(
         &'a self,
         key: &'a InstanceKey,
-        job: &'a AgentSpec,
+        spec: &'a AgentSpec,
     ) -> impl Iterator<Item = &'a InstanceSlot> {
-        let others = job.shared.iter().flat_map(|_| &self.slots).filter(move |(other, _)| *other != key);
+        let others = spec.shared.iter().flat_map(|_| &self.slots).filter(move |(other, _)| *other != key);
         others
             .map(|(_, slot)| slot)
-            .filter(|slot| slot.entry.as_ref().is_some_and(|entry| entry.job.shared == job.shared))
+            .filter(|slot| slot.entry.as_ref().is_some_and(|entry| entry.spec.shared == spec.shared))
     }
 
     /// Assigns shared resources after probing. A probe finds such a resource once for each service, but it belongs only to the
     /// services that are running.
-    pub fn attribute(&mut self, out: &mut ManagerOutbox) {
+    pub fn assign_shared_resources(&mut self, outbox: &mut ManagerOutbox) {
         let has_root =
-            |entry: &LedgerEntry| self.is_up(&InstanceKey { resource: entry.job.root.clone(), number: 0 });
+            |entry: &LedgerEntry| self.is_up(&InstanceKey { resource: entry.spec.root.clone(), number: 0 });
         let belongs_to_other_service = |(key, entry): &(&InstanceKey, &LedgerEntry)| {
             !entry.is_started_by_manager
                 && !has_root(entry)
                 && self.slots[*key].is_idle()
-                && self.sharers(key, &entry.job).filter_map(|slot| slot.entry.as_ref()).any(has_root)
+                && self.sharers(key, &entry.spec).filter_map(|slot| slot.entry.as_ref()).any(has_root)
         };
         let keys: Vec<InstanceKey> =
             self.entries().filter(belongs_to_other_service).map(|(key, _)| key.clone()).collect();
         for key in keys {
             self.slots.entry(key.clone()).and_modify(|slot| (slot.entry, slot.agent_failure) = (None, None));
-            self.is_changed = true;
-            out.broadcast(probe_message(&key, None));
+            self.is_ledger_dirty = true;
+            outbox.broadcast(probe_message(&key, None));
         }
     }
 }
@@ -434,7 +436,7 @@ impl Worker {
 fn probe_message(key: &InstanceKey, entry: Option<&LedgerEntry>) -> ManagerMessage {
     let probe_result = |entry: &LedgerEntry| ProbeResult {
         role: entry.role,
-        digest: entry.job.digest,
+        digest: entry.spec.digest,
         is_started_by_manager: entry.is_started_by_manager,
         serial: entry.serial,
     };

@@ -8,7 +8,7 @@ use ha_kit::services::{ServiceMix, random};
 use plinth_ha_services::{PlannerState, plan};
 
 const CONFIGURATIONS: u64 = 20;
-/// The number of runs of which the fastest counts, because the host has other load.
+/// The number of runs per case. Only the fastest counts, because the host has other load.
 const RUNS: usize = 3;
 
 fn main() {

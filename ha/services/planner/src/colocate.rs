@@ -1,8 +1,9 @@
 //! Brings together the services that one service must be colocated with.
 //!
-//! Each service chooses its nodes before its dependents do. Two primaries of the same dependent can therefore choose different nodes,
-//! which leaves the dependent stranded. This pass repeats the placement with each stranded service pinned to one candidate node, so that
-//! its primaries follow it there. A pin is kept only if it starts its service and stops no other.
+//! In a colocation, the *dependent* service follows the *primary* one, which is placed first. Two primaries of the same dependent
+//! can therefore choose different nodes, which leaves the dependent *stranded* without a node. This pass repeats the placement
+//! with each stranded service pinned to one candidate node, so that its primaries follow it there. A pin is kept only if it
+//! starts its service and stops no other.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -15,7 +16,7 @@ use crate::placement::{PlacedInstance, Placement, has, nodes};
 use crate::placement_pass::PlacementTrace;
 use crate::scores::{Scores, placement_scores};
 
-/// Makes a service accept only one node, as far as its primaries are concerned.
+/// Restricts a service to one node while its primaries are placed, so that they choose that node.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ColocationPin {
     pub service: usize,
@@ -65,7 +66,7 @@ fn colocations<'a>(
     facts: &'a PlacementFacts,
     service: &Service,
 ) -> impl Iterator<Item = &'a ha_conf::rm::Colocation> {
-    let all = service.resources.clone().flat_map(|resource| &facts.links.colocations[resource]);
+    let all = service.resources.clone().flat_map(|resource| &facts.constraints.colocations[resource]);
     all.map(|&index| &facts.rm.colocations[index]).filter(|colocation| colocation.score == Score::ALWAYS)
 }
 
@@ -73,7 +74,7 @@ fn is_placed(facts: &PlacementFacts, next: &Placement, service: &Service) -> boo
     colocations(facts, service).all(|colocation| !next[colocation.resource].is_empty())
 }
 
-/// Whether the service has no node, although it has several primaries and all of them have one.
+/// Whether the service is not placed although it has several primaries and all of them are placed.
 fn is_stranded(facts: &PlacementFacts, next: &Placement, service: &Service) -> bool {
     let primaries = || colocations(facts, service).map(|c| facts.rm.resources[c.with].service);
     !is_placed(facts, next, service)
@@ -96,7 +97,7 @@ fn candidates(facts: &PlacementFacts, now: &Placement, service: &Service) -> Vec
     all
 }
 
-/// Whether `after` runs more than `before`, and every resource keeps its number of instances in each role.
+/// Whether `after` runs more instances than `before`, and no resource has fewer instances in any role.
 fn is_improvement(before: &Placement, after: &Placement) -> bool {
     let count = |instances: &[PlacedInstance], role| {
         instances.iter().filter(|instance| instance.role >= role).count()

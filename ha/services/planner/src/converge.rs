@@ -1,15 +1,15 @@
 //! Finds a stable placement.
 //!
 //! The current placement influences the next one, so a placement might be abandoned as soon as it is reached. This module
-//! therefore assumes that a placement has been reached and decides again, until a placement repeats. The plan aims for that one,
-//! because deciding from it leads back to it.
+//! therefore assumes that a placement has been reached and decides again, until a placement repeats. The plan aims for the
+//! repeated placement, because the cluster would choose it again after reaching it.
 
+use crate::blocked::mark_blocked;
 use crate::colocate::{ColocationPin, place_with_pins};
 use crate::facts::PlacementFacts;
 use crate::ordering::{NodeExclusions, enforce_ordering};
 use crate::placement::{Placement, has_same_instances};
 use crate::placement_pass::{PlacementTrace, place};
-use crate::untouchable::mark_untouchable;
 
 /// The maximum number of placements that are tried, after which the last one is used. Two or three are usual.
 const ROUNDS_MAX: usize = 32;
@@ -24,10 +24,10 @@ pub(crate) struct PlacementDecision {
     pub is_from_later_round: bool,
 }
 
-/// Decides the placement. `watch` selects the service to trace.
-pub(crate) fn decide(facts: &PlacementFacts, watch: Option<usize>) -> PlacementDecision {
-    let now = mark_untouchable(facts, facts.now.clone());
-    let mut rounds = vec![round(facts, &now, watch)];
+/// Decides the placement. `traced_service` selects the service to trace.
+pub(crate) fn decide(facts: &PlacementFacts, traced_service: Option<usize>) -> PlacementDecision {
+    let now = mark_blocked(facts, facts.now.clone());
+    let mut rounds = vec![round(facts, &now, traced_service)];
     let stable = loop {
         let (last, earlier) = (&rounds[rounds.len() - 1].0, &rounds[..rounds.len() - 1]);
         if let Some(first) = earlier.iter().position(|(other, _)| has_same_instances(other, last)) {
@@ -36,10 +36,10 @@ pub(crate) fn decide(facts: &PlacementFacts, watch: Option<usize>) -> PlacementD
         if has_same_instances(&now, last) || rounds.len() == ROUNDS_MAX {
             break rounds.len() - 1;
         }
-        rounds.push(round(facts, &mark_untouchable(facts, last.clone()), watch));
+        rounds.push(round(facts, &mark_blocked(facts, last.clone()), traced_service));
     };
-    // The stable placement may be unreachable, because it can rely on a resource that an intermediate round started after a
-    // dependency that has since stopped.
+    // The stable placement may be unreachable from the current one. An intermediate round may have started a resource whose
+    // dependency a later round stopped.
     let is_reachable = stable == 0
         || enforce_ordering(facts, &now, &mut rounds[stable].0, &mut NodeExclusions::empty(facts.rm));
     let chosen = if is_reachable { stable } else { 0 };
@@ -47,21 +47,26 @@ pub(crate) fn decide(facts: &PlacementFacts, watch: Option<usize>) -> PlacementD
     PlacementDecision { now, next, trace, is_from_later_round: chosen > 0 }
 }
 
-fn round(facts: &PlacementFacts, now: &Placement, watch: Option<usize>) -> (Placement, PlacementTrace) {
-    place_with_pins(facts, now, |pins| place_until_stable(facts, now, pins, watch))
+fn round(
+    facts: &PlacementFacts,
+    now: &Placement,
+    traced_service: Option<usize>,
+) -> (Placement, PlacementTrace) {
+    place_with_pins(facts, now, |pins| place_until_stable(facts, now, pins, traced_service))
 }
 
-/// Repeats placing and settling until nothing changes. This terminates, because each pass except the last either excludes a resource
-/// from a node or lifts an order's exclusion, which happens only once per order.
+/// Alternates between placing the services and applying the order constraints, until nothing changes. This terminates, because
+/// each pass except the last either excludes a resource from a node or lifts an order's exclusion, which happens only once per
+/// order.
 fn place_until_stable(
     facts: &PlacementFacts,
     now: &Placement,
     pins: &[ColocationPin],
-    watch: Option<usize>,
+    traced_service: Option<usize>,
 ) -> (Placement, PlacementTrace) {
     let mut exclusions = NodeExclusions::empty(facts.rm);
     loop {
-        let (mut next, trace) = place(facts, now, &exclusions, pins, watch);
+        let (mut next, trace) = place(facts, now, &exclusions, pins, traced_service);
         if enforce_ordering(facts, now, &mut next, &mut exclusions)
             && !exclusions.lift_order_exclusions(facts.rm, &next)
         {

@@ -31,7 +31,7 @@ pub struct Explanation {
     /// Notes on the resources that restart, are left untouched, or do not run with the rest.
     #[serde(rename = "remarks")]
     pub notes: Vec<String>,
-    /// The service's steps and all that they wait for. The steps in one inner list run concurrently.
+    /// The service's steps, and all steps that they wait for. The steps in one inner list run concurrently.
     pub steps: Vec<Vec<String>>,
 }
 
@@ -67,7 +67,7 @@ pub struct ScoreTerm {
     /// The reason.
     #[serde(rename = "why")]
     pub reason: String,
-    /// Whether the term is counted. A preference that would have left no node is not.
+    /// Whether the term is counted. A preference is not counted if it would exclude every node.
     pub counted: bool,
 }
 
@@ -111,9 +111,9 @@ impl ExplainContext<'_> {
         for &(_, resource, part, counted) in
             trace.score_parts.iter().filter(|(of, _, part, _)| *of == role && has(part.nodes, node))
         {
-            // Report a problem with the node only once. What a later group member lacks goes into the remarks.
+            // Report a problem with the node only once. A later group member's unmet requirement is reported in the notes.
             let is_reported =
-                resource != leader && (!counted || self.facts.closed[node] == Some(part.reason));
+                resource != leader && (!counted || self.facts.unavailable_reasons[node] == Some(part.reason));
             if part.score != Score::ZERO && !is_reported {
                 let prefix = if resource == leader {
                     String::new()
@@ -137,7 +137,7 @@ impl ExplainContext<'_> {
     /// Explains a node's rank, using the same keys as the ranking.
     fn verdict(&self, node: usize, role: Role) -> String {
         let (rm, trace, leader) = (self.facts.rm, &self.decision.trace, self.service.resources.start);
-        let (sum, open) = trace.total_scores[usize::from(role == Role::Promoted)];
+        let (sum, eligible) = trace.total_scores[usize::from(role == Role::Promoted)];
         let (instances, name) = (&self.decision.next[leader], |node: usize| &rm.hosts[node].name);
         let avoided_since = |node: usize| self.facts.failure_effects.avoided_since.get(&(self.index, node));
         if let Some(reason) = instances
@@ -151,7 +151,7 @@ impl ExplainContext<'_> {
         if has(chosen, node) {
             return "chosen".into();
         }
-        if !has(open, node) {
+        if !has(eligible, node) {
             return if sum.0[node] == Score::NEVER {
                 "not allowed"
             } else {
@@ -159,7 +159,7 @@ impl ExplainContext<'_> {
             }
             .into();
         }
-        let winners = (0..rm.hosts.len()).filter(|&other| has(chosen & open, other));
+        let winners = (0..rm.hosts.len()).filter(|&other| has(chosen & eligible, other));
         let Some(winner) = winners.min_by_key(|&other| sum.0[other]) else {
             return "no instances are left to place".into();
         };
@@ -192,24 +192,25 @@ impl ExplainContext<'_> {
 
     fn notes(&self) -> Vec<String> {
         let (rm, PlacementDecision { now, next, trace, .. }) = (self.facts.rm, self.decision);
-        let (leader, mut remarks) = (self.service.resources.start, Vec::new());
+        let (leader, mut notes) = (self.service.resources.start, Vec::new());
         for resource in self.service.resources.clone() {
             let (name, on) =
                 (&rm.resources[resource].name, |instance: &PlacedInstance| &rm.hosts[instance.node].name);
             for instance in &next[resource] {
                 let verb = if instance.retained_role.is_some() { "is promoted again" } else { "restarts" };
-                let own = instance
+                let own_reason = instance
                     .replacement_reason
                     .filter(|reason| !matches!(reason, PlacementReason::RestartsWith(_)));
-                remarks.extend(
-                    own.map(|reason| format!("{name} {verb} on {}: {}", on(instance), reason.text(rm))),
+                notes.extend(
+                    own_reason
+                        .map(|reason| format!("{name} {verb} on {}: {}", on(instance), reason.text(rm))),
                 );
-                let own = instance.blocked_reason.filter(|_| {
+                let own_reason = instance.blocked_reason.filter(|_| {
                     resource != leader
                         && find_same_instance(&next[leader], instance)
                             .is_none_or(|s| s.blocked_reason != instance.blocked_reason)
                 });
-                remarks.extend(own.map(|reason| {
+                notes.extend(own_reason.map(|reason| {
                     format!("{name} is left unchanged on {}: {}", on(instance), reason.text(rm))
                 }));
             }
@@ -217,7 +218,7 @@ impl ExplainContext<'_> {
                 instance.fault == Some(InstanceFault::MultipleActive)
                     && find_same_instance(&next[resource], instance).is_none()
             }) {
-                remarks.push(format!(
+                notes.push(format!(
                     "{name} stops on {}: {}",
                     on(instance),
                     PlacementReason::MultipleActive.text(rm)
@@ -236,7 +237,7 @@ impl ExplainContext<'_> {
                 let reason = ban.map_or("it is left unchanged on another node".into(), |(_, _, part, _)| {
                     part.reason.text(rm)
                 });
-                remarks.push(format!("{name} and its dependents do not run on {}: {reason}", on(instance)));
+                notes.push(format!("{name} and its dependents do not run on {}: {reason}", on(instance)));
             }
         }
         let needed = rm.colocations.iter().filter(|c| c.score == Score::ALWAYS && next[leader].is_empty());
@@ -247,8 +248,7 @@ impl ExplainContext<'_> {
                     &primary.name,
                     if c.with_role == Role::Promoted { "is not promoted" } else { "does not run" },
                 );
-                remarks
-                    .push(format!("{name} {state} on any node: `plinth service explain {name}` shows why"));
+                notes.push(format!("{name} {state} on any node: `plinth service explain {name}` shows why"));
             }
         }
         let is_sticky = self
@@ -257,15 +257,15 @@ impl ExplainContext<'_> {
             .clone()
             .any(|resource| rm.resources[resource].meta.stickiness > Score::ZERO);
         if !is_sticky && !next[leader].is_empty() {
-            remarks.push("resource-stickiness is 0: the service is stopped and moved whenever another node has a higher score or fewer resources".into());
+            notes.push("resource-stickiness is 0: the service is stopped and moved whenever another node has a higher score or fewer resources".into());
         }
         if self.decision.is_from_later_round {
-            remarks.push(
+            notes.push(
                 "these scores apply after a first placement of all services, which would not have been stable"
                     .into(),
             );
         }
-        remarks
+        notes
     }
 
     fn steps(&self, plan: &Plan) -> Vec<Vec<String>> {
@@ -333,7 +333,7 @@ impl fmt::Display for Explanation {
         if !self.notes.is_empty() {
             writeln!(f, "\nRemarks:")?;
         }
-        self.notes.iter().try_for_each(|remark| writeln!(f, "  {remark}"))?;
+        self.notes.iter().try_for_each(|note| writeln!(f, "  {note}"))?;
         if !self.steps.is_empty() {
             writeln!(f, "\nSteps (steps with the same number run concurrently):")?;
         }

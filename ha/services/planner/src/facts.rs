@@ -1,11 +1,12 @@
-//! Translates the state into the configuration's terms, and derives all facts that do not depend on the new placement.
+//! Resolves the names in the state to indexes into the configuration, and derives all facts that do not depend on the new
+//! placement.
 
 use std::collections::BTreeMap;
 
 use base::NodeId;
 use ha_conf::rm::{NoQuorum, OnFail, Operation, Rm, Role, Score};
 
-use crate::failures::{FailureEffects, evaluate_failures, scope};
+use crate::failures::{FailureEffects, evaluate_failures, restart_scope};
 use crate::placement::{ALL_NODES, InstanceFault, NodeMask, PlacedInstance, Placement, nodes};
 use crate::reasons::PlacementReason;
 use crate::{Instance, NodePresence, PlannerState, RunningInstance, StopReason};
@@ -18,22 +19,22 @@ pub(crate) struct PlacementFacts<'a> {
     /// The nodes that must be fenced.
     pub nodes_to_fence: BTreeMap<NodeId, PlacementReason>,
     /// For each node, the reason why it accepts no resources, if any.
-    pub closed: Vec<Option<PlacementReason>>,
+    pub unavailable_reasons: Vec<Option<PlacementReason>>,
     /// For each resource, the nodes on which it may not run.
     pub bans: Vec<Vec<(NodeMask, PlacementReason)>>,
     /// For each resource, the reason why it is neither started nor stopped, if any.
-    pub untouched: Vec<Option<PlacementReason>>,
+    pub unmanaged_reasons: Vec<Option<PlacementReason>>,
     pub failure_effects: FailureEffects,
     /// The current placement.
     pub now: Placement,
     /// The running instances that must be stopped because they are not configured or are left over.
     pub orphans: Vec<(&'a Instance, &'a RunningInstance)>,
-    pub links: ConstraintIndex,
+    pub constraints: ConstraintIndex,
 }
 
 /// The constraints, indexed by what they refer to.
 pub(crate) struct ConstraintIndex {
-    /// The locations of each resource.
+    /// The location constraints of each resource.
     pub locations: Vec<Vec<usize>>,
     /// The colocations of each dependent resource.
     pub colocations: Vec<Vec<usize>>,
@@ -78,15 +79,15 @@ impl<'a> PlacementFacts<'a> {
             state,
             may_start: state.quorate || rm.policy.no_quorum == NoQuorum::Ignore,
             nodes_to_fence: BTreeMap::new(),
-            closed: Vec::new(),
+            unavailable_reasons: Vec::new(),
             bans: vec![Vec::new(); rm.resources.len()],
-            untouched: Vec::new(),
+            unmanaged_reasons: Vec::new(),
             failure_effects: evaluate_failures(rm, state, &index),
             now: vec![Vec::new(); rm.resources.len()],
             orphans: Vec::new(),
-            links: ConstraintIndex::of(rm),
+            constraints: ConstraintIndex::of(rm),
         };
-        facts.untouched =
+        facts.unmanaged_reasons =
             (0..rm.resources.len()).map(|resource| facts.unmanaged_reason(Some(resource))).collect();
         let known = |(instance, run): (&'a Instance, &'a RunningInstance)| {
             let resource = index.get(instance.resource.as_str()).copied();
@@ -102,7 +103,8 @@ impl<'a> PlacementFacts<'a> {
         };
         let running: Vec<_> = state.running.iter().map(known).collect();
         facts.find_nodes_to_fence(&running);
-        facts.closed = (0..rm.hosts.len()).map(|node| facts.node_unavailable_reason(node)).collect();
+        facts.unavailable_reasons =
+            (0..rm.hosts.len()).map(|node| facts.node_unavailable_reason(node)).collect();
         facts.find_bans();
         running
             .iter()
@@ -136,7 +138,7 @@ impl<'a> PlacementFacts<'a> {
             ),
         ]
         .into_iter()
-        .find_map(|(holds, reason)| holds.then_some(reason))
+        .find_map(|(applies, reason)| applies.then_some(reason))
     }
 
     fn is_unmanaged_on_node(&self, resource: Option<usize>, node: NodeId) -> bool {
@@ -200,7 +202,7 @@ impl<'a> PlacementFacts<'a> {
         }
         for (index, resource) in rm.resources.iter().enumerate() {
             let everywhere =
-                self.untouched[index].or(resource.meta.stopped.then_some(PlacementReason::Stopped));
+                self.unmanaged_reasons[index].or(resource.meta.stopped.then_some(PlacementReason::Stopped));
             self.bans[index].extend(everywhere.map(|reason| (ALL_NODES, reason)));
         }
         for service in &rm.services {
@@ -264,7 +266,7 @@ impl<'a> PlacementFacts<'a> {
             let failed =
                 self.now[resource].iter().filter(|placed| placed.fault == Some(InstanceFault::Failed));
             for node in failed.map(|placed| placed.node).collect::<Vec<_>>() {
-                let subtree = scope(rm, resource);
+                let subtree = restart_scope(rm, resource);
                 let is_escalated = self.failure_effects.escalated.contains(&(subtree, node));
                 let restarted = if is_escalated { rm.service_of(resource).resources.start } else { subtree };
                 for placed in self.now[restarted].iter_mut().filter(|placed| placed.node == node) {

@@ -1,4 +1,4 @@
-//! Derives the consequences of past failures, by Pacemaker's rules for its resources and by rgmanager's for trees.
+//! Derives the consequences of past failures, by Pacemaker's rules for primitives and by rgmanager's rules for resource trees.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ pub(crate) struct FailureEffects {
     pub bans: Vec<(usize, NodeMask, PlacementReason)>,
     /// The nodes that a failure put in standby, each with the resource that failed there.
     pub standby: Vec<(usize, usize)>,
-    /// By service and node: the time of the failure since which the service prefers any other node.
+    /// By service and node: the time of the failure that makes the service prefer any other node.
     pub avoided_since: BTreeMap<(usize, usize), u64>,
     /// The (independent subtree, node) pairs whose last failure exceeded the limit and so counts for the whole service.
     pub escalated: Vec<(usize, usize)>,
@@ -24,7 +24,7 @@ pub(crate) struct FailureEffects {
 
 /// Returns the resource of a tree that is restarted when `resource` fails: the nearest enclosing independent subtree, or else the
 /// root.
-pub(crate) fn scope(rm: &Rm, mut resource: usize) -> usize {
+pub(crate) fn restart_scope(rm: &Rm, mut resource: usize) -> usize {
     while let Some(parent) = rm.resources[resource].needs.filter(|_| rm.resources[resource].subtree.is_none())
     {
         resource = parent;
@@ -45,9 +45,9 @@ pub(crate) fn evaluate_failures(
         let Some((&resource, node)) = index.get(name.as_str()).zip(node) else { continue };
         if rm.service_of(resource).tree.is_some() {
             let counted = failures.iter().filter(|failure| failure.operation != Operation::Stop);
-            scopes.entry((scope(rm, resource), node)).or_default().extend(counted);
+            scopes.entry((restart_scope(rm, resource), node)).or_default().extend(counted);
         } else {
-            failure_effects.primitive(rm, resource, node, failures, state.now_ms);
+            failure_effects.apply_primitive_failures(rm, resource, node, failures, state.now_ms);
         }
     }
     // Go in reverse order, because a subtree comes after the root to which it escalates failures.
@@ -60,13 +60,13 @@ pub(crate) fn evaluate_failures(
             scopes
                 .entry((root, node))
                 .or_default()
-                .extend(failure_effects.subtree(rm, resource, node, &failures));
+                .extend(failure_effects.apply_subtree_failures(rm, resource, node, &failures));
         }
     }
     failure_effects
 }
 
-/// Returns the resources that their failures have stopped on all nodes until an administrator intervenes.
+/// Returns the resources that, after a failure, stay stopped on all nodes until an administrator intervenes.
 pub fn disabled_by_failures(rm: &Rm, state: &PlannerState) -> Vec<usize> {
     let index = rm.resources.iter().enumerate().map(|(at, resource)| (resource.name.as_str(), at)).collect();
     let bans = evaluate_failures(rm, state, &index).bans.into_iter();
@@ -75,7 +75,7 @@ pub fn disabled_by_failures(rm: &Rm, state: &PlannerState) -> Vec<usize> {
         .collect()
 }
 
-/// A resource that its past failures keep from running.
+/// A ban that keeps a resource from running because of its past failures.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ban {
     /// An index into [`Rm::resources`].
@@ -104,7 +104,14 @@ fn exceeds_restart_limit(failures: &[Failure], restarts: RestartLimit) -> bool {
 }
 
 impl FailureEffects {
-    fn primitive(&mut self, rm: &Rm, index: usize, node: usize, mut failures: &[Failure], now_ms: u64) {
+    fn apply_primitive_failures(
+        &mut self,
+        rm: &Rm,
+        index: usize,
+        node: usize,
+        mut failures: &[Failure],
+        now_ms: u64,
+    ) {
         let resource = &rm.resources[index];
         if let Some((timeout, last)) = resource.meta.failure_timeout_ms.zip(failures.last()) {
             let ends_ms = last.at_ms.saturating_add(timeout);
@@ -139,7 +146,13 @@ impl FailureEffects {
     }
 
     /// Evaluates a subtree's `failures`, and returns those that escalate to the service.
-    fn subtree(&mut self, rm: &Rm, resource: usize, node: usize, failures: &[Failure]) -> Vec<Failure> {
+    fn apply_subtree_failures(
+        &mut self,
+        rm: &Rm,
+        resource: usize,
+        node: usize,
+        failures: &[Failure],
+    ) -> Vec<Failure> {
         let Some(subtree) = rm.resources[resource].subtree else { return Vec::new() };
         let is_over_limit = |&at: &usize| {
             failures[at].operation == Operation::Start

@@ -47,7 +47,7 @@ pub(crate) fn graph(facts: &PlacementFacts, decision: &PlacementDecision) -> Pla
         **presence == NodePresence::Joining && !facts.nodes_to_fence.contains_key(node)
     });
     let probes: Vec<usize> = joining.map(|(&node, _)| graph.add(Action::Probe(node), Vec::new())).collect();
-    let first = graph.orphans(facts, &probes);
+    let first = graph.add_orphan_stops(facts, &probes);
     for (resource, (now, next)) in decision.now.iter().zip(&decision.next).enumerate() {
         for instance in now {
             let fence = facts
@@ -55,23 +55,23 @@ pub(crate) fn graph(facts: &PlacementFacts, decision: &PlacementDecision) -> Pla
                 .keys()
                 .position(|&node| node == rm.hosts[instance.node].id)
                 .map(|at| fences[at]);
-            graph.down(resource, instance, find_same_instance(next, instance), fence);
+            graph.add_downward_steps(resource, instance, find_same_instance(next, instance), fence);
         }
         for instance in next {
             for (role, operation) in [(Role::Started, Start), (Role::Promoted, Promote)] {
                 if instance.role >= role && !instance.retains_role(role) {
-                    graph.mark(resource, operation, instance, None);
+                    graph.add_resource_step(resource, operation, instance, None);
                 }
             }
         }
     }
     let all = 0..rm.resources.len();
-    graph.link(&first, &graph.of(all.clone(), DOWNWARD_OPERATIONS, ALL_NODES));
-    graph.link(&[first, fences].concat(), &graph.of(all, &[Start, Promote], ALL_NODES));
-    rm.services.iter().for_each(|service| graph.service(service));
-    graph.orders();
-    graph.colocations();
-    graph.exclusions();
+    graph.link(&first, &graph.steps_of(all.clone(), DOWNWARD_OPERATIONS, ALL_NODES));
+    graph.link(&[first, fences].concat(), &graph.steps_of(all, &[Start, Promote], ALL_NODES));
+    rm.services.iter().for_each(|service| graph.link_service(service));
+    graph.link_orders();
+    graph.link_colocations();
+    graph.link_exclusive_services();
     for step in &mut graph.steps {
         step.after.sort_unstable();
         step.after.dedup();
@@ -79,11 +79,11 @@ pub(crate) fn graph(facts: &PlacementFacts, decision: &PlacementDecision) -> Pla
     Plan { steps: graph.steps, recheck_ms: facts.failure_effects.recheck_ms }
 }
 
-fn up(role: Role) -> &'static [Operation] {
+fn upward_operations(role: Role) -> &'static [Operation] {
     if role == Role::Promoted { &[Promote] } else { &[Start] }
 }
 
-fn down(role: Role) -> &'static [Operation] {
+fn downward_operations(role: Role) -> &'static [Operation] {
     if role == Role::Promoted { &[Demote] } else { &[Stop] }
 }
 
@@ -93,8 +93,9 @@ impl Graph<'_> {
         self.steps.len() - 1
     }
 
-    /// Adds a step. A lost instance ends with its node's `fence`, and keeps its position in all orders as a barrier.
-    fn mark(
+    /// Adds a step for an instance. If `fence` is set, fencing the node already stops the instance. The new step is then only a
+    /// barrier, which keeps the instance's position in all orders.
+    fn add_resource_step(
         &mut self,
         resource: usize,
         operation: Operation,
@@ -112,27 +113,27 @@ impl Graph<'_> {
         self.resource_steps[resource].push(ResourceStep { operation, location: instance.location(), step });
     }
 
-    fn down(
+    fn add_downward_steps(
         &mut self,
         resource: usize,
         instance: &PlacedInstance,
         wanted: Option<&PlacedInstance>,
         fence: Option<usize>,
     ) {
-        let is_kept = |role| wanted.is_some_and(|wanted| wanted.retains_role(role));
+        let is_retained = |role| wanted.is_some_and(|wanted| wanted.retains_role(role));
         if instance.role == Role::Promoted
-            && !is_kept(Role::Promoted)
+            && !is_retained(Role::Promoted)
             && instance.fault != Some(InstanceFault::DemoteFailed)
         {
-            self.mark(resource, Demote, instance, fence);
+            self.add_resource_step(resource, Demote, instance, fence);
         }
-        if !is_kept(Role::Started) {
-            self.mark(resource, Stop, instance, fence);
+        if !is_retained(Role::Started) {
+            self.add_resource_step(resource, Stop, instance, fence);
         }
     }
 
     /// Stops the orphans after the `probes`, one at a time on each node. Returns the steps that all others wait for.
-    fn orphans(&mut self, facts: &PlacementFacts, probes: &[usize]) -> Vec<usize> {
+    fn add_orphan_stops(&mut self, facts: &PlacementFacts, probes: &[usize]) -> Vec<usize> {
         let mut orphans = facts.orphans.clone();
         orphans.sort_by_key(|(instance, run)| (instance.node, Reverse(run.serial)));
         let mut ends = probes.to_vec();
@@ -150,11 +151,11 @@ impl Graph<'_> {
     }
 
     /// Returns the steps of `resources` on `nodes` that perform one of `operations`.
-    fn of(&self, resources: Range<usize>, operations: &[Operation], nodes: NodeMask) -> Vec<usize> {
-        let marks = self.resource_steps[resources].iter().flatten();
-        marks
-            .filter(|mark| operations.contains(&mark.operation) && has(nodes, mark.location.0))
-            .map(|mark| mark.step)
+    fn steps_of(&self, resources: Range<usize>, operations: &[Operation], nodes: NodeMask) -> Vec<usize> {
+        let entries = self.resource_steps[resources].iter().flatten();
+        entries
+            .filter(|entry| operations.contains(&entry.operation) && has(nodes, entry.location.0))
+            .map(|entry| entry.step)
             .collect()
     }
 
@@ -168,7 +169,7 @@ impl Graph<'_> {
         later.iter().for_each(|&step| self.steps[step].after.extend(earlier));
     }
 
-    fn service(&mut self, service: &Service) {
+    fn link_service(&mut self, service: &Service) {
         let all = &service.resources;
         let mut earlier = Vec::new();
         for (operation, sequence) in [
@@ -177,22 +178,25 @@ impl Graph<'_> {
             (Start, &service.start),
             (Promote, &service.start),
         ] {
-            let marks =
-                self.resource_steps[all.clone()].iter().flatten().filter(|mark| mark.operation == operation);
-            let (mut slots, steps): (Vec<_>, Vec<_>) = marks.map(|mark| (mark.location, mark.step)).unzip();
+            let entries = self.resource_steps[all.clone()]
+                .iter()
+                .flatten()
+                .filter(|entry| entry.operation == operation);
+            let (mut locations, steps): (Vec<_>, Vec<_>) =
+                entries.map(|entry| (entry.location, entry.step)).unzip();
             if steps.is_empty() {
                 continue;
             }
             self.link(&earlier, &steps);
             earlier = steps;
-            slots.sort_unstable_by_key(|&(node, number)| (number, node));
-            slots.dedup();
+            locations.sort_unstable_by_key(|&(node, number)| (number, node));
+            locations.dedup();
             if DOWNWARD_OPERATIONS.contains(&operation) {
-                slots.reverse();
+                locations.reverse();
             }
             let mut before = Vec::new();
-            for slot in slots {
-                let ends = self.thread(sequence, operation, slot, std::mem::take(&mut before));
+            for location in locations {
+                let ends = self.chain_steps(sequence, operation, location, std::mem::take(&mut before));
                 if service.clone.is_some_and(|clone| clone.ordered) {
                     before = ends;
                 }
@@ -201,28 +205,30 @@ impl Graph<'_> {
     }
 
     /// Chains one instance's steps after `before` in the order of `sequence`, and returns the last ones.
-    fn thread(
+    fn chain_steps(
         &mut self,
         sequence: &Sequence,
         operation: Operation,
-        slot: (usize, usize),
+        location: (usize, usize),
         before: Vec<usize>,
     ) -> Vec<usize> {
         match sequence {
             Sequence::Resource(resource) => {
-                let mark = self.resource_steps[*resource]
+                let entry = self.resource_steps[*resource]
                     .iter()
-                    .find(|mark| (mark.operation, mark.location) == (operation, slot));
-                let Some(&ResourceStep { step, .. }) = mark else { return before };
+                    .find(|entry| (entry.operation, entry.location) == (operation, location));
+                let Some(&ResourceStep { step, .. }) = entry else { return before };
                 self.steps[step].after.extend(before);
                 vec![step]
             }
             Sequence::Sequential(all) => {
-                all.iter().fold(before, |before, next| self.thread(next, operation, slot, before))
+                all.iter().fold(before, |before, next| self.chain_steps(next, operation, location, before))
             }
             Sequence::Concurrent(all) => {
-                let mut ends: Vec<usize> =
-                    all.iter().flat_map(|one| self.thread(one, operation, slot, before.clone())).collect();
+                let mut ends: Vec<usize> = all
+                    .iter()
+                    .flat_map(|one| self.chain_steps(one, operation, location, before.clone()))
+                    .collect();
                 ends.sort_unstable();
                 ends.dedup();
                 ends
@@ -235,26 +241,39 @@ impl Graph<'_> {
         if is_local { (0..self.rm.hosts.len()).map(only).collect() } else { vec![ALL_NODES] }
     }
 
-    fn orders(&mut self) {
+    fn link_orders(&mut self) {
         for order in &self.rm.orders {
             for nodes in self.scopes(self.rm.is_interleaved(order)) {
-                let first = |graph: &Graph, operations| graph.of(order.first.clone(), operations, nodes);
-                let then = |graph: &Graph, operations| graph.of(order.then.clone(), operations, nodes);
-                self.link(&first(self, up(order.first_role)), &then(self, up(order.then_role)));
+                let first =
+                    |graph: &Graph, operations| graph.steps_of(order.first.clone(), operations, nodes);
+                let then = |graph: &Graph, operations| graph.steps_of(order.then.clone(), operations, nodes);
+                self.link(
+                    &first(self, upward_operations(order.first_role)),
+                    &then(self, upward_operations(order.then_role)),
+                );
                 if order.symmetrical {
-                    self.link(&then(self, down(order.then_role)), &first(self, down(order.first_role)));
+                    self.link(
+                        &then(self, downward_operations(order.then_role)),
+                        &first(self, downward_operations(order.first_role)),
+                    );
                 }
                 if order.kind == OrderKind::Serialize {
-                    self.link(&then(self, DOWNWARD_OPERATIONS), &first(self, up(order.first_role)));
-                    self.link(&first(self, DOWNWARD_OPERATIONS), &then(self, up(order.then_role)));
+                    self.link(
+                        &then(self, DOWNWARD_OPERATIONS),
+                        &first(self, upward_operations(order.first_role)),
+                    );
+                    self.link(
+                        &first(self, DOWNWARD_OPERATIONS),
+                        &then(self, upward_operations(order.then_role)),
+                    );
                 }
             }
         }
     }
 
-    /// Orders the steps so that mandatory colocations hold throughout. Resources that belong together are never apart, and those
-    /// that must be apart never meet, because neither starts until the other's old instance has stopped.
-    fn colocations(&mut self) {
+    /// Orders the steps so that mandatory colocations hold throughout. Neither resource starts until the other's old instance has
+    /// stopped. Colocated resources therefore never run on different nodes, and anti-colocated ones never share a node.
+    fn link_colocations(&mut self) {
         for c in self.rm.colocations.iter().filter(|c| c.score.is_infinite()) {
             let is_everywhere =
                 |resource, role| role == Role::Started && self.rm.service_of(resource).clone.is_some();
@@ -264,18 +283,18 @@ impl Graph<'_> {
             let (one, other) = (c.resource..c.resource + 1, c.with..c.with + 1);
             for nodes in self.scopes(c.score == Score::NEVER) {
                 self.link(
-                    &self.of(one.clone(), DOWNWARD_OPERATIONS, nodes),
-                    &self.of(other.clone(), up(c.with_role), nodes),
+                    &self.steps_of(one.clone(), DOWNWARD_OPERATIONS, nodes),
+                    &self.steps_of(other.clone(), upward_operations(c.with_role), nodes),
                 );
                 self.link(
-                    &self.of(other.clone(), DOWNWARD_OPERATIONS, nodes),
-                    &self.of(one.clone(), up(c.role), nodes),
+                    &self.steps_of(other.clone(), DOWNWARD_OPERATIONS, nodes),
+                    &self.steps_of(one.clone(), upward_operations(c.role), nodes),
                 );
             }
         }
     }
 
-    fn exclusions(&mut self) {
+    fn link_exclusive_services(&mut self) {
         let is_exclusive = |service: &Service| service.tree.is_some_and(|tree| tree.exclusive);
         if !self.rm.services.iter().any(is_exclusive) {
             return;
@@ -288,7 +307,7 @@ impl Graph<'_> {
                     .iter()
                     .filter(|s| s.clone.is_none() && (!only_exclusive || is_exclusive(s)));
                 services
-                    .flat_map(|service| graph.of(service.resources.clone(), &[operation], nodes))
+                    .flat_map(|service| graph.steps_of(service.resources.clone(), &[operation], nodes))
                     .collect()
             };
             self.link(&steps(self, Stop, true), &steps(self, Start, false));

@@ -21,6 +21,7 @@
 //! A plan assumes that no action is in flight. If one of its steps fails, or the state changes in any other way, the rest of the
 //! plan is invalid.
 
+mod blocked;
 mod colocate;
 mod converge;
 mod explain;
@@ -34,7 +35,6 @@ mod plan;
 mod reasons;
 mod scores;
 mod state;
-mod untouchable;
 
 pub use explain::{Candidate, Explanation, InstanceLocation, ScoreTerm, explain};
 pub use failures::{Ban, bans, disabled_by_failures};

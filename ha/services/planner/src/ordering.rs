@@ -11,7 +11,7 @@ use crate::reasons::PlacementReason;
 
 /// The nodes on which resources were placed but cannot run. The next pass excludes those nodes.
 pub(crate) struct NodeExclusions {
-    /// For each order, the nodes on which its `then` side lacks its `first` side.
+    /// For each order, the nodes on which its `then` side cannot run because its `first` side is not placed.
     pub by_order: Vec<NodeMask>,
     /// For each order, whether its exclusion has already been lifted once.
     is_lifted: Vec<bool>,
@@ -29,23 +29,24 @@ impl NodeExclusions {
         }
     }
 
-    /// Lifts the exclusions whose `first` side has been placed since, at most once per order. Returns whether any was lifted.
+    /// Lifts the exclusions of each order whose `first` side is now placed, at most once per order. Returns whether any was
+    /// lifted.
     pub fn lift_order_exclusions(&mut self, rm: &Rm, next: &Placement) -> bool {
-        let mut any = false;
+        let mut is_any_lifted = false;
         for (index, order) in rm.orders.iter().enumerate() {
-            let open =
+            let lifted =
                 self.by_order[index] & satisfied_nodes(rm, order, next, |instance| instance.fault.is_none());
-            if open != 0 && !std::mem::replace(&mut self.is_lifted[index], true) {
-                self.by_order[index] &= !open;
-                any = true;
+            if lifted != 0 && !std::mem::replace(&mut self.is_lifted[index], true) {
+                self.by_order[index] &= !lifted;
+                is_any_lifted = true;
             }
         }
-        any
+        is_any_lifted
     }
 }
 
-/// Returns the nodes on which the `then` side of `order` has its `first` side, considering only the instances that satisfy
-/// `counts`.
+/// Returns the nodes on which the `first` side of `order` allows the `then` side to run. Only the instances that satisfy `counts`
+/// are considered.
 fn satisfied_nodes(
     rm: &Rm,
     order: &Order,
@@ -56,7 +57,8 @@ fn satisfied_nodes(
     if current == 0 || rm.is_interleaved(order) { current } else { ALL_NODES }
 }
 
-/// Marks the instances in `next` that are kept, and removes those that are impossible. Returns whether all were possible.
+/// Marks the instances in `next` that keep running, and removes those that cannot run. Returns whether all instances can run as
+/// placed.
 pub(crate) fn enforce_ordering(
     facts: &PlacementFacts,
     now: &Placement,
@@ -68,7 +70,7 @@ pub(crate) fn enforce_ordering(
         if next[resource].iter().all(|instance| instance.role < role) {
             continue;
         }
-        let orders = facts.links.orders[resource].iter().map(|&index| (index, &rm.orders[index]));
+        let orders = facts.constraints.orders[resource].iter().map(|&index| (index, &rm.orders[index]));
         let orders =
             orders.filter(|(_, order)| order.kind == OrderKind::Mandatory && order.then_role == role);
         let restarts: Vec<(NodeMask, PlacementReason)> = orders
@@ -83,29 +85,31 @@ pub(crate) fn enforce_ordering(
         for instance in instances.iter_mut().filter(|instance| instance.role >= role) {
             mark_retained(instance, role, &now[resource], needs, &restarts);
         }
-        let is_free = |instance: &PlacedInstance| instance.role >= role && instance.blocked_reason.is_none();
+        let is_movable =
+            |instance: &PlacedInstance| instance.role >= role && instance.blocked_reason.is_none();
         // The nodes on which the resource could continue without a start.
-        let stays = nodes(&now[resource], role, |instance| instance.fault.is_none())
+        let staying_nodes = nodes(&now[resource], role, |instance| instance.fault.is_none())
             & !nodes(&instances, role, |instance| !instance.retains_role(role));
         let mut excluded = 0;
         for (index, order) in orders {
             let to_stay =
                 if order.symmetrical { satisfied_nodes(rm, order, next, |_| true) } else { ALL_NODES };
             let lacking = ALL_NODES
-                & !(satisfied_nodes(rm, order, next, |instance| instance.fault.is_none()) | stays & to_stay);
-            if nodes(&instances, role, is_free) & lacking != 0 {
+                & !(satisfied_nodes(rm, order, next, |instance| instance.fault.is_none())
+                    | staying_nodes & to_stay);
+            if nodes(&instances, role, is_movable) & lacking != 0 {
                 exclusions.by_order[index] |= lacking;
                 excluded |= lacking;
             }
         }
         instances.retain_mut(|instance| {
-            if !is_free(instance) {
+            if !is_movable(instance) {
                 return true;
             }
             let needed = needs.map(|(needs, instances)| {
                 (needs, find_same_instance(instances, instance).filter(|other| other.role >= role))
             });
-            let unfit = match needed {
+            let ineligible_reason = match needed {
                 _ if role == Role::Promoted || instance.retains_role(role) => None,
                 _ if !facts.may_start => Some(PlacementReason::NoQuorum),
                 Some((needs, Some(other))) if other.fault.is_some() => {
@@ -113,8 +117,11 @@ pub(crate) fn enforce_ordering(
                 }
                 _ => None,
             };
-            exclusions.ineligible[resource].extend(unfit.map(|reason| (instance.node, reason)));
-            if unfit.is_none() && !has(excluded, instance.node) && !matches!(needed, Some((_, None))) {
+            exclusions.ineligible[resource].extend(ineligible_reason.map(|reason| (instance.node, reason)));
+            if ineligible_reason.is_none()
+                && !has(excluded, instance.node)
+                && !matches!(needed, Some((_, None)))
+            {
                 return true;
             }
             is_feasible = false;

@@ -76,7 +76,7 @@ impl PlacedInstance {
         self.retained_role >= Some(role)
     }
 
-    /// Whether the instance is a reason to stay on its node.
+    /// Whether the instance makes its resource prefer the current node.
     pub fn counts_for_stickiness(&self) -> bool {
         !matches!(self.fault, Some(InstanceFault::AwaitingFence | InstanceFault::MultipleActive))
     }

@@ -1,9 +1,9 @@
-//! One placement pass over all services. Each takes the best nodes that it may have, after the services that it follows or
-//! avoids.
+//! One placement pass over all services. Each service gets the best nodes that it is allowed to use. It is placed after the
+//! services that it follows or avoids.
 //!
-//! Mandatory rules (`INFINITY`, `-INFINITY`, `exclusive`) exclude nodes. Preferences are added one by one, each unless it would
-//! leave no node. They come from a group's later members, from finite colocations, and from the services that follow or avoid
-//! this one.
+//! Mandatory rules (`INFINITY`, `-INFINITY`, `exclusive`) exclude nodes. Preferences are added one by one, and any that would
+//! exclude every node is skipped. They come from a group's later members, from finite colocations, and from the services that
+//! follow or avoid this one.
 
 use std::cmp::Reverse;
 
@@ -17,7 +17,7 @@ use crate::placement::{
     ALL_NODES, NodeMask, PlacedInstance, Placement, find_same_instance, has, nodes, only,
 };
 use crate::reasons::PlacementReason;
-use crate::scores::{ScorePart, Scores, located, placement_scores, promotion_score_parts};
+use crate::scores::{ScorePart, Scores, location_score_parts, placement_scores, promotion_score_parts};
 
 /// A record of how one service's nodes were chosen.
 #[derive(Clone, Debug, Default)]
@@ -43,9 +43,10 @@ struct PlacementPass<'a> {
     service_scores: Vec<Scores>,
     next: Placement,
     load: [usize; NODES_MAX],
-    /// For each node, the number of non-clone services that still run there and have not been placed yet. `placed` counts those
-    /// that have been placed there. Each pair holds the non-exclusive count, then the exclusive one.
+    /// For each node, the number of non-clone services that still run there and have not been placed yet. Each pair holds the
+    /// non-exclusive count, then the exclusive one.
     unplaced_running: [[usize; 2]; NODES_MAX],
+    /// For each node, the number of non-clone services that have been placed there, in the same format.
     placed: [[usize; 2]; NODES_MAX],
     /// For each service, the last search for dependents that visited it.
     last_visit: Vec<usize>,
@@ -54,17 +55,17 @@ struct PlacementPass<'a> {
     trace: PlacementTrace,
 }
 
-/// Returns the desired placement, and the trace for the service `watch`.
+/// Returns the desired placement, and the trace for the service `traced_service`.
 pub(crate) fn place(
     facts: &PlacementFacts,
     now: &Placement,
     exclusions: &NodeExclusions,
     pins: &[ColocationPin],
-    watch: Option<usize>,
+    traced_service: Option<usize>,
 ) -> (Placement, PlacementTrace) {
     let rm = facts.rm;
     let mut parts = Vec::new();
-    let own = |resource| {
+    let resource_scores = |resource| {
         parts.clear();
         placement_scores(facts, now, exclusions, resource, &mut parts);
         Scores::zero(rm.hosts.len()).with(&parts)
@@ -74,7 +75,7 @@ pub(crate) fn place(
         rm,
         now,
         exclusions,
-        resource_scores: (0..rm.resources.len()).map(own).collect(),
+        resource_scores: (0..rm.resources.len()).map(resource_scores).collect(),
         service_scores: Vec::new(),
         next: vec![Vec::new(); rm.resources.len()],
         load: [0; NODES_MAX],
@@ -82,7 +83,7 @@ pub(crate) fn place(
         placed: [[0; 2]; NODES_MAX],
         last_visit: vec![0; rm.services.len()],
         searches: 0,
-        traced_service: watch,
+        traced_service,
         trace: PlacementTrace::default(),
     };
     pass.service_scores = rm.services.iter().map(|service| pass.combined_scores(service)).collect();
@@ -94,11 +95,11 @@ pub(crate) fn place(
     for service in &rm.services {
         pass.occupied_nodes(service, now).for_each(|(node, kind)| pass.unplaced_running[node][kind] += 1);
     }
-    for (turn, service) in pass.placement_order().into_iter().enumerate() {
-        if watch == Some(service) {
-            (pass.trace.placement_order, pass.trace.load) = (turn, pass.load);
+    for (position, service) in pass.placement_order().into_iter().enumerate() {
+        if traced_service == Some(service) {
+            (pass.trace.placement_order, pass.trace.load) = (position, pass.load);
         }
-        pass.choose(&rm.services[service]);
+        pass.place_service(&rm.services[service]);
     }
     (pass.next, pass.trace)
 }
@@ -113,17 +114,17 @@ impl PlacementPass<'_> {
     }
 
     fn combined_scores(&self, service: &Service) -> Scores {
-        let held = service
+        let blocked = service
             .resources
             .clone()
             .fold(0, |all, resource| all | self.blocked_nodes(resource, Role::Started));
-        if held != 0 && service.clone.is_none() {
-            return Scores(std::array::from_fn(
-                |node| if has(held, node) { Score::ALWAYS } else { Score::NEVER },
-            ));
+        if blocked != 0 && service.clone.is_none() {
+            return Scores(std::array::from_fn(|node| {
+                if has(blocked, node) { Score::ALWAYS } else { Score::NEVER }
+            }));
         }
         let mut sum = self.resource_scores[service.resources.start];
-        if service.tree.is_none() && sum.open() != 0 {
+        if service.tree.is_none() && sum.eligible_nodes() != 0 {
             service
                 .resources
                 .clone()
@@ -147,8 +148,8 @@ impl PlacementPass<'_> {
         (0..NODES_MAX).filter(move |&node| has(on, node)).map(move |node| (node, kind))
     }
 
-    /// Returns the placement order: by priority, then by which service has the most to lose. Each service comes after those that
-    /// it follows or avoids.
+    /// Returns the placement order: by priority, then exclusive services, then by the score on the current node. Each service
+    /// comes after those that it follows or avoids.
     fn placement_order(&self) -> Vec<usize> {
         let rm = self.rm;
         let mut waiting: Vec<(usize, bool)> =
@@ -166,20 +167,22 @@ impl PlacementPass<'_> {
                 Reverse(index),
             )
         });
-        let (mut turns, mut is_visited) = (Vec::new(), vec![false; rm.services.len()]);
+        let (mut sequence, mut is_visited) = (Vec::new(), vec![false; rm.services.len()]);
         while let Some((service, is_due)) = waiting.pop() {
             if is_due {
-                turns.push(service);
+                sequence.push(service);
             } else if !std::mem::replace(&mut is_visited[service], true) {
                 waiting.push((service, true));
-                let colocations =
-                    rm.services[service].resources.clone().flat_map(|r| &self.facts.links.colocations[r]);
+                let colocations = rm.services[service]
+                    .resources
+                    .clone()
+                    .flat_map(|r| &self.facts.constraints.colocations[r]);
                 waiting.extend(
                     colocations.rev().map(|&index| (rm.resources[rm.colocations[index].with].service, false)),
                 );
             }
         }
-        turns
+        sequence
     }
 
     fn trace_score_parts(&mut self, role: Role, resource: usize, parts: &[ScorePart], is_counted: bool) {
@@ -189,10 +192,10 @@ impl PlacementPass<'_> {
     }
 
     /// Returns the nodes that colocations exclude for `resource` in `role`.
-    fn rules(&self, resource: usize, role: Role) -> Vec<ScorePart> {
-        let (rm, links) = (self.rm, &self.facts.links);
+    fn colocation_bans(&self, resource: usize, role: Role) -> Vec<ScorePart> {
+        let (rm, constraints) = (self.rm, &self.facts.constraints);
         let mut parts = Vec::new();
-        for &index in &links.colocations[resource] {
+        for &index in &constraints.colocations[resource] {
             let c = &rm.colocations[index];
             if c.role == role && c.score.is_infinite() {
                 let existing = nodes(&self.next[c.with], c.with_role, |_| true);
@@ -202,7 +205,7 @@ impl PlacementPass<'_> {
                 ));
             }
         }
-        for &index in &links.dependents[rm.resources[resource].service] {
+        for &index in &constraints.dependents[rm.resources[resource].service] {
             let c = &rm.colocations[index];
             if (c.with, c.with_role, c.score) == (resource, role, Score::NEVER) {
                 parts.push(ScorePart::never(
@@ -215,7 +218,7 @@ impl PlacementPass<'_> {
     }
 
     /// Returns the nodes that `exclusive` rules out. A service is never displaced by one that is not already on its node.
-    fn exclusion(&mut self, service: &Service) -> Option<ScorePart> {
+    fn exclusive_ban(&mut self, service: &Service) -> Option<ScorePart> {
         let mut current_nodes = 0;
         for (node, kind) in self.occupied_nodes(service, self.now) {
             self.unplaced_running[node][kind] -= 1;
@@ -237,8 +240,8 @@ impl PlacementPass<'_> {
     }
 
     /// Adds the finite colocations of `resource`.
-    fn prefer(&mut self, sum: &mut Scores, resource: usize, role: Role) {
-        for &index in &self.facts.links.colocations[resource] {
+    fn add_colocation_preferences(&mut self, sum: &mut Scores, resource: usize, role: Role) {
+        for &index in &self.facts.constraints.colocations[resource] {
             let c = &self.rm.colocations[index];
             if c.role == role && !c.score.is_infinite() {
                 let existing = nodes(&self.next[c.with], c.with_role, |_| true);
@@ -255,8 +258,8 @@ impl PlacementPass<'_> {
 
     /// Adds the preferences of the services that follow or avoid the service of `leader`, and transitively those of their
     /// dependents.
-    fn listen(&mut self, sum: &mut Scores, leader: usize, role: Role) {
-        let (rm, dependents) = (self.rm, &self.facts.links.dependents);
+    fn add_dependent_preferences(&mut self, sum: &mut Scores, leader: usize, role: Role) {
+        let (rm, dependents) = (self.rm, &self.facts.constraints.dependents);
         let service = rm.resources[leader].service;
         self.searches += 1;
         let direct =
@@ -265,25 +268,27 @@ impl PlacementPass<'_> {
         while let Some((index, share)) = waiting.pop() {
             let c = &rm.colocations[index];
             let (dependent, weight) = (rm.resources[c.resource].service, c.score.weighted(share));
-            let can_run =
-                self.resource_scores[c.resource].open() | self.blocked_nodes(c.resource, Role::Started) != 0;
+            let can_run = self.resource_scores[c.resource].eligible_nodes()
+                | self.blocked_nodes(c.resource, Role::Started)
+                != 0;
             if !can_run || std::mem::replace(&mut self.last_visit[dependent], self.searches) == self.searches
             {
                 continue;
             }
-            let wishes = self.service_scores[dependent].weighted(weight);
-            let is_counted = sum.add_if_feasible(&wishes);
+            let preferences = self.service_scores[dependent].weighted(weight);
+            let is_counted = sum.add_if_feasible(&preferences);
             if self.traced_service == Some(service) {
-                let open = (0..NODES_MAX).filter(|&node| self.facts.closed.get(node) == Some(&None));
+                let eligible =
+                    (0..NODES_MAX).filter(|&node| self.facts.unavailable_reasons.get(node) == Some(&None));
                 let part = |node| ScorePart {
                     nodes: only(node),
-                    score: wishes.0[node],
+                    score: preferences.0[node],
                     reason: PlacementReason::Dependent(index),
                 };
-                self.trace_score_parts(role, leader, &open.map(part).collect::<Vec<_>>(), is_counted);
+                self.trace_score_parts(role, leader, &eligible.map(part).collect::<Vec<_>>(), is_counted);
             }
             if is_counted {
-                // A service that avoids one that avoids this service has no preference about this one's node.
+                // If A avoids B and B avoids this service, then A has no preference about this service's node.
                 let further = dependents[dependent].iter().rev();
                 let further =
                     further.filter(|&&next| weight > Score::ZERO || rm.colocations[next].score > Score::ZERO);
@@ -292,42 +297,47 @@ impl PlacementPass<'_> {
         }
     }
 
-    fn choose(&mut self, service: &Service) {
+    fn place_service(&mut self, service: &Service) {
         let leader = service.resources.start;
-        let is_watched = self.traced_service == Some(self.rm.resources[leader].service);
+        let is_traced = self.traced_service == Some(self.rm.resources[leader].service);
         let (mut member_scores, mut sum, mut is_counted) = (Vec::new(), self.resource_scores[leader], true);
         for resource in service.resources.clone() {
-            let mut parts = self.rules(resource, Role::Started);
+            let mut parts = self.colocation_bans(resource, Role::Started);
             if resource == leader {
-                parts.extend(self.exclusion(service));
+                parts.extend(self.exclusive_ban(service));
             }
             let scores = self.resource_scores[resource].with(&parts);
             member_scores.push(scores);
             if resource == leader {
                 sum = scores;
             } else {
-                // A tree does not move for the sake of a subtree that it has abandoned.
+                // A ban on one of its subtrees never makes an rgmanager service move.
                 is_counted = is_counted && service.tree.is_none() && sum.add_if_feasible(&scores);
             }
-            if is_watched {
-                let mut own = Vec::new();
-                placement_scores(self.facts, self.now, self.exclusions, resource, &mut own);
-                self.trace_score_parts(Role::Started, resource, &[own, parts].concat(), is_counted);
+            if is_traced {
+                let mut resource_parts = Vec::new();
+                placement_scores(self.facts, self.now, self.exclusions, resource, &mut resource_parts);
+                self.trace_score_parts(
+                    Role::Started,
+                    resource,
+                    &[resource_parts, parts].concat(),
+                    is_counted,
+                );
             }
             if is_counted {
-                self.prefer(&mut sum, resource, Role::Started);
+                self.add_colocation_preferences(&mut sum, resource, Role::Started);
             }
         }
-        let open = member_scores[0].open() | sum.open();
-        if open != 0 {
-            self.listen(&mut sum, leader, Role::Started);
+        let eligible = member_scores[0].eligible_nodes() | sum.eligible_nodes();
+        if eligible != 0 {
+            self.add_dependent_preferences(&mut sum, leader, Role::Started);
         }
         // Other services' preferences only choose among the eligible nodes, and never make a node eligible.
-        let slots = self.choose_nodes(service, &sum, open);
+        let slots = self.choose_nodes(service, &sum, eligible);
         for (resource, scores) in service.resources.clone().zip(&member_scores) {
             let is_eligible = |instance: &&PlacedInstance| {
                 if resource == leader {
-                    has(open, instance.node)
+                    has(eligible, instance.node)
                 } else {
                     scores.0[instance.node] != Score::NEVER
                 }
@@ -340,15 +350,15 @@ impl PlacementPass<'_> {
             }
         }
         self.occupied_nodes(service, &self.next).for_each(|(node, kind)| self.placed[node][kind] += 1);
-        if is_watched {
-            self.trace.total_scores.push((sum, open));
+        if is_traced {
+            self.trace.total_scores.push((sum, eligible));
         }
         if let Some(max) = service.clone.and_then(|clone| clone.promoted_max) {
             self.promote(service, max);
         }
     }
 
-    /// Returns the instances of `resource`: those that are held, and as many of those `offered` as it may have in addition.
+    /// Returns the instances of `resource`: its blocked instances, plus as many of those `offered` as its instance limit allows.
     fn select_instances<'s>(
         &self,
         service: &Service,
@@ -370,11 +380,11 @@ impl PlacementPass<'_> {
         instances
     }
 
-    /// Returns the nodes in `open`, best first.
-    fn ranked(&self, service: &Service, sum: &Scores, open: NodeMask) -> Vec<usize> {
+    /// Returns the nodes in `eligible`, best first.
+    fn ranked(&self, service: &Service, sum: &Scores, eligible: NodeMask) -> Vec<usize> {
         let (index, current_nodes) =
             (self.rm.resources[service.resources.start].service, self.sticky_nodes(service, Role::Started));
-        let mut ranked: Vec<usize> = (0..NODES_MAX).filter(|&node| has(open, node)).collect();
+        let mut ranked: Vec<usize> = (0..NODES_MAX).filter(|&node| has(eligible, node)).collect();
         ranked.sort_by_cached_key(|&node| {
             let (score, is_current) = (sum.0[node], has(current_nodes, node));
             // As in Pacemaker, a service with no preference at all goes to the least loaded node.
@@ -391,7 +401,7 @@ impl PlacementPass<'_> {
     }
 
     /// Chooses the nodes for the instances of `service`.
-    fn choose_nodes(&self, service: &Service, sum: &Scores, open: NodeMask) -> Vec<PlacedInstance> {
+    fn choose_nodes(&self, service: &Service, sum: &Scores, eligible: NodeMask) -> Vec<PlacedInstance> {
         let (max, node_max, is_unique) =
             service.clone.map_or((1, 1, false), |c| (c.max, c.node_max, c.unique));
         let mut slots: Vec<PlacedInstance> = Vec::new();
@@ -404,7 +414,7 @@ impl PlacementPass<'_> {
         let on = |instances: &[PlacedInstance], node: usize| {
             instances.iter().filter(|instance| instance.node == node).count()
         };
-        let (mut ranked, mut wanted) = (self.ranked(service, sum, open), Vec::new());
+        let (mut ranked, mut wanted) = (self.ranked(service, sum, eligible), Vec::new());
         // No node gets a second instance while another could get its first.
         for round in 0..node_max {
             let free = ranked.iter().filter(|&&node| on(&slots, node) <= round);
@@ -433,39 +443,40 @@ impl PlacementPass<'_> {
         let (leader, role) = (service.resources.start, Role::Promoted);
         let mut parts = Vec::new();
         promotion_score_parts(self.facts, self.exclusions, leader, &mut parts);
-        parts.extend(self.rules(leader, role));
-        let held = |role| {
+        parts.extend(self.colocation_bans(leader, role));
+        let blocked = |role| {
             service.resources.clone().fold(0, |all, resource| all | self.blocked_nodes(resource, role))
         };
-        let (fixed, promoted) = (held(Role::Started), held(role));
-        let whole = nodes(&self.next[service.resources.end - 1], Role::Started, |_| true);
-        let running = if whole != 0 { whole } else { nodes(&self.next[leader], Role::Started, |_| true) };
+        let (fixed, promoted) = (blocked(Role::Started), blocked(role));
+        let complete = nodes(&self.next[service.resources.end - 1], Role::Started, |_| true);
+        let running =
+            if complete != 0 { complete } else { nodes(&self.next[leader], Role::Started, |_| true) };
         parts.extend([
             ScorePart::never(ALL_NODES & !running, PlacementReason::Partial),
             ScorePart::never(fixed, PlacementReason::RoleBlocked),
         ]);
         self.trace_score_parts(role, leader, &parts, true);
         let mut sum = Scores::zero(self.rm.hosts.len()).with(&parts);
-        let mut open = sum.open();
-        self.prefer(&mut sum, leader, role);
-        open |= sum.open();
+        let mut eligible = sum.eligible_nodes();
+        self.add_colocation_preferences(&mut sum, leader, role);
+        eligible |= sum.eligible_nodes();
         parts.clear();
-        located(self.facts, leader, Role::Started, &mut parts);
+        location_score_parts(self.facts, leader, Role::Started, &mut parts);
         let is_counted = sum.add_if_feasible(&Scores::zero(NODES_MAX).with(&parts));
         self.trace_score_parts(role, leader, &parts, is_counted);
-        self.listen(&mut sum, leader, role);
+        self.add_dependent_preferences(&mut sum, leader, role);
         let (is_promoted, is_started) =
             (self.sticky_nodes(service, role), self.sticky_nodes(service, Role::Started));
-        let mut ranked: Vec<usize> = (0..NODES_MAX).filter(|&node| has(open, node)).collect();
+        let mut ranked: Vec<usize> = (0..NODES_MAX).filter(|&node| has(eligible, node)).collect();
         ranked.sort_by_key(|&node| (Reverse(sum.0[node]), !has(is_promoted, node), !has(is_started, node)));
         for node in ranked.into_iter().take(max.saturating_sub(promoted.count_ones() as usize)) {
-            let was = |instance: &PlacedInstance| {
+            let was_promoted = |instance: &PlacedInstance| {
                 find_same_instance(&self.now[leader], instance).is_some_and(|existing| existing.role == role)
             };
             if let Some(instance) = self.next[leader]
                 .iter_mut()
                 .filter(|instance| instance.node == node)
-                .min_by_key(|instance| !was(instance))
+                .min_by_key(|instance| !was_promoted(instance))
             {
                 instance.role = role;
             }
@@ -478,7 +489,7 @@ impl PlacementPass<'_> {
             }
         }
         if self.traced_service == Some(self.rm.resources[leader].service) {
-            self.trace.total_scores.push((sum, open));
+            self.trace.total_scores.push((sum, eligible));
         }
     }
 }

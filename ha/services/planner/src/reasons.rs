@@ -19,7 +19,7 @@ pub(crate) enum PlacementReason {
     Unmanaged,
     Frozen,
     Blocked,
-    /// The given resource must not be touched, and depends on this one.
+    /// The given resource depends on this one, and must be left unchanged.
     BlockedBy(usize),
     Stopped,
     Unpromoted,

@@ -49,22 +49,22 @@ impl Scores {
     }
 
     /// Returns the nodes whose score allows running there.
-    pub fn open(&self) -> NodeMask {
+    pub fn eligible_nodes(&self) -> NodeMask {
         (0..NODES_MAX).filter(|&node| self.0[node] >= Score::ZERO).fold(0, |all, node| all | only(node))
     }
 
-    /// Adds other preferences unless they would leave no node. Returns whether they were added.
+    /// Adds other preferences unless they would exclude every node. Returns whether they were added.
     pub fn add_if_feasible(&mut self, other: &Scores) -> bool {
         let sum = Scores(std::array::from_fn(|node| self.0[node] + other.0[node]));
-        let is_possible = sum.open() != 0;
+        let is_possible = sum.eligible_nodes() != 0;
         if is_possible {
             *self = sum;
         }
         is_possible
     }
 
-    /// Scales these preferences for a service that is followed or avoided with `weight`. A dependent's dislike of a node is no
-    /// reason for a service that it avoids to go there.
+    /// Scales these preferences for a service that is followed or avoided with `weight`. If a dependent avoids both a node and a
+    /// service, that does not make the service prefer the node.
     pub fn weighted(&self, weight: Score) -> Scores {
         Scores(self.0.map(|score| {
             if weight < Score::ZERO && score < Score::ZERO { Score::ZERO } else { score.weighted(weight) }
@@ -84,15 +84,15 @@ pub(crate) fn placement_scores(
     let current_nodes = nodes(&now[resource], Role::Started, PlacedInstance::counts_for_stickiness);
     parts.extend(
         facts
-            .closed
+            .unavailable_reasons
             .iter()
             .enumerate()
             .filter_map(|(node, reason)| Some(ScorePart::never(only(node), (*reason)?))),
     );
     parts.extend(facts.bans[resource].iter().map(|&(nodes, reason)| ScorePart::never(nodes, reason)));
-    constrained(facts, exclusions, resource, Role::Started, parts);
+    constraint_score_parts(facts, exclusions, resource, Role::Started, parts);
     if resource == service.resources.start && service.tree.is_none() && rm.policy.opt_in {
-        let locations = service.resources.clone().flat_map(|member| &facts.links.locations[member]);
+        let locations = service.resources.clone().flat_map(|member| &facts.constraints.locations[member]);
         let named =
             locations.map(|&index| &rm.locations[index]).filter(|location| location.role == Role::Started);
         parts.push(ScorePart::never(
@@ -154,12 +154,17 @@ pub(crate) fn promotion_score_parts(
     if !facts.may_start {
         parts.push(ScorePart::never(ALL_NODES, PlacementReason::NoQuorum));
     }
-    constrained(facts, exclusions, resource, Role::Promoted, parts);
+    constraint_score_parts(facts, exclusions, resource, Role::Promoted, parts);
 }
 
 /// Collects the location constraints of `resource` in `role`.
-pub(crate) fn located(facts: &PlacementFacts, resource: usize, role: Role, parts: &mut Vec<ScorePart>) {
-    for &index in &facts.links.locations[resource] {
+pub(crate) fn location_score_parts(
+    facts: &PlacementFacts,
+    resource: usize,
+    role: Role,
+    parts: &mut Vec<ScorePart>,
+) {
+    for &index in &facts.constraints.locations[resource] {
         let location = &facts.rm.locations[index];
         if location.role == role {
             parts.push(ScorePart {
@@ -203,17 +208,17 @@ fn add_move_score_parts(facts: &PlacementFacts, resource: usize, role: Role, par
     }
 }
 
-fn constrained(
+fn constraint_score_parts(
     facts: &PlacementFacts,
     exclusions: &NodeExclusions,
     resource: usize,
     role: Role,
     parts: &mut Vec<ScorePart>,
 ) {
-    located(facts, resource, role, parts);
+    location_score_parts(facts, resource, role, parts);
     add_move_score_parts(facts, resource, role, parts);
     for &index in
-        facts.links.orders[resource].iter().filter(|&&index| facts.rm.orders[index].then_role == role)
+        facts.constraints.orders[resource].iter().filter(|&&index| facts.rm.orders[index].then_role == role)
     {
         parts.push(ScorePart::never(exclusions.by_order[index], PlacementReason::Order(index)));
     }

@@ -38,8 +38,8 @@ pub struct PlannerState {
     pub moves: BTreeMap<String, MoveTarget>,
     /// Whether services are locked, so that nothing starts on a node on which it is not already running.
     pub locked: bool,
-    /// Whether services stay put instead of moving only to balance the load, as they do in Pacemaker. Such a move is an outage,
-    /// and each interrupted plan would pick different services for it.
+    /// Whether to skip moves that only balance the load, which Pacemaker would make. Such a move is an outage, and each
+    /// interrupted plan would pick different services for it.
     #[serde(rename = "stays_put")]
     pub skip_rebalancing: bool,
 }
@@ -85,8 +85,8 @@ pub struct RunningInstance {
     pub role: Role,
     /// The operation that failed, and the instance's role at the time.
     pub failed: Option<(Operation, Role)>,
-    /// Higher than the serial of everything that was running before this instance started. Resources that leave the configuration
-    /// are stopped in descending order of it.
+    /// The instance's position in the start order, which is higher than that of every instance that was already running.
+    /// Resources that are removed from the configuration are stopped in reverse start order.
     pub serial: u64,
     /// Why the instance cannot stay as it is, although nothing has failed.
     pub flaw: Option<StopReason>,
@@ -124,8 +124,8 @@ pub struct Failure {
     pub severity: Severity,
     /// The time of the failure.
     pub at_ms: u64,
-    /// Whether the node has rejoined since. The failure then no longer counts against the node, but a service that it disabled
-    /// stays disabled.
+    /// Whether the node has rejoined since the failure. If so, the failure no longer counts against the node, but a service that
+    /// the failure disabled stays disabled.
     pub forgiven: bool,
 }
 

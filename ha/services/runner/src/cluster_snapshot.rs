@@ -23,7 +23,8 @@ pub(crate) struct ClusterSnapshot {
     pub text: Option<String>,
     pub is_quorate: bool,
     pub node_conditions: BTreeMap<NodeId, NodeCondition>,
-    /// Nodes that were fenced without having joined. Each is off if all of its listed agents are power switches.
+    /// Nodes that were fenced without having joined, each with its fence agents. A node is powered off if all of those agents are
+    /// power switches.
     pub fenced_at_startup: Vec<(NodeId, Vec<String>)>,
 }
 
@@ -39,13 +40,14 @@ impl ClusterSnapshot {
                 NodeStanding::Absent => None,
             };
             let cluster = report.cluster(node);
-            let mut signs: BTreeMap<NodeId, NodeCondition> =
+            let mut node_conditions: BTreeMap<NodeId, NodeCondition> =
                 cluster.nodes.iter().filter_map(condition).collect();
-            signs.extend(
+            node_conditions.extend(
                 report.fencing(cx, node).victims.iter().map(|victim| (victim.node, NodeCondition::Victim)),
             );
-            let unseen = node.fence_history().into_iter().filter(|record| !node.has_been_member(record.node));
-            let fenced_at_startup = unseen
+            let never_joined =
+                node.fence_history().into_iter().filter(|record| !node.has_been_member(record.node));
+            let fenced_at_startup = never_joined
                 .filter_map(|record| Some((record.node, power_fence_agents(node.conf(), &record)?)))
                 .collect();
             let version = node.conf().version;
@@ -54,7 +56,7 @@ impl ClusterSnapshot {
                 version,
                 text: (version != known_version).then(|| node.text().to_owned()),
                 is_quorate: cluster.quorum.quorate,
-                node_conditions: signs,
+                node_conditions,
                 fenced_at_startup,
             }
         };

@@ -2,8 +2,9 @@
 //!
 //! A device that has *failed* returns errors, so its resource can be stopped and started again: the monitor fails immediately.
 //!
-//! A device that has *stalled* also blocks the stop, and a failed stop fences the node. That only helps if another node can take the
-//! service over, so the monitor fails only then, and only after multipath or the replicator had time to work around the stall.
+//! A device that has *stalled* also blocks the stop, and a failed stop fences the node. Fencing helps only if another node can
+//! take the service over. The monitor therefore fails only if such a node exists, and only after multipath or the replicator has
+//! had time to work around the stall.
 
 use std::time::Duration;
 
@@ -17,8 +18,8 @@ use crate::Runner;
 /// How long a stall must outlast its probe's timeout before a monitor fails.
 const STALL_GRACE: Duration = Duration::from_secs(60);
 
-/// Reviews one outcome. `names` returns the resource's devices and mount points; a name that ends with `/` matches everything
-/// below it.
+/// Turns a successful outcome into a failure if one of the resource's devices is unhealthy. `names` returns the resource's
+/// devices and mount points; a name that ends with `/` matches everything below it.
 pub fn review_outcome(
     call: &AgentCall,
     outcome: AgentOutcome,
@@ -35,7 +36,7 @@ pub fn review_outcome(
         return outcome;
     }
     let names = names();
-    let is_own = |reading: &&ProbeReading| {
+    let is_resource_device = |reading: &&ProbeReading| {
         let FailureScope::Device(device) = &reading.subject.scope else { return false };
         names.iter().any(|name| device == name || name.ends_with('/') && device.starts_with(name))
     };
@@ -44,7 +45,7 @@ pub fn review_outcome(
             reading.oldest_request.is_some_and(|age| age > reading.subject.stall_timeout + STALL_GRACE);
         reading.failure.is_some() || is_long && call.interval_ms > 0 && can_fail_over()
     };
-    let Some(problem) = verdict.problems().filter(is_own).find(is_fatal) else { return outcome };
+    let Some(problem) = verdict.problems().filter(is_resource_device).find(is_fatal) else { return outcome };
     let code = if outcome.code == OcfCode::Promoted { OcfCode::PromotedFailed } else { OcfCode::Error };
     AgentOutcome { promotion: outcome.promotion, ..AgentOutcome::because(code, &problem.to_string()) }
 }

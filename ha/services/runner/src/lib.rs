@@ -54,7 +54,7 @@ struct RunnerState {
     session: Option<Arc<RunnerSessionShared>>,
     /// Why there is no session although there should be one.
     problem: Option<String>,
-    /// The last seen version of cluster.conf, and when it was written.
+    /// The last seen version of cluster.conf, and when it was first seen, in seconds since 1970.
     configured: (u64, u64),
     is_shutting_down: bool,
     /// The number of running commands that take the node out of its cluster.
@@ -100,25 +100,19 @@ impl Runner {
         agents: Agents,
         check: ConfChangeCheck,
     ) -> Result<Arc<Runner>, SpawnError> {
-        let (standing, changed) = Default::default();
-        let runner = Arc::new(Runner {
-            root: root.clone(),
-            cluster,
-            agents: Arc::new(agents),
-            check,
-            state: standing,
-            changed,
-        });
-        let own = Arc::clone(&runner);
-        spawn("services", move || own.run_main_loop())?;
+        let (state, changed) = Default::default();
+        let runner =
+            Arc::new(Runner { root: root.clone(), cluster, agents: Arc::new(agents), check, state, changed });
+        let thread_runner = Arc::clone(&runner);
+        spawn("services", move || thread_runner.run_main_loop())?;
         Ok(runner)
     }
 
     fn run_main_loop(&self) {
         let mut seen_version = 0;
         while !lock(&self.state).is_shutting_down {
-            let is_wanted = lock(&self.state).pending_leaves == 0;
-            let engine = (self.cluster)().filter(|_| is_wanted);
+            let accepts_services = lock(&self.state).pending_leaves == 0;
+            let engine = (self.cluster)().filter(|_| accepts_services);
             let snapshot = engine.as_ref().and_then(|engine| ClusterSnapshot::of(engine, seen_version));
             let mut pause = IDLE_POLL_INTERVAL;
             if let Some((engine, snapshot)) =
@@ -127,23 +121,23 @@ impl Runner {
                 let version = snapshot.version;
                 let result = self.serve(engine, &snapshot);
                 seen_version = if matches!(result, Ok(false)) { version } else { 0 };
-                let mut standing = lock(&self.state);
+                let mut state = lock(&self.state);
                 let problem = result.as_ref().err().map(ToString::to_string);
-                if let Some(e) = problem.as_ref().filter(|_| standing.problem != problem) {
+                if let Some(e) = problem.as_ref().filter(|_| state.problem != problem) {
                     tracing::error!(error = %e, "cannot start the service manager");
                 }
                 pause = match result {
                     Ok(_) | Err(SessionStartError::RejoinBlocked) => IDLE_POLL_INTERVAL,
                     Err(_) => START_RETRY_DELAY,
                 };
-                (standing.session, standing.problem) = (None, problem);
-                drop(standing);
+                (state.session, state.problem) = (None, problem);
+                drop(state);
                 self.record_config_version(version);
             }
-            let waits = |standing: &mut RunnerState| {
-                !standing.is_shutting_down && !std::mem::take(&mut standing.is_poll_requested)
+            let should_wait = |state: &mut RunnerState| {
+                !state.is_shutting_down && !std::mem::take(&mut state.is_poll_requested)
             };
-            drop(self.changed.wait_timeout_while(lock(&self.state), pause, waits));
+            drop(self.changed.wait_timeout_while(lock(&self.state), pause, should_wait));
         }
     }
 
@@ -151,40 +145,40 @@ impl Runner {
     fn serve(&self, engine: Arc<Engine>, snapshot: &ClusterSnapshot) -> Result<bool, SessionStartError> {
         let catalog = Catalog::read(snapshot.text.as_deref().unwrap_or_default())?;
         let Some(session) = Session::start(self, engine, snapshot.me, catalog)? else { return Ok(false) };
-        let mut standing = lock(&self.state);
-        (standing.session, standing.problem) = (Some(Arc::clone(&session.shared)), None);
-        if standing.is_shutting_down || standing.pending_leaves > 0 {
-            session.shared.begin_shutdown(standing.is_detach_requested);
+        let mut state = lock(&self.state);
+        (state.session, state.problem) = (Some(Arc::clone(&session.shared)), None);
+        if state.is_shutting_down || state.pending_leaves > 0 {
+            session.shared.begin_shutdown(state.is_detach_requested);
         }
-        drop(standing);
+        drop(state);
         self.record_config_version(snapshot.version);
         session.run();
         Ok(true)
     }
 
     fn record_config_version(&self, version: u64) {
-        let mut standing = lock(&self.state);
-        if standing.configured.0 != version {
-            standing.configured = (version, unix_ms() / 1000);
+        let mut state = lock(&self.state);
+        if state.configured.0 != version {
+            state.configured = (version, unix_ms() / 1000);
         }
         self.changed.notify_all();
     }
 
     /// Sets whether this node's services keep running when the daemon stops.
-    pub fn detach(&self, is_wanted: bool) {
-        lock(&self.state).is_detach_requested = is_wanted;
+    pub fn detach(&self, is_requested: bool) {
+        lock(&self.state).is_detach_requested = is_requested;
     }
 
-    /// Releases the services because the daemon is stopping. Calls `waits` once a second with the services that remain.
-    pub fn hand_over(&self, waits: impl Fn(&[String])) {
+    /// Releases the services because the daemon is stopping. Calls `on_progress` once a second with the services that remain.
+    pub fn hand_over(&self, on_progress: impl Fn(&[String])) {
         lock(&self.state).is_shutting_down = true;
-        if let Err(e) = self.step_down(waits) {
-            let standing = lock(&self.state);
-            standing
+        if let Err(e) = self.release_services(on_progress) {
+            let state = lock(&self.state);
+            state
                 .session
                 .iter()
                 .for_each(|shared| shared.update_and_poll(|inner, _| inner.manager.abandon()));
-            drop(self.changed.wait_timeout_while(standing, FAILED_STOP_GRACE, |now| now.session.is_some()));
+            drop(self.changed.wait_timeout_while(state, FAILED_STOP_GRACE, |state| state.session.is_some()));
             tracing::error!(error = %e, "exiting with services still running; no other node will take them over");
         }
     }
@@ -192,21 +186,21 @@ impl Runner {
     /// Releases the services, and accepts none while `leave` runs. `leave` either takes the node out of its cluster or fails.
     pub fn without_services<T>(&self, leave: impl FnOnce() -> T) -> Result<T, StopFailed> {
         lock(&self.state).pending_leaves += 1;
-        let result = self.step_down(|_| ()).map(|()| leave());
+        let result = self.release_services(|_| ()).map(|()| leave());
         lock(&self.state).pending_leaves -= 1;
         result
     }
 
-    fn step_down(&self, waits: impl Fn(&[String])) -> Result<(), StopFailed> {
-        let mut standing = lock(&self.state);
+    fn release_services(&self, on_progress: impl Fn(&[String])) -> Result<(), StopFailed> {
+        let mut state = lock(&self.state);
         self.changed.notify_all();
-        let Some(shared) = standing.session.clone() else { return Ok(()) };
-        shared.begin_shutdown(standing.is_detach_requested);
+        let Some(shared) = state.session.clone() else { return Ok(()) };
+        shared.begin_shutdown(state.is_detach_requested);
         let mut stuck_since: Option<Instant> = None;
         loop {
             let waited = self
                 .changed
-                .wait_timeout_while(standing, Duration::from_secs(1), |now| now.session.is_some());
+                .wait_timeout_while(state, Duration::from_secs(1), |state| state.session.is_some());
             if waited.unwrap_or_else(PoisonError::into_inner).0.session.is_none() {
                 return Ok(());
             }
@@ -214,8 +208,8 @@ impl Runner {
             if is_stuck && stuck_since.get_or_insert_with(Instant::now).elapsed() > FAILED_STOP_GRACE {
                 return Err(StopFailed(services));
             }
-            waits(&services);
-            standing = lock(&self.state);
+            on_progress(&services);
+            state = lock(&self.state);
         }
     }
 }

@@ -15,7 +15,7 @@ control::operations! {
     GetStatus = "services.status": () => ManagerStatus;
     /// Returns the text of the cluster.conf that the node uses.
     GetConfiguration = "services.configuration": () => String;
-    /// Returns the same text without possible secrets ([`ha_conf::draft::Draft::outline`]).
+    /// Returns the text of cluster.conf without any values that could be secrets ([`ha_conf::draft::Draft::outline`]).
     GetOutline = "services.outline": () => String;
     /// Replies once all resulting actions have finished or failed. Until then, it reports [`ManagerStatus`] as progress.
     Administer = "services.wish": AdminRequest => ManagerStatus;
@@ -23,7 +23,7 @@ control::operations! {
     WaitUntilSettled = "services.wait": WaitRequest => ManagerStatus;
     /// Explains the placement of a service.
     Explain = "services.explain": ExplainRequest => ExplainReply;
-    /// Returns the steps that would follow. Those in one inner list run concurrently.
+    /// Returns the steps that a new configuration or a request would cause. The steps in one inner list run concurrently.
     Preview = "services.preview": PreviewRequest => Vec<Vec<String>>;
     /// Reads or sets a promotion score. Returns the current value.
     Score = "services.score": PromotionScore => PromotionScore;

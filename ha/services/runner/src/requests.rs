@@ -47,37 +47,37 @@ fn pending(message: impl Display) -> RefusedRequest {
 }
 
 impl Runner {
-    fn running(&self) -> Option<Arc<RunnerSessionShared>> {
+    fn running_session(&self) -> Option<Arc<RunnerSessionShared>> {
         lock(&self.state).session.clone()
     }
 
-    /// Returns the session once it uses the node's current cluster.conf. There is no session if that has no services.
-    fn current(&self) -> Result<(Option<Arc<RunnerSessionShared>>, ClusterSnapshot), RefusedRequest> {
+    /// Returns the session once it uses the node's current cluster.conf. There is no session if that file has no services.
+    fn current_session(&self) -> Result<(Option<Arc<RunnerSessionShared>>, ClusterSnapshot), RefusedRequest> {
         let snapshot = (self.cluster)().and_then(|engine| ClusterSnapshot::of(&engine, 0));
         let snapshot = snapshot.ok_or_else(|| pending("this node is not a cluster member"))?;
-        let mut standing = lock(&self.state);
-        if standing.configured.0 < snapshot.version {
-            standing.is_poll_requested = true;
-            standing
+        let mut state = lock(&self.state);
+        if state.configured.0 < snapshot.version {
+            state.is_poll_requested = true;
+            state
                 .session
                 .iter()
                 .for_each(|shared| shared.update_and_poll(|inner, _| inner.needs_state_refresh = true));
             self.changed.notify_all();
-            let waited = self.changed.wait_timeout_while(standing, CLUSTER_QUERY_TIMEOUT, |now| {
-                now.configured.0 < snapshot.version
+            let waited = self.changed.wait_timeout_while(state, CLUSTER_QUERY_TIMEOUT, |state| {
+                state.configured.0 < snapshot.version
             });
-            standing = waited.unwrap_or_else(PoisonError::into_inner).0;
+            state = waited.unwrap_or_else(PoisonError::into_inner).0;
         }
-        match &standing.problem {
+        match &state.problem {
             Some(error) => Err(pending(format!("the service manager is not running on this node: {error}"))),
-            None => Ok((standing.session.clone(), snapshot)),
+            None => Ok((state.session.clone(), snapshot)),
         }
     }
 
-    /// Waits for the members to report. A script's next command can arrive before the nodes have synchronized over their first
-    /// service.
+    /// Waits for the members to report. When a script adds the first service, its next command can arrive before the nodes have
+    /// exchanged their state.
     fn wait_for_member_reports(&self) -> Result<(), RefusedRequest> {
-        if let (Some(shared), ClusterSnapshot { is_quorate: true, .. }) = self.current()? {
+        if let (Some(shared), ClusterSnapshot { is_quorate: true, .. }) = self.current_session()? {
             drop(shared.wait(shared.inner(), NEW_NODE_TIMEOUT, |inner| {
                 !inner.is_finished && inner.manager.has_joining_member()
             }));
@@ -87,7 +87,7 @@ impl Runner {
 
     /// Queries the manager or, if none is running, a temporary one.
     fn query_manager<T>(&self, query: impl FnOnce(&Manager, TimeAndLease) -> T) -> Result<T, RefusedRequest> {
-        let (shared, snapshot) = self.current()?;
+        let (shared, snapshot) = self.current_session()?;
         if let Some(shared) = shared {
             return Ok(query(&shared.inner().manager, shared.now()));
         }
@@ -104,7 +104,7 @@ impl Runner {
 
     /// Whether the service manager is running on this node.
     pub fn is_running(&self) -> bool {
-        self.running().is_some()
+        self.running_session().is_some()
     }
 
     /// Returns the reason why the service manager is not running although it should be.
@@ -114,7 +114,7 @@ impl Runner {
 
     /// Returns the status without querying the cluster thread, or `None` if the manager is not running.
     pub fn quick_status(&self) -> Option<ManagerStatus> {
-        self.running().map(|shared| shared.inner().manager.status(shared.now()))
+        self.running_session().map(|shared| shared.inner().manager.status(shared.now()))
     }
 
     /// Validates a proposed cluster.conf. An error in `rm` would stop the management of all services, so such a file cannot
@@ -161,7 +161,7 @@ impl Runner {
         })
     }
 
-    /// Adds the cluster's phases that precede the agents to the budget. Returns `None` if the cluster thread does not respond.
+    /// Adds the failure detection and fencing phases to the budget. Returns `None` if the cluster thread does not respond.
     fn with_fencing(&self, budget: FailoverPhases) -> Option<FailoverPhases> {
         let reply = (self.cluster)()?
             .call(CLUSTER_QUERY_TIMEOUT, |node, _, _| (node.timing().budget(), node.fence_history()));
@@ -190,7 +190,7 @@ impl Runner {
 
     /// Implements `services.score`.
     pub fn score(&self, request: PromotionScore) -> Result<PromotionScore, RefusedRequest> {
-        let shared = self.running().ok_or_else(|| pending("this node runs no services"))?;
+        let shared = self.running_session().ok_or_else(|| pending("this node runs no services"))?;
         let score =
             shared.update_and_poll(|inner, _| inner.manager.score(&request.resource, request.score))?;
         Ok(PromotionScore { score, ..request })
@@ -202,7 +202,7 @@ impl Runner {
         request: &AdminRequest,
         progress: &mut dyn FnMut(ManagerStatus),
     ) -> Result<ManagerStatus, RefusedRequest> {
-        let Some(shared) = self.current()?.0 else {
+        let Some(shared) = self.current_session()?.0 else {
             self.preview(&PreviewRequest { text: None, request: Some(request.clone()) })?;
             return match request {
                 AdminRequest::Cleanup { .. }
@@ -244,7 +244,7 @@ impl Runner {
         let limit = Duration::from_millis(wait.limit_ms).min(WAIT_MAX);
         let is_settled =
             |status: &ManagerStatus| status.settled && status.config_version >= wait.config_version;
-        if let Some(shared) = self.current()?.0 {
+        if let Some(shared) = self.current_session()?.0 {
             wait_until_reached(
                 &shared,
                 limit,
@@ -274,11 +274,11 @@ fn wait_until_reached(
         if is_reached || started.elapsed() >= limit {
             return Ok(is_reached);
         }
-        // Leave most of the time to the manager.
-        let (turn, pause) = (inner.iterations, POLL_INTERVAL_MIN.max(checked_at.elapsed() * 4));
+        // Pause between checks, so that the manager has the mutex most of the time.
+        let (iteration, pause) = (inner.iterations, POLL_INTERVAL_MIN.max(checked_at.elapsed() * 4));
         let inner =
             shared.wait(inner, PROGRESS_INTERVAL.min(limit.saturating_sub(started.elapsed())), |inner| {
-                inner.iterations == turn
+                inner.iterations == iteration
             });
         let status = (reported_at.elapsed() >= PROGRESS_INTERVAL).then(|| inner.manager.status(shared.now()));
         drop(inner);

@@ -27,7 +27,8 @@ pub(crate) const LEDGER_PATH: &str = "/run/plinth/services/running";
 const SETTINGS_PATH: &str = "/var/lib/plinth/services/wishes";
 /// The interval at which the cluster is polled and the agents' leases are renewed.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// One loop iteration may query the cluster thread several times, for up to [`CLUSTER_QUERY_TIMEOUT`] each.
+/// The time after which the session's thread counts as stalled. One loop iteration may query the cluster thread several times,
+/// for up to [`CLUSTER_QUERY_TIMEOUT`] each.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum number of messages that wait for the group to accept them.
 const UNSENT_MESSAGES_MAX: usize = 64 * 1024;
@@ -99,10 +100,10 @@ impl RunnerSessionShared {
         TimeAndLease { mono: clock::now(), unix_ms: unix_ms(), has_lease: self.group.has_lease() }
     }
 
-    /// Runs `with` on the manager, and schedules a poll.
-    pub fn update_and_poll<T>(&self, with: impl FnOnce(&mut RunnerSessionState, TimeAndLease) -> T) -> T {
+    /// Runs `update` on the manager, and schedules a poll.
+    pub fn update_and_poll<T>(&self, update: impl FnOnce(&mut RunnerSessionState, TimeAndLease) -> T) -> T {
         let mut inner = self.inner();
-        let result = with(&mut inner, self.now());
+        let result = update(&mut inner, self.now());
         inner.needs_poll = true;
         self.changed.notify_all();
         result
@@ -112,9 +113,9 @@ impl RunnerSessionShared {
         &self,
         inner: MutexGuard<'a, RunnerSessionState>,
         limit: Duration,
-        waits: impl FnMut(&mut RunnerSessionState) -> bool,
+        should_wait: impl FnMut(&mut RunnerSessionState) -> bool,
     ) -> MutexGuard<'a, RunnerSessionState> {
-        self.changed.wait_timeout_while(inner, limit, waits).unwrap_or_else(PoisonError::into_inner).0
+        self.changed.wait_timeout_while(inner, limit, should_wait).unwrap_or_else(PoisonError::into_inner).0
     }
 
     pub fn begin_shutdown(&self, detach: bool) {
@@ -130,7 +131,7 @@ impl RunnerSessionShared {
         (inner.manager.local_services(), inner.has_failed_stop)
     }
 
-    /// Ends the session, because the other nodes would no longer know what this one does.
+    /// Ends the session after a message could not be sent, because the other nodes would no longer know this node's state.
     fn abort(&self, reason: String) {
         tracing::error!(%reason, "stopping this node's services and rejoining the service group");
         self.update_and_poll(|inner, now| {
@@ -138,7 +139,7 @@ impl RunnerSessionShared {
         });
     }
 
-    fn listen(&self) {
+    fn run_event_listener(&self) {
         while !self.inner().is_finished {
             let Some(first) = self.group.next(POLL_INTERVAL / 4) else { continue };
             let is_last = self.update_and_poll(|inner, now| {
@@ -198,14 +199,14 @@ impl RunnerSessionShared {
 fn write(path: &std::path::Path, value: &impl state::Stored) -> Result<(), PersistError> {
     let directory = path.parent().unwrap_or(path);
     state::make_dir(directory).map_err(|e| PersistError::Directory(directory.to_owned(), e))?;
-    // Agent parameters may be passwords.
+    // Restrict the file to its owner, because agent parameters may be passwords.
     Ok(state::write(path, value, 0o600)?)
 }
 
-/// The notices that have been logged, when all of them were last repeated, and the time and iteration of the last check for new
-/// ones.
+/// Tracks which status notices have been logged, and when to check for new ones.
 struct Notices {
     logged: Vec<String>,
+    /// When all notices were last logged again.
     repeated: Instant,
     checked_at: Instant,
     checked_iteration: u64,
@@ -334,7 +335,8 @@ impl<'a> Session<'a> {
                 continue;
             }
             let mut actions = inner.manager.poll(shared.now());
-            // Queue this under the same lock, so that a caller that waits for a request sees that it has not been persisted yet.
+            // Queue the settings under the same lock, so that a caller that waits for a request sees that they have not been
+            // persisted yet.
             for action in actions.extract_if(.., |action| matches!(action, ManagerAction::PersistSettings(_)))
             {
                 inner.pending_persist.0 =
@@ -379,7 +381,7 @@ impl<'a> Session<'a> {
         self.log_notices();
     }
 
-    /// Logs the notices from the top of the status, and repeats them for as long as they apply.
+    /// Logs the status notices, and repeats them for as long as they apply.
     fn log_notices(&mut self) {
         let (inner, notices) = (self.shared.inner(), &mut self.notices);
         if notices.repeated.elapsed() >= NOTICE_INTERVALS.1 {
@@ -411,8 +413,8 @@ impl<'a> Session<'a> {
                 }
             }
             ManagerAction::Fence(node) => {
-                let reply = self.engine.call(CLUSTER_QUERY_TIMEOUT, move |own, _, cx| {
-                    own.fence(cx, node).map_err(|e| e.to_string())
+                let reply = self.engine.call(CLUSTER_QUERY_TIMEOUT, move |local_node, _, cx| {
+                    local_node.fence(cx, node).map_err(|e| e.to_string())
                 });
                 if let Err(reason) = reply.map_err(|e| e.to_string()).and_then(|result| result) {
                     tracing::error!(%node, error = %reason, "cannot fence the node");
@@ -447,7 +449,7 @@ impl<'a> Session<'a> {
         };
         let (report_failure, is_monitor) = (report.clone(), call.operation == Operation::Monitor);
         if let Err(reason) = spawn("agent", move || report(&agents.run(&call))) {
-            // This failure says nothing about the resource.
+            // Report a monitor as timed out so that it is retried, because this failure says nothing about the resource.
             report_failure(&AgentOutcome::because(
                 if is_monitor { OcfCode::TimedOut } else { OcfCode::Error },
                 &reason.to_string(),

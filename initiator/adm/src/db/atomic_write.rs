@@ -65,10 +65,10 @@ impl StagedFiles {
         }
     }
 
-    /// Stages a symbolic link at `at`.
-    pub fn link(&mut self, to: PathBuf, at: PathBuf) {
-        self.touched.extend(at.parent().map(Path::to_owned));
-        self.links.push((to, at));
+    /// Stages a symbolic link.
+    pub fn link(&mut self, target: PathBuf, link: PathBuf) {
+        self.touched.extend(link.parent().map(Path::to_owned));
+        self.links.push((target, link));
     }
 
     /// Moves everything into place and makes it durable. An error includes the affected path.
@@ -127,13 +127,13 @@ fn sync<'a>(
             Err(e) if e.kind() == io::ErrorKind::NotFound => continue,
             opened => opened.map_err(|e| (path.to_owned(), e))?,
         };
-        let done = match file.metadata() {
+        let result = match file.metadata() {
             Ok(metadata) if use_syncfs && !devices.insert(metadata.dev()) => Ok(()),
             Ok(_) if use_syncfs => rustix::fs::syncfs(&file).map_err(io::Error::from),
             Ok(_) => file.sync_all(),
             Err(e) => Err(e),
         };
-        done.map_err(|e| (if use_syncfs { staging } else { path }.to_owned(), e))?;
+        result.map_err(|e| (if use_syncfs { staging } else { path }.to_owned(), e))?;
     }
     Ok(())
 }

@@ -1,8 +1,8 @@
 //! The database lock, compatible with open-iscsi: `lock.write` is a hard link to `lock` that exists while the lock is held.
 //!
 //! If open-iscsi is killed, it leaves the link behind, and every later command waits 30 seconds. This implementation first takes
-//! an flock(2) on `lock`, which is released when its process exits. A link that exists while the flock is held therefore belongs
-//! to a stock tool or a dead process. It is taken over once it is more than ten seconds old.
+//! an flock(2) on `lock`, which is released when its process exits. If the link still exists after this process has acquired the
+//! flock, it belongs to a stock tool or a dead process. The link is taken over once it is more than ten seconds old.
 
 use std::cell::{RefCell, RefMut};
 use std::fs::{DirBuilder, File, OpenOptions};

@@ -66,9 +66,9 @@ pub enum DbError {
 }
 
 impl DbError {
-    fn system(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> DbError {
+    fn system(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> DbError {
         let path = path.to_owned();
-        move |source| DbError::System { operation: what, path, source }
+        move |source| DbError::System { operation, path, source }
     }
 }
 
@@ -105,8 +105,8 @@ impl Database {
         config.unknown.iter().map(|line| format!("{}: {line}", path.display())).collect()
     }
 
-    /// Reads `initiatorname.iscsi`, or returns `None` if it does not exist. If the file requests a generated name, generates and
-    /// stores one, once.
+    /// Reads `initiatorname.iscsi`, or returns `None` if it does not exist. If the file requests a generated name and has none
+    /// yet, generates and stores one.
     pub fn initiator(&self) -> Result<Option<InitiatorName>, DbError> {
         match self.read_initiator()? {
             Some((text, names)) if names.generate && names.name.is_empty() => {
@@ -171,9 +171,9 @@ impl Database {
     /// before this returns.
     pub fn commit(&self, lock: DatabaseLock) -> Result<(), DbError> {
         let staged = std::mem::replace(&mut *lock.staged(), atomic_write::StagedFiles::new(&self.dir));
-        let done = staged.commit().map_err(|(path, e)| DbError::system("write", &path)(e));
+        let result = staged.commit().map_err(|(path, e)| DbError::system("write", &path)(e));
         drop(lock);
-        done
+        result
     }
 }
 
@@ -187,8 +187,8 @@ fn read(path: &Path) -> Result<Option<String>, DbError> {
         opened => opened,
     };
     let mut bytes = Vec::new();
-    let done = opened.and_then(|f| f.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
-    done.map_err(DbError::system("read", path))?;
+    let result = opened.and_then(|f| f.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
+    result.map_err(DbError::system("read", path))?;
     if bytes.len() as u64 > FILE_BYTES_MAX {
         let source = io::Error::new(io::ErrorKind::FileTooLarge, "the file exceeds the size limit of 1 MiB");
         return Err(DbError::system("read", path)(source));

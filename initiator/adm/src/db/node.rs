@@ -114,8 +114,8 @@ impl Database {
             .unwrap_or_else(|| target.to_owned())
     }
 
-    /// Returns the records that a discovery found, except those that `is_retained` accepts. They are located through the links next to
-    /// the discovery record.
+    /// Returns the records that a discovery found, skipping those for which `is_retained` is true. The records are located
+    /// through the links next to the discovery record.
     pub fn nodes_discovered_by(
         &self,
         method: Method,
@@ -309,8 +309,8 @@ fn read_node(path: &Path) -> Result<StoredNode, DbError> {
     let line = |source| DbError::InvalidLine { path: path.to_owned(), source };
     let node = NodeRecord::parse(&text).map_err(line)?;
     if node.name.is_empty() || node.conn.address.is_empty() {
-        let what = "incomplete record: node.name and node.conn[0].address are required".to_owned();
-        return Err(line(LineError { line: text.lines().count(), message: what }));
+        let message = "incomplete record: node.name and node.conn[0].address are required".to_owned();
+        return Err(line(LineError { line: text.lines().count(), message }));
     }
     Ok(stored(node, false))
 }

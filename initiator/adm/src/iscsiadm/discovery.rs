@@ -7,7 +7,7 @@ use initiator_records::iface::{DEFAULT, TRANSPORT};
 use initiator_records::value::{BoundedString, Method, Origin};
 use initiator_records::{DiscoveryRecord, IfaceRecord, IscsidConf, NodeRecord, Record, ShowOptions};
 
-use super::node::{RecordsInUse, flat, record_json, summary_json};
+use super::node::{RecordsInUse, format_line, record_json, summary_json};
 use super::options::{DiscoveryType, OperationSet};
 use super::{AdmResult, EarlyExit, Iscsiadm, tree};
 use crate::daemon_client::{login_reply_timeout, request};
@@ -32,7 +32,7 @@ impl Iscsiadm<'_, '_> {
                 let record = self.new_record(Method::SendTargets, &host, port)?;
                 return self.discover(&record, true);
             }
-            Some(DiscoveryType::Isns) => return self.no_isns(),
+            Some(DiscoveryType::Isns) => return self.reject_isns(),
             Some(DiscoveryType::Slp) => return self.stop(AdmExitCode::Invalid, SLP_UNSUPPORTED_MESSAGE),
             Some(DiscoveryType::Firmware) => return self.firmware(),
             None => {}
@@ -99,14 +99,14 @@ impl Iscsiadm<'_, '_> {
         let found = self.db.discovery(method, &host, port)?;
         if discover {
             if method == Method::Isns {
-                return self.no_isns();
+                return self.reject_isns();
             }
-            let fresh = found.is_none();
+            let is_new = found.is_none();
             let record = match found {
                 Some(record) => record,
                 None => self.new_record(method, &host, port)?,
             };
-            return self.discover(&record, fresh);
+            return self.discover(&record, is_new);
         }
         let Some(mut record) = found else {
             return self.stop(AdmExitCode::Database, &format!("Discovery record [{host},{port}] not found."));
@@ -123,7 +123,7 @@ impl Iscsiadm<'_, '_> {
         self.options.portal.as_ref().map(|p| (p.host.clone(), p.port.unwrap_or(default)))
     }
 
-    fn no_isns(&mut self) -> AdmResult {
+    fn reject_isns(&mut self) -> AdmResult {
         let code = AdmExitCode::Isns;
         self.stop(code, &format!("Could not perform iSNS discovery: {}", code.text()))
     }
@@ -164,11 +164,11 @@ impl Iscsiadm<'_, '_> {
 
     /// Removes a discovery record and the node records that it found. Fails if a session uses one of them.
     fn delete_discovery(&mut self, record: &DiscoveryRecord) -> AdmResult {
-        let busy = RecordsInUse::of(&self.sessions()?);
+        let in_use = RecordsInUse::of(&self.sessions()?);
         let lock = self.db.lock()?;
         let discovered =
             self.db.nodes_discovered_by(record.method, &record.address, record.port, &|_| false)?;
-        if let Some(used) = discovered.iter().find(|s| busy.has(&s.node)) {
+        if let Some(used) = discovered.iter().find(|s| in_use.has(&s.node)) {
             self.report_record_in_use(&used.node);
             return self.stop(AdmExitCode::SessionExists, "Unable to delete record!");
         }
@@ -343,7 +343,7 @@ impl Iscsiadm<'_, '_> {
         found: &[NodeRecord],
         op: OperationSet,
     ) -> AdmResult {
-        let busy = RecordsInUse::of(&self.sessions()?);
+        let in_use = RecordsInUse::of(&self.sessions()?);
         let lock = self.db.lock()?;
         if op.has(OperationSet::DELETE) {
             let record_key =
@@ -353,26 +353,26 @@ impl Iscsiadm<'_, '_> {
             for stored in
                 &self.db.nodes_discovered_by(from.method, &from.address, from.port, &is_still_listed)?
             {
-                if busy.has(&stored.node) {
+                if in_use.has(&stored.node) {
                     self.report_record_in_use(&stored.node);
                 } else {
                     self.db.remove_node(&lock, stored)?;
                 }
             }
         }
-        let mut first = Ok(());
+        let mut outcome = Ok(());
         for node in found.iter().filter(|_| op.has(OperationSet::NEW) || op.has(OperationSet::UPDATE)) {
-            let put =
+            let written =
                 self.db.has_node(node).and_then(|exists| match exists && !op.has(OperationSet::UPDATE) {
                     true => Ok(()),
                     false => self.db.write_node(&lock, node),
                 });
-            if let Err(e) = put {
-                first = first.and(self.report_save_failure(node, e));
+            if let Err(e) = written {
+                outcome = outcome.and(self.report_save_failure(node, e));
             }
         }
         self.db.commit(lock)?;
-        first
+        outcome
     }
 
     fn report_save_failure(&mut self, node: &NodeRecord, e: DbError) -> AdmResult {
@@ -393,7 +393,7 @@ impl Iscsiadm<'_, '_> {
             return self.json(&found.iter().map(summary_json).collect::<Vec<_>>());
         }
         let text = match self.options.level {
-            -1 | 0 => found.iter().map(|n| flat(n, &n.tpgt.to_string())).collect(),
+            -1 | 0 => found.iter().map(|n| format_line(n, &n.tpgt.to_string())).collect(),
             1 => tree::discovered(&found.iter().collect::<Vec<_>>()),
             _ => String::new(),
         };

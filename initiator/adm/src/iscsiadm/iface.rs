@@ -85,7 +85,7 @@ impl Iscsiadm<'_, '_> {
         }
         let text: String = match name {
             Some(_) => ifaces.iter().map(|i| i.show(ShowOptions::default())).collect(),
-            None => ifaces.iter().map(flat).collect(),
+            None => ifaces.iter().map(format_line).collect(),
         };
         self.t.print(&text);
         Ok(())
@@ -230,7 +230,7 @@ fn rebind_error_message(from: &str, to: &str) -> String {
 }
 
 /// Formats an interface as one line.
-fn flat(iface: &IfaceRecord) -> String {
+fn format_line(iface: &IfaceRecord) -> String {
     let or_empty = |text: &str| if text.is_empty() { "<empty>".to_owned() } else { text.to_owned() };
     format!(
         "{} {},{},{},{},{}\n",

@@ -28,59 +28,57 @@ struct LoginJob {
 
 impl Iscsiadm<'_, '_> {
     /// `--login`.
-    pub(super) fn login_matching(&mut self, pattern: &RecordFilter) -> AdmResult {
-        self.login_to(pattern, false)
+    pub(super) fn login_matching(&mut self, filter: &RecordFilter) -> AdmResult {
+        self.login_to(filter, false)
     }
 
-    /// Logs in to the matching records. With `more`, adds one session regardless of how many exist.
-    pub(super) fn login_to(&mut self, pattern: &RecordFilter, more: bool) -> AdmResult {
-        let nodes = self.nodes(pattern.target.as_deref())?;
-        let broken = self.report_unreadable_records(&nodes, pattern);
-        self.warn_empty_records(&nodes, pattern);
-        let matching: Vec<NodeRecord> = drop_untagged_duplicates(nodes.readable)
-            .into_iter()
-            .filter(|n| pattern.matches_node(n))
-            .collect();
+    /// Logs in to the matching records. With `add_session`, adds one session regardless of how many exist.
+    pub(super) fn login_to(&mut self, filter: &RecordFilter, add_session: bool) -> AdmResult {
+        let nodes = self.nodes(filter.target.as_deref())?;
+        let unreadable_result = self.report_unreadable_records(&nodes, filter);
+        self.warn_empty_records(&nodes, filter);
+        let matching: Vec<NodeRecord> =
+            drop_untagged_duplicates(nodes.readable).into_iter().filter(|n| filter.matches_node(n)).collect();
         if matching.is_empty() {
-            broken?;
+            unreadable_result?;
             return self.stop(AdmExitCode::NothingFound, "No records found");
         }
-        match self.login_nodes(&matching, more) {
-            Ok(()) => broken,
+        match self.login_nodes(&matching, add_session) {
+            Ok(()) => unreadable_result,
             Err(code) => self.stop(code, "Could not log into all portals"),
         }
     }
 
     /// `--loginall`.
     pub(super) fn login_all(&mut self, when: &str) -> AdmResult {
-        let Some(startup) = startup(when) else {
+        let Some(startup) = parse_startup(when) else {
             self.error(&format!("Invalid loginall option {when}."));
             return Err(EarlyExit::Reported(usage(self.t)));
         };
         let nodes = self.nodes(None)?;
-        let broken = self.report_unreadable_records(&nodes, &RecordFilter::default());
+        let unreadable_result = self.report_unreadable_records(&nodes, &RecordFilter::default());
         let is_selected = |n: &NodeRecord| startup.is_none_or(|s| n.starts(s));
         let (leading, all): (Vec<NodeRecord>, Vec<NodeRecord>) = drop_untagged_duplicates(nodes.readable)
             .into_iter()
             .filter(is_selected)
             .partition(|n| n.leading_login.on());
         if leading.is_empty() && all.is_empty() {
-            broken?;
+            unreadable_result?;
             return self.stop(AdmExitCode::NothingFound, "No records found");
         }
-        let mut first = Ok(());
+        let mut outcome = Ok(());
         if !all.is_empty()
             && let Err(code) = self.login_nodes(&all, false)
         {
             self.error("Could not log into all portals");
-            first = Err(EarlyExit::Reported(code));
+            outcome = Err(EarlyExit::Reported(code));
         }
         let missed = self.login_leading(&leading)?;
         if missed {
             self.error("Could not login all leading-login portals");
-            first = first.and(Err(EarlyExit::Reported(AdmExitCode::FatalLogin)));
+            outcome = outcome.and(Err(EarlyExit::Reported(AdmExitCode::FatalLogin)));
         }
-        first.and(broken)
+        outcome.and(unreadable_result)
     }
 
     /// Handles `node.leading_login`: one session per target is enough, so the target's records are tried in turn. Returns whether
@@ -99,15 +97,15 @@ impl Iscsiadm<'_, '_> {
     }
 
     /// Creates the missing sessions of `nodes`. Returns the code of the first failure.
-    pub(super) fn login_nodes(&mut self, nodes: &[NodeRecord], more: bool) -> Result<(), AdmExitCode> {
+    pub(super) fn login_nodes(&mut self, nodes: &[NodeRecord], add_session: bool) -> Result<(), AdmExitCode> {
         let known = self.sessions().and_then(|sessions| Ok((sessions, self.initiator()?)));
         let (sessions, names) = known.map_err(|error| self.report_failure(&error))?;
-        let mut first = Ok(());
+        let mut outcome = Ok(());
         let mut jobs = Vec::new();
         for node in nodes {
-            match missing(node, &sessions, more) {
+            match missing_qualifiers(node, &sessions, add_session) {
                 Ok(qualifiers) => {
-                    let suffix = if more || node.session.nr_sessions > 1 { " (multiple)" } else { "" };
+                    let suffix = if add_session || node.session.nr_sessions > 1 { " (multiple)" } else { "" };
                     for qualifier in qualifiers {
                         let job = LoginJob::new(node, &names, qualifier);
                         self.info(&format!("Logging in to {}{suffix}", job.description));
@@ -116,11 +114,11 @@ impl Iscsiadm<'_, '_> {
                 }
                 Err(error) => {
                     self.error(&format!("{error:#}"));
-                    first = first.and(Err(AdmExitCode::SessionExists));
+                    outcome = outcome.and(Err(AdmExitCode::SessionExists));
                 }
             }
         }
-        first.and(self.run(&jobs))
+        outcome.and(self.run(&jobs))
     }
 
     fn report_failure(&mut self, error: &AdmError) -> AdmExitCode {
@@ -131,12 +129,12 @@ impl Iscsiadm<'_, '_> {
     /// Requests all sessions from the daemon, and reports the results in order.
     fn run(&mut self, jobs: &[LoginJob]) -> Result<(), AdmExitCode> {
         let (root, wait) = (self.t.root.clone(), self.options.wait);
-        let mut first = Ok(());
+        let mut outcome = Ok(());
         run_concurrently(jobs, &|job: &LoginJob| job.run(&root, wait), |job, result| match result {
             Ok(None) => {}
-            Ok(Some(done)) => {
+            Ok(Some(reply)) => {
                 self.info(&format!("Login to {} successful.", job.description));
-                done.problems.iter().for_each(|problem| self.error(problem));
+                reply.problems.iter().for_each(|problem| self.error(problem));
             }
             Err(error) => {
                 if error.code == AdmExitCode::NoDaemon {
@@ -144,10 +142,10 @@ impl Iscsiadm<'_, '_> {
                 }
                 self.error(&format!("Could not login to {}.", job.description));
                 self.report(&error);
-                first = first.and(Err(error.code));
+                outcome = outcome.and(Err(error.code));
             }
         });
-        first
+        outcome
     }
 }
 
@@ -175,12 +173,16 @@ impl LoginJob {
 }
 
 /// Returns the qualifiers of a record's missing sessions, or an error if none is missing.
-fn missing(node: &NodeRecord, sessions: &[SessionView], more: bool) -> anyhow::Result<Vec<u16>> {
-    let own = RecordFilter::of(node);
+fn missing_qualifiers(
+    node: &NodeRecord,
+    sessions: &[SessionView],
+    add_session: bool,
+) -> anyhow::Result<Vec<u16>> {
+    let filter = RecordFilter::of(node);
     let existing: Vec<u16> =
-        sessions.iter().filter(|s| own.matches_session(s)).map(|s| s.connect.qualifier).collect();
+        sessions.iter().filter(|s| filter.matches_session(s)).map(|s| s.connect.qualifier).collect();
     let wanted = usize::try_from(node.session.nr_sessions).unwrap_or(0);
-    if !more && existing.len() >= wanted {
+    if !add_session && existing.len() >= wanted {
         let s = if wanted == 1 { "" } else { "s" };
         anyhow::bail!(
             "{}: {wanted} session{s} requested, but {} already present.",
@@ -188,13 +190,13 @@ fn missing(node: &NodeRecord, sessions: &[SessionView], more: bool) -> anyhow::R
             existing.len()
         );
     }
-    let count = if more { 1 } else { wanted - existing.len() };
+    let count = if add_session { 1 } else { wanted - existing.len() };
     Ok((0..u16::MAX).filter(|q| !existing.contains(q)).take(count).collect())
 }
 
 /// Parses the argument of `--loginall`. `Some(None)` means all records.
 #[allow(clippy::option_option)]
-pub(super) fn startup(word: &str) -> Option<Option<Startup>> {
+pub(super) fn parse_startup(word: &str) -> Option<Option<Startup>> {
     match word {
         "all" => Some(None),
         word => Startup::ALL.iter().find(|(_, w)| *w == word).map(|(startup, _)| Some(*startup)),

@@ -40,7 +40,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     };
     let db = Database::new(&t.root);
     let mut adm = Iscsiadm { t, db, options, has_warned_of_settings: false };
-    let done = match adm.options.mode {
+    let result = match adm.options.mode {
         IscsiadmMode::Discovery => adm.discovery(),
         IscsiadmMode::DiscoveryDb => adm.discovery_db(),
         IscsiadmMode::Node => adm.node(),
@@ -49,7 +49,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         IscsiadmMode::Host => adm.host(),
         IscsiadmMode::Firmware => adm.firmware(),
     };
-    match done {
+    match result {
         Ok(()) => AdmExitCode::Done as i32,
         Err(EarlyExit::Reported(code)) => code as i32,
         Err(EarlyExit::Unreported(error)) => {
@@ -106,8 +106,8 @@ impl Iscsiadm<'_, '_> {
         }
     }
 
-    fn json(&mut self, what: &impl Serialize) -> AdmResult {
-        Ok(self.t.json(what).map_err(|e| AdmError::new(AdmExitCode::Internal, e.to_string()))?)
+    fn json(&mut self, value: &impl Serialize) -> AdmResult {
+        Ok(self.t.json(value).map_err(|e| AdmError::new(AdmExitCode::Internal, e.to_string()))?)
     }
 
     /// Returns all sessions, sorted by ID. If no daemon is running, there are none.

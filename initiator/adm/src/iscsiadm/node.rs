@@ -30,7 +30,7 @@ pub(super) struct RecordFilter {
 }
 
 impl RecordFilter {
-    /// Whether the pattern matches everything.
+    /// Whether the filter matches everything.
     fn is_empty(&self) -> bool {
         self.target.is_none() && self.host.is_none() && self.iface.is_none()
     }
@@ -42,18 +42,18 @@ impl RecordFilter {
             && self.host.as_deref().is_none_or(|h| same_host(h, host))
     }
 
-    /// Whether the pattern matches this record.
+    /// Whether the filter matches this record.
     pub fn matches_node(&self, node: &NodeRecord) -> bool {
         self.matches_fields(&node.name, &node.conn.address, node.conn.port, &node.iface.name)
     }
 
-    /// Whether the pattern matches this session.
+    /// Whether the filter matches this session.
     pub fn matches_session(&self, s: &SessionView) -> bool {
         let target = s.connect.target.as_deref().unwrap_or_default();
         self.matches_fields(target, &s.connect.host, i32::from(s.connect.port), &s.connect.iface)
     }
 
-    /// Returns the pattern that matches only `node`.
+    /// Returns the filter that matches only `node`.
     pub fn of(node: &NodeRecord) -> RecordFilter {
         RecordFilter {
             target: Some(node.name.to_string()),
@@ -88,12 +88,12 @@ impl RecordsInUse {
 }
 
 impl UnreadableRecord {
-    /// Whether `pattern` matches this broken record, judging by its path.
-    fn matches_filter(&self, pattern: &RecordFilter) -> bool {
+    /// Whether `filter` matches this broken record, judging by its path.
+    fn matches_filter(&self, filter: &RecordFilter) -> bool {
         let mut parts = self.portal.split(',');
         let host = parts.next().unwrap_or_default();
         let port = parts.next().and_then(|p| p.parse().ok()).unwrap_or(0);
-        pattern.matches_fields(&self.target, host, port, &self.iface)
+        filter.matches_fields(&self.target, host, port, &self.iface)
     }
 }
 
@@ -143,8 +143,8 @@ impl Iscsiadm<'_, '_> {
             return self.logout_all(&when);
         }
         let iface = self.named_iface()?;
-        let pattern = self.pattern(iface.as_ref());
-        self.node_op(&pattern, iface)
+        let filter = self.record_filter(iface.as_ref());
+        self.node_op(&filter, iface)
     }
 
     /// Returns the interface named on the command line. As in open-iscsi, only the first one counts.
@@ -165,7 +165,7 @@ impl Iscsiadm<'_, '_> {
         }
     }
 
-    fn pattern(&self, iface: Option<&IfaceRecord>) -> RecordFilter {
+    fn record_filter(&self, iface: Option<&IfaceRecord>) -> RecordFilter {
         let target = self.options.target.as_ref().map(|name| self.db.stored_target_name(name));
         let portal = self.options.portal.as_ref();
         RecordFilter {
@@ -177,16 +177,16 @@ impl Iscsiadm<'_, '_> {
     }
 
     /// Runs the requested operation on the matching records or sessions. Session mode also uses this.
-    pub(super) fn node_op(&mut self, pattern: &RecordFilter, iface: Option<IfaceRecord>) -> AdmResult {
+    pub(super) fn node_op(&mut self, filter: &RecordFilter, iface: Option<IfaceRecord>) -> AdmResult {
         let (op, login, logout) = (self.options.op, self.options.login, self.options.logout);
         if op == OperationSet::NEW {
             return self.new_nodes(iface);
         }
         if self.options.rescan {
-            return self.rescan(&|s| pattern.matches_session(s));
+            return self.rescan(&|s| filter.matches_session(s));
         }
         if self.options.stats {
-            return self.stats(&|s| pattern.matches_session(s));
+            return self.stats(&|s| filter.matches_session(s));
         }
         if login && logout {
             return self.stop(AdmExitCode::Invalid, "Invalid parameters. Both login and logout passed in");
@@ -195,18 +195,18 @@ impl Iscsiadm<'_, '_> {
             return self.stop(AdmExitCode::Invalid, "Invalid parameters. Login/logout and op passed in");
         }
         if login {
-            return self.login_matching(pattern);
+            return self.login_matching(filter);
         }
         if logout {
-            return self.logout_matching(&|s| pattern.matches_session(s));
+            return self.logout_matching(&|s| filter.matches_session(s));
         }
-        if op == OperationSet::NONE && pattern.is_empty() {
+        if op == OperationSet::NONE && filter.is_empty() {
             return self.list_nodes();
         }
         match op {
-            OperationSet::NONE | OperationSet::SHOW => self.show_nodes(pattern),
-            OperationSet::UPDATE => self.update_nodes(pattern),
-            OperationSet::DELETE => self.delete_nodes(pattern),
+            OperationSet::NONE | OperationSet::SHOW => self.show_nodes(filter),
+            OperationSet::UPDATE => self.update_nodes(filter),
+            OperationSet::DELETE => self.delete_nodes(filter),
             _ => self.stop(AdmExitCode::Invalid, "operation is not supported."),
         }
     }
@@ -221,20 +221,20 @@ impl Iscsiadm<'_, '_> {
     pub(super) fn report_unreadable_records(
         &mut self,
         nodes: &NodeRecords,
-        pattern: &RecordFilter,
+        filter: &RecordFilter,
     ) -> AdmResult {
-        let mut done = Ok(());
-        for broken in nodes.unreadable.iter().filter(|b| b.matches_filter(pattern)) {
+        let mut result = Ok(());
+        for broken in nodes.unreadable.iter().filter(|b| b.matches_filter(filter)) {
             self.error(&broken.error.to_string());
-            done = Err(EarlyExit::Reported(AdmExitCode::Database));
+            result = Err(EarlyExit::Reported(AdmExitCode::Database));
         }
-        done
+        result
     }
 
     /// Warns about empty records, for operations in which their settings matter. A plain listing does not warn, because programs
     /// treat any output on standard error as a failure.
-    pub(super) fn warn_empty_records(&mut self, nodes: &NodeRecords, pattern: &RecordFilter) {
-        for stored in nodes.readable.iter().filter(|s| s.empty && pattern.matches_node(&s.node)) {
+    pub(super) fn warn_empty_records(&mut self, nodes: &NodeRecords, filter: &RecordFilter) {
+        for stored in nodes.readable.iter().filter(|s| s.empty && filter.matches_node(&s.node)) {
             let path = stored.path.display();
             self.error(&format!(
                 "{path}: the record is empty, so default settings apply; recreate it with -o new"
@@ -259,20 +259,21 @@ impl Iscsiadm<'_, '_> {
             self.t.print(&text);
         } else {
             // An unknown portal group tag is -1, which open-iscsi prints as unsigned here.
-            let text: String = records.iter().map(|n| flat(n, &n.tpgt.cast_unsigned().to_string())).collect();
+            let text: String =
+                records.iter().map(|n| format_line(n, &n.tpgt.cast_unsigned().to_string())).collect();
             self.t.print(&text);
         }
         self.report_unreadable_records(&nodes, &RecordFilter::default())
     }
 
-    fn show_nodes(&mut self, pattern: &RecordFilter) -> AdmResult {
-        let nodes = self.nodes(pattern.target.as_deref())?;
-        self.warn_empty_records(&nodes, pattern);
+    fn show_nodes(&mut self, filter: &RecordFilter) -> AdmResult {
+        let nodes = self.nodes(filter.target.as_deref())?;
+        self.warn_empty_records(&nodes, filter);
         let show = ShowOptions { secrets: self.options.secrets };
         let matching: Vec<&NodeRecord> =
-            nodes.readable.iter().map(|s| &s.node).filter(|n| pattern.matches_node(n)).collect();
+            nodes.readable.iter().map(|s| &s.node).filter(|n| filter.matches_node(n)).collect();
         if matching.is_empty() {
-            self.report_unreadable_records(&nodes, pattern)?;
+            self.report_unreadable_records(&nodes, filter)?;
             return self.stop(AdmExitCode::NothingFound, "No records found");
         }
         if self.options.json {
@@ -281,7 +282,7 @@ impl Iscsiadm<'_, '_> {
             let text: String = matching.iter().map(|n| n.show(show)).collect();
             self.t.print(&text);
         }
-        self.report_unreadable_records(&nodes, pattern)
+        self.report_unreadable_records(&nodes, filter)
     }
 
     /// Creates a record. If the target or the portal is omitted, creates a record with this interface for each existing match.
@@ -298,13 +299,13 @@ impl Iscsiadm<'_, '_> {
         if let (Some(target), Some(portal), Some(port), Some(group)) = (&target, &portal, port, group) {
             wanted.push((target.clone(), portal.host.clone(), port, group));
         } else if target.is_some() || portal.is_some() {
-            let pattern = RecordFilter { target, host: portal.map(|p| p.host), port, iface: None };
+            let filter = RecordFilter { target, host: portal.map(|p| p.host), port, iface: None };
             for StoredNode { node, .. } in self
                 .db
-                .nodes(pattern.target.as_deref())?
+                .nodes(filter.target.as_deref())?
                 .readable
                 .iter()
-                .filter(|s| pattern.matches_node(&s.node))
+                .filter(|s| filter.matches_node(&s.node))
             {
                 let one = (node.name.to_string(), node.conn.address.to_string(), node.conn.port, node.tpgt);
                 if !wanted.contains(&one) {
@@ -333,7 +334,7 @@ impl Iscsiadm<'_, '_> {
         Ok(())
     }
 
-    fn update_nodes(&mut self, pattern: &RecordFilter) -> AdmResult {
+    fn update_nodes(&mut self, filter: &RecordFilter) -> AdmResult {
         if self.options.params.is_empty() {
             return self.stop(AdmExitCode::Invalid, "update requires name and value");
         }
@@ -348,7 +349,7 @@ impl Iscsiadm<'_, '_> {
                 return self.stop(AdmExitCode::Invalid, &text);
             }
             if key == "iface.transport_name" {
-                if self.sessions()?.iter().any(|s| pattern.matches_session(s)) {
+                if self.sessions()?.iter().any(|s| filter.matches_session(s)) {
                     let text = "Cannot modify node/iface transport name while a session is using it. Log out the \
                                 session then update record.";
                     return self.stop(AdmExitCode::SessionExists, text);
@@ -361,11 +362,11 @@ impl Iscsiadm<'_, '_> {
             }
         }
         let lock = self.db.lock()?;
-        let nodes = self.db.nodes(pattern.target.as_deref())?;
+        let nodes = self.db.nodes(filter.target.as_deref())?;
         let mut matching: Vec<StoredNode> =
-            nodes.readable.iter().filter(|s| pattern.matches_node(&s.node)).cloned().collect();
+            nodes.readable.iter().filter(|s| filter.matches_node(&s.node)).cloned().collect();
         if matching.is_empty() {
-            self.report_unreadable_records(&nodes, pattern)?;
+            self.report_unreadable_records(&nodes, filter)?;
             return self.stop(AdmExitCode::NothingFound, "No records found");
         }
         // Validate every change on every record first, so that an invalid change modifies nothing.
@@ -382,11 +383,11 @@ impl Iscsiadm<'_, '_> {
             self.db.update_node(&lock, stored)?;
         }
         self.db.commit(lock)?;
-        self.report_unreadable_records(&nodes, pattern)
+        self.report_unreadable_records(&nodes, filter)
     }
 
-    fn delete_nodes(&mut self, pattern: &RecordFilter) -> AdmResult {
-        match self.delete_records(pattern)? {
+    fn delete_nodes(&mut self, filter: &RecordFilter) -> AdmResult {
+        match self.delete_records(filter)? {
             DeleteOutcome::NoMatch => self.stop(AdmExitCode::NothingFound, "No records found"),
             DeleteOutcome::All => Ok(()),
             DeleteOutcome::SomeInUse => {
@@ -397,18 +398,18 @@ impl Iscsiadm<'_, '_> {
     }
 
     /// Removes the matching records. Those that a session uses are kept and reported.
-    pub(super) fn delete_records(&mut self, pattern: &RecordFilter) -> Result<DeleteOutcome, EarlyExit> {
-        let busy = RecordsInUse::of(&self.sessions()?);
+    pub(super) fn delete_records(&mut self, filter: &RecordFilter) -> Result<DeleteOutcome, EarlyExit> {
+        let in_use = RecordsInUse::of(&self.sessions()?);
         let lock = self.db.lock()?;
-        let nodes = self.db.nodes(pattern.target.as_deref())?;
+        let nodes = self.db.nodes(filter.target.as_deref())?;
         let mut deleted = DeleteOutcome::NoMatch;
-        for broken in nodes.unreadable.iter().filter(|b| b.matches_filter(pattern)) {
+        for broken in nodes.unreadable.iter().filter(|b| b.matches_filter(filter)) {
             self.db.remove_unreadable(&lock, broken)?;
             deleted = DeleteOutcome::All;
         }
         let mut any_in_use = false;
-        for stored in nodes.readable.iter().filter(|s| pattern.matches_node(&s.node)) {
-            if busy.has(&stored.node) {
+        for stored in nodes.readable.iter().filter(|s| filter.matches_node(&s.node)) {
+            if in_use.has(&stored.node) {
                 self.report_record_in_use(&stored.node);
                 any_in_use = true;
             } else {
@@ -438,7 +439,7 @@ pub(super) fn target_name(name: &str) -> Result<BoundedString<223>, AdmError> {
 }
 
 /// Formats a record as one line, with `group` as its portal group tag.
-pub(super) fn flat(node: &NodeRecord, group: &str) -> String {
+pub(super) fn format_line(node: &NodeRecord, group: &str) -> String {
     format!("{},{group} {}\n", format_portal(&node.conn.address, node.conn.port), node.name)
 }
 

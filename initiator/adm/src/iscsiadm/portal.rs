@@ -16,8 +16,8 @@ pub struct PortalArgument {
 impl PortalArgument {
     /// Parses `text`.
     pub fn parse(text: &str) -> anyhow::Result<PortalArgument> {
-        let bad = |what: &str| {
-            Err(anyhow::anyhow!("Invalid portal '{text}': {what}; expected <ipaddr>[:<ipport>][,<tpgt>]"))
+        let bad = |reason: &str| {
+            Err(anyhow::anyhow!("Invalid portal '{text}': {reason}; expected <ipaddr>[:<ipport>][,<tpgt>]"))
         };
         let (portal, group) = match text.split_once(',') {
             None => (text, GROUP_UNKNOWN),

@@ -70,15 +70,15 @@ impl Iscsiadm<'_, '_> {
         if op == OperationSet::NONE && (self.options.level > 0 || self.options.json) {
             return self.show_sessions(&[session]);
         }
-        let pattern = RecordFilter {
+        let filter = RecordFilter {
             target: session.connect.target.clone(),
             host: Some(session.connect.host.clone()),
             port: Some(i32::from(session.connect.port)),
             iface: Some(session.connect.iface.clone()),
         };
         match op {
-            OperationSet::NEW => self.login_to(&pattern, true),
-            _ => self.node_op(&pattern, None),
+            OperationSet::NEW => self.login_to(&filter, true),
+            _ => self.node_op(&filter, None),
         }
     }
 
@@ -89,7 +89,7 @@ impl Iscsiadm<'_, '_> {
             return self.json(&sessions.iter().map(|s| as_json(s, &disks)).collect::<Vec<_>>());
         }
         let text = match level {
-            -1 | 0 => sessions.iter().map(flat).collect(),
+            -1 | 0 => sessions.iter().map(format_line).collect(),
             1..=3 => self.format_session_tree(sessions, level)?,
             _ => return self.stop(AdmExitCode::Invalid, &format!("Invalid info level {level}. Try 0 - 3.")),
         };
@@ -114,18 +114,18 @@ impl Iscsiadm<'_, '_> {
         let records = if self.options.secrets { self.nodes(None)?.readable } else { Vec::new() };
         let mut previous: Option<&SessionView> = None;
         for session in sessions {
-            head(&mut text, session, previous);
-            interface(&mut text, session);
-            state(&mut text, session);
+            push_target_and_portal(&mut text, session, previous);
+            push_interface(&mut text, session);
+            push_state(&mut text, session);
             if level >= 2 {
-                timeouts(&mut text, session);
+                push_timeouts(&mut text, session);
                 let record =
                     records.iter().map(|s| &s.node).find(|n| RecordFilter::of(n).matches_session(session));
-                chap(&mut text, session, self.options.secrets, record);
-                negotiated(&mut text, session);
+                push_chap(&mut text, session, self.options.secrets, record);
+                push_negotiated(&mut text, session);
             }
             if level == 3 {
-                devices(&mut text, session, &disks);
+                push_devices(&mut text, session, &disks);
             }
             previous = Some(session);
         }
@@ -137,13 +137,13 @@ fn target(session: &SessionView) -> &str {
     session.connect.target.as_deref().unwrap_or_default()
 }
 
-fn flat(s: &SessionView) -> String {
+fn format_line(s: &SessionView) -> String {
     let portal = format_portal(&s.connect.host, i32::from(s.connect.port));
     format!("tcp: [{}] {portal},{} {} (non-flash)\n", s.sid, s.group, target(s))
 }
 
-/// Prints the target and the portal, unless they are the same as for the previous session.
-fn head(text: &mut String, session: &SessionView, previous: Option<&SessionView>) {
+/// Appends the target and the portal, unless they are the same as for the previous session.
+fn push_target_and_portal(text: &mut String, session: &SessionView, previous: Option<&SessionView>) {
     let previous = previous.filter(|b| target(b) == target(session));
     if previous.is_none() {
         text.push_str(&format!("Target: {} (non-flash)\n", target(session)));
@@ -161,8 +161,8 @@ fn head(text: &mut String, session: &SessionView, previous: Option<&SessionView>
     ));
 }
 
-/// Prints a heading between two lines of asterisks.
-fn heading(text: &mut String, title: &str, stars: usize) {
+/// Appends a heading between two lines of asterisks.
+fn push_heading(text: &mut String, title: &str, stars: usize) {
     let stars = "*".repeat(stars);
     text.push_str(&format!("\t\t{stars}\n\t\t{title}:\n\t\t{stars}\n"));
 }
@@ -171,8 +171,8 @@ fn push_field_line(text: &mut String, name: &str, value: &str) {
     text.push_str(&format!("\t\t{name}: {value}\n"));
 }
 
-fn interface(text: &mut String, session: &SessionView) {
-    heading(text, "Interface", 10);
+fn push_interface(text: &mut String, session: &SessionView) {
+    push_heading(text, "Interface", 10);
     let address = session.local.map_or_else(
         || EMPTY.to_owned(),
         |local| match local {
@@ -188,7 +188,7 @@ fn interface(text: &mut String, session: &SessionView) {
     push_field_line(text, "Iface Netdev", session.connect.device.as_deref().unwrap_or("default"));
 }
 
-fn state(text: &mut String, session: &SessionView) {
+fn push_state(text: &mut String, session: &SessionView) {
     let known = |word: &str| if word.is_empty() { "Unknown".to_owned() } else { word.to_owned() };
     push_field_line(text, "SID", &session.sid.to_string());
     push_field_line(text, "iSCSI Connection State", &known(&session.connection_state));
@@ -196,22 +196,22 @@ fn state(text: &mut String, session: &SessionView) {
     push_field_line(text, "Internal iscsid Session State", &known(&session.internal_state));
 }
 
-fn timeouts(text: &mut String, session: &SessionView) {
+fn push_timeouts(text: &mut String, session: &SessionView) {
     let limits = &session.connect.limits;
-    heading(text, "Timeouts", 9);
+    push_heading(text, "Timeouts", 9);
     push_field_line(text, "Recovery Timeout", &limits.replacement_timeout.to_string());
     push_field_line(text, "Target Reset Timeout", &limits.tgt_reset_timeout.to_string());
     push_field_line(text, "LUN Reset Timeout", &limits.lu_reset_timeout.to_string());
     push_field_line(text, "Abort Timeout", &limits.abort_timeout.to_string());
 }
 
-fn chap(text: &mut String, session: &SessionView, secrets: bool, record: Option<&NodeRecord>) {
+fn push_chap(text: &mut String, session: &SessionView, secrets: bool, record: Option<&NodeRecord>) {
     let word = |word: Option<&str>| word.filter(|w| !w.is_empty()).unwrap_or(EMPTY).to_owned();
     let secret = |secret: Option<&str>| if secrets { word(secret) } else { "********".to_owned() };
     let auth = record.map(|n| &n.session.auth);
     let user =
         |account: &Option<initiator_engine::api::Account>| word(account.as_ref().map(|a| a.user.as_str()));
-    heading(text, "CHAP", 5);
+    push_heading(text, "CHAP", 5);
     push_field_line(text, "username", &user(&session.connect.account));
     push_field_line(text, "password", &secret(auth.map(|a| &*a.password)));
     push_field_line(text, "username_in", &user(&session.connect.target_account));
@@ -220,8 +220,8 @@ fn chap(text: &mut String, session: &SessionView, secrets: bool, record: Option<
     push_field_line(text, name, &secret(auth.map(|a| &*a.password_in)));
 }
 
-fn negotiated(text: &mut String, session: &SessionView) {
-    heading(text, "Negotiated iSCSI params", 24);
+fn push_negotiated(text: &mut String, session: &SessionView) {
+    push_heading(text, "Negotiated iSCSI params", 24);
     for name in NEGOTIATED_KEYS {
         if let Some((_, value)) = session.negotiated.iter().find(|(key, _)| key == name) {
             push_field_line(text, name, value);
@@ -229,8 +229,8 @@ fn negotiated(text: &mut String, session: &SessionView) {
     }
 }
 
-fn devices(text: &mut String, session: &SessionView, disks: &HashMap<String, Attachment>) {
-    heading(text, "Attached SCSI devices", 24);
+fn push_devices(text: &mut String, session: &SessionView, disks: &HashMap<String, Attachment>) {
+    push_heading(text, "Attached SCSI devices", 24);
     // There is no real SCSI host. open-iscsi has one per session, numbered from 0.
     let host = session.sid.saturating_sub(1);
     text.push_str(&format!("\t\tHost Number: {host}\tState: running\n"));

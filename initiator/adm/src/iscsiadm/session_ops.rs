@@ -5,7 +5,7 @@ use initiator_records::NodeRecord;
 use initiator_records::value::Startup;
 use serde_json::{Value, json};
 
-use super::login::startup;
+use super::login::parse_startup;
 use super::node::RecordFilter;
 use super::options::usage;
 use super::{AdmResult, EarlyExit, Iscsiadm};
@@ -29,21 +29,21 @@ fn description(session: &SessionView) -> String {
 impl Iscsiadm<'_, '_> {
     /// `--logoutall`. Sessions with `onboot` startup are kept, because the system may be running from their disks.
     pub(super) fn logout_all(&mut self, when: &str) -> AdmResult {
-        let Some(selected) = startup(when).filter(|s| *s != Some(Startup::OnBoot)) else {
+        let Some(selected) = parse_startup(when).filter(|s| *s != Some(Startup::OnBoot)) else {
             self.error(&format!("Invalid logoutall option {when}."));
             return Err(EarlyExit::Reported(usage(self.t)));
         };
         let nodes = self.nodes(None)?;
         let should_log_out =
             |n: &NodeRecord| n.startup != Startup::OnBoot && selected.is_none_or(|s| n.starts(s));
-        let patterns: Vec<RecordFilter> = nodes
+        let filters: Vec<RecordFilter> = nodes
             .readable
             .iter()
             .map(|s| &s.node)
             .filter(|n| should_log_out(n))
             .map(RecordFilter::of)
             .collect();
-        self.logout_matching(&|s| patterns.iter().any(|p| p.matches_session(s)))
+        self.logout_matching(&|s| filters.iter().any(|p| p.matches_session(s)))
     }
 
     /// `--logout`. Sessions are logged out sequentially, because several may share the same disks.
@@ -57,7 +57,7 @@ impl Iscsiadm<'_, '_> {
         for session in &sessions {
             self.info(&format!("Logging out of session {}", description(session)));
         }
-        let mut first = Ok(());
+        let mut outcome = Ok(());
         for session in &sessions {
             let body = LogoutRequest { sid: session.sid, force };
             let limit = logout_reply_timeout(&session.connect);
@@ -66,11 +66,11 @@ impl Iscsiadm<'_, '_> {
                 Err(error) => {
                     self.error(&format!("Could not logout of {}.", description(session)));
                     self.report(&error);
-                    first = first.and(Err(error.code));
+                    outcome = outcome.and(Err(error.code));
                 }
             }
         }
-        match first {
+        match outcome {
             Ok(()) => Ok(()),
             Err(code) => self.stop(code, "Could not logout of all requested sessions"),
         }
@@ -89,15 +89,15 @@ impl Iscsiadm<'_, '_> {
         let rescan_one = |s: &SessionView| {
             request::<Rescan>(root, &RescanRequest { sid: s.sid }, login_reply_timeout(&s.connect))
         };
-        let mut first = None;
-        run_concurrently(&sessions, &rescan_one, |session, done| {
-            if let Err(error) = done {
+        let mut first_error = None;
+        run_concurrently(&sessions, &rescan_one, |session, result| {
+            if let Err(error) = result {
                 self.error(&format!("Could not rescan session sid {}.", session.sid));
                 self.error(&error.message);
-                first.get_or_insert(error.code);
+                first_error.get_or_insert(error.code);
             }
         });
-        match first {
+        match first_error {
             None => Ok(()),
             Some(code) => {
                 self.stop(code, &format!("Could not execute operation on all sessions: {}", code.text()))
@@ -116,7 +116,7 @@ impl Iscsiadm<'_, '_> {
             return self.json(&all.collect::<Vec<_>>());
         }
         for session in &sessions {
-            let text = counters(session);
+            let text = format_stats(session);
             self.t.print(&text);
         }
         Ok(())
@@ -134,7 +134,7 @@ impl Iscsiadm<'_, '_> {
 /// The last standard counter. Any counters after it are extensions.
 const LAST_STANDARD_COUNTER: &str = "timeout_err";
 
-fn counters(session: &SessionView) -> String {
+fn format_stats(session: &SessionView) -> String {
     let mut text = format!("Stats for session {}\niSCSI SNMP:\n", description(session));
     let mut extended = false;
     for (name, count) in &session.stats {

@@ -81,7 +81,7 @@ fn kubernetes_csi_workflow_succeeds() {
     call(&fixture, &format!("-m node -T {A} -o delete"), &[0]);
 }
 
-/// The kubelet copies an interface value by value from its `show` output, to a name that contains colons.
+/// The kubelet copies an interface one setting at a time from its `show` output. The copy's name contains colons.
 #[test]
 fn kubelet_workflow_succeeds() {
     let fixture = Fixture::new();
@@ -173,8 +173,8 @@ fn libvirt_and_proxmox_workflows_succeed() {
         &[0],
     );
     let sessions = call(&fixture, "--mode session", &[0]).0;
-    let description: Vec<&str> = sessions.split_whitespace().collect();
-    assert_eq!((description[1], description[3]), ("[1]", A));
+    let words: Vec<&str> = sessions.split_whitespace().collect();
+    assert_eq!((words[1], words[3]), ("[1]", A));
     call(&fixture, "--mode session -r 1 -R", &[0]);
     call(
         &fixture,

@@ -12,8 +12,8 @@ use serde_json::{Value, json};
 pub const GOLDENS: &str = include_str!("goldens.txt");
 const PORT: u16 = 3260;
 
-/// A mock daemon that reaches the targets of the golden file, only at 10.0.2.2. Target `a` has two disks, and `b` has one disk
-/// and mutual CHAP.
+/// A mock daemon that simulates the targets of the golden file, which are reachable only at 10.0.2.2. Target `a` has two disks,
+/// and `b` has one disk and mutual CHAP.
 #[derive(Default)]
 pub struct MockDaemon {
     pub state: Mutex<MockDaemonState>,
@@ -21,7 +21,7 @@ pub struct MockDaemon {
 
 #[derive(Default)]
 pub struct MockDaemonState {
-    last: u32,
+    last_sid: u32,
     pub sessions: Vec<SessionView>,
     disks: usize,
     attachments: Vec<Value>,
@@ -43,24 +43,24 @@ impl MockDaemonState {
             return refused("transport_timeout");
         }
         let target = connect.target.clone().unwrap();
-        self.last += 1;
+        self.last_sid += 1;
         if !target.ends_with(":a") && !target.ends_with(":b") {
             return refused("fatal_login");
         }
         let account = |a: &Option<initiator_engine::api::Account>| {
             a.as_ref().map(|a| (a.user.clone(), a.secret.clone()))
         };
-        let right = |user: &str, secret: &str| Some((user.to_owned(), secret.to_owned()));
+        let expected = |user: &str, secret: &str| Some((user.to_owned(), secret.to_owned()));
         let accounts = (account(&connect.account), account(&connect.target_account));
         if target.ends_with(":b")
-            && accounts != (right("bob", "secretsecret12"), right("tgt", "secretsecret34"))
+            && accounts != (expected("bob", "secretsecret12"), expected("tgt", "secretsecret34"))
         {
             return refused("authentication");
         }
         let units = if target.ends_with(":a") { 3 } else { 2 };
         let units = (0..units).map(|lun| self.lun_view(lun)).collect();
-        self.sessions.push(view(self.last, connect, units));
-        Ok(json!({ "sid": self.last, "attached": [], "problems": [] }))
+        self.sessions.push(view(self.last_sid, connect, units));
+        Ok(json!({ "sid": self.last_sid, "attached": [], "problems": [] }))
     }
 
     /// LUN 0 is the controller.

@@ -1,5 +1,5 @@
-//! Repairs that need no operator. Each sends the same message as the command that an operator would type, which all releases
-//! understand.
+//! Repairs that need no operator. Each repair sends the same message as the equivalent operator command, so that all releases
+//! understand it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +14,7 @@ use crate::wire::{AdminChange, InstanceKey, ManagerMessage};
 
 /// The maximum number of automatic cleanups of one resource between successful starts on this node.
 const RETRIES_MAX: u8 = 3;
-/// No command waits for this ticket.
+/// The ticket of an automatic request, for which no caller waits.
 const NO_TICKET: u64 = 0;
 
 #[derive(Default)]
@@ -44,14 +44,14 @@ impl Manager {
     /// lost its data. Once that replica is promoted on this node again, the failure says nothing about the next start.
     pub(super) fn retry_dependents(&mut self, key: &InstanceKey, succeeded: Operation) {
         if succeeded == Operation::Start {
-            self.automatic.retries.remove(&key.resource);
+            self.auto_repair.retries.remove(&key.resource);
         }
-        let (Operation::Promote, JoinState::In(agreed), Some(promoted)) =
+        let (Operation::Promote, JoinState::Joined(replicated), Some(promoted)) =
             (succeeded, &self.join_state, self.catalog.resource(&key.resource))
         else {
             return;
         };
-        let (rm, retries) = (&self.catalog.rm, &mut self.automatic.retries);
+        let (rm, retries) = (&self.catalog.rm, &mut self.auto_repair.retries);
         retries.retain(|name, _| self.catalog.resource(name).is_some());
         let is_retryable = |failure: &Failure| {
             failure.operation == Operation::Start && !failure.forgiven && failure.severity != Severity::Fatal
@@ -59,7 +59,8 @@ impl Manager {
         let mut resources = Vec::new();
         for service in dependents(rm, rm.resources[promoted].service) {
             for name in rm.resources[rm.services[service].resources.clone()].iter().map(|one| &one.name) {
-                let mut failures = agreed.state.failures.get(&(name.clone(), self.me)).into_iter().flatten();
+                let mut failures =
+                    replicated.state.failures.get(&(name.clone(), self.me)).into_iter().flatten();
                 if failures.any(is_retryable) && retries.get(name).is_none_or(|count| *count < RETRIES_MAX) {
                     *retries.entry(name.clone()).or_default() += 1;
                     resources.push(name.clone());
@@ -74,27 +75,27 @@ impl Manager {
             );
             self.log_line(Level::Info, line);
             let change = AdminChange::Cleanup { resources: Some(resources), node: Some(self.me) };
-            self.out.broadcast(ManagerMessage::AdminCommand { ticket: NO_TICKET, change });
+            self.outbox.broadcast(ManagerMessage::AdminCommand { ticket: NO_TICKET, change });
         }
     }
 
     /// Releases the detached nodes that fencing has powered off. They run nothing, so their services can be taken over.
     pub(super) fn release_powered_off(&mut self) {
-        let JoinState::In(agreed) = &self.join_state else { return };
+        let JoinState::Joined(replicated) = &self.join_state else { return };
         let detached =
-            agreed.absent.iter().filter(|(_, absence)| matches!(absence, Absence::Detached { .. }));
-        let off: BTreeSet<NodeId> = detached
+            replicated.absent.iter().filter(|(_, absence)| matches!(absence, Absence::Detached { .. }));
+        let powered_off: BTreeSet<NodeId> = detached
             .map(|(node, _)| *node)
             .filter(|node| self.node_conditions.is_powered_off(*node))
             .collect();
-        let sent = std::mem::replace(&mut self.automatic.released, off.clone());
-        for &node in off.difference(&sent) {
+        let sent = std::mem::replace(&mut self.auto_repair.released, powered_off.clone());
+        for &node in powered_off.difference(&sent) {
             let name = self.catalog.node_name(node);
             self.log_line(
                 Level::Info,
                 format!("releasing the services of detached node {name}: fencing has powered it off"),
             );
-            self.out.broadcast(ManagerMessage::AdminCommand {
+            self.outbox.broadcast(ManagerMessage::AdminCommand {
                 ticket: NO_TICKET,
                 change: AdminChange::Release(node),
             });

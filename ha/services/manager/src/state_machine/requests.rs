@@ -9,7 +9,7 @@ use ha_services::{Action, NodePresence, Plan, explain, plan};
 
 use super::{JoinState, Manager, ManagerSetup, ShutdownState, TimeAndLease};
 use crate::actions::{RefusedRequest, Ticket};
-use crate::admin_requests::{RequestValidator, with};
+use crate::admin_requests::{RequestValidator, state_after};
 use crate::api::{
     AdminRefusal, AdminRequest, ExplainReply, ExplainRequest, FailoverPhases, ManagerStatus, NodeState,
 };
@@ -29,27 +29,27 @@ impl Manager {
     pub fn query_only(
         now: TimeAndLease,
         setup: ManagerSetup,
-        signs: &BTreeMap<NodeId, NodeCondition>,
+        conditions: &BTreeMap<NodeId, NodeCondition>,
         is_quorate: bool,
     ) -> Manager {
         let mut manager = Manager::new(now, setup);
-        let all = signs
+        let all = conditions
             .iter()
             .filter(|(_, condition)| **condition == NodeCondition::Member)
             .map(|(node, _)| *node)
             .collect();
-        let mut agreed = ReplicatedState::initial_group_state(
+        let mut replicated = ReplicatedState::initial_group_state(
             &GroupMembers { all, ..GroupMembers::default() },
             now.unix_ms,
         );
         let version = manager.catalog.version;
-        agreed
+        replicated
             .members
             .iter_mut()
             .for_each(|member| (member.probed, member.has_reported) = (Some(version), true));
-        manager.update_node_conditions(now, signs);
-        (manager.join_state, manager.probed) = (JoinState::In(Box::new(agreed)), Some((version, 0)));
-        manager.inactive = (!is_quorate).then_some(now.mono);
+        manager.update_node_conditions(now, conditions);
+        (manager.join_state, manager.probed) = (JoinState::Joined(Box::new(replicated)), Some((version, 0)));
+        manager.inactive_grace_end = (!is_quorate).then_some(now.mono);
         manager
     }
 
@@ -60,7 +60,7 @@ impl Manager {
 
     /// Returns the services that have any resource running on this node.
     pub fn local_services(&self) -> Vec<String> {
-        let all: BTreeSet<_> = self.worker.entries().map(|(_, entry)| &entry.job.service).collect();
+        let all: BTreeSet<_> = self.worker.entries().map(|(_, entry)| &entry.spec.service).collect();
         all.into_iter().cloned().collect()
     }
 
@@ -74,12 +74,12 @@ impl Manager {
                 AdminRefusal::NoQuorum,
                 "this node was evicted, and is stopping its services before it rejoins",
             ),
-            _ if self.inactive.is_some() => refuse(
+            _ if self.inactive_grace_end.is_some() => refuse(
                 AdminRefusal::NoQuorum,
                 "this node has no quorum, or is waiting for fencing (see `plinth cluster explain`)",
             ),
-            JoinState::In(agreed) => Ok(agreed),
-            JoinState::Out | JoinState::New(_) => {
+            JoinState::Joined(replicated) => Ok(replicated),
+            JoinState::NotJoined | JoinState::Joining(_) => {
                 refuse(AdminRefusal::Pending, "this node has not received the cluster's service state yet")
             }
         }
@@ -88,9 +88,10 @@ impl Manager {
     /// Whether this node or another member has just joined, so that queries will have better answers shortly.
     pub fn has_joining_member(&self) -> bool {
         match &self.join_state {
-            JoinState::Out | JoinState::New(_) => self.shutdown_state == ShutdownState::Serving,
-            JoinState::In(agreed) => {
-                self.inactive.is_some() || agreed.members.iter().any(|member| !member.has_reported)
+            JoinState::NotJoined | JoinState::Joining(_) => self.shutdown_state == ShutdownState::Serving,
+            JoinState::Joined(replicated) => {
+                self.inactive_grace_end.is_some()
+                    || replicated.members.iter().any(|member| !member.has_reported)
             }
             JoinState::Evicted => false,
         }
@@ -98,7 +99,7 @@ impl Manager {
 
     fn is_settled_by(
         &self,
-        agreed: &ReplicatedState,
+        replicated: &ReplicatedState,
         snapshot: &PlanSnapshot,
         constraint_group: Option<usize>,
     ) -> bool {
@@ -108,28 +109,28 @@ impl Manager {
         };
         self.probed.is_some()
             && snapshot.is_settled(constraint_group)
-            && !moving_services(agreed, &self.catalog).any(is_in_group)
+            && !moving_services(replicated, &self.catalog).any(is_in_group)
     }
 
     /// Returns the status, with every field set except `configured_unix`.
     pub fn status(&self, now: TimeAndLease) -> ManagerStatus {
         let (at, catalog) = (self.clock_readings(now), &self.catalog);
         let known = self.replicated_state();
-        let alone;
-        let agreed = match known {
-            Ok(agreed) => agreed,
+        let local_state;
+        let replicated = match known {
+            Ok(replicated) => replicated,
             Err(_) => {
-                alone = self.local_only_state();
-                &alone
+                local_state = self.local_only_state();
+                &local_state
             }
         };
-        let mut snapshot = PlanSnapshot::of(agreed, catalog, &self.node_conditions, at);
+        let mut snapshot = PlanSnapshot::of(replicated, catalog, &self.node_conditions, at);
         if known.is_err() {
             snapshot.plan.steps.clear();
         }
-        let mut status = StatusBuilder { replicated: agreed, catalog, snapshot: &snapshot, at }.status();
-        status.quorate = self.inactive.is_none();
-        status.settled = known.is_ok() && self.is_settled_by(agreed, &snapshot, None);
+        let mut status = StatusBuilder { replicated, catalog, snapshot: &snapshot, at }.status();
+        status.quorate = self.inactive_grace_end.is_none();
+        status.settled = known.is_ok() && self.is_settled_by(replicated, &snapshot, None);
         if let Err(refused) = known {
             status.coordinator = None;
             status.problems.clear();
@@ -148,14 +149,14 @@ impl Manager {
 
     /// Returns the state that this node knows without the group.
     fn local_only_state(&self) -> ReplicatedState {
-        let mut agreed = ReplicatedState::default();
-        agreed.settings = self.persisted_settings.clone();
-        agreed.state.running = self
+        let mut replicated = ReplicatedState::default();
+        replicated.settings = self.persisted_settings.clone();
+        replicated.state.running = self
             .worker
             .running_instances()
             .map(|(key, run)| (key.on(self.me), ha_services::RunningInstance { failed: None, ..run }))
             .collect();
-        agreed
+        replicated
     }
 
     /// Submits an administrative request to the group. The caller must call [`Manager::abandon_request`] when it stops waiting for the
@@ -165,37 +166,38 @@ impl Manager {
         now: TimeAndLease,
         request: &AdminRequest,
     ) -> Result<Ticket, RefusedRequest> {
-        let agreed = self.replicated_state()?;
+        let replicated = self.replicated_state()?;
         let pending = |message: &str| {
             Err(RefusedRequest { refusal: AdminRefusal::Pending, message: message.to_owned() })
         };
         if self.pending_requests.len() >= PENDING_REQUESTS_MAX {
             return pending("too many commands are waiting to complete");
         }
-        if agreed.members.iter().any(|member| !member.has_reported) {
+        if replicated.members.iter().any(|member| !member.has_reported) {
             // That node may have the latest version of the persisted administrative settings.
             return pending("a node has not reported its running resources yet");
         }
         let (change, service) = RequestValidator {
-            replicated: agreed,
+            replicated,
             catalog: &self.catalog,
             conditions: &self.node_conditions,
             at: self.clock_readings(now),
         }
-        .change(request)?;
+        .validate(request)?;
         self.last_request_ticket = self.last_request_ticket.wrapping_add(1);
         let service = service.map(|service| self.catalog.rm.services[service].name.clone());
         self.pending_requests.insert(Ticket(self.last_request_ticket), (service, false));
-        self.out.broadcast(ManagerMessage::AdminCommand { ticket: self.last_request_ticket, change });
+        self.outbox.broadcast(ManagerMessage::AdminCommand { ticket: self.last_request_ticket, change });
         Ok(Ticket(self.last_request_ticket))
     }
 
-    /// Whether all actions that result from a request have finished, or are waiting for a fence, which may never happen.
+    /// Whether all actions that result from a request have finished. Actions that wait for a fence count as finished, because the
+    /// fence may never happen.
     pub fn is_request_complete(&self, now: TimeAndLease, ticket: Ticket) -> Result<bool, RefusedRequest> {
-        if self.inactive.is_some_and(|until| now.mono < until) {
+        if self.inactive_grace_end.is_some_and(|until| now.mono < until) {
             return Ok(false);
         }
-        let agreed = self.replicated_state()?;
+        let replicated = self.replicated_state()?;
         let Some((service, is_delivered)) = self.pending_requests.get(&ticket) else {
             return Err(RefusedRequest {
                 refusal: AdminRefusal::NoQuorum,
@@ -210,15 +212,15 @@ impl Manager {
             constraint_group.is_none()
                 || self.catalog.constraint_group_of(&instance.resource) == constraint_group
         };
-        if !is_delivered || agreed.in_flight.keys().any(is_busy) {
+        if !is_delivered || replicated.in_flight.keys().any(is_busy) {
             return Ok(false);
         }
         let snapshot =
-            PlanSnapshot::of(agreed, &self.catalog, &self.node_conditions, self.clock_readings(now));
+            PlanSnapshot::of(replicated, &self.catalog, &self.node_conditions, self.clock_readings(now));
         let steps = || snapshot.plan.steps.iter().map(|step| &step.action);
         let is_stuck = steps().any(|action| matches!(action, Action::Fence(_)))
             && !snapshot.has_ready_step(&self.catalog, constraint_group);
-        Ok(is_stuck || self.is_settled_by(agreed, &snapshot, constraint_group))
+        Ok(is_stuck || self.is_settled_by(replicated, &snapshot, constraint_group))
     }
 
     /// Stops tracking a request that no caller waits for any more.
@@ -233,9 +235,9 @@ impl Manager {
         request: &ExplainRequest,
     ) -> Result<ExplainReply, RefusedRequest> {
         let service = self.catalog.service_by_name(&request.service)?;
-        let agreed = self.replicated_state()?;
+        let replicated = self.replicated_state()?;
         let PlannerInput { rm, mut state, .. } =
-            PlannerInput::of(agreed, &self.catalog, &self.node_conditions, self.clock_readings(now));
+            PlannerInput::of(replicated, &self.catalog, &self.node_conditions, self.clock_readings(now));
         for name in &request.without {
             state
                 .nodes
@@ -250,53 +252,54 @@ impl Manager {
         let after_failure = |host: &ha_conf::rm::Host| {
             let mut after = state.clone();
             after.mark_awaiting_fence(host.id);
-            start_ms = start_ms.max(self.took_ms(agreed, &plan(&rm, &after), service));
+            start_ms = start_ms.max(self.estimate_duration_ms(replicated, &plan(&rm, &after), service));
             (host.name.clone(), explain(&rm, &after, service))
         };
-        let deaths = rm.hosts.iter().filter(is_planned).map(after_failure).collect();
+        let failover_plans = rm.hosts.iter().filter(is_planned).map(after_failure).collect();
         let budget = start_ms.map(|start_ms| FailoverPhases { start_ms, ..FailoverPhases::default() });
-        Ok(ExplainReply { explanation, failover_plans: deaths, budget })
+        Ok(ExplainReply { explanation, failover_plans, budget })
     }
 
-    /// Estimates the duration of the steps for a service's constraint group from the slowest instance's last run. Returns `None`
-    /// if there are no steps.
-    fn took_ms(&self, agreed: &ReplicatedState, plan: &Plan, service: usize) -> Option<u64> {
-        let of = |step: usize| match &plan.steps[step].action {
+    /// Estimates the duration of the steps for a service's constraint group from the last run of each resource's slowest
+    /// instance. Returns `None` if there are no steps.
+    fn estimate_duration_ms(&self, replicated: &ReplicatedState, plan: &Plan, service: usize) -> Option<u64> {
+        let step_ms = |step: usize| match &plan.steps[step].action {
             Action::Agent(_, one)
                 if self.catalog.constraint_group_of(&one.resource)
                     == Some(self.catalog.constraint_group(service)) =>
             {
-                let notes = agreed.instance_info.iter().filter(|(other, _)| other.resource == one.resource);
-                Some(notes.map(|(_, info)| info.took_ms).max().unwrap_or_default())
+                let instances =
+                    replicated.instance_info.iter().filter(|(other, _)| other.resource == one.resource);
+                Some(instances.map(|(_, info)| info.took_ms).max().unwrap_or_default())
             }
             _ => None,
         };
         plan.waves()
             .into_iter()
-            .filter_map(|wave| wave.into_iter().filter_map(of).max())
+            .filter_map(|wave| wave.into_iter().filter_map(step_ms).max())
             .reduce(u64::saturating_add)
     }
 
-    /// Returns the steps that another configuration and a request would cause, in waves of concurrent steps.
+    /// Returns the steps that would result from applying `catalog` and `request`, in waves of concurrent steps.
     pub fn preview(
         &self,
         now: TimeAndLease,
         catalog: Option<&Catalog>,
         request: Option<&AdminRequest>,
     ) -> Result<Vec<Vec<String>>, RefusedRequest> {
-        let (mut agreed, catalog, at) =
+        let (mut replicated, catalog, at) =
             (self.replicated_state()?.clone(), catalog.unwrap_or(&self.catalog), self.clock_readings(now));
         // Assume that probes find nothing new.
-        agreed.members.iter_mut().for_each(|member| member.probed = Some(catalog.version));
+        replicated.members.iter_mut().for_each(|member| member.probed = Some(catalog.version));
         if let Some(request) = request {
-            agreed = with(
-                &agreed,
-                &RequestValidator { replicated: &agreed, catalog, conditions: &self.node_conditions, at }
-                    .change(request)?
+            replicated = state_after(
+                &replicated,
+                &RequestValidator { replicated: &replicated, catalog, conditions: &self.node_conditions, at }
+                    .validate(request)?
                     .0,
             );
         }
-        let plan = PlanSnapshot::of(&agreed, catalog, &self.node_conditions, at).plan;
+        let plan = PlanSnapshot::of(&replicated, catalog, &self.node_conditions, at).plan;
         let texts = |wave: Vec<usize>| {
             wave.into_iter().map(|step| plan.steps[step].action.text(&catalog.rm)).collect()
         };
@@ -305,17 +308,17 @@ impl Manager {
 
     /// Sets the promotion score of this node's instance, if `score` is given, and returns the current score.
     pub fn score(&mut self, resource: &str, score: Option<Score>) -> Result<Option<Score>, RefusedRequest> {
-        let own = self
+        let running_service = self
             .worker
             .entries()
             .find(|(key, _)| key.resource == resource)
-            .map(|(_, entry)| entry.job.service.clone());
-        let service = match own {
+            .map(|(_, entry)| entry.spec.service.clone());
+        let service = match running_service {
             Some(service) => service,
             None => self.catalog.rm.services[self.catalog.service_by_name(resource)?].name.clone(),
         };
         if let Some(score) = score {
-            self.worker.set_score(&service, score, &mut self.out);
+            self.worker.set_score(&service, score, &mut self.outbox);
         }
         Ok(self.worker.score(&service))
     }

@@ -20,7 +20,7 @@ pub(super) struct ServiceLog {
 
 impl Manager {
     pub(super) fn log_line(&mut self, level: Level, line: String) {
-        self.out.log_event(ManagerEvent::Message(level, line));
+        self.outbox.log_event(ManagerEvent::Message(level, line));
     }
 
     pub(super) fn config_error(&self) -> Option<String> {
@@ -46,9 +46,12 @@ impl Manager {
             let Some((service, is_root)) = self.rgmanager_service(&key) else { continue };
             let name = service.name.clone();
             let line = match (operation, &self.join_state) {
-                (Operation::Start, JoinState::In(agreed)) if is_root => {
+                (Operation::Start, JoinState::Joined(replicated)) if is_root => {
                     let resources = &self.catalog.rm.resources[service.resources.clone()];
-                    match agreed.last_transitions.get(&key.resource).and_then(|transition| transition.before)
+                    match replicated
+                        .last_transitions
+                        .get(&key.resource)
+                        .and_then(|transition| transition.before)
                     {
                         Some((node, StopCause::Fenced)) => {
                             format!(
@@ -56,7 +59,9 @@ impl Manager {
                                 self.catalog.node_name(node)
                             )
                         }
-                        _ if agreed.is_recovering(resources) => format!("Recovering failed service {name}"),
+                        _ if replicated.is_recovering(resources) => {
+                            format!("Recovering failed service {name}")
+                        }
                         _ => format!("Starting stopped service {name}"),
                     }
                 }
@@ -85,11 +90,15 @@ impl Manager {
     }
 
     pub(super) fn log_if_multiple_active(&mut self, key: &InstanceKey) {
-        let JoinState::In(agreed) = &self.join_state else { return };
+        let JoinState::Joined(replicated) = &self.join_state else { return };
         let has = |node: &NodeId| {
-            agreed.state.running.get(&key.on(*node)).is_some_and(|run| run.flaw != Some(StopReason::LeftOver))
+            replicated
+                .state
+                .running
+                .get(&key.on(*node))
+                .is_some_and(|run| run.flaw != Some(StopReason::LeftOver))
         };
-        let nodes = agreed.members.iter().map(|member| member.node).filter(has);
+        let nodes = replicated.members.iter().map(|member| member.node).filter(has);
         let nodes: Vec<String> = nodes.map(|node| self.catalog.node_name(node)).collect();
         if nodes.len() > 1 && self.catalog.is_single(&key.resource) {
             let (resource, count, nodes) = (&key.resource, nodes.len(), nodes.join(", "));
@@ -100,7 +109,7 @@ impl Manager {
 
     pub(super) fn log_services_left_running(&mut self) {
         let services: BTreeSet<&str> =
-            self.worker.entries().map(|(_, entry)| entry.job.service.as_str()).collect();
+            self.worker.entries().map(|(_, entry)| entry.spec.service.as_str()).collect();
         let services = services.into_iter().collect::<Vec<_>>().join(", ");
         let node = self.catalog.node_name(self.me);
         if self.shutdown_state == ShutdownState::Detaching {

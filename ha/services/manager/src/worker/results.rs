@@ -13,9 +13,9 @@ use crate::persisted::LedgerEntry;
 use crate::planner_input::after;
 use crate::wire::{AgentFailure, InstanceKey, ManagerMessage};
 
-/// The number of consecutive monitor timeouts that is needed for a failure.
+/// The minimum number of consecutive monitor timeouts that counts as a failure.
 const MONITOR_TIMEOUTS_MAX: u32 = 3;
-/// How long those timeouts must also have lasted.
+/// The minimum time for which monitors must have been timing out before that counts as a failure.
 const MONITOR_GRACE: Duration = Duration::from_secs(60);
 /// Replaces `MONITOR_GRACE` on a host under CPU, memory or I/O pressure.
 const LOADED_MONITOR_GRACE: Duration = Duration::from_secs(300);
@@ -57,21 +57,21 @@ impl Worker {
         &mut self,
         ticket: Ticket,
         outcome: &AgentOutcome,
-        is_strained: bool,
+        is_overloaded: bool,
         context: &WorkerContext,
-        out: &mut ManagerOutbox,
+        outbox: &mut ManagerOutbox,
     ) {
         let Some(key) = self.tickets.remove(&ticket) else { return };
         let Some(run) = self.slots.get_mut(&key).and_then(|slot| slot.run.take()) else { return };
         if let Some(score) = outcome.promotion {
-            self.set_score(&run.job.service, score, out);
+            self.set_score(&run.spec.service, score, outbox);
         }
         match run.order {
-            Some(_) => self.changed(&key, &run, outcome, context, out),
+            Some(_) => self.handle_order_result(&key, &run, outcome, context, outbox),
             None if run.is_superseded => {}
-            None if self.should_retry_timeout(&key, &run, outcome, is_strained, context, out) => {}
-            None if run.interval_ms == 0 => self.probed(&key, &run, outcome, context, out),
-            None => self.handle_monitor_result(&key, &run, outcome, context, out),
+            None if self.should_retry_timeout(&key, &run, outcome, is_overloaded, context, outbox) => {}
+            None if run.interval_ms == 0 => self.handle_probe_result(&key, &run, outcome, context, outbox),
+            None => self.handle_monitor_result(&key, &run, outcome, context, outbox),
         }
     }
 
@@ -81,11 +81,11 @@ impl Worker {
         result: &AgentFailure,
         expected: OcfCode,
         context: &WorkerContext,
-        out: &mut ManagerOutbox,
+        outbox: &mut ManagerOutbox,
     ) {
         let AgentFailure { operation, code, reason, interval_ms, took_ms } = result.clone();
         let (resource, node) = (key.resource.clone(), context.catalog.node_name(self.me));
-        out.log_event(ManagerEvent::Result {
+        outbox.log_event(ManagerEvent::Result {
             resource,
             node,
             operation,
@@ -97,33 +97,38 @@ impl Worker {
         });
     }
 
-    pub(super) fn changed(
+    pub(super) fn handle_order_result(
         &mut self,
         key: &InstanceKey,
         run: &RunningAgent,
         outcome: &AgentOutcome,
         context: &WorkerContext,
-        out: &mut ManagerOutbox,
+        outbox: &mut ManagerOutbox,
     ) {
-        let (result, digest) = (agent_failure(run, outcome, context.now), run.job.digest);
+        let (result, digest) = (agent_failure(run, outcome, context.now), run.spec.digest);
         let (Some(order), Some(slot)) = (run.order, self.slots.get_mut(key)) else { return };
-        // A mistake in a parameter is no reason to fence one node after another.
+        // If the agent refused to start the resource, a refused stop counts as a success. Otherwise, an invalid parameter would
+        // get one node after another fenced.
         let never_ran = slot
             .agent_failure
             .as_ref()
-            .is_some_and(|t| t.operation == Operation::Start && is_refusal(t.code));
+            .is_some_and(|failure| failure.operation == Operation::Start && is_refusal(failure.code));
         let is_success = match (order.operation, outcome.code) {
             (_, OcfCode::Ok) => true,
             (Operation::Stop, code) => code == OcfCode::NotRunning || never_ran && is_refusal(code),
             _ => false,
         };
         (slot.next_monitor_at, slot.monitor_timeouts) = (Mono::ZERO, None);
-        self.is_changed = true;
-        self.ended.push((key.clone(), order, is_success));
+        self.is_ledger_dirty = true;
+        self.finished_orders.push((key.clone(), order, is_success));
         if !is_success {
             slot.agent_failure = Some(result.clone());
-            self.report_result(key, &result, OcfCode::Ok, context, out);
-            return out.broadcast(ManagerMessage::Failed { key: key.clone(), digest, agent_failure: result });
+            self.report_result(key, &result, OcfCode::Ok, context, outbox);
+            return outbox.broadcast(ManagerMessage::Failed {
+                key: key.clone(),
+                digest,
+                agent_failure: result,
+            });
         }
         match (order.operation, &mut slot.entry) {
             (Operation::Stop, _) => {
@@ -131,15 +136,15 @@ impl Worker {
                 if context.catalog.digest(&key.resource).is_some_and(|new| new != digest) {
                     // The resource has not been probed here with its new parameters, and must not start elsewhere until it has.
                     slot.probed_config = None;
-                    out.broadcast(ManagerMessage::Probing);
+                    outbox.broadcast(ManagerMessage::Probing);
                 }
             }
             (Operation::Demote, Some(entry)) => (entry.role, entry.is_incomplete) = (Role::Started, false),
             (_, Some(entry)) => (entry.is_incomplete, slot.agent_failure) = (false, None),
             (_, None) => {}
         }
-        self.report_result(key, &result, outcome.code, context, out);
-        out.broadcast(ManagerMessage::Done {
+        self.report_result(key, &result, outcome.code, context, outbox);
+        outbox.broadcast(ManagerMessage::Done {
             key: key.clone(),
             operation: order.operation,
             digest,
@@ -153,16 +158,16 @@ impl Worker {
         key: &InstanceKey,
         run: &RunningAgent,
         outcome: &AgentOutcome,
-        is_strained: bool,
+        is_overloaded: bool,
         context: &WorkerContext,
-        out: &mut ManagerOutbox,
+        outbox: &mut ManagerOutbox,
     ) -> bool {
         let Some(slot) = self.slots.get_mut(key) else { return false };
         let (since, count) = slot.monitor_timeouts.take().unwrap_or((run.since, 0));
         if outcome.code != OcfCode::TimedOut || slot.agent_failure.is_some() {
             return false;
         }
-        let grace = if is_strained { LOADED_MONITOR_GRACE } else { MONITOR_GRACE };
+        let grace = if is_overloaded { LOADED_MONITOR_GRACE } else { MONITOR_GRACE };
         // Retry a probe only once, because all services wait for it.
         let is_failure = if run.interval_ms == 0 {
             count > 0
@@ -172,19 +177,19 @@ impl Worker {
         if count == 0 {
             let line =
                 format!("monitor of {} timed out; retrying before counting it as a failure", key.resource);
-            out.log_event(ManagerEvent::Message(Level::Warning, line));
+            outbox.log_event(ManagerEvent::Message(Level::Warning, line));
         }
         slot.monitor_timeouts = (!is_failure).then_some((since, count.saturating_add(1)));
         !is_failure
     }
 
-    fn probed(
+    fn handle_probe_result(
         &mut self,
         key: &InstanceKey,
         run: &RunningAgent,
         outcome: &AgentOutcome,
         context: &WorkerContext,
-        out: &mut ManagerOutbox,
+        outbox: &mut ManagerOutbox,
     ) {
         let serial =
             self.entries().map(|(_, entry)| entry.serial.saturating_add(1)).max().unwrap_or_default();
@@ -193,24 +198,24 @@ impl Worker {
         let never_ran = slot
             .agent_failure
             .as_ref()
-            .is_some_and(|t| t.operation == Operation::Start && is_refusal(t.code));
+            .is_some_and(|failure| failure.operation == Operation::Start && is_refusal(failure.code));
         let is_absent = outcome.code == OcfCode::NotRunning
             || is_refusal(outcome.code) && (slot.entry.is_none() || never_ran);
-        let is_outdated = catalog.digest(&key.resource).is_some_and(|new| new != run.job.digest);
+        let is_outdated = catalog.digest(&key.resource).is_some_and(|new| new != run.spec.digest);
         slot.probed_config = (!(is_absent && is_outdated))
-            .then_some((run.job.digest, catalog.is_unmanaged(&key.resource, self.me)));
+            .then_some((run.spec.digest, catalog.is_unmanaged(&key.resource, self.me)));
         (slot.agent_failure, slot.next_monitor_at) = (None, Mono::ZERO);
         if is_absent {
             if slot.entry.take().is_some() {
-                self.is_changed = true;
-                out.broadcast(probe_message(key, None));
-                self.report_result(key, &result, outcome.code, context, out);
+                self.is_ledger_dirty = true;
+                outbox.broadcast(probe_message(key, None));
+                self.report_result(key, &result, outcome.code, context, outbox);
             }
             return;
         }
         let healthy_role = role_of(outcome.code);
         let new = LedgerEntry {
-            job: run.job.clone(),
+            spec: run.spec.clone(),
             role: Role::Started,
             is_started_by_manager: false,
             is_incomplete: false,
@@ -224,11 +229,11 @@ impl Worker {
             entry.role
         });
         entry.is_incomplete = false;
-        slot.next_monitor_at = after(context.now, entry.job.interval_ms(entry.role).unwrap_or_default());
-        self.is_changed = true;
-        out.broadcast(probe_message(key, Some(entry)));
+        slot.next_monitor_at = after(context.now, entry.spec.interval_ms(entry.role).unwrap_or_default());
+        self.is_ledger_dirty = true;
+        outbox.broadcast(probe_message(key, Some(entry)));
         if healthy_role.is_none() {
-            fail(slot, key, &result, out);
+            record_failure(slot, key, &result, outbox);
         }
         if is_new || healthy_role.is_none() || !result.reason.is_empty() {
             self.report_result(
@@ -236,7 +241,7 @@ impl Worker {
                 &result,
                 if healthy_role.is_some() { outcome.code } else { OcfCode::NotRunning },
                 context,
-                out,
+                outbox,
             );
         }
     }
@@ -247,7 +252,7 @@ impl Worker {
         run: &RunningAgent,
         outcome: &AgentOutcome,
         context: &WorkerContext,
-        out: &mut ManagerOutbox,
+        outbox: &mut ManagerOutbox,
     ) {
         let Some(slot) = self.slots.get_mut(key) else { return };
         let Some(entry) = &mut slot.entry else { return };
@@ -257,25 +262,30 @@ impl Worker {
         match (role == Some(entry.role), slot.agent_failure.is_some()) {
             (true, true) => {
                 slot.agent_failure = None;
-                out.broadcast(ManagerMessage::Recovered(key.clone()));
-                self.report_result(key, &result, outcome.code, context, out);
+                outbox.broadcast(ManagerMessage::Recovered(key.clone()));
+                self.report_result(key, &result, outcome.code, context, outbox);
             }
             (false, false) => {
                 if entry.role == Role::Started && (role.is_some() || outcome.code == OcfCode::PromotedFailed)
                 {
-                    (entry.role, self.is_changed) = (Role::Promoted, true);
-                    out.broadcast(probe_message(key, Some(entry)));
+                    (entry.role, self.is_ledger_dirty) = (Role::Promoted, true);
+                    outbox.broadcast(probe_message(key, Some(entry)));
                 }
-                fail(slot, key, &result, out);
-                self.report_result(key, &result, expected, context, out);
+                record_failure(slot, key, &result, outbox);
+                self.report_result(key, &result, expected, context, outbox);
             }
             _ => {}
         }
     }
 }
 
-fn fail(slot: &mut InstanceSlot, key: &InstanceKey, result: &AgentFailure, out: &mut ManagerOutbox) {
+fn record_failure(
+    slot: &mut InstanceSlot,
+    key: &InstanceKey,
+    result: &AgentFailure,
+    outbox: &mut ManagerOutbox,
+) {
     slot.agent_failure = Some(result.clone());
-    let digest = slot.entry.as_ref().map_or(0, |entry| entry.job.digest);
-    out.broadcast(ManagerMessage::Failed { key: key.clone(), digest, agent_failure: result.clone() });
+    let digest = slot.entry.as_ref().map_or(0, |entry| entry.spec.digest);
+    outbox.broadcast(ManagerMessage::Failed { key: key.clone(), digest, agent_failure: result.clone() });
 }

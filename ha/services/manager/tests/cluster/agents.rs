@@ -43,8 +43,8 @@ impl World {
         let (name, operation) = (name(&call), call.operation);
         if operation != Operation::Monitor {
             self.log_event(node, format_args!("{} {name:?} begins", operation.as_str()));
-            self.admit(node, operation, &name);
-            let all = &mut self.hosts[node].real;
+            self.assert_may_begin(node, operation, &name);
+            let all = &mut self.hosts[node].actual;
             if operation == Operation::Start {
                 all.entry(name.clone()).or_insert(ActualResource {
                     role: Role::Started,
@@ -53,13 +53,13 @@ impl World {
                     has_failed_stop: false,
                 });
             }
-            if let Some(real) = all.get_mut(&name) {
+            if let Some(actual) = all.get_mut(&name) {
                 assert_eq!(
-                    real.current_operation.replace(operation),
+                    actual.current_operation.replace(operation),
                     None,
                     "two concurrent agents for {name:?}"
                 );
-                real.role = if operation == Operation::Promote { Role::Promoted } else { real.role };
+                actual.role = if operation == Operation::Promote { Role::Promoted } else { actual.role };
             }
         }
         let quick = 1 + self.random_below(AGENT_MS - 1);
@@ -69,12 +69,12 @@ impl World {
             self.random_below(rarity),
         ) {
             (Some((code, took_ms)), _) => (Some(code), took_ms),
-            (None, 0) if self.is_storm => (Some(OcfCode::Error), quick),
-            (None, 1) if self.is_storm => (Some(OcfCode::TimedOut), call.timeout_ms),
-            (None, 2) if self.is_storm => (None, self.random_below(call.timeout_ms.min(20_000))),
+            (None, 0) if self.is_injecting_faults => (Some(OcfCode::Error), quick),
+            (None, 1) if self.is_injecting_faults => (Some(OcfCode::TimedOut), call.timeout_ms),
+            (None, 2) if self.is_injecting_faults => (None, self.random_below(call.timeout_ms.min(20_000))),
             _ => (None, quick),
         };
-        let is_early = self.lie == Some(Mutation::StartedBeforeItIs) && operation == Operation::Start;
+        let is_early = self.mutation == Some(Mutation::ReportStartEarly) && operation == Operation::Start;
         if is_early {
             let now = self.now(node);
             self.manager(node).into_iter().for_each(|manager| {
@@ -83,14 +83,14 @@ impl World {
             self.schedule(node, (0, 1), SimEvent::DeliverGroupEvent);
         }
         let run = AgentRun { ticket: Some(ticket).filter(|_| !is_early), call, code };
-        self.schedule(node, (took_ms, took_ms + 1), SimEvent::Ended(run));
+        self.schedule(node, (took_ms, took_ms + 1), SimEvent::AgentFinished(run));
     }
 
-    pub fn ended(&mut self, node: usize, AgentRun { ticket, call, code }: AgentRun) {
-        let (name, all) = (name(&call), &mut self.hosts[node].real);
+    pub fn finish_agent(&mut self, node: usize, AgentRun { ticket, call, code }: AgentRun) {
+        let (name, all) = (name(&call), &mut self.hosts[node].actual);
         let code = code.unwrap_or(match (call.operation, all.get(&name)) {
             (Operation::Monitor | Operation::Promote, None) => OcfCode::NotRunning,
-            (Operation::Monitor, Some(real)) => match (real.role, real.is_failed) {
+            (Operation::Monitor, Some(actual)) => match (actual.role, actual.is_failed) {
                 (Role::Started, false) => OcfCode::Ok,
                 (Role::Started, true) => OcfCode::Error,
                 (Role::Promoted, false) => OcfCode::Promoted,
@@ -98,24 +98,25 @@ impl World {
             },
             _ => OcfCode::Ok,
         });
-        if let Some(real) = all.get_mut(&name).filter(|_| call.operation != Operation::Monitor) {
-            real.current_operation = None;
+        if let Some(actual) = all.get_mut(&name).filter(|_| call.operation != Operation::Monitor) {
+            actual.current_operation = None;
             match (call.operation, code) {
                 (Operation::Stop, OcfCode::Ok)
                 | (Operation::Start, OcfCode::NotInstalled | OcfCode::NotConfigured) => {
                     all.remove(&name);
                 }
-                (Operation::Demote, OcfCode::Ok) => real.role = Role::Started,
-                (_, OcfCode::Ok) => real.is_failed = false,
+                (Operation::Demote, OcfCode::Ok) => actual.role = Role::Started,
+                (_, OcfCode::Ok) => actual.is_failed = false,
                 (operation, _) => {
-                    (real.is_failed, real.has_failed_stop) = (true, operation == Operation::Stop);
+                    (actual.is_failed, actual.has_failed_stop) = (true, operation == Operation::Stop);
                 }
             }
         }
-        let is_lie = self.lie == Some(Mutation::LateStopIsAStop)
+        let hides_timeout = self.mutation == Some(Mutation::ReportStopTimeoutAsSuccess)
             && (call.operation, code) == (Operation::Stop, OcfCode::TimedOut);
         let promotion = meta(&call, "promotable").map(|_| Score::new(1));
-        let outcome = AgentOutcome { promotion, ..AgentOutcome::of(if is_lie { OcfCode::Ok } else { code }) };
+        let outcome =
+            AgentOutcome { promotion, ..AgentOutcome::of(if hides_timeout { OcfCode::Ok } else { code }) };
         let now = self.now(node);
         ticket
             .zip(self.manager(node))

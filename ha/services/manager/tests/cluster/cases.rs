@@ -32,7 +32,7 @@ impl World {
     /// Returns the nodes, numbered from 1, on which the resource actually runs.
     fn nodes_running(&self, resource: &str) -> Vec<usize> {
         (1..=self.mix.nodes)
-            .filter(|node| self.hosts[node - 1].real.contains_key(&(resource.into(), 0)))
+            .filter(|node| self.hosts[node - 1].actual.contains_key(&(resource.into(), 0)))
             .collect()
     }
 
@@ -79,7 +79,7 @@ fn detached_node_keeps_services_until_admin_releases_it() {
     world.run_for(10 * MINUTE);
     assert_eq!((world.nodes_running(SCRIPT), world.status(1).nodes[0].state), (vec![1], NodeState::Detached));
     world.power_off(0);
-    world.grant(1, &AdminRequest::Release { node: "n1".into() }).unwrap();
+    world.run_request(1, &AdminRequest::Release { node: "n1".into() }).unwrap();
     assert_eq!(world.nodes_running(SCRIPT), [2]);
 }
 
@@ -118,7 +118,7 @@ fn failure_expires_after_failure_timeout() {
     let preference = r#"<location rsc="p" node="n1" score="100"/>"#;
     let mut world =
         start(2, &(primitive("p", r#"migration-threshold="1" failure-timeout="30s""#) + preference));
-    world.hosts[0].real.values_mut().for_each(|real| real.is_failed = true);
+    world.hosts[0].actual.values_mut().for_each(|actual| actual.is_failed = true);
     world.run_for(ms(25_000));
     assert_eq!(world.nodes_running("p"), [2]);
     world.run_for(ms(20_000));
@@ -143,7 +143,7 @@ fn misconfigured_resource_is_tried_once_and_causes_no_fencing() {
 fn impossible_move_is_rejected_and_failed_move_is_rolled_back() {
     let mut world = start(3, &(primitive("p", "") + r#"<location rsc="p" node="n3" score="-INFINITY"/>"#));
     let to = |node: &str| AdminRequest::Move { service: "p".into(), node: Some(node.into()) };
-    let refused = world.grant(1, &to("n3")).unwrap_err();
+    let refused = world.run_request(1, &to("n3")).unwrap_err();
     assert!(
         refused.refusal == AdminRefusal::Impossible && refused.message.contains("location"),
         "{refused:?}"
@@ -164,7 +164,7 @@ fn latest_admin_request_survives_cluster_wide_power_loss() {
     let mut world = start(2, WEB);
     world.crash(0);
     world.wait_until_settled(MINUTE);
-    world.grant(1, &AdminRequest::Disable { service: "web".into() }).unwrap();
+    world.run_request(1, &AdminRequest::Disable { service: "web".into() }).unwrap();
     world.crash(1);
     world.run_for(MINUTE);
     (0..2).for_each(|node| world.boot(node));
@@ -189,7 +189,7 @@ fn config_change_restarts_only_changed_resources_and_none_if_invalid() {
     assert!(world.status(0).notices[0].contains("has an error") && world.nodes_running(SCRIPT) == [1]);
     world.configure(&text(2, ""));
     world.wait_until_settled(MINUTE);
-    assert!(world.hosts.iter().all(|host| host.real.is_empty()));
+    assert!(world.hosts.iter().all(|host| host.actual.is_empty()));
 }
 
 #[test]
@@ -207,10 +207,10 @@ fn shared_resource_runs_until_its_last_service_stops() {
         <service name="a"><clusterfs ref="g"/></service><service name="b"><clusterfs ref="g"/></service>"#;
     let mut world = start(1, shared);
     // The host has a single mount, not one per service.
-    world.hosts[0].real.retain(|(name, _), _| !name.starts_with("service:a/"));
-    world.grant(0, &AdminRequest::Disable { service: "a".into() }).unwrap();
+    world.hosts[0].actual.retain(|(name, _), _| !name.starts_with("service:a/"));
+    world.run_request(0, &AdminRequest::Disable { service: "a".into() }).unwrap();
     assert_eq!((world.count("still in use by another service"), world.count("stop (\"service:a/")), (1, 0));
-    world.grant(0, &AdminRequest::Disable { service: "b".into() }).unwrap();
+    world.run_request(0, &AdminRequest::Disable { service: "b".into() }).unwrap();
     assert_eq!(world.count("stop (\"service:b/"), 1);
 }
 
@@ -243,7 +243,7 @@ fn only_the_services_of_a_node_that_leaves_move() {
 #[test]
 fn move_that_would_immediately_revert_is_rejected() {
     let mut world = start(2, &(primitive("p", "") + r#"<location rsc="p" node="n1" score="50"/>"#));
-    let refused = world.grant(1, &AdminRequest::Move { service: "p".into(), node: None }).unwrap_err();
+    let refused = world.run_request(1, &AdminRequest::Move { service: "p".into(), node: None }).unwrap_err();
     assert!(
         refused.message.contains("would move it back immediately") && world.count("stop") == 0,
         "{refused:?}"
@@ -254,16 +254,17 @@ fn move_that_would_immediately_revert_is_rejected() {
 fn halt_stops_services_in_order_and_suppresses_failover() {
     let apart = r#"<order first="p" then="q"/><colocation rsc="q" with-rsc="p" score="-INFINITY"/>"#;
     let mut world = start(3, &(primitive("p", "") + &primitive("q", "") + apart));
-    world.grant(2, &AdminRequest::Halt).unwrap();
+    world.run_request(2, &AdminRequest::Halt).unwrap();
     let stop = |name: &str| world.log.iter().position(|line| line.contains(&format!("stop (\"{name}\"")));
     assert!(stop("q").is_some() && stop("q") < stop("p"), "{:?}", world.log);
     assert!(world.status(0).notices[0].contains("halted on n1, n2, n3"), "{:?}", world.status(0).notices);
-    let refused = world.grant(0, &AdminRequest::Enable { service: "p".into(), node: None }).unwrap_err();
+    let refused =
+        world.run_request(0, &AdminRequest::Enable { service: "p".into(), node: None }).unwrap_err();
     assert_eq!(refused.refusal, AdminRefusal::Locked);
     world.begin_shutdown(0, false);
     world.run_for(MINUTE);
     assert_eq!(world.count("start (\""), 2);
-    world.grant(1, &AdminRequest::Resume).unwrap();
+    world.run_request(1, &AdminRequest::Resume).unwrap();
     assert_eq!((world.nodes_running("p").len(), world.nodes_running("q").len()), (1, 1));
 }
 
@@ -301,10 +302,13 @@ fn status_reports_failed_starts_until_the_cleanup_that_it_names() {
         assert_eq!(world.status(1).problems, expected);
         world.script.clear();
         world
-            .grant(0, &AdminRequest::Cleanup { resource: Some(service.into()), node: Some("n1".into()) })
+            .run_request(
+                0,
+                &AdminRequest::Cleanup { resource: Some(service.into()), node: Some("n1".into()) },
+            )
             .unwrap();
         assert_eq!((world.nodes_running(resource), &world.status(0).problems[..]), (vec![1], &expected[1..]));
-        world.grant(0, &AdminRequest::Disable { service: service.into() }).unwrap();
+        world.run_request(0, &AdminRequest::Disable { service: service.into() }).unwrap();
         assert_eq!(world.status(0).problems, [""; 0]);
     }
 }
@@ -336,7 +340,7 @@ fn failed_start_is_retried_when_the_replica_below_is_promoted_again() {
     world.configure(&text(1, &rm));
     world.wait_until_settled(MINUTE);
     let restart_replica = |world: &mut World| {
-        world.grant(0, &AdminRequest::Restart { resource: "m".into() }).unwrap();
+        world.run_request(0, &AdminRequest::Restart { resource: "m".into() }).unwrap();
         world.wait_until_settled(MINUTE);
     };
     restart_replica(&mut world);

@@ -16,13 +16,13 @@ const FAULTS_PER_SEED: usize = 16;
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(1800);
 
 impl World {
-    pub fn story(&mut self) {
+    pub fn run_scenario(&mut self) {
         self.wait_until_settled(SETTLE_TIMEOUT);
         self.assert_status_matches();
-        let changes = self.random_below(3) == 0;
-        self.is_storm = true;
+        let changes_config = self.random_below(3) == 0;
+        self.is_injecting_faults = true;
         for _ in 0..FAULTS_PER_SEED {
-            self.accident(changes);
+            self.inject_fault(changes_config);
             let bound = [20, 300, 2000, 20_000][self.random_below(4) as usize];
             let pause = self.random_below(bound);
             self.run_for(ms(pause));
@@ -43,7 +43,7 @@ impl World {
 
     /// Ends the faults, boots all hosts, and cleans up as an administrator would.
     fn clear_faults(&mut self) {
-        self.is_storm = false;
+        self.is_injecting_faults = false;
         self.log_event(0, "fault injection ends");
         for _ in 0..20 {
             self.run_for(Duration::from_secs(20));
@@ -57,7 +57,7 @@ impl World {
         requests.extend(names.into_iter().map(|service| AdminRequest::Enable { service, node: None }));
         // The cleanup detects failures that went unnoticed, which may get a node fenced.
         for request in requests.iter().chain([&AdminRequest::Cleanup { resource: None, node: None }]) {
-            let result = self.grant(0, request);
+            let result = self.run_request(0, request);
             assert!(
                 result.as_ref().err().is_none_or(|refusal| refusal.refusal == AdminRefusal::Running),
                 "I14: {request:?}: {result:?}"
@@ -95,7 +95,7 @@ impl World {
     }
 
     /// Submits a request, and waits until it completes or the node's manager stops.
-    pub fn grant(&mut self, node: usize, request: &AdminRequest) -> Result<(), RefusedRequest> {
+    pub fn run_request(&mut self, node: usize, request: &AdminRequest) -> Result<(), RefusedRequest> {
         let (ticket, until) =
             (self.submit_request(node, request).unwrap()?, self.time.now() + SETTLE_TIMEOUT);
         loop {
@@ -112,13 +112,13 @@ impl World {
     pub fn crash(&mut self, node: usize) {
         self.log_event(node, "crashes");
         self.power_off(node);
-        self.silence(node);
+        self.make_unreachable(node);
     }
 
     pub fn kill(&mut self, node: usize) {
         self.log_event(node, "kill -9");
         self.kill_daemon(node);
-        self.silence(node);
+        self.make_unreachable(node);
     }
 
     pub fn begin_shutdown(&mut self, node: usize, detach: bool) {
@@ -129,7 +129,7 @@ impl World {
         self.poll_node(node);
     }
 
-    fn accident(&mut self, changes: bool) {
+    fn inject_fault(&mut self, changes_config: bool) {
         let (node, kind) = (self.random_below(self.mix.nodes as u64) as usize, self.random_below(16));
         if self.hosts[node].daemon.is_none() || self.hosts[node].unreachable_since.is_some() {
             return;
@@ -142,21 +142,21 @@ impl World {
             }
             3..=5 => {
                 self.log_event(node, if kind == 3 { "is paused" } else { "is isolated" });
-                self.silence(node);
+                self.make_unreachable(node);
                 self.hosts[node].daemon.iter_mut().for_each(|daemon| daemon.is_paused = kind == 3);
                 let bound = [600, 2000, 20_000][self.random_below(3) as usize];
-                self.schedule(node, (1, bound), SimEvent::Heals);
+                self.schedule(node, (1, bound), SimEvent::Heal);
             }
             6 | 7 => self.begin_shutdown(node, kind == 7),
-            8 if changes => {
+            8 if changes_config => {
                 self.log_event(node, "new configuration");
                 let text = random(self.random.next_u64(), self.mix);
                 self.configure(&text);
             }
             8..=10 => {
-                let which = self.random_below(self.hosts[node].real.len().max(1) as u64) as usize;
-                if let Some((name, real)) = self.hosts[node].real.iter_mut().nth(which) {
-                    real.is_failed = true;
+                let which = self.random_below(self.hosts[node].actual.len().max(1) as u64) as usize;
+                if let Some((name, actual)) = self.hosts[node].actual.iter_mut().nth(which) {
+                    actual.is_failed = true;
                     let line = format!("{name:?} breaks");
                     self.log_event(node, line);
                 }

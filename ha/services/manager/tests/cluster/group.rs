@@ -9,7 +9,7 @@ use plinth_ha_manager::NodeCondition;
 
 use crate::world::{Mutation, SimEvent, World, id, ms};
 
-/// The lease of a silent node. The node is declared dead slightly later.
+/// How long an unreachable node's lease stays valid. The node is declared dead slightly later.
 pub const LEASE_MS: u64 = 400;
 pub const DECLARED_DEAD_MS: u64 = 500;
 /// The maximum duration of fencing while no faults are injected.
@@ -42,10 +42,10 @@ impl World {
     }
 
     pub fn node_conditions(&self) -> BTreeMap<NodeId, NodeCondition> {
-        let sign = |state| match state {
+        let condition = |state| match state {
             MemberState::Offline => None,
-            MemberState::Outside if self.lie == Some(Mutation::RestartIsNotSeen) => None,
-            MemberState::Victim if self.lie == Some(Mutation::FencedBeforeItIs) => None,
+            MemberState::Outside if self.mutation == Some(Mutation::HideRestartedNode) => None,
+            MemberState::Victim if self.mutation == Some(Mutation::ReportFenceEarly) => None,
             MemberState::Outside | MemberState::In => Some(NodeCondition::Member),
             MemberState::Victim => Some(NodeCondition::Victim),
         };
@@ -54,7 +54,7 @@ impl World {
             .enumerate()
             .filter_map(|(node, host)| {
                 let off = self.group.fenced_at_start.contains(&node).then_some(NodeCondition::PoweredOff);
-                Some((id(node), sign(host.member_state).or(off)?))
+                Some((id(node), condition(host.member_state).or(off)?))
             })
             .collect()
     }
@@ -108,7 +108,7 @@ impl World {
         daemon.manager.on_group_event(now, &event);
     }
 
-    pub fn order(&mut self, node: usize) {
+    pub fn sequence_message(&mut self, node: usize) {
         let host = &mut self.hosts[node];
         let daemon = host.daemon.as_mut().filter(|_| host.unreachable_since.is_none());
         match (daemon.and_then(|daemon| daemon.outbox.pop_front()), host.member_state) {
@@ -134,7 +134,7 @@ impl World {
         {
             for other in self.nodes_in_state(MemberState::Offline).into_iter().filter(|&other| other != node)
             {
-                self.hosts[other].real.clear();
+                self.hosts[other].actual.clear();
                 self.hosts[other].ledger = Default::default();
                 self.group.fenced_at_start.insert(other);
             }
@@ -162,23 +162,23 @@ impl World {
 
     fn declare_dead(&mut self, node: usize) {
         self.log_event(node, "is declared dead");
-        self.upset = Some(self.time.now());
+        self.last_disruption = Some(self.time.now());
         if std::mem::replace(&mut self.hosts[node].member_state, MemberState::Victim) == MemberState::In {
             self.change_membership(None, Some(node));
         }
-        if self.lie == Some(Mutation::FencedBeforeItIs) {
+        if self.mutation == Some(Mutation::ReportFenceEarly) {
             self.notify_each(&GroupEvent::Fenced(incarnation_of(node)));
         }
         self.wake_all();
     }
 
     /// Makes the node unreachable.
-    pub fn silence(&mut self, node: usize) {
+    pub fn make_unreachable(&mut self, node: usize) {
         let (now, host) = (self.time.now(), &mut self.hosts[node]);
         host.unreachable_since = Some(now);
         host.daemon.iter_mut().for_each(|daemon| daemon.lease = daemon.lease.min(now + ms(LEASE_MS)));
         self.schedule(node, (LEASE_MS, LEASE_MS + 1), SimEvent::Suspended);
-        self.schedule(node, (DECLARED_DEAD_MS, DECLARED_DEAD_MS + 1), SimEvent::Missed);
+        self.schedule(node, (DECLARED_DEAD_MS, DECLARED_DEAD_MS + 1), SimEvent::HeartbeatTimeout);
     }
 
     pub fn suspend(&mut self, node: usize) {
@@ -190,7 +190,7 @@ impl World {
         }
     }
 
-    pub fn missed(&mut self, node: usize) {
+    pub fn on_heartbeat_timeout(&mut self, node: usize) {
         if self.hosts[node]
             .unreachable_since
             .is_some_and(|since| since + ms(DECLARED_DEAD_MS) <= self.time.now())
@@ -210,7 +210,7 @@ impl World {
             self.hosts[node].member_state = MemberState::Offline;
             self.change_membership(None, Some(node));
             self.notify_each(&GroupEvent::Fenced(incarnation_of(node)));
-            if self.is_storm {
+            if self.is_injecting_faults {
                 self.schedule(node, (1000, 30_000), SimEvent::Boot);
             }
             return;
@@ -222,7 +222,7 @@ impl World {
             }
         }
         if self.hosts[node].member_state == MemberState::Victim {
-            let bound = if self.is_storm && self.random_below(3) == 0 { 60_000 } else { FENCE_MS };
+            let bound = if self.is_injecting_faults && self.random_below(3) == 0 { 60_000 } else { FENCE_MS };
             self.schedule(node, (10, bound), SimEvent::Fenced);
         }
     }
@@ -234,14 +234,14 @@ impl World {
         self.notify(node, GroupEvent::Evicted { reason: "declared dead by the other nodes".into() });
     }
 
-    pub fn fenced(&mut self, node: usize) {
+    pub fn complete_fence(&mut self, node: usize) {
         if self.hosts[node].member_state == MemberState::Victim {
             self.log_event(node, "is powered off");
             self.power_off(node);
             self.hosts[node].member_state = MemberState::Offline;
             self.notify_each(&GroupEvent::Fenced(incarnation_of(node)));
             self.wake_all();
-            if self.is_storm {
+            if self.is_injecting_faults {
                 self.schedule(node, (1000, 30_000), SimEvent::Boot);
             }
         }
@@ -249,11 +249,11 @@ impl World {
 
     pub fn heal(&mut self, node: usize) {
         self.log_event(node, "is reachable again");
-        self.upset = Some(self.time.now());
+        self.last_disruption = Some(self.time.now());
         let host = &mut self.hosts[node];
         let Some(daemon) = &mut host.daemon else { return };
         (host.unreachable_since, daemon.is_paused) = (None, false);
-        let (held, event, outgoing) =
+        let (deferred, incoming, outgoing) =
             (std::mem::take(&mut daemon.deferred_events), daemon.inbox.len(), daemon.outbox.len());
         match host.member_state {
             MemberState::In => {
@@ -262,10 +262,10 @@ impl World {
             MemberState::Outside => self.schedule(node, (1, 300), SimEvent::Join),
             MemberState::Victim | MemberState::Offline => self.evict(node),
         }
-        (0..event).for_each(|_| self.schedule(node, (0, 3), SimEvent::DeliverGroupEvent));
+        (0..incoming).for_each(|_| self.schedule(node, (0, 3), SimEvent::DeliverGroupEvent));
         (0..outgoing).for_each(|_| self.schedule(node, (0, 3), SimEvent::SequenceMessage));
         self.schedule(node, (0, 1), SimEvent::Configured);
-        held.into_iter().for_each(|what| self.schedule(node, (0, 3), what));
+        deferred.into_iter().for_each(|event| self.schedule(node, (0, 3), event));
     }
 
     /// Stops the daemon after its manager has left the group.
@@ -283,9 +283,9 @@ impl World {
             self.change_membership(None, Some(node));
             self.notify_each(&GroupEvent::Fenced(incarnation_of(node)));
         } else {
-            self.silence(node);
+            self.make_unreachable(node);
         }
-        if self.is_storm {
+        if self.is_injecting_faults {
             self.schedule(node, (100, 20_000), SimEvent::Boot);
         }
     }

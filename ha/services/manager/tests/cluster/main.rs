@@ -24,23 +24,23 @@ use crate::world::{Mutation, World};
 
 #[test]
 fn services_survive_crashes_partitions_pauses_and_bad_agents() {
-    each_seed_and(200, &[1928, 6786, 7549, 8309, 9820], |seed| World::random(seed, None).story());
+    each_seed_and(200, &[1928, 6786, 7549, 8309, 9820], |seed| World::random(seed, None).run_scenario());
 }
 
 #[test]
 fn each_mutation_violates_its_invariant() {
     let mutations = [
-        (Mutation::RestartIsNotSeen, "I2"),
-        (Mutation::FencedBeforeItIs, "I3"),
-        (Mutation::LateStopIsAStop, "I4"),
-        (Mutation::StartedBeforeItIs, "I11"),
+        (Mutation::HideRestartedNode, "I2"),
+        (Mutation::ReportFenceEarly, "I3"),
+        (Mutation::ReportStopTimeoutAsSuccess, "I4"),
+        (Mutation::ReportStartEarly, "I11"),
         (Mutation::SkipAnnounce, "I12"),
         (Mutation::NoLedger, "I14"),
         (Mutation::SkipFencing, "I14"),
     ];
     for (mutation, invariant) in mutations {
         let is_found = |seed| {
-            let result = catch_panic(|| World::random(seed, Some(mutation)).story());
+            let result = catch_panic(|| World::random(seed, Some(mutation)).run_scenario());
             result.is_err_and(|message| message.starts_with(&format!("{invariant}:")))
         };
         assert!((0..500).any(is_found), "{mutation:?} was not detected");

@@ -24,15 +24,15 @@ impl World {
         resource: &'a str,
     ) -> impl Iterator<Item = (usize, usize, &'a ActualResource)> {
         self.hosts.iter().enumerate().flat_map(move |(node, host)| {
-            host.real
+            host.actual
                 .iter()
                 .filter(move |((name, _), _)| name == resource)
-                .map(move |((_, number), real)| (node, *number, real))
+                .map(move |((_, number), actual)| (node, *number, actual))
         })
     }
 
     /// Panics unless the operation is allowed to begin.
-    pub fn admit(&self, node: usize, operation: Operation, name: &InstanceName) {
+    pub fn assert_may_begin(&self, node: usize, operation: Operation, name: &InstanceName) {
         let rm = &self.confs[self.hosts[node].daemon.as_ref().unwrap().version].2;
         let Some(resource) = rm.resources.iter().position(|resource| resource.name == name.0) else { return };
         let role = if matches!(operation, Operation::Start | Operation::Stop) {
@@ -41,7 +41,7 @@ impl World {
             Role::Promoted
         };
         if matches!(operation, Operation::Start | Operation::Promote) {
-            self.is_not_too_many(rm, (node, resource, role), name);
+            self.assert_instance_limit(rm, (node, resource, role), name);
         }
         // After a configuration change, the same names may refer to different resources.
         if self.confs.len() == 1 {
@@ -49,7 +49,12 @@ impl World {
         }
     }
 
-    fn is_not_too_many(&self, rm: &Rm, (node, resource, role): (usize, usize, Role), name: &InstanceName) {
+    fn assert_instance_limit(
+        &self,
+        rm: &Rm,
+        (node, resource, role): (usize, usize, Role),
+        name: &InstanceName,
+    ) {
         let clone = rm.service_of(resource).clone;
         let max = if role == Role::Started {
             clone.map_or(1, |clone| clone.max)
@@ -58,17 +63,17 @@ impl World {
         };
         let others: Vec<_> = self
             .instances_of(&name.0)
-            .filter(|(on, number, real)| (*on, *number) != (node, name.1) && real.role >= role)
+            .filter(|(on, number, actual)| (*on, *number) != (node, name.1) && actual.role >= role)
             .collect();
-        let is_twice = role == Role::Started
+        let is_duplicate = role == Role::Started
             && clone.is_some_and(|clone| clone.unique)
             && others.iter().any(|other| other.1 == name.1);
-        if others.len() < max && !is_twice {
+        if others.len() < max && !is_duplicate {
             return;
         }
         let invariant = match () {
-            () if others.iter().any(|(_, _, real)| {
-                real.has_failed_stop || real.current_operation == Some(Operation::Stop)
+            () if others.iter().any(|(_, _, actual)| {
+                actual.has_failed_stop || actual.current_operation == Some(Operation::Stop)
             }) =>
             {
                 "I4"
@@ -89,7 +94,7 @@ impl World {
         operation: Operation,
         number: usize,
     ) {
-        let here = |other: usize| self.hosts[node].real.get(&(rm.resources[other].name.clone(), number));
+        let here = |other: usize| self.hosts[node].actual.get(&(rm.resources[other].name.clone(), number));
         let (name, host) =
             (&rm.resources[resource].name, rm.hosts.iter().position(|host| host.id == id(node)).unwrap());
         if operation == Operation::Stop {
@@ -107,7 +112,7 @@ impl World {
         if operation == Operation::Demote {
             return;
         }
-        let is_up = |real: &ActualResource| real.current_operation != Some(Operation::Start);
+        let is_up = |actual: &ActualResource| actual.current_operation != Some(Operation::Start);
         if let Some(needs) =
             rm.resources[resource].needs.filter(|&needs| !can_run_in_parallel(rm, needs, resource))
         {
@@ -131,15 +136,15 @@ impl World {
             !domain.restricted || domain.members.iter().any(|(member, _)| *member == host)
         };
         assert!(domain.is_none_or(is_member), "I11: {name} is started or promoted outside its domain");
-        let is_steady_state =
-            self.upset.is_none_or(|at| at + QUEUE_DELAY_MAX < self.time.now()) && !self.is_storm;
+        let is_steady_state = self.last_disruption.is_none_or(|at| at + QUEUE_DELAY_MAX < self.time.now())
+            && !self.is_injecting_faults;
         let orders = rm.orders.iter().filter(|order| {
             order.kind == OrderKind::Mandatory && (order.then.start, order.then_role) == (resource, role)
         });
         for order in orders.filter(|_| is_steady_state) {
             let mut first = self.instances_of(&rm.resources[order.needed].name);
             assert!(
-                first.any(|(_, _, real)| real.role >= order.first_role && is_up(real)),
+                first.any(|(_, _, actual)| actual.role >= order.first_role && is_up(actual)),
                 "I11: {name} violates the order on line {}",
                 order.line
             );
@@ -160,13 +165,13 @@ impl World {
     pub fn wait_until_settled(&mut self, limit: Duration) {
         let until = self.time.now() + limit;
         let is_settled = |world: &World| {
-            let is_there = |node: usize| {
+            let has_joined_or_exited = |node: usize| {
                 (world.hosts[node].member_state == MemberState::In) == world.hosts[node].daemon.is_some()
             };
             let is_current = |node: usize| {
                 world.status(node).settled && world.status(node).config_version == world.confs.len() as u64
             };
-            (0..world.hosts.len()).all(is_there)
+            (0..world.hosts.len()).all(has_joined_or_exited)
                 && world.nodes_in_state(MemberState::Victim).is_empty()
                 && world.nodes_in_state(MemberState::In).into_iter().all(is_current)
         };
@@ -191,14 +196,14 @@ impl World {
     /// Checks each member's status against the actual state. The cluster must have settled, and all resources must have been
     /// monitored.
     pub fn assert_status_matches(&self) {
-        let mut truth = BTreeSet::new();
+        let mut expected = BTreeSet::new();
         for (node, host) in self.hosts.iter().enumerate() {
-            truth.extend(host.real.iter().map(|((name, number), real)| {
-                (name.clone(), *number, format!("n{}", node + 1), Some(real.role))
+            expected.extend(host.actual.iter().map(|((name, number), actual)| {
+                (name.clone(), *number, format!("n{}", node + 1), Some(actual.role))
             }));
             let daemon = host.daemon.as_ref();
             assert!(
-                daemon.is_none_or(|daemon| daemon.announced >= daemon.lease_regained_at),
+                daemon.is_none_or(|daemon| daemon.announced_at >= daemon.lease_regained_at),
                 "I12: n{} has not announced",
                 node + 1
             );
@@ -210,7 +215,7 @@ impl World {
                 .into_iter()
                 .map(|one| (one.resource, one.number, one.node, one.role))
                 .collect();
-            let wrong: Vec<_> = reported.symmetric_difference(&truth).collect();
+            let wrong: Vec<_> = reported.symmetric_difference(&expected).collect();
             assert!(wrong.is_empty(), "I14: n{} reports the wrong state for {wrong:?}", node + 1);
         }
     }
@@ -222,15 +227,15 @@ impl World {
         state.nodes = members.iter().map(|&node| (id(node), NodePresence::Online)).collect();
         state.enabled = rm.services.iter().map(|service| (service.name.clone(), true)).collect();
         for &node in &members {
-            for ((resource, number), real) in &self.hosts[node].real {
-                let run = RunningInstance { role: real.role, failed: None, serial: 0, flaw: None };
+            for ((resource, number), actual) in &self.hosts[node].actual {
+                let run = RunningInstance { role: actual.role, failed: None, serial: 0, flaw: None };
                 state
                     .running
                     .insert(Instance { resource: resource.clone(), number: *number, node: id(node) }, run);
             }
         }
         // Skip constrained services: one service's placement decides whether others can run, and administrators have moved some.
-        let is_free = |resource: &str| {
+        let is_unconstrained = |resource: &str| {
             let at = rm.resources.iter().position(|one| one.name == resource).unwrap();
             let service = rm.resources[at].service;
             !rm.colocations.iter().any(|c| rm.resources[c.resource].service == service)
@@ -241,7 +246,11 @@ impl World {
         for step in plan(rm, &state).steps {
             if let Action::Agent(Operation::Start, instance) = step.action {
                 let runs = self.instances_of(&instance.resource).next().is_some();
-                assert!(runs || !is_free(&instance.resource), "I14: {} does not run", instance.resource);
+                assert!(
+                    runs || !is_unconstrained(&instance.resource),
+                    "I14: {} does not run",
+                    instance.resource
+                );
             }
         }
     }

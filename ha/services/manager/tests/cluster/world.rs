@@ -22,10 +22,10 @@ pub fn ms(ms: u64) -> Duration {
 /// Deliberate faults in a manager's environment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mutation {
-    RestartIsNotSeen,
-    FencedBeforeItIs,
-    LateStopIsAStop,
-    StartedBeforeItIs,
+    HideRestartedNode,
+    ReportFenceEarly,
+    ReportStopTimeoutAsSuccess,
+    ReportStartEarly,
     SkipAnnounce,
     NoLedger,
     SkipFencing,
@@ -37,13 +37,13 @@ pub enum SimEvent {
     DeliverGroupEvent,
     /// The node's next message is assigned its position in the total order.
     SequenceMessage,
-    Ended(AgentRun),
+    AgentFinished(AgentRun),
     /// The other nodes declare the node dead.
-    Missed,
+    HeartbeatTimeout,
     Fenced,
     Boot,
     Join,
-    Heals,
+    Heal,
     Suspended,
     Configured,
 }
@@ -61,7 +61,7 @@ pub struct Daemon {
     pub deferred_events: Vec<SimEvent>,
     pub is_shutting_down: bool,
     pub lease_regained_at: Mono,
-    pub announced: Mono,
+    pub announced_at: Mono,
 }
 
 #[derive(Default)]
@@ -72,7 +72,7 @@ pub struct SimHost {
     pub member_state: MemberState,
     /// Since when the host has been unreachable.
     pub unreachable_since: Option<Mono>,
-    pub real: BTreeMap<InstanceName, ActualResource>,
+    pub actual: BTreeMap<InstanceName, ActualResource>,
     pub ledger: Ledger,
     pub settings: AdminSettings,
     /// The offset of the host's wall clock.
@@ -83,25 +83,25 @@ pub struct World {
     pub random: SeededRandom,
     pub time: Timeline<(usize, u64, SimEvent)>,
     pub mix: ServiceMix,
-    pub lie: Option<Mutation>,
+    pub mutation: Option<Mutation>,
     /// Every version of cluster.conf so far.
     pub confs: Vec<(String, Catalog, Rm)>,
     pub hosts: Vec<SimHost>,
     pub group: Group,
-    /// Faults are being injected: agents fail and hang, and fencing is slow.
-    pub is_storm: bool,
+    /// Whether faults are being injected: agents fail and hang, and fencing is slow.
+    pub is_injecting_faults: bool,
     /// Whether a cluster that forms powers off the missing nodes.
     pub startup_fencing: bool,
     /// Scripted agent results: the exit code and the duration, by resource and operation.
     pub script: BTreeMap<(String, &'static str), (plinth_ha_manager::agent::OcfCode, u64)>,
     /// When a node last left or stopped a resource on its own.
-    pub upset: Option<Mono>,
+    pub last_disruption: Option<Mono>,
     pub log: Vec<String>,
 }
 
 impl Drop for World {
     fn drop(&mut self) {
-        if std::thread::panicking() && self.lie.is_none() {
+        if std::thread::panicking() && self.mutation.is_none() {
             self.confs.iter().for_each(|(text, ..)| eprintln!("{text}"));
             eprintln!("{}", self.log.join("\n"));
         }
@@ -130,14 +130,14 @@ impl World {
             random,
             time: Timeline::default(),
             mix,
-            lie: mutation,
+            mutation,
             confs: Vec::new(),
             hosts: (0..mix.nodes).map(|_| SimHost::default()).collect(),
             group: Group::default(),
-            is_storm: false,
+            is_injecting_faults: false,
             startup_fencing: true,
             script: BTreeMap::new(),
-            upset: None,
+            last_disruption: None,
             log: Vec::new(),
         };
         world.configure(text);
@@ -152,14 +152,14 @@ impl World {
         self.random.below(bound)
     }
 
-    pub fn log_event(&mut self, node: usize, what: impl std::fmt::Display) {
-        self.log.push(format!("{:9.3} n{}: {what}", self.time.now().as_nanos() as f64 / 1e9, node + 1));
+    pub fn log_event(&mut self, node: usize, message: impl std::fmt::Display) {
+        self.log.push(format!("{:9.3} n{}: {message}", self.time.now().as_nanos() as f64 / 1e9, node + 1));
     }
 
-    /// Schedules an event after a random delay of `least..bound` milliseconds.
-    pub fn schedule(&mut self, node: usize, (min, bound): (u64, u64), what: SimEvent) {
+    /// Schedules an event after a random delay of `min..bound` milliseconds.
+    pub fn schedule(&mut self, node: usize, (min, bound): (u64, u64), event: SimEvent) {
         let delay = ms(min + self.random_below(bound - min));
-        self.time.after(delay, (node, self.hosts[node].incarnation, what));
+        self.time.after(delay, (node, self.hosts[node].incarnation, event));
     }
 
     pub fn rm(&self) -> &Rm {
@@ -215,7 +215,7 @@ impl World {
             deferred_events: Vec::new(),
             is_shutting_down: false,
             lease_regained_at: Mono::ZERO,
-            announced: Mono::ZERO,
+            announced_at: Mono::ZERO,
         });
         self.rejoin_cluster(node);
         self.poll_node(node);
@@ -226,31 +226,33 @@ impl World {
         let host = &mut self.hosts[node];
         host.daemon = None;
         host.incarnation += 1;
-        host.real.values_mut().for_each(|real| real.is_failed |= real.current_operation.take().is_some());
-        self.upset = Some(self.time.now());
+        host.actual
+            .values_mut()
+            .for_each(|actual| actual.is_failed |= actual.current_operation.take().is_some());
+        self.last_disruption = Some(self.time.now());
     }
 
     pub fn power_off(&mut self, node: usize) {
         self.kill_daemon(node);
         let host = &mut self.hosts[node];
-        (host.real, host.ledger) = Default::default();
+        (host.actual, host.ledger) = Default::default();
     }
 
     pub fn poll_node(&mut self, node: usize) {
-        let (now, signs) = (self.now(node), self.node_conditions());
+        let (now, conditions) = (self.now(node), self.node_conditions());
         let Some(manager) = self.manager(node) else { return };
-        manager.update_node_conditions(now, &signs);
-        for act in manager.poll(now) {
-            self.execute_action(node, act);
+        manager.update_node_conditions(now, &conditions);
+        for action in manager.poll(now) {
+            self.execute_action(node, action);
         }
     }
 
-    fn execute_action(&mut self, node: usize, act: ManagerAction) {
-        let (now, mutation, host) = (self.time.now(), self.lie, &mut self.hosts[node]);
+    fn execute_action(&mut self, node: usize, action: ManagerAction) {
+        let (now, mutation, host) = (self.time.now(), self.mutation, &mut self.hosts[node]);
         let Some(daemon) = &mut host.daemon else { return };
-        match act {
+        match action {
             ManagerAction::Broadcast(_) | ManagerAction::Release => {
-                daemon.outbox.push_back(if let ManagerAction::Broadcast(bytes) = act {
+                daemon.outbox.push_back(if let ManagerAction::Broadcast(bytes) = action {
                     Some(bytes)
                 } else {
                     None
@@ -261,7 +263,7 @@ impl World {
             ManagerAction::SaveLedger(ledger) if mutation != Some(Mutation::NoLedger) => host.ledger = ledger,
             ManagerAction::PersistSettings(settings) => host.settings = settings,
             ManagerAction::Announce if mutation != Some(Mutation::SkipAnnounce) => {
-                daemon.announced = now;
+                daemon.announced_at = now;
             }
             ManagerAction::Fence(victim) if mutation != Some(Mutation::SkipFencing) => {
                 self.expel(victim.0 as usize - 1);
@@ -272,25 +274,29 @@ impl World {
         }
     }
 
-    pub fn happen(&mut self, node: usize, what: SimEvent) {
-        let is_its_own = matches!(
-            what,
-            SimEvent::DeliverGroupEvent | SimEvent::Ended(_) | SimEvent::Suspended | SimEvent::Configured
+    pub fn handle_event(&mut self, node: usize, event: SimEvent) {
+        let is_daemon_event = matches!(
+            event,
+            SimEvent::DeliverGroupEvent
+                | SimEvent::AgentFinished(_)
+                | SimEvent::Suspended
+                | SimEvent::Configured
         );
-        if let Some(daemon) = self.hosts[node].daemon.as_mut().filter(|daemon| daemon.is_paused && is_its_own)
+        if let Some(daemon) =
+            self.hosts[node].daemon.as_mut().filter(|daemon| daemon.is_paused && is_daemon_event)
         {
-            return daemon.deferred_events.push(what);
+            return daemon.deferred_events.push(event);
         }
-        match what {
+        match event {
             SimEvent::DeliverGroupEvent => self.deliver(node),
-            SimEvent::SequenceMessage => self.order(node),
-            SimEvent::Ended(run) => self.ended(node, run),
-            SimEvent::Missed => self.missed(node),
-            SimEvent::Fenced => self.fenced(node),
+            SimEvent::SequenceMessage => self.sequence_message(node),
+            SimEvent::AgentFinished(run) => self.finish_agent(node, run),
+            SimEvent::HeartbeatTimeout => self.on_heartbeat_timeout(node),
+            SimEvent::Fenced => self.complete_fence(node),
             SimEvent::Boot if self.hosts[node].daemon.is_none() => self.boot(node),
             SimEvent::Boot => {}
             SimEvent::Join => self.join(node),
-            SimEvent::Heals => self.heal(node),
+            SimEvent::Heal => self.heal(node),
             SimEvent::Suspended => self.suspend(node),
             SimEvent::Configured => {
                 let (version, host) = (self.confs.len() - 1, &mut self.hosts[node]);
@@ -317,10 +323,10 @@ impl World {
             let (deadline, first) = self.hosts.iter().map(due).zip(0..).min().unwrap();
             match self.time.next(deadline, until) {
                 TimelineStep::Deadline => self.poll_node(first),
-                TimelineStep::Event((node, incarnation, what))
+                TimelineStep::Event((node, incarnation, event))
                     if incarnation == self.hosts[node].incarnation =>
                 {
-                    self.happen(node, what);
+                    self.handle_event(node, event);
                 }
                 TimelineStep::Event(_) => {}
                 TimelineStep::Finished => return,

@@ -47,8 +47,8 @@ fn read_with(element: &str, name: &str, value: &str) -> Result<ParsedRm, Vec<ha_
     rm::read(&cluster(2, &format!("{before} {name}=\"{value}\"{attributes}{after}")))
 }
 
-/// The reader lists the attributes of an element when it rejects an unknown one.
-fn accepted(element: &str) -> Vec<String> {
+/// Returns the attributes that `element` accepts, which the parser lists when it rejects an unknown one.
+fn accepted_attributes(element: &str) -> Vec<String> {
     let problems = read_with(element, "zzzzzzzzzzzz", "1").unwrap_err();
     let (_, list) = problems[0].message.split_once("; it has ").unwrap();
     list.replace(" and ", ", ").split(", ").map(str::to_owned).collect()
@@ -58,10 +58,10 @@ fn accepted(element: &str) -> Vec<String> {
 fn every_accepted_attribute_is_read_or_reported() {
     let base = rm::read(&cluster(2, RM)).unwrap();
     for element in ELEMENTS.split(' ') {
-        let mut names = accepted(element);
+        let mut names = accepted_attributes(element);
         names.extend(rm::properties().filter(|_| element == "rm").map(str::to_owned));
         for name in names.iter().filter(|name| !INERT_ATTRIBUTES.contains(&name.as_str())) {
-            let differs = |value| read_with(element, name, value).is_ok_and(|reading| reading != base);
+            let differs = |value| read_with(element, name, value).is_ok_and(|parsed| parsed != base);
             // A `node` element with only a name has no effect, whichever node it names.
             assert!(
                 VALUES.split(' ').any(differs) || (element, &**name) == ("node", "name"),
@@ -73,13 +73,13 @@ fn every_accepted_attribute_is_read_or_reported() {
 
 #[test]
 fn every_attribute_of_a_service_is_read_reported_or_passed_on() {
-    // All attributes are parameters of the root resource too, so only the rest of the reading counts.
-    let effect = |reading: ParsedRm| (reading.rm.services, reading.rm.orders, reading.notes);
+    // All attributes are parameters of the root resource too, so ignore the resources when comparing.
+    let effect = |parsed: ParsedRm| (parsed.rm.services, parsed.rm.orders, parsed.notes);
     let base = effect(rm::read(&cluster(2, RM)).unwrap());
     // rgmanager's NFS agents inherit `nfslock`; docs/reference/resource-agents.md lists both. `depend_mode` only qualifies `depend`.
     let passed_on = ["nfslock", "nfs_client_cache", "depend_mode"];
     for name in ResourceType::of("service").attributes().filter(|name| !passed_on.contains(name)) {
-        let differs = |value| read_with("service", name, value).is_ok_and(|reading| effect(reading) != base);
+        let differs = |value| read_with("service", name, value).is_ok_and(|parsed| effect(parsed) != base);
         assert!(VALUES.split(' ').any(differs), "service ignores {name}");
     }
 }
@@ -89,9 +89,9 @@ fn third_party_element_is_skipped_but_a_misspelled_one_is_an_error() {
     let text = |element: &str| cluster(2, &format!(r#"<rm>{element}<service name="web"/></rm>"#));
     let foreign = text(r#"<pvevm vmid="100" password="SECRET"/>"#);
     let outline = Draft::open(&foreign).unwrap().outline().unwrap();
-    for reading in [&foreign, &outline].map(|text| rm::read(text).unwrap()) {
+    for parsed in [&foreign, &outline].map(|text| rm::read(text).unwrap()) {
         assert_eq!(
-            (reading.rm.services.len(), reading.rm.third_party_resources.len(), reading.warnings.len()),
+            (parsed.rm.services.len(), parsed.rm.third_party_resources.len(), parsed.warnings.len()),
             (1, 1, 1)
         );
     }

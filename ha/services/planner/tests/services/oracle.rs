@@ -11,7 +11,7 @@ pub struct Oracle<'a> {
 
 impl Oracle<'_> {
     /// The node of each instance of `resource` that has `role`.
-    pub fn on(&self, resource: usize, role: Role) -> Vec<NodeId> {
+    pub fn nodes_of(&self, resource: usize, role: Role) -> Vec<NodeId> {
         let name = &self.rm.resources[resource].name;
         let all = self
             .state
@@ -21,22 +21,22 @@ impl Oracle<'_> {
         all.map(|(instance, _)| instance.node).collect()
     }
 
-    fn has(&self, resource: usize, role: Role, like: &Instance) -> bool {
-        let instance = Instance { resource: self.rm.resources[resource].name.clone(), ..like.clone() };
+    fn has(&self, resource: usize, role: Role, template: &Instance) -> bool {
+        let instance = Instance { resource: self.rm.resources[resource].name.clone(), ..template.clone() };
         self.state.running.get(&instance).is_some_and(|run| run.role >= role)
     }
 
-    fn serves(&self, order: &Order, node: NodeId) -> bool {
-        let first = self.on(order.needed, order.first_role);
+    fn is_order_satisfied(&self, order: &Order, node: NodeId) -> bool {
+        let first = self.nodes_of(order.needed, order.first_role);
         if self.rm.is_interleaved(order) { first.contains(&node) } else { !first.is_empty() }
     }
 
-    fn mandatory(&self) -> impl Iterator<Item = &Order> {
+    fn mandatory_orders(&self) -> impl Iterator<Item = &Order> {
         self.rm.orders.iter().filter(|order| order.kind == OrderKind::Mandatory)
     }
 
     /// Panics unless `operation` may begin now.
-    pub fn admit(&self, operation: Operation, instance: &Instance) {
+    pub fn assert_may_begin(&self, operation: Operation, instance: &Instance) {
         let rm = self.rm;
         let presence = self.state.nodes.get(&instance.node);
         assert!(
@@ -52,9 +52,9 @@ impl Oracle<'_> {
         };
         let host = rm.hosts.iter().find(|host| host.id == instance.node).unwrap();
         let is_frozen = self.state.frozen.contains(&rm.service_of(resource).name);
-        let is_held =
+        let is_unmanaged =
             rm.policy.maintenance || host.maintenance || rm.resources[resource].meta.unmanaged || is_frozen;
-        assert!(!is_held, "the resource is unmanaged, frozen or in maintenance");
+        assert!(!is_unmanaged, "the resource is unmanaged, frozen or in maintenance");
         match operation {
             Operation::Start => self.check_start_or_promote(resource, Role::Started, instance),
             Operation::Promote => self.check_start_or_promote(resource, Role::Promoted, instance),
@@ -70,7 +70,7 @@ impl Oracle<'_> {
             |presence: &NodePresence| matches!(presence, NodePresence::Online | NodePresence::Leaving);
         assert!(self.state.nodes.values().all(is_known), "a node is not fenced or not probed");
         assert!(!self.has(resource, role, instance), "the instance already has this role");
-        let others = self.on(resource, role);
+        let others = self.nodes_of(resource, role);
         if role == Role::Started {
             let is_same =
                 |other: &Instance| (&other.resource, other.number) == (&instance.resource, instance.number);
@@ -89,9 +89,10 @@ impl Oracle<'_> {
                 .needs
                 .is_none_or(|needs| self.is_prerequisite_met(needs, resource, role, instance))
         );
-        for order in self.mandatory().filter(|order| (order.then.start, order.then_role) == (resource, role))
+        for order in
+            self.mandatory_orders().filter(|order| (order.then.start, order.then_role) == (resource, role))
         {
-            assert!(self.serves(order, node), "violates the order on line {}", order.line);
+            assert!(self.is_order_satisfied(order, node), "violates the order on line {}", order.line);
         }
         for c in &rm.colocations {
             let sides = [
@@ -99,14 +100,18 @@ impl Oracle<'_> {
                 ((c.with, c.with_role), (c.resource, c.role)),
             ];
             for (_, (other, other_role)) in sides.into_iter().filter(|(own, _)| *own == (resource, role)) {
-                let meets = self.on(other, other_role).contains(&node);
-                assert!(c.score != Score::NEVER || !meets, "violates the colocation on line {}", c.line);
+                let shares_node = self.nodes_of(other, other_role).contains(&node);
+                assert!(
+                    c.score != Score::NEVER || !shares_node,
+                    "violates the colocation on line {}",
+                    c.line
+                );
             }
             if c.score == Score::ALWAYS
                 && (c.resource, c.role) == (resource, role)
                 && rm.service_of(c.with).clone.is_none()
             {
-                let with = self.on(c.with, c.with_role);
+                let with = self.nodes_of(c.with, c.with_role);
                 assert!(
                     with.is_empty() || with.contains(&node),
                     "not colocated as required on line {}",
@@ -129,9 +134,10 @@ impl Oracle<'_> {
         let own = self.rm.service_of(resource);
         for other in self.rm.services.iter().filter(|other| other.name != own.name) {
             let excludes = [own, other].iter().any(|service| service.tree.is_some_and(|tree| tree.exclusive));
-            let meets = other.resources.clone().any(|member| self.on(member, Role::Started).contains(&node));
+            let shares_node =
+                other.resources.clone().any(|member| self.nodes_of(member, Role::Started).contains(&node));
             assert!(
-                !(excludes && meets && own.clone.is_none() && other.clone.is_none()),
+                !(excludes && shares_node && own.clone.is_none() && other.clone.is_none()),
                 "an exclusive service would share a node with {}",
                 other.name
             );
@@ -151,15 +157,15 @@ impl Oracle<'_> {
                 self.rm.resources[follower].name
             );
         }
-        let is_last = self.on(resource, role).len() == 1;
+        let is_last = self.nodes_of(resource, role).len() == 1;
         for order in
-            self.mandatory().filter(|o| o.symmetrical && (o.needed, o.first_role) == (resource, role))
+            self.mandatory_orders().filter(|o| o.symmetrical && (o.needed, o.first_role) == (resource, role))
         {
-            let mut then = self.on(order.then.start, order.then_role);
+            let mut then = self.nodes_of(order.then.start, order.then_role);
             // Without quorum, the resources of a failed node are the other partition's responsibility.
             then.retain(|node| self.state.quorate || self.state.nodes[node] != NodePresence::AwaitingFence);
             let is_last_here =
-                self.on(resource, role).iter().filter(|node| **node == instance.node).count() == 1;
+                self.nodes_of(resource, role).iter().filter(|node| **node == instance.node).count() == 1;
             let is_needed = if self.rm.is_interleaved(order) {
                 is_last_here && then.contains(&instance.node)
             } else {
@@ -173,7 +179,7 @@ impl Oracle<'_> {
         }
     }
 
-    /// An instance whose demotion failed stays promoted until it is stopped.
+    /// Whether a demotion of `resource` has failed. Such an instance stays promoted until it is stopped.
     fn has_failed_demote(&self, resource: usize, role: Role) -> bool {
         let mut runs = self
             .state
@@ -191,14 +197,14 @@ impl Oracle<'_> {
             let index = rm.resources.iter().position(|resource| resource.name == instance.resource).unwrap();
             let (resource, service, node) = (&rm.resources[index], rm.service_of(index), instance.node);
             let host = rm.hosts.iter().position(|host| host.id == node).unwrap();
-            let all = self.on(index, Role::Started);
+            let all = self.nodes_of(index, Role::Started);
             let (max, node_max) = service.clone.map_or((1, 1), |clone| (clone.max, clone.node_max));
             assert!(
                 all.len() <= max && all.iter().filter(|other| **other == node).count() <= node_max,
                 "{instance:?}"
             );
             let promoted_max = service.clone.and_then(|clone| clone.promoted_max).unwrap_or_default();
-            assert!(self.on(index, Role::Promoted).len() <= promoted_max, "{instance:?}");
+            assert!(self.nodes_of(index, Role::Promoted).len() <= promoted_max, "{instance:?}");
             assert!(
                 self.state.nodes[&node] == NodePresence::Online && !rm.hosts[host].standby,
                 "{instance:?}"
@@ -222,13 +228,14 @@ impl Oracle<'_> {
                 .iter()
                 .filter(|c| c.resource == index && c.role <= run.role && c.score.is_infinite())
             {
-                let meets = self.on(c.with, c.with_role).contains(&node);
-                assert_eq!(meets, c.score == Score::ALWAYS, "{instance:?}, line {}", c.line);
+                let shares_node = self.nodes_of(c.with, c.with_role).contains(&node);
+                assert_eq!(shares_node, c.score == Score::ALWAYS, "{instance:?}, line {}", c.line);
             }
-            for order in
-                self.mandatory().filter(|o| o.symmetrical && o.then.start == index && o.then_role <= run.role)
+            for order in self
+                .mandatory_orders()
+                .filter(|o| o.symmetrical && o.then.start == index && o.then_role <= run.role)
             {
-                assert!(self.serves(order, node), "{instance:?}, line {}", order.line);
+                assert!(self.is_order_satisfied(order, node), "{instance:?}, line {}", order.line);
             }
             self.assert_exclusive(index, node);
         }
@@ -241,8 +248,8 @@ impl Oracle<'_> {
         let is_exclusive = rm.services.iter().any(|service| service.tree.is_some_and(|tree| tree.exclusive));
         for service in rm.services.iter().filter(|_| !rm.policy.opt_in && !is_exclusive) {
             let leader = service.resources.start;
-            let is_bound = rm.colocations.iter().any(|c| c.resource == leader && c.score.is_infinite())
-                || self.mandatory().any(|order| order.then.start == leader)
+            let is_constrained = rm.colocations.iter().any(|c| c.resource == leader && c.score.is_infinite())
+                || self.mandatory_orders().any(|order| order.then.start == leader)
                 || rm.resources[leader].meta.stopped
                 || service.tree.is_some_and(|tree| {
                     !tree.autostart || tree.domain.is_some_and(|d| rm.domains[d].restricted)
@@ -251,7 +258,7 @@ impl Oracle<'_> {
                 || rm.resources[service.resources.clone()]
                     .iter()
                     .any(|r| state.failures.keys().any(|(name, _)| *name == r.name));
-            let is_open = |(index, host): (usize, &ha_conf::rm::Host)| {
+            let is_available = |(index, host): (usize, &ha_conf::rm::Host)| {
                 state.nodes.get(&host.id) == Some(&NodePresence::Online)
                     && !host.standby
                     && !state.failures.keys().any(|(_, node)| *node == host.id)
@@ -260,8 +267,12 @@ impl Oracle<'_> {
                         .iter()
                         .any(|l| (l.resource, l.host) == (leader, index) && l.score < Score::ZERO)
             };
-            let may_run = !is_bound && rm.hosts.iter().enumerate().any(is_open);
-            assert!(!may_run || !self.on(leader, Role::Started).is_empty(), "{} does not run", service.name);
+            let may_run = !is_constrained && rm.hosts.iter().enumerate().any(is_available);
+            assert!(
+                !may_run || !self.nodes_of(leader, Role::Started).is_empty(),
+                "{} does not run",
+                service.name
+            );
         }
     }
 }

@@ -117,7 +117,7 @@ impl World {
             let action = &plan.steps[step].action;
             self.log.push(format!("  {}", action.text(&self.rm)));
             if let Action::Agent(operation, instance) = action {
-                Oracle { rm: &self.rm, state: &self.state }.admit(*operation, instance);
+                Oracle { rm: &self.rm, state: &self.state }.assert_may_begin(*operation, instance);
                 if self.random_below(60) == 0 {
                     self.log.push("  which fails".into());
                     self.state.failed(instance, *operation, Severity::Soft);
@@ -137,9 +137,9 @@ impl World {
                 break;
             }
         }
-        let again: Vec<String> =
+        let second_plan: Vec<String> =
             plan(&self.rm, &self.state).steps.iter().map(|step| step.action.text(&self.rm)).collect();
-        assert!(again.is_empty(), "the second plan is not empty: {again:?}");
+        assert!(second_plan.is_empty(), "the second plan is not empty: {second_plan:?}");
         if self.state.quorate && !self.mix.unmanaged_settings {
             Oracle { rm: &self.rm, state: &self.state }.assert_settled();
         }
@@ -170,17 +170,17 @@ fn explanation_matches_the_plan_and_its_scores_add_up() {
         for (index, service) in rm.services.iter().enumerate() {
             let explanation = explain(rm, &world.state, index);
             for role in [Role::Started, Role::Promoted] {
-                let mut explanation: Vec<&str> = explanation
+                let mut planned: Vec<&str> = explanation
                     .planned
                     .iter()
-                    .filter(|spot| spot.promoted || role == Role::Started)
-                    .map(|spot| &spot.node[1..])
+                    .filter(|location| location.promoted || role == Role::Started)
+                    .map(|location| &location.node[1..])
                     .collect();
-                let nodes = Oracle { rm, state: &after }.on(service.resources.start, role);
+                let nodes = Oracle { rm, state: &after }.nodes_of(service.resources.start, role);
                 let mut nodes: Vec<String> = nodes.iter().map(NodeId::to_string).collect();
-                explanation.sort_unstable();
+                planned.sort_unstable();
                 nodes.sort_unstable();
-                assert_eq!(explanation, nodes, "{}", service.name);
+                assert_eq!(planned, nodes, "{}", service.name);
             }
             for candidate in explanation.nodes.iter().chain(&explanation.promotion) {
                 let counted = candidate.terms.iter().filter(|term| term.counted).map(|term| term.score);

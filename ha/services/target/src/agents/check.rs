@@ -15,7 +15,7 @@ pub struct InvalidResource {
 }
 
 /// The start calls of all targets and LUNs, as far as the file determines them.
-fn starts(text: &str) -> Vec<AgentCall> {
+fn start_calls(text: &str) -> Vec<AgentCall> {
     let Ok(rm::ParsedRm { rm, .. }) = rm::read(text) else { return Vec::new() };
     let targets_and_luns =
         rm.resources.iter().filter(|resource| [TARGET_AGENT, LUN_AGENT].contains(&resource.agent.as_str()));
@@ -37,8 +37,8 @@ fn starts(text: &str) -> Vec<AgentCall> {
 
 /// Validates only the resources that `new` changes, so that an existing mistake does not block other fixes.
 pub fn check(old: &str, new: &str) -> Result<(), InvalidResource> {
-    let before = starts(old);
-    starts(new).iter().filter(|call| !before.contains(call)).try_for_each(|call| {
+    let before = start_calls(old);
+    start_calls(new).iter().filter(|call| !before.contains(call)).try_for_each(|call| {
         let parsed = if call.agent == TARGET_AGENT {
             parameters::target(call).map(drop)
         } else {
@@ -70,7 +70,7 @@ mod tests {
                 .starts_with("u could not start with these parameters: ")
         );
         assert_eq!(check(&with(0, ""), &with(0, open)), Ok(()));
-        let guarded = format!(r#"{open} incoming_username="a" incoming_password="b""#);
-        assert!(check("", &with(1, &guarded)).unwrap_err().to_string().contains("AuthMethod"));
+        let with_account = format!(r#"{open} incoming_username="a" incoming_password="b""#);
+        assert!(check("", &with(1, &with_account)).unwrap_err().to_string().contains("AuthMethod"));
     }
 }

@@ -25,9 +25,11 @@ impl ConfiguredTargets {
         let of = |agent: &'static str| rm.resources.iter().filter(move |resource| resource.agent == agent);
         let mut all: BTreeMap<_, _> =
             of(TARGET_AGENT).filter_map(|r| Some((given(r, "iqn")?, BTreeSet::new()))).collect();
-        for unit in of(LUN_AGENT).filter(|unit| !unit.meta.stopped) {
-            let luns = given(unit, "target_iqn").and_then(|target| all.get_mut(&target));
-            if let (Some(luns), Some(lun)) = (luns, given(unit, "lun").and_then(|lun| lun.parse().ok())) {
+        for lun_resource in of(LUN_AGENT).filter(|lun_resource| !lun_resource.meta.stopped) {
+            let luns = given(lun_resource, "target_iqn").and_then(|target| all.get_mut(&target));
+            if let (Some(luns), Some(lun)) =
+                (luns, given(lun_resource, "lun").and_then(|lun| lun.parse().ok()))
+            {
                 luns.insert(lun);
             }
         }
@@ -41,7 +43,7 @@ impl ConfiguredTargets {
 }
 
 /// Returns the current configuration, and passes the target names to the target engine.
-pub fn announce(host: &dyn TargetHost) -> Arc<ConfiguredTargets> {
+pub fn refresh(host: &dyn TargetHost) -> Arc<ConfiguredTargets> {
     let text = host.cluster_conf();
     let state = host.agent_state();
     let mut last = lock(&state.config.0);
@@ -62,7 +64,7 @@ mod tests {
 
     #[test]
     fn target_requires_only_its_own_luns_that_are_not_stopped() {
-        let unit = |id: &str, target: &str, lun: u64, more: &str| {
+        let lun_resource = |id: &str, target: &str, lun: u64, more: &str| {
             format!(
                 r#"<primitive id="{id}" agent="{LUN_AGENT}" {more}><params target_iqn="{target}" lun="{lun}"/></primitive>"#
             )
@@ -70,10 +72,10 @@ mod tests {
         let text = format!(
             r#"<cluster name="c" config_version="1"><clusternodes><clusternode name="a" nodeid="1"/></clusternodes><rm>
                <primitive id="t" agent="{TARGET_AGENT}"><params iqn="iqn.A"/></primitive>{}{}{}{}</rm></cluster>"#,
-            unit("one", "iqn.a", 1, ""),
-            unit("two", "iqn.a", 2, r#"target-role="Stopped""#),
-            unit("three", "iqn.A", 3, ""),
-            unit("other", "iqn.b", 4, "")
+            lun_resource("one", "iqn.a", 1, ""),
+            lun_resource("two", "iqn.a", 2, r#"target-role="Stopped""#),
+            lun_resource("three", "iqn.A", 3, ""),
+            lun_resource("other", "iqn.b", 4, "")
         );
         let configured = ConfiguredTargets::of(&ha_conf::rm::read(&text).unwrap().rm);
         assert_eq!((configured.luns("IQN.a"), configured.luns("iqn.b")), (Some(&[1, 3].into()), None));

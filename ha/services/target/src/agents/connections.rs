@@ -119,7 +119,8 @@ pub fn listen(host: &Arc<dyn TargetHost>) -> io::Result<()> {
         .inspect_err(|_| tracker.is_listening.store(false, Ordering::Release))
 }
 
-/// Call this before opening a target. It resets the target's previous connections as soon as their addresses arrive on this node.
+/// Call this before opening a target. It resets each of the target's previous connections as soon as this node has the
+/// connection's service address.
 pub fn before_open(host: &dyn TargetHost, target: &str) {
     let tracker = Arc::clone(&host.agent_state().connections);
     let mut lists = lock(&tracker.lists);
@@ -166,16 +167,18 @@ fn drain_locally(host: &dyn TargetHost, connections: &[ConnectionAddresses]) -> 
 /// Starts a thread that asks sessions to log out, and returns its queue. The target may be busy, and must not delay the group's
 /// events.
 fn start_drain_worker(host: Weak<dyn TargetHost>) -> SyncSender<Vec<ConnectionAddresses>> {
-    let (to, from) = sync_channel::<Vec<ConnectionAddresses>>(DRAINS_MAX);
+    let (sender, receiver) = sync_channel::<Vec<ConnectionAddresses>>(DRAINS_MAX);
     let work = move || {
-        for (connections, host) in from.iter().map_while(|connections| Some((connections, host.upgrade()?))) {
+        for (connections, host) in
+            receiver.iter().map_while(|connections| Some((connections, host.upgrade()?)))
+        {
             drain_locally(&*host, &connections);
         }
     };
     if let Err(e) = task::detach("targets-away", work) {
         tracing::warn!(error = %e, "cannot start the thread that asks sessions to log out");
     }
-    to
+    sender
 }
 
 fn handle_drain_notice(drain_queue: &SyncSender<Vec<ConnectionAddresses>>, bytes: &[u8]) {
@@ -282,13 +285,14 @@ mod tests {
     #[test]
     fn drain_messages_wait_in_a_bounded_queue_while_the_target_is_busy() {
         let (queue, busy_target) = sync_channel(DRAINS_MAX);
-        let ends = |port| (SocketAddr::from(([10, 0, 0, 1], 3260)), SocketAddr::from(([10, 0, 0, 2], port)));
+        let addresses =
+            |port| (SocketAddr::from(([10, 0, 0, 1], 3260)), SocketAddr::from(([10, 0, 0, 2], port)));
         for port in 0..1000 {
-            let message = DrainNotice { version: VERSION, connections: vec![ends(port)] };
+            let message = DrainNotice { version: VERSION, connections: vec![addresses(port)] };
             handle_drain_notice(&queue, &serde_json::to_vec(&message).unwrap());
         }
         let queued: Vec<ConnectionAddresses> = busy_target.try_iter().flatten().collect();
-        assert_eq!(queued, Vec::from_iter((0..DRAINS_MAX as u16).map(ends)));
+        assert_eq!(queued, Vec::from_iter((0..DRAINS_MAX as u16).map(addresses)));
     }
 
     #[test]

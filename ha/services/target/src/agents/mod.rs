@@ -35,7 +35,7 @@ pub const LUN_AGENT: &str = "ocf:plinth:iSCSILogicalUnit";
 
 /// Creates this node's built-in agents.
 pub fn built_in(host: &Arc<dyn TargetHost>) -> Vec<Arc<dyn BuiltInAgent>> {
-    configured::announce(&**host);
+    configured::refresh(&**host);
     vec![Arc::new(StorageAgents { host: Arc::downgrade(host), targets: Mutex::default() })]
 }
 

@@ -109,7 +109,7 @@ fn accounts(call: &AgentCall) -> Result<AuthSnapshot, ParameterError> {
     let outgoing = account(call, "outgoing")?;
     match &outgoing {
         Some(_) if incoming.is_empty() => Err(ParameterError::OnlyOutgoingAccount),
-        Some(own) if incoming.iter().any(|other| other.password == own.password) => {
+        Some(account) if incoming.iter().any(|other| other.password == account.password) => {
             Err(ParameterError::ReusedPassword)
         }
         _ => Ok(AuthSnapshot { incoming, outgoing, required: false }),
@@ -140,8 +140,8 @@ pub fn target(call: &AgentCall) -> Result<ServiceTarget, ParameterError> {
     let auth = accounts(call)?;
     // Drop `AuthMethod=None` if there are no accounts. LIO users must specify it, but here it is implied.
     parameters.retain(|(name, value)| name != "AuthMethod" || value != "None" || !auth.incoming.is_empty());
-    // Default to 0, because negotiation picks the larger value (RFC 7143 13.15). With tgt's 2, no initiator could reconnect
-    // sooner after a failover.
+    // Default to 0, because negotiation picks the larger value (RFC 7143 13.15). With tgt's default of 2, every initiator would
+    // wait at least 2 seconds before it reconnects after a failover.
     if !parameters.iter().any(|(name, _)| name == TIME2WAIT) {
         parameters.insert(0, (TIME2WAIT.into(), "0".into()));
     }
@@ -161,20 +161,20 @@ pub fn target(call: &AgentCall) -> Result<ServiceTarget, ParameterError> {
 
 /// The backing store options, plus the option under which the cluster stores the LUN's reservations.
 fn store_options(call: &AgentCall) -> String {
-    let own = parameter_value(call, "tgt_bsopts").unwrap_or_default();
+    let user_options = parameter_value(call, "tgt_bsopts").unwrap_or_default();
     // For a Ceph image, `cluster=` before the first colon is Ceph's own option.
     let is_rbd = parameter_value(call, "tgt_bstype") == Some("rbd");
-    let names_state = |(at, option): (usize, &str)| {
+    let is_state_option = |(at, option): (usize, &str)| {
         option.starts_with("shared=") || (option.starts_with("cluster=") && (at > 0 || !is_rbd))
     };
-    if own.split(':').enumerate().any(names_state) {
-        return own.to_owned();
+    if user_options.split(':').enumerate().any(is_state_option) {
+        return user_options.to_owned();
     }
-    let plain = |c: char| if c.is_ascii_alphanumeric() || "._-".contains(c) { c } else { '_' };
+    let sanitize = |c: char| if c.is_ascii_alphanumeric() || "._-".contains(c) { c } else { '_' };
     let skip = call.resource.chars().count().saturating_sub(STATE_NAME_BYTES_MAX);
-    let name: String = call.resource.chars().skip(skip).map(plain).collect();
+    let name: String = call.resource.chars().skip(skip).map(sanitize).collect();
     let state_option = format!("{}={name}", if is_clone(call) { "shared" } else { "cluster" });
-    if own.is_empty() && !is_rbd { state_option } else { format!("{own}:{state_option}") }
+    if user_options.is_empty() && !is_rbd { state_option } else { format!("{user_options}:{state_option}") }
 }
 
 /// Parses a LUN's parameters.

@@ -79,7 +79,10 @@ pub fn split_local_remote_portals(
     if remote.is_empty() {
         return Err(PortalError::AllLocal);
     }
-    match remote.iter().find(|remote_portal| local.iter().any(|own| own.tag == remote_portal.tag)) {
+    match remote
+        .iter()
+        .find(|remote_portal| local.iter().any(|local_portal| local_portal.tag == remote_portal.tag))
+    {
         Some(remote_portal) => Err(PortalError::SharedGroup(*remote_portal)),
         None => Ok((local, remote)),
     }

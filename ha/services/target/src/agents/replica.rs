@@ -52,7 +52,7 @@ struct ReplicaAgent<'a> {
     replica: ServiceReplica,
     /// The path of drbd.conf.
     file: &'a str,
-    /// The call is the first monitor, which finds resources that were set up by hand.
+    /// Whether the call is a probe: the first monitor, which finds resources that were set up by hand.
     is_probe: bool,
     started: Instant,
     /// The deadline. It is early enough to report a failure before the service manager times out.
@@ -105,7 +105,7 @@ pub fn run(host: &Arc<dyn TargetHost>, call: &AgentCall) -> Result<AgentOutcome,
         (false, Operation::Monitor) => agent.monitor(),
     };
     let running = if call.agent == RGMANAGER_AGENT { OcfCode::Ok } else { OcfCode::Promoted };
-    // A replica that a probe finds primary is never promoted by this agent, and its users still need its block devices.
+    // If a probe finds the replica already primary, no promotion follows, so attach its block devices here.
     if agent.is_probe
         && result == Ok(running)
         && agent.replica.attaches()
@@ -142,12 +142,12 @@ pub fn with_device(replicas: &ReplicaManager, call: &AgentCall) -> Result<AgentC
     Ok(call)
 }
 
-fn all(resource: &ResourceStatus, is: impl Fn(&VolumeStatus) -> bool) -> bool {
-    resource.volumes.iter().all(is)
+fn all_volumes(resource: &ResourceStatus, predicate: impl Fn(&VolumeStatus) -> bool) -> bool {
+    resource.volumes.iter().all(predicate)
 }
 
 fn is_connected(resource: &ResourceStatus) -> bool {
-    all(resource, |v| v.state.connection >= ConnectionState::Connected)
+    all_volumes(resource, |v| v.state.connection >= ConnectionState::Connected)
 }
 
 fn no_reply() -> AgentOutcome {
@@ -201,9 +201,9 @@ impl ReplicaAgent<'_> {
         services::has_cluster_peer(&**self.host, self.replica.name(), self.file)
     }
 
-    /// Marks the resource as a service. Returns whether the cluster decides which replica continues, which it does if `has_peer`
-    /// is set or a connection attempt has identified the peer as a cluster node.
-    fn guard(&self, has_peer: bool) -> Result<bool, AgentOutcome> {
+    /// Marks the resource as a service. Returns whether fencing is on, so that the cluster decides which replica continues. That
+    /// is the case if `has_peer` is set, or if a connection attempt has identified the peer as a cluster node.
+    fn enable_fencing(&self, has_peer: bool) -> Result<bool, AgentOutcome> {
         let name = self.replica.name();
         let Some(replicator) = self.host.replicas().replicator() else { return Ok(false) };
         match replicator.mark_as_service(name, has_peer).ok_or_else(no_reply)? {
@@ -218,19 +218,19 @@ impl ReplicaAgent<'_> {
             ServiceFencing::Reconnecting => {
                 let until = self.until.min(Instant::now() + RECONNECT_TIMEOUT);
                 let is_synced =
-                    |r: &ResourceStatus| all(r, |v| v.state.connection == ConnectionState::Connected);
+                    |r: &ResourceStatus| all_volumes(r, |v| v.state.connection == ConnectionState::Connected);
                 while Instant::now() < until && self.status()?.is_some_and(|r| !is_synced(&r)) {
                     std::thread::sleep(POLL_INTERVAL * 5);
                 }
             }
         }
-        // The mark alone enables fencing. The option shows that in `drbdsetup show`.
-        let lacks = |disk: &(_, _, &replicator_conf::options::DiskOptions)| {
+        // Marking the resource already enables fencing. Set the option too, so that `drbdsetup show` reports it.
+        let lacks_fencing = |disk: &(_, _, &replicator_conf::options::DiskOptions)| {
             disk.2.fencing != Fencing::ResourceAndStonith
         };
         let config = replicator.persisted_config();
         for volume in
-            config.volumes(name).into_iter().filter(|volume| volume.disk.as_ref().is_some_and(lacks))
+            config.volumes(name).into_iter().filter(|volume| volume.disk.as_ref().is_some_and(lacks_fencing))
         {
             let settings = vec![("fencing".to_owned(), "resource-and-stonith".to_owned())];
             let changes = OptionChanges { set_defaults: false, settings };
@@ -252,8 +252,8 @@ impl ReplicaAgent<'_> {
                 output_bytes_max: 64 << 10,
             };
             match program.run() {
-                Ok(ended) if ended.status.success() => Ok(ended.last(64 << 10)),
-                Ok(ended) => Err(ended.last(500)),
+                Ok(exit) if exit.status.success() => Ok(exit.last(64 << 10)),
+                Ok(exit) => Err(exit.last(500)),
                 Err(e) => Err(e.to_string()),
             }
         };
@@ -273,7 +273,7 @@ impl ReplicaAgent<'_> {
     /// Brings the resource up with its disks and connection, and waits briefly for the peer, which determines whether the data is
     /// current.
     fn up(&self) -> Result<(), AgentOutcome> {
-        let is_up = |r: &ResourceStatus| r.connection.is_some() && all(r, |v| v.disk.is_some());
+        let is_up = |r: &ResourceStatus| r.connection.is_some() && all_volumes(r, |v| v.disk.is_some());
         if !self.status()?.is_some_and(|r| is_up(&r)) {
             self.replica
                 .devices()
@@ -286,20 +286,25 @@ impl ReplicaAgent<'_> {
             self.replica.adjust().map_err(error)?;
         }
         let config = self.host.replicas().config();
-        let has_two = config.connection(self.replica.name()).is_some_and(|c| c.options.allow_two_primaries);
-        if self.replica.primaries_max() > 1 && !has_two {
+        let allows_two_primaries =
+            config.connection(self.replica.name()).is_some_and(|c| c.options.allow_two_primaries);
+        if self.replica.primaries_max() > 1 && !allows_two_primaries {
             let reason = format!(
                 "promoted-max is 2, but {} does not set allow-two-primaries in drbd.conf",
                 self.replica.name()
             );
             return Err(AgentOutcome::because(OcfCode::NotConfigured, &reason));
         }
-        self.guard(false)?;
+        self.enable_fencing(false)?;
         let until = self.until.min(self.started + self.replica.peer_wait_timeout());
-        let is_alone = |r: &ResourceStatus| {
-            all(r, |v| v.state.disk == DiskState::UpToDate && v.state.peer_disk <= DiskState::Outdated)
+        let can_run_alone = |r: &ResourceStatus| {
+            all_volumes(r, |v| {
+                v.state.disk == DiskState::UpToDate && v.state.peer_disk <= DiskState::Outdated
+            })
         };
-        while Instant::now() < until && self.status()?.is_some_and(|r| !is_connected(&r) && !is_alone(&r)) {
+        while Instant::now() < until
+            && self.status()?.is_some_and(|r| !is_connected(&r) && !can_run_alone(&r))
+        {
             std::thread::sleep(POLL_INTERVAL * 5);
         }
         Ok(())
@@ -312,18 +317,19 @@ impl ReplicaAgent<'_> {
         let was_connected = is_connected(&status()?);
         let has_peer =
             self.has_cluster_peer().or_else(|reason| if was_connected { Ok(false) } else { Err(reason) });
-        let guarded = self.guard(has_peer.map_err(error)?)?;
+        let has_fencing = self.enable_fencing(has_peer.map_err(error)?)?;
         let mut claimed: Option<Instant> = None;
         loop {
             let r = status()?;
-            if all(&r, |v| v.state.role == Role::Primary) {
+            if all_volumes(&r, |v| v.state.role == Role::Primary) {
                 break;
             }
-            let is_negotiating = !all(&r, |v| {
+            let is_negotiating = !all_volumes(&r, |v| {
                 v.state.connection != ConnectionState::WFReportParams
                     && v.state.disk != DiskState::Negotiating
             });
-            let is_unknown = !is_connected(&r) && !all(&r, |v| v.state.peer_disk <= DiskState::Outdated);
+            let is_unknown =
+                !is_connected(&r) && !all_volumes(&r, |v| v.state.peer_disk <= DiskState::Outdated);
             if is_negotiating {
                 self.pause(POLL_INTERVAL, "the nodes are still negotiating whose data is current")?;
             } else if let Some(old) =
@@ -337,7 +343,7 @@ impl ReplicaAgent<'_> {
                 // A dead peer appears as primary until the cluster's verdict arrives, which accompanies the service manager's
                 // order.
                 self.pause(POLL_INTERVAL, "the peer is primary")?;
-            } else if guarded && is_unknown {
+            } else if has_fencing && is_unknown {
                 if claimed.is_none_or(|at| at.elapsed() > RETRY_DELAY) {
                     self.host.replicas().claim(name);
                     claimed = Some(Instant::now());
@@ -421,7 +427,8 @@ impl ReplicaAgent<'_> {
         };
         let r = loop {
             let Some(r) = self.status()? else {
-                // A disconnected primary needs the consent of a peer in the group, which gives it only for resources that it knows.
+                // A disconnected primary needs this node's consent, and a group member consents only for resources whose peer it
+                // has identified.
                 if self.host.replicas().is_in_group() {
                     identify_peer();
                 }
@@ -433,14 +440,14 @@ impl ReplicaAgent<'_> {
             self.pause(POLL_INTERVAL * 5, "")
                 .map_err(|_| AgentOutcome::because(OcfCode::TimedOut, "the disk is still being resized"))?;
         };
-        self.guard(identify_peer())?;
+        self.enable_fencing(identify_peer())?;
         if r.role() == Role::Primary {
             return Ok(OcfCode::Promoted);
         }
         let config = self.host.replicas().config();
-        if !all(&r, |v| !config.is_primary(v.minor)) {
-            // It was primary until the daemon exited or it demoted itself. Demote it explicitly, or it would retake the role as
-            // soon as that is free.
+        if !all_volumes(&r, |v| !config.is_primary(v.minor)) {
+            // The replica was primary until the daemon exited or it demoted itself. Demote it explicitly, or it would become
+            // primary again as soon as the peer allows it.
             self.apply_to_volumes(&r, &DeviceAction::Secondary).map_err(error)?;
         }
         Ok(OcfCode::Ok)

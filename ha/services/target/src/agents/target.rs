@@ -1,8 +1,8 @@
 //! The agents for a target and its LUNs.
 //!
-//! A target opens only when it has all LUNs that cluster.conf assigns to it. An initiator that logged in earlier would treat a
-//! missing disk as removed. Adding a LUN to a running target does not close it, nor does stopping a LUN that was removed from the
-//! file.
+//! A target opens only when it has all LUNs that cluster.conf assigns to it. Otherwise, an initiator that logged in too early
+//! would treat a missing disk as removed. A running target stays open when a LUN is added, and when a LUN stops because it was
+//! removed from cluster.conf.
 
 use std::sync::{Arc, Mutex};
 
@@ -33,7 +33,7 @@ pub fn run(
 ) -> Result<AgentOutcome, AgentOutcome> {
     let not_configured =
         |cause: ParameterError| AgentOutcome::because(OcfCode::NotConfigured, &cause.to_string());
-    let configured = configured::announce(&**host);
+    let configured = configured::refresh(&**host);
     // Even a node that runs no target must receive the connection lists.
     connections::listen(host).map_err(error)?;
     let is_target = call.agent == TARGET_AGENT;

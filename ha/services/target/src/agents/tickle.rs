@@ -15,10 +15,10 @@ use task::{StopSignal, Worker};
 
 use super::connections::ConnectionAddresses;
 
-/// When to tickle each connection, in milliseconds after its address arrives. Repeats are needed because the peer may initially
-/// still send to the old host.
+/// When to tickle each connection, in milliseconds after this node acquires its local address. Repeats are needed because the
+/// peer may initially still send to the old host.
 const TICKLE_SCHEDULE_MS: [u64; 7] = [0, 10, 40, 150, 500, 1500, 5000];
-/// How long to wait for an address to arrive.
+/// How long to wait for this node to acquire an address.
 const ADDRESS_TIMEOUT: Duration = Duration::from_secs(600);
 /// The bounds of the poll interval, which is a tenth of the elapsed time.
 const POLL_INTERVAL_BOUNDS: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(200));
@@ -29,8 +29,9 @@ const FLAGS: u8 = 0x11;
 
 struct StaleConnection {
     addresses: ConnectionAddresses,
-    /// When the connection's address arrived, and how many tickles have been sent since.
+    /// When this node acquired the connection's local address.
     since: Option<Instant>,
+    /// The number of tickles sent so far.
     tickles: usize,
 }
 
@@ -51,27 +52,27 @@ fn run(mut connections: Vec<ConnectionAddresses>, stop: &StopSignal) -> io::Resu
     connections.sort_unstable();
     let mut all: Vec<StaleConnection> = connections
         .into_iter()
-        .map(|ends| StaleConnection { addresses: ends, since: None, tickles: 0 })
+        .map(|addresses| StaleConnection { addresses, since: None, tickles: 0 })
         .collect();
     let began = Instant::now();
     while !all.is_empty() && !stop.is_stopped() && began.elapsed() < ADDRESS_TIMEOUT {
-        for of_address in all.chunk_by_mut(|a, b| a.addresses.0.ip() == b.addresses.0.ip()) {
-            let Some(first) = of_address.first() else { continue };
+        for same_address in all.chunk_by_mut(|a, b| a.addresses.0.ip() == b.addresses.0.ip()) {
+            let Some(first) = same_address.first() else { continue };
             let due = TICKLE_SCHEDULE_MS.get(first.tickles).map(|&ms| Duration::from_millis(ms));
             if first.since.zip(due).is_some_and(|(since, due)| since.elapsed() < due) {
                 continue;
             }
-            let Some(socket) = from(first.addresses.0)? else { continue };
-            for old in of_address {
-                let mut to = old.addresses.1;
+            let Some(socket) = bind_raw_socket(first.addresses.0)? else { continue };
+            for stale in same_address {
+                let mut to = stale.addresses.1;
                 to.set_port(0);
                 // Ignore errors, because a peer that is unreachable now is tickled again later.
-                let _ = net::sendto(&socket, &segment(old.addresses), SendFlags::DONTWAIT, &to);
-                old.since.get_or_insert_with(Instant::now);
-                old.tickles += 1;
+                let _ = net::sendto(&socket, &segment(stale.addresses), SendFlags::DONTWAIT, &to);
+                stale.since.get_or_insert_with(Instant::now);
+                stale.tickles += 1;
             }
         }
-        all.retain(|old| old.tickles < TICKLE_SCHEDULE_MS.len());
+        all.retain(|stale| stale.tickles < TICKLE_SCHEDULE_MS.len());
         if stop.wait((began.elapsed() / 10).clamp(POLL_INTERVAL_BOUNDS.0, POLL_INTERVAL_BOUNDS.1)) {
             break;
         }
@@ -80,7 +81,7 @@ fn run(mut connections: Vec<ConnectionAddresses>, stop: &StopSignal) -> io::Resu
 }
 
 /// Opens a raw socket bound to `local`. Returns `None` if this host does not have the address.
-fn from(mut local: SocketAddr) -> io::Result<Option<OwnedFd>> {
+fn bind_raw_socket(mut local: SocketAddr) -> io::Result<Option<OwnedFd>> {
     let family = if local.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let socket = net::socket_with(family, SocketType::RAW, SocketFlags::CLOEXEC, Some(ipproto::TCP))?;
     local.set_port(0);

@@ -89,7 +89,7 @@ struct VersionedRequest {
     request: StepRequest,
 }
 
-/// The error is text, because it is sent to another host.
+/// The reply to a step request. The error is a string, because it is sent to another host.
 type StepReply = Result<Option<HostFacts>, String>;
 
 /// The host on which a step runs.
@@ -118,9 +118,9 @@ impl StepHost<'_> {
             StepHost::Remote { ssh, host } => (ssh, host),
         };
         let input = serde_json::to_string(&VersionedRequest { version: VERSION, request })?;
-        let mut words = ssh.split_whitespace();
-        let mut command = Command::new(words.next().unwrap_or("ssh"));
-        command.args(words).args([host, "plinth", "ha", "step"]);
+        let mut ssh_args = ssh.split_whitespace();
+        let mut command = Command::new(ssh_args.next().unwrap_or("ssh"));
+        command.args(ssh_args).args([host, "plinth", "ha", "step"]);
         let advice = format!(
             "check that `{ssh} {host} plinth --version` works as root and reports the same version as this host"
         );
@@ -167,8 +167,8 @@ fn perform(
         StepAction::Run { args, input } => {
             run_step_command(root, &args.iter().map(String::as_str).collect::<Vec<_>>(), &input).map(drop)
         }
-        StepAction::WaitForEngines(wanted) => until(|| engines(root, daemon, &wanted)),
-        StepAction::WaitForService(service) => until(|| check_service_running(root, daemon, &service)),
+        StepAction::WaitForEngines(wanted) => wait_until(|| check_engines_running(root, daemon, &wanted)),
+        StepAction::WaitForService(service) => wait_until(|| check_service_running(root, daemon, &service)),
     }
     .map(|()| None)
 }
@@ -180,8 +180,8 @@ fn write(root: &Root, path: &str, bytes: &[u8], mode: u32) -> anyhow::Result<()>
 }
 
 /// Resolves an argument that names a configuration file relative to the root.
-fn resolve_under_root(root: &Root, word: &str) -> PathBuf {
-    if word.starts_with("/etc/") { root.join(word) } else { word.into() }
+fn resolve_under_root(root: &Root, arg: &str) -> PathBuf {
+    if arg.starts_with("/etc/") { root.join(arg) } else { arg.into() }
 }
 
 /// Runs a command and returns its output.
@@ -194,14 +194,12 @@ fn run_step_command(root: &Root, args: &[&str], input: &str) -> anyhow::Result<F
     let mut command = match args.first() {
         Some(first) if EXTERNAL_PROGRAMS.contains(first) => Command::new(first),
         first => {
-            let mut own = Command::new(std::env::current_exe()?);
-            own.args(first);
-            own
+            let mut plinth = Command::new(std::env::current_exe()?);
+            plinth.args(first);
+            plinth
         }
     };
-    command
-        .args(args.iter().skip(1).map(|word| resolve_under_root(root, word)))
-        .env(ROOT_VARIABLE, root.dir());
+    command.args(args.iter().skip(1).map(|arg| resolve_under_root(root, arg))).env(ROOT_VARIABLE, root.dir());
     run_captured(command, input, false).with_context(|| args.join(" "))
 }
 
@@ -251,7 +249,7 @@ impl From<CallError> for NotReady {
 }
 
 /// Polls `check` until it succeeds, fails or times out.
-fn until(check: impl Fn() -> Result<(), NotReady>) -> anyhow::Result<()> {
+fn wait_until(check: impl Fn() -> Result<(), NotReady>) -> anyhow::Result<()> {
     let end = Instant::now() + CLUSTER_WAIT_TIMEOUT;
     loop {
         match check() {
@@ -262,7 +260,7 @@ fn until(check: impl Fn() -> Result<(), NotReady>) -> anyhow::Result<()> {
     }
 }
 
-fn engines(root: &Root, daemon: &dyn DaemonQueries, wanted: &[String]) -> Result<(), NotReady> {
+fn check_engines_running(root: &Root, daemon: &dyn DaemonQueries, wanted: &[String]) -> Result<(), NotReady> {
     let status = daemon.status(root)?;
     let Some(missing) = status.engines.iter().find(|e| !e.is_running && wanted.contains(&e.name)) else {
         return Ok(());
@@ -275,7 +273,7 @@ fn engines(root: &Root, daemon: &dyn DaemonQueries, wanted: &[String]) -> Result
 }
 
 /// Checks that the target accepts logins. A running target defers them until the reservations of its LUNs are known.
-fn accepts_logins(root: &Root, daemon: &dyn DaemonQueries) -> Result<(), NotReady> {
+fn check_accepts_logins(root: &Root, daemon: &dyn DaemonQueries) -> Result<(), NotReady> {
     match daemon.lun_state(root)?.unknown {
         Some(reason) => {
             Err(NotReady::Pending(anyhow!("the target is running, but does not accept logins yet: {reason}")))
@@ -287,9 +285,10 @@ fn accepts_logins(root: &Root, daemon: &dyn DaemonQueries) -> Result<(), NotRead
 fn check_service_running(root: &Root, daemon: &dyn DaemonQueries, service: &str) -> Result<(), NotReady> {
     let status: api::ManagerStatus = tool::request::<GetStatus>(root, &(), tool::SHORT_REQUEST_TIMEOUT)?;
     let state = status.services.iter().find(|s| s.name == service).map(|s| s.state);
-    let own = status.failures.iter().rfind(|failure| failure.resource.starts_with(&format!("{service}-")));
+    let last_failure =
+        status.failures.iter().rfind(|failure| failure.resource.starts_with(&format!("{service}-")));
     let not_running = || anyhow!("{service} is not running; see `plinth service explain {service}`");
-    match own.filter(|_| status.settled) {
+    match last_failure.filter(|_| status.settled) {
         _ if !status.settled => Err(NotReady::Pending(anyhow!(
             "{service} is still in transition; see `plinth service explain {service}`"
         ))),
@@ -301,7 +300,7 @@ fn check_service_running(root: &Root, daemon: &dyn DaemonQueries, service: &str)
                 f.reason
             )))
         }
-        _ if state == Some(ServiceState::Started) => accepts_logins(root, daemon),
+        _ if state == Some(ServiceState::Started) => check_accepts_logins(root, daemon),
         _ if state == Some(ServiceState::Disabled) => Err(NotReady::Failed(not_running())),
         _ => Err(NotReady::Pending(not_running())),
     }

@@ -134,7 +134,7 @@ pub fn gather_facts(
     }
     let served = std::fs::read_dir(root.join(KEYS_DIR)).into_iter().flatten().flatten();
     let served = served.map(|entry| format!("{KEYS_DIR}/{}", entry.file_name().to_string_lossy()));
-    // A request without a disk is for a witness. A node reveals only its own key.
+    // A request with a disk is for a node, which reveals only its own key. Any other request is for a witness.
     let keys: Vec<String> =
         if request.disk.is_some() { vec![ha_engine::KEY_PATH.to_owned()] } else { served.collect() };
     for path in keys {
@@ -156,7 +156,8 @@ pub fn gather_facts(
             .map(|volume| volume.state.disk);
     }
     facts.has_systemd = root.dir().as_os_str() == "/" && root.join("/run/systemd/system").is_dir();
-    network(&mut facts, request).map_err(|e| anyhow!("cannot list the network interfaces: {e}"))?;
+    gather_network_facts(&mut facts, request)
+        .map_err(|e| anyhow!("cannot list the network interfaces: {e}"))?;
     if let Some(peer) = &request.route_to {
         facts.route_addresses =
             Some(route_addresses(peer).map_err(|e| anyhow!("cannot find a route to {peer}: {e}"))?);
@@ -166,7 +167,7 @@ pub fn gather_facts(
             facts.resources =
                 run(root, &["drbdadm", "dump"], "").map_err(|e| anyhow!("{DRBD_CONF}: {e:#}"))?;
         }
-        facts.disk = disk(root, path, facts.replica).map_err(|e| match e.kind() {
+        facts.disk = examine_disk(root, path, facts.replica).map_err(|e| match e.kind() {
             io::ErrorKind::NotFound if path.starts_with("/dev/") => anyhow!(
                 "{path} does not exist. If it is a logical volume or an iSCSI disk, attach it first: `plinth provide --attach {path}`"
             ),
@@ -174,14 +175,14 @@ pub fn gather_facts(
         })?;
     }
     if let Some(name) = request.quorum_disk.as_ref().filter(|_| !facts.files.contains_key(CLUSTER_CONF)) {
-        facts.quorum_disk_device = attached(root, daemon, name)?;
+        facts.quorum_disk_device = attached_device_path(root, daemon, name)?;
         let path = facts.quorum_disk_device.as_ref().unwrap_or(name);
         facts.quorum_disk_is_used = is_used(root, path, &request.name).map_err(|e| anyhow!("{name}: {e}"))?;
     }
     Ok(facts)
 }
 
-fn network(facts: &mut HostFacts, request: &FactsRequest) -> io::Result<()> {
+fn gather_network_facts(facts: &mut HostFacts, request: &FactsRequest) -> io::Result<()> {
     for &ip in &request.addresses {
         match AddressLocality::of(ip)? {
             AddressLocality::Local => facts.assigned_addresses.push(ip),
@@ -235,14 +236,15 @@ fn is_zero(file: &File, mut at: u64, end: u64) -> io::Result<bool> {
 }
 
 /// Returns the end offset of the file system or last partition, given a disk's first bytes and its size. Checking for zeroes is
-/// not enough, because their ends may be all zero.
-pub fn used_end_offset(begin: &[u8], bytes: u64) -> u64 {
+/// not enough, because a file system or partition may end with zeroes.
+pub fn used_end_offset(first_bytes: &[u8], bytes: u64) -> u64 {
     const SECTOR_BYTES: u64 = 512;
-    if let DeviceContents::Recognized(_, used) = contents::detect_contents(begin) {
+    if let DeviceContents::Recognized(_, used) = contents::detect_contents(first_bytes) {
         return used.unwrap_or(bytes);
     }
     // Parse only an MBR. A GPT has a backup at the end of the disk, which the check for zeroes detects.
-    let table = begin.get(446..512).and_then(|table| table.strip_suffix(&[0x55, 0xaa])).unwrap_or_default();
+    let table =
+        first_bytes.get(446..512).and_then(|table| table.strip_suffix(&[0x55, 0xaa])).unwrap_or_default();
     let end = |entry: &[u8; 16]| {
         let [state, _, _, _, kind, _, _, _, a, b, c, d, e, f, g, h] = *entry;
         let sectors =
@@ -252,14 +254,14 @@ pub fn used_end_offset(begin: &[u8], bytes: u64) -> u64 {
     table.as_chunks().0.iter().filter_map(end).filter(|end| *end <= bytes).max().unwrap_or(0)
 }
 
-/// Examines a disk. `up` is its state if the replicator has attached it.
-fn disk(root: &Root, path: &str, up: Option<DiskState>) -> io::Result<DiskFacts> {
+/// Examines a disk. `attached_state` is its state if the replicator has attached it.
+fn examine_disk(root: &Root, path: &str, attached_state: Option<DiskState>) -> io::Result<DiskFacts> {
     let kind = std::fs::metadata(path)?.file_type();
     if !kind.is_block_device() && !kind.is_file() {
         return Err(io::Error::other("not a block device or a regular file"));
     }
     // The kernel refuses an exclusive open if the device is mounted or is part of another device.
-    let exclusive_flag = if kind.is_block_device() && up.is_none() {
+    let exclusive_flag = if kind.is_block_device() && attached_state.is_none() {
         rustix::fs::OFlags::EXCL.bits().cast_signed()
     } else {
         0
@@ -270,30 +272,29 @@ fn disk(root: &Root, path: &str, up: Option<DiskState>) -> io::Result<DiskFacts>
         return Err(io::Error::other(format!("too small: {bytes} bytes, but the minimum is 4 MiB")));
     }
     let metadata = bytes - (bytes / BYTES_PER_BITMAP_BYTE + METADATA_BYTES);
-    let mut begin = vec![0; contents::PROBE_BYTES as usize];
-    file.read_exact_at(&mut begin, 0)?;
-    let end_is_used = used_end_offset(&begin, bytes) > metadata || !is_zero(&file, metadata, bytes)?;
+    let mut first_bytes = vec![0; contents::PROBE_BYTES as usize];
+    file.read_exact_at(&mut first_bytes, 0)?;
+    let is_metadata_area_used =
+        used_end_offset(&first_bytes, bytes) > metadata || !is_zero(&file, metadata, bytes)?;
     let start_is_used = !is_zero(&file, 0, EMPTY_CHECK_BYTES)?;
-    let has_data = end_is_used || start_is_used || !is_zero(&file, bytes - EMPTY_CHECK_BYTES, bytes)?;
+    let has_data =
+        is_metadata_area_used || start_is_used || !is_zero(&file, bytes - EMPTY_CHECK_BYTES, bytes)?;
     drop(file);
-    let of_metadata = || run(root, &["drbdmeta", "-", "v08", path, "internal", "dstate"], "").ok();
-    let is_inconsistent = match up {
+    let metadata_state = || run(root, &["drbdmeta", "-", "v08", path, "internal", "dstate"], "").ok();
+    let is_inconsistent = match attached_state {
         Some(state) => Some(state == DiskState::Inconsistent),
         // The output of `drbdmeta dstate` has DRBD's fixed format.
-        None => of_metadata().map(|output| output.starts_with("Inconsistent")),
+        None => metadata_state().map(|output| output.starts_with("Inconsistent")),
     };
     let (has_metadata, is_consistent) = (is_inconsistent.is_some(), is_inconsistent == Some(false));
-    Ok(DiskFacts {
-        bytes,
-        has_metadata,
-        is_consistent,
-        has_data,
-        start_is_used,
-        is_metadata_area_used: end_is_used,
-    })
+    Ok(DiskFacts { bytes, has_metadata, is_consistent, has_data, start_is_used, is_metadata_area_used })
 }
 
-fn attached(root: &Root, daemon: &dyn DaemonQueries, name: &str) -> anyhow::Result<Option<String>> {
+fn attached_device_path(
+    root: &Root,
+    daemon: &dyn DaemonQueries,
+    name: &str,
+) -> anyhow::Result<Option<String>> {
     // Without a daemon, the name refers to a device of the kernel.
     let all = daemon.devices(root).unwrap_or_default();
     let found = all.into_iter().find(|d| d.names.iter().any(|known| known == name));

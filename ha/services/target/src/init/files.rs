@@ -27,13 +27,13 @@ pub fn resource_path(name: &str) -> String {
     format!("/etc/drbd.d/{name}.res")
 }
 
-/// Returns the key if `whole` is set, otherwise its hash. A witness reveals only enough of its clusters' keys to compare them.
-pub fn fingerprint_or_key(key: Vec<u8>, whole: bool) -> Vec<u8> {
-    if whole { key } else { Sha256::digest(&key).to_vec() }
+/// Returns the key if `reveal_key` is set, otherwise its hash. A witness reveals only enough of its clusters' keys to compare them.
+pub fn fingerprint_or_key(key: Vec<u8>, reveal_key: bool) -> Vec<u8> {
+    if reveal_key { key } else { Sha256::digest(&key).to_vec() }
 }
 
-/// The target's IQN. The default includes an address, which is unique wherever initiators could see two targets. This matters
-/// because the disk's identity derives from the IQN.
+/// The target's IQN. The default includes the first service address, so that no initiator sees two targets with the same IQN.
+/// This matters because the disk's identity is derived from the IQN.
 pub fn iqn(options: &InitOptions) -> String {
     let first =
         options.address.first().map(|address| address.ip.to_string().replace(':', "-")).unwrap_or_default();
@@ -56,7 +56,7 @@ pub fn resource(name: &str, minor: u16, hosts: [(IpAddr, &str); 2]) -> String {
 
 /// Generates a cluster.conf without services.
 pub fn cluster(options: &InitOptions, nodes: [&str; 2]) -> String {
-    let (vote, device, unfence) = match (&options.witness, &options.quorum_disk) {
+    let (quorum_element, device, unfence) = match (&options.witness, &options.quorum_disk) {
         (Some(host), _) => (
             format!("<quorumd witness=\"{host}\"/>"),
             Some(format!("agent=\"fence_plinth\" ipaddr=\"{host}\"")),
@@ -70,7 +70,7 @@ pub fn cluster(options: &InitOptions, nodes: [&str; 2]) -> String {
         (None, None) => ("<cman two_node=\"1\" expected_votes=\"1\"/>".to_owned(), None, ""),
     };
     let mut text = format!(
-        "<?xml version=\"1.0\"?>\n<cluster name=\"{}\" config_version=\"1\">\n  <totem token=\"{}\"/>\n  {vote}\n  <clusternodes>\n",
+        "<?xml version=\"1.0\"?>\n<cluster name=\"{}\" config_version=\"1\">\n  <totem token=\"{}\"/>\n  {quorum_element}\n  <clusternodes>\n",
         options.name, options.token
     );
     for (id, node) in (1..).zip(nodes) {
@@ -87,12 +87,12 @@ pub fn cluster(options: &InitOptions, nodes: [&str; 2]) -> String {
     format!("{text}  </clusternodes>\n  <fencedevices>{device}</fencedevices>\n</cluster>\n")
 }
 
-/// Returns the next version of a cluster.conf, with the service added. `others` are the cluster nodes that do not have the disk.
+/// Returns the next version of a cluster.conf, with the service added. `diskless_nodes` are the cluster nodes that do not have the disk.
 pub fn with_service(
     text: &str,
     options: &InitOptions,
     minor: u16,
-    others: &[&str],
+    diskless_nodes: &[&str],
 ) -> anyhow::Result<String> {
     let (name, iqn) = (options.name.as_str(), iqn(options));
     let element = |tag: &str, attributes: &[(&str, &str)]| {
@@ -102,11 +102,11 @@ pub fn with_service(
     let monitor =
         |interval, role| element("op", &[("name", "monitor"), ("interval", interval), ("role", role)]);
     let primitive = |id: &str, agent: &str, parameters: &[(&str, &str)], interval| {
-        let own = element(
+        let resource = element(
             "primitive",
             &[("id", &format!("{name}-{id}")), ("agent", &format!("ocf:plinth:{agent}"))],
         );
-        own.with_child(element("params", parameters)).with_child(monitor(interval, ""))
+        resource.with_child(element("params", parameters)).with_child(monitor(interval, ""))
     };
     // These scores prevent promoting a disk that is still being synced, even if the peer could serve its reads.
     let replica =
@@ -143,7 +143,7 @@ pub fn with_service(
         &[("rsc", name), ("with-rsc", &disk), ("with-rsc-role", "Promoted"), ("score", "INFINITY")],
     ));
     rm.push(element("order", &[("first", &disk), ("first-action", "promote"), ("then", name)]));
-    others.iter().for_each(|node| {
+    diskless_nodes.iter().for_each(|node| {
         rm.push(element("location", &[("rsc", &disk), ("node", node), ("score", "-INFINITY")]));
     });
     draft.set_version(draft.version() + 1);

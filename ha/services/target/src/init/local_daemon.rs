@@ -6,13 +6,13 @@ use base::Root;
 use control::CallError;
 use target_cluster::LedgerReport;
 
-/// Queries whose replies the `plinth` binary defines.
+/// Queries to the local daemon. The `plinth` binary implements them, because it defines their reply formats.
 pub trait DaemonQueries {
     /// The status of the daemon of `root`.
     fn status(&self, root: &Root) -> Result<DaemonFacts, CallError>;
-    /// Its block devices.
+    /// The daemon's block devices.
     fn devices(&self, root: &Root) -> Result<Vec<DeviceFacts>, CallError>;
-    /// The cluster-wide state of its LUNs.
+    /// The cluster-wide state of the daemon's LUNs.
     fn lun_state(&self, root: &Root) -> Result<LedgerReport, CallError>;
 }
 

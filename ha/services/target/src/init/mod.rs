@@ -156,14 +156,14 @@ fn init(options: &InitOptions, t: &mut Terminal<'_>, daemon: &dyn DaemonQueries)
         host_of(role).gather_facts(request)
     };
     let host = facts::host();
-    let here = gather(HostRole::Local, Some(&options.disk), Some(&options.peer), Some(&host))?;
+    let local_facts = gather(HostRole::Local, Some(&options.disk), Some(&options.peer), Some(&host))?;
     let peer =
         gather(HostRole::Peer, Some(options.peer_disk.as_ref().unwrap_or(&options.disk)), None, Some(&host))?;
     let witness =
         options.witness.as_ref().map(|_| gather(HostRole::Witness, None, None, None)).transpose()?;
     let mut key = [0; plan::KEY_BYTES];
     getrandom::fill(&mut key).map_err(|e| anyhow!("cannot generate a random cluster key: {e}"))?;
-    let plan = plan::plan(options, &here, &peer, witness.as_ref(), key)?;
+    let plan = plan::plan(options, &local_facts, &peer, witness.as_ref(), key)?;
     let mut shown = Vec::new();
     for Step { at, action } in &plan.steps {
         let name = plan.name_of(*at);

@@ -8,15 +8,19 @@ use super::InitOptions;
 use super::facts::HostFacts;
 
 /// This host's node name in a new cluster: its host name if both nodes resolve that to this host, otherwise its address.
-pub fn local_node_name(here: &HostFacts, peer: &HostFacts, address: IpAddr) -> String {
-    let is_found = peer.resolved.get(&here.host).is_some_and(|all| all.contains(&address));
-    if is_found && here.local_names.contains(&here.host) { here.host.clone() } else { address.to_string() }
+pub fn local_node_name(local_facts: &HostFacts, peer: &HostFacts, address: IpAddr) -> String {
+    let is_found = peer.resolved.get(&local_facts.host).is_some_and(|all| all.contains(&address));
+    if is_found && local_facts.local_names.contains(&local_facts.host) {
+        local_facts.host.clone()
+    } else {
+        address.to_string()
+    }
 }
 
 /// Checks that the names on the command line refer to the same three hosts on both nodes. `nodes` has each node's name and facts.
 pub fn check_names(options: &InitOptions, nodes: [(&str, &HostFacts); 2]) -> anyhow::Result<()> {
-    let (peer, [(_, here), (_, peer_facts)]) = (&options.peer, nodes);
-    if here.local_names.contains(peer) {
+    let (peer, [(_, local_facts), (_, peer_facts)]) = (&options.peer, nodes);
+    if local_facts.local_names.contains(peer) {
         bail!("the peer {peer} is this host");
     }
     for (node, facts) in nodes {

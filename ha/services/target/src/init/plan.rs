@@ -1,9 +1,9 @@
-//! Derives the missing steps from the facts about the hosts. Every check that could reject an init runs here, before the first
-//! step.
+//! Derives the missing steps from the facts about the hosts. Every check that could reject the command runs here, before the
+//! first step.
 //!
 //! A disk belongs to the resource once it has metadata and the host has the resource's file. The file is written after the disk
-//! is wiped and before the metadata is created. An init that was interrupted at any point therefore never mistakes foreign data
-//! for its own.
+//! is wiped and before the metadata is created. A run that was interrupted at any point therefore never mistakes foreign data for
+//! its own.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -54,13 +54,13 @@ pub struct InitPlan {
 
 /// Validates the options, so that they can be inserted into files and commands without escaping.
 pub fn check(options: &InitOptions) -> anyhow::Result<()> {
-    let is = |text: &str, more: &str| {
+    let is_safe = |text: &str, extra_chars: &str| {
         !text.is_empty()
             && !text.starts_with('-')
-            && text.chars().all(|c| c.is_ascii_alphanumeric() || more.contains(c))
+            && text.chars().all(|c| c.is_ascii_alphanumeric() || extra_chars.contains(c))
     };
     let name = &options.name;
-    if !is(name, "-")
+    if !is_safe(name, "-")
         || name.len() > ha_conf::NAME_BYTES_MAX
         || !name.starts_with(|c: char| c.is_ascii_alphabetic())
     {
@@ -70,7 +70,7 @@ pub fn check(options: &InitOptions) -> anyhow::Result<()> {
         );
     }
     if let Some(host) =
-        [Some(&options.peer), options.witness.as_ref()].into_iter().flatten().find(|h| !is(h, ".-_:"))
+        [Some(&options.peer), options.witness.as_ref()].into_iter().flatten().find(|h| !is_safe(h, ".-_:"))
     {
         bail!("invalid host {host}: expected a host name or an address");
     }
@@ -78,14 +78,15 @@ pub fn check(options: &InitOptions) -> anyhow::Result<()> {
         bail!("the witness must be a third host");
     }
     let disks = [Some(&options.disk), options.peer_disk.as_ref(), options.quorum_disk.as_ref()];
-    if let Some(disk) = disks.into_iter().flatten().find(|d| !is(d, "/._-:+") || !d.starts_with('/')) {
+    if let Some(disk) = disks.into_iter().flatten().find(|d| !is_safe(d, "/._-:+") || !d.starts_with('/')) {
         bail!("invalid disk {disk}: expected an absolute path that contains only letters, digits and /._-:+");
     }
     if options.quorum_disk.is_some() && disks[..2].contains(&options.quorum_disk.as_ref()) {
         bail!("the quorum disk must be different from the replicated disk");
     }
     let is_rule = |rule: &str| {
-        let is_name = ["iqn.", "eui.", "naa."].iter().any(|kind| rule.starts_with(kind)) && is(rule, ".-:");
+        let is_name =
+            ["iqn.", "eui.", "naa."].iter().any(|kind| rule.starts_with(kind)) && is_safe(rule, ".-:");
         is_name || target_control::acl::is_address_rule(rule)
     };
     if let Some(rule) = options.initiator.iter().find(|rule| !is_rule(rule)) {
@@ -93,10 +94,10 @@ pub fn check(options: &InitOptions) -> anyhow::Result<()> {
             "invalid --initiator {rule}: expected an iSCSI name, an address or a network such as 10.0.0.0/24"
         );
     }
-    if let Some((_, twice)) =
+    if let Some((_, duplicate)) =
         (0..).zip(&options.address).find(|(at, a)| options.address[..*at].iter().any(|b| b.ip == a.ip))
     {
-        bail!("--address {} is given twice", twice.ip);
+        bail!("--address {} is given twice", duplicate.ip);
     }
     target_control::check_target_name(&files::iqn(options))
         .map_err(|refusal| anyhow!("--iqn: {}", refusal.detail))
@@ -105,48 +106,50 @@ pub fn check(options: &InitOptions) -> anyhow::Result<()> {
 /// Plans the remaining steps. `new_key` is used if the cluster has no key yet.
 pub fn plan(
     options: &InitOptions,
-    here: &HostFacts,
+    local_facts: &HostFacts,
     peer: &HostFacts,
     witness: Option<&HostFacts>,
     new_key: [u8; KEY_BYTES],
 ) -> anyhow::Result<InitPlan> {
-    let ends = here
+    let route_addresses = local_facts
         .route_addresses
-        .filter(|(own, remote)| own != remote)
+        .filter(|(local, remote)| local != remote)
         .ok_or_else(|| anyhow!("the peer {} is this host", options.peer))?;
-    let own = network::local_node_name(here, peer, ends.0);
-    network::check_names(options, [(&own, here), (&options.peer, peer)])?;
-    let names = [own, options.peer.clone(), options.witness.clone().unwrap_or_default()];
+    let local = network::local_node_name(local_facts, peer, route_addresses.0);
+    network::check_names(options, [(&local, local_facts), (&options.peer, peer)])?;
+    let names = [local, options.peer.clone(), options.witness.clone().unwrap_or_default()];
     let mut plan = InitPlan {
         iqn: files::iqn(options),
         names,
         has_access_control: !options.initiator.is_empty(),
         ..InitPlan::default()
     };
-    let nodes = [(HostRole::Local, here), (HostRole::Peer, peer)];
-    let (text, conf) = plan.configuration(options, &nodes, ends)?;
-    let key = match (here.keys.get(KEY_PATH), peer.keys.get(KEY_PATH)) {
-        (Some(own), Some(other)) if own != other => {
+    let nodes = [(HostRole::Local, local_facts), (HostRole::Peer, peer)];
+    let (text, conf) = plan.configuration(options, &nodes, route_addresses)?;
+    let key = match (local_facts.keys.get(KEY_PATH), peer.keys.get(KEY_PATH)) {
+        (Some(local), Some(remote)) if local != remote => {
             bail!("the hosts have different cluster keys in {KEY_PATH}");
         }
-        (own, other) => own.or(other).cloned().unwrap_or_else(|| new_key.to_vec()),
+        (local, remote) => local.or(remote).cloned().unwrap_or_else(|| new_key.to_vec()),
     };
-    let minor = plan.disks(options, &nodes, ends)?;
+    let minor = plan.plan_disks(options, &nodes, route_addresses)?;
     if !nodes.iter().any(|(_, facts)| facts.files.contains_key(CLUSTER_CONF)) {
-        plan.quorum_disk(options, here)?;
+        plan.plan_quorum_disk(options, local_facts)?;
     }
     for (at, _) in nodes.iter().filter(|(_, facts)| !facts.keys.contains_key(KEY_PATH)) {
         plan.add(*at, StepAction::Key { path: KEY_PATH.into(), key: key.clone() });
     }
     if let Some(witness) = witness {
-        plan.witness(witness, &conf.name, &key)?;
+        plan.plan_witness(witness, &conf.name, &key)?;
     }
     for (at, facts) in nodes {
         plan.write(at, facts, CLUSTER_CONF, &text, 0o600);
         plan.write(at, facts, TARGETS_CONF, EMPTY_TARGETS_CONF, 0o600);
     }
-    nodes.iter().for_each(|(at, facts)| plan.daemon(*at, facts, &["cluster", "target", "replicator"], false));
-    plan.service(options, (&nodes, witness), (&text, &conf), minor, ends)?;
+    nodes
+        .iter()
+        .for_each(|(at, facts)| plan.plan_daemon(*at, facts, &["cluster", "target", "replicator"], false));
+    plan.plan_service(options, (&nodes, witness), (&text, &conf), minor, route_addresses)?;
     plan.add_closing_notes(options, &conf);
     Ok(plan)
 }
@@ -190,14 +193,17 @@ impl InitPlan {
     fn node_names<'c>(
         &self,
         conf: &'c ClusterConf,
-        here: &HostFacts,
-        ends: (IpAddr, IpAddr),
+        local_facts: &HostFacts,
+        route_addresses: (IpAddr, IpAddr),
     ) -> Option<[&'c str; 2]> {
         let node = |names: [Option<String>; 2]| {
             names.iter().flatten().find_map(|name| conf.node_of_host(name)).map(|n| n.name.as_str())
         };
-        let own = node([Some(here.host.clone()), Some(ends.0.to_string())])?;
-        Some([own, node([Some(self.name_of(HostRole::Peer).to_owned()), Some(ends.1.to_string())])?])
+        let local = node([Some(local_facts.host.clone()), Some(route_addresses.0.to_string())])?;
+        Some([
+            local,
+            node([Some(self.name_of(HostRole::Peer).to_owned()), Some(route_addresses.1.to_string())])?,
+        ])
     }
 
     /// Returns the newest existing cluster.conf, or generates an initial one.
@@ -205,24 +211,24 @@ impl InitPlan {
         &mut self,
         options: &InitOptions,
         nodes: &Nodes<'_>,
-        ends: (IpAddr, IpAddr),
+        route_addresses: (IpAddr, IpAddr),
     ) -> anyhow::Result<(String, ClusterConf)> {
         let texts = nodes.iter().filter_map(|(_, facts)| facts.files.get(CLUSTER_CONF));
         let existing: Vec<_> =
             texts.map(|text| read(text).map(|conf| (text.clone(), conf))).collect::<anyhow::Result<_>>()?;
-        if let [(_, own), (_, other)] = &existing[..]
-            && own.name != other.name
+        if let [(_, local), (_, remote)] = &existing[..]
+            && local.name != remote.name
         {
-            bail!("the hosts belong to different clusters, {} and {}", own.name, other.name);
+            bail!("the hosts belong to different clusters, {} and {}", local.name, remote.name);
         }
         let Some((text, conf)) = existing.into_iter().max_by_key(|(_, conf)| conf.version) else {
             let text = files::cluster(options, [self.name_of(HostRole::Local), self.name_of(HostRole::Peer)]);
             return read(&text).map(|conf| (text, conf));
         };
-        if self.node_names(&conf, nodes[0].1, ends).is_none() {
-            let [own, peer, _] = &self.names;
+        if self.node_names(&conf, nodes[0].1, route_addresses).is_none() {
+            let [local, peer, _] = &self.names;
             bail!(
-                "{CLUSTER_CONF} already exists, but does not list both {own} and {peer}; add the missing node with `ccs_tool addnode`"
+                "{CLUSTER_CONF} already exists, but does not list both {local} and {peer}; add the missing node with `ccs_tool addnode`"
             );
         }
         let vote = conf.quorumd.as_ref().map(|q| (&q.witness, &q.device));
@@ -238,16 +244,16 @@ impl InitPlan {
     }
 
     /// Plans the preparation of both disks, and returns the resource's minor.
-    fn disks(
+    fn plan_disks(
         &mut self,
         options: &InitOptions,
         nodes: &Nodes<'_>,
-        ends: (IpAddr, IpAddr),
+        route_addresses: (IpAddr, IpAddr),
     ) -> anyhow::Result<u16> {
         let (name, path) = (&options.name, files::resource_path(&options.name));
         let paths = [&options.disk, options.peer_disk.as_ref().unwrap_or(&options.disk)];
-        let mut hosts = [(ends.0, paths[0].as_str()), (ends.1, paths[1].as_str())];
-        // Sort, so that running the init on either host generates the same file.
+        let mut hosts = [(route_addresses.0, paths[0].as_str()), (route_addresses.1, paths[1].as_str())];
+        // Sort, so that running the command on either host generates the same file.
         hosts.sort_unstable();
         let is_in_dump = |text: String| nodes.iter().any(|(_, facts)| facts.resources.contains(&text));
         let minor = match nodes.iter().find_map(|(_, facts)| facts.files.get(&path)) {
@@ -287,23 +293,28 @@ impl InitPlan {
             {
                 bail!("{}: {disk} is already used by another resource in drbd.conf", self.name_of(at));
             }
-            let keeps = at == HostRole::Local && options.keep_data;
-            if keeps && belongs_to_resource(name, nodes[1].1) {
+            let keeps_data = at == HostRole::Local && options.keep_data;
+            if keeps_data && belongs_to_resource(name, nodes[1].1) {
                 bail!(
                     "{} holds the data of {name}, which would overwrite {disk}; omit --keep-data",
                     options.peer
                 );
             }
-            self.clear(at, (disk, facts.disk), keeps, options.overwrite)?;
+            self.plan_wipe(at, (disk, facts.disk), keeps_data, options.overwrite)?;
             self.write(at, facts, DRBD_CONF, INCLUDE, 0o644);
             self.write(at, facts, &path, &text, 0o644);
             self.run(at, &format!("drbdadm -- --force create-md {name}"));
         }
-        self.sizes(options, nodes, paths).map(|()| minor)
+        self.check_sizes(options, nodes, paths).map(|()| minor)
     }
 
     /// Checks that each disk's data fits on the other disk.
-    fn sizes(&self, options: &InitOptions, nodes: &Nodes<'_>, paths: [&String; 2]) -> anyhow::Result<()> {
+    fn check_sizes(
+        &self,
+        options: &InitOptions,
+        nodes: &Nodes<'_>,
+        paths: [&String; 2],
+    ) -> anyhow::Result<()> {
         for (new, old) in [(0, 1), (1, 0)] {
             let ((at, facts), other) = (nodes[new], nodes[old].1);
             let receives_kept_data = options.keep_data && at == HostRole::Peer;
@@ -323,21 +334,21 @@ impl InitPlan {
     }
 
     /// Checks that a disk can receive metadata, and plans to wipe it if necessary.
-    fn clear(
+    fn plan_wipe(
         &mut self,
         at: HostRole,
         (path, disk): (&str, DiskFacts),
-        keeps: bool,
+        keeps_data: bool,
         overwrite: bool,
     ) -> anyhow::Result<()> {
         let name = self.name_of(at);
-        if keeps && disk.is_metadata_area_used {
+        if keeps_data && disk.is_metadata_area_used {
             bail!(
                 "{name}: the end of {path} is in use, but is needed for metadata; grow the disk or shrink its contents by 1 MiB plus \
                  32 MiB per TiB"
             );
         }
-        if keeps || !disk.has_data {
+        if keeps_data || !disk.has_data {
             return Ok(());
         }
         if !overwrite {
@@ -351,18 +362,18 @@ impl InitPlan {
         Ok(())
     }
 
-    fn quorum_disk(&mut self, options: &InitOptions, here: &HostFacts) -> anyhow::Result<()> {
+    fn plan_quorum_disk(&mut self, options: &InitOptions, local_facts: &HostFacts) -> anyhow::Result<()> {
         let Some(path) = &options.quorum_disk else { return Ok(()) };
-        if here.quorum_disk_is_used && !options.overwrite {
+        if local_facts.quorum_disk_is_used && !options.overwrite {
             bail!("{path} contains data; use --overwrite to discard it");
         }
-        let path = here.quorum_disk_device.as_ref().unwrap_or(path);
+        let path = local_facts.quorum_disk_device.as_ref().unwrap_or(path);
         let args = ["mkqdisk", "-c", path, "-l", &options.name].map(str::to_owned).to_vec();
         self.add(HostRole::Local, StepAction::Run { args, input: "y\n".into() });
         Ok(())
     }
 
-    fn witness(&mut self, facts: &HostFacts, cluster: &str, key: &[u8]) -> anyhow::Result<()> {
+    fn plan_witness(&mut self, facts: &HostFacts, cluster: &str, key: &[u8]) -> anyhow::Result<()> {
         let path = format!("{KEYS_DIR}/{cluster}");
         match facts.keys.get(&path) {
             Some(known) if *known == files::fingerprint_or_key(key.to_vec(), false) => {}
@@ -376,7 +387,7 @@ impl InitPlan {
         }
         // The witness needs the target engine, because that engine records which nodes were fenced.
         self.write(HostRole::Witness, facts, TARGETS_CONF, EMPTY_TARGETS_CONF, 0o600);
-        self.daemon(
+        self.plan_daemon(
             HostRole::Witness,
             facts,
             &["witness", "target"],
@@ -386,7 +397,7 @@ impl InitPlan {
     }
 
     /// Ensures that the daemon runs `engines`. `must_reload` forces it to reload its files.
-    fn daemon(&mut self, at: HostRole, facts: &HostFacts, engines: &[&str], must_reload: bool) {
+    fn plan_daemon(&mut self, at: HostRole, facts: &HostFacts, engines: &[&str], must_reload: bool) {
         match &facts.engines {
             Some(running)
                 if !must_reload && engines.iter().all(|engine| running.iter().any(|r| r == engine)) =>
@@ -401,13 +412,13 @@ impl InitPlan {
     }
 
     /// Plans the initial sync, and then the service.
-    fn service(
+    fn plan_service(
         &mut self,
         options: &InitOptions,
         (nodes, witness): (&Nodes<'_>, Option<&HostFacts>),
         (text, conf): (&str, &ClusterConf),
         minor: u16,
-        ends: (IpAddr, IpAddr),
+        route_addresses: (IpAddr, IpAddr),
     ) -> anyhow::Result<()> {
         let name = &options.name;
         let rm = ha_conf::rm::read(text).map_err(first_diagnostic)?.rm;
@@ -448,7 +459,7 @@ impl InitPlan {
             self.run(HostRole::Local, &format!("drbdadm primary --force {name}"));
         }
         self.run(HostRole::Local, &format!("drbdadm secondary {name}"));
-        let pair = self.node_names(conf, nodes[0].1, ends).unwrap_or_default();
+        let pair = self.node_names(conf, nodes[0].1, route_addresses).unwrap_or_default();
         let others: Vec<&str> =
             conf.nodes.iter().map(|node| node.name.as_str()).filter(|node| !pair.contains(node)).collect();
         let next = files::with_service(text, options, minor, &others)?;
@@ -467,7 +478,7 @@ impl InitPlan {
     fn check_existing_service(
         &mut self,
         options: &InitOptions,
-        here: &HostFacts,
+        local_facts: &HostFacts,
         resources: &[Resource],
     ) -> anyhow::Result<()> {
         let name = &options.name;
@@ -492,7 +503,7 @@ impl InitPlan {
         }
         self.has_access_control = !rules.is_empty() && !rules.contains("ALL")
             || values("incoming_username").chain(values("incoming_accounts")).next().is_some();
-        if here.files.contains_key(PENDING_CLUSTER_CONF) {
+        if local_facts.files.contains_key(PENDING_CLUSTER_CONF) {
             self.run(HostRole::Local, &format!("rm {PENDING_CLUSTER_CONF}"));
         }
         self.add(HostRole::Local, StepAction::WaitForService(name.clone()));

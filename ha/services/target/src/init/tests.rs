@@ -31,16 +31,15 @@ struct SimulatedHosts([HostFacts; 3]);
 
 impl SimulatedHosts {
     fn with(disks: [DiskFacts; 2]) -> SimulatedHosts {
-        let ends = Some(("10.0.0.1".parse().unwrap(), "10.0.0.2".parse().unwrap()));
-        let [here, peer] =
-            disks.map(|disk| HostFacts { disk, route_addresses: ends, ..HostFacts::default() });
-        SimulatedHosts([here, peer, HostFacts::default()])
+        let route_addresses = Some(("10.0.0.1".parse().unwrap(), "10.0.0.2".parse().unwrap()));
+        let [local, peer] = disks.map(|disk| HostFacts { disk, route_addresses, ..HostFacts::default() });
+        SimulatedHosts([local, peer, HostFacts::default()])
     }
 
     fn plan(&self, more: &str) -> anyhow::Result<InitPlan> {
-        let (options, [here, peer, witness]) = (options(more), &self.0);
+        let (options, [local, peer, witness]) = (options(more), &self.0);
         check(&options)?;
-        plan(&options, here, peer, options.witness.as_ref().map(|_| witness), [7; 32])
+        plan(&options, local, peer, options.witness.as_ref().map(|_| witness), [7; 32])
     }
 
     /// Returns one line for each step that is shown to the user.
@@ -115,28 +114,28 @@ fn generated_config_is_valid_for_every_tiebreaker() {
 #[test]
 fn init_resumes_after_interruption_at_any_step() {
     let more = "--witness san1 --keep-data --overwrite";
-    let whole = SimulatedHosts::with([USED, REPLICATED]).plan(more).unwrap();
-    for cut in 0..=whole.steps.len() {
+    let full_plan = SimulatedHosts::with([USED, REPLICATED]).plan(more).unwrap();
+    for completed in 0..=full_plan.steps.len() {
         let mut hosts = SimulatedHosts::with([USED, REPLICATED]);
-        whole.steps[..cut].iter().for_each(|step| hosts.apply_step(step));
+        full_plan.steps[..completed].iter().for_each(|step| hosts.apply_step(step));
         let rest = hosts.lines(more);
-        let before: Vec<String> = whole.steps[..cut]
+        let before: Vec<String> = full_plan.steps[..completed]
             .iter()
             .filter_map(|step| Some(format!("{:?} {}", step.at, step.action.text()?)))
             .collect();
         let count = |prefix: &str| before.iter().chain(&rest).filter(|line| line.starts_with(prefix)).count();
         let counts = [
-            "Here dd",
-            "Here drbdadm -- --force create-md",
+            "Local dd",
+            "Local drbdadm -- --force create-md",
             "Peer dd",
             "Peer drbdadm -- --force",
-            "Here drbdadm primary",
+            "Local drbdadm primary",
         ]
         .map(count);
-        assert_eq!(counts, [0, 1, 1, 1, 1], "after {cut} steps: {rest:#?}");
+        assert_eq!(counts, [0, 1, 1, 1, 1], "after {completed} steps: {rest:#?}");
         hosts.plan(more).unwrap().steps.iter().for_each(|step| hosts.apply_step(step));
-        assert_eq!(hosts.lines(more), [""; 0], "after {cut} steps");
-        assert!(!hosts.0[0].files.contains_key(files::PENDING_CLUSTER_CONF), "after {cut} steps");
+        assert_eq!(hosts.lines(more), [""; 0], "after {completed} steps");
+        assert!(!hosts.0[0].files.contains_key(files::PENDING_CLUSTER_CONF), "after {completed} steps");
     }
 }
 
@@ -182,8 +181,8 @@ fn replaced_disk_gets_metadata_before_resource_cleanup() {
     hosts.0[1].disk = EMPTY;
     let lines = hosts.lines("");
     let position = |end: &str| lines.iter().position(|line| line.starts_with("Peer") && line.ends_with(end));
-    let made = position("create-md san");
-    assert!(made.is_some() && made < position("pcs resource cleanup san-disk-clone"), "{lines:?}");
+    let created = position("create-md san");
+    assert!(created.is_some() && created < position("pcs resource cleanup san-disk-clone"), "{lines:?}");
 }
 
 #[test]
@@ -211,13 +210,13 @@ fn repeated_init_reports_the_existing_initiator_acl() {
             .map(|plan| plan.closing_notes[0].contains("Any initiator"))
             .map_err(|e| e.to_string())
     };
-    let (open, guarded) =
+    let (open, restricted) =
         (SimulatedHosts::after([EMPTY; 2], ""), SimulatedHosts::after([EMPTY; 2], "--initiator iqn.a"));
     assert_eq!(
-        [is_open(&open, ""), is_open(&guarded, ""), is_open(&guarded, "--initiator iqn.a")],
+        [is_open(&open, ""), is_open(&restricted, ""), is_open(&restricted, "--initiator iqn.a")],
         [true, false, false].map(Ok)
     );
-    for hosts in [open, guarded] {
+    for hosts in [open, restricted] {
         assert!(
             is_open(&hosts, "--initiator iqn.b")
                 .unwrap_err()
@@ -283,25 +282,25 @@ fn reinstalled_host_needs_enough_capacity_for_the_data() {
 
 #[test]
 fn used_size_is_read_from_superblock_or_partition_table() {
-    let reach = |parts: &[(usize, &[u8])]| {
+    let used_end = |parts: &[(usize, &[u8])]| {
         let mut begin = vec![0; 68 << 10];
         parts.iter().for_each(|(at, bytes)| begin[*at..at + bytes.len()].copy_from_slice(bytes));
         facts::used_end_offset(&begin, 64 << 20)
     };
-    assert_eq!(reach(&[(1080, &[0x53, 0xef]), (1028, &[0, 0, 1])]), 64 << 20, "ext2");
+    assert_eq!(used_end(&[(1080, &[0x53, 0xef]), (1028, &[0, 0, 1])]), 64 << 20, "ext2");
     let second: [(usize, &[u8]); 4] =
         [(466, &[0x83]), (470, &[0, 8]), (474, &[0, 0xf8, 1]), (510, &[0x55, 0xaa])];
-    assert_eq!([reach(&second), reach(&second[..3]), reach(&[])], [64 << 20, 0, 0]);
+    assert_eq!([used_end(&second), used_end(&second[..3]), used_end(&[])], [64 << 20, 0, 0]);
 }
 
 #[test]
 fn invalid_setup_is_rejected_before_any_step() {
     let fresh = SimulatedHosts::with([EMPTY; 2]);
-    let mut own = SimulatedHosts::with([EMPTY; 2]);
-    own.0[1].assigned_addresses = vec!["10.0.0.5".parse().unwrap()];
+    let mut address_taken = SimulatedHosts::with([EMPTY; 2]);
+    address_taken.0[1].assigned_addresses = vec!["10.0.0.5".parse().unwrap()];
     let mut foreign = SimulatedHosts::with([EMPTY; 2]);
     foreign.0[0].files.insert(DRBD_CONF.into(), "global { }".into());
-    let made = SimulatedHosts::after([EMPTY; 2], "");
+    let created = SimulatedHosts::after([EMPTY; 2], "");
     for (hosts, more, expected) in [
         (&fresh, "--name a/b", "--name"),
         (&fresh, "--witness 10.0.0.2", "third host"),
@@ -310,11 +309,11 @@ fn invalid_setup_is_rejected_before_any_step() {
         (&fresh, "--address 10.0.0.5", "twice"),
         (&fresh, "--initiator host", "--initiator"),
         (&fresh, "--iqn iqn.a\"b", "--iqn"),
-        (&own, "", "10.0.0.2 already has the address"),
+        (&address_taken, "", "10.0.0.2 already has the address"),
         (&foreign, "", "must contain the line"),
-        (&made, "--address 10.0.0.6", "different addresses"),
-        (&made, "--peer-disk /dev/sdc", "other hosts or disks"),
-        (&made, "--witness san1", "does not use this witness or quorum disk"),
+        (&created, "--address 10.0.0.6", "different addresses"),
+        (&created, "--peer-disk /dev/sdc", "other hosts or disks"),
+        (&created, "--witness san1", "does not use this witness or quorum disk"),
     ] {
         let message = hosts.plan(more).unwrap_err().to_string();
         assert!(message.contains(expected), "{more}: {message}");

@@ -1,4 +1,5 @@
-//! Marks the instances that must not be touched, everything that they depend on, and the instances that are running twice.
+//! Marks as blocked the instances that must be left unchanged, and everything that they depend on. Also marks the instances that
+//! are active on several nodes.
 
 use std::ops::Range;
 
@@ -9,30 +10,30 @@ use crate::placement::{InstanceFault, Placement};
 use crate::reasons::PlacementReason;
 
 /// Returns `now` with those marks applied.
-pub(crate) fn mark_untouchable(facts: &PlacementFacts, mut now: Placement) -> Placement {
+pub(crate) fn mark_blocked(facts: &PlacementFacts, mut now: Placement) -> Placement {
     let rm = facts.rm;
-    let mut held: Vec<(usize, usize)> = Vec::new();
+    let mut blocked: Vec<(usize, usize)> = Vec::new();
     for (resource, instances) in now.iter_mut().enumerate() {
         for instance in
             instances.iter_mut().filter(|instance| instance.fault != Some(InstanceFault::AwaitingFence))
         {
-            instance.blocked_reason = facts.untouched[resource]
+            instance.blocked_reason = facts.unmanaged_reasons[resource]
                 .or(rm.hosts[instance.node].maintenance.then_some(PlacementReason::NodeMaintenance))
                 .or((instance.fault == Some(InstanceFault::Blocked)).then_some(PlacementReason::Blocked));
-            held.extend(instance.blocked_reason.map(|_| (resource, instance.node)));
+            blocked.extend(instance.blocked_reason.map(|_| (resource, instance.node)));
         }
     }
-    while let Some((resource, node)) = held.pop() {
-        for (needed, is_local) in needs(facts, resource) {
+    while let Some((resource, node)) = blocked.pop() {
+        for (needed, is_local) in dependencies(facts, resource) {
             for other in needed {
-                // Of a clone, the instance on the same node is enough.
+                // If the dependency is a clone, block only its instance on the same node.
                 let is_local = is_local || now[other].iter().any(|instance| instance.node == node);
-                let free = now[other].iter_mut().filter(|instance| {
+                let unblocked = now[other].iter_mut().filter(|instance| {
                     instance.blocked_reason.is_none() && instance.fault != Some(InstanceFault::AwaitingFence)
                 });
-                for instance in free.filter(|instance| !is_local || instance.node == node) {
+                for instance in unblocked.filter(|instance| !is_local || instance.node == node) {
                     instance.blocked_reason = Some(PlacementReason::BlockedBy(resource));
-                    held.push((other, instance.node));
+                    blocked.push((other, instance.node));
                 }
             }
         }
@@ -59,18 +60,18 @@ pub(crate) fn mark_untouchable(facts: &PlacementFacts, mut now: Placement) -> Pl
 }
 
 /// Returns the resources that `resource` depends on, each with whether only the instances on its own node matter.
-fn needs(facts: &PlacementFacts, resource: usize) -> Vec<(Range<usize>, bool)> {
+fn dependencies(facts: &PlacementFacts, resource: usize) -> Vec<(Range<usize>, bool)> {
     let rm = facts.rm;
-    let whole = |other: usize| {
+    let affected_resources = |other: usize| {
         let service = rm.service_of(other);
         if service.tree.is_some() { service.resources.clone() } else { other..other + 1 }
     };
-    let orders = facts.links.orders[resource].iter().map(|&index| &rm.orders[index]);
-    let colocations = facts.links.colocations[resource].iter().map(|&index| &rm.colocations[index]);
+    let orders = facts.constraints.orders[resource].iter().map(|&index| &rm.orders[index]);
+    let colocations = facts.constraints.colocations[resource].iter().map(|&index| &rm.colocations[index]);
     orders
         .filter(|order| order.kind == OrderKind::Mandatory && order.symmetrical)
         .map(|order| (order.first.clone(), rm.is_interleaved(order)))
-        .chain(colocations.filter(|c| c.score == Score::ALWAYS).map(|c| (whole(c.with), true)))
+        .chain(colocations.filter(|c| c.score == Score::ALWAYS).map(|c| (affected_resources(c.with), true)))
         .chain(rm.resources[resource].needs.map(|parent| (parent..parent + 1, true)))
         .collect()
 }
