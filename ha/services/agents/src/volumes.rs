@@ -12,7 +12,7 @@ use crate::parameters::{
     StepResult, config_error, error, flag, is_probe, meta, nonempty_parameter, required, roles_unsupported,
 };
 
-/// Tells `plinth dmsetup` (clvm/ctl/src/misc/dmsetup.rs) which code to exit with if it cannot query the daemon. The agent
+/// Tells `plinth dmsetup` (clvm/ctl/src/host_commands/dmsetup.rs) which code to exit with if it cannot query the daemon. The agent
 /// runs its own executable, so both sides are always of the same release.
 const UNKNOWN_STATE_VARIABLE: &str = "PLINTH_DMSETUP_UNKNOWN_STATE_CODE";
 /// `EX_TEMPFAIL`, which the host's dmsetup does not use.
