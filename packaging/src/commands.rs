@@ -28,9 +28,9 @@ impl Commands {
         let tools: Vec<String> = links.lines().filter_map(name).filter(|n| n != "plinth").collect();
         let main_help = help(program, &[])?;
         let mut summaries = Vec::new();
-        for part in parse_elements(&main_help) {
-            if let HelpElement::Entry(name, about) = part {
-                summaries.push((name, about.join(" ")));
+        for element in parse_elements(&main_help) {
+            if let HelpElement::Entry(name, description) = element {
+                summaries.push((name, description.join(" ")));
             }
         }
         let mut helps = BTreeMap::from([("plinth".to_owned(), main_help)]);
@@ -54,8 +54,8 @@ impl Commands {
 
     /// The help texts of `command` and its subcommands.
     pub fn helps_of(&self, command: &str) -> Vec<(String, String)> {
-        let below = format!("{command} ");
-        let belongs = |name: &String| name == command || (command != "plinth" && name.starts_with(&below));
+        let prefix = format!("{command} ");
+        let belongs = |name: &String| name == command || (command != "plinth" && name.starts_with(&prefix));
         self.helps.iter().filter(|(name, _)| belongs(name)).map(|(n, t)| (n.clone(), t.clone())).collect()
     }
 

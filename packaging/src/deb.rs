@@ -50,11 +50,11 @@ fn add_control(package: &Package, architecture: &str) -> Result<()> {
         .replace("@SIZE@", size.split_whitespace().next().unwrap_or("0"));
     let files = package.paths(&["-type", "f"])?;
     let sums = output(Command::new("md5sum").args(files.iter().map(|file| &file[1..])).current_dir(&tree.0))?;
-    let settings = files.iter().filter(|file| file.starts_with("/etc/")).map(|file| format!("{file}\n"));
+    let conffiles = files.iter().filter(|file| file.starts_with("/etc/")).map(|file| format!("{file}\n"));
     let triggers = package.conflicting_paths().map(|path| format!("interest-noawait {path}\n"));
     tree.write("DEBIAN/control", 0o644, control)?;
     tree.write("DEBIAN/md5sums", 0o644, sums)?;
-    tree.write("DEBIAN/conffiles", 0o644, settings.collect::<String>())?;
+    tree.write("DEBIAN/conffiles", 0o644, conffiles.collect::<String>())?;
     tree.write("DEBIAN/triggers", 0o644, triggers.collect::<String>())?;
     for (name, script) in SCRIPTS {
         tree.write(&format!("DEBIAN/{name}"), 0o755, format!("#!/bin/sh\n{SCRIPT_FUNCTIONS}{script}"))?;

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A part of a help text.
+/// An element of a help text.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HelpElement {
     /// A heading, such as `Options:`.
@@ -40,7 +40,7 @@ fn indent(line: &str) -> usize {
 /// only separator.
 fn split(line: &str, is_word_list: bool) -> (&str, &str) {
     let line = line.trim();
-    let wide = [line.find("  "), line.find('\t')].into_iter().flatten().min();
+    let separator = [line.find("  "), line.find('\t')].into_iter().flatten().min();
     let placeholders = || {
         let mut end = line.find(' ').unwrap_or(line.len());
         while line[end..].trim_start().starts_with(['<', '[']) {
@@ -48,13 +48,13 @@ fn split(line: &str, is_word_list: bool) -> (&str, &str) {
         }
         end
     };
-    let end = wide.unwrap_or_else(|| if is_word_list { placeholders() } else { line.len() });
+    let end = separator.unwrap_or_else(|| if is_word_list { placeholders() } else { line.len() });
     (&line[..end], line[end..].trim().trim_start_matches("-- "))
 }
 
-/// Splits `text` into parts.
+/// Splits a help text into its elements.
 pub fn parse_elements(text: &str) -> Vec<HelpElement> {
-    let mut parts: Vec<HelpElement> = Vec::new();
+    let mut elements: Vec<HelpElement> = Vec::new();
     let mut is_word_list = false;
     // The indentation of the current entry's term.
     let mut entry = None;
@@ -65,59 +65,59 @@ pub fn parse_elements(text: &str) -> Vec<HelpElement> {
             after_gap = true;
             continue;
         }
-        let inside = entry.is_some_and(|e| at > e);
-        let is_term =
-            at < DESCRIPTION_COLUMN && (trimmed.starts_with('-') || (is_word_list && at > 0 && !inside));
+        let is_inside_entry = entry.is_some_and(|e| at > e);
+        let is_term = at < DESCRIPTION_COLUMN
+            && (trimmed.starts_with('-') || (is_word_list && at > 0 && !is_inside_entry));
         if is_term {
-            let (term, about) = split(line, is_word_list);
-            let about = Some(about.to_owned()).filter(|a| !a.is_empty());
-            parts.push(HelpElement::Entry(term.to_owned(), about.into_iter().collect()));
+            let (term, description) = split(line, is_word_list);
+            let description = Some(description.to_owned()).filter(|a| !a.is_empty());
+            elements.push(HelpElement::Entry(term.to_owned(), description.into_iter().collect()));
             entry = Some(at);
         } else if at == 0 && trimmed.ends_with(':') && !trimmed.contains(['<', '[', ',']) {
             let heading = trimmed.trim_end_matches(':');
             // `plinth --help` has several command lists, with headings such as "Commands that replace tgt".
             is_word_list =
                 ["Commands", "Arguments", "Actions"].contains(&heading) || heading.starts_with("Commands ");
-            parts.push(HelpElement::Heading(heading.to_owned()));
+            elements.push(HelpElement::Heading(heading.to_owned()));
             entry = None;
         } else {
-            match parts.last_mut() {
-                Some(HelpElement::Entry(_, about)) if inside => match about.last_mut() {
+            match elements.last_mut() {
+                Some(HelpElement::Entry(_, description)) if is_inside_entry => match description.last_mut() {
                     Some(last) if !after_gap && !trimmed.starts_with("- ") => {
                         last.push(' ');
                         last.push_str(trimmed);
                     }
-                    _ => about.push(trimmed.to_owned()),
+                    _ => description.push(trimmed.to_owned()),
                 },
                 Some(HelpElement::Text(lines)) if !after_gap => lines.push(trimmed.to_owned()),
                 _ => {
-                    parts.push(HelpElement::Text(vec![trimmed.to_owned()]));
+                    elements.push(HelpElement::Text(vec![trimmed.to_owned()]));
                     entry = None;
                 }
             }
         }
         after_gap = false;
     }
-    parts
+    elements
 }
 
 /// Extracts the completions for `command` from its help text.
 pub fn completion_words(command: &str, text: &str) -> CompletionWords {
     let mut words = CompletionWords::default();
-    for part in parse_elements(text) {
-        if let HelpElement::Entry(term, _) = part {
+    for element in parse_elements(text) {
+        if let HelpElement::Entry(term, _) = element {
             words.commands.extend(first_word(&term).map(str::to_owned));
         }
     }
-    let breaks = |c: char| c.is_whitespace() || "()|,;\"`".contains(c);
-    for token in text.split(|c| breaks(c) || "[]".contains(c)) {
+    let is_separator = |c: char| c.is_whitespace() || "()|,;\"`".contains(c);
+    for token in text.split(|c| is_separator(c) || "[]".contains(c)) {
         words.options.extend(option(token).map(str::to_owned));
     }
     // Words in brackets are placeholders, so brackets are not separators here.
     for line in
         text.lines().map(|l| split(l, false).0).filter(|l| l.starts_with('-') || l.starts_with(command))
     {
-        let tokens: Vec<&str> = line.split(breaks).collect();
+        let tokens: Vec<&str> = line.split(is_separator).collect();
         for pair in tokens.windows(2) {
             if let Some(option) = option(pair[0])
                 && option == pair[0]
@@ -141,17 +141,17 @@ fn option(token: &str) -> Option<&str> {
     let name = token.trim_start_matches('-');
     let dashes = token.len() - name.len();
     let end = name.find(|c: char| !(c.is_ascii_alphanumeric() || "-_".contains(c))).unwrap_or(name.len());
-    let good =
+    let is_option =
         name.starts_with(|c: char| c.is_ascii_alphabetic()) && (dashes == 2 || (dashes == 1 && end == 1));
-    good.then(|| &token[..dashes + end])
+    is_option.then(|| &token[..dashes + end])
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn entry(term: &str, about: &[&str]) -> HelpElement {
-        HelpElement::Entry(term.into(), about.iter().map(ToString::to_string).collect())
+    fn entry(term: &str, description: &[&str]) -> HelpElement {
+        HelpElement::Entry(term.into(), description.iter().map(ToString::to_string).collect())
     }
 
     fn set(words: &[&str]) -> BTreeSet<String> {

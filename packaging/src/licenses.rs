@@ -23,12 +23,12 @@ pub fn of_dependencies(repository: &Path) -> Result<String> {
         .find(|p| p.name.as_str() == "plinth")
         .context("cannot find the package plinth")?;
     let mut reached = BTreeSet::from([&root.id]);
-    let mut open = vec![&root.id];
-    while let Some(id) = open.pop() {
+    let mut to_visit = vec![&root.id];
+    while let Some(id) = to_visit.pop() {
         let node = nodes.get(id).with_context(|| format!("{id} is not resolved"))?;
         let linked =
             node.deps.iter().filter(|d| d.dep_kinds.iter().any(|k| k.kind == DependencyKind::Normal));
-        open.extend(linked.map(|d| &d.pkg).filter(|id| reached.insert(id)));
+        to_visit.extend(linked.map(|d| &d.pkg).filter(|id| reached.insert(id)));
     }
     let mut text =
         String::from("Plinth contains these libraries, each under the terms that follow its name.\n");

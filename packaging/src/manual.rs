@@ -24,7 +24,7 @@ pub fn page(subject: ManPageSubject<'_>, version: &str, texts: &[(String, String
     for (command, text) in texts {
         let title = if command == subject.command { "DESCRIPTION" } else { command.as_str() };
         out.push_str(&format!(".SH {}\n", quoted(title)));
-        parse_elements(text).iter().for_each(|part| add(&mut out, part, command));
+        parse_elements(text).iter().for_each(|element| append_element(&mut out, element, command));
     }
     out.push_str(
         ".SH FILES\n.TP\n.I /usr/share/doc/plinth/\nThe manual. SUMMARY.md is its table of contents.\n\
@@ -33,12 +33,12 @@ pub fn page(subject: ManPageSubject<'_>, version: &str, texts: &[(String, String
     out
 }
 
-fn add(out: &mut String, part: &HelpElement, command: &str) {
-    match part {
+fn append_element(out: &mut String, element: &HelpElement, command: &str) {
+    match element {
         HelpElement::Heading(title) => out.push_str(&format!(".SS {}\n", quoted(title))),
-        HelpElement::Entry(term, about) => {
+        HelpElement::Entry(term, description) => {
             out.push_str(&format!(".TP\n\\fB{}\\fR\n", escaped(term)));
-            for (at, paragraph) in about.iter().enumerate() {
+            for (at, paragraph) in description.iter().enumerate() {
                 // Keep further paragraphs indented under the term.
                 out.push_str(if at == 0 { "" } else { ".IP\n" });
                 out.push_str(&escape_line(paragraph));
@@ -48,8 +48,8 @@ fn add(out: &mut String, part: &HelpElement, command: &str) {
             out.push_str(".PP\n");
             for (at, text) in lines.iter().enumerate() {
                 // Each usage form gets its own line, whereas prose is reflowed.
-                let called = text.starts_with(command.rsplit(' ').next().unwrap_or(command));
-                out.push_str(if at > 0 && called { ".br\n" } else { "" });
+                let is_usage_line = text.starts_with(command.rsplit(' ').next().unwrap_or(command));
+                out.push_str(if at > 0 && is_usage_line { ".br\n" } else { "" });
                 out.push_str(&escape_line(text));
             }
         }

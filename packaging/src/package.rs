@@ -16,10 +16,10 @@ pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 pub const SCRIPT_FUNCTIONS: &str = include_str!("../scripts/events.sh");
 /// A summary line, followed by paragraphs.
 const DESCRIPTION: &str = include_str!("../description");
-const NAMES: &str = "plinth-names";
+const NAMES_SCRIPT: &str = "plinth-names";
 
-/// Files and directories of the repository, each with its destination. A destination that ends with a slash is the parent
-/// directory. Files under /etc are configuration that the administrator may edit.
+/// Files and directories of the repository, each with its destination. If a destination ends with a slash, the source keeps its
+/// name and is placed in that directory. Files under /etc are configuration that the administrator may edit.
 const FILES: &[(&str, &str)] = &[
     ("packaging/systemd/plinthd.service", "usr/lib/systemd/system/"),
     ("packaging/systemd/plinthd.socket", "usr/lib/systemd/system/"),
@@ -102,13 +102,13 @@ impl StagingDir {
 
     /// Copies a file, or a directory recursively.
     fn copy(&self, from: &Path, to: &str) -> Result<()> {
-        let named = || from.display().to_string();
-        let metadata = fs::metadata(from).with_context(named)?;
+        let path_text = || from.display().to_string();
+        let metadata = fs::metadata(from).with_context(path_text)?;
         if metadata.is_file() {
             let mode = if metadata.permissions().mode() & 0o100 == 0 { 0o644 } else { 0o755 };
-            return self.write(to, mode, fs::read(from).with_context(named)?).map(drop);
+            return self.write(to, mode, fs::read(from).with_context(path_text)?).map(drop);
         }
-        for entry in fs::read_dir(from).with_context(named)? {
+        for entry in fs::read_dir(from).with_context(path_text)? {
             let entry = entry?;
             self.copy(&entry.path(), &format!("{to}/{}", entry.file_name().to_string_lossy()))?;
         }
@@ -154,29 +154,29 @@ pub fn stage_files(repository: &Path, program: &Path, dir: &Path) -> Result<(Sta
 
 fn add_help(tree: &StagingDir, commands: &Commands) -> Result<()> {
     let main = ("plinth", "a storage-area network in user space");
-    let subjects = commands.summaries.iter().map(|(name, about)| (name.as_str(), about.as_str()));
-    for (name, about) in std::iter::once(main).chain(subjects) {
+    let subjects = commands.summaries.iter().map(|(name, summary)| (name.as_str(), summary.as_str()));
+    for (name, summary) in std::iter::once(main).chain(subjects) {
         let is_tool = commands.tools.iter().any(|t| t == name);
         let command = if is_tool || name == "plinth" { name.to_owned() } else { format!("plinth {name}") };
         // Prefix the tools' pages too, because the stock packages may be installed with pages of the same name.
         let page = if name.starts_with("plinth") { name.to_owned() } else { format!("plinth-{name}") };
-        let subject = ManPageSubject { page: &page, command: &command, summary: about };
+        let subject = ManPageSubject { page: &page, command: &command, summary };
         let text = manual::page(subject, VERSION, &commands.helps_of(&command));
         tree.write_gz(&format!("usr/share/man/man8/{page}.8"), &text)?;
     }
-    let help = output(Command::new("sh").arg(tree.0.join("usr/sbin").join(NAMES)).arg("--help"))?;
+    let help = output(Command::new("sh").arg(tree.0.join("usr/sbin").join(NAMES_SCRIPT)).arg("--help"))?;
     let subject = ManPageSubject {
-        page: NAMES,
-        command: NAMES,
+        page: NAMES_SCRIPT,
+        command: NAMES_SCRIPT,
         summary: "choose whether a command name runs Plinth or another package's tool",
     };
-    let text = manual::page(subject, VERSION, &[(NAMES.to_owned(), help)]);
-    tree.write_gz(&format!("usr/share/man/man8/{NAMES}.8"), &text)?;
+    let text = manual::page(subject, VERSION, &[(NAMES_SCRIPT.to_owned(), help)]);
+    tree.write_gz(&format!("usr/share/man/man8/{NAMES_SCRIPT}.8"), &text)?;
     let mut names = vec!["plinth".to_owned()];
     // Other packages ship completions for these tools: bash-completion, drbd-utils, pcs and crmsh.
     let has_stock_completion = |tool: &str| {
         ["iscsiadm", "drbdadm", "pcs", "crm"].contains(&tool)
-            || ["lv", "pv", "vg"].iter().any(|begin| tool.starts_with(begin))
+            || ["lv", "pv", "vg"].iter().any(|prefix| tool.starts_with(prefix))
     };
     names.extend(commands.tools.iter().filter(|tool| !has_stock_completion(tool)).cloned());
     let dir = "usr/share/bash-completion/completions";

@@ -64,7 +64,7 @@ pub struct UnitInfo {
     /// NAA, `2...` for EUI-64, `1...` for T10). Without one, it is the serial number from page 0x80 (`S...`). It is empty if the
     /// LUN has no distinguishing identifier, and such a path is never combined with another.
     pub designator: String,
-    /// Whether the designator, although it has no IEEE company ID, is derived from this LUN's unique name.
+    /// Whether the designator is a hash of this LUN's unique SCSI ID, which makes it unique even without an IEEE company ID.
     pub is_name_derived: bool,
     /// The T10 vendor, without padding.
     pub vendor: String,
@@ -110,7 +110,7 @@ impl UnitInfo {
     }
 }
 
-/// The path selection policy.
+/// How a path is selected for each command.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum PathSelector {
     /// Use the paths in turn.
@@ -125,7 +125,7 @@ pub enum PathSelector {
 pub struct DiskConfig {
     /// The path selection policy.
     pub selector: PathSelector,
-    /// The timeout for a command on its path.
+    /// The timeout for each attempt of a command.
     pub command: Duration,
     /// The maximum number of commands in flight per path (`node.session.queue_depth`).
     pub queue_depth: u32,
@@ -184,7 +184,8 @@ pub enum DiskAction {
     },
     /// The LUN's size or features have changed.
     Changed,
-    /// The LUN reports on this path that the target's LUN list has changed (REPORTED LUNS DATA HAS CHANGED).
+    /// Rescan this path's session, because the LUN reported that the target's LUN list has changed (REPORTED LUNS DATA HAS
+    /// CHANGED).
     Rescan(PathId),
 }
 

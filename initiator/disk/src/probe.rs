@@ -1,4 +1,4 @@
-//! Probes one LUN's identity and capabilities, one command at a time. A probe runs during a scan, after a path's session has
+//! Queries one LUN's identity and capabilities, one command at a time. A probe runs during a scan, after a path's session has
 //! recovered, and when the LUN reports a change.
 //!
 //! ```text
@@ -64,7 +64,7 @@ pub(crate) enum ProbeFailure {
     /// The session was lost.
     SessionLost,
     /// Any other failure, with a message.
-    Refused(String),
+    Other(String),
 }
 
 /// Why a LUN's reported capacity is unusable.
@@ -91,7 +91,7 @@ pub(crate) struct LunProbe {
     lun: u64,
     step: ProbeStep,
     scope: ProbeScope,
-    out: bool,
+    is_command_in_flight: bool,
     not_before: Mono,
     retries: u32,
     failure: Option<ProbeFailure>,
@@ -116,7 +116,7 @@ impl LunProbe {
             lun,
             step: ProbeStep::Inquiry,
             scope: ProbeScope::All,
-            out: false,
+            is_command_in_flight: false,
             not_before: Mono::ZERO,
             retries: 0,
             failure: None,
@@ -152,21 +152,21 @@ impl LunProbe {
     }
 
     pub(crate) fn is_finished(&self) -> bool {
-        self.failure.is_some() || (self.step == ProbeStep::Finished && !self.out)
+        self.failure.is_some() || (self.step == ProbeStep::Finished && !self.is_command_in_flight)
     }
 
     /// Returns the time at which a paused probe continues.
     pub(crate) fn deadline(&self) -> Mono {
-        if self.out || self.is_finished() { Mono::NEVER } else { self.not_before }
+        if self.is_command_in_flight || self.is_finished() { Mono::NEVER } else { self.not_before }
     }
 
     /// Returns the next command, or `None` if one is in flight, or if the probe is paused or finished.
     pub(crate) fn poll(&mut self, cx: &mut DiskContext<'_>) -> Option<Command> {
-        if self.out || self.is_finished() || cx.now < self.not_before {
+        if self.is_command_in_flight || self.is_finished() || cx.now < self.not_before {
             return None;
         }
         let (cdb, allocation) = self.next_command();
-        self.out = true;
+        self.is_command_in_flight = true;
         let data = match allocation {
             0 => CommandData::None,
             n => CommandData::In(std::iter::once(cx.pool.get(usize::from(n))).collect()),
@@ -198,37 +198,39 @@ impl LunProbe {
 
     /// Handles the command's completion.
     pub(crate) fn completed(&mut self, cx: &mut DiskContext<'_>, completed: &CompletedCommand) {
-        if !std::mem::take(&mut self.out) {
+        if !std::mem::take(&mut self.is_command_in_flight) {
             return;
         }
         match &completed.outcome {
             CommandOutcome::ConnectionLost { .. } => self.failure = Some(ProbeFailure::SessionLost),
-            CommandOutcome::Aborted => self.pause(cx, BUSY_RETRY_DELAY, "the command was aborted by a reset"),
-            CommandOutcome::TimedOut => self.pause(cx, Duration::ZERO, "the command timed out"),
+            CommandOutcome::Aborted => {
+                self.retry_after(cx, BUSY_RETRY_DELAY, "the command was aborted by a reset");
+            }
+            CommandOutcome::TimedOut => self.retry_after(cx, Duration::ZERO, "the command timed out"),
             CommandOutcome::Completed { status: Status::Good, .. } => {
                 self.on_good_status(&completed.received());
             }
             CommandOutcome::Completed { status: Status::CheckCondition, sense, .. } => {
-                self.refused(cx, Sense::parse(sense), &completed.received());
+                self.on_check_condition(cx, Sense::parse(sense), &completed.received());
             }
             CommandOutcome::Completed { status: Status::ReservationConflict, .. } => self.skip(),
             CommandOutcome::Completed { status, .. } => {
-                self.pause(cx, BUSY_RETRY_DELAY, &format!("the LUN returned status {status:?}"));
+                self.retry_after(cx, BUSY_RETRY_DELAY, &format!("the LUN returned status {status:?}"));
             }
         }
     }
 
-    /// Retries the current step after `pause`, unless the retry limit is reached.
-    fn pause(&mut self, cx: &DiskContext<'_>, pause: Duration, reason: &str) {
+    /// Retries the current step after `delay`, unless the retry limit is reached.
+    fn retry_after(&mut self, cx: &DiskContext<'_>, delay: Duration, reason: &str) {
         // A timeout takes so long that it counts for more than a busy response.
-        self.retries += if pause.is_zero() { RETRIES_MAX / 3 } else { 1 };
-        self.not_before = cx.now + pause;
+        self.retries += if delay.is_zero() { RETRIES_MAX / 3 } else { 1 };
+        self.not_before = cx.now + delay;
         if self.retries > RETRIES_MAX {
-            self.failure = Some(ProbeFailure::Refused(format!("{:?}: {reason}", self.step)));
+            self.failure = Some(ProbeFailure::Other(format!("{:?}: {reason}", self.step)));
         }
     }
 
-    fn refused(&mut self, cx: &DiskContext<'_>, sense: Sense, data: &[u8]) {
+    fn on_check_condition(&mut self, cx: &DiskContext<'_>, sense: Sense, data: &[u8]) {
         match sense.key {
             SenseKey::RecoveredError | SenseKey::NoSense if !sense.deferred => self.on_good_status(data),
             SenseKey::UnitAttention => {
@@ -237,7 +239,7 @@ impl LunProbe {
                 self.retries += 1;
                 if self.retries > RETRIES_MAX {
                     let reason = format!("too many unit attentions; the last was {sense}");
-                    self.failure = Some(ProbeFailure::Refused(reason));
+                    self.failure = Some(ProbeFailure::Other(reason));
                 } else if !matches!(self.step, ProbeStep::Inquiry | ProbeStep::Ready)
                     && self.scope == ProbeScope::All
                 {
@@ -250,14 +252,14 @@ impl LunProbe {
                     self.skip();
                 }
                 (_, ProbeStep::Ready | ProbeStep::Capacity16 | ProbeStep::Capacity10) => {
-                    self.pause(cx, BUSY_RETRY_DELAY, &format!("the LUN is not ready: {sense}"));
+                    self.retry_after(cx, BUSY_RETRY_DELAY, &format!("the LUN is not ready: {sense}"));
                 }
                 _ => self.skip(),
             },
-            SenseKey::AbortedCommand => self.pause(cx, BUSY_RETRY_DELAY, &sense.to_string()),
+            SenseKey::AbortedCommand => self.retry_after(cx, BUSY_RETRY_DELAY, &sense.to_string()),
             SenseKey::IllegalRequest if sense.code() == 0x25 => self.failure = Some(ProbeFailure::NoLun),
             _ if self.step == ProbeStep::Inquiry || self.step == ProbeStep::Capacity10 => {
-                self.failure = Some(ProbeFailure::Refused(format!("{:?}: {sense}", self.step)));
+                self.failure = Some(ProbeFailure::Other(format!("{:?}: {sense}", self.step)));
             }
             _ => self.skip(),
         }
@@ -269,8 +271,8 @@ impl LunProbe {
             // Fall back to READ CAPACITY(10) and MODE SENSE(10).
             ProbeStep::Capacity16 => ProbeStep::Capacity10,
             ProbeStep::Modes6 => ProbeStep::Modes10,
-            ProbeStep::Modes10 => self.after(ProbeStep::Modes10),
-            step => self.after(step),
+            ProbeStep::Modes10 => self.next_step(ProbeStep::Modes10),
+            step => self.next_step(step),
         };
     }
 
@@ -280,7 +282,7 @@ impl LunProbe {
                 Some(i) if i.qualifier == 0 && i.device_type != 0x1f => self.inquiry = i,
                 Some(_) => self.failure = Some(ProbeFailure::NoLun),
                 None => {
-                    self.failure = Some(ProbeFailure::Refused("INQUIRY returned no usable data".into()));
+                    self.failure = Some(ProbeFailure::Other("INQUIRY returned no usable data".into()));
                 }
             },
             ProbeStep::Pages => self.pages = vpd::supported_pages(b),
@@ -299,7 +301,7 @@ impl LunProbe {
                         Capacity { blocks, block_bytes, physical_exponent: 0, provisioned, unmapped_zeroes };
                     self.capacity = Some(capacity);
                 }
-                _ => self.failure = Some(ProbeFailure::Refused("READ CAPACITY returned no size".into())),
+                _ => self.failure = Some(ProbeFailure::Other("READ CAPACITY returned no size".into())),
             },
             ProbeStep::Modes6 | ProbeStep::Modes10 => {
                 match parameter_data::modes(b, self.step == ProbeStep::Modes10) {
@@ -313,16 +315,17 @@ impl LunProbe {
             ProbeStep::Map => self.maps = !parameter_data::block_statuses(b).is_empty(),
             ProbeStep::Groups => {
                 let groups = parameter_data::port_groups(b);
-                let own = |g: &&parameter_data::PortGroup| Some(g.id) == self.identification.port_group;
-                self.access = groups.iter().find(own).map(|g| PathAccessState::from_code(g.state));
+                let is_own_group =
+                    |g: &&parameter_data::PortGroup| Some(g.id) == self.identification.port_group;
+                self.access = groups.iter().find(is_own_group).map(|g| PathAccessState::from_code(g.state));
             }
             ProbeStep::Ready | ProbeStep::Finished => {}
         }
-        self.step = self.after(self.step);
+        self.step = self.next_step(self.step);
     }
 
     /// Returns the next step that applies to this LUN.
-    fn after(&self, step: ProbeStep) -> ProbeStep {
+    fn next_step(&self, step: ProbeStep) -> ProbeStep {
         if self.scope != ProbeScope::All {
             return ProbeStep::Finished;
         }
@@ -369,7 +372,7 @@ impl LunProbe {
         } else {
             self.identification.designator.clone()
         };
-        let geometry = self.geometry().map_err(|e| ProbeFailure::Refused(e.to_string()))?;
+        let geometry = self.geometry().map_err(|e| ProbeFailure::Other(e.to_string()))?;
         let block = u64::from(geometry.logical_block_bytes);
         let bytes = |blocks: u64| blocks.saturating_mul(block);
         let provisioned = self.capacity.is_some_and(|c| c.provisioned);
@@ -381,7 +384,7 @@ impl LunProbe {
             device_type: self.inquiry.device_type,
             designator,
             is_name_derived: self.identification.is_name_derived
-                && !initiator_scsi::designator::counts(&self.serial),
+                && !initiator_scsi::designator::is_counter(&self.serial),
             vendor: self.inquiry.vendor.clone(),
             product: self.inquiry.product.clone(),
             revision: self.inquiry.revision.clone(),
@@ -392,7 +395,7 @@ impl LunProbe {
                 discard: unmaps || write_same_unmaps,
                 discard_zeroes: zeroes,
                 volatile_cache: self.modes.write_cache.unwrap_or(true),
-                // Otherwise an unmapped block is not a hole, because it may read as anything.
+                // An unmapped block counts as a hole only if it reads as zeroes.
                 maps: self.maps && zeroes,
                 rotational: self.rotational,
             },
@@ -408,14 +411,14 @@ impl LunProbe {
 
     fn geometry(&self) -> Result<Geometry, GeometryError> {
         // The default if there is no medium, or if the path does not report a size yet.
-        let nothing = Capacity {
+        let empty_capacity = Capacity {
             blocks: 0,
             block_bytes: 512,
             physical_exponent: 0,
             provisioned: false,
             unmapped_zeroes: false,
         };
-        let c = self.capacity.unwrap_or(nothing);
+        let c = self.capacity.unwrap_or(empty_capacity);
         let block = c.block_bytes;
         if !block.is_power_of_two() || !(512..=65536).contains(&block) {
             return Err(GeometryError::BlockSize(block));

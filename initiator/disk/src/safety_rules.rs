@@ -1,5 +1,5 @@
 //! Names for the data safety rules of [`crate::Disk`]. Tests disable one at a time, to check that the simulation detects it.
-//! Outside tests, every rule holds at no cost.
+//! Outside tests, every rule is enforced and the checks are compiled out.
 
 /// A data safety rule that a mutation test can disable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -15,7 +15,7 @@ pub(crate) enum SafetyRule {
     WaitForReplays,
     /// Acknowledged writes are retained until a flush covers them.
     RetainWrites,
-    /// Durable writes are also retained if older writes are.
+    /// While older writes are retained, durable writes are retained too.
     RetainDurable,
     /// A flush covers only the writes that were acknowledged before it was sent.
     CoverAcknowledged,
@@ -72,13 +72,13 @@ thread_local! {
     pub(crate) static DISABLED_RULE: std::cell::Cell<Option<SafetyRule>> = const { std::cell::Cell::new(None) };
 }
 
-/// Whether the rule holds.
+/// Whether the rule is enforced.
 #[cfg(test)]
 pub(crate) fn is_enforced(rule: SafetyRule) -> bool {
     DISABLED_RULE.get() != Some(rule)
 }
 
-/// Whether the rule holds.
+/// Whether the rule is enforced.
 #[cfg(not(test))]
 #[inline(always)]
 pub(crate) fn is_enforced(_: SafetyRule) -> bool {

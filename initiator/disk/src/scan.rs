@@ -20,7 +20,7 @@ pub struct ScanResult {
     /// The LUN fields of the LUNs whose probe failed, with the reason.
     pub failed: Vec<(u64, String)>,
     /// The LUN fields of the LUNs that reported a power-on or reset during the scan. They report it only once, so a disk that
-    /// uses such a LUN in this session must be notified ([`crate::Disk::unit_reset`]).
+    /// uses such a LUN in this session must be notified ([`crate::Disk::on_lun_reset`]).
     pub reset: Vec<u64>,
 }
 
@@ -60,7 +60,7 @@ const REPORT_LUNS_RETRY_DELAY: Duration = Duration::from_millis(100);
 #[derive(Debug)]
 pub struct LunScan {
     list_bytes: usize,
-    out: bool,
+    is_command_in_flight: bool,
     retries: u32,
     not_before: Mono,
     luns: VecDeque<u64>,
@@ -81,7 +81,7 @@ impl LunScan {
     pub fn new() -> Self {
         LunScan {
             list_bytes: LIST_BYTES,
-            out: false,
+            is_command_in_flight: false,
             retries: 0,
             not_before: Mono::ZERO,
             luns: VecDeque::new(),
@@ -98,10 +98,10 @@ impl LunScan {
         if let Some(probe) = &mut self.probe {
             return probe.poll(cx);
         }
-        if self.listed || self.out || self.outcome.is_some() || cx.now < self.not_before {
+        if self.listed || self.is_command_in_flight || self.outcome.is_some() || cx.now < self.not_before {
             return None;
         }
-        self.out = true;
+        self.is_command_in_flight = true;
         let data = CommandData::In(std::iter::once(cx.pool.get(self.list_bytes)).collect());
         Some(Command {
             lun: 0,
@@ -117,10 +117,10 @@ impl LunScan {
         if let Some(probe) = &mut self.probe {
             probe.completed(cx, &completed);
             if probe.is_finished() {
-                self.probed();
+                self.on_probe_finished();
             }
-        } else if std::mem::take(&mut self.out) {
-            self.list(cx, &completed);
+        } else if std::mem::take(&mut self.is_command_in_flight) {
+            self.on_report_luns_done(cx, &completed);
         }
     }
 
@@ -129,22 +129,26 @@ impl LunScan {
     pub fn next_deadline(&self) -> Mono {
         match &self.probe {
             Some(probe) => probe.deadline(),
-            None if self.listed || self.out || self.outcome.is_some() => Mono::NEVER,
+            None if self.listed || self.is_command_in_flight || self.outcome.is_some() => Mono::NEVER,
             None => self.not_before,
         }
     }
 
-    fn list(&mut self, cx: &DiskContext<'_>, completed: &CompletedCommand) {
+    fn on_report_luns_done(&mut self, cx: &DiskContext<'_>, completed: &CompletedCommand) {
         let (status, sense) = match &completed.outcome {
             CommandOutcome::ConnectionLost { .. } => return self.fail(ScanError::SessionLost),
-            CommandOutcome::Aborted => return self.requeue(cx, REPORT_LUNS_RETRY_DELAY, ScanError::Aborted),
+            CommandOutcome::Aborted => {
+                return self.retry_report_luns(cx, REPORT_LUNS_RETRY_DELAY, ScanError::Aborted);
+            }
             CommandOutcome::TimedOut => return self.fail(ScanError::TimedOut),
             CommandOutcome::Completed { status, sense, .. } => (*status, Sense::parse(sense)),
         };
         match (status, sense.key) {
             (Status::Good, _) => match parameter_data::luns(&completed.received()) {
-                Some((_, all)) if all > self.list_bytes && self.list_bytes < LIST_BYTES_MAX => {
-                    self.list_bytes = all.min(LIST_BYTES_MAX);
+                Some((_, needed_bytes))
+                    if needed_bytes > self.list_bytes && self.list_bytes < LIST_BYTES_MAX =>
+                {
+                    self.list_bytes = needed_bytes.min(LIST_BYTES_MAX);
                 }
                 Some((luns, _)) => self.start_probing(luns),
                 None => self.fail(ScanError::EmptyReply),
@@ -152,16 +156,18 @@ impl LunScan {
             // Devices older than SPC-3 need not support the command. They have one LUN.
             (Status::CheckCondition, SenseKey::IllegalRequest) => self.start_probing(vec![0]),
             (Status::CheckCondition, SenseKey::UnitAttention) => {
-                self.requeue(cx, Duration::ZERO, ScanError::Sense(sense));
+                self.retry_report_luns(cx, Duration::ZERO, ScanError::Sense(sense));
             }
-            (Status::CheckCondition, _) => self.requeue(cx, REPORT_LUNS_RETRY_DELAY, ScanError::Sense(sense)),
-            _ => self.requeue(cx, REPORT_LUNS_RETRY_DELAY, ScanError::Status(status)),
+            (Status::CheckCondition, _) => {
+                self.retry_report_luns(cx, REPORT_LUNS_RETRY_DELAY, ScanError::Sense(sense));
+            }
+            _ => self.retry_report_luns(cx, REPORT_LUNS_RETRY_DELAY, ScanError::Status(status)),
         }
     }
 
-    fn requeue(&mut self, cx: &DiskContext<'_>, pause: Duration, error: ScanError) {
+    fn retry_report_luns(&mut self, cx: &DiskContext<'_>, delay: Duration, error: ScanError) {
         self.retries += 1;
-        self.not_before = cx.now + pause;
+        self.not_before = cx.now + delay;
         if self.retries > RETRIES_MAX {
             self.fail(error);
         }
@@ -189,7 +195,7 @@ impl LunScan {
         }
     }
 
-    fn probed(&mut self) {
+    fn on_probe_finished(&mut self) {
         let Some(probe) = self.probe.take() else { return };
         let lun = probe.lun();
         if probe.attentions().reset {
@@ -199,7 +205,7 @@ impl LunScan {
             Ok(info) => self.partial_result.luns.push(info),
             Err(ProbeFailure::NoLun) => {}
             Err(ProbeFailure::SessionLost) => return self.fail(ScanError::SessionLost),
-            Err(ProbeFailure::Refused(reason)) => self.partial_result.failed.push((lun, reason)),
+            Err(ProbeFailure::Other(reason)) => self.partial_result.failed.push((lun, reason)),
         }
         self.probe_next_lun();
     }

@@ -27,7 +27,7 @@ pub struct ConnectParams {
     pub host: String,
     /// The portal's port.
     pub port: u16,
-    /// The record's portal group tag, or -1 if unknown. It is displayed, and checked against the target's.
+    /// The record's portal group tag, or -1 if unknown. It is displayed, and checked against the tag that the target reports.
     pub group: i32,
     /// The target's name, or `None` for a discovery session.
     pub target: Option<String>,
@@ -53,7 +53,7 @@ pub struct ConnectParams {
     pub qualifier: u16,
     /// The number of connections in the session.
     pub connections: u16,
-    /// Timeouts in seconds, and other limits.
+    /// The session's timeouts and limits.
     pub limits: SessionLimits,
     /// Whether other initiators write to the same LUNs ([`initiator_disk::DiskConfig::shared`]).
     pub shared: bool,
@@ -208,7 +208,7 @@ pub struct SessionView {
     /// The session's parameters, without secrets.
     pub connect: ConnectParams,
     /// The cluster node's incarnation that the session declared, as `CLUSTER/NODE/INCARNATION/EPOCH`. If `None`, the session
-    /// belongs to no cluster, and storage fencing cannot cut it off.
+    /// belongs to no cluster, and storage fencing does not affect it.
     #[serde(default)]
     #[serde(rename = "life")]
     pub incarnation: Option<String>,
@@ -236,7 +236,7 @@ pub struct SessionView {
     /// The reason why the session is not logged in, if it is not.
     #[serde(rename = "why")]
     pub down_reason: Option<String>,
-    /// Whether every LUN has answered the latest scan. Valid only within the daemon that has the session.
+    /// Whether every LUN has answered the latest scan. This is not sent over the control socket.
     #[serde(skip)]
     pub is_scanned: bool,
 }
@@ -257,7 +257,7 @@ pub struct PathView {
     pub lun: u32,
     /// The portal, `address:port`.
     pub portal: String,
-    /// `active`, `failed`, `standby`.
+    /// The path's state: `active`, `failed` or `standby`.
     pub state: String,
     /// The ALUA state, in SPC-4's terms.
     pub access: String,
@@ -281,7 +281,7 @@ impl PathView {
 pub struct DiskView {
     /// The disk's name in the registry.
     pub device: String,
-    /// Identifies the disk on every node that reaches it. Valid only within the daemon that has the session.
+    /// An ID that is the same on every node that reaches the disk. It is not sent over the control socket.
     #[serde(skip)]
     pub id: u64,
     /// The disk's other names in the registry.

@@ -1,7 +1,8 @@
 //! The load generator for `plinth iscsi bench`.
 //!
-//! The load runs on the reactor's own thread, so a request reaches the socket without a thread switch. It thus measures the same
-//! path that an attached disk, or a LUN backed by the disk, uses. The thread sleeps while nothing is in flight.
+//! The load runs on the reactor's own thread, so a request reaches the socket without a thread switch. The benchmark thus
+//! measures the I/O path of an attached disk, or of a LUN that is backed by the disk. The thread sleeps while nothing is in
+//! flight.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -65,18 +66,18 @@ impl BenchResult {
     }
 }
 
-/// Runs `load` on `device`, which ideally is served by `reactor_thread`. `on_progress` periodically receives the number of completed
-/// requests.
+/// Runs a benchmark on `device`, which should be served by `reactor_thread` to avoid thread switches. `on_progress` periodically
+/// receives the number of completed requests.
 pub fn run(
     reactor_thread: &ReactorThread,
     device: Arc<dyn BlockDevice>,
-    load: BenchParams,
+    params: BenchParams,
     mut on_progress: impl FnMut(u64),
 ) -> Result<BenchResult, IoError> {
     let geometry = device.geometry();
-    let block = u64::from(load.block_bytes);
+    let block = u64::from(params.block_bytes);
     let is_aligned = block != 0 && block.is_multiple_of(geometry.logical_block_bytes.into());
-    if !is_aligned || load.depth == 0 || load.depth > DEPTH_MAX {
+    if !is_aligned || params.depth == 0 || params.depth > DEPTH_MAX {
         return Err(IoErrorKind::Misaligned.into());
     }
     let block_count = geometry.size_bytes / block;
@@ -87,14 +88,14 @@ pub fn run(
     let count = Arc::clone(&done);
     let (reply_tx, result_rx) = sync_channel(1);
     let started = reactor_thread.run(move |context| {
-        if let Err(e) = BenchRunner::start(context, &device, load, block_count, count, reply_tx.clone()) {
+        if let Err(e) = BenchRunner::start(context, &device, params, block_count, count, reply_tx.clone()) {
             let _ = reply_tx.send(Err(e));
         }
     });
     if !started {
         return Err(IoErrorKind::Gone.into());
     }
-    let end = clock::now() + load.time + DRAIN_TIMEOUT;
+    let end = clock::now() + params.time + DRAIN_TIMEOUT;
     loop {
         match result_rx.recv_timeout(PROGRESS_INTERVAL) {
             Ok(result) => return result,
@@ -109,17 +110,17 @@ pub fn run(
 struct BenchRunner {
     me: std::rc::Weak<BenchRunner>,
     channel: Rc<dyn Channel>,
-    load: BenchParams,
+    params: BenchParams,
     block_count: u64,
-    until: Mono,
-    began: Mono,
-    cpu: Duration,
-    next: Cell<u64>,
+    deadline: Mono,
+    started_at: Mono,
+    cpu_at_start: Duration,
+    next_block: Cell<u64>,
     random: RefCell<SeededRandom>,
     /// When the request of each token was submitted.
-    sent: RefCell<Vec<Mono>>,
-    out: Cell<u32>,
-    measured: RefCell<BenchResult>,
+    submitted_at: RefCell<Vec<Mono>>,
+    in_flight: Cell<u32>,
+    results: RefCell<BenchResult>,
     count: Arc<AtomicU64>,
     reply_tx: SyncSender<Result<BenchResult, IoError>>,
 }
@@ -133,54 +134,54 @@ impl BenchRunner {
     fn start(
         context: &Rc<ReactorContext>,
         device: &Arc<dyn BlockDevice>,
-        load: BenchParams,
+        params: BenchParams,
         block_count: u64,
         count: Arc<AtomicU64>,
         reply_tx: SyncSender<Result<BenchResult, IoError>>,
     ) -> Result<(), IoError> {
         let ring = context.ring();
         let channel = device.open(&ring.channel_context())?;
-        let began = clock::now();
+        let started_at = clock::now();
         let runner = Rc::new_cyclic(|me| BenchRunner {
             me: me.clone(),
             channel,
-            load,
+            params,
             block_count,
-            until: began + load.time,
-            began,
-            cpu: process_cpu(),
-            next: Cell::new(0),
-            random: RefCell::new(SeededRandom::new(began.as_nanos())),
-            sent: RefCell::new(vec![began; load.depth as usize]),
-            out: Cell::new(load.depth),
-            measured: RefCell::default(),
+            deadline: started_at + params.time,
+            started_at,
+            cpu_at_start: process_cpu(),
+            next_block: Cell::new(0),
+            random: RefCell::new(SeededRandom::new(started_at.as_nanos())),
+            submitted_at: RefCell::new(vec![started_at; params.depth as usize]),
+            in_flight: Cell::new(params.depth),
+            results: RefCell::default(),
             count,
             reply_tx,
         });
-        for token in 0..u64::from(load.depth) {
-            let mut buf = ring.pool().get(load.block_bytes as usize);
-            if load.write {
+        for token in 0..u64::from(params.depth) {
+            let mut buf = ring.pool().get(params.block_bytes as usize);
+            if params.write {
                 runner.random.borrow_mut().fill(&mut buf);
             }
             let bufs: Bufs = std::iter::once(buf).collect();
-            let op = if load.write { Op::Write { fua: false } } else { Op::Read };
-            let mut request = Request::new(op, 0, load.block_bytes.into());
+            let op = if params.write { Op::Write { fua: false } } else { Op::Read };
+            let mut request = Request::new(op, 0, params.block_bytes.into());
             request.bufs = bufs;
-            runner.submit(&runner, token, request, began);
+            runner.submit(&runner, token, request, started_at);
         }
         Ok(())
     }
 
     fn submit(&self, me: &Rc<BenchRunner>, token: u64, mut request: Request, now: Mono) {
-        let block_index = if self.load.random {
+        let block_index = if self.params.random {
             self.random.borrow_mut().below(self.block_count)
         } else {
-            let at = self.next.get();
-            self.next.set((at + 1) % self.block_count);
+            let at = self.next_block.get();
+            self.next_block.set((at + 1) % self.block_count);
             at
         };
-        request.offset = block_index * u64::from(self.load.block_bytes);
-        self.sent.borrow_mut()[token as usize] = now;
+        request.offset = block_index * u64::from(self.params.block_bytes);
+        self.submitted_at.borrow_mut()[token as usize] = now;
         request.push_frame(Rc::clone(me) as Rc<dyn CompletionHandler>, token);
         self.channel.submit(request);
     }
@@ -189,28 +190,28 @@ impl BenchRunner {
 impl CompletionHandler for BenchRunner {
     fn complete(&self, token: u64, request: Request) {
         let now = clock::now();
-        let mut measured = self.measured.borrow_mut();
+        let mut results = self.results.borrow_mut();
         match request.result {
             Ok(()) => {
-                measured.latency.record(now.since(self.sent.borrow()[token as usize]));
-                measured.ios += 1;
-                self.count.store(measured.ios, Ordering::Relaxed);
+                results.latency.record(now.since(self.submitted_at.borrow()[token as usize]));
+                results.ios += 1;
+                self.count.store(results.ios, Ordering::Relaxed);
             }
-            Err(e) => measured.error = measured.error.or(Some(e)),
+            Err(e) => results.error = results.error.or(Some(e)),
         }
-        if now < self.until
-            && measured.error.is_none()
+        if now < self.deadline
+            && results.error.is_none()
             && let Some(me) = self.me.upgrade()
         {
-            drop(measured);
+            drop(results);
             self.submit(&me, token, request, now);
             return;
         }
-        self.out.set(self.out.get() - 1);
-        if self.out.get() == 0 {
-            measured.elapsed = now.since(self.began);
-            measured.cpu = process_cpu().saturating_sub(self.cpu);
-            let _ = self.reply_tx.send(Ok(std::mem::take(&mut *measured)));
+        self.in_flight.set(self.in_flight.get() - 1);
+        if self.in_flight.get() == 0 {
+            results.elapsed = now.since(self.started_at);
+            results.cpu = process_cpu().saturating_sub(self.cpu_at_start);
+            let _ = self.reply_tx.send(Ok(std::mem::take(&mut *results)));
         }
     }
 }
@@ -226,19 +227,19 @@ mod tests {
         let device = Arc::new(MemoryDevice::new(1 << 20, 512));
         let time = Duration::from_millis(50);
         for (write, random) in [(false, true), (true, false)] {
-            let load = BenchParams { write, random, block_bytes: 4096, depth: 8, time };
-            let measured = run(&reactor_thread, device.clone(), load, |_| {}).unwrap();
-            assert!(measured.ios >= 8 && measured.error.is_none(), "{measured:?}");
-            assert_eq!(measured.latency.count(), measured.ios);
-            assert!(measured.elapsed >= time && measured.iops() > 0.0);
+            let params = BenchParams { write, random, block_bytes: 4096, depth: 8, time };
+            let results = run(&reactor_thread, device.clone(), params, |_| {}).unwrap();
+            assert!(results.ios >= 8 && results.error.is_none(), "{results:?}");
+            assert_eq!(results.latency.count(), results.ios);
+            assert!(results.elapsed >= time && results.iops() > 0.0);
         }
-        let load = BenchParams { write: false, random: true, block_bytes: 1000, depth: 1, time };
+        let params = BenchParams { write: false, random: true, block_bytes: 1000, depth: 1, time };
         assert_eq!(
-            run(&reactor_thread, device.clone(), load, |_| {}).unwrap_err().kind,
+            run(&reactor_thread, device.clone(), params, |_| {}).unwrap_err().kind,
             IoErrorKind::Misaligned
         );
-        let load = BenchParams { block_bytes: 2 << 20, ..load };
-        assert_eq!(run(&reactor_thread, device, load, |_| {}).unwrap_err().kind, IoErrorKind::OutOfRange);
+        let params = BenchParams { block_bytes: 2 << 20, ..params };
+        assert_eq!(run(&reactor_thread, device, params, |_| {}).unwrap_err().kind, IoErrorKind::OutOfRange);
         reactor_thread.stop();
     }
 }

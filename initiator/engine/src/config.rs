@@ -117,17 +117,17 @@ fn settings(keys: &[(String, String)]) -> Result<NegotiationSettings, InitiatorE
 }
 
 fn timeouts(limits: &SessionLimits) -> SessionTimeouts {
-    let s = |n: u32| Duration::from_secs(n.into());
-    let at_least_one = |n: u32| s(n.max(1));
+    let seconds = |n: u32| Duration::from_secs(n.into());
+    let at_least_one = |n: u32| seconds(n.max(1));
     SessionTimeouts {
         login: at_least_one(limits.login_timeout),
         logout: at_least_one(limits.logout_timeout),
-        ping_interval: s(limits.noop_out_interval),
+        ping_interval: seconds(limits.noop_out_interval),
         ping: at_least_one(limits.noop_out_timeout),
         abort: at_least_one(limits.abort_timeout),
         lun_reset: at_least_one(limits.lu_reset_timeout),
         target_reset: at_least_one(limits.tgt_reset_timeout),
-        replacement: u32::try_from(limits.replacement_timeout).map_or(Duration::MAX, s),
+        replacement: u32::try_from(limits.replacement_timeout).map_or(Duration::MAX, seconds),
         ..SessionTimeouts::default()
     }
 }
@@ -135,10 +135,9 @@ fn timeouts(limits: &SessionLimits) -> SessionTimeouts {
 /// Returns the ISID of the session that `connect` describes.
 ///
 /// The ISID must be the same after a restart. Together with the initiator name, it identifies this initiator to the target, so
-/// that a login terminates the remains of the previous session, and persistent reservations are kept (RFC 7143 4.4.3.1, SPC-4
-/// 5.13.2). It must also differ between sessions with the same portal group, or one login would terminate the other session
-/// (6.3.5). Whether two portals share a group is known only after the login, so the ISID is derived from the configured portal
-/// and not from the group.
+/// that a login replaces the previous session, and persistent reservations are kept (RFC 7143 4.4.3.1, SPC-4 5.13.2). It must
+/// also differ between sessions with the same portal group, or one login would terminate the other session (6.3.5). Whether two
+/// portals share a group is known only after the login, so the ISID is derived from the configured portal and not from the group.
 pub(crate) fn isid(connect: &ConnectParams) -> Isid {
     let mut hash = Sha256::new();
     let port = connect.port.to_string();

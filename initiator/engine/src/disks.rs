@@ -1,7 +1,7 @@
 //! Groups LUNs into disks, and adds them to and removes them from the block device registry.
 //!
 //! Two LUNs are the same disk if they have the same designator. If the designator is only a per-target counter, as with stock
-//! tgt, this applies only within one target. A LUN without a designator is never combined with another.
+//! tgt, they must also belong to the same target. A LUN without a designator is never combined with another.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use reactor::{LocalChannel, ServedDevice};
 use sha2::{Digest, Sha256};
 
 use crate::DiskChange;
-use crate::api::{ConnectParams, DiskView, PathView as PathState, UnitView};
+use crate::api::{ConnectParams, DiskView, PathView as ApiPathView, UnitView};
 use crate::event_loop::{CommandOwner, InitiatorEngine, with_disk, with_session};
 use crate::sessions::SessionLun;
 
@@ -36,9 +36,9 @@ pub(crate) struct DiskIdentity {
     designator: String,
     /// The target, if the designator is unique only within it.
     target_scope: Option<String>,
-    /// The cluster node start that the disk's sessions belong to, as an incarnation with epoch 0. Other sessions get a separate
-    /// disk, so that they never carry a fenced incarnation's writes.
-    start: Option<NodeIncarnation>,
+    /// The start of the cluster node that the disk's sessions belong to: their incarnation, with the epoch set to 0. Sessions of
+    /// another start get a separate disk, so that they never carry a fenced incarnation's writes.
+    node_start: Option<NodeIncarnation>,
 }
 
 impl DiskIdentity {
@@ -46,9 +46,10 @@ impl DiskIdentity {
         if info.designator.is_empty() {
             return None;
         }
-        let within = (!info.is_globally_unique()).then(|| target.to_owned());
-        let start = incarnation.map(|incarnation| NodeIncarnation { epoch: Epoch(0), ..incarnation.clone() });
-        Some(DiskIdentity { designator: info.designator.clone(), target_scope: within, start })
+        let target_scope = (!info.is_globally_unique()).then(|| target.to_owned());
+        let node_start =
+            incarnation.map(|incarnation| NodeIncarnation { epoch: Epoch(0), ..incarnation.clone() });
+        Some(DiskIdentity { designator: info.designator.clone(), target_scope, node_start })
     }
 
     fn lun_key(&self) -> String {
@@ -68,12 +69,12 @@ impl DiskIdentity {
 }
 
 /// Derives [`DiskView::id`] from a LUN's identity. Cluster members compare the results, so the function must not change.
-fn disk_id(unit: &str) -> u64 {
-    Sha256::digest(unit).iter().take(8).fold(0, |id, &byte| id << 8 | u64::from(byte))
+fn disk_id(lun_key: &str) -> u64 {
+    Sha256::digest(lun_key).iter().take(8).fold(0, |id, &byte| id << 8 | u64::from(byte))
 }
 
 /// A LUN that may still execute writes of a disk that has been removed.
-pub(crate) struct StaleUnit {
+pub(crate) struct StaleLun {
     lun_key: String,
     pub target: String,
 }
@@ -103,7 +104,7 @@ pub(crate) struct DiskEntry {
     /// The target at which the disk was first found.
     target: String,
     device: Arc<ServedDevice>,
-    port: Rc<LocalChannel>,
+    channel: Rc<LocalChannel>,
 }
 
 /// Converts a designator to a file name as udev does. Each run of spaces and each disallowed character becomes an underscore.
@@ -122,7 +123,7 @@ fn by_path(connect: &ConnectParams, lun: u64) -> String {
 }
 
 impl InitiatorEngine {
-    /// Calls a path's disk state machine for that path.
+    /// Runs `call` on the disk that `path` leads to, and schedules the disk for polling.
     pub fn with_path(&mut self, path: u32, call: impl FnOnce(&mut Disk, &mut DiskContext<'_>, PathId)) {
         let Some(disk) = self.paths.get(path as usize).map(|p| p.disk) else { return };
         let Some(entry) = self.disks.get_mut(disk as usize) else { return };
@@ -196,7 +197,7 @@ impl InitiatorEngine {
     }
 
     /// Updates a session's LUNs from the result of a scan.
-    pub fn scanned(&mut self, session: u32, scanned: ScanResult) {
+    pub fn apply_scan_result(&mut self, session: u32, scanned: ScanResult) {
         let Some(entry) = self.sessions.get_mut(session as usize) else { return };
         let (sid, connect) = (entry.sid, entry.connect.clone());
         for (lun, reason) in &scanned.failed {
@@ -211,11 +212,12 @@ impl InitiatorEngine {
         let Some(entry) = self.sessions.get_mut(session as usize) else { return };
         // A LUN that is listed but does not respond keeps its previous state.
         let is_unresponsive = |lun| scanned.failed.iter().any(|f| f.0 == lun);
-        let same = |old: &UnitInfo, new: &UnitInfo| {
+        let is_same_lun = |old: &UnitInfo, new: &UnitInfo| {
             old.lun == new.lun && old.device_type == new.device_type && old.designator == new.designator
         };
-        let is_still_present =
-            |u: &SessionLun| is_unresponsive(u.info.lun) || scanned.luns.iter().any(|new| same(&u.info, new));
+        let is_still_present = |u: &SessionLun| {
+            is_unresponsive(u.info.lun) || scanned.luns.iter().any(|new| is_same_lun(&u.info, new))
+        };
         let (mut units, removed): (Vec<_>, Vec<_>) =
             std::mem::take(&mut entry.luns).into_iter().partition(is_still_present);
         for unit in removed {
@@ -241,7 +243,7 @@ impl InitiatorEngine {
         if scanned.failed.is_empty()
             && let Some(target) = &connect.target
         {
-            self.inherited.remove(target);
+            self.inherited_targets.remove(target);
         }
         if let Some(entry) = self.sessions.get_mut(session as usize) {
             (entry.luns, entry.is_scanned) = (units, scanned.failed.is_empty());
@@ -272,10 +274,10 @@ impl InitiatorEngine {
     /// Removes any remaining paths of an ended session. There should be none, because all of its commands have completed. A
     /// leftover path would refer to whichever session reuses the slot.
     pub fn drop_paths(&mut self, session: u32) {
-        let left = self.paths.iter().filter(|(_, p)| p.session == session);
-        let left: Vec<u32> = left.map(|(path, _)| path as u32).collect();
-        debug_assert!(left.is_empty(), "an ended session still has commands in flight");
-        left.into_iter().for_each(|path| self.drop_path(path));
+        let leftover = self.paths.iter().filter(|(_, p)| p.session == session);
+        let leftover: Vec<u32> = leftover.map(|(path, _)| path as u32).collect();
+        debug_assert!(leftover.is_empty(), "an ended session still has commands in flight");
+        leftover.into_iter().for_each(|path| self.drop_path(path));
     }
 
     /// Handles the removal of a LUN or its session. The path is removed after its last command.
@@ -310,22 +312,23 @@ impl InitiatorEngine {
             // Sessions with the same portal and target share this name.
             let _ = self.registry.insert(&alias, device);
         }
-        let stale = self.has_stale_writes(disk, target);
+        let has_stale_writes = self.take_stale_writes(disk, target);
         self.with_path(path, |disk, cx, path| {
             disk.add_path(cx, path, info.clone());
-            if stale {
+            if has_stale_writes {
                 disk.expect_stale_writes(cx, path);
             }
         });
         path
     }
 
-    /// Whether an earlier disk for this LUN, or an earlier process, left writes that `target` may still execute.
-    fn has_stale_writes(&mut self, disk: u32, target: &str) -> bool {
-        let unit = &self.disks[disk as usize].lun_key;
+    /// Returns whether an earlier disk for this LUN, or an earlier process, left writes that `target` may still execute. The LUN
+    /// is removed from `stale_luns`, because `disk` tracks its stale writes from now on.
+    fn take_stale_writes(&mut self, disk: u32, target: &str) -> bool {
+        let lun_key = &self.disks[disk as usize].lun_key;
         let before = self.stale_luns.len();
-        self.stale_luns.retain(|h| h.lun_key != *unit);
-        self.stale_luns.len() < before || self.inherited.contains(target)
+        self.stale_luns.retain(|stale| stale.lun_key != *lun_key);
+        self.stale_luns.len() < before || self.inherited_targets.contains(target)
     }
 
     fn add_disk(
@@ -344,7 +347,7 @@ impl InitiatorEngine {
             ..DiskConfig::default()
         };
         let vacant = self.disks.vacant_key() as u32;
-        let port = LocalChannel::open(&device, vacant, &self.inbox, &self.ring);
+        let channel = LocalChannel::open(&device, vacant, &self.inbox, &self.ring);
         tracing::info!(
             session = sid,
             device = %name,
@@ -353,10 +356,10 @@ impl InitiatorEngine {
             size_bytes = info.geometry.size_bytes,
             "found a disk"
         );
-        let unit = identity.as_ref().map_or_else(|| alias.to_owned(), DiskIdentity::lun_key);
+        let lun_key = identity.as_ref().map_or_else(|| alias.to_owned(), DiskIdentity::lun_key);
         // A LUN without a designator is recognized by its address, whichever portal a node uses.
         let address = format!("{}\n{}", connect.target.as_deref().unwrap_or_default(), info.lun);
-        let id = disk_id(if identity.is_some() { &unit } else { &address });
+        let id = disk_id(if identity.is_some() { &lun_key } else { &address });
         if let Some(identity) = identity {
             self.identities.insert(identity, vacant);
         }
@@ -366,10 +369,10 @@ impl InitiatorEngine {
             needs_poll: false,
             fenced: false,
             id,
-            lun_key: unit,
+            lun_key,
             target: connect.target.clone().unwrap_or_default(),
             device,
-            port,
+            channel,
         });
         self.change_feed.push(DiskChange::Added { device: name, sid });
         vacant
@@ -378,9 +381,10 @@ impl InitiatorEngine {
     /// Registers a disk under the first free name: its by-id name, its by-path name, or its by-path name with the session ID.
     fn register(&self, by_id: Option<&str>, by_path: &str, sid: u32, info: &UnitInfo) -> Arc<ServedDevice> {
         let by_session = format!("{by_path}-session{sid}");
-        let make = |name: &str| ServedDevice::new(name, self.me.reactor(), info.geometry, info.features);
+        let new_device =
+            |name: &str| ServedDevice::new(name, self.me.reactor(), info.geometry, info.features);
         for name in by_id.into_iter().chain([by_path, &by_session]) {
-            let device = make(name);
+            let device = new_device(name);
             if self.registry.insert(name, Arc::clone(&device) as Arc<dyn BlockDevice>).is_ok() {
                 return device;
             }
@@ -389,7 +393,7 @@ impl InitiatorEngine {
                 "cannot register the disk under this name: another device uses it"
             );
         }
-        make(&by_session)
+        new_device(&by_session)
     }
 
     /// Removes a path, after its last command has completed.
@@ -402,7 +406,7 @@ impl InitiatorEngine {
             self.unregister_name(removed.disk, &removed.alias);
         }
         if !self.paths.iter().any(|(_, p)| p.disk == removed.disk) {
-            self.retire(removed.disk);
+            self.remove_disk(removed.disk);
         }
     }
 
@@ -422,9 +426,9 @@ impl InitiatorEngine {
     }
 
     /// Removes a disk that has no path left. Its pending and later requests fail.
-    pub fn retire(&mut self, disk: u32) {
+    pub fn remove_disk(&mut self, disk: u32) {
         let Some(entry) = self.disks.get(disk as usize) else { return };
-        entry.port.close();
+        entry.channel.close();
         let name = entry.device.name().to_owned();
         let target = entry.target.clone();
         self.unregister_name(disk, &name);
@@ -447,7 +451,7 @@ impl InitiatorEngine {
         let fenced = entry.fenced;
         if entry.state_machine.has_stale_writes() {
             self.stale_luns.truncate(STALE_LUNS_MAX - 1);
-            self.stale_luns.push_front(StaleUnit { lun_key: entry.lun_key.clone(), target });
+            self.stale_luns.push_front(StaleLun { lun_key: entry.lun_key.clone(), target });
         }
         if self.disks.iter().all(|(_, other)| other.id != entry.id) {
             Arc::make_mut(&mut lock(&self.change_feed.disk_ids)).remove(&entry.id);
@@ -475,16 +479,16 @@ impl InitiatorEngine {
     }
 
     /// Handles the response to a reset. It is `None` if the session was lost or the target did not respond in time.
-    pub fn managed(&mut self, key: u64, response: Option<TmfResponse>) {
+    pub fn on_tmf_response(&mut self, key: u64, response: Option<TmfResponse>) {
         let Some((disk, token)) = self.resets.try_remove(key as usize) else { return };
-        let end = match response {
+        let outcome = match response {
             Some(TmfResponse::Complete) => ResetOutcome::Done,
             Some(_) => ResetOutcome::Refused,
             None => ResetOutcome::NoResponse,
         };
         let name = self.disks.get(disk as usize).map(|d| d.device.name());
         match (name, response) {
-            (Some(name), Some(refused)) if end == ResetOutcome::Refused => {
+            (Some(name), Some(refused)) if outcome == ResetOutcome::Refused => {
                 tracing::error!(
                     device = %name,
                     response = ?refused,
@@ -499,7 +503,7 @@ impl InitiatorEngine {
             }
             _ => {}
         }
-        with_disk!(self, disk, reset_done, token, end);
+        with_disk!(self, disk, reset_done, token, outcome);
     }
 
     /// Returns the status of a session's LUNs.
@@ -535,8 +539,8 @@ impl InitiatorEngine {
 
     fn disk_view(&self, key: u32, entry: &DiskEntry) -> DiskView {
         let info = entry.state_machine.info();
-        let own = self.paths.iter().filter(|(_, p)| p.disk == key);
-        let mut aliases: Vec<String> = own.map(|(_, p)| p.alias.clone()).collect();
+        let paths_of_disk = self.paths.iter().filter(|(_, p)| p.disk == key);
+        let mut aliases: Vec<String> = paths_of_disk.map(|(_, p)| p.alias.clone()).collect();
         aliases.sort();
         aliases.dedup();
         aliases.retain(|a| a != entry.device.name());
@@ -552,7 +556,7 @@ impl InitiatorEngine {
         }
     }
 
-    fn path_view(&self, view: &PathView) -> Option<PathState> {
+    fn path_view(&self, view: &PathView) -> Option<ApiPathView> {
         let path = self.paths.get(view.id.0 as usize)?;
         let entry = self.sessions.get(path.session as usize)?;
         let connect = &entry.connect;
@@ -574,7 +578,7 @@ impl InitiatorEngine {
         } else {
             format!("{}:{}", connect.host, connect.port)
         };
-        Some(PathState {
+        Some(ApiPathView {
             sid: entry.sid,
             lun: iscsi::lun::decode(path.lun).unwrap_or(u32::MAX),
             portal,

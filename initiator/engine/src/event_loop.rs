@@ -8,7 +8,8 @@
 //! ```
 //!
 //! The state machines do not refer to each other. Each command in flight has a [`CommandOwner`] in one table, and its key there is the
-//! command's token. A state machine is marked when it is called, and its actions are run before the loop iteration ends.
+//! command's token. A state machine that is called is scheduled for polling, so its actions are run before the loop iteration
+//! ends.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::rc::Rc;
@@ -23,7 +24,7 @@ use slab::Slab;
 
 use crate::api::{InitiatorError, Sid};
 use crate::change_feed::ChangeFeed;
-use crate::disks::{DiskEntry, DiskIdentity, PathEntry, StaleUnit};
+use crate::disks::{DiskEntry, DiskIdentity, PathEntry, StaleLun};
 use crate::raw_commands::RawResponse;
 use crate::sessions::SessionEntry;
 use crate::sockets::SessionSocket;
@@ -52,7 +53,7 @@ pub(crate) struct InitiatorEngine {
     pub sessions: Slab<SessionEntry>,
     pub last_sid: Sid,
     /// This node's latest incarnation that has ended.
-    pub ended: Option<NodeIncarnation>,
+    pub last_ended_incarnation: Option<NodeIncarnation>,
     pub sockets: Slab<SessionSocket>,
     /// Distinguishes successive uses of a slot in `sockets`.
     pub socket_serial: u32,
@@ -62,26 +63,30 @@ pub(crate) struct InitiatorEngine {
     pub identities: HashMap<DiskIdentity, u32>,
     /// The LUN resets in flight, each with the requesting disk and its token.
     pub resets: Slab<(u32, u64)>,
-    /// The targets that may still execute an earlier process's writes. Each stays listed until its LUNs have disks.
-    pub inherited: BTreeSet<String>,
+    /// The targets that may still execute an earlier process's writes. A target is removed once a scan has created the disks for
+    /// all of its LUNs.
+    pub inherited_targets: BTreeSet<String>,
     /// The LUNs that may still execute the writes of removed disks.
-    pub stale_luns: VecDeque<StaleUnit>,
+    pub stale_luns: VecDeque<StaleLun>,
     pub inbox: Rc<DeviceInbox>,
+    /// The number of the latest scan.
     pub scans: u64,
 
     /// The events since the last loop iteration.
     events: Vec<Event>,
-    /// The state machines that were called, and may have pending actions.
+    /// The sessions that were called, and may have pending actions.
     pub sessions_to_poll: Vec<u32>,
+    /// The disks that were called, and may have pending actions.
     pub disks_to_poll: Vec<u32>,
-    /// Sockets that have something to send, or may receive again.
-    pub transmit: Vec<u32>,
-    pub rearm: Vec<u32>,
+    /// The sockets that have something to send.
+    pub sockets_to_transmit: Vec<u32>,
+    /// The sockets that need a new receive.
+    pub sockets_to_rearm: Vec<u32>,
     /// The earliest deadline of any state machine.
     pub next_deadline: Mono,
 }
 
-/// Calls a method on the state machine of session `$key`, and marks it as called.
+/// Calls a method on the state machine of session `$key`, and schedules it for polling.
 macro_rules! with_session {
     ($self:ident, $key:expr, $method:ident $(, $arg:expr)*) => {{
         let key = $key;
@@ -100,7 +105,7 @@ macro_rules! with_session {
 }
 pub(crate) use with_session;
 
-/// Calls a method on the state machine of disk `$key`, and marks it as called.
+/// Calls a method on the state machine of disk `$key`, and schedules it for polling.
 macro_rules! with_disk {
     ($self:ident, $key:expr, $method:ident $(, $arg:expr)*) => {{
         let key = $key;
@@ -120,7 +125,7 @@ impl InitiatorEngine {
         context: &ReactorContext,
         token_range: u8,
         registry: Arc<Registry>,
-        feed: Arc<ChangeFeed>,
+        change_feed: Arc<ChangeFeed>,
     ) -> InitiatorEngine {
         InitiatorEngine {
             token_range,
@@ -129,10 +134,10 @@ impl InitiatorEngine {
             entropy: SystemEntropy,
             now: reactor::clock::now(),
             registry,
-            change_feed: feed,
+            change_feed,
             sessions: Slab::new(),
             last_sid: 0,
-            ended: None,
+            last_ended_incarnation: None,
             sockets: Slab::new(),
             socket_serial: 0,
             commands: Slab::new(),
@@ -140,15 +145,15 @@ impl InitiatorEngine {
             disks: Slab::new(),
             identities: HashMap::new(),
             resets: Slab::new(),
-            inherited: BTreeSet::new(),
+            inherited_targets: BTreeSet::new(),
             stale_luns: VecDeque::new(),
             inbox: Rc::default(),
             scans: 0,
             events: Vec::new(),
             sessions_to_poll: Vec::new(),
             disks_to_poll: Vec::new(),
-            transmit: Vec::new(),
-            rearm: Vec::new(),
+            sockets_to_transmit: Vec::new(),
+            sockets_to_rearm: Vec::new(),
             next_deadline: Mono::NEVER,
         }
     }
@@ -164,7 +169,7 @@ impl InitiatorEngine {
         if completed.outcome == CommandOutcome::TimedOut
             && let Some(entry) = self.sessions.get_mut(session as usize)
         {
-            entry.timed_out += 1;
+            entry.timed_out_commands += 1;
         }
         match self.commands.try_remove(token as usize) {
             Some(CommandOwner::Disk { disk, path, token }) => {
@@ -260,7 +265,7 @@ impl Drop for InitiatorEngine {
     /// Completes all pending disk requests, and stops every socket from sending.
     fn drop(&mut self) {
         let keys: Vec<u32> = self.disks.iter().map(|(key, _)| key as u32).collect();
-        keys.into_iter().for_each(|key| self.retire(key));
+        keys.into_iter().for_each(|key| self.remove_disk(key));
         for (_, socket) in &self.sockets {
             socket.abort(&self.ring);
         }

@@ -27,7 +27,7 @@ use crate::sessions::SCAN_TIMEOUT;
 const ENGINE_REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long disks may take to adopt the sizes that a scan found.
 const RESIZE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long all sessions of an incarnation may take to end. It is longer than an unanswered logout.
+/// How long all sessions of an incarnation may take to end. It exceeds the timeout of an unanswered logout.
 const INCARNATION_END_TIMEOUT: Duration = Duration::from_secs(60);
 /// The approximate maximum delay between two login attempts.
 const LOGIN_RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
@@ -46,7 +46,8 @@ pub enum DiskChange {
     Removed {
         /// The disk's former name.
         device: String,
-        /// Whether the node's incarnation that the disk belonged to has ended. Its remaining users get errors permanently.
+        /// Whether the node incarnation that the disk belonged to has ended. If so, the disk's remaining users get errors
+        /// permanently.
         fenced: bool,
     },
     /// A target rejects this node because its incarnation was fenced. All sessions of that incarnation have ended or are ending.
@@ -64,12 +65,12 @@ pub struct Initiator {
     change_feed: Arc<ChangeFeed>,
 }
 
-fn failed(kind: InitiatorErrorKind, message: impl Into<String>) -> InitiatorError {
+fn error_of(kind: InitiatorErrorKind, message: impl Into<String>) -> InitiatorError {
     InitiatorError { kind, message: message.into() }
 }
 
 fn not_responding(e: ReactorCallError) -> InitiatorError {
-    failed(InitiatorErrorKind::Other, format!("the initiator is not responding: {e}"))
+    error_of(InitiatorErrorKind::Other, format!("the initiator is not responding: {e}"))
 }
 
 fn seconds(n: u32) -> Duration {
@@ -91,9 +92,9 @@ impl Initiator {
         watch: impl Fn(DiskChange) + Send + Sync + 'static,
     ) -> io::Result<Initiator> {
         let feed = ChangeFeed::start(watch)?;
-        let given = Arc::clone(&feed);
+        let engine_feed = Arc::clone(&feed);
         let engine = reactor_thread.install(ENGINE_REPLY_TIMEOUT, move |context, token_range| {
-            Ok(InitiatorEngine::new(context, token_range, registry, given))
+            Ok(InitiatorEngine::new(context, token_range, registry, engine_feed))
         });
         if engine.is_err() {
             feed.close();
@@ -101,12 +102,13 @@ impl Initiator {
         Ok(Initiator { engine: engine?, markers: LoginMarkers::default(), change_feed: feed })
     }
 
-    /// Persists which targets have sessions, below `root`. If an earlier process was killed, its targets may still execute its
-    /// writes, so their LUNs are reset before anything newer is written. Call this before the first login.
+    /// Enables the marker files under `root` that record which targets have sessions. If an earlier process was killed, its
+    /// targets may still execute its writes, so their LUNs are reset before anything newer is written. Call this before the first
+    /// login.
     pub fn enable_login_markers(&mut self, root: &Root) -> Result<(), InitiatorError> {
         let (markers, leftover_targets) = LoginMarkers::open(root);
         self.markers = markers;
-        self.call_engine(move |engine| engine.inherited = leftover_targets)
+        self.call_engine(move |engine| engine.inherited_targets = leftover_targets)
     }
 
     fn call_engine<T: Send + 'static>(
@@ -128,7 +130,7 @@ impl Initiator {
         match resolve_with_timeout(&connect.host, connect.port, seconds(connect.limits.login_timeout)) {
             // `Busy` says nothing about the name, and the session retries the lookup.
             Ok(_) | Err(LookupError::Busy) => Ok(()),
-            Err(error) => Err(failed(InitiatorErrorKind::HostNotFound, error.to_string())),
+            Err(error) => Err(error_of(InitiatorErrorKind::HostNotFound, error.to_string())),
         }
     }
 
@@ -142,14 +144,14 @@ impl Initiator {
         let (reply_tx, reply_rx) = sync_channel(1);
         self.call_engine(move |engine| engine.discover(connect, config, reply_tx))?;
         wait(&reply_rx, limit).unwrap_or_else(|| {
-            Err(failed(
+            Err(error_of(
                 InitiatorErrorKind::PduTimeout,
                 format!("discovery at {portal} timed out after {limit:?}"),
             ))
         })
     }
 
-    /// Logs in, scans the LUNs and adds the disks to the registry. For a node that is not in a cluster.
+    /// Logs in, scans the LUNs and adds the disks to the registry. A cluster node uses `login_as` instead.
     pub fn login(&self, connect: &ConnectParams) -> Result<Sid, InitiatorError> {
         self.login_as(connect, None)
     }
@@ -162,16 +164,16 @@ impl Initiator {
         incarnation: Option<NodeIncarnation>,
     ) -> Result<Sid, InitiatorError> {
         if connect.target.is_none() {
-            return Err(failed(InitiatorErrorKind::Invalid, "a login requires a target name"));
+            return Err(error_of(InitiatorErrorKind::Invalid, "a login requires a target name"));
         }
         let config = SessionConfig { incarnation, ..config::session_config(connect, config::isid(connect))? };
         Self::check_host(connect)?;
         let limit = initial_login_time_limit(connect) + SCAN_TIMEOUT + ENGINE_REPLY_TIMEOUT;
         let (reply_tx, reply_rx) = sync_channel(1);
-        let given = connect.clone();
+        let params = connect.clone();
         let mut markers = self.markers.lock();
         markers.create(connect.target.as_deref().unwrap_or_default());
-        let sid = self.call_engine(move |engine| engine.login(given, config, reply_tx))??;
+        let sid = self.call_engine(move |engine| engine.login(params, config, reply_tx))??;
         drop(markers);
         if let Some(result) = wait(&reply_rx, limit) {
             if result.is_err() {
@@ -185,13 +187,13 @@ impl Initiator {
             return Ok(sid);
         }
         let (host, port) = (&connect.host, connect.port);
-        Err(failed(
+        Err(error_of(
             InitiatorErrorKind::TransportTimeout,
             format!("login to {host},{port} timed out after {limit:?}"),
         ))
     }
 
-    /// Logs out, whatever the session's state is. Its disks' requests fail if they have no other path.
+    /// Logs out, whatever the session's state is. Requests fail on the disks that have no other path.
     pub fn logout(&self, sid: Sid) -> Result<(), InitiatorError> {
         let (reply_tx, reply_rx) = sync_channel(1);
         let (limit, target) = self.call_engine(move |engine| {
@@ -201,7 +203,7 @@ impl Initiator {
             engine.logout(sid, reply_tx).map(|()| (limit, target))
         })??;
         wait(&reply_rx, limit + ENGINE_REPLY_TIMEOUT).unwrap_or_else(|| {
-            Err(failed(
+            Err(error_of(
                 InitiatorErrorKind::Logout,
                 format!("logout of session {sid} timed out after {:?}", limit + ENGINE_REPLY_TIMEOUT),
             ))
@@ -220,28 +222,28 @@ impl Initiator {
         Ok(())
     }
 
-    /// Ends every session of an incarnation up to `last`. Their disks' requests fail from now on, and those incarnations cannot
+    /// Ends the sessions of all incarnations up to `last`. Their disks' requests fail from now on, and those incarnations cannot
     /// log in again. Waits until the targets have confirmed the logouts, or the logouts have timed out. Returns false if a
     /// session has still not ended, so that its target may still execute its commands.
     pub fn end_incarnations(&self, last: &NodeIncarnation) -> Result<bool, InitiatorError> {
         let last = last.clone();
         let ending = self.call_engine(move |engine| engine.end_incarnations(&last))?;
-        let end = Instant::now() + INCARNATION_END_TIMEOUT;
-        let mut all = true;
+        let deadline = Instant::now() + INCARNATION_END_TIMEOUT;
+        let mut all_ended = true;
         for reply_rx in ending {
-            all &= wait(&reply_rx, end.saturating_duration_since(Instant::now())).is_some();
+            all_ended &= wait(&reply_rx, deadline.saturating_duration_since(Instant::now())).is_some();
         }
-        Ok(all)
+        Ok(all_ended)
     }
 
     /// Sends a SCSI command to a session's LUN, alongside its disk's requests, and waits for the response.
     pub fn command(&self, sid: Sid, lun: u32, raw: RawCommand) -> Result<RawResponse, InitiatorError> {
         let limit = raw.limit.min(COMMAND_TIMEOUT_MAX);
         let (reply_tx, reply_rx) = sync_channel(1);
-        self.call_engine(move |engine| engine.raw(sid, lun, &raw, reply_tx))??;
+        self.call_engine(move |engine| engine.send_raw_command(sid, lun, &raw, reply_tx))??;
         // Allow extra time, because a command that times out is aborted first.
         wait(&reply_rx, limit + ENGINE_REPLY_TIMEOUT).unwrap_or_else(|| {
-            Err(failed(
+            Err(error_of(
                 InitiatorErrorKind::PduTimeout,
                 format!("session {sid} LUN {lun}: no response within {limit:?}"),
             ))
@@ -258,14 +260,14 @@ impl Initiator {
         })??;
         wait(&reply_rx, SCAN_TIMEOUT).unwrap_or_else(|| {
             let message = format!("session {sid}: not all LUNs responded within {SCAN_TIMEOUT:?}");
-            Err(failed(InitiatorErrorKind::PduTimeout, message))
+            Err(error_of(InitiatorErrorKind::PduTimeout, message))
         })?;
         // Each disk rereads its own size between its requests. Wait for that, so that the caller sees the new sizes.
-        let end = Instant::now() + RESIZE_TIMEOUT;
-        let known = move |engine: &mut InitiatorEngine| {
+        let deadline = Instant::now() + RESIZE_TIMEOUT;
+        let are_sizes_current = move |engine: &mut InitiatorEngine| {
             engine.session_of(sid).map_or(true, |key| engine.disk_sizes_are_current(key))
         };
-        while !self.call_engine(known)? && Instant::now() < end {
+        while !self.call_engine(are_sizes_current)? && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(2));
         }
         Ok(())
@@ -296,7 +298,7 @@ impl Initiator {
 
     /// Logs out of all sessions, waiting at most `limit`, and stops the engine.
     pub fn stop(&self, limit: Duration) {
-        let end = Instant::now() + limit;
+        let deadline = Instant::now() + limit;
         let result = self.call_engine(|engine| {
             let mut waiting = Vec::new();
             for (sid, target) in engine.sids() {
@@ -312,7 +314,7 @@ impl Initiator {
             Vec::new()
         });
         for (sid, target, reply_rx) in waiting {
-            match wait(&reply_rx, end.saturating_duration_since(Instant::now())) {
+            match wait(&reply_rx, deadline.saturating_duration_since(Instant::now())) {
                 // A leftover marker would cause a needless reset of the target's LUNs.
                 Some(_) => drop(self.remove_login_marker(target)),
                 None => {

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   a target rejects the incarnation's login ─┬▶ requests fail ─▶ sessions log out ─▶ disks are removed (DiskChange::Removed, fenced)
-//!   the node discards its state ──────────────┘                                       └─▶ DiskChange::Fenced, if a target said so
+//!   the node discards its state ──────────────┘                                       └─▶ DiskChange::Fenced, if a target reported it
 //! ```
 //!
 //! A write from one incarnation never reaches the LUN through a session of the next, because a disk never has paths of both.
@@ -21,10 +21,10 @@ impl InitiatorEngine {
         &self,
         incarnation: Option<&NodeIncarnation>,
     ) -> Result<(), InitiatorError> {
-        let ended = |incarnation: &&NodeIncarnation| {
-            self.ended.as_ref().is_some_and(|last| incarnation.is_covered_by(last))
+        let has_ended = |incarnation: &&NodeIncarnation| {
+            self.last_ended_incarnation.as_ref().is_some_and(|last| incarnation.is_covered_by(last))
         };
-        match incarnation.filter(ended) {
+        match incarnation.filter(has_ended) {
             None => Ok(()),
             Some(incarnation) => {
                 let message = format!(
@@ -35,17 +35,18 @@ impl InitiatorEngine {
         }
     }
 
-    /// Handles a target's rejection of `incarnation` as fenced, by ending all remaining sessions of this start of the node.
-    pub fn fenced(&mut self, incarnation: &NodeIncarnation) {
+    /// Handles a target's rejection of `incarnation` as fenced, by ending all of its remaining sessions, whatever their epoch.
+    pub fn on_fenced(&mut self, incarnation: &NodeIncarnation) {
         if self.reject_ended_incarnation(Some(incarnation)).is_err() {
             return;
         }
-        let same = |l: &&NodeIncarnation| {
-            (&l.cluster, l.node, l.incarnation)
+        let differs_only_in_epoch = |other: &&NodeIncarnation| {
+            (&other.cluster, other.node, other.incarnation)
                 == (&incarnation.cluster, incarnation.node, incarnation.incarnation)
         };
-        let all = self.sessions.iter().filter_map(|(_, s)| s.incarnation.as_ref()).filter(same);
-        let last = all.max_by_key(|l| l.epoch).unwrap_or(incarnation).clone();
+        let all =
+            self.sessions.iter().filter_map(|(_, s)| s.incarnation.as_ref()).filter(differs_only_in_epoch);
+        let last = all.max_by_key(|other| other.epoch).unwrap_or(incarnation).clone();
         tracing::error!(
             %incarnation,
             "the storage refuses this node because it was fenced; ending all sessions of this incarnation, so users of their disks \
@@ -55,14 +56,14 @@ impl InitiatorEngine {
         self.change_feed.push(DiskChange::Fenced { incarnation: last });
     }
 
-    /// Ends every session of an incarnation up to `last`, and blocks further logins as those incarnations. Returns one receiver
+    /// Ends the sessions of all incarnations up to `last`, and blocks further logins as those incarnations. Returns one receiver
     /// per session, which is notified when that session has ended.
     pub fn end_incarnations(&mut self, last: &NodeIncarnation) -> Vec<Receiver<Result<(), InitiatorError>>> {
-        self.ended = Some(last.clone());
+        self.last_ended_incarnation = Some(last.clone());
         let ended = self
             .sessions
             .iter()
-            .filter(|(_, s)| s.incarnation.as_ref().is_some_and(|l| l.is_covered_by(last)));
+            .filter(|(_, s)| s.incarnation.as_ref().is_some_and(|other| other.is_covered_by(last)));
         let ended: Vec<u32> = ended.map(|(key, _)| key as u32).collect();
         ended.into_iter().map(|key| self.end_session(key)).collect()
     }
@@ -70,7 +71,7 @@ impl InitiatorEngine {
     fn end_session(&mut self, key: u32) -> Receiver<Result<(), InitiatorError>> {
         let (reply_tx, reply_rx) = sync_channel(1);
         let Some(entry) = self.sessions.get_mut(key as usize) else { return reply_rx };
-        entry.logout.push(reply_tx);
+        entry.logout_waiters.push(reply_tx);
         let paths: Vec<u32> = entry.luns.iter().filter_map(|u| u.path).collect();
         for path in paths {
             let Some(disk) = self.paths.get(path as usize).map(|p| p.disk) else { continue };

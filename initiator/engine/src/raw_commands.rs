@@ -41,13 +41,13 @@ pub struct RawResponse {
     pub data: Vec<u8>,
 }
 
-fn failed(kind: InitiatorErrorKind, message: String) -> InitiatorError {
+fn error_of(kind: InitiatorErrorKind, message: String) -> InitiatorError {
     InitiatorError { kind, message }
 }
 
 impl InitiatorEngine {
     /// Sends a raw command. `reply_tx` receives its result.
-    pub fn raw(
+    pub fn send_raw_command(
         &mut self,
         sid: Sid,
         lun: u32,
@@ -56,24 +56,24 @@ impl InitiatorEngine {
     ) -> Result<(), InitiatorError> {
         let session = self.session_of(sid)?;
         if !self.sessions[session as usize].up {
-            return Err(failed(
+            return Err(error_of(
                 InitiatorErrorKind::Transport,
                 format!("session {sid} is not currently logged in"),
             ));
         }
         if raw.out.len().max(raw.data_in_len) > BYTES_MAX {
             let message = format!("the command's data exceeds the limit of {BYTES_MAX} bytes");
-            return Err(failed(InitiatorErrorKind::Invalid, message));
+            return Err(error_of(InitiatorErrorKind::Invalid, message));
         }
         if self.commands.iter().filter(|(_, o)| matches!(o, CommandOwner::Raw { .. })).count() >= COMMANDS_MAX
         {
             let message = format!("too many raw SCSI commands in flight (limit {COMMANDS_MAX})");
-            return Err(failed(InitiatorErrorKind::Other, message));
+            return Err(error_of(InitiatorErrorKind::Other, message));
         }
         let units = &self.sessions[session as usize].luns;
         let unit = units.iter().find(|u| iscsi::lun::decode(u.info.lun) == Ok(lun));
         let Some(lun) = unit.map(|u| u.info.lun) else {
-            return Err(failed(InitiatorErrorKind::Invalid, format!("session {sid} has no LUN {lun}")));
+            return Err(error_of(InitiatorErrorKind::Invalid, format!("session {sid} has no LUN {lun}")));
         };
         let pool = self.ring.pool();
         let data = match (raw.out.is_empty(), raw.data_in_len) {
@@ -98,18 +98,18 @@ impl InitiatorEngine {
             CommandOutcome::Completed { status, sense, .. } => {
                 let sense = Sense::parse(sense);
                 if *status == Status::CheckCondition && sense.key == SenseKey::UnitAttention {
-                    self.attention(session, lun, &sense);
+                    self.forward_unit_attention(session, lun, &sense);
                 }
                 Ok(RawResponse { status: *status, sense, data: completed.received() })
             }
             CommandOutcome::ConnectionLost { .. } => {
-                Err(failed(InitiatorErrorKind::Transport, "the session was lost".into()))
+                Err(error_of(InitiatorErrorKind::Transport, "the session was lost".into()))
             }
             CommandOutcome::Aborted => {
-                Err(failed(InitiatorErrorKind::Other, "the command was aborted by a LUN reset".into()))
+                Err(error_of(InitiatorErrorKind::Other, "the command was aborted by a LUN reset".into()))
             }
             CommandOutcome::TimedOut => {
-                Err(failed(InitiatorErrorKind::PduTimeout, "the LUN did not answer in time".into()))
+                Err(error_of(InitiatorErrorKind::PduTimeout, "the LUN did not answer in time".into()))
             }
         };
         // The caller may have timed out.
@@ -117,7 +117,7 @@ impl InitiatorEngine {
     }
 
     /// Forwards a unit attention to the LUN's disk, because a LUN reports it only once.
-    fn attention(&mut self, session: u32, lun: u64, sense: &Sense) {
+    fn forward_unit_attention(&mut self, session: u32, lun: u64, sense: &Sense) {
         let path = self.paths.iter().find(|(_, p)| p.session == session && p.lun == lun);
         let Some(disk) = path.map(|(_, p)| p.disk) else { return };
         if sense.code() == ASC_RESET {

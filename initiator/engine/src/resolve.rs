@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
-/// The maximum number of concurrent lookups. Further ones fail immediately, and are retried with their connection.
+/// The maximum number of concurrent lookups. Further lookups fail immediately, and are retried with the next connection attempt.
 const LOOKUPS_MAX: usize = 32;
 /// The maximum number of addresses tried for one name.
 const ADDRESSES_MAX: usize = 8;
@@ -37,8 +37,8 @@ struct LookupPermit;
 
 impl LookupPermit {
     fn try_acquire() -> Option<LookupPermit> {
-        let more = |n| (n < LOOKUPS_MAX).then_some(n + 1);
-        LOOKUPS.fetch_update(Ordering::AcqRel, Ordering::Acquire, more).ok().map(|_| LookupPermit)
+        let increment = |n| (n < LOOKUPS_MAX).then_some(n + 1);
+        LOOKUPS.fetch_update(Ordering::AcqRel, Ordering::Acquire, increment).ok().map(|_| LookupPermit)
     }
 }
 
@@ -58,7 +58,7 @@ pub(crate) fn resolve_async(host: String, port: u16, on_result: impl FnOnce(Look
         let found = (host.as_str(), port).to_socket_addrs();
         drop(permit);
         on_result(match found.map(|all| all.take(ADDRESSES_MAX).collect::<Vec<_>>()) {
-            Ok(none) if none.is_empty() => Err(LookupError::NoAddress(host)),
+            Ok(addresses) if addresses.is_empty() => Err(LookupError::NoAddress(host)),
             Ok(all) => Ok(all),
             Err(source) => Err(LookupError::Resolver { host, source }),
         });

@@ -33,7 +33,7 @@ impl InitiatorEngine {
                 .to_owned(),
             negotiated: negotiated(&info),
             luns: self.lun_views(key),
-            stats: stats(&info.stats, entry.timed_out),
+            stats: stats(&info.stats, entry.timed_out_commands),
             down_reason: info.down_reason,
         }
     }
@@ -73,7 +73,7 @@ fn negotiated(info: &SessionStatus) -> Vec<(String, String)> {
     let default = ConnectionParams::default();
     let c = info.connections.first().map_or(&default, |c| &c.1);
     let s = &info.params;
-    let yes = |b: bool| if b { "Yes" } else { "No" }.to_owned();
+    let yes_or_no = |b: bool| if b { "Yes" } else { "No" }.to_owned();
     let all = [
         ("HeaderDigest", c.header_digest.to_string()),
         ("DataDigest", c.data_digest.to_string()),
@@ -81,15 +81,15 @@ fn negotiated(info: &SessionStatus) -> Vec<(String, String)> {
         ("MaxXmitDataSegmentLength", c.max_send_len.to_string()),
         ("FirstBurstLength", s.first_burst_len.to_string()),
         ("MaxBurstLength", s.max_burst_len.to_string()),
-        ("ImmediateData", yes(s.immediate_data)),
-        ("InitialR2T", yes(s.initial_r2t)),
+        ("ImmediateData", yes_or_no(s.immediate_data)),
+        ("InitialR2T", yes_or_no(s.initial_r2t)),
         ("MaxOutstandingR2T", s.max_outstanding_r2t.to_string()),
     ];
     all.map(|(key, value)| (key.to_owned(), value)).to_vec()
 }
 
 /// What `iscsiadm -m session --stats` lists, in its order.
-fn stats(s: &SessionStats, timed_out: u64) -> Vec<(String, u64)> {
+fn stats(s: &SessionStats, timed_out_commands: u64) -> Vec<(String, u64)> {
     let all = [
         ("txdata_octets", s.tx_bytes),
         ("rxdata_octets", s.rx_bytes),
@@ -111,7 +111,7 @@ fn stats(s: &SessionStats, timed_out: u64) -> Vec<(String, u64)> {
         ("async_pdus", s.async_pdus),
         ("rjt_pdus", s.rjt_pdus),
         ("digest_err", s.digest_errors),
-        ("timeout_err", timed_out),
+        ("timeout_err", timed_out_commands),
     ];
     all.map(|(key, value)| (key.to_owned(), value)).to_vec()
 }

@@ -1,4 +1,4 @@
-//! The session life cycle: login, connection loss, recovery and logout, and notifying the waiters.
+//! The session life cycle: login, connection loss, recovery and logout, and the replies to the callers that wait for them.
 
 use std::sync::mpsc::SyncSender;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use initiator_disk::{LunScan, UnitInfo};
 use initiator_session::{
     ConnId, LoginFailure, Session, SessionAction, SessionConfig, SessionContext, SessionEndReason,
 };
-use iscsi::discovery::SendTargetsResponse as Discovered;
+use iscsi::discovery::SendTargetsResponse;
 use iscsi::pdu::LoginStatus;
 use smallvec::SmallVec;
 
@@ -57,7 +57,7 @@ pub(crate) struct SessionEntry {
     /// Whether the last attempt established a TCP connection.
     pub tcp_connected: bool,
     /// The number of commands that timed out and were aborted.
-    pub timed_out: u64,
+    pub timed_out_commands: u64,
     pub luns: Vec<SessionLun>,
     /// Whether every LUN has answered the latest scan.
     pub is_scanned: bool,
@@ -65,11 +65,11 @@ pub(crate) struct SessionEntry {
     /// If set, another scan must follow, and these callers wait for it.
     pub rescan_waiters: Option<Vec<ReplySender<()>>>,
     /// The reason why this side ended the session before it could be used.
-    pub refused: Option<InitiatorError>,
-    pub login: Option<ReplySender<Sid>>,
+    pub local_error: Option<InitiatorError>,
+    pub login_waiter: Option<ReplySender<Sid>>,
     /// The deadline for replying to the login, even if the LUNs have not responded.
     pub login_deadline: Mono,
-    pub logout: Vec<ReplySender<()>>,
+    pub logout_waiters: Vec<ReplySender<()>>,
     pub discovery: Option<(ReplySender<Vec<DiscoveredTarget>>, Vec<DiscoveredTarget>)>,
 }
 
@@ -80,13 +80,13 @@ impl SessionEntry {
 
     /// Whether `connect` would create this same session.
     fn matches_connect_params(&self, connect: &ConnectParams) -> bool {
-        let own = &self.connect;
+        let current = &self.connect;
         self.sid != 0
-            && own.target == connect.target
-            && own.host == connect.host
-            && own.port == connect.port
-            && own.iface == connect.iface
-            && own.qualifier == connect.qualifier
+            && current.target == connect.target
+            && current.host == connect.host
+            && current.port == connect.port
+            && current.iface == connect.iface
+            && current.qualifier == connect.qualifier
     }
 }
 
@@ -111,15 +111,15 @@ impl InitiatorEngine {
             is_recovery_timed_out: false,
             attempts: 0,
             tcp_connected: false,
-            timed_out: 0,
+            timed_out_commands: 0,
             luns: Vec::new(),
             is_scanned: false,
             scan: None,
             rescan_waiters: None,
-            refused: None,
-            login: None,
+            local_error: None,
+            login_waiter: None,
             login_deadline: Mono::NEVER,
-            logout: Vec::new(),
+            logout_waiters: Vec::new(),
             discovery: None,
         }) as u32;
         self.sessions_to_poll.push(key);
@@ -137,8 +137,8 @@ impl InitiatorEngine {
         if self.sessions.len() >= base::limits::SESSIONS_MAX {
             return Err(error(InitiatorErrorKind::Other, "the maximum number of sessions has been reached"));
         }
-        if let Some((_, same)) = self.sessions.iter().find(|(_, s)| s.matches_connect_params(&connect)) {
-            let (sid, target) = (same.sid, same.target());
+        if let Some((_, existing)) = self.sessions.iter().find(|(_, s)| s.matches_connect_params(&connect)) {
+            let (sid, target) = (existing.sid, existing.target());
             let message = format!(
                 "session {sid} already exists: [iface: {}, target: {target}, portal: {},{}]",
                 connect.iface, connect.host, connect.port
@@ -148,7 +148,7 @@ impl InitiatorEngine {
         self.last_sid += 1;
         let sid = self.last_sid;
         let key = self.add_session(sid, connect, config);
-        self.sessions[key as usize].login = Some(reply_tx);
+        self.sessions[key as usize].login_waiter = Some(reply_tx);
         Ok(sid)
     }
 
@@ -173,7 +173,7 @@ impl InitiatorEngine {
     /// Begins a logout.
     pub fn logout(&mut self, sid: Sid, reply_tx: ReplySender<()>) -> Result<(), InitiatorError> {
         let key = self.session_of(sid)?;
-        self.sessions[key as usize].logout.push(reply_tx);
+        self.sessions[key as usize].logout_waiters.push(reply_tx);
         with_session!(self, key, logout);
         Ok(())
     }
@@ -183,7 +183,7 @@ impl InitiatorEngine {
     pub fn stop_waiting(&mut self, sid: Sid) -> bool {
         let Ok(key) = self.session_of(sid) else { return false };
         let entry = &mut self.sessions[key as usize];
-        entry.login = None;
+        entry.login_waiter = None;
         if entry.up {
             return true;
         }
@@ -216,21 +216,21 @@ impl InitiatorEngine {
             SessionAction::Completed { token, completed } => self.completed(key, token, completed),
             SessionAction::Transmit(conn) => {
                 if let Some(slot) = self.slot_index_of(key, conn) {
-                    self.transmit.push(slot);
+                    self.sockets_to_transmit.push(slot);
                 }
             }
             SessionAction::Resume(conn) => {
                 if let Some(slot) = self.slot_index_of(key, conn) {
-                    self.rearm.push(slot);
+                    self.sockets_to_rearm.push(slot);
                 }
             }
             SessionAction::Connect { conn, to } => self.connect(key, conn, &to),
             SessionAction::Close(conn) => self.close(key, conn),
-            SessionAction::Managed { token, response } => self.managed(token, response),
+            SessionAction::Managed { token, response } => self.on_tmf_response(token, response),
             SessionAction::Up => self.session_up(key),
             SessionAction::Down { reason } => self.session_down(key, &reason),
             SessionAction::ReplacementTimedOut => self.on_replacement_timeout(key),
-            SessionAction::Discovered(response) => self.discovered(key, response),
+            SessionAction::Discovered(response) => self.on_discovery_response(key, response),
             SessionAction::LunEvent { lun, sense } => self.on_lun_event(key, lun, &sense),
             SessionAction::Ended(end) => self.session_ended(key, &end),
         }
@@ -240,7 +240,7 @@ impl InitiatorEngine {
         let Some(entry) = self.sessions.get_mut(key as usize) else { return };
         if let Some(error) = entry.portal_group_mismatch() {
             tracing::error!(session = entry.sid, %error, "logging out of the new session");
-            entry.refused = Some(error);
+            entry.local_error = Some(error);
             with_session!(self, key, logout);
             return;
         }
@@ -257,7 +257,7 @@ impl InitiatorEngine {
             );
         }
         (entry.up, entry.was_up, entry.is_recovery_timed_out, entry.attempts) = (true, true, false, 0);
-        if entry.login.is_some() {
+        if entry.login_waiter.is_some() {
             entry.login_deadline = self.now + SCAN_TIMEOUT;
         }
         let paths: Vec<u32> = entry.luns.iter().filter_map(|u| u.path).collect();
@@ -295,12 +295,12 @@ impl InitiatorEngine {
 
     fn session_ended(&mut self, key: u32, end: &SessionEndReason) {
         let was_up = self.sessions.get(key as usize).is_some_and(|s| s.was_up);
-        // If a session was never admitted and the node has not joined its cluster yet, an earlier start was fenced. The node's
-        // next incarnation may still log in.
+        // If the session never logged in and the node has not joined its cluster yet, the target has fenced an earlier
+        // incarnation. The node's next incarnation may still log in.
         if let SessionEndReason::Failed(LoginFailure::Fenced(incarnation)) = end
             && (was_up || incarnation.epoch != Epoch(0))
         {
-            self.fenced(incarnation);
+            self.on_fenced(incarnation);
         }
         let Some(entry) = self.sessions.get_mut(key as usize) else { return };
         for unit in std::mem::take(&mut entry.luns) {
@@ -316,7 +316,7 @@ impl InitiatorEngine {
         // Detach the sockets while the session is still in the table.
         let Some(entry) = self.sessions.get_mut(key as usize) else { return };
         let sockets = std::mem::take(&mut entry.sockets);
-        self.orphan(sockets.into_iter().map(|(_, slot)| slot));
+        self.orphan_sockets(sockets.into_iter().map(|(_, slot)| slot));
         let entry = self.sessions.remove(key as usize);
         if entry.was_up {
             let (sid, c) = (entry.sid, &entry.connect);
@@ -328,14 +328,14 @@ impl InitiatorEngine {
                 c.iface,
                 match end {
                     SessionEndReason::LoggedOut => String::new(),
-                    other => format!(" ({})", to_description(other)),
+                    other => format!(" ({})", describe_end_reason(other)),
                 }
             );
         }
         entry.notify_waiters(end);
     }
 
-    fn discovered(&mut self, key: u32, response: Discovered) {
+    fn on_discovery_response(&mut self, key: u32, response: SendTargetsResponse) {
         let Some(entry) = self.sessions.get_mut(key as usize) else { return };
         let Some((_, found)) = &mut entry.discovery else { return };
         for invalid_entry in &response.skipped {
@@ -389,22 +389,22 @@ impl InitiatorEngine {
 
     fn drive_scan(&mut self, key: u32) {
         let Some(entry) = self.sessions.get_mut(key as usize) else { return };
-        let Some(scanning) = &mut entry.scan else { return };
+        let Some(active_scan) = &mut entry.scan else { return };
         let mut cx = initiator_disk::DiskContext { now: self.now, pool: self.ring.pool() };
-        if let Some(command) = scanning.scan.poll_command(&mut cx) {
-            let number = scanning.number;
+        if let Some(command) = active_scan.scan.poll_command(&mut cx) {
+            let number = active_scan.number;
             self.issue(key, CommandOwner::Scan(number), command);
             return;
         }
-        let Some(result) = scanning.scan.finish() else {
-            self.next_deadline = self.next_deadline.min(scanning.scan.next_deadline());
+        let Some(result) = active_scan.scan.finish() else {
+            self.next_deadline = self.next_deadline.min(active_scan.scan.next_deadline());
             return;
         };
         let waiters = entry.scan.take().map(|s| s.waiters).unwrap_or_default();
         let sid = entry.sid;
         let result = match result {
             Ok(scanned) => {
-                self.scanned(key, scanned);
+                self.apply_scan_result(key, scanned);
                 Ok(())
             }
             Err(reason) => {
@@ -420,7 +420,7 @@ impl InitiatorEngine {
         }
         let Some(entry) = self.sessions.get_mut(key as usize) else { return };
         // The login succeeds even if the session has no LUNs.
-        entry.logged_in();
+        entry.complete_login();
         if entry.rescan_waiters.is_some() {
             self.scan(key, None);
         }
@@ -433,14 +433,14 @@ impl InitiatorEngine {
         completed: initiator_scsi::CompletedCommand,
     ) {
         let Some(entry) = self.sessions.get_mut(key as usize) else { return };
-        if let Some(scanning) = entry.scan.as_mut().filter(|s| s.number == number) {
+        if let Some(active_scan) = entry.scan.as_mut().filter(|s| s.number == number) {
             let mut cx = initiator_disk::DiskContext { now: self.now, pool: self.ring.pool() };
-            scanning.scan.completed(&mut cx, completed);
+            active_scan.scan.completed(&mut cx, completed);
         }
     }
 
-    /// Handles an asynchronous message about a LUN (RFC 7143 11.9.1). Its next command would report the same event as a unit
-    /// attention, but that may take a long time.
+    /// Handles an asynchronous message about a LUN (RFC 7143 11.9.1). The LUN would report the same event as a unit attention,
+    /// but its next command may be a long time away.
     fn on_lun_event(&mut self, key: u32, lun: u64, sense: &[u8]) {
         let Some(entry) = self.sessions.get(key as usize) else { return };
         tracing::info!(
@@ -461,29 +461,29 @@ impl InitiatorEngine {
     pub fn complete_overdue_logins(&mut self) {
         for (_, entry) in self.sessions.iter_mut().filter(|(_, s)| s.login_deadline <= self.now) {
             tracing::warn!(session = entry.sid, "logged in, but not all LUNs have responded");
-            entry.logged_in();
+            entry.complete_login();
         }
     }
 
     /// Returns the ID and target of every normal session.
     pub fn sids(&self) -> Vec<(Sid, Option<String>)> {
-        let own = self.sessions.iter().filter(|(_, s)| s.sid != 0);
-        own.map(|(_, s)| (s.sid, s.connect.target.clone())).collect()
+        let normal = self.sessions.iter().filter(|(_, s)| s.sid != 0);
+        normal.map(|(_, s)| (s.sid, s.connect.target.clone())).collect()
     }
 
     /// Whether `target` has neither a session nor stale writes that it may still execute.
     pub fn is_target_unused(&self, target: &str) -> bool {
         let is_target = |other: Option<&str>| other == Some(target);
         !self.sessions.iter().any(|(_, s)| is_target(s.connect.target.as_deref()))
-            && !self.stale_luns.iter().any(|h| is_target(Some(&h.target)))
-            && !self.inherited.contains(target)
+            && !self.stale_luns.iter().any(|lun| is_target(Some(&lun.target)))
+            && !self.inherited_targets.contains(target)
     }
 }
 
 impl SessionEntry {
-    fn logged_in(&mut self) {
+    fn complete_login(&mut self) {
         self.login_deadline = Mono::NEVER;
-        if let Some(login) = self.login.take() {
+        if let Some(login) = self.login_waiter.take() {
             let _ = login.send(Ok(self.sid));
         }
     }
@@ -506,14 +506,14 @@ impl SessionEntry {
 
     /// Reports the session's end to all waiters.
     fn notify_waiters(self, end: &SessionEndReason) {
-        let failed = match (self.refused.clone(), end) {
-            (Some(refused), _) => refused,
+        let failed = match (self.local_error.clone(), end) {
+            (Some(local_error), _) => local_error,
             (None, SessionEndReason::Failed(failure)) => login_error(failure, self.tcp_connected),
             (None, other) => {
-                error(InitiatorErrorKind::Login, format!("{}: {}", self.target(), to_description(other)))
+                error(InitiatorErrorKind::Login, format!("{}: {}", self.target(), describe_end_reason(other)))
             }
         };
-        if let Some(login) = self.login {
+        if let Some(login) = self.login_waiter {
             let _ = login.send(Err(failed.clone()));
         }
         if let Some((reply_tx, found)) = self.discovery {
@@ -521,7 +521,7 @@ impl SessionEntry {
             let _ = reply_tx.send(if complete { Ok(found) } else { Err(failed) });
         }
         // A logout succeeds whatever the target replied, because the session has ended as requested.
-        for reply_tx in self.logout {
+        for reply_tx in self.logout_waiters {
             let _ = reply_tx.send(Ok(()));
         }
         let scans =
@@ -540,7 +540,7 @@ pub(crate) fn host_text(host: &iscsi::address::Host) -> String {
     }
 }
 
-fn to_description(end: &SessionEndReason) -> String {
+fn describe_end_reason(end: &SessionEndReason) -> String {
     match end {
         SessionEndReason::LoggedOut => "logged out".into(),
         SessionEndReason::LogoutTimedOut => "the target did not confirm the logout".into(),
@@ -551,11 +551,11 @@ fn to_description(end: &SessionEndReason) -> String {
 
 /// Maps a login failure to the exit code of open-iscsi 2.1.8. There, a refused connection counts as a timeout, and a target that
 /// fails to authenticate or violates the protocol is a fatal error.
-fn login_error(failure: &LoginFailure, reached: bool) -> InitiatorError {
+fn login_error(failure: &LoginFailure, tcp_connected: bool) -> InitiatorError {
     let kind = match failure {
         LoginFailure::Connect { .. } => InitiatorErrorKind::TransportTimeout,
         LoginFailure::ConnectionLost => InitiatorErrorKind::Transport,
-        LoginFailure::TimedOut if reached => InitiatorErrorKind::PduTimeout,
+        LoginFailure::TimedOut if tcp_connected => InitiatorErrorKind::PduTimeout,
         LoginFailure::TimedOut => InitiatorErrorKind::TransportTimeout,
         LoginFailure::Refused(LoginStatus::AuthenticationFailure | LoginStatus::AuthorizationFailure) => {
             InitiatorErrorKind::Authentication
@@ -576,7 +576,7 @@ mod tests {
     #[test]
     fn login_failures_map_to_exit_code_kinds() {
         let connect = LoginFailure::Connect { portal: "10.0.0.1:3260".into(), error: "refused".into() };
-        for (failure, reached, kind) in [
+        for (failure, tcp_connected, kind) in [
             (connect, false, InitiatorErrorKind::TransportTimeout),
             (LoginFailure::ConnectionLost, true, InitiatorErrorKind::Transport),
             (LoginFailure::TimedOut, false, InitiatorErrorKind::TransportTimeout),
@@ -595,7 +595,7 @@ mod tests {
             (LoginFailure::Refused(LoginStatus::ServiceUnavailable), true, InitiatorErrorKind::Login),
             (LoginFailure::Protocol("nonsense".into()), true, InitiatorErrorKind::FatalLogin),
         ] {
-            let error = login_error(&failure, reached);
+            let error = login_error(&failure, tcp_connected);
             assert_eq!(error.kind, kind, "{failure:?}");
             assert_eq!(error.message, failure.to_string());
         }

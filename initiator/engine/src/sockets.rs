@@ -1,8 +1,8 @@
 //! Connections: resolves names, connects sockets, and moves data between sockets and sessions.
 //!
 //! ```text
-//!   SessionAction::Connect ─▶ Finding ─addresses─▶ Dialing ─connected─▶ Open ─SessionAction::Close─▶ Closed ─▶ freed once the kernel has
-//!                                └────────────────────┴──── no address left: connect_failed                    returned every buffer
+//!   SessionAction::Connect ─▶ Resolving ─addresses─▶ Dialing ─connected─▶ Open ─SessionAction::Close─▶ Closed ─▶ freed once the kernel has
+//!                                └──────────────────────┴──── no address left: connect_failed                    returned every buffer
 //! ```
 
 use std::io;
@@ -45,7 +45,7 @@ pub(crate) struct SessionSocket {
     /// Whether the socket's session has ended.
     orphan: bool,
     pub id: ConnId,
-    stage: SocketState,
+    state: SocketState,
     /// The peer's address, or the address being tried.
     peer: Option<SocketAddr>,
     pub handle: Option<Rc<Handle>>,
@@ -56,7 +56,7 @@ pub(crate) struct SessionSocket {
 impl SessionSocket {
     /// Aborts the connection or the connection attempt, which completes the operations in flight.
     pub fn abort(&self, ring: &Ring) {
-        match (&self.stage, &self.handle) {
+        match (&self.state, &self.handle) {
             (SocketState::Dialing(..), Some(handle)) => ring.cancel(handle),
             (_, Some(handle)) => net::abort_connection(&**handle),
             (_, None) => {}
@@ -74,7 +74,7 @@ impl InitiatorEngine {
             session,
             orphan: false,
             id,
-            stage: SocketState::Resolving,
+            state: SocketState::Resolving,
             peer: None,
             handle: None,
             receiving: false,
@@ -112,7 +112,7 @@ impl InitiatorEngine {
                 let len = all.len();
                 all.reverse();
                 all.rotate_left(entry.attempts.saturating_sub(1) as usize % len.max(1));
-                socket.stage = SocketState::Dialing(all, Mono::NEVER);
+                socket.state = SocketState::Dialing(all, Mono::NEVER);
                 self.dial(slot, "no address");
             }
             Err(reason) => self.report_connect_failure(slot, &reason.to_string()),
@@ -124,16 +124,16 @@ impl InitiatorEngine {
         let mut reason = reason.to_owned();
         loop {
             let Some(socket) = self.sockets.get_mut(slot as usize) else { return };
-            let SocketState::Dialing(left, until) = &mut socket.stage else { return };
-            let Some(address) = left.pop() else { break };
+            let SocketState::Dialing(remaining, until) = &mut socket.state else { return };
+            let Some(address) = remaining.pop() else { break };
             socket.peer = Some(address);
             let Some(entry) = self.sessions.get(socket.session as usize) else { return };
             let connect = &entry.connect;
             match client_socket(address, connect.source, connect.device.as_deref()) {
                 Ok(fd) => {
                     let unacked_timeout = connect.limits.noop_out_interval + connect.limits.noop_out_timeout;
-                    let pinged = connect.limits.noop_out_interval > 0;
-                    let unacked_timeout = if pinged {
+                    let has_pings = connect.limits.noop_out_interval > 0;
+                    let unacked_timeout = if has_pings {
                         Duration::from_secs(unacked_timeout.into())
                     } else {
                         UNACKED_DATA_TIMEOUT
@@ -143,10 +143,10 @@ impl InitiatorEngine {
                     }
                     // If more addresses remain, this one gets only a share of the login timeout.
                     let login = Duration::from_secs(connect.limits.login_timeout.max(1).into());
-                    *until = if left.is_empty() {
+                    *until = if remaining.is_empty() {
                         Mono::NEVER
                     } else {
-                        self.now + login / (left.len() as u32 + 2)
+                        self.now + login / (remaining.len() as u32 + 2)
                     };
                     self.next_deadline = self.next_deadline.min(*until);
                     self.socket_serial = self.socket_serial.wrapping_add(1);
@@ -169,7 +169,7 @@ impl InitiatorEngine {
     pub fn expire_connect_attempts(&mut self) {
         let mut expired = Vec::new();
         for (slot, socket) in &self.sockets {
-            match socket.stage {
+            match socket.state {
                 SocketState::Dialing(_, until) if until <= self.now => expired.push(slot as u32),
                 SocketState::Dialing(_, until) => self.next_deadline = self.next_deadline.min(until),
                 _ => {}
@@ -185,7 +185,7 @@ impl InitiatorEngine {
 
     fn report_connect_failure(&mut self, slot: u32, reason: &str) {
         let Some(socket) = self.sockets.get_mut(slot as usize) else { return };
-        socket.stage = SocketState::Closed;
+        socket.state = SocketState::Closed;
         let (session, id) = (socket.session, socket.id);
         with_session!(self, session, connect_failed, id, reason);
     }
@@ -199,17 +199,17 @@ impl InitiatorEngine {
             return;
         }
         match event {
-            Event::Connected { result, .. } => self.connected(slot, result),
-            Event::Received { batch, result, .. } => self.received(slot, batch, result),
-            Event::Sent { batch, result, .. } => self.sent(slot, batch, result),
+            Event::Connected { result, .. } => self.on_connected(slot, result),
+            Event::Received { batch, result, .. } => self.on_received(slot, batch, result),
+            Event::Sent { batch, result, .. } => self.on_sent(slot, batch, result),
             // An initiator accepts no connections and polls no files.
             Event::Accepted { .. } | Event::Ready { .. } | Event::Woken => {}
         }
     }
 
-    fn connected(&mut self, slot: u32, result: io::Result<()>) {
+    fn on_connected(&mut self, slot: u32, result: io::Result<()>) {
         let Some(socket) = self.sockets.get_mut(slot as usize) else { return };
-        if !matches!(socket.stage, SocketState::Dialing(..)) {
+        if !matches!(socket.state, SocketState::Dialing(..)) {
             return;
         }
         if let Err(e) = result {
@@ -221,13 +221,13 @@ impl InitiatorEngine {
             self.dial(slot, &e.to_string());
             return;
         }
-        socket.stage = SocketState::Open;
+        socket.state = SocketState::Open;
         let (session, id) = (socket.session, socket.id);
         if let Some(entry) = self.sessions.get_mut(session as usize) {
             entry.tcp_connected = true;
         }
         with_session!(self, session, connected, id);
-        self.rearm.push(slot);
+        self.sockets_to_rearm.push(slot);
     }
 
     /// Closes a connection that the session no longer needs.
@@ -235,14 +235,14 @@ impl InitiatorEngine {
         let Some(slot) = self.slot_index_of(session, id) else { return };
         let Some(socket) = self.sockets.get_mut(slot as usize) else { return };
         socket.abort(&self.ring);
-        socket.stage = SocketState::Closed;
+        socket.state = SocketState::Closed;
         self.release_socket(slot);
     }
 
     /// Drops a closed socket, once it has no operation in flight.
     fn release_socket(&mut self, slot: u32) {
         let is_finished =
-            |s: &SessionSocket| matches!(s.stage, SocketState::Closed) && !s.receiving && !s.sending;
+            |s: &SessionSocket| matches!(s.state, SocketState::Closed) && !s.receiving && !s.sending;
         if self.sockets.get(slot as usize).is_some_and(is_finished) {
             let socket = self.sockets.remove(slot as usize);
             if let Some(entry) = self.sessions.get_mut(socket.session as usize).filter(|_| !socket.orphan) {
@@ -252,13 +252,13 @@ impl InitiatorEngine {
     }
 
     /// Closes the sockets of an ended session. The results of their remaining operations are discarded.
-    pub fn orphan(&mut self, slots: impl Iterator<Item = u32>) {
+    pub fn orphan_sockets(&mut self, slots: impl Iterator<Item = u32>) {
         for slot in slots {
             if let Some(socket) = self.sockets.get_mut(slot as usize) {
                 socket.orphan = true;
-                if !matches!(socket.stage, SocketState::Closed) {
+                if !matches!(socket.state, SocketState::Closed) {
                     socket.abort(&self.ring);
-                    socket.stage = SocketState::Closed;
+                    socket.state = SocketState::Closed;
                 }
                 self.release_socket(slot);
             }
@@ -270,11 +270,11 @@ impl InitiatorEngine {
         entry.sockets.iter().find(|&&(conn, _)| conn == id).map(|&(_, slot)| slot)
     }
 
-    fn received(&mut self, slot: u32, batch: RxBatch, result: io::Result<usize>) {
+    fn on_received(&mut self, slot: u32, batch: RxBatch, result: io::Result<usize>) {
         let Some(socket) = self.sockets.get_mut(slot as usize) else { return };
         socket.receiving = false;
         let (session, id, orphan) = (socket.session, socket.id, socket.orphan);
-        let open = matches!(socket.stage, SocketState::Open);
+        let open = matches!(socket.state, SocketState::Open);
         if !orphan {
             if let (Err(e), true) = (&result, open) {
                 let reason = e.to_string();
@@ -283,16 +283,16 @@ impl InitiatorEngine {
             with_session!(self, session, rx_done, id, batch, result.unwrap_or(0));
         }
         if open {
-            self.rearm.push(slot);
+            self.sockets_to_rearm.push(slot);
         }
         self.release_socket(slot);
     }
 
-    fn sent(&mut self, slot: u32, batch: TxBatch, result: io::Result<usize>) {
+    fn on_sent(&mut self, slot: u32, batch: TxBatch, result: io::Result<usize>) {
         let Some(socket) = self.sockets.get_mut(slot as usize) else { return };
         socket.sending = false;
         let (session, id, orphan) = (socket.session, socket.id, socket.orphan);
-        let open = matches!(socket.stage, SocketState::Open);
+        let open = matches!(socket.state, SocketState::Open);
         if !orphan {
             if let (Err(e), true) = (&result, open) {
                 let reason = e.to_string();
@@ -305,23 +305,23 @@ impl InitiatorEngine {
 
     /// Starts receives and sends pending data. Returns false if there was nothing to do.
     pub fn arm_and_send(&mut self) -> bool {
-        let any = !self.transmit.is_empty() || !self.rearm.is_empty();
-        while let Some(slot) = self.transmit.pop() {
+        let any = !self.sockets_to_transmit.is_empty() || !self.sockets_to_rearm.is_empty();
+        while let Some(slot) = self.sockets_to_transmit.pop() {
             self.send_ready(slot);
         }
-        while let Some(slot) = self.rearm.pop() {
-            self.arm(slot);
+        while let Some(slot) = self.sockets_to_rearm.pop() {
+            self.start_receive(slot);
         }
         any
     }
 
     fn open_socket(&self, slot: u32) -> Option<(u32, ConnId, u64, Rc<Handle>)> {
-        let socket = self.sockets.get(slot as usize).filter(|s| matches!(s.stage, SocketState::Open))?;
+        let socket = self.sockets.get(slot as usize).filter(|s| matches!(s.state, SocketState::Open))?;
         let handle = Rc::clone(socket.handle.as_ref()?);
         Some((socket.session, socket.id, token(self.token_range, slot, socket.serial), handle))
     }
 
-    fn arm(&mut self, slot: u32) {
+    fn start_receive(&mut self, slot: u32) {
         let Some((session, id, token, handle)) = self.open_socket(slot) else { return };
         let Some(batch) = with_session!(self, session, take_rx, id).flatten() else { return };
         self.ring.receive(&handle, token, batch);

@@ -33,17 +33,17 @@ impl DesiredSession {
 struct PendingLogin {
     id: u64,
     desired: DesiredSession,
-    next: Instant,
+    next_attempt_at: Instant,
     retry_delay: Duration,
     attempts: u32,
     last_error: Option<String>,
-    /// Whether a worker is currently trying it.
+    /// Whether a worker is currently attempting this login.
     in_progress: bool,
 }
 
 impl PendingLogin {
-    /// Whether one session to the target satisfies both.
-    fn shares(&self, other: &PendingLogin) -> bool {
+    /// Whether both logins are leading logins to the same target, so that one session is enough.
+    fn is_redundant_with(&self, other: &PendingLogin) -> bool {
         self.id != other.id
             && self.desired.leading
             && other.desired.leading
@@ -67,32 +67,32 @@ impl AutoLogin {
     pub fn start(
         login: impl Fn(&DesiredSession) -> Result<(), InitiatorError> + Send + Sync + 'static,
     ) -> std::io::Result<AutoLogin> {
-        let startup = AutoLogin::default();
+        let auto_login = AutoLogin::default();
         let login = Arc::new(login);
         for _ in 0..WORKERS {
-            let (startup, login) = (startup.clone(), Arc::clone(&login));
-            task::detach("startup", move || startup.run_worker(&*login))?;
+            let (auto_login, login) = (auto_login.clone(), Arc::clone(&login));
+            task::detach("startup", move || auto_login.run_worker(&*login))?;
         }
-        Ok(startup)
+        Ok(auto_login)
     }
 
-    fn list(&self) -> MutexGuard<'_, LoginQueue> {
+    fn queue(&self) -> MutexGuard<'_, LoginQueue> {
         self.0.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Replaces the pending logins with `desired`, and tries them immediately.
     pub fn set_desired(&self, desired: Vec<DesiredSession>) {
-        let next = Instant::now();
-        let mut list = self.list();
+        let next_attempt_at = Instant::now();
+        let mut queue = self.queue();
         // An attempt that is in progress runs to completion, but is not retried.
-        list.waiting.clear();
+        queue.waiting.clear();
         for desired in desired {
-            let id = list.next_id;
-            list.next_id += 1;
-            list.waiting.push(PendingLogin {
+            let id = queue.next_id;
+            queue.next_id += 1;
+            queue.waiting.push(PendingLogin {
                 id,
                 desired,
-                next,
+                next_attempt_at,
                 retry_delay: RETRY_DELAY_BOUNDS.0,
                 attempts: 0,
                 last_error: None,
@@ -105,37 +105,40 @@ impl AutoLogin {
     /// Cancels the pending login for this session.
     pub fn cancel(&self, session: &ConnectParams) {
         let key = RecordSessionKey::of(session);
-        self.list().waiting.retain(|w| RecordSessionKey::of(&w.desired.login.connect) != key);
+        self.queue().waiting.retain(|pending| RecordSessionKey::of(&pending.desired.login.connect) != key);
     }
 
     /// Retries all pending logins immediately.
     pub fn retry_now(&self) {
         let now = Instant::now();
-        self.list().waiting.iter_mut().for_each(|w| (w.next, w.retry_delay) = (now, RETRY_DELAY_BOUNDS.0));
+        self.queue()
+            .waiting
+            .iter_mut()
+            .for_each(|pending| (pending.next_attempt_at, pending.retry_delay) = (now, RETRY_DELAY_BOUNDS.0));
         self.0.1.notify_all();
     }
 
     /// Whether any login has not finished its first attempt.
     pub fn is_first_attempt_pending(&self) -> bool {
-        self.list().waiting.iter().any(|w| w.attempts == 0)
+        self.queue().waiting.iter().any(|pending| pending.attempts == 0)
     }
 
     /// Whether any login has not succeeded yet.
     pub fn is_pending(&self) -> bool {
-        !self.list().waiting.is_empty()
+        !self.queue().waiting.is_empty()
     }
 
     /// The sessions that are still missing, with the reason.
     pub fn missing(&self) -> Vec<String> {
-        let list = self.list();
-        let tried = list.waiting.iter().filter(|w| w.attempts > 0);
+        let queue = self.queue();
+        let tried = queue.waiting.iter().filter(|pending| pending.attempts > 0);
         tried
-            .map(|w| {
-                let (c, target) = (&w.desired.login.connect, w.desired.target());
-                let last_error = w.last_error.as_deref().unwrap_or("reason unknown");
+            .map(|pending| {
+                let (c, target) = (&pending.desired.login.connect, pending.desired.target());
+                let last_error = pending.last_error.as_deref().unwrap_or("reason unknown");
                 format!(
                     "no session to {target} at {}:{} after {} attempts: {last_error}",
-                    c.host, c.port, w.attempts
+                    c.host, c.port, pending.attempts
                 )
             })
             .collect()
@@ -143,7 +146,7 @@ impl AutoLogin {
 
     /// Stops all further attempts.
     pub fn stop(&self) {
-        self.list().stopped = true;
+        self.queue().stopped = true;
         self.0.1.notify_all();
     }
 
@@ -156,49 +159,58 @@ impl AutoLogin {
 
     /// Waits for the next login that is due, and marks it as in progress. Returns `None` after `stop`.
     fn claim_next_login(&self) -> Option<(u64, DesiredSession)> {
-        let mut list = self.list();
-        while !list.stopped {
+        let mut queue = self.queue();
+        while !queue.stopped {
             let now = Instant::now();
-            let free = |w: &&PendingLogin| {
-                !w.in_progress && !list.waiting.iter().any(|o| o.in_progress && o.shares(w))
+            let is_claimable = |pending: &&PendingLogin| {
+                !pending.in_progress
+                    && !queue
+                        .waiting
+                        .iter()
+                        .any(|other| other.in_progress && other.is_redundant_with(pending))
             };
-            let due = list.waiting.iter().filter(free).min_by_key(|w| w.next).map(|w| (w.id, w.next));
+            let due = queue
+                .waiting
+                .iter()
+                .filter(is_claimable)
+                .min_by_key(|pending| pending.next_attempt_at)
+                .map(|pending| (pending.id, pending.next_attempt_at));
             let wait = match due {
                 Some((id, next)) if next <= now => {
-                    let found = list.waiting.iter_mut().find(|w| w.id == id);
-                    let found = found.map(|w| {
-                        w.in_progress = true;
-                        (id, w.desired.clone())
+                    let found = queue.waiting.iter_mut().find(|pending| pending.id == id);
+                    let found = found.map(|pending| {
+                        pending.in_progress = true;
+                        (id, pending.desired.clone())
                     });
                     return found;
                 }
                 Some((_, next)) => next - now,
                 None => Duration::from_secs(3600),
             };
-            list = self.0.1.wait_timeout(list, wait).unwrap_or_else(PoisonError::into_inner).0;
+            queue = self.0.1.wait_timeout(queue, wait).unwrap_or_else(PoisonError::into_inner).0;
         }
         None
     }
 
     fn finish(&self, id: u64, result: Result<(), InitiatorError>) {
-        let mut list = self.list();
-        let Some(at) = list.waiting.iter().position(|w| w.id == id) else { return };
+        let mut queue = self.queue();
+        let Some(at) = queue.waiting.iter().position(|pending| pending.id == id) else { return };
         let error = match result {
             Err(e) if e.kind != InitiatorErrorKind::SessionExists => e,
             _ => {
-                let done = list.waiting.remove(at);
-                list.waiting.retain(|w| !done.shares(w));
+                let done = queue.waiting.remove(at);
+                queue.waiting.retain(|pending| !done.is_redundant_with(pending));
                 return;
             }
         };
-        let waiting = &mut list.waiting[at];
+        let waiting = &mut queue.waiting[at];
         if waiting.last_error.as_ref() != Some(&error.message) {
             tracing::warn!(target = %waiting.desired.target(), %error, "automatic login failed; retrying");
         }
         waiting.last_error = Some(error.message);
         waiting.attempts += 1;
         waiting.in_progress = false;
-        waiting.next = Instant::now() + waiting.retry_delay;
+        waiting.next_attempt_at = Instant::now() + waiting.retry_delay;
         waiting.retry_delay = (waiting.retry_delay * 2).min(RETRY_DELAY_BOUNDS.1);
         self.0.1.notify_all();
     }
@@ -220,9 +232,9 @@ mod tests {
     fn failed_login_is_retried_without_blocking_other_sessions() {
         let attempts = Arc::new(AtomicU32::new(0));
         let count = Arc::clone(&attempts);
-        let startup = AutoLogin::start(move |w| {
+        let auto_login = AutoLogin::start(move |session| {
             let failed = |kind| Err(InitiatorError { kind, message: "no route".into() });
-            match w.login.connect.target.as_deref() {
+            match session.login.connect.target.as_deref() {
                 Some("iqn.slow") if count.fetch_add(1, Ordering::SeqCst) == 0 => {
                     failed(InitiatorErrorKind::Transport)
                 }
@@ -232,40 +244,40 @@ mod tests {
             }
         })
         .unwrap();
-        startup.set_desired(vec![
+        auto_login.set_desired(vec![
             desired("iqn.never", false),
             desired("iqn.slow", false),
             desired("iqn.there", false),
             desired("iqn.quick", false),
         ]);
         testkit::wait::wait_for("the second login attempt", || {
-            attempts.load(Ordering::SeqCst) == 2 && startup.missing().len() == 1
+            attempts.load(Ordering::SeqCst) == 2 && auto_login.missing().len() == 1
         });
-        let missing = startup.missing();
+        let missing = auto_login.missing();
         assert!(missing[0].contains("iqn.never") && missing[0].contains("no route"), "{missing:?}");
-        startup.cancel(&desired("iqn.never", false).login.connect);
-        assert!(startup.missing().is_empty());
-        startup.stop();
+        auto_login.cancel(&desired("iqn.never", false).login.connect);
+        assert!(auto_login.missing().is_empty());
+        auto_login.stop();
     }
 
     #[test]
     fn leading_login_logs_in_once_per_target() {
         let logins = Arc::new(AtomicU32::new(0));
         let count = Arc::clone(&logins);
-        let startup = AutoLogin::start(move |_| {
+        let auto_login = AutoLogin::start(move |_| {
             std::thread::sleep(Duration::from_millis(20));
             count.fetch_add(1, Ordering::SeqCst);
             Ok(())
         })
         .unwrap();
-        startup.set_desired(vec![
+        auto_login.set_desired(vec![
             desired("iqn.a", true),
             desired("iqn.a", true),
             desired("iqn.b", true),
             desired("iqn.a", false),
         ]);
-        testkit::wait::wait_for("no login is pending", || startup.list().waiting.is_empty());
+        testkit::wait::wait_for("no login is pending", || auto_login.queue().waiting.is_empty());
         assert_eq!(logins.load(Ordering::SeqCst), 3);
-        startup.stop();
+        auto_login.stop();
     }
 }

@@ -5,11 +5,11 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod auto_login;
+mod lifecycle;
 mod node;
-mod running;
 mod session_store;
 mod sessions;
 
+pub use lifecycle::{INITIATOR_NAME_FILE, NotRunning, RunningInitiator, configuration_advice};
 pub use node::{AttachmentFailure, DetachError, DiskAttachments, NodeResources, NodeServices};
-pub use running::{INITIATOR_NAME_FILE, NotRunning, RunningInitiator, configuration_advice};
 pub use sessions::{EndIncarnationError, degraded};

@@ -25,11 +25,11 @@ pub struct NodeResources {
 
 /// Cluster membership, and the subsystems that use disks directly from the registry.
 pub trait NodeServices: Send + Sync {
-    /// The incarnation with which a session logs in, or `None` outside a cluster. Fails while the node may not log in.
+    /// The incarnation with which a session logs in, or `None` outside a cluster. Fails while the node is not allowed to log in.
     fn incarnation(&self) -> Result<Option<NodeIncarnation>, InitiatorError>;
     /// Reports that a target has refused `incarnation` because it is fenced. Must not block.
     fn report_fenced(&self, incarnation: &NodeIncarnation);
-    /// Offers a new disk to the target's LUNs that are waiting for it.
+    /// Offers a new disk to the LUNs of this node's own iSCSI target that are waiting for it as their backing store.
     fn disk_added(&self, device: &str);
     /// Describes a LUN or mount that uses the disk, if there is one.
     fn user_of(&self, device: &str) -> Option<String>;
@@ -60,7 +60,7 @@ pub trait DiskAttachments: Send + Sync {
     fn attach(&self, device: &str) -> Result<Attachment, AttachmentFailure>;
     /// Reconnects the attachment that is waiting for the disk, if there is one.
     fn resume(&self, device: &str) -> Option<Attachment>;
-    /// Describes what is using the disk's block device, as the end of a sentence.
+    /// Describes what is using the disk's block device, as a phrase that follows the device name in a message.
     fn in_use(&self, device: &str) -> Option<String>;
     /// Flushes the disks, and returns the names of those that succeeded within `timeout`.
     fn flush(&self, attachments: &[Attachment], timeout: Duration) -> Vec<String>;

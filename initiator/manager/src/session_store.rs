@@ -1,5 +1,5 @@
 //! Persists the list of sessions, so that they survive a daemon restart, as kernel sessions do. The next daemon restores them
-//! regardless of their records' startup setting. The list is under /run, so a reboot ends them.
+//! regardless of their records' startup setting. The list is under /run, so no session is restored after a reboot.
 
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;

@@ -48,7 +48,7 @@ struct DiskPolicy {
     attach: bool,
     /// Whether to attach them as soon as they appear, rather than only on a rescan.
     scan: bool,
-    /// The disks that were attached before. If one is detached manually, it stays detached.
+    /// The disks that have been attached once. A rescan skips them, so a manually detached disk stays detached.
     attached: BTreeSet<String>,
 }
 
@@ -65,7 +65,7 @@ fn key(c: &ConnectParams) -> SessionKey {
     (c.target.clone(), c.host.clone(), c.port, c.iface.clone(), c.qualifier)
 }
 
-/// Why something of an ended incarnation remains.
+/// Why the sessions and attachments of an ended incarnation could not all be removed.
 #[derive(Debug, thiserror::Error)]
 pub enum EndIncarnationError {
     /// The engine did not handle the request.
@@ -141,15 +141,15 @@ impl SessionManager {
             }
         })?;
         self.store.add(connect);
-        let mut done = LoginReply { sid, attached: Vec::new(), problems: Vec::new() };
+        let mut reply = LoginReply { sid, attached: Vec::new(), problems: Vec::new() };
         for disk in self.disks_of(sid)? {
             match self.offer(&disk.device, sid) {
-                Some(Ok(attachment)) => done.attached.push(attachment),
-                Some(Err(e)) => done.problems.push(e.to_string()),
+                Some(Ok(attachment)) => reply.attached.push(attachment),
+                Some(Err(e)) => reply.problems.push(e.to_string()),
                 None => {}
             }
         }
-        Ok(done)
+        Ok(reply)
     }
 
     /// Performs an automatic login at node startup.
@@ -199,7 +199,7 @@ impl SessionManager {
         Ok(())
     }
 
-    /// Offers a new disk to the LUNs and attachments that are waiting for it, and attaches it if the policy says so.
+    /// Offers a new disk to the exported LUNs and the attachments that are waiting for it, and attaches it if the policy says so.
     fn offer(&self, device: &str, sid: Sid) -> Option<Result<Attachment, AttachmentFailure>> {
         let policy = self.policy_of(sid);
         self.offer_and_attach(device, sid, policy.attach && policy.scan)
@@ -228,19 +228,19 @@ impl SessionManager {
     pub fn logout(&self, sid: Sid, force: bool) -> Result<(), InitiatorError> {
         let session = self.initiator.sessions()?.into_iter().find(|s| s.sid == sid);
         // Find the disks that have no path through another session.
-        let mut last = self.disks_of(sid)?;
-        last.retain(|d| d.paths.iter().all(|p| p.sid == sid));
+        let mut losing_last_path = self.disks_of(sid)?;
+        losing_last_path.retain(|d| d.paths.iter().all(|p| p.sid == sid));
         if !force {
-            self.check_disks_unused(&last)?;
+            self.check_disks_unused(&losing_last_path)?;
         }
         let mut attached = self.attachments.list();
-        attached.retain(|a| last.iter().any(|d| d.device == a.name));
+        attached.retain(|a| losing_last_path.iter().any(|d| d.device == a.name));
         let is_up = session.as_ref().is_some_and(SessionView::is_logged_in);
         let responsive =
             if is_up { self.attachments.flush(&attached, FINAL_FLUSH_TIMEOUT) } else { Vec::new() };
         for a in &attached {
             if let Err(e) = self.detach_for_logout(a, responsive.contains(&a.name), force) {
-                // The disk was opened just now. Reattach the disks that were already detached.
+                // The disk was opened after the check above. Reattach the disks that were already detached.
                 attached.iter().for_each(|a| self.attachments.restore(a));
                 return Err(InitiatorError { kind: InitiatorErrorKind::Busy, message: e.to_string() });
             }

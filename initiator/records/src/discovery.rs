@@ -46,35 +46,35 @@ impl Default for DiscoveryRecord {
 }
 
 static SEND_TARGETS: &[RecordField<DiscoveryRecord>] = fields! { DiscoveryRecord;
-    "discovery.startup" => startup, Open;
+    "discovery.startup" => startup, Editable;
     "discovery.type" => method, Immutable;
     "discovery.sendtargets.address" => address, Immutable;
     "discovery.sendtargets.port" => port, Immutable;
-    "discovery.sendtargets.auth.authmethod" => auth.authmethod, Open;
-    "discovery.sendtargets.auth.username" => auth.username, Open;
+    "discovery.sendtargets.auth.authmethod" => auth.authmethod, Editable;
+    "discovery.sendtargets.auth.username" => auth.username, Editable;
     "discovery.sendtargets.auth.password" => auth.password, Secret;
     "discovery.sendtargets.auth.password_length" => auth.derived, Hidden;
-    "discovery.sendtargets.auth.username_in" => auth.username_in, Open;
+    "discovery.sendtargets.auth.username_in" => auth.username_in, Editable;
     "discovery.sendtargets.auth.password_in" => auth.password_in, Secret;
     "discovery.sendtargets.auth.password_in_length" => auth.derived, Hidden;
-    "node.session.auth.chap_algs" => auth.chap_algs, Open;
-    "discovery.sendtargets.timeo.login_timeout" => login_timeout, Open;
-    "discovery.sendtargets.use_discoveryd" => use_discoveryd, Open;
-    "discovery.sendtargets.discoveryd_poll_inval" => discoveryd_poll_inval, Open;
-    "discovery.sendtargets.reopen_max" => reopen_max, Open;
-    "discovery.sendtargets.timeo.auth_timeout" => auth_timeout, Open;
-    "discovery.sendtargets.timeo.active_timeout" => active_timeout, Open;
-    "discovery.sendtargets.iscsi.MaxRecvDataSegmentLength" => max_recv_data_segment_length, Open;
+    "node.session.auth.chap_algs" => auth.chap_algs, Editable;
+    "discovery.sendtargets.timeo.login_timeout" => login_timeout, Editable;
+    "discovery.sendtargets.use_discoveryd" => use_discoveryd, Editable;
+    "discovery.sendtargets.discoveryd_poll_inval" => discoveryd_poll_inval, Editable;
+    "discovery.sendtargets.reopen_max" => reopen_max, Editable;
+    "discovery.sendtargets.timeo.auth_timeout" => auth_timeout, Editable;
+    "discovery.sendtargets.timeo.active_timeout" => active_timeout, Editable;
+    "discovery.sendtargets.iscsi.MaxRecvDataSegmentLength" => max_recv_data_segment_length, Editable;
 };
 
 /// open-iscsi writes the address of an iSNS server under SendTargets' keys.
 static ISNS: &[RecordField<DiscoveryRecord>] = fields! { DiscoveryRecord;
-    "discovery.startup" => startup, Open;
+    "discovery.startup" => startup, Editable;
     "discovery.type" => method, Immutable;
     "discovery.sendtargets.address" => address, Immutable;
     "discovery.sendtargets.port" => port, Immutable;
-    "discovery.isns.use_discoveryd" => use_discoveryd, Open;
-    "discovery.isns.discoveryd_poll_inval" => discoveryd_poll_inval, Open;
+    "discovery.isns.use_discoveryd" => use_discoveryd, Editable;
+    "discovery.isns.discoveryd_poll_inval" => discoveryd_poll_inval, Editable;
 };
 
 impl Record for DiscoveryRecord {
@@ -87,7 +87,7 @@ impl Record for DiscoveryRecord {
     }
 
     fn value_mut(&mut self, key: &str) -> Option<(KeyAttribute, &mut dyn RecordValue)> {
-        SEND_TARGETS.iter().chain(ISNS).find(|f| f.key == key).map(|f| (f.mark, (f.get_mut)(self)))
+        SEND_TARGETS.iter().chain(ISNS).find(|f| f.key == key).map(|f| (f.attribute, (f.get_mut)(self)))
     }
 
     fn unknown(&self) -> &[(String, String)] {

@@ -6,7 +6,7 @@ use crate::value::RecordValue;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyAttribute {
     /// The key is shown and can be changed.
-    Open,
+    Editable,
     /// The key identifies the record, so it cannot be changed.
     Immutable,
     /// The value is shown as asterisks.
@@ -26,7 +26,7 @@ pub struct RecordField<R: 'static> {
     /// The key as written in the file.
     pub key: &'static str,
     /// How the key is shown, and whether it can be changed.
-    pub mark: KeyAttribute,
+    pub attribute: KeyAttribute,
     /// Returns the field's value.
     pub get: fn(&R) -> &dyn RecordValue,
     /// Returns the field's value for modification.
@@ -35,10 +35,10 @@ pub struct RecordField<R: 'static> {
 
 /// A table of fields: `"key" => path.of.field, KeyAttribute;`.
 macro_rules! fields {
-    ($record:ty; $($key:literal => $($path:ident).+, $mark:ident;)*) => {
+    ($record:ty; $($key:literal => $($path:ident).+, $attribute:ident;)*) => {
         &[$($crate::field::RecordField {
             key: $key,
-            mark: $crate::field::KeyAttribute::$mark,
+            attribute: $crate::field::KeyAttribute::$attribute,
             get: |r: &$record| &r.$($path).+,
             get_mut: |r: &mut $record| &mut r.$($path).+,
         }),*]

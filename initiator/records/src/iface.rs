@@ -7,7 +7,7 @@ use crate::field::{KeyAttribute, RecordField, fields};
 use crate::record::{Record, RecordEntry};
 use crate::value::{BoundedString, RecordValue};
 
-/// The interface that always exists. It leaves all choices to the routing table.
+/// The interface that always exists. It is not bound to a network device or an address, so the routing table selects them.
 pub const DEFAULT: &str = "default";
 /// The transport name of software iSCSI.
 pub const TRANSPORT: &str = "tcp";
@@ -93,19 +93,19 @@ pub struct IfaceRecord {
 /// Every key, in the order of interface records.
 pub static FIELDS: &[RecordField<IfaceRecord>] = fields! { IfaceRecord;
     "iface.iscsi_ifacename" => name, Immutable;
-    "iface.net_ifacename" => device, Open;
-    "iface.ipaddress" => ipaddress, Open;
-    "iface.prefix_len" => prefix_len, Open;
-    "iface.hwaddress" => hwaddress, Open;
-    "iface.transport_name" => transport, Open;
-    "iface.initiatorname" => initiator, Open;
-    "iface.state" => state, Open;
-    "iface.vlan_id" => vlan_id, Open;
-    "iface.vlan_priority" => vlan_priority, Open;
-    "iface.vlan_state" => vlan_state, Open;
-    "iface.iface_num" => iface_num, Open;
-    "iface.mtu" => mtu, Open;
-    "iface.port" => port, Open;
+    "iface.net_ifacename" => device, Editable;
+    "iface.ipaddress" => ipaddress, Editable;
+    "iface.prefix_len" => prefix_len, Editable;
+    "iface.hwaddress" => hwaddress, Editable;
+    "iface.transport_name" => transport, Editable;
+    "iface.initiatorname" => initiator, Editable;
+    "iface.state" => state, Editable;
+    "iface.vlan_id" => vlan_id, Editable;
+    "iface.vlan_priority" => vlan_priority, Editable;
+    "iface.vlan_state" => vlan_state, Editable;
+    "iface.iface_num" => iface_num, Editable;
+    "iface.mtu" => mtu, Editable;
+    "iface.port" => port, Editable;
     "iface.bootproto" => bootproto, V4;
     "iface.subnet_mask" => subnet_mask, V4;
     "iface.gateway" => gateway, V4;
@@ -138,30 +138,30 @@ pub static FIELDS: &[RecordField<IfaceRecord>] = fields! { IfaceRecord;
     "iface.nd_stale_tmo" => nd_stale_tmo, V6;
     "iface.router_adv_link_mtu" => router_adv_link_mtu, V6;
     "iface.traffic_class" => traffic_class, V6;
-    "iface.delayed_ack" => delayed_ack, Open;
-    "iface.tcp_nagle" => tcp_nagle, Open;
-    "iface.tcp_wsf_state" => tcp_wsf_state, Open;
-    "iface.tcp_wsf" => tcp_wsf, Open;
-    "iface.tcp_timer_scale" => tcp_timer_scale, Open;
-    "iface.tcp_timestamp" => tcp_timestamp, Open;
-    "iface.redirect" => redirect, Open;
-    "iface.def_task_mgmt_timeout" => def_task_mgmt_timeout, Open;
-    "iface.header_digest" => header_digest, Open;
-    "iface.data_digest" => data_digest, Open;
-    "iface.immediate_data" => immediate_data, Open;
-    "iface.initial_r2t" => initial_r2t, Open;
-    "iface.data_seq_inorder" => data_seq_inorder, Open;
-    "iface.data_pdu_inorder" => data_pdu_inorder, Open;
-    "iface.erl" => erl, Open;
-    "iface.max_receive_data_len" => max_receive_data_len, Open;
-    "iface.first_burst_len" => first_burst_len, Open;
-    "iface.max_outstanding_r2t" => max_outstanding_r2t, Open;
-    "iface.max_burst_len" => max_burst_len, Open;
-    "iface.chap_auth" => chap_auth, Open;
-    "iface.bidi_chap" => bidi_chap, Open;
-    "iface.strict_login_compliance" => strict_login_compliance, Open;
-    "iface.discovery_auth" => discovery_auth, Open;
-    "iface.discovery_logout" => discovery_logout, Open;
+    "iface.delayed_ack" => delayed_ack, Editable;
+    "iface.tcp_nagle" => tcp_nagle, Editable;
+    "iface.tcp_wsf_state" => tcp_wsf_state, Editable;
+    "iface.tcp_wsf" => tcp_wsf, Editable;
+    "iface.tcp_timer_scale" => tcp_timer_scale, Editable;
+    "iface.tcp_timestamp" => tcp_timestamp, Editable;
+    "iface.redirect" => redirect, Editable;
+    "iface.def_task_mgmt_timeout" => def_task_mgmt_timeout, Editable;
+    "iface.header_digest" => header_digest, Editable;
+    "iface.data_digest" => data_digest, Editable;
+    "iface.immediate_data" => immediate_data, Editable;
+    "iface.initial_r2t" => initial_r2t, Editable;
+    "iface.data_seq_inorder" => data_seq_inorder, Editable;
+    "iface.data_pdu_inorder" => data_pdu_inorder, Editable;
+    "iface.erl" => erl, Editable;
+    "iface.max_receive_data_len" => max_receive_data_len, Editable;
+    "iface.first_burst_len" => first_burst_len, Editable;
+    "iface.max_outstanding_r2t" => max_outstanding_r2t, Editable;
+    "iface.max_burst_len" => max_burst_len, Editable;
+    "iface.chap_auth" => chap_auth, Editable;
+    "iface.bidi_chap" => bidi_chap, Editable;
+    "iface.strict_login_compliance" => strict_login_compliance, Editable;
+    "iface.discovery_auth" => discovery_auth, Editable;
+    "iface.discovery_logout" => discovery_logout, Editable;
 };
 
 /// The keys that come first in a node record.
@@ -187,13 +187,13 @@ impl IfaceRecord {
     }
 
     /// Whether the record has the IPv6 keys instead of the IPv4 keys. open-iscsi's library decides this by the name, and rejects
-    /// the other keys. This does the same, so that open-iscsi can read the records.
+    /// the other keys. Plinth does the same, so that open-iscsi can read the records.
     pub fn is_v6(&self) -> bool {
         self.name.contains("ipv6")
     }
 
-    fn has(&self, mark: KeyAttribute) -> bool {
-        match mark {
+    fn has_key_with(&self, attribute: KeyAttribute) -> bool {
+        match attribute {
             KeyAttribute::V4 => !self.is_v6(),
             KeyAttribute::V6 => self.is_v6(),
             _ => true,
@@ -203,18 +203,19 @@ impl IfaceRecord {
     /// Returns the entries in the order in which they appear in a node record.
     pub(crate) fn entries_in_node(&self) -> Vec<RecordEntry<'_>> {
         let first = NODE_LEADING_KEYS.iter().filter_map(|key| FIELDS.iter().find(|f| f.key == *key));
-        let rest = FIELDS.iter().filter(|f| !NODE_LEADING_KEYS.contains(&f.key) && self.has(f.mark));
+        let rest =
+            FIELDS.iter().filter(|f| !NODE_LEADING_KEYS.contains(&f.key) && self.has_key_with(f.attribute));
         first.chain(rest).map(|f| RecordEntry::of(f, self)).collect()
     }
 }
 
 impl Record for IfaceRecord {
     fn entries(&self) -> Vec<RecordEntry<'_>> {
-        FIELDS.iter().filter(|f| self.has(f.mark)).map(|f| RecordEntry::of(f, self)).collect()
+        FIELDS.iter().filter(|f| self.has_key_with(f.attribute)).map(|f| RecordEntry::of(f, self)).collect()
     }
 
     fn value_mut(&mut self, key: &str) -> Option<(KeyAttribute, &mut dyn RecordValue)> {
-        FIELDS.iter().find(|f| f.key == key).map(|f| (f.mark, (f.get_mut)(self)))
+        FIELDS.iter().find(|f| f.key == key).map(|f| (f.attribute, (f.get_mut)(self)))
     }
 
     fn unknown(&self) -> &[(String, String)] {

@@ -8,7 +8,7 @@ use crate::value::BoundedString;
 pub struct InitiatorName {
     /// `InitiatorName`: the iSCSI name, or empty if the file has none.
     pub name: BoundedString<223>,
-    /// `InitiatorAlias`: a name for people.
+    /// `InitiatorAlias`: a human-readable name.
     pub alias: Option<BoundedString<223>>,
     /// `GenerateName=yes`, as installed by distributions: generate a name if there is none.
     pub generate: bool,

@@ -19,7 +19,7 @@ pub struct IscsidConf {
     pub unknown: Vec<LineError>,
 }
 
-/// open-iscsi settings that have no meaning here, or that only its later versions have.
+/// Settings that have no effect in Plinth, or that only later versions of open-iscsi have.
 const IGNORED_KEYS: &[&str] = &[
     "iscsid.startup",
     "iscsid.safe_logout",
@@ -40,24 +40,24 @@ impl IscsidConf {
         let mut config = IscsidConf::default();
         for line in lines(text, PLINTH_KEY_PREFIX) {
             let line = line?;
-            let bad = |e| line.error(invalid_value_message(line.key, line.value, &e));
+            let invalid = |e| line.error(invalid_value_message(line.key, line.value, &e));
             if line.key == "iscsid.safe_logout" {
                 let mut safe = Switch::No;
-                safe.set(line.value).map_err(bad)?;
+                safe.set(line.value).map_err(invalid)?;
                 config.safe_logout = Some(safe.on());
             }
             // One key, the list of CHAP algorithms, belongs to both kinds of record.
             let mut known = IGNORED_KEYS.contains(&line.key);
             if let Some((_, value)) = config.node.value_mut(line.key) {
-                value.set(line.value).map_err(bad)?;
+                value.set(line.value).map_err(invalid)?;
                 known = true;
             }
             if let Some((_, value)) = config.discovery.value_mut(line.key) {
-                value.set(line.value).map_err(bad)?;
+                value.set(line.value).map_err(invalid)?;
                 known = true;
             }
             if !known {
-                config.unknown.push(line.error(unknown(line.key)));
+                config.unknown.push(line.error(unknown_key_message(line.key)));
             }
         }
         Ok(config)
@@ -70,10 +70,10 @@ impl IscsidConf {
 }
 
 /// Returns the message for an unknown key, with a suggestion if a known key is similar.
-fn unknown(key: &str) -> String {
+fn unknown_key_message(key: &str) -> String {
     let (node, discovery) = (NodeRecord::default(), DiscoveryRecord::default());
-    let own = node.entries().into_iter().chain(discovery.entries()).map(|e| e.key);
-    match base::nearest(key, own.chain(IGNORED_KEYS.iter().copied())) {
+    let known_keys = node.entries().into_iter().chain(discovery.entries()).map(|e| e.key);
+    match base::nearest(key, known_keys.chain(IGNORED_KEYS.iter().copied())) {
         Some(suggestion) => format!("unknown setting {key}; did you mean {suggestion}?"),
         None => format!("unknown setting {key}; the line is ignored"),
     }

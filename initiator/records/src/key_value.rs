@@ -30,8 +30,8 @@ pub struct KeyValueLine<'a> {
 
 impl KeyValueLine<'_> {
     /// Creates an error for this line.
-    pub fn error(&self, what: impl Into<String>) -> LineError {
-        LineError { line: self.number, message: what.into() }
+    pub fn error(&self, message: impl Into<String>) -> LineError {
+        LineError { line: self.number, message: message.into() }
     }
 }
 
@@ -56,16 +56,16 @@ pub fn lines<'a>(
             None => line,
         };
         match split(content) {
-            // Templates write an empty value for a setting that they lack, so the default applies.
+            // A template writes an empty value for a setting that was not specified. Skip it, so that the default applies.
             Ok((_, "")) => None,
             Ok((key, value)) => Some(Ok(KeyValueLine { number, key, value })),
-            Err(what) => {
-                // The rest of such a line is a secret.
+            Err(reason) => {
+                // Whatever follows the word "password" is a secret, so it must not appear in the message.
                 let public = content.split_inclusive("password").next().unwrap_or(content);
                 let excerpt: String = public.chars().take(40).collect();
                 Some(Err(LineError {
                     line: number,
-                    message: format!("{excerpt:?} {what}; expected `key = value`"),
+                    message: format!("{excerpt:?} {reason}; expected `key = value`"),
                 }))
             }
         }

@@ -187,8 +187,8 @@ impl Default for ConnectionSettings {
 static FIELDS_BEFORE_IFACE: &[RecordField<NodeRecord>] = fields! { NodeRecord;
     "node.name" => name, Immutable;
     "node.tpgt" => tpgt, Immutable;
-    "node.startup" => startup, Open;
-    "node.leading_login" => leading_login, Open;
+    "node.startup" => startup, Editable;
+    "node.leading_login" => leading_login, Editable;
 };
 
 /// The keys that follow the interface's keys.
@@ -196,62 +196,62 @@ static FIELDS_AFTER_IFACE: &[RecordField<NodeRecord>] = fields! { NodeRecord;
     "node.discovery_address" => discovery_address, Immutable;
     "node.discovery_port" => discovery_port, Immutable;
     "node.discovery_type" => discovery_type, Immutable;
-    "node.session.initial_cmdsn" => session.initial_cmdsn, Open;
-    "node.session.initial_login_retry_max" => session.initial_login_retry_max, Open;
-    "node.session.xmit_thread_priority" => session.xmit_thread_priority, Open;
-    "node.session.cmds_max" => session.cmds_max, Open;
-    "node.session.queue_depth" => session.queue_depth, Open;
-    "node.session.nr_sessions" => session.nr_sessions, Open;
-    "node.session.auth.authmethod" => session.auth.authmethod, Open;
-    "node.session.auth.username" => session.auth.username, Open;
+    "node.session.initial_cmdsn" => session.initial_cmdsn, Editable;
+    "node.session.initial_login_retry_max" => session.initial_login_retry_max, Editable;
+    "node.session.xmit_thread_priority" => session.xmit_thread_priority, Editable;
+    "node.session.cmds_max" => session.cmds_max, Editable;
+    "node.session.queue_depth" => session.queue_depth, Editable;
+    "node.session.nr_sessions" => session.nr_sessions, Editable;
+    "node.session.auth.authmethod" => session.auth.authmethod, Editable;
+    "node.session.auth.username" => session.auth.username, Editable;
     "node.session.auth.password" => session.auth.password, Secret;
     "node.session.auth.password_length" => session.auth.derived, Hidden;
-    "node.session.auth.username_in" => session.auth.username_in, Open;
+    "node.session.auth.username_in" => session.auth.username_in, Editable;
     "node.session.auth.password_in" => session.auth.password_in, Secret;
     "node.session.auth.password_in_length" => session.auth.derived, Hidden;
-    "node.session.auth.chap_algs" => session.auth.chap_algs, Open;
-    "node.session.timeo.replacement_timeout" => session.replacement_timeout, Open;
-    "node.session.err_timeo.abort_timeout" => session.abort_timeout, Open;
-    "node.session.err_timeo.lu_reset_timeout" => session.lu_reset_timeout, Open;
-    "node.session.err_timeo.tgt_reset_timeout" => session.tgt_reset_timeout, Open;
-    "node.session.err_timeo.host_reset_timeout" => session.host_reset_timeout, Open;
-    "node.session.iscsi.FastAbort" => session.fast_abort, Open;
-    "node.session.iscsi.InitialR2T" => session.initial_r2t, Open;
-    "node.session.iscsi.ImmediateData" => session.immediate_data, Open;
-    "node.session.iscsi.FirstBurstLength" => session.first_burst_length, Open;
-    "node.session.iscsi.MaxBurstLength" => session.max_burst_length, Open;
-    "node.session.iscsi.DefaultTime2Retain" => session.default_time2retain, Open;
-    "node.session.iscsi.DefaultTime2Wait" => session.default_time2wait, Open;
-    "node.session.iscsi.MaxConnections" => session.max_connections, Open;
-    "node.session.iscsi.MaxOutstandingR2T" => session.max_outstanding_r2t, Open;
-    "node.session.iscsi.ERL" => session.erl, Open;
-    "node.session.scan" => session.scan, Open;
-    "node.session.reopen_max" => session.reopen_max, Open;
+    "node.session.auth.chap_algs" => session.auth.chap_algs, Editable;
+    "node.session.timeo.replacement_timeout" => session.replacement_timeout, Editable;
+    "node.session.err_timeo.abort_timeout" => session.abort_timeout, Editable;
+    "node.session.err_timeo.lu_reset_timeout" => session.lu_reset_timeout, Editable;
+    "node.session.err_timeo.tgt_reset_timeout" => session.tgt_reset_timeout, Editable;
+    "node.session.err_timeo.host_reset_timeout" => session.host_reset_timeout, Editable;
+    "node.session.iscsi.FastAbort" => session.fast_abort, Editable;
+    "node.session.iscsi.InitialR2T" => session.initial_r2t, Editable;
+    "node.session.iscsi.ImmediateData" => session.immediate_data, Editable;
+    "node.session.iscsi.FirstBurstLength" => session.first_burst_length, Editable;
+    "node.session.iscsi.MaxBurstLength" => session.max_burst_length, Editable;
+    "node.session.iscsi.DefaultTime2Retain" => session.default_time2retain, Editable;
+    "node.session.iscsi.DefaultTime2Wait" => session.default_time2wait, Editable;
+    "node.session.iscsi.MaxConnections" => session.max_connections, Editable;
+    "node.session.iscsi.MaxOutstandingR2T" => session.max_outstanding_r2t, Editable;
+    "node.session.iscsi.ERL" => session.erl, Editable;
+    "node.session.scan" => session.scan, Editable;
+    "node.session.reopen_max" => session.reopen_max, Editable;
     "node.conn[0].address" => conn.address, Immutable;
     "node.conn[0].port" => conn.port, Immutable;
-    "node.conn[0].startup" => conn.startup, Open;
-    "node.conn[0].tcp.window_size" => conn.window_size, Open;
-    "node.conn[0].tcp.type_of_service" => conn.type_of_service, Open;
-    "node.conn[0].timeo.logout_timeout" => conn.logout_timeout, Open;
-    "node.conn[0].timeo.login_timeout" => conn.login_timeout, Open;
-    "node.conn[0].timeo.auth_timeout" => conn.auth_timeout, Open;
-    "node.conn[0].timeo.noop_out_interval" => conn.noop_out_interval, Open;
-    "node.conn[0].timeo.noop_out_timeout" => conn.noop_out_timeout, Open;
-    "node.conn[0].iscsi.MaxXmitDataSegmentLength" => conn.max_xmit_data_segment_length, Open;
-    "node.conn[0].iscsi.MaxRecvDataSegmentLength" => conn.max_recv_data_segment_length, Open;
-    "node.conn[0].iscsi.HeaderDigest" => conn.header_digest, Open;
-    "node.conn[0].iscsi.DataDigest" => conn.data_digest, Open;
-    "node.conn[0].iscsi.IFMarker" => conn.ifmarker, Open;
-    "node.conn[0].iscsi.OFMarker" => conn.ofmarker, Open;
+    "node.conn[0].startup" => conn.startup, Editable;
+    "node.conn[0].tcp.window_size" => conn.window_size, Editable;
+    "node.conn[0].tcp.type_of_service" => conn.type_of_service, Editable;
+    "node.conn[0].timeo.logout_timeout" => conn.logout_timeout, Editable;
+    "node.conn[0].timeo.login_timeout" => conn.login_timeout, Editable;
+    "node.conn[0].timeo.auth_timeout" => conn.auth_timeout, Editable;
+    "node.conn[0].timeo.noop_out_interval" => conn.noop_out_interval, Editable;
+    "node.conn[0].timeo.noop_out_timeout" => conn.noop_out_timeout, Editable;
+    "node.conn[0].iscsi.MaxXmitDataSegmentLength" => conn.max_xmit_data_segment_length, Editable;
+    "node.conn[0].iscsi.MaxRecvDataSegmentLength" => conn.max_recv_data_segment_length, Editable;
+    "node.conn[0].iscsi.HeaderDigest" => conn.header_digest, Editable;
+    "node.conn[0].iscsi.DataDigest" => conn.data_digest, Editable;
+    "node.conn[0].iscsi.IFMarker" => conn.ifmarker, Editable;
+    "node.conn[0].iscsi.OFMarker" => conn.ofmarker, Editable;
     "node.plinth.attach" => plinth.attach, Extension;
     "node.plinth.shared" => plinth.shared, Extension;
 };
 
 impl NodeRecord {
     fn entries_with_iface<'a>(&'a self, iface: Vec<RecordEntry<'a>>) -> Vec<RecordEntry<'a>> {
-        let own =
+        let entries_of =
             |fields: &'static [RecordField<NodeRecord>]| fields.iter().map(|f| RecordEntry::of(f, self));
-        own(FIELDS_BEFORE_IFACE).chain(iface).chain(own(FIELDS_AFTER_IFACE)).collect()
+        entries_of(FIELDS_BEFORE_IFACE).chain(iface).chain(entries_of(FIELDS_AFTER_IFACE)).collect()
     }
 
     /// Whether `--loginall` and `--logoutall` with the argument `when` select this record.
@@ -271,7 +271,7 @@ impl Record for NodeRecord {
 
     fn value_mut(&mut self, key: &str) -> Option<(KeyAttribute, &mut dyn RecordValue)> {
         match FIELDS_BEFORE_IFACE.iter().chain(FIELDS_AFTER_IFACE).find(|f| f.key == key) {
-            Some(field) => Some((field.mark, (field.get_mut)(self))),
+            Some(field) => Some((field.attribute, (field.get_mut)(self))),
             None => self.iface.value_mut(key),
         }
     }

@@ -15,14 +15,14 @@ pub struct RecordEntry<'a> {
     /// The key.
     pub key: &'static str,
     /// How the key is shown, and whether it can be changed.
-    pub mark: KeyAttribute,
+    pub attribute: KeyAttribute,
     /// The value.
     pub value: &'a dyn RecordValue,
 }
 
 impl<'a> RecordEntry<'a> {
     pub(crate) fn of<R>(field: &RecordField<R>, record: &'a R) -> RecordEntry<'a> {
-        RecordEntry { key: field.key, mark: field.mark, value: (field.get)(record) }
+        RecordEntry { key: field.key, attribute: field.attribute, value: (field.get)(record) }
     }
 }
 
@@ -89,15 +89,15 @@ pub trait Record: Default {
     /// Returns the text of the record's file.
     fn write(&self) -> String {
         let mut text = format!("# BEGIN RECORD {VERSION}\n");
-        let line = |text: &mut String, before: &str, key: &str, value: &str| {
+        let line = |text: &mut String, prefix: &str, key: &str, value: &str| {
             if !value.is_empty() {
-                text.push_str(&format!("{before}{key} = {value}\n"));
+                text.push_str(&format!("{prefix}{key} = {value}\n"));
             }
         };
         for entry in self
             .entries()
             .iter()
-            .filter(|e| !matches!(e.mark, KeyAttribute::Hidden | KeyAttribute::Extension))
+            .filter(|e| !matches!(e.attribute, KeyAttribute::Hidden | KeyAttribute::Extension))
         {
             line(&mut text, "", entry.key, &entry.value.text());
         }
@@ -118,8 +118,9 @@ pub trait Record: Default {
         let is_default = |e: &RecordEntry<'_>, text: &str| {
             default.iter().any(|d| d.key == e.key && d.value.text() == text)
         };
-        let own = self.entries().into_iter().filter(|e| e.mark == KeyAttribute::Extension);
-        own.map(|e| (e.key, e.value.text(), e))
+        let extensions = self.entries().into_iter().filter(|e| e.attribute == KeyAttribute::Extension);
+        extensions
+            .map(|e| (e.key, e.value.text(), e))
             .filter(|(_, t, e)| !is_default(e, t))
             .map(|(k, t, _)| (k, t))
             .collect()
@@ -131,11 +132,11 @@ pub trait Record: Default {
         for entry in self
             .display_entries()
             .iter()
-            .filter(|e| !matches!(e.mark, KeyAttribute::Hidden | KeyAttribute::Extension))
+            .filter(|e| !matches!(e.attribute, KeyAttribute::Hidden | KeyAttribute::Extension))
         {
             let value = entry.value.text();
-            let stars = entry.mark == KeyAttribute::Secret && !show.secrets && !value.is_empty();
-            pairs.push((entry.key, if stars { "********".to_owned() } else { value }));
+            let is_masked = entry.attribute == KeyAttribute::Secret && !show.secrets && !value.is_empty();
+            pairs.push((entry.key, if is_masked { "********".to_owned() } else { value }));
         }
         pairs.extend(self.unknown().iter().map(|(key, value)| (key.as_str(), value.clone())));
         pairs.extend(self.extension_entries());
@@ -154,8 +155,8 @@ pub trait Record: Default {
 
     /// Changes a value, with the restrictions of `--op update`.
     fn change(&mut self, key: &str, value: &str) -> Result<(), SetError> {
-        let has = self.entries().iter().any(|e| e.key == key);
-        match self.value_mut(key).filter(|_| has) {
+        let has_key = self.entries().iter().any(|e| e.key == key);
+        match self.value_mut(key).filter(|_| has_key) {
             None => Err(SetError::Unknown(key.to_owned())),
             Some((KeyAttribute::Immutable, _)) => Err(SetError::Immutable(key.to_owned())),
             Some((attribute, field)) => field.set(value).map_err(|expected| SetError::Value {

@@ -23,7 +23,7 @@ fn set_arbitrary_value(value: &mut dyn RecordValue, seed: u32) -> bool {
 
 fn arbitrary_record<R: Record>(seeds: &[u32]) -> R {
     let mut record = R::default();
-    let keys: Vec<_> = record.entries().iter().map(|e| (e.key, e.mark)).collect();
+    let keys: Vec<_> = record.entries().iter().map(|e| (e.key, e.attribute)).collect();
     for ((key, _), seed) in keys.iter().filter(|k| k.1 != KeyAttribute::Hidden).zip(seeds.iter().cycle()) {
         if *key == "discovery.type" {
             continue;
@@ -35,7 +35,7 @@ fn arbitrary_record<R: Record>(seeds: &[u32]) -> R {
     record
 }
 
-fn round<R: Record + PartialEq + std::fmt::Debug>(seeds: &[u32]) {
+fn assert_round_trip<R: Record + PartialEq + std::fmt::Debug>(seeds: &[u32]) {
     let record = arbitrary_record::<R>(seeds);
     let text = record.write();
     let read = R::parse(&text).unwrap();
@@ -47,9 +47,9 @@ fn round<R: Record + PartialEq + std::fmt::Debug>(seeds: &[u32]) {
 proptest! {
     #[test]
     fn records_round_trip(seeds in prop::collection::vec(any::<u32>(), 1..200)) {
-        round::<NodeRecord>(&seeds);
-        round::<DiscoveryRecord>(&seeds);
-        round::<IfaceRecord>(&seeds);
+        assert_round_trip::<NodeRecord>(&seeds);
+        assert_round_trip::<DiscoveryRecord>(&seeds);
+        assert_round_trip::<IfaceRecord>(&seeds);
     }
 
     /// Any file is either parsed or rejected, and a parsed record survives being written and parsed again.

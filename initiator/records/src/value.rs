@@ -146,7 +146,7 @@ fn one_of(keywords: &[&str]) -> String {
 }
 
 keyword_enum! {
-    /// `Yes` and `No`.
+    /// A setting that is `Yes` or `No`.
     Switch {
         /// No.
         #[default]
@@ -171,7 +171,7 @@ keyword_enum! {
         Manual = "manual",
         /// When the daemon starts.
         Automatic = "automatic",
-        /// During boot. Such a session is not logged out with the others.
+        /// During boot. Such a session is not logged out together with the automatic sessions.
         OnBoot = "onboot",
     }
 }
@@ -188,7 +188,7 @@ keyword_enum! {
 }
 
 keyword_enum! {
-    /// Whether new LUNs are scanned for automatically.
+    /// When a session scans for new LUNs.
     Scan {
         /// Only by `--rescan`.
         Manual = "manual",

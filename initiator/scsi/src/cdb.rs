@@ -7,7 +7,7 @@ fn put(cdb: &mut Cdb, at: usize, value: &[u8]) {
     cdb[at..at + value.len()].copy_from_slice(value);
 }
 
-fn of(opcode: u8) -> Cdb {
+fn with_opcode(opcode: u8) -> Cdb {
     let mut c = [0; 16];
     c[0] = opcode;
     c
@@ -15,12 +15,12 @@ fn of(opcode: u8) -> Cdb {
 
 /// TEST UNIT READY (SPC-4 6.47).
 pub fn test_unit_ready() -> Cdb {
-    of(0x00)
+    with_opcode(0x00)
 }
 
 /// INQUIRY for `allocation` bytes of the standard data, or of a page of vital product data (SPC-4 6.6).
 pub fn inquiry(page: Option<u8>, allocation: u16) -> Cdb {
-    let mut c = of(0x12);
+    let mut c = with_opcode(0x12);
     if let Some(page) = page {
         c[1] = 1;
         c[2] = page;
@@ -31,14 +31,14 @@ pub fn inquiry(page: Option<u8>, allocation: u16) -> Cdb {
 
 /// REPORT LUNS, excluding well-known logical units (SPC-4 6.33).
 pub fn report_luns(allocation: u32) -> Cdb {
-    let mut c = of(0xa0);
+    let mut c = with_opcode(0xa0);
     put(&mut c, 6, &allocation.to_be_bytes());
     c
 }
 
 /// MODE SENSE(6) for the current values of a page, without block descriptors (SPC-4 6.11).
 pub fn mode_sense6(page: u8, allocation: u8) -> Cdb {
-    let mut c = of(0x1a);
+    let mut c = with_opcode(0x1a);
     c[1] = 0x08;
     c[2] = page & 0x3f;
     c[4] = allocation;
@@ -47,7 +47,7 @@ pub fn mode_sense6(page: u8, allocation: u8) -> Cdb {
 
 /// MODE SENSE(10) for the current values of a page, without block descriptors (SPC-4 6.12).
 pub fn mode_sense10(page: u8, allocation: u16) -> Cdb {
-    let mut c = of(0x5a);
+    let mut c = with_opcode(0x5a);
     c[1] = 0x08;
     c[2] = page & 0x3f;
     put(&mut c, 7, &allocation.to_be_bytes());
@@ -56,12 +56,12 @@ pub fn mode_sense10(page: u8, allocation: u16) -> Cdb {
 
 /// READ CAPACITY(10) (SBC-3 5.15).
 pub fn read_capacity10() -> Cdb {
-    of(0x25)
+    with_opcode(0x25)
 }
 
 /// READ CAPACITY(16) (SBC-3 5.16).
 pub fn read_capacity16(allocation: u32) -> Cdb {
-    let mut c = of(0x9e);
+    let mut c = with_opcode(0x9e);
     c[1] = 0x10;
     put(&mut c, 10, &allocation.to_be_bytes());
     c
@@ -69,7 +69,7 @@ pub fn read_capacity16(allocation: u32) -> Cdb {
 
 /// GET LBA STATUS from `lba` on (SBC-3 5.6).
 pub fn get_lba_status(lba: u64, allocation: u32) -> Cdb {
-    let mut c = of(0x9e);
+    let mut c = with_opcode(0x9e);
     c[1] = 0x12;
     put(&mut c, 2, &lba.to_be_bytes());
     put(&mut c, 10, &allocation.to_be_bytes());
@@ -78,24 +78,25 @@ pub fn get_lba_status(lba: u64, allocation: u32) -> Cdb {
 
 /// REPORT TARGET PORT GROUPS (SPC-4 6.37).
 pub fn report_target_port_groups(allocation: u32) -> Cdb {
-    let mut c = of(0xa3);
+    let mut c = with_opcode(0xa3);
     c[1] = 0x0a;
     put(&mut c, 6, &allocation.to_be_bytes());
     c
 }
 
-/// Uses the 10-byte form if the values fit, because old devices support only that, and otherwise the 16-byte form.
+/// Builds a READ or WRITE. It has the 10-byte form if the values fit, because old devices support no other. Otherwise it has the
+/// 16-byte form.
 fn transfer(short: u8, long: u8, lba: u64, blocks: u32, flags: u8) -> Cdb {
     match (u32::try_from(lba), u16::try_from(blocks)) {
         (Ok(lba), Ok(blocks)) => {
-            let mut c = of(short);
+            let mut c = with_opcode(short);
             c[1] = flags;
             put(&mut c, 2, &lba.to_be_bytes());
             put(&mut c, 7, &blocks.to_be_bytes());
             c
         }
         _ => {
-            let mut c = of(long);
+            let mut c = with_opcode(long);
             c[1] = flags;
             put(&mut c, 2, &lba.to_be_bytes());
             put(&mut c, 10, &blocks.to_be_bytes());
@@ -116,7 +117,7 @@ pub fn write(lba: u64, blocks: u32, fua: bool) -> Cdb {
 
 /// SYNCHRONIZE CACHE(10) for the whole LUN (SBC-3 5.21).
 pub fn synchronize_cache() -> Cdb {
-    of(0x35)
+    with_opcode(0x35)
 }
 
 /// The size of the parameter list of [`unmap`].
@@ -124,7 +125,7 @@ pub const UNMAP_LIST_BYTES: usize = 24;
 
 /// UNMAP with one block descriptor (SBC-3 5.28).
 pub fn unmap() -> Cdb {
-    let mut c = of(0x42);
+    let mut c = with_opcode(0x42);
     put(&mut c, 7, &(UNMAP_LIST_BYTES as u16).to_be_bytes());
     c
 }
@@ -141,7 +142,7 @@ pub fn unmap_list(lba: u64, blocks: u32) -> [u8; UNMAP_LIST_BYTES] {
 
 /// WRITE SAME(16) with one block of data (SBC-3 5.45). With `unmap`, the LUN may free the space.
 pub fn write_same(lba: u64, blocks: u32, unmap: bool) -> Cdb {
-    let mut c = of(0x93);
+    let mut c = with_opcode(0x93);
     c[1] = if unmap { 0x08 } else { 0 };
     put(&mut c, 2, &lba.to_be_bytes());
     put(&mut c, 10, &blocks.to_be_bytes());
@@ -150,7 +151,7 @@ pub fn write_same(lba: u64, blocks: u32, unmap: bool) -> Cdb {
 
 /// PERSISTENT RESERVE IN, READ KEYS: lists the registered keys (SPC-4 6.15.2).
 pub fn read_keys(allocation: u16) -> Cdb {
-    let mut c = of(0x5e);
+    let mut c = with_opcode(0x5e);
     put(&mut c, 7, &allocation.to_be_bytes());
     c
 }
@@ -166,7 +167,7 @@ pub fn read_reservation(allocation: u16) -> Cdb {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum ReserveAction {
-    /// REGISTER: changes the key of a registered path, and fails on any other.
+    /// REGISTER: changes the key of a registered path. It fails if the given key is not the path's current key.
     Register = 0x00,
     /// RESERVE.
     Reserve = 0x01,
@@ -183,7 +184,7 @@ pub const RESERVE_LIST_BYTES: usize = 24;
 
 /// PERSISTENT RESERVE OUT (SPC-4 6.16).
 pub fn persistent_reserve_out(action: ReserveAction) -> Cdb {
-    let mut c = of(0x5f);
+    let mut c = with_opcode(0x5f);
     c[1] = action as u8;
     if !matches!(action, ReserveAction::Register | ReserveAction::RegisterAndIgnore) {
         c[2] = REGISTRANTS_ONLY;

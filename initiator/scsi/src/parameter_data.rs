@@ -79,10 +79,10 @@ pub struct ModeParameters {
     pub write_cache: Option<bool>,
 }
 
-/// Parses the caching page from MODE SENSE(6) data, or from MODE SENSE(10) data if `ten` is set.
-pub fn modes(b: &[u8], ten: bool) -> Option<ModeParameters> {
-    let b = if ten { length_prefixed(b, 0, 2)? } else { length_prefixed(b, 0, 1)? };
-    let (specific, descriptors, header) = if ten {
+/// Parses the caching page from MODE SENSE(6) data, or from MODE SENSE(10) data if `is_mode_sense10` is set.
+pub fn modes(b: &[u8], is_mode_sense10: bool) -> Option<ModeParameters> {
+    let b = if is_mode_sense10 { length_prefixed(b, 0, 2)? } else { length_prefixed(b, 0, 1)? };
+    let (specific, descriptors, header) = if is_mode_sense10 {
         (u8_at(b, 3)?, usize::from(be16(b, 6)?), 8)
     } else {
         (u8_at(b, 2)?, usize::from(u8_at(b, 3)?), 4)
@@ -111,10 +111,10 @@ pub fn modes(b: &[u8], ten: bool) -> Option<ModeParameters> {
 
 /// Parses REPORT LUNS data into the LUN fields, and the size that the complete list needs (SPC-4 6.33).
 pub fn luns(b: &[u8]) -> Option<(Vec<u64>, usize)> {
-    // The length covers only the list, not the reserved field before it.
-    let all = (be32(b, 0)? as usize).saturating_add(8);
-    let list = b.get(8..all.min(b.len())).unwrap_or(&[]);
-    Some((list.chunks_exact(8).filter_map(|c| be64(c, 0)).collect(), all))
+    // The length covers only the list, not the 8-byte header.
+    let needed_bytes = (be32(b, 0)? as usize).saturating_add(8);
+    let list = b.get(8..needed_bytes.min(b.len())).unwrap_or(&[]);
+    Some((list.chunks_exact(8).filter_map(|c| be64(c, 0)).collect(), needed_bytes))
 }
 
 /// A target port group (SPC-4 6.37).
@@ -152,7 +152,7 @@ pub struct BlockStatus {
 /// Reads GET LBA STATUS data (SBC-3 5.6.2).
 pub fn block_statuses(b: &[u8]) -> Vec<BlockStatus> {
     let list = length_prefixed(b, 0, 4).and_then(|b| b.get(8..)).unwrap_or(&[]);
-    let one = |d: &[u8]| {
+    let parse_descriptor = |d: &[u8]| {
         // 0 is mapped or unknown. 1 (deallocated) and 2 (anchored) hold no data.
         Some(BlockStatus {
             lba: be64(d, 0)?,
@@ -160,14 +160,14 @@ pub fn block_statuses(b: &[u8]) -> Vec<BlockStatus> {
             mapped: !matches!(u8_at(d, 12)? & 0x0f, 1 | 2),
         })
     };
-    list.chunks_exact(16).filter_map(one).collect()
+    list.chunks_exact(16).filter_map(parse_descriptor).collect()
 }
 
 /// Parses READ KEYS data into the keys, and the size that the complete list needs (SPC-4 6.15.2).
 pub fn parse_read_keys(b: &[u8]) -> Option<(Vec<u64>, usize)> {
-    let all = (be32(b, 4)? as usize).saturating_add(8);
-    let list = b.get(8..all.min(b.len())).unwrap_or(&[]);
-    Some((list.chunks_exact(8).filter_map(|c| be64(c, 0)).collect(), all))
+    let needed_bytes = (be32(b, 4)? as usize).saturating_add(8);
+    let list = b.get(8..needed_bytes.min(b.len())).unwrap_or(&[]);
+    Some((list.chunks_exact(8).filter_map(|c| be64(c, 0)).collect(), needed_bytes))
 }
 
 /// A persistent reservation.

@@ -68,7 +68,7 @@ impl Sense {
         let code = u8_at(b, 0).unwrap_or(0) & 0x7f;
         match code {
             0x70 | 0x71 => parse_fixed_format(b, code == 0x71),
-            0x72 | 0x73 => descriptor_format(b, code == 0x73),
+            0x72 | 0x73 => parse_descriptor_format(b, code == 0x73),
             _ => Sense::default(),
         }
     }
@@ -97,7 +97,7 @@ fn parse_fixed_format(b: &[u8], deferred: bool) -> Sense {
 }
 
 /// Parses the descriptor format (SPC-4 4.5.2).
-fn descriptor_format(b: &[u8], deferred: bool) -> Sense {
+fn parse_descriptor_format(b: &[u8], deferred: bool) -> Sense {
     let mut sense = Sense { key: key(b, 1), asc: be16(b, 2).unwrap_or(0), information: None, deferred };
     let end = (8 + usize::from(u8_at(b, 7).unwrap_or(0))).min(b.len());
     let mut rest = b.get(8..end).unwrap_or(&[]);

@@ -1,5 +1,5 @@
-//! Parsers for vital product data pages (SPC-4 7.8, SBC-3 6.6). A field that a page is too short for is zero, because arrays that
-//! implement older standards send shorter pages.
+//! Parsers for vital product data pages (SPC-4 7.8, SBC-3 6.6). A field beyond the end of a page reads as zero, because arrays
+//! that implement older standards send shorter pages.
 
 use crate::big_endian::{be16, be32, be64, length_prefixed, text, u8_at};
 
@@ -26,7 +26,8 @@ pub fn serial(b: &[u8]) -> String {
 pub struct Identification {
     /// The LUN's best designator in the format of udev's `scsi_id`, or empty if there is none.
     pub designator: String,
-    /// Whether the designator, although it has no IEEE company ID, is derived from this LUN's unique name ([`crate::designator`]).
+    /// Whether the designator is a hash of this LUN's unique SCSI ID, which makes it unique even without an IEEE company ID
+    /// ([`crate::designator`]).
     pub is_name_derived: bool,
     /// The target port group of the port that answered.
     pub port_group: Option<u16>,

@@ -1,5 +1,5 @@
 //! Measures the CPU cost of the session state machine alone: 4 KiB reads and writes at queue depth 32, against prebuilt responses
-//! that are copied as a socket would. Run it with `--release`.
+//! that are copied into the receive buffers, as a socket would do. Run it with `--release`.
 #![allow(missing_docs, clippy::unwrap_used, clippy::disallowed_methods, clippy::disallowed_types)]
 
 #[path = "../tests/initiator_session/common/mod.rs"]
@@ -8,7 +8,7 @@ mod common;
 use std::time::Duration;
 
 use block::Buf;
-use common::{ScriptedTarget, config, data_in, wire};
+use common::{ScriptedTarget, config, data_in, encode_pdu};
 use initiator_scsi::{Command, CommandData};
 use initiator_session::{Session, SessionAction};
 use iscsi::pdu::{BHS_LEN, ResponsePdu, Tag};
@@ -19,7 +19,7 @@ const BYTES: usize = 4096;
 const ROUNDS: u64 = 100_000;
 
 /// Returns this thread's CPU time, which excludes other load on the host.
-fn cpu() -> Duration {
+fn thread_cpu_time() -> Duration {
     let t = clock_gettime(ClockId::ThreadCPUTime);
     Duration::new(t.tv_sec as u64, t.tv_nsec as u32)
 }
@@ -30,49 +30,51 @@ fn main() {
         for _ in 0..3 {
             best = best.min(run(write));
         }
-        let per = best.as_nanos() as f64 / (ROUNDS * DEPTH) as f64;
-        println!("{}: {per:.0} ns of CPU time per command", if write { "write" } else { "read" });
+        let ns_per_command = best.as_nanos() as f64 / (ROUNDS * DEPTH) as f64;
+        println!("{}: {ns_per_command:.0} ns of CPU time per command", if write { "write" } else { "read" });
     }
 }
 
 fn run(write: bool) -> Duration {
-    let mut p = ScriptedTarget::up(config());
+    let mut target = ScriptedTarget::up(config());
     let payload = vec![5; if write { 0 } else { BYTES }];
     let mut idle: Vec<block::Bufs> =
         (0..DEPTH).map(|_| std::iter::once(Buf::zeroed(BYTES)).collect()).collect();
-    let (mut stat_sn, mut cmd_sn) = (p.stat_sn, 1u32);
-    let mut response =
-        wire(&ResponsePdu::DataIn(data_in(Tag(0), p.sequence_numbers(0), 0, 0, Some(0))), &payload);
+    let (mut stat_sn, mut cmd_sn) = (target.stat_sn, 1u32);
+    let mut response = encode_pdu(
+        &ResponsePdu::DataIn(data_in(Tag(0), target.sequence_numbers(0), 0, 0, Some(0))),
+        &payload,
+    );
     if write {
         // Turn it into a SCSI Response, whose fields are at the same offsets as in Data-In.
         response[0] = 0x21;
         response[1] = 0x80;
     }
     let (mut tags, mut bytes) = (Vec::new(), Vec::new());
-    let (mut spent, mut start) = (Duration::ZERO, cpu());
+    let (mut excluded, mut start) = (Duration::ZERO, thread_cpu_time());
     for round in 0..ROUNDS {
         if round == 1000 {
-            (spent, start) = (Duration::ZERO, cpu());
+            (excluded, start) = (Duration::ZERO, thread_cpu_time());
         }
         for token in 0..DEPTH {
             let bufs = idle.pop().unwrap();
             let data = if write { CommandData::Out(bufs) } else { CommandData::In(bufs) };
             let command = Command { lun: 0, cdb: [0x28; 16], data, timeout: Duration::from_secs(30) };
-            near!(p, submit, token, command);
+            call_session!(target, submit, token, command);
         }
         tags.clear();
-        while let Some(batch) = near!(p, take_tx, p.conn, 1024, 1 << 20) {
+        while let Some(batch) = call_session!(target, take_tx, target.conn, 1024, 1 << 20) {
             // The headers are contiguous in the batch.
             tags.extend(
                 batch.headers.chunks_exact(BHS_LEN).map(|h| u32::from_be_bytes([h[16], h[17], h[18], h[19]])),
             );
             let n = batch.total;
-            near!(p, tx_done, p.conn, batch, n);
+            call_session!(target, tx_done, target.conn, batch, n);
         }
         assert_eq!(tags.len() as u64, DEPTH);
         cmd_sn = cmd_sn.wrapping_add(DEPTH as u32);
         // The target's work is not counted.
-        let pause = cpu();
+        let excluded_from = thread_cpu_time();
         bytes.clear();
         for tag in &tags {
             response[16..20].copy_from_slice(&tag.to_be_bytes());
@@ -82,21 +84,21 @@ fn run(write: bool) -> Duration {
             bytes.extend_from_slice(&response);
             stat_sn = stat_sn.wrapping_add(1);
         }
-        spent += cpu() - pause;
+        excluded += thread_cpu_time() - excluded_from;
         let mut rest = &bytes[..];
         while !rest.is_empty() {
-            let mut batch = near!(p, take_rx, p.conn).unwrap();
+            let mut batch = call_session!(target, take_rx, target.conn).unwrap();
             let n = rest.len().min(batch.staging.len());
-            let pause = cpu();
+            let excluded_from = thread_cpu_time();
             batch.staging[..n].copy_from_slice(&rest[..n]);
-            spent += cpu() - pause;
+            excluded += thread_cpu_time() - excluded_from;
             rest = &rest[n..];
-            near!(p, rx_done, p.conn, batch, n);
+            call_session!(target, rx_done, target.conn, batch, n);
         }
-        drain(&mut p.s, &mut idle);
+        drain(&mut target.session, &mut idle);
         assert_eq!(idle.len() as u64, DEPTH);
     }
-    cpu() - start - spent
+    thread_cpu_time() - start - excluded
 }
 
 fn drain(s: &mut Session, idle: &mut Vec<block::Bufs>) {

@@ -70,8 +70,8 @@ pub struct SessionTimeouts {
     /// `node.session.timeo.replacement_timeout`: a session that is down this long reports [`SessionAction::ReplacementTimedOut`], but
     /// keeps reconnecting. Zero reports it immediately.
     pub replacement: Duration,
-    /// The initial and maximum delay between reconnect attempts. The delay doubles, with jitter. A session that was healthy
-    /// retries at half the initial delay for the first two seconds.
+    /// The initial and maximum delay between reconnect attempts. The delay doubles, with jitter. For the first two seconds after
+    /// a healthy session is lost, the delay is half the initial one.
     pub retry: (Duration, Duration),
 }
 
@@ -158,13 +158,13 @@ pub enum SessionAction {
     },
     /// The session has entered the full feature phase, initially or after a recovery.
     Up,
-    /// The session has lost its last connection. Commands in flight complete as [`initiator_scsi::CommandOutcome::Lost`], and the state
-    /// machine tries to reconnect.
+    /// The session has lost its last connection. Commands in flight complete as
+    /// [`initiator_scsi::CommandOutcome::ConnectionLost`], and the state machine tries to reconnect.
     Down {
         /// The reason, for the log.
         reason: String,
     },
-    /// The session has been down for the replacement timeout. It keeps reconnecting, unless its configuration says otherwise.
+    /// The session has been down for the replacement timeout. It keeps reconnecting.
     ReplacementTimedOut,
     /// The targets that a discovery found.
     Discovered(SendTargetsResponse),
@@ -271,7 +271,7 @@ pub struct SessionStats {
 pub struct SessionStatus {
     /// The session's state.
     pub state: InitiatorSessionState,
-    /// The session's handle at the target.
+    /// The target session identifying handle (TSIH).
     pub tsih: u16,
     /// TargetAlias.
     pub target_alias: Option<String>,

@@ -16,34 +16,34 @@ use crate::tasks::{Direction, Task};
 use crate::tx::{Burst, TxItem};
 use crate::{ConnId, Session, SessionAction, SessionContext};
 
-/// The maximum length of sense data that is kept, as limited by the additional sense length in SPC-4 4.5.
+/// The maximum length of sense data (SPC-4 4.5). Anything beyond it is dropped.
 const SENSE_BYTES_MAX: usize = 252;
 
 impl Session {
-    /// Submits a command with at most 4 GiB - 1 of data. It is queued until the target's window and `commands_max` allow it. If
-    /// the session is not up, it completes as lost and not sent.
+    /// Submits a command with less than 4 GiB of data. It is queued until the target's window and `commands_max` allow it. If the
+    /// session is not up, the command completes as `ConnectionLost`, with `sent` false.
     pub fn submit(&mut self, cx: &mut SessionContext<'_>, token: u64, command: Command) {
         // During a logout that the target requested, commands are queued, because the session counts as up until it is reported
         // down.
-        let up = self.stage == SessionPhase::Up
-            || (self.stage == SessionPhase::LoggingOut && !self.is_local_logout);
+        let up = self.phase == SessionPhase::Up
+            || (self.phase == SessionPhase::LoggingOut && !self.is_local_logout);
         if !up {
             self.complete(token, CommandOutcome::ConnectionLost { sent: false }, command.data.into_bufs());
             return;
         }
         let deadline = cx.now + command.timeout;
-        self.check_at = self.check_at.min(deadline);
-        if self.waiting.is_empty() && self.can_send_command() {
+        self.next_timeout_check = self.next_timeout_check.min(deadline);
+        if self.queued_commands.is_empty() && self.can_send_command() {
             self.start(token, command, deadline);
         } else {
-            self.waiting.push_back(QueuedCommand { token, command, deadline });
+            self.queued_commands.push_back(QueuedCommand { token, command, deadline });
         }
     }
 
     /// Whether the target's window is open, and fewer than `commands_max` commands are in flight.
     #[inline]
     fn can_send_command(&self) -> bool {
-        self.stage == SessionPhase::Up
+        self.phase == SessionPhase::Up
             && self.requested_logout_deadline.is_none()
             && self.cmd_sn.precedes_or_equals(self.max_cmd_sn)
             && self.tasks.len() < self.commands_max
@@ -52,8 +52,10 @@ impl Session {
     /// Sends queued commands while the window allows it.
     #[inline]
     pub(crate) fn fill_window(&mut self) {
-        while !self.waiting.is_empty() && self.can_send_command() {
-            let Some(QueuedCommand { token, command, deadline }) = self.waiting.pop_front() else { return };
+        while !self.queued_commands.is_empty() && self.can_send_command() {
+            let Some(QueuedCommand { token, command, deadline }) = self.queued_commands.pop_front() else {
+                return;
+            };
             self.start(token, command, deadline);
         }
     }
@@ -70,8 +72,8 @@ impl Session {
                 self.cmd_sn = self.cmd_sn.next();
                 conn.tasks += 1;
                 conn.tx.push(TxItem::Command(itt));
-                if !conn.announced && conn.tx.ready() {
-                    conn.announced = true;
+                if !conn.is_transmit_pending && conn.tx.ready() {
+                    conn.is_transmit_pending = true;
                     self.actions.push_back(SessionAction::Transmit(conn.id));
                 }
             }
@@ -119,11 +121,11 @@ impl Session {
 
     /// Returns the command that a target's PDU refers to. It must have been sent on this connection.
     #[inline]
-    fn task_of(&mut self, conn: ConnId, itt: Tag, what: &str) -> Result<&mut Task, DropReason> {
+    fn task_of(&mut self, conn: ConnId, itt: Tag, pdu_name: &str) -> Result<&mut Task, DropReason> {
         match self.tasks.live(itt) {
             Some(task) if task.conn == conn && task.sent => Ok(task),
             _ => {
-                Err(format!("{what} for task {:#010x}, which is not in flight on this connection", itt.0)
+                Err(format!("{pdu_name} for task {:#010x}, which is not in flight on this connection", itt.0)
                     .into())
             }
         }
@@ -232,7 +234,7 @@ impl Session {
         task.contiguous_end = if is_in_order { end } else { task.contiguous_end };
         let burst = Burst { itt: p.itt, ttt: p.ttt, lun: p.lun, at: p.offset, end, data_sn: 0 };
         self.conns[index].tx.push_burst(burst);
-        self.announce(conn);
+        self.request_transmit(conn);
         Ok(())
     }
 }

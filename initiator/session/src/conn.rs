@@ -56,8 +56,8 @@ pub(crate) struct Conn {
     /// When a send last made progress.
     pub last_tx: Mono,
     pub ping: Option<PendingPing>,
-    /// Whether a `SessionAction::Transmit` is pending.
-    pub announced: bool,
+    /// Whether a `SessionAction::Transmit` was queued, and the engine has not called `take_tx` since.
+    pub is_transmit_pending: bool,
     /// The number of commands in flight on this connection.
     pub tasks: u32,
 }
@@ -80,13 +80,13 @@ impl Conn {
             last_rx: Mono::ZERO,
             last_tx: Mono::ZERO,
             ping: None,
-            announced: false,
+            is_transmit_pending: false,
             tasks: 0,
         }
     }
 
     /// Whether the connection is dead and the engine has returned all of its batches.
     pub fn can_be_freed(&self) -> bool {
-        self.phase == ConnectionPhase::Dead && !self.rx.out && !self.tx.out
+        self.phase == ConnectionPhase::Dead && !self.rx.is_batch_lent && !self.tx.is_batch_lent
     }
 }

@@ -14,7 +14,7 @@ use crate::tasks::TagUse;
 use crate::tx::TxItem;
 use crate::{ConnId, Session, SessionAction, SessionContext};
 
-/// The maximum number of queued replies to pings. A target that sends more without reading them is disconnected.
+/// The maximum number of queued replies to pings. A target that sends more pings without reading the replies is disconnected.
 const PING_REPLIES_MAX: u32 = 256;
 
 /// The longest Time2Wait that is honoured, so that a target that requests hours does not make its disks unavailable for hours.
@@ -51,7 +51,7 @@ impl Session {
             ResponsePdu::Tmf(p) => {
                 self.advance_stat_sn(index, p.sn.stat_sn)?;
                 self.stats.tmf_rsp_pdus += 1;
-                self.managed(cx, p.itt, p.response)?;
+                self.on_tmf_response(cx, p.itt, p.response)?;
                 p.sn
             }
             ResponsePdu::Text(p) => {
@@ -86,7 +86,8 @@ impl Session {
         Ok(())
     }
 
-    /// Applies ExpCmdSN and MaxCmdSN (RFC 7143 4.2.2.1). A newer value from another connection is kept.
+    /// Applies ExpCmdSN and MaxCmdSN (RFC 7143 4.2.2.1). The window does not shrink if another connection has already delivered a
+    /// newer MaxCmdSN.
     #[inline]
     pub(crate) fn update_cmd_window(&mut self, sn: TargetSequenceNumbers) -> Result<(), DropReason> {
         if self.cmd_sn.precedes(sn.exp_cmd_sn) {
@@ -137,7 +138,7 @@ impl Session {
         let mut bhs = [0; 48];
         pdu.encode(&mut bhs);
         c.tx.push_nop(bhs);
-        self.announce(conn);
+        self.request_transmit(conn);
     }
 
     /// Queues a PDU. Its ExpStatSN and length are filled in when it is sent.
@@ -146,7 +147,7 @@ impl Session {
         let mut bhs = [0; 48];
         pdu.encode(&mut bhs);
         c.tx.push(TxItem::Pdu { bhs, data });
-        self.announce(conn);
+        self.request_transmit(conn);
     }
 
     /// Handles a Reject (RFC 7143 11.17). At error recovery level 0, the session cannot survive the rejection of a SCSI command.
@@ -164,7 +165,9 @@ impl Session {
         let itt = Tag(u32::from_be_bytes([bhs[16], bhs[17], bhs[18], bhs[19]]));
         let opcode = Opcode::of(bhs[0]);
         match (opcode, TagUse::of(itt)) {
-            (Some(Opcode::TmfRequest), Some(TagUse::Manage)) => self.managed(cx, itt, TmfResponse::Rejected),
+            (Some(Opcode::TmfRequest), Some(TagUse::Tmf)) => {
+                self.on_tmf_response(cx, itt, TmfResponse::Rejected)
+            }
             // Rejecting a ping also proves that the target is alive.
             (Some(Opcode::NopOut), Some(TagUse::Ping)) => {
                 self.conns[index].ping.take_if(|ping| ping.itt == itt);
@@ -201,7 +204,7 @@ impl Session {
             }
             AsyncEvent::LogoutRequest => {
                 // Allow half of the time for the commands in flight, and half for the logout.
-                if self.stage == SessionPhase::Up && self.requested_logout_deadline.is_none() {
+                if self.phase == SessionPhase::Up && self.requested_logout_deadline.is_none() {
                     self.requested_logout_deadline = Some(cx.now + seconds(p.parameter3) / 2);
                     self.is_ended_by_target = true;
                     if self.tasks.is_empty() {

@@ -30,14 +30,14 @@ pub(crate) struct LoginState {
     auth: InitiatorAuth,
     authenticated: bool,
     /// Whether the target chose CHAP algorithm 7 (SHA-256), and was sent a response that uses it.
-    pub sha256: bool,
+    pub uses_sha256: bool,
     stage: LoginStage,
     /// The stage to which the last request asked to transit.
     requested_stage: Option<LoginStage>,
     incoming: TextAccumulator,
     outgoing: OutgoingText,
     /// Whether the request that ends the current text asks to transit to the next stage.
-    ready: bool,
+    wants_transit: bool,
     has_offered_keys: bool,
     exchanges: u32,
     itt: Tag,
@@ -56,15 +56,16 @@ pub(crate) enum LoginStep {
     Redirect(TargetAddress, bool),
 }
 
-fn protocol(reason: impl std::fmt::Display) -> LoginFailure {
+fn protocol_error(reason: impl std::fmt::Display) -> LoginFailure {
     LoginFailure::Protocol(reason.to_string())
 }
 
 impl LoginState {
-    /// Starts the login of the leading connection, or of an additional one if `join` gives the session's parameters and TSIH.
+    /// Starts the login of the leading connection, or of an additional one if `existing_session` has the session's parameters and
+    /// TSIH.
     pub fn new(
         config: &SessionConfig,
-        join: Option<(&SessionParams, u16)>,
+        existing_session: Option<(&SessionParams, u16)>,
         itt: Tag,
     ) -> Result<LoginState, LoginFailure> {
         let credentials = &config.credentials;
@@ -75,7 +76,7 @@ impl LoginState {
         )
         .map_err(LoginFailure::Auth)?;
         let settings = config.settings.clone();
-        let mut negotiator = match join {
+        let mut negotiator = match existing_session {
             None => Negotiator::leading(Role::Initiator, settings),
             Some((params, _)) => Negotiator::joining(Role::Initiator, settings, params.clone()),
         };
@@ -97,7 +98,7 @@ impl LoginState {
         }
         negotiator.set_session_type(session_type);
         // RFC 7143 13.21: only the leading connection sends this key. The kernel's target enforces that.
-        if join.is_none() {
+        if existing_session.is_none() {
             out.pair(Key::SessionType.name(), name);
         }
         auth.start(&mut out);
@@ -105,17 +106,17 @@ impl LoginState {
             negotiator,
             auth,
             authenticated: false,
-            sha256: false,
+            uses_sha256: false,
             stage: LoginStage::Security,
             requested_stage: None,
             incoming: TextAccumulator::new(TextLimits::NEGOTIATION),
             outgoing: out.finish(),
             // Without credentials, the first request may already ask to transit.
-            ready: credentials.initiator.is_none(),
+            wants_transit: credentials.initiator.is_none(),
             has_offered_keys: false,
             exchanges: 0,
             itt,
-            tsih: join.map_or(0, |(_, tsih)| tsih),
+            tsih: existing_session.map_or(0, |(_, tsih)| tsih),
             incarnation,
         })
     }
@@ -132,7 +133,7 @@ impl LoginState {
             LoginStage::Security => LoginStage::Operational,
             _ => LoginStage::FullFeature,
         };
-        self.requested_stage = (self.ready && !continues && self.incoming.is_empty()).then_some(next);
+        self.requested_stage = (self.wants_transit && !continues && self.incoming.is_empty()).then_some(next);
         let pdu = LoginRequest {
             continues,
             stage: self.stage,
@@ -158,41 +159,45 @@ impl LoginState {
         data: &[u8],
     ) -> Result<LoginStep, LoginFailure> {
         if p.itt != self.itt {
-            return Err(protocol(format!("a Login Response for unknown task {:#010x}", p.itt.0)));
+            return Err(protocol_error(format!("a Login Response for unknown task {:#010x}", p.itt.0)));
         }
         match p.status.class() {
             0 => {}
             1 => return parse_redirect(p.status, data),
-            _ => return Err(self.refused(p.status, data)),
+            _ => return Err(self.classify_refusal(p.status, data)),
         }
         self.exchanges += 1;
         if self.exchanges > LOGIN_EXCHANGES_MAX {
-            return Err(protocol(format!("the login took more than {LOGIN_EXCHANGES_MAX} exchanges")));
+            return Err(protocol_error(format!("the login took more than {LOGIN_EXCHANGES_MAX} exchanges")));
         }
         if p.stage != self.stage || p.transit.is_some_and(|next| self.requested_stage != Some(next)) {
-            return Err(protocol(format!(
+            return Err(protocol_error(format!(
                 "a Login Response moves from stage {:?} to {:?}, but the request was from {:?} to {:?}",
                 p.stage, p.transit, self.stage, self.requested_stage
             )));
         }
         if p.version_active != VERSION {
-            return Err(protocol(format!("unsupported version {} in a Login Response", p.version_active)));
+            return Err(protocol_error(format!(
+                "unsupported version {} in a Login Response",
+                p.version_active
+            )));
         }
-        let text = self.incoming.push(data, p.continues, DuplicateKeyPolicy::Refused).map_err(protocol)?;
+        let text =
+            self.incoming.push(data, p.continues, DuplicateKeyPolicy::Refused).map_err(protocol_error)?;
         if !self.outgoing.is_done() {
             // The target is waiting for the rest of a long text.
             return match text {
                 Some(text) if text.is_empty() && p.transit.is_none() => Ok(LoginStep::Send),
-                _ => Err(protocol("a reply arrived before the request's text was complete")),
+                _ => Err(protocol_error("a reply arrived before the request's text was complete")),
             };
         }
         let Some(text) = text else { return Ok(LoginStep::Send) };
         let mut out = TextWriter::new();
         self.receive_login_text(cx, &text, &mut out)?;
         if let Some(next) = p.transit {
-            // Any further keys from the target are unknown here. They can no longer be answered, and need no answer.
+            // If the target sent further keys, they are unknown to this side. They need no answer, and the stage is over.
             if !self.authenticated || !self.negotiator.is_complete() {
-                return Err(protocol("a login stage ended before all proposed keys were answered"));
+                return Err(protocol_error("a login stage ended before all proposed keys were answered"));
             }
             if next == LoginStage::FullFeature {
                 self.tsih = p.tsih;
@@ -202,15 +207,15 @@ impl LoginState {
         }
         if self.stage == LoginStage::Operational && !self.has_offered_keys {
             self.has_offered_keys = true;
-            self.ready = true;
+            self.wants_transit = true;
             self.negotiator.offer(&mut out);
         }
         self.outgoing = out.finish();
         Ok(LoginStep::Send)
     }
 
-    /// Classifies a rejected login. It can mean fencing only if this login declared an incarnation.
-    fn refused(&self, status: LoginStatus, data: &[u8]) -> LoginFailure {
+    /// Classifies a rejected login. The rejection counts as fencing only if the login declared an incarnation.
+    fn classify_refusal(&self, status: LoginStatus, data: &[u8]) -> LoginFailure {
         let text = Text::parse(data.to_vec(), TextLimits::NEGOTIATION, DuplicateKeyPolicy::Refused);
         let fenced = text.is_ok_and(|text| text.get(INCARNATION_KEY) == Some(INCARNATION_FENCED));
         match &self.incarnation {
@@ -227,19 +232,19 @@ impl LoginState {
         text: &Text,
         out: &mut TextWriter,
     ) -> Result<(), LoginFailure> {
-        let received = self.negotiator.receive(text, self.stage, out).map_err(protocol)?;
+        let received = self.negotiator.receive(text, self.stage, out).map_err(protocol_error)?;
         if self.stage != LoginStage::Security || self.authenticated {
             return if received.security.is_empty() {
                 Ok(())
             } else {
-                Err(protocol("authentication keys arrived after authentication had finished"))
+                Err(protocol_error("authentication keys arrived after authentication had finished"))
             };
         }
         let progress = self.auth.step(&received.security, cx.entropy, out).map_err(LoginFailure::Auth)?;
         self.authenticated = progress == AuthProgress::Done;
         // With mutual CHAP, the target authenticates in its response to the stage's last request.
-        self.ready = self.authenticated || text.get(Key::ChapC.name()).is_some();
-        self.sha256 |= text.get(Key::ChapA.name()) == Some("7");
+        self.wants_transit = self.authenticated || text.get(Key::ChapC.name()).is_some();
+        self.uses_sha256 |= text.get(Key::ChapA.name()) == Some("7");
         Ok(())
     }
 }
@@ -247,12 +252,12 @@ impl LoginState {
 /// Parses a redirection (RFC 7143 11.13.5 class 1, 13.8).
 fn parse_redirect(status: LoginStatus, data: &[u8]) -> Result<LoginStep, LoginFailure> {
     let text = Text::parse(data.to_vec(), TextLimits::NEGOTIATION, DuplicateKeyPolicy::TargetRecords)
-        .map_err(protocol)?;
+        .map_err(protocol_error)?;
     let Some(address) = text.get(Key::TargetAddress.name()) else {
-        return Err(protocol("a redirection without a TargetAddress"));
+        return Err(protocol_error("a redirection without a TargetAddress"));
     };
     let address = TargetAddress::parse(address)
-        .map_err(|e| protocol(format!("invalid TargetAddress={address}: {e}")))?;
+        .map_err(|e| protocol_error(format!("invalid TargetAddress={address}: {e}")))?;
     match status {
         LoginStatus::MovedTemporarily => Ok(LoginStep::Redirect(address, false)),
         LoginStatus::MovedPermanently => Ok(LoginStep::Redirect(address, true)),
@@ -272,15 +277,15 @@ pub(crate) struct LoginResult {
 impl Session {
     /// Starts the login on a newly established connection.
     pub(crate) fn begin_login(&mut self, cx: &mut SessionContext<'_>, conn: ConnId) {
-        let itt = TagUse::Login.tag(self.next_job());
+        let itt = TagUse::Login.tag(self.next_tag_number());
         let Some(c) = self.conns.iter_mut().find(|c| c.id == conn && c.phase == ConnectionPhase::Opening)
         else {
             return;
         };
         c.phase = ConnectionPhase::Login;
         (c.last_rx, c.last_tx) = (cx.now, cx.now);
-        let join = (!c.leading).then_some((&self.params, self.tsih));
-        match LoginState::new(&self.config, join, itt) {
+        let existing_session = (!c.leading).then_some((&self.params, self.tsih));
+        match LoginState::new(&self.config, existing_session, itt) {
             Ok(login) => {
                 c.login = Some(Box::new(login));
                 self.login_request(conn);
@@ -311,7 +316,7 @@ impl Session {
             self.login_failed(
                 cx,
                 conn,
-                protocol(format!("unexpected {:?} PDU during the login", pdu.opcode())),
+                protocol_error(format!("unexpected {:?} PDU during the login", pdu.opcode())),
             );
             return;
         };

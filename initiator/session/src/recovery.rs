@@ -2,7 +2,7 @@
 //!
 //! The failure of one connection fails the session: all of its connections are closed, and its commands complete as lost. A new
 //! login with the same ISID and TSIH 0 then makes the target discard the old session (reinstatement). Not every target also
-//! terminates the old session's tasks, so their submitter must take care of them.
+//! terminates the old session's tasks, so the submitter must expect that the target may still execute them.
 
 use std::time::Duration;
 
@@ -61,7 +61,7 @@ impl Session {
     fn close_all(&mut self) {
         let ids: Vec<ConnId> = self.conns.iter().map(|c| c.id).collect();
         ids.into_iter().for_each(|id| self.close(id));
-        self.reap();
+        self.free_dead_conns();
     }
 
     /// Handles a connection that has reached the full feature phase.
@@ -78,7 +78,7 @@ impl Session {
         c.format = PduFormat::of(&negotiated.connection, &negotiated.session);
         c.params = negotiated.connection;
         if !c.leading {
-            self.join(cx);
+            self.add_connection(cx);
             return;
         }
         self.params = negotiated.session;
@@ -86,7 +86,7 @@ impl Session {
         self.target_alias = negotiated.target_alias;
         self.portal_group = negotiated.portal_group;
         self.max_cmd_sn = sn.max_cmd_sn;
-        self.stage = SessionPhase::Up;
+        self.phase = SessionPhase::Up;
         self.redirects = 0;
         self.replacement_at = Mono::NEVER;
         self.is_ended_by_target = false;
@@ -100,18 +100,18 @@ impl Session {
         self.was_up = true;
         self.connection_limit = self.config.connections.clamp(1, self.params.max_connections);
         self.actions.push_back(SessionAction::Up);
-        self.join(cx);
+        self.add_connection(cx);
     }
 
     /// Opens the session's next connection, if another one is allowed.
-    pub(crate) fn join(&mut self, cx: &mut SessionContext<'_>) {
+    pub(crate) fn add_connection(&mut self, cx: &mut SessionContext<'_>) {
         self.add_connection_at = Mono::NEVER;
         let open_count = self.conns.iter().filter(|c| c.phase != ConnectionPhase::Dead).count();
-        if self.stage == SessionPhase::Up
+        if self.phase == SessionPhase::Up
             && open_count < usize::from(self.connection_limit)
             && self.requested_logout_deadline.is_none()
         {
-            self.open(cx, false);
+            self.open_connection(cx, false);
         }
     }
 
@@ -135,12 +135,12 @@ impl Session {
             return;
         }
         self.close(conn);
-        self.reap();
+        self.free_dead_conns();
         if permanent {
             self.config.portal = to.clone();
         }
         self.current = to;
-        self.open(cx, true);
+        self.open_connection(cx, true);
     }
 
     /// Handles a connection that failed before the full feature phase.
@@ -149,21 +149,21 @@ impl Session {
             return;
         };
         let leading = c.leading;
-        let sha256 = c.login.as_ref().is_some_and(|login| login.sha256);
+        let uses_sha256 = c.login.as_ref().is_some_and(|login| login.uses_sha256);
         self.close(conn);
-        self.reap();
+        self.free_dead_conns();
         if matches!(failure, LoginFailure::Fenced(_)) {
             // Whichever connection received this, no login of this incarnation will ever be admitted again.
             self.down_reason = Some(failure.to_string());
-            self.finish_all(SessionEndReason::Failed(failure));
+            self.end_session(SessionEndReason::Failed(failure));
             return;
         }
         if leading
-            && sha256
+            && uses_sha256
             && failure == LoginFailure::Refused(LoginStatus::InitiatorError)
             && self.disable_chap_sha256()
         {
-            self.open(cx, true);
+            self.open_connection(cx, true);
             return;
         }
         let is_retryable = match &failure {
@@ -190,17 +190,17 @@ impl Session {
             } else {
                 SessionEndReason::Failed(failure)
             };
-            self.finish_all(end);
+            self.end_session(end);
         } else if !self.was_up && (!is_retryable || self.attempts >= self.config.initial_attempts) {
-            self.finish_all(SessionEndReason::Failed(failure));
+            self.end_session(SessionEndReason::Failed(failure));
         } else {
-            self.pause(cx);
+            self.schedule_retry(cx);
         }
     }
 
     /// Works around tgt, which treats CHAP algorithm 7 as SHA1 (it is SHA-256), and rejects the correct response as an initiator
-    /// error. If other algorithms are allowed, only those are offered from now on. This enables no new downgrade, because a peer
-    /// that can provoke it could have chosen them from the list anyway.
+    /// error. If other algorithms are allowed, only those are offered from now on. This allows no new downgrade attack, because a
+    /// peer that can provoke the fallback could have chosen those algorithms anyway.
     fn disable_chap_sha256(&mut self) -> bool {
         let algorithms = &mut self.config.credentials.algorithms;
         if algorithms.is_empty() {
@@ -214,45 +214,45 @@ impl Session {
         true
     }
 
-    /// Returns how long the session has been down, while its target may still be failing over to another host.
+    /// Returns how long the session has been down, or `None` outside `FAST_RECONNECT_PERIOD`.
     pub(crate) fn fast_reconnect_elapsed(&self, now: Mono) -> Option<Duration> {
         self.lost_at.map(|at| now.since(at)).filter(|since| *since < FAST_RECONNECT_PERIOD)
     }
 
     /// Schedules the next attempt with exponential backoff. Jitter avoids retrying in step with other initiators that lost the
     /// same target.
-    fn pause(&mut self, cx: &mut SessionContext<'_>) {
+    fn schedule_retry(&mut self, cx: &mut SessionContext<'_>) {
         let (first, longest) = self.config.timeouts.retry;
-        let ns = u64::try_from(self.pause.as_nanos()).unwrap_or(u64::MAX);
-        let pause = Duration::from_nanos(ns / 2 + cx.entropy.below((ns / 2).max(1)));
+        let ns = u64::try_from(self.retry_delay.as_nanos()).unwrap_or(u64::MAX);
+        let delay = Duration::from_nanos(ns / 2 + cx.entropy.below((ns / 2).max(1)));
         if self.fast_reconnect_elapsed(cx.now).is_none() {
-            self.pause = self.pause.saturating_mul(2).clamp(first, longest.max(first));
+            self.retry_delay = self.retry_delay.saturating_mul(2).clamp(first, longest.max(first));
         }
-        self.stage = SessionPhase::Pausing;
-        self.retry_at = (cx.now + pause).max(self.wait_until);
+        self.phase = SessionPhase::Pausing;
+        self.retry_at = (cx.now + delay).max(self.wait_until);
         self.current = self.config.portal.clone();
         self.redirects = 0;
     }
 
-    /// Handles a failed connection, or a protocol violation on it. `in_login` is the failure to report before the full feature
+    /// Handles a failed connection, or a protocol violation on it. `login_failure` is the failure to report before the full feature
     /// phase.
     pub(crate) fn on_connection_lost(
         &mut self,
         cx: &mut SessionContext<'_>,
         conn: ConnId,
         reason: &str,
-        in_login: LoginFailure,
+        login_failure: LoginFailure,
     ) {
         let Some(c) = self.conns.iter().find(|c| c.id == conn && c.phase != ConnectionPhase::Dead) else {
             return;
         };
         if c.phase != ConnectionPhase::Full {
-            self.login_failed(cx, conn, in_login);
+            self.login_failed(cx, conn, login_failure);
             return;
         }
-        match self.stage {
+        match self.phase {
             SessionPhase::LoggingOut if self.is_local_logout => {
-                self.finish_all(SessionEndReason::LogoutTimedOut);
+                self.end_session(SessionEndReason::LogoutTimedOut);
             }
             _ => self.on_session_lost(cx, reason.to_owned()),
         }
@@ -266,7 +266,7 @@ impl Session {
         }
         if cx.now.since(self.up_since) > HEALTHY_UPTIME.min(self.config.timeouts.retry.1) {
             // The session was healthy, so this is a new failure and not a failed recovery.
-            self.pause = self.config.timeouts.retry.0 / 2;
+            self.retry_delay = self.config.timeouts.retry.0 / 2;
             self.lost_at = Some(cx.now);
         }
         self.close_all();
@@ -274,7 +274,7 @@ impl Session {
         self.down_reason = Some(reason);
         self.drop_commands();
         self.replacement_at = cx.now + self.config.timeouts.replacement;
-        self.pause(cx);
+        self.schedule_retry(cx);
     }
 
     /// Retries an interrupted discovery like an initial login.
@@ -283,9 +283,9 @@ impl Session {
         self.drop_commands();
         self.attempts += 1;
         if self.attempts >= self.config.initial_attempts {
-            self.finish_all(SessionEndReason::Failed(failure));
+            self.end_session(SessionEndReason::Failed(failure));
         } else {
-            self.pause(cx);
+            self.schedule_retry(cx);
         }
     }
 
@@ -295,17 +295,17 @@ impl Session {
         for (tag, sent) in tags {
             self.record_outcome(tag, CommandOutcome::ConnectionLost { sent });
         }
-        for w in std::mem::take(&mut self.waiting) {
+        for queued in std::mem::take(&mut self.queued_commands) {
             let completed = CompletedCommand {
                 outcome: CommandOutcome::ConnectionLost { sent: false },
-                bufs: w.command.data.into_bufs(),
+                bufs: queued.command.data.into_bufs(),
             };
-            self.actions.push_back(SessionAction::Completed { token: w.token, completed });
+            self.actions.push_back(SessionAction::Completed { token: queued.token, completed });
         }
         self.drop_tmfs();
         self.exchange = None;
         self.requested_logout_deadline = None;
-        self.check_at = Mono::NEVER;
+        self.next_timeout_check = Mono::NEVER;
         self.add_connection_at = Mono::NEVER;
         self.logout_deadline = Mono::NEVER;
         self.tsih = 0;
@@ -313,11 +313,11 @@ impl Session {
     }
 
     /// Ends the session.
-    pub(crate) fn finish_all(&mut self, end: SessionEndReason) {
-        if self.stage == SessionPhase::Ended {
+    pub(crate) fn end_session(&mut self, end: SessionEndReason) {
+        if self.phase == SessionPhase::Ended {
             return;
         }
-        self.stage = SessionPhase::Ended;
+        self.phase = SessionPhase::Ended;
         self.retry_at = Mono::NEVER;
         self.replacement_at = Mono::NEVER;
         self.close_all();
@@ -326,7 +326,7 @@ impl Session {
         self.run_idle_steps();
     }
 
-    /// Runs the steps that wait until no command is in flight or has buffers with the engine.
+    /// Once all commands have completed, reports the session's end or starts the logout that the target requested.
     pub(crate) fn run_idle_steps(&mut self) {
         if !self.tasks.is_empty() {
             return;
@@ -342,14 +342,14 @@ impl Session {
 
     /// Logs out. [`SessionAction::Ended`] follows within the logout timeout, whatever the target does.
     pub fn logout(&mut self, cx: &mut SessionContext<'_>) {
-        if self.is_local_logout || self.stage == SessionPhase::Ended {
+        if self.is_local_logout || self.phase == SessionPhase::Ended {
             return;
         }
         self.is_local_logout = true;
-        match self.stage {
+        match self.phase {
             SessionPhase::Up => self.send_logout(cx),
             SessionPhase::LoggingOut => {}
-            _ => self.finish_all(SessionEndReason::LoggedOut),
+            _ => self.end_session(SessionEndReason::LoggedOut),
         }
     }
 
@@ -358,10 +358,10 @@ impl Session {
         let Some(conn) = self.first_logged_in_conn() else { return };
         self.requested_logout_deadline = None;
         self.add_connection_at = Mono::NEVER;
-        self.stage = SessionPhase::LoggingOut;
+        self.phase = SessionPhase::LoggingOut;
         self.logout_deadline = cx.now + self.config.timeouts.logout;
         self.stats.logout_cmd_pdus += 1;
-        let itt = TagUse::Logout.tag(self.next_job());
+        let itt = TagUse::Logout.tag(self.next_tag_number());
         let (reason, cmd_sn) = (LogoutReason::CloseSession, self.cmd_sn);
         let pdu = LogoutRequest { immediate: true, reason, itt, cid: 0, cmd_sn, exp_stat_sn: Serial(0) };
         self.send(conn, &RequestPdu::Logout(pdu), Vec::new());
@@ -374,14 +374,14 @@ impl Session {
         p: &LogoutResponsePdu,
     ) -> Result<(), DropReason> {
         self.stats.logout_rsp_pdus += 1;
-        if self.stage != SessionPhase::LoggingOut || TagUse::of(p.itt) != Some(TagUse::Logout) {
+        if self.phase != SessionPhase::LoggingOut || TagUse::of(p.itt) != Some(TagUse::Logout) {
             return Err("a Logout Response that matches no request".into());
         }
         if p.response != LogoutResponse::Success {
             return Err(format!("the target rejected the logout: {:?}", p.response).into());
         }
         if self.is_local_logout {
-            self.finish_all(SessionEndReason::LoggedOut);
+            self.end_session(SessionEndReason::LoggedOut);
         } else {
             self.wait_until = cx.now + Duration::from_secs(p.time2wait.into()).min(TIME2WAIT_MAX);
             self.on_session_lost(cx, "logged out at the target's request".into());

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! Read data goes into the command's buffers. Small amounts are copied from the staging buffer, and the rest of a large segment
-//! is received there directly.
+//! is received directly into the command's buffer.
 
 use block::Buf;
 use block::RxBatch;
@@ -47,7 +47,8 @@ enum RxStage {
 #[derive(Default)]
 pub(crate) struct Rx {
     staging: StagingBuffer,
-    pub out: bool,
+    /// Whether the engine holds a receive batch.
+    pub is_batch_lent: bool,
     /// The command buffer that is lent to the pending receive.
     direct: Option<(Tag, LentBufferId)>,
     stage: RxStage,
@@ -62,7 +63,7 @@ impl Session {
     /// Returns the buffers for the next receive, or `None` if a receive is pending or the connection must not be read.
     pub fn take_rx(&mut self, cx: &mut SessionContext<'_>, conn: ConnId) -> Option<RxBatch> {
         let c = self.conns.iter_mut().find(|c| c.id == conn)?;
-        if c.rx.out || !matches!(c.phase, ConnectionPhase::Login | ConnectionPhase::Full) {
+        if c.rx.is_batch_lent || !matches!(c.phase, ConnectionPhase::Login | ConnectionPhase::Full) {
             return None;
         }
         let rx = &mut c.rx;
@@ -75,26 +76,26 @@ impl Session {
             rx.direct = Some((itt, lent_id));
             direct = Some(buf);
         }
-        rx.out = true;
+        rx.is_batch_lent = true;
         let staging = rx.staging.lend_free_space(cx.pool, direct.is_some());
         Some(RxBatch { direct, staging })
     }
 
-    /// Returns a batch from [`Session::take_rx`] with `n` received bytes. 0 means the end of the stream.
+    /// Takes back a batch from [`Session::take_rx`] with `n` received bytes. 0 means the end of the stream.
     pub fn rx_done(&mut self, cx: &mut SessionContext<'_>, conn: ConnId, batch: RxBatch, n: usize) {
         let Some(c) = self.conns.iter_mut().find(|c| c.id == conn) else { return };
-        if !c.rx.out {
+        if !c.rx.is_batch_lent {
             return;
         }
-        c.rx.out = false;
+        c.rx.is_batch_lent = false;
         let mut staged = n;
         let is_staging_only = batch.direct.is_none();
         if let Some(buf) = batch.direct {
-            staged -= self.direct_done(conn, buf, n);
+            staged -= self.return_direct_buffer(conn, buf, n);
         }
         let Some(c) = self.conns.iter_mut().find(|c| c.id == conn) else { return };
         if c.phase == ConnectionPhase::Dead {
-            self.reap();
+            self.free_dead_conns();
             return;
         }
         c.rx.staging.return_buffer(batch.staging, staged, is_staging_only);
@@ -114,8 +115,8 @@ impl Session {
         }
     }
 
-    /// Returns a command's buffer after a receive of `n` bytes. The result is how many of them went into that buffer.
-    fn direct_done(&mut self, conn: ConnId, buf: Buf, n: usize) -> usize {
+    /// Gives a buffer back to its command after a receive of `n` bytes. Returns how many of those bytes went into the buffer.
+    fn return_direct_buffer(&mut self, conn: ConnId, buf: Buf, n: usize) -> usize {
         let Some(c) = self.conns.iter_mut().find(|c| c.id == conn) else { return 0 };
         let Some((itt, lent_id)) = c.rx.direct.take() else { return 0 };
         let rx = &mut c.rx;
@@ -159,8 +160,9 @@ impl Session {
         let bytes = rx.staging.bytes();
         let Some(bhs) = bytes.first_chunk::<BHS_LEN>() else { return Ok(false) };
         let frame = SegmentLengths::of(bhs);
-        let digested = conn.params.header_digest == DigestKind::Crc32c && conn.phase == ConnectionPhase::Full;
-        let digest = if digested { DIGEST_LEN } else { 0 };
+        let has_digest =
+            conn.params.header_digest == DigestKind::Crc32c && conn.phase == ConnectionPhase::Full;
+        let digest = if has_digest { DIGEST_LEN } else { 0 };
         let Some(header) = bytes.get(..BHS_LEN + digest) else { return Ok(false) };
         // No target sends additional header segments, so they are not read.
         if digest > 0 && iscsi::digest::header(bhs, &[]) != header[BHS_LEN..] {

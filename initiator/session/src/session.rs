@@ -18,14 +18,14 @@ use crate::{
     SessionPurpose, SessionStats, SessionStatus, TxBatch,
 };
 
-/// Batches that are kept for reuse.
+/// The maximum number of send batches that are kept for reuse.
 const SPARE_BATCHES: usize = 8;
 
 /// A session's state (RFC 7143 8.3, with the recovery transitions of error recovery level 0).
 ///
 /// ```text
 ///   Opening ──login──▶ Up ──connection lost, target's request──▶ Pausing ──delay─▶ Opening
-///      └───────────────┴──────────────── logout, permanently refused ────────────▶ Over
+///      └───────────────┴──────────────── logout, permanently refused ────────────▶ Ended
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SessionPhase {
@@ -52,11 +52,11 @@ pub(crate) struct QueuedCommand {
 pub struct Session {
     pub(crate) config: SessionConfig,
     pub(crate) actions: VecDeque<SessionAction>,
-    pub(crate) stage: SessionPhase,
+    pub(crate) phase: SessionPhase,
     pub(crate) conns: Vec<Conn>,
     pub(crate) tasks: TaskTable,
     pub(crate) commands_max: usize,
-    pub(crate) waiting: VecDeque<QueuedCommand>,
+    pub(crate) queued_commands: VecDeque<QueuedCommand>,
     pub(crate) cmd_sn: Serial,
     pub(crate) max_cmd_sn: Serial,
     pub(crate) stats: SessionStats,
@@ -68,10 +68,11 @@ pub struct Session {
     /// The address to which connections are currently made.
     pub(crate) current: TargetAddress,
 
-    /// No command's deadline is earlier than this.
-    pub(crate) check_at: Mono,
-    /// The task management function in flight (`tmf`), and those queued behind it (`tmfs`).
+    /// When to check for timed-out commands. No command's deadline is earlier.
+    pub(crate) next_timeout_check: Mono,
+    /// The task management function in flight.
     pub(crate) tmf: Option<SentTmf>,
+    /// The task management functions that are queued behind it.
     pub(crate) tmfs: VecDeque<QueuedTmf>,
     pub(crate) exchange: Option<TextExchange>,
 
@@ -80,7 +81,7 @@ pub struct Session {
     pub(crate) up_since: Mono,
     pub(crate) attempts: u32,
     pub(crate) redirects: u32,
-    pub(crate) pause: Duration,
+    pub(crate) retry_delay: Duration,
     /// The time at which the session was last lost after being healthy.
     pub(crate) lost_at: Option<Mono>,
     /// When the next attempt is due, while pausing.
@@ -92,7 +93,7 @@ pub struct Session {
     pub(crate) add_connection_at: Mono,
     /// The maximum number of connections to attempt.
     pub(crate) connection_limit: u16,
-    /// If the target requested a logout, the deadline for sending it. No new commands are sent until then.
+    /// If the target requested a logout, the deadline for sending it. Meanwhile, no new commands are sent.
     pub(crate) requested_logout_deadline: Option<Mono>,
     /// Whether the target requested a logout or dropped the session.
     pub(crate) is_ended_by_target: bool,
@@ -107,26 +108,26 @@ pub struct Session {
     has_short_connect_timeout: bool,
     next_conn: u32,
     next_cid: u16,
-    next_job: u16,
+    next_tag_number: u16,
     spare_batches: Vec<TxBatch>,
 }
 
 impl Session {
     /// Creates a session and starts its login. The first [`SessionAction::Connect`] is already queued.
     pub fn new(cx: &mut SessionContext<'_>, mut config: SessionConfig) -> Self {
-        // Lost connections and PDUs are handled by session recovery, so offer no higher level.
+        // Session recovery handles lost connections and PDUs, so offer only error recovery level 0.
         config.settings.session.error_recovery_level = 0;
         let mut session = Session {
             commands_max: config.commands_max.clamp(1, COMMANDS_MAX) as usize,
             current: config.portal.clone(),
-            pause: config.timeouts.retry.0,
+            retry_delay: config.timeouts.retry.0,
             connection_limit: config.connections.max(1),
             config,
             actions: VecDeque::new(),
-            stage: SessionPhase::Opening,
+            phase: SessionPhase::Opening,
             conns: Vec::new(),
             tasks: TaskTable::default(),
-            waiting: VecDeque::new(),
+            queued_commands: VecDeque::new(),
             cmd_sn: Serial(1),
             max_cmd_sn: Serial(0),
             stats: SessionStats::default(),
@@ -134,7 +135,7 @@ impl Session {
             tsih: 0,
             target_alias: None,
             portal_group: None,
-            check_at: Mono::NEVER,
+            next_timeout_check: Mono::NEVER,
             tmf: None,
             tmfs: VecDeque::new(),
             exchange: None,
@@ -156,27 +157,27 @@ impl Session {
             down_reason: None,
             next_conn: 0,
             next_cid: 0,
-            next_job: 0,
+            next_tag_number: 0,
             spare_batches: Vec::new(),
         };
-        session.open(cx, true);
+        session.open_connection(cx, true);
         session
     }
 
     /// Asks the engine for a new connection.
-    pub(crate) fn open(&mut self, cx: &SessionContext<'_>, leading: bool) {
+    pub(crate) fn open_connection(&mut self, cx: &SessionContext<'_>, leading: bool) {
         let id = ConnId(self.next_conn);
         self.next_conn = self.next_conn.wrapping_add(1);
         self.next_cid = if leading { 0 } else { self.next_cid.wrapping_add(1) };
         let login = self.config.timeouts.login;
-        // Use a short timeout, because TCP retransmits a SYN only after a second, and this one may go to the host that previously
-        // had the address.
-        let brief = self
+        // During a failover, the SYN may go to the host that previously had the address, and TCP retransmits it only after a
+        // second. A short timeout starts a new attempt sooner.
+        let short_timeout = self
             .fast_reconnect_elapsed(cx.now)
             .filter(|_| leading)
             .map(|since| (since / 8).max(self.config.timeouts.retry.0 / 2));
-        let deadline = cx.now + brief.map_or(login, |brief| brief.min(login));
-        self.has_short_connect_timeout = brief.is_some();
+        let deadline = cx.now + short_timeout.map_or(login, |short_timeout| short_timeout.min(login));
+        self.has_short_connect_timeout = short_timeout.is_some();
         self.conns.push(Conn::new(id, self.next_cid, leading, deadline));
         self.actions.push_back(SessionAction::Connect { conn: id, to: self.current.clone() });
     }
@@ -205,31 +206,31 @@ impl Session {
         max_bytes: usize,
     ) -> Option<TxBatch> {
         let c = self.conns.iter_mut().find(|c| c.id == conn)?;
-        c.announced = false;
+        c.is_transmit_pending = false;
         if !matches!(c.phase, ConnectionPhase::Login | ConnectionPhase::Full) {
             return None;
         }
         let spare = &mut self.spare_batches;
-        let make = || spare.pop().unwrap_or_default();
+        let new_batch = || spare.pop().unwrap_or_default();
         let limits = (max_segments, max_bytes);
-        let batch = c.tx.next_batch(&mut self.tasks, make, c.exp_stat_sn, c.format, limits);
+        let batch = c.tx.next_batch(&mut self.tasks, new_batch, c.exp_stat_sn, c.format, limits);
         self.stats.scsi_cmd_pdus += std::mem::take(&mut c.tx.commands);
         self.stats.dataout_pdus += std::mem::take(&mut c.tx.data_outs);
         batch
     }
 
-    /// Returns a batch from [`Session::take_tx`], of which the first `n` bytes were sent.
+    /// Takes back a batch from [`Session::take_tx`], of which the first `n` bytes were sent.
     pub fn tx_done(&mut self, cx: &mut SessionContext<'_>, conn: ConnId, batch: TxBatch, n: usize) {
-        let Some(c) = self.conns.iter_mut().find(|c| c.id == conn && c.tx.out) else { return };
+        let Some(c) = self.conns.iter_mut().find(|c| c.id == conn && c.tx.is_batch_lent) else { return };
         self.stats.tx_bytes += n as u64;
         if n > 0 {
             c.last_tx = cx.now;
         }
         let dead = c.phase == ConnectionPhase::Dead;
-        // A dead connection sends nothing more, so return its buffers however much was sent.
+        // A dead connection sends nothing more, so return the batch's buffers even if only a part was sent.
         let n = if dead { usize::MAX } else { n };
-        if let Some(batch) = c.tx.done(batch, n) {
-            if std::mem::take(&mut c.tx.ping)
+        if let Some(batch) = c.tx.on_batch_sent(batch, n) {
+            if std::mem::take(&mut c.tx.has_ping)
                 && let Some(ping) = &mut c.ping
             {
                 ping.sent = Some(cx.now);
@@ -237,9 +238,9 @@ impl Session {
             self.return_tx_buffers(conn, batch);
         }
         if dead {
-            self.reap();
+            self.free_dead_conns();
         } else {
-            self.announce(conn);
+            self.request_transmit(conn);
         }
     }
 
@@ -247,9 +248,9 @@ impl Session {
     pub(crate) fn return_tx_buffers(&mut self, conn: ConnId, mut batch: TxBatch) {
         let Some(c) = self.conns.iter_mut().find(|c| c.id == conn) else { return };
         if !batch.bufs.is_empty() {
-            let mut idle = smallvec::SmallVec::<[_; 8]>::new();
-            c.tx.return_tx_buffers(&mut self.tasks, &mut batch, |itt| idle.push(itt));
-            for itt in idle {
+            let mut finished = smallvec::SmallVec::<[_; 8]>::new();
+            c.tx.return_tx_buffers(&mut self.tasks, &mut batch, |itt| finished.push(itt));
+            for itt in finished {
                 self.finish(itt);
             }
         }
@@ -260,25 +261,25 @@ impl Session {
     }
 
     #[inline]
-    pub(crate) fn announce(&mut self, conn: ConnId) {
+    pub(crate) fn request_transmit(&mut self, conn: ConnId) {
         if let Some(c) = self.conns.iter_mut().find(|c| c.id == conn)
-            && !c.announced
+            && !c.is_transmit_pending
             && c.tx.ready()
         {
-            c.announced = true;
+            c.is_transmit_pending = true;
             self.actions.push_back(SessionAction::Transmit(conn));
         }
     }
 
     /// Removes the dead connections whose batches have all been returned.
-    pub(crate) fn reap(&mut self) {
+    pub(crate) fn free_dead_conns(&mut self) {
         self.conns.retain(|c| !c.can_be_freed());
     }
 
     /// Returns a number for the tag of a task that is not a SCSI command.
-    pub(crate) fn next_job(&mut self) -> u16 {
-        self.next_job = self.next_job.wrapping_add(1);
-        self.next_job
+    pub(crate) fn next_tag_number(&mut self) -> u16 {
+        self.next_tag_number = self.next_tag_number.wrapping_add(1);
+        self.next_tag_number
     }
 
     /// Returns the oldest connection in the full feature phase.
@@ -292,7 +293,7 @@ impl Session {
 
     /// Returns the session's status.
     pub fn info(&self) -> SessionStatus {
-        let state = match self.stage {
+        let state = match self.phase {
             SessionPhase::Up => InitiatorSessionState::LoggedIn,
             SessionPhase::LoggingOut if self.is_local_logout => InitiatorSessionState::LoggingOut,
             SessionPhase::Ended => InitiatorSessionState::Ended,
@@ -309,7 +310,7 @@ impl Session {
             params: self.params.clone(),
             connections: full.map(|c| (c.id, c.params.clone())).collect(),
             stats: self.stats,
-            commands: (self.tasks.len() + self.waiting.len()) as u32,
+            commands: (self.tasks.len() + self.queued_commands.len()) as u32,
             down_reason: self.down_reason.clone(),
         }
     }

@@ -17,9 +17,9 @@ pub(crate) const COMMANDS_MAX: u32 = 4096;
 /// The maximum number of out-of-order pieces in one transfer (DataSequenceInOrder=No).
 const PIECES_MAX: usize = 1024;
 
-const JOB_BIT: u32 = 0x8000;
+const NON_SCSI_BIT: u32 = 0x8000;
 
-const _: () = assert!(COMMANDS_MAX <= JOB_BIT);
+const _: () = assert!(COMMANDS_MAX <= NON_SCSI_BIT);
 
 /// The purpose of a tag that does not belong to a SCSI command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,20 +27,20 @@ pub(crate) enum TagUse {
     Login = 0,
     Logout = 1,
     Ping = 2,
-    Manage = 3,
+    Tmf = 3,
     Text = 4,
 }
 
 impl TagUse {
     /// Returns the tag for the `n`-th task of this kind.
     pub fn tag(self, n: u16) -> Tag {
-        Tag(u32::from(n) << 16 | JOB_BIT | self as u32)
+        Tag(u32::from(n) << 16 | NON_SCSI_BIT | self as u32)
     }
 
     /// Returns a tag's purpose, or `None` if it belongs to a SCSI command.
     pub fn of(tag: Tag) -> Option<TagUse> {
-        let jobs = [TagUse::Login, TagUse::Logout, TagUse::Ping, TagUse::Manage, TagUse::Text];
-        jobs.into_iter().find(|&job| tag.0 & 0xffff == JOB_BIT | job as u32)
+        let purposes = [TagUse::Login, TagUse::Logout, TagUse::Ping, TagUse::Tmf, TagUse::Text];
+        purposes.into_iter().find(|&purpose| tag.0 & 0xffff == NON_SCSI_BIT | purpose as u32)
     }
 }
 
@@ -52,9 +52,10 @@ pub(crate) enum Direction {
     Out,
 }
 
-/// A command buffer's end offset within the transfer, and its current location.
+/// The position of one of a command's buffers, and whether it is lent to a send.
 #[derive(Clone, Copy, Debug)]
 struct BufferSlot {
+    /// The buffer's end offset within the transfer.
     end: u32,
     /// 0 if the command holds the buffer. Otherwise its index in a send batch, plus 1.
     lent: u32,
@@ -168,8 +169,8 @@ impl Task {
         }
     }
 
-    /// Lends the memory for the `left` bytes at `at`, up to the end of one buffer, if that is at least `min_len` bytes. Also
-    /// returns the buffer's slot and original view.
+    /// Lends a receive the memory for the `left` bytes at offset `at`, but only up to the end of one buffer. Returns `None` if
+    /// that is less than `min_len` bytes. Also returns the buffer's slot and original view.
     pub fn lend_rx_buffer(&mut self, at: u32, left: u32, min_len: u32) -> Option<(Buf, LentBufferId)> {
         let (slot, offset, available) = self.locate(at)?;
         let n = available.min(left as usize);
@@ -191,18 +192,20 @@ impl Task {
         self.lent -= 1;
     }
 
-    /// Locates the byte at `at` in a send's buffers, and returns how many bytes follow it in that buffer. If the buffer is not in
-    /// the send yet, `moved` receives it with its slot, and returns its index there.
+    /// Lends the buffer that contains offset `at` to a send batch. Returns the buffer's index in the batch, the offset within the
+    /// buffer, and the number of bytes from there to its end. If the buffer is not in the batch yet, `move_to_batch` receives the
+    /// buffer and its slot, and returns the index.
     #[inline]
     pub fn lend_data(
         &mut self,
         at: u32,
-        moved: impl FnOnce(Buf, usize) -> u32,
+        move_to_batch: impl FnOnce(Buf, usize) -> u32,
     ) -> Option<(u32, usize, usize)> {
         let (slot, offset, left) = self.locate(at)?;
         let buffer_slot = &mut self.buffer_slots[slot];
         if buffer_slot.lent == 0 {
-            buffer_slot.lent = 1 + moved(std::mem::replace(&mut self.bufs[slot], Buf::zeroed(0)), slot);
+            buffer_slot.lent =
+                1 + move_to_batch(std::mem::replace(&mut self.bufs[slot], Buf::zeroed(0)), slot);
             self.lent += 1;
         }
         Some((buffer_slot.lent - 1, offset, left))

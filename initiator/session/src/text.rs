@@ -54,7 +54,7 @@ impl Session {
         discovery: bool,
         text: &TextWriter,
     ) {
-        let itt = TagUse::Text.tag(self.next_job());
+        let itt = TagUse::Text.tag(self.next_tag_number());
         let limits = if discovery { TextLimits::DISCOVERY } else { TextLimits::NEGOTIATION };
         self.exchange = Some(TextExchange {
             conn,
@@ -101,19 +101,24 @@ impl Session {
             return Err("a text reply is split into too many Text Responses".into());
         }
         // Targets from the RFC 3720 era send each piece of a long reply like a complete one, without the C bit.
-        let repeats =
+        let duplicate_keys =
             if exchange.discovery { DuplicateKeyPolicy::TargetRecords } else { DuplicateKeyPolicy::Refused };
-        let text = exchange.incoming.push(data, !p.final_, repeats).map_err(|error| error.to_string())?;
+        let text =
+            exchange.incoming.push(data, !p.final_, duplicate_keys).map_err(|error| error.to_string())?;
         let Some(text) = text else {
             self.text_request(conn, p.itt, p.ttt, p.lun, Vec::new());
             return Ok(());
         };
         let discovery = exchange.discovery;
         self.exchange = None;
-        if discovery { self.discovered(cx, &text) } else { self.negotiated(index, &text) }
+        if discovery {
+            self.on_send_targets_reply(cx, &text)
+        } else {
+            self.on_negotiation_reply(index, &text)
+        }
     }
 
-    fn discovered(&mut self, cx: &mut SessionContext<'_>, text: &Text) -> Result<(), DropReason> {
+    fn on_send_targets_reply(&mut self, cx: &mut SessionContext<'_>, text: &Text) -> Result<(), DropReason> {
         if let Some(value) = text.get(Key::SendTargets.name()) {
             return Err(format!("the target replied with SendTargets={value}").into());
         }
@@ -123,7 +128,7 @@ impl Session {
         Ok(())
     }
 
-    fn negotiated(&mut self, index: usize, text: &Text) -> Result<(), DropReason> {
+    fn on_negotiation_reply(&mut self, index: usize, text: &Text) -> Result<(), DropReason> {
         let mut negotiator =
             Negotiator::joining(Role::Initiator, self.config.settings.clone(), self.params.clone());
         let mut out = TextWriter::new();

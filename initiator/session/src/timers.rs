@@ -11,16 +11,16 @@ use crate::{
 };
 
 /// Returns a connection's next deadline.
-fn connection_deadline(c: &Conn, times: &SessionTimeouts) -> Mono {
+fn connection_deadline(c: &Conn, timeouts: &SessionTimeouts) -> Mono {
     match (c.phase, c.ping) {
         (ConnectionPhase::Opening | ConnectionPhase::Login, _) => c.login_deadline,
-        // Any input proves that the target is alive. Until the ping is in the socket, so does any send progress, because much
+        // Any input proves that the target is alive. Until the ping has been sent, progress in sending counts too, because much
         // data may be queued before the ping.
         (ConnectionPhase::Full, Some(ping)) => {
-            ping.sent.unwrap_or(ping.queued.max(c.last_tx)).max(c.last_rx) + times.ping
+            ping.sent.unwrap_or(ping.queued.max(c.last_tx)).max(c.last_rx) + timeouts.ping
         }
-        (ConnectionPhase::Full, None) if times.ping_interval.is_zero() => Mono::NEVER,
-        (ConnectionPhase::Full, None) => c.last_rx + times.ping_interval,
+        (ConnectionPhase::Full, None) if timeouts.ping_interval.is_zero() => Mono::NEVER,
+        (ConnectionPhase::Full, None) => c.last_rx + timeouts.ping_interval,
         (ConnectionPhase::Dead, _) => Mono::NEVER,
     }
 }
@@ -28,12 +28,13 @@ fn connection_deadline(c: &Conn, times: &SessionTimeouts) -> Mono {
 impl Session {
     /// Returns the latest time at which [`Session::tick`] must be called.
     pub fn next_deadline(&self) -> Mono {
-        if self.stage == SessionPhase::Ended {
+        if self.phase == SessionPhase::Ended {
             return Mono::NEVER;
         }
-        let mut due = self.check_at.min(self.retry_at).min(self.replacement_at).min(self.add_connection_at);
+        let mut due =
+            self.next_timeout_check.min(self.retry_at).min(self.replacement_at).min(self.add_connection_at);
         due = due.min(self.logout_deadline);
-        if self.stage == SessionPhase::Up {
+        if self.phase == SessionPhase::Up {
             due = due.min(self.requested_logout_deadline.unwrap_or(Mono::NEVER));
         }
         if let Some(tmf) = &self.tmf {
@@ -47,12 +48,12 @@ impl Session {
 
     /// Runs the timers that are due.
     pub fn tick(&mut self, cx: &mut SessionContext<'_>) {
-        if self.stage == SessionPhase::Ended || self.next_deadline() > cx.now {
+        if self.phase == SessionPhase::Ended || self.next_deadline() > cx.now {
             return;
         }
         if self.logout_deadline <= cx.now {
             if self.is_local_logout {
-                self.finish_all(SessionEndReason::LogoutTimedOut);
+                self.end_session(SessionEndReason::LogoutTimedOut);
                 return;
             }
             self.on_session_lost(cx, "the logout that the target requested timed out".into());
@@ -63,13 +64,13 @@ impl Session {
         }
         if self.retry_at <= cx.now {
             self.retry_at = Mono::NEVER;
-            self.stage = SessionPhase::Opening;
-            self.open(cx, true);
+            self.phase = SessionPhase::Opening;
+            self.open_connection(cx, true);
         }
         if self.add_connection_at <= cx.now {
-            self.join(cx);
+            self.add_connection(cx);
         }
-        if self.stage == SessionPhase::Up
+        if self.phase == SessionPhase::Up
             && self.requested_logout_deadline.is_some_and(|deadline| deadline <= cx.now)
         {
             self.send_logout(cx);
@@ -86,7 +87,7 @@ impl Session {
         {
             self.on_session_lost(cx, reason.into_owned());
         }
-        if self.check_at <= cx.now {
+        if self.next_timeout_check <= cx.now {
             self.check_command_timeouts(cx);
         }
         let due = self.conns.iter().filter(|c| connection_deadline(c, &self.config.timeouts) <= cx.now);
@@ -106,7 +107,7 @@ impl Session {
                 self.on_connection_lost(cx, id, &reason, LoginFailure::TimedOut);
             }
             (ConnectionPhase::Full, None) => {
-                let itt = TagUse::Ping.tag(self.next_job());
+                let itt = TagUse::Ping.tag(self.next_tag_number());
                 if let Some(c) = self.conns.iter_mut().find(|c| c.id == id) {
                     c.ping = Some(PendingPing { itt, queued: cx.now, sent: None });
                 }

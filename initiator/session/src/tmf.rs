@@ -43,7 +43,7 @@ pub(crate) struct SentTmf {
     request: QueuedTmf,
     itt: Tag,
     cmd_sn: Serial,
-    sent: Mono,
+    sent_at: Mono,
     pub deadline: Mono,
 }
 
@@ -52,7 +52,7 @@ impl Session {
     /// caller, and complete as not supported.
     pub fn manage(&mut self, cx: &mut SessionContext<'_>, token: u64, function: TmfFunction, lun: u64) {
         let completion = |response| SessionAction::Managed { token, response };
-        if self.stage != SessionPhase::Up {
+        if self.phase != SessionPhase::Up {
             self.actions.push_back(completion(None));
             return;
         }
@@ -65,41 +65,43 @@ impl Session {
     }
 
     fn next_tmf(&mut self, cx: &mut SessionContext<'_>) {
-        if self.tmf.is_some() || self.stage != SessionPhase::Up {
+        if self.tmf.is_some() || self.phase != SessionPhase::Up {
             return;
         }
         match self.tmfs.pop_front() {
-            Some(next) => self.run(cx, next),
+            Some(next) => self.send_tmf(cx, next),
             // Timeouts were not checked while a function was in flight.
             None => self.check_command_timeouts(cx),
         }
     }
 
-    fn run(&mut self, cx: &mut SessionContext<'_>, what: QueuedTmf) {
-        let times = &self.config.timeouts;
-        let time = match what.function {
-            TmfFunction::LogicalUnitReset => times.lun_reset,
-            TmfFunction::TargetWarmReset | TmfFunction::TargetColdReset => times.target_reset,
-            _ => times.abort,
+    fn send_tmf(&mut self, cx: &mut SessionContext<'_>, request: QueuedTmf) {
+        let timeouts = &self.config.timeouts;
+        let timeout = match request.function {
+            TmfFunction::LogicalUnitReset => timeouts.lun_reset,
+            TmfFunction::TargetWarmReset | TmfFunction::TargetColdReset => timeouts.target_reset,
+            _ => timeouts.abort,
         };
         // ABORT TASK must use the task's connection (RFC 7143 11.5.1).
-        let late = match what.origin {
-            TmfOrigin::CommandTimeout(itt) if what.function == TmfFunction::AbortTask => {
+        let task_to_abort = match request.origin {
+            TmfOrigin::CommandTimeout(itt) if request.function == TmfFunction::AbortTask => {
                 self.tasks.live(itt).map(|t| (itt, t.conn, t.cmd_sn))
             }
             _ => None,
         };
-        let Some(conn) = late.map(|(_, conn, _)| conn).or_else(|| self.first_logged_in_conn()) else {
+        let Some(conn) = task_to_abort.map(|(_, conn, _)| conn).or_else(|| self.first_logged_in_conn())
+        else {
             return;
         };
-        let itt = TagUse::Manage.tag(self.next_job());
-        let (ref_itt, ref_cmd_sn) = late.map_or((Tag::RESERVED, Serial(0)), |(itt, _, cmd_sn)| (itt, cmd_sn));
+        let itt = TagUse::Tmf.tag(self.next_tag_number());
+        let (ref_itt, ref_cmd_sn) =
+            task_to_abort.map_or((Tag::RESERVED, Serial(0)), |(itt, _, cmd_sn)| (itt, cmd_sn));
         let whole_target =
-            matches!(what.function, TmfFunction::TargetWarmReset | TmfFunction::TargetColdReset);
+            matches!(request.function, TmfFunction::TargetWarmReset | TmfFunction::TargetColdReset);
         let pdu = TmfRequest {
             immediate: true,
-            function: what.function,
-            lun: if whole_target { 0 } else { what.lun },
+            function: request.function,
+            lun: if whole_target { 0 } else { request.lun },
             itt,
             ref_itt,
             cmd_sn: self.cmd_sn,
@@ -109,31 +111,31 @@ impl Session {
         };
         self.stats.tmf_cmd_pdus += 1;
         self.tmf =
-            Some(SentTmf { request: what, itt, cmd_sn: self.cmd_sn, sent: cx.now, deadline: cx.now + time });
+            Some(SentTmf { request, itt, cmd_sn: self.cmd_sn, sent_at: cx.now, deadline: cx.now + timeout });
         self.send(conn, &RequestPdu::Tmf(pdu), Vec::new());
     }
 
     /// Checks for timed-out commands, and aborts the earliest one.
     pub(crate) fn check_command_timeouts(&mut self, cx: &mut SessionContext<'_>) {
-        // Commands that time out now are checked after the current function, or end with the session.
-        if self.tmf.is_some() || self.stage != SessionPhase::Up {
-            self.check_at = Mono::NEVER;
+        // Timeouts are checked again after the function in flight. If the session is not up, its commands end with it.
+        if self.tmf.is_some() || self.phase != SessionPhase::Up {
+            self.next_timeout_check = Mono::NEVER;
             return;
         }
         // A command that was never sent needs no abort.
-        while let Some(at) = self.waiting.iter().position(|w| w.deadline <= cx.now) {
-            let Some(w) = self.waiting.remove(at) else { break };
-            let bufs = w.command.data.into_bufs();
+        while let Some(at) = self.queued_commands.iter().position(|queued| queued.deadline <= cx.now) {
+            let Some(queued) = self.queued_commands.remove(at) else { break };
+            let bufs = queued.command.data.into_bufs();
             let completed = initiator_scsi::CompletedCommand { outcome: CommandOutcome::TimedOut, bufs };
-            self.actions.push_back(SessionAction::Completed { token: w.token, completed });
+            self.actions.push_back(SessionAction::Completed { token: queued.token, completed });
         }
         let live = self.tasks.iter().filter(|(_, t)| t.outcome.is_none());
         let first = live.min_by_key(|(_, t)| t.deadline).map(|(itt, t)| (itt, t.lun, t.deadline));
-        let waiting = self.waiting.iter().map(|w| w.deadline).min().unwrap_or(Mono::NEVER);
-        self.check_at = first.map_or(Mono::NEVER, |(_, _, deadline)| deadline).min(waiting);
+        let waiting = self.queued_commands.iter().map(|queued| queued.deadline).min().unwrap_or(Mono::NEVER);
+        self.next_timeout_check = first.map_or(Mono::NEVER, |(_, _, deadline)| deadline).min(waiting);
         if let Some((itt, lun, _)) = first.filter(|(_, _, deadline)| *deadline <= cx.now) {
-            self.check_at = Mono::NEVER;
-            self.run(
+            self.next_timeout_check = Mono::NEVER;
+            self.send_tmf(
                 cx,
                 QueuedTmf { function: TmfFunction::AbortTask, lun, origin: TmfOrigin::CommandTimeout(itt) },
             );
@@ -141,13 +143,13 @@ impl Session {
     }
 
     /// Handles a Task Management Function Response.
-    pub(crate) fn managed(
+    pub(crate) fn on_tmf_response(
         &mut self,
         cx: &mut SessionContext<'_>,
         itt: Tag,
         response: TmfResponse,
     ) -> Result<(), DropReason> {
-        if TagUse::of(itt) != Some(TagUse::Manage) {
+        if TagUse::of(itt) != Some(TagUse::Tmf) {
             return Err("a Task Management Response that matches no request".into());
         }
         // Ignore a late response to a function that has timed out.
@@ -155,11 +157,11 @@ impl Session {
         match tmf.request.origin {
             TmfOrigin::Caller(token) => {
                 if response == TmfResponse::Complete {
-                    self.ended_by(cx, &tmf);
+                    self.complete_tasks_terminated_by(cx, &tmf);
                 }
                 self.actions.push_back(SessionAction::Managed { token, response: Some(response) });
             }
-            TmfOrigin::CommandTimeout(late) => {
+            TmfOrigin::CommandTimeout(timed_out) => {
                 let is_terminated = match tmf.request.function {
                     TmfFunction::AbortTask => {
                         matches!(response, TmfResponse::Complete | TmfResponse::NoTask)
@@ -170,9 +172,9 @@ impl Session {
                     _ => response == TmfResponse::Complete,
                 };
                 if is_terminated && tmf.request.function == TmfFunction::AbortTask {
-                    self.record_outcome(late, CommandOutcome::TimedOut);
+                    self.record_outcome(timed_out, CommandOutcome::TimedOut);
                 } else if is_terminated {
-                    self.ended_by(cx, &tmf);
+                    self.complete_tasks_terminated_by(cx, &tmf);
                 } else {
                     return self.escalate(cx, tmf.request);
                 }
@@ -189,7 +191,7 @@ impl Session {
             TmfOrigin::Caller(token) => {
                 self.actions.push_back(SessionAction::Managed { token, response: None });
                 // Keep the session if other PDUs have arrived, because the target may only be waiting for its own disk.
-                if self.conns.iter().any(|c| c.phase == ConnectionPhase::Full && c.last_rx > tmf.sent) {
+                if self.conns.iter().any(|c| c.phase == ConnectionPhase::Full && c.last_rx > tmf.sent_at) {
                     self.next_tmf(cx);
                     return Ok(());
                 }
@@ -200,25 +202,25 @@ impl Session {
     }
 
     /// Escalates to the next stronger function for a timed-out command.
-    fn escalate(&mut self, cx: &mut SessionContext<'_>, what: QueuedTmf) -> Result<(), DropReason> {
-        if let TmfOrigin::CommandTimeout(itt) = what.origin
+    fn escalate(&mut self, cx: &mut SessionContext<'_>, request: QueuedTmf) -> Result<(), DropReason> {
+        if let TmfOrigin::CommandTimeout(itt) = request.origin
             && self.tasks.live(itt).is_none()
         {
             // The command has completed in the meantime.
             self.next_tmf(cx);
             return Ok(());
         }
-        let function = match what.function {
+        let function = match request.function {
             TmfFunction::AbortTask => TmfFunction::LogicalUnitReset,
             TmfFunction::LogicalUnitReset => TmfFunction::TargetWarmReset,
             _ => return Err("a command timed out, and neither an abort nor a reset terminated it".into()),
         };
-        self.run(cx, QueuedTmf { function, ..what });
+        self.send_tmf(cx, QueuedTmf { function, ..request });
         Ok(())
     }
 
     /// Completes the commands that a function terminated.
-    fn ended_by(&mut self, cx: &SessionContext<'_>, tmf: &SentTmf) {
+    fn complete_tasks_terminated_by(&mut self, cx: &SessionContext<'_>, tmf: &SentTmf) {
         let lun = match tmf.request.function {
             TmfFunction::AbortTaskSet | TmfFunction::ClearTaskSet | TmfFunction::LogicalUnitReset => {
                 Some(tmf.request.lun)
@@ -240,16 +242,19 @@ impl Session {
             t.outcome.is_none() && lun.is_none_or(|lun| lun == t.lun) && t.cmd_sn.precedes(cmd_sn)
         });
         let terminated: Vec<_> = affected.map(|(itt, t)| (itt, t.deadline <= cx.now)).collect();
-        for (itt, late) in terminated {
-            self.record_outcome(itt, if late { CommandOutcome::TimedOut } else { CommandOutcome::Aborted });
+        for (itt, is_overdue) in terminated {
+            self.record_outcome(
+                itt,
+                if is_overdue { CommandOutcome::TimedOut } else { CommandOutcome::Aborted },
+            );
         }
     }
 
     /// Fails all pending functions, because the session was lost.
     pub(crate) fn drop_tmfs(&mut self) {
         let current = self.tmf.take().map(|e| e.request);
-        for what in current.into_iter().chain(std::mem::take(&mut self.tmfs)) {
-            if let TmfOrigin::Caller(token) = what.origin {
+        for request in current.into_iter().chain(std::mem::take(&mut self.tmfs)) {
+            if let TmfOrigin::Caller(token) = request.origin {
                 self.actions.push_back(SessionAction::Managed { token, response: None });
             }
         }

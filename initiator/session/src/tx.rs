@@ -1,8 +1,8 @@
 //! A connection's send path: a queue of items that are encoded as PDUs only when the engine asks for a batch.
 //!
 //! ```text
-//!   push ──▶ queue ──gather──▶ batch (held by the engine) ──done(all)──▶ buffers return to their commands
-//!                                └──done(part)──▶ remainder ──gather──▶ the same batch without the bytes already sent
+//!   push ──▶ queue ──next_batch──▶ batch (held by the engine) ──all sent──▶ buffers return to their commands
+//!                                    └──part sent──▶ remainder ──next_batch──▶ the same batch without the bytes already sent
 //! ```
 //!
 //! Write data is not copied: a command's buffer moves into the batch and back. A command's header is encoded directly into the
@@ -92,22 +92,24 @@ pub(crate) struct Tx {
     queue: VecDeque<TxItem>,
     solicited: VecDeque<Burst>,
     unsent_remainder: Option<TxBatch>,
-    pub out: bool,
+    /// Whether the engine holds a send batch.
+    pub is_batch_lent: bool,
     /// The owner of each of the batch's buffers, in the same order.
     lent: Vec<LentBuffer>,
     /// The number of queued replies to pings.
     pub ping_replies: u32,
     /// Whether the batch contains this side's own ping.
-    pub ping: bool,
-    /// The numbers of SCSI commands and Data-Out PDUs that were encoded.
+    pub has_ping: bool,
+    /// The number of SCSI commands encoded since the statistics were last updated.
     pub commands: u64,
+    /// The number of Data-Out PDUs encoded since the statistics were last updated.
     pub data_outs: u64,
 }
 
 impl Tx {
     #[inline]
-    pub fn push(&mut self, out: TxItem) {
-        self.queue.push_back(out);
+    pub fn push(&mut self, item: TxItem) {
+        self.queue.push_back(item);
     }
 
     /// Queues a NOP-Out at the front, because its order relative to commands does not matter.
@@ -127,7 +129,7 @@ impl Tx {
     /// Whether a batch can be built now.
     #[inline]
     pub fn ready(&self) -> bool {
-        !self.out && (self.unsent_remainder.is_some() || !self.is_empty())
+        !self.is_batch_lent && (self.unsent_remainder.is_some() || !self.is_empty())
     }
 
     /// Discards everything that the engine has not taken. Returns any partly sent batch.
@@ -137,7 +139,7 @@ impl Tx {
         self.unsent_remainder.take()
     }
 
-    /// Returns the next batch. A new one is built in the batch from `spare`.
+    /// Returns the next batch. If a new batch is needed, `spare` provides an empty one.
     pub fn next_batch(
         &mut self,
         tasks: &mut TaskTable,
@@ -146,11 +148,11 @@ impl Tx {
         format: PduFormat,
         limits: (usize, usize),
     ) -> Option<TxBatch> {
-        if self.out {
+        if self.is_batch_lent {
             return None;
         }
         if let Some(rest) = self.unsent_remainder.take() {
-            self.out = true;
+            self.is_batch_lent = true;
             return Some(rest);
         }
         if self.is_empty() {
@@ -171,7 +173,7 @@ impl Tx {
         if batch.total == 0 {
             return None;
         }
-        self.out = true;
+        self.is_batch_lent = true;
         Some(batch)
     }
 
@@ -192,7 +194,7 @@ impl Tx {
             TxItem::Pdu { mut bhs, data } => {
                 if bhs[0] & 0x3f == Opcode::NopOut as u8 {
                     let is_ping_reply = bhs[16..20] == [0xff; 4];
-                    self.ping |= !is_ping_reply;
+                    self.has_ping |= !is_ping_reply;
                     self.ping_replies = self.ping_replies.saturating_sub(u32::from(is_ping_reply));
                 }
                 bhs[28..32].copy_from_slice(&exp_stat_sn.0.to_be_bytes());
@@ -316,8 +318,8 @@ impl Tx {
     }
 
     /// Takes back a batch whose first `n` bytes were sent. If that was all of it, returns the batch for [`Tx::return_tx_buffers`].
-    pub fn done(&mut self, mut batch: TxBatch, n: usize) -> Option<TxBatch> {
-        self.out = false;
+    pub fn on_batch_sent(&mut self, mut batch: TxBatch, n: usize) -> Option<TxBatch> {
+        self.is_batch_lent = false;
         if n >= batch.total {
             return Some(batch);
         }
@@ -326,19 +328,19 @@ impl Tx {
         None
     }
 
-    /// Returns a batch's buffers to their commands. `idle` is called for each ended command that now has all of its buffers.
+    /// Returns a batch's buffers to their commands. `on_finished` is called for each ended command that now has all of its buffers.
     #[inline]
     pub fn return_tx_buffers(
         &mut self,
         tasks: &mut TaskTable,
         batch: &mut TxBatch,
-        mut idle: impl FnMut(Tag),
+        mut on_finished: impl FnMut(Tag),
     ) {
         for (lent, buf) in self.lent.drain(..).zip(batch.bufs.drain(..)) {
             let Some(task) = tasks.get_mut(lent.itt) else { continue };
             task.return_data(lent.slot, buf);
             if task.lent == 0 && task.outcome.is_some() {
-                idle(lent.itt);
+                on_finished(lent.itt);
             }
         }
     }
@@ -347,7 +349,10 @@ impl Tx {
 impl Drop for Tx {
     fn drop(&mut self) {
         debug_assert!(
-            self.lent.is_empty() || self.out || self.unsent_remainder.is_some() || std::thread::panicking()
+            self.lent.is_empty()
+                || self.is_batch_lent
+                || self.unsent_remainder.is_some()
+                || std::thread::panicking()
         );
     }
 }

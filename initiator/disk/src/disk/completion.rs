@@ -16,8 +16,8 @@ use super::{Disk, NOT_READY_TIMEOUT};
 use crate::safety_rules::{SafetyRule, is_enforced};
 use crate::{DiskAction, DiskContext, PathId};
 
-/// A request's retry budget, and the cost of each kind of failure. The budget allows 60 lost paths or resets, 30 unit attentions,
-/// 5 aborted or timed-out commands, or 3 hardware errors.
+/// A request's retry budget. Each failed attempt uses up one of the costs below, so the budget allows 60 lost paths or resets, 30
+/// unit attentions, 5 aborted or timed-out commands, or 3 hardware errors.
 const RETRY_BUDGET: u32 = 60;
 const LOST_RETRY_COST: u32 = 1;
 const ATTENTION_RETRY_COST: u32 = 2;
@@ -46,21 +46,21 @@ impl Disk {
             block,
         );
         if !std::mem::take(&mut job.aborted) {
-            self.out -= 1;
+            self.commands_in_flight -= 1;
         } else if disposition == Disposition::Done {
-            // Anything that the command did happened before the replay, so it must be repeated.
+            // The command was executed before the reset and the replay, so it must be repeated.
             disposition = Disposition::Attention(0);
         }
         if let Some(path) = self.paths.iter_mut().find(|p| p.id == job.path) {
-            path.ended(cx.now, job.chunk_bytes);
+            path.on_command_done(cx.now, job.chunk_bytes);
             if disposition == Disposition::Done {
-                path.record_success(cx.now.since(job.sent), job.queued, self.config.queue_depth);
+                path.record_success(cx.now.since(job.sent_at), job.queued_bytes, self.config.queue_depth);
             } else {
                 path.failed += 1;
             }
         }
         if disposition == Disposition::Done && job.command_kind == CommandKind::Status {
-            job.map(&completed.received(), u64::from(block));
+            job.record_lba_status(&completed.received(), u64::from(block));
         }
         let reserved = std::mem::take(&mut job.reserved);
         let failed_flush = (job.command_kind == CommandKind::Sync && disposition != Disposition::Done)
@@ -71,26 +71,26 @@ impl Disk {
         }
         self.jobs[key].restore_bufs(completed.bufs);
         self.apply_disposition(cx, key, disposition);
-        if let Some(turn) = failed_flush {
-            self.retry_overtaking_flushes(turn);
+        if let Some(send_sequence) = failed_flush {
+            self.retry_overtaking_flushes(send_sequence);
         }
         self.pump(cx);
     }
 
-    /// Retains a written piece if the target could lose it with its cache.
+    /// Retains a written chunk if the target could lose it with its cache.
     fn retain_write(&mut self, cx: &DiskContext<'_>, key: usize, bufs: &Bufs) {
         let job = &self.jobs[key];
-        // A durable write must also be retained if older writes are, because replaying those would overwrite it.
+        // While older writes are retained, a durable write must be retained too, because their replay would overwrite it.
         let volatile =
             self.info.features.volatile_cache && job.command_kind != CommandKind::Write { fua: true };
-        let written = match job.request.op {
+        let must_retain = match job.request.op {
             Op::Write { .. } | Op::WriteZeroes { .. } => true,
-            // Only a shared LUN needs this, because its retained writes are compared instead of replayed.
+            // Only a shared LUN retains discards, because its retained writes are compared instead of replayed.
             Op::Discard => self.config.shared,
             _ => false,
         };
-        if !written
-            || job.role != JobOrigin::User
+        if !must_retain
+            || job.origin != JobOrigin::User
             || job.command_kind == CommandKind::Sync
             || !is_enforced(SafetyRule::RetainWrites)
         {
@@ -110,8 +110,10 @@ impl Disk {
     /// Requeues a job at the front of its queue.
     fn requeue(&mut self, key: usize) {
         let job = &self.jobs[key];
-        match job.role {
-            JobOrigin::Replay(_) if self.mode == RecoveryPhase::Replaying && job.epoch == self.epoch => {
+        match job.origin {
+            JobOrigin::Replay(_)
+                if self.recovery_phase == RecoveryPhase::Replaying && job.epoch == self.epoch =>
+            {
                 self.replays.push_front(key);
             }
             // The replay will restart, or already has.
@@ -121,9 +123,9 @@ impl Disk {
     }
 
     /// Retries a job, or fails it with `error` if its retry budget is used up.
-    fn retry(&mut self, key: usize, weight: u32, error: IoError) {
+    fn retry(&mut self, key: usize, cost: u32, error: IoError) {
         let job = &mut self.jobs[key];
-        job.retry_budget_used += weight;
+        job.retry_budget_used += cost;
         if job.retry_budget_used >= RETRY_BUDGET { self.fail(key, error) } else { self.requeue(key) }
     }
 
@@ -140,12 +142,12 @@ impl Disk {
     fn fail(&mut self, key: usize, error: IoError) {
         let may_drop_data = matches!(error.kind, IoErrorKind::Medium | IoErrorKind::NoSpace);
         if self.jobs[key].command_kind == CommandKind::Sync && may_drop_data {
-            // The LUN may have dropped the data that it could not write, and report success next time.
+            // The LUN may have dropped the data that it could not write, and may report success for the next flush.
             if self.config.shared {
                 self.discard_retained_writes();
                 // Only a user's flush reports the loss. A FUA write's error covers that write alone, and an internal flush has no
                 // user.
-                if self.jobs[key].request.op == Op::Flush && self.jobs[key].role == JobOrigin::User {
+                if self.jobs[key].request.op == Op::Flush && self.jobs[key].origin == JobOrigin::User {
                     self.fail_pending_flushes();
                 }
             } else if is_enforced(SafetyRule::LossByFlushError) {
@@ -157,7 +159,7 @@ impl Disk {
 
     fn apply_disposition(&mut self, cx: &mut DiskContext<'_>, key: usize, disposition: Disposition) {
         let job = &self.jobs[key];
-        let (path, command_kind, turn) = (job.path, job.command_kind, job.send_sequence);
+        let (path, command_kind, send_sequence) = (job.path, job.command_kind, job.send_sequence);
         match disposition {
             Disposition::Done => self.on_chunk_done(cx.now, key),
             Disposition::SessionLost { sent } => {
@@ -165,7 +167,7 @@ impl Disk {
                 self.jobs[key].busy_since = None;
                 self.retry(key, if sent { LOST_RETRY_COST } else { 0 }, IoErrorKind::TimedOut.into());
             }
-            Disposition::Ended => self.retry(key, LOST_RETRY_COST, IoErrorKind::TimedOut.into()),
+            Disposition::Terminated => self.retry(key, LOST_RETRY_COST, IoErrorKind::TimedOut.into()),
             Disposition::TimedOut => {
                 self.back_off_path(cx, path);
                 self.retry(key, ABORTED_RETRY_COST, IoErrorKind::TimedOut.into());
@@ -174,14 +176,14 @@ impl Disk {
                 self.back_off_path(cx, path);
                 self.retry_later(cx, key);
             }
-            Disposition::Full => {
+            Disposition::TaskSetFull => {
                 if let Some(p) = self.paths.iter_mut().find(|p| p.id == path) {
                     p.on_task_set_full(cx.now);
                 }
                 self.retry_later(cx, key);
             }
             Disposition::Attention(asc) => {
-                self.attention(cx, path, turn, asc);
+                self.on_unit_attention(cx, path, send_sequence, asc);
                 self.retry(key, ATTENTION_RETRY_COST, IoErrorKind::Other.into());
             }
             Disposition::Access(access) => {
@@ -194,18 +196,18 @@ impl Disk {
                 } else {
                     CONFLICT_RETRY_DELAY
                 };
-                // Other paths count even if they are paused because the node that takes over is busy, or if they are about to
-                // return.
+                // Another path is an alternative even while it is paused, because the node that takes over may be busy. If the
+                // LUN is unavailable on this path, a path that may still recover counts as an alternative too.
                 let is_absent = matches!(disposition, Disposition::Unavailable(_));
                 let may_recover =
-                    |p: &DiskPath| is_absent && matches!(p.link, PathState::Probing | PathState::Down);
+                    |p: &DiskPath| is_absent && matches!(p.state, PathState::Probing | PathState::Down);
                 let is_alternative =
                     |p: &DiskPath| (p.is_usable() || may_recover(p)) && p.excluded_until <= cx.now;
-                let others = self.paths.iter().any(|p| p.id != path && is_alternative(p));
-                match self.paths.iter_mut().find(|p| p.id == path).filter(|_| others) {
+                let has_alternative = self.paths.iter().any(|p| p.id != path && is_alternative(p));
+                match self.paths.iter_mut().find(|p| p.id == path).filter(|_| has_alternative) {
                     // Each path is a separate registrant, so an unregistered path leaves the I/O to the registered ones.
                     Some(p) => {
-                        p.pause = p.pause.max(cx.now + delay);
+                        p.paused_until = p.paused_until.max(cx.now + delay);
                         p.excluded_until = cx.now + delay;
                         self.retry(key, ATTENTION_RETRY_COST, e);
                     }
@@ -226,7 +228,7 @@ impl Disk {
             }
             Disposition::Cleared => self.retry(key, LOST_RETRY_COST, IoErrorKind::Other.into()),
             Disposition::Aborted => self.retry(key, ABORTED_RETRY_COST, IoErrorKind::Other.into()),
-            Disposition::Unknown(asc) => self.unknown(cx.now, key, asc),
+            Disposition::Unsupported(asc) => self.on_unsupported_command(cx.now, key, asc),
             Disposition::HardwareFailure(e) if command_kind == CommandKind::Sync && self.config.shared => {
                 self.fail(key, e);
             }
@@ -241,7 +243,7 @@ impl Disk {
         self.drive_probes(cx);
     }
 
-    /// Handles a successful piece: sends the next piece or a flush, or finishes the request.
+    /// Handles a successful chunk: sends the next piece or a flush, or finishes the request.
     fn on_chunk_done(&mut self, now: Mono, key: usize) {
         let job = &mut self.jobs[key];
         (job.retry_budget_used, job.busy_since) = (0, None);
@@ -250,7 +252,7 @@ impl Disk {
             if is_enforced(SafetyRule::FlushInOrder) && self.overtook_earlier_flush(key) {
                 return self.overtaking_flushes.push(key);
             }
-            return self.synced(now, key, stale);
+            return self.on_flush_done(now, key, stale);
         }
         if job.command_kind == CommandKind::Read
             && stale
@@ -260,17 +262,17 @@ impl Disk {
             // The read may have returned data from before the writes that are being replayed.
             return self.requeue(key);
         }
-        job.done += job.chunk_bytes;
-        if job.done < job.request.len {
+        job.bytes_done += job.chunk_bytes;
+        if job.bytes_done < job.request.len {
             return self.requeue(key);
         }
         let durable =
             !self.info.features.volatile_cache || job.command_kind == CommandKind::Write { fua: true };
         if job.request.op == (Op::Write { fua: true }) && !durable && is_enforced(SafetyRule::SyncForFua) {
-            job.syncing = true;
+            job.needs_flush = true;
             return self.requeue(key);
         }
-        if job.role == JobOrigin::User && !stale {
+        if job.origin == JobOrigin::User && !stale {
             self.lost_replays = 0;
         }
         self.finish(key, Ok(()));
@@ -278,17 +280,20 @@ impl Disk {
 
     /// Whether a flush that was sent before this one is still in flight.
     fn overtook_earlier_flush(&self, key: usize) -> bool {
-        let turn = self.jobs[key].send_sequence;
+        let send_sequence = self.jobs[key].send_sequence;
         self.jobs.iter().any(|(_, j)| {
-            j.command_kind == CommandKind::Sync && j.serial != 0 && !j.aborted && j.send_sequence < turn
+            j.command_kind == CommandKind::Sync
+                && j.serial != 0
+                && !j.aborted
+                && j.send_sequence < send_sequence
         })
     }
 
-    /// Repeats the flushes that overtook the failed flush with sequence number `turn`. They may have succeeded only because a LUN
+    /// Repeats the flushes that overtook the failed flush at position `send_sequence`. They may have succeeded only because a LUN
     /// reports a failure once, and then has nothing left to write.
-    fn retry_overtaking_flushes(&mut self, turn: u64) {
+    fn retry_overtaking_flushes(&mut self, send_sequence: u64) {
         for key in std::mem::take(&mut self.overtaking_flushes) {
-            if self.jobs[key].send_sequence > turn {
+            if self.jobs[key].send_sequence > send_sequence {
                 self.requeue(key);
             } else {
                 self.overtaking_flushes.push(key);
@@ -302,30 +307,34 @@ impl Disk {
             if self.overtook_earlier_flush(key) {
                 self.overtaking_flushes.push(key);
             } else {
-                self.synced(now, key, self.jobs[key].epoch != self.epoch);
+                self.on_flush_done(now, key, self.jobs[key].epoch != self.epoch);
             }
         }
     }
 
     /// Handles a successful SYNCHRONIZE CACHE.
-    fn synced(&mut self, now: Mono, key: usize, stale: bool) {
+    fn on_flush_done(&mut self, now: Mono, key: usize, stale: bool) {
         let job = &mut self.jobs[key];
-        if self.config.shared && job.syncing && job.began != self.epoch {
-            // The written data may be lost, and nothing else would replay it.
-            (job.done, job.syncing) = (0, false);
+        if self.config.shared && job.needs_flush && job.first_chunk_epoch != self.epoch {
+            // The cache may have been lost since this FUA write began. A shared disk replays nothing, so restart the write.
+            (job.bytes_done, job.needs_flush) = (0, false);
             return self.requeue(key);
         }
         if stale && is_enforced(SafetyRule::DropStaleFlush) {
             return self.requeue(key);
         }
-        let covers =
-            if is_enforced(SafetyRule::CoverAcknowledged) { job.covers } else { self.retained.newest() };
-        let (must_fail, flush) = (job.must_fail, job.role == JobOrigin::User && !job.syncing);
-        self.retained.discard_flushed(covers);
+        let covered_index = if is_enforced(SafetyRule::CoverAcknowledged) {
+            job.covered_index
+        } else {
+            self.retained.newest()
+        };
+        let (must_fail, is_user_flush) = (job.must_fail, job.origin == JobOrigin::User && !job.needs_flush);
+        self.retained.discard_flushed(covered_index);
         self.writes_retained_since = now;
-        self.resolved_index = self.resolved_index.max(covers);
-        let lost = flush && (must_fail || self.has_unreported_loss) && is_enforced(SafetyRule::FailInDoubt);
-        if flush && self.has_unreported_loss {
+        self.resolved_index = self.resolved_index.max(covered_index);
+        let lost =
+            is_user_flush && (must_fail || self.has_unreported_loss) && is_enforced(SafetyRule::FailInDoubt);
+        if is_user_flush && self.has_unreported_loss {
             self.fail_pending_flushes();
         }
         self.finish(key, if lost { Err(IoErrorKind::Medium.into()) } else { Ok(()) });
@@ -333,11 +342,11 @@ impl Disk {
     }
 
     /// Handles a command that the LUN does not support, by falling back to another method if there is one.
-    fn unknown(&mut self, now: Mono, key: usize, asc: u16) {
+    fn on_unsupported_command(&mut self, now: Mono, key: usize, asc: u16) {
         let job = &self.jobs[key];
-        let discards = job.request.op == Op::Discard;
+        let is_discard = job.request.op == Op::Discard;
         let error = IoError::at(IoErrorKind::Unsupported, job.request.offset);
-        if !self.unsupported_features.record_rejection(job.command_kind, discards, asc) {
+        if !self.unsupported_features.record_rejection(job.command_kind, is_discard, asc) {
             return self.retry(key, HARDWARE_RETRY_COST, error);
         }
         let features = self.info.features;
@@ -348,13 +357,14 @@ impl Disk {
         let job = &mut self.jobs[key];
         match job.command_kind {
             CommandKind::Status => {
-                let (start, end) = (job.request.offset + job.done, job.request.offset + job.request.len);
-                job.extent(start, end, block::ExtentState::Mapped);
+                let (start, end) =
+                    (job.request.offset + job.bytes_done, job.request.offset + job.request.len);
+                job.push_extent(start, end, block::ExtentState::Mapped);
                 self.finish(key, Ok(()));
             }
             // A LUN without SYNCHRONIZE CACHE has no volatile cache.
-            CommandKind::Sync => self.synced(now, key, false),
-            _ if discards => self.finish(key, Ok(())),
+            CommandKind::Sync => self.on_flush_done(now, key, false),
+            _ if is_discard => self.finish(key, Ok(())),
             _ => self.requeue(key),
         }
     }
@@ -369,9 +379,9 @@ impl Disk {
     fn on_command_lost(&mut self, cx: &DiskContext<'_>, key: usize, sent: bool) {
         let job = &self.jobs[key];
         let Some(path) = self.paths.iter_mut().find(|p| p.id == job.path) else { return };
-        if path.link == PathState::Up {
+        if path.state == PathState::Up {
             // Either the session's loss is reported next, or the LUN was reset.
-            path.pause = path.pause.max(cx.now + LOST_COMMAND_DELAY);
+            path.paused_until = path.paused_until.max(cx.now + LOST_COMMAND_DELAY);
         }
         if sent && job.number != 0 && job.command_kind != CommandKind::Sync {
             let (number, span) = (job.number, job.chunk_span());
@@ -381,11 +391,11 @@ impl Disk {
     }
 
     /// Handles a unit attention: the LUN's state has changed, and the command was not executed.
-    fn attention(&mut self, cx: &DiskContext<'_>, path: PathId, turn: u64, asc: u16) {
+    fn on_unit_attention(&mut self, cx: &DiskContext<'_>, path: PathId, send_sequence: u64, asc: u16) {
         match asc {
             0x2900..=0x29ff => {
                 self.on_reset_reported();
-                self.aborted_by_reset(path, turn);
+                self.mark_aborted_by_reset(path, send_sequence);
             }
             // The ALUA access states changed, or a transition failed.
             0x2a06 | 0x2a07 => {

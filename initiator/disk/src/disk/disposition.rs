@@ -11,10 +11,10 @@ use crate::PathAccessState;
 pub(super) enum Disposition {
     /// The command succeeded.
     Done,
-    /// The session was lost. If the command was sent, it may have been executed, or may still be.
+    /// The session was lost. If the command was sent, it may have been executed, or may be executed later.
     SessionLost { sent: bool },
     /// A reset, or an abort of all tasks, terminated the command.
-    Ended,
+    Terminated,
     /// Another host has reset the LUN or aborted its commands. No part of this command is still running.
     Cleared,
     /// The command timed out and has been terminated.
@@ -22,8 +22,8 @@ pub(super) enum Disposition {
     /// The LUN is busy or not ready yet. Retry after a delay.
     RetryLater,
     /// The LUN's queue is full.
-    Full,
-    /// A unit attention prevented the command. Retry immediately.
+    TaskSetFull,
+    /// The LUN reported a unit attention with this additional sense code instead of executing the command. Retry immediately.
     Attention(u16),
     /// The path's access state currently allows no media access.
     Access(PathAccessState),
@@ -39,38 +39,40 @@ pub(super) enum Disposition {
     /// The command was aborted for a reason that may be transient.
     Aborted,
     /// The LUN does not support the command or its parameters. The value is the additional sense code.
-    Unknown(u16),
+    Unsupported(u16),
     /// The medium or the hardware failed.
     HardwareFailure(IoError),
     /// A permanent error, so a retry is pointless.
     Refused(IoError),
 }
 
-/// Classifies the outcome of a command for `piece` bytes at `offset`.
+/// Classifies the outcome of a command for `chunk_bytes` bytes at `offset`.
 pub(super) fn evaluate_outcome(
     outcome: &CommandOutcome,
     command_kind: CommandKind,
     offset: u64,
-    piece: u64,
+    chunk_bytes: u64,
     block: u32,
 ) -> Disposition {
     match outcome {
         CommandOutcome::ConnectionLost { sent } => Disposition::SessionLost { sent: *sent },
-        CommandOutcome::Aborted => Disposition::Ended,
+        CommandOutcome::Aborted => Disposition::Terminated,
         CommandOutcome::TimedOut => Disposition::TimedOut,
         CommandOutcome::Completed { status, sense, received } => match status {
-            Status::Good | Status::ConditionMet => check_transfer_length(command_kind, piece, *received),
+            Status::Good | Status::ConditionMet => {
+                check_transfer_length(command_kind, chunk_bytes, *received)
+            }
             Status::CheckCondition => {
                 let sense = Sense::parse(sense);
                 match sense.key {
                     SenseKey::RecoveredError | SenseKey::NoSense | SenseKey::Completed if !sense.deferred => {
-                        check_transfer_length(command_kind, piece, *received)
+                        check_transfer_length(command_kind, chunk_bytes, *received)
                     }
-                    _ => classify_sense(&sense, command_kind, offset, piece, block),
+                    _ => classify_sense(&sense, command_kind, offset, chunk_bytes, block),
                 }
             }
             Status::Busy | Status::AcaActive => Disposition::RetryLater,
-            Status::TaskSetFull => Disposition::Full,
+            Status::TaskSetFull => Disposition::TaskSetFull,
             Status::ReservationConflict => {
                 Disposition::Reserved(IoError::at(IoErrorKind::ReservationConflict, offset))
             }
@@ -81,8 +83,8 @@ pub(super) fn evaluate_outcome(
 }
 
 /// Treats a short read as aborted.
-fn check_transfer_length(command_kind: CommandKind, piece: u64, received: u32) -> Disposition {
-    if command_kind == CommandKind::Read && u64::from(received) < piece {
+fn check_transfer_length(command_kind: CommandKind, chunk_bytes: u64, received: u32) -> Disposition {
+    if command_kind == CommandKind::Read && u64::from(received) < chunk_bytes {
         Disposition::Aborted
     } else {
         Disposition::Done
@@ -93,13 +95,14 @@ fn classify_sense(
     sense: &Sense,
     command_kind: CommandKind,
     offset: u64,
-    piece: u64,
+    chunk_bytes: u64,
     block: u32,
 ) -> Disposition {
     // INFORMATION is the first block that failed. A value outside the command's range is ignored.
     let failed = sense.information.and_then(|lba| lba.checked_mul(u64::from(block)));
-    let error_offset =
-        failed.filter(|at| (offset..offset.saturating_add(piece.max(1))).contains(at)).unwrap_or(offset);
+    let error_offset = failed
+        .filter(|at| (offset..offset.saturating_add(chunk_bytes.max(1))).contains(at))
+        .unwrap_or(offset);
     let at = |kind| {
         if command_kind == CommandKind::Sync { IoError::new(kind) } else { IoError::at(kind, error_offset) }
     };
@@ -126,7 +129,7 @@ fn classify_sense(
         }
         (SenseKey::IllegalRequest, 0x2100) => Disposition::Refused(at(IoErrorKind::OutOfRange)),
         (SenseKey::IllegalRequest, 0x2500) => Disposition::LunGone,
-        (SenseKey::IllegalRequest, asc) => Disposition::Unknown(asc),
+        (SenseKey::IllegalRequest, asc) => Disposition::Unsupported(asc),
         (SenseKey::DataProtect, 0x2707) | (SenseKey::VolumeOverflow, _) => {
             Disposition::Refused(at(IoErrorKind::NoSpace))
         }

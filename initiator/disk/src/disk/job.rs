@@ -1,6 +1,6 @@
-//! A request in progress, and the choice of the command for its next piece.
+//! A request in progress, and the choice of the command for its next chunk.
 //!
-//! A job has one command in flight at a time. A request that exceeds the transfer limit is split into sequential pieces, each on
+//! A job has one command in flight at a time. A request that exceeds the transfer limit is split into sequential chunks, each on
 //! the best path at that moment. Buffers move into the command and back without being copied.
 
 use std::ops::Range;
@@ -19,8 +19,9 @@ use crate::{PathId, UnitInfo};
 const TRANSFER_DEFAULT: u64 = 1 << 20;
 /// The maximum READ or WRITE size, so that one request cannot fill a session or the memory for retained writes.
 const TRANSFER_MAX: u64 = 4 << 20;
-/// The maximum size of a command that unmaps (`UNMAP_MAX`) or writes zeroes (`ZERO_MAX`), so that it finishes within its timeout.
+/// The maximum size of a command that unmaps, so that it finishes within its timeout.
 const UNMAP_MAX: u64 = 1 << 30;
+/// The maximum size of a command that writes zeroes, so that it finishes within its timeout.
 const ZERO_MAX: u64 = 32 << 20;
 /// The allocation length of GET LBA STATUS.
 const STATUS_BYTES: usize = 4096;
@@ -38,7 +39,7 @@ pub(super) enum JobOrigin {
     Replay(RetainedExtent),
 }
 
-/// The kind of command that executes a piece.
+/// The kind of command that executes a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CommandKind {
     Read,
@@ -55,24 +56,25 @@ pub(super) enum CommandKind {
     Status,
 }
 
-/// Records how a request's buffers were narrowed for a piece.
+/// Records how a request's buffers were narrowed for a chunk.
 #[derive(Debug, Default)]
 struct BufferWindow {
-    /// The index of the first buffer. `views` has the original views of the first and last buffer.
+    /// The index of the chunk's first buffer.
     at: usize,
+    /// The original views of the chunk's first and last buffer.
     views: Option<(Range<usize>, Range<usize>)>,
 }
 
 #[derive(Debug)]
 pub(super) struct RequestJob {
     pub(super) request: Request,
-    pub(super) role: JobOrigin,
+    pub(super) origin: JobOrigin,
     /// The job's sequence number among the writes, or 0 if it is not a write.
     pub(super) number: u64,
     /// The number of bytes completed so far.
-    pub(super) done: u64,
+    pub(super) bytes_done: u64,
     /// Whether the data is written and now needs a flush to become durable.
-    pub(super) syncing: bool,
+    pub(super) needs_flush: bool,
     /// The kind of the current or most recent command.
     pub(super) command_kind: CommandKind,
     pub(super) chunk_bytes: u64,
@@ -81,18 +83,20 @@ pub(super) struct RequestJob {
     pub(super) path: PathId,
     /// The command's position in the order of sending.
     pub(super) send_sequence: u64,
-    /// Whether a reset aborted the command. No response will arrive, and the session detects that eventually.
+    /// Whether a reset aborted the command. No response will arrive, so the session completes the command only after a timeout.
     pub(super) aborted: bool,
+    /// The path's `session_count` when the command was sent.
     pub(super) session: u32,
-    pub(super) sent: Mono,
-    pub(super) queued: u64,
-    /// The disk's count of cache losses when the command was sent.
+    pub(super) sent_at: Mono,
+    /// The bytes in flight on the path when the command was sent, including its own.
+    pub(super) queued_bytes: u64,
+    /// The disk's `epoch` (its number of cache losses) when the command was sent.
     pub(super) epoch: u64,
-    /// The disk's count of cache losses when the first piece was sent.
-    pub(super) began: u64,
-    /// For a flush, the newest retained write that it covers.
-    pub(super) covers: u64,
-    /// The memory reserved for retaining the piece.
+    /// The disk's `epoch` when the first chunk was sent.
+    pub(super) first_chunk_epoch: u64,
+    /// For a flush, the index of the newest retained write that it covers.
+    pub(super) covered_index: u64,
+    /// The memory reserved for retaining the chunk.
     pub(super) reserved: usize,
     /// The part of the retry budget that failed attempts have used.
     pub(super) retry_budget_used: u32,
@@ -104,13 +108,13 @@ pub(super) struct RequestJob {
 }
 
 impl RequestJob {
-    pub(super) fn new(request: Request, role: JobOrigin, number: u64) -> RequestJob {
+    pub(super) fn new(request: Request, origin: JobOrigin, number: u64) -> RequestJob {
         RequestJob {
             request,
-            role,
+            origin,
             number,
-            done: 0,
-            syncing: false,
+            bytes_done: 0,
+            needs_flush: false,
             command_kind: CommandKind::Read,
             chunk_bytes: 0,
             serial: 0,
@@ -118,11 +122,11 @@ impl RequestJob {
             send_sequence: 0,
             aborted: false,
             session: 0,
-            sent: Mono::ZERO,
-            queued: 0,
+            sent_at: Mono::ZERO,
+            queued_bytes: 0,
             epoch: 0,
-            began: 0,
-            covers: 0,
+            first_chunk_epoch: 0,
+            covered_index: 0,
             reserved: 0,
             retry_budget_used: 0,
             busy_since: None,
@@ -136,13 +140,13 @@ impl RequestJob {
         ByteSpan { start: self.request.offset, end: self.request.offset + self.request.len }
     }
 
-    /// Returns the byte range of the current piece.
+    /// Returns the byte range of the current chunk.
     pub(super) fn chunk_span(&self) -> ByteSpan {
-        let start = self.request.offset + self.done;
+        let start = self.request.offset + self.bytes_done;
         ByteSpan { start, end: start + self.chunk_bytes }
     }
 
-    /// Whether the request leaves the block `data` at offset `at` of the device.
+    /// Whether the request writes exactly `data` to the block at device offset `at`.
     pub(super) fn writes_block(&self, at: u64, data: &[u8]) -> bool {
         if at < self.request.offset || at >= self.request.offset + self.request.len {
             return false;
@@ -153,19 +157,19 @@ impl RequestJob {
         data.iter().all(|b| bytes.next() == Some(b))
     }
 
-    /// Selects the next command and the size of its piece.
+    /// Selects the next command and the size of its chunk.
     pub(super) fn plan(&mut self, info: &UnitInfo, unsupported_features: UnsupportedFeatures) {
-        let left = self.request.len - self.done;
+        let left = self.request.len - self.bytes_done;
         let transfer = match info.transfer_bytes_max {
             0 => TRANSFER_DEFAULT,
             n => n.min(TRANSFER_MAX),
         };
-        let same = |limit: u64| match info.write_same_bytes_max {
+        let write_same_limit = |limit: u64| match info.write_same_bytes_max {
             0 => limit,
             n => n.min(limit),
         };
         let (command_kind, limit) = match self.request.op {
-            _ if self.syncing => (CommandKind::Sync, 0),
+            _ if self.needs_flush => (CommandKind::Sync, 0),
             Op::Flush => (CommandKind::Sync, 0),
             Op::Read => (CommandKind::Read, transfer),
             Op::Write { fua } => {
@@ -174,14 +178,14 @@ impl RequestJob {
             Op::Discard if info.unmap_bytes_max > 0 => {
                 (CommandKind::Unmap, info.unmap_bytes_max.min(UNMAP_MAX))
             }
-            Op::Discard => (CommandKind::WriteSame { unmap: true }, same(UNMAP_MAX)),
+            Op::Discard => (CommandKind::WriteSame { unmap: true }, write_same_limit(UNMAP_MAX)),
             Op::WriteZeroes { .. } if unsupported_features.write_same => {
                 (CommandKind::Zeroes, transfer.min(TRANSFER_DEFAULT))
             }
             Op::WriteZeroes { unmap } if unmap && info.write_same_unmaps => {
-                (CommandKind::WriteSame { unmap }, same(UNMAP_MAX))
+                (CommandKind::WriteSame { unmap }, write_same_limit(UNMAP_MAX))
             }
-            Op::WriteZeroes { .. } => (CommandKind::WriteSame { unmap: false }, same(ZERO_MAX)),
+            Op::WriteZeroes { .. } => (CommandKind::WriteSame { unmap: false }, write_same_limit(ZERO_MAX)),
             Op::Map => (CommandKind::Status, u64::MAX),
         };
         let block = u64::from(info.geometry.logical_block_bytes);
@@ -192,9 +196,9 @@ impl RequestJob {
     /// Builds the planned command.
     pub(super) fn command(&mut self, info: &UnitInfo, pool: &Pool) -> (Cdb, CommandData) {
         let block = info.geometry.logical_block_bytes;
-        let lba = (self.request.offset + self.done) / u64::from(block);
+        let lba = (self.request.offset + self.bytes_done) / u64::from(block);
         let blocks = u32::try_from(self.chunk_bytes / u64::from(block)).unwrap_or(u32::MAX);
-        let one = |b: Buf| CommandData::Out(std::iter::once(b).collect());
+        let data_out = |b: Buf| CommandData::Out(std::iter::once(b).collect());
         match self.command_kind {
             CommandKind::Read => (cdb::read(lba, blocks), CommandData::In(self.take_bufs())),
             CommandKind::Write { fua } => (cdb::write(lba, blocks, fua), CommandData::Out(self.take_bufs())),
@@ -202,13 +206,13 @@ impl RequestJob {
             CommandKind::Unmap => {
                 let mut list = pool.get(cdb::UNMAP_LIST_BYTES);
                 list.copy_from_slice(&cdb::unmap_list(lba, blocks));
-                (cdb::unmap(), one(list))
+                (cdb::unmap(), data_out(list))
             }
             CommandKind::WriteSame { unmap } => {
-                (cdb::write_same(lba, blocks, unmap), one(pool.get_zeroed(block as usize)))
+                (cdb::write_same(lba, blocks, unmap), data_out(pool.get_zeroed(block as usize)))
             }
             CommandKind::Zeroes => {
-                (cdb::write(lba, blocks, false), one(pool.get_zeroed(self.chunk_bytes as usize)))
+                (cdb::write(lba, blocks, false), data_out(pool.get_zeroed(self.chunk_bytes as usize)))
             }
             CommandKind::Status => {
                 let buf = std::iter::once(pool.get(STATUS_BYTES)).collect();
@@ -217,14 +221,14 @@ impl RequestJob {
         }
     }
 
-    /// Takes the buffers for the current piece: either all of them, or the narrowed buffers that contain it.
+    /// Takes the buffers for the current chunk: either all of them, or the narrowed buffers that contain it.
     fn take_bufs(&mut self) -> Bufs {
         self.window.views = None;
         if self.chunk_bytes == self.request.len {
             return std::mem::take(&mut self.request.bufs);
         }
-        let (from, to) = (self.done, self.done + self.chunk_bytes);
-        let mut piece_bufs = Bufs::new();
+        let (from, to) = (self.bytes_done, self.bytes_done + self.chunk_bytes);
+        let mut chunk_bufs = Bufs::new();
         let mut end = 0;
         for (i, slot) in self.request.bufs.iter_mut().enumerate() {
             let start = end;
@@ -245,9 +249,9 @@ impl RequestJob {
                 }
             }
             b.narrow(from.saturating_sub(start) as usize..(to.min(end) - start) as usize);
-            piece_bufs.push(b);
+            chunk_bufs.push(b);
         }
-        piece_bufs
+        chunk_bufs
     }
 
     /// Returns a command's buffers to the request, and restores their views.
@@ -277,9 +281,9 @@ impl RequestJob {
     }
 
     /// Records the extents from a GET LBA STATUS response, and how much of the request they cover.
-    pub(super) fn map(&mut self, response: &[u8], block: u64) {
+    pub(super) fn record_lba_status(&mut self, response: &[u8], block: u64) {
         let end = self.request.offset + self.request.len;
-        let from = self.request.offset + self.done;
+        let from = self.request.offset + self.bytes_done;
         let mut at = from;
         for s in parameter_data::block_statuses(response) {
             let start = s.lba.saturating_mul(block);
@@ -288,18 +292,18 @@ impl RequestJob {
             if start > at || stop <= at {
                 break;
             }
-            self.extent(at, stop, if s.mapped { ExtentState::Mapped } else { ExtentState::Hole });
+            self.push_extent(at, stop, if s.mapped { ExtentState::Mapped } else { ExtentState::Hole });
             at = stop;
         }
         if at == from {
-            self.extent(from, end, ExtentState::Mapped);
+            self.push_extent(from, end, ExtentState::Mapped);
             at = end;
         }
         self.chunk_bytes = if self.request.extents.len() >= EXTENTS_MAX { end - from } else { at - from };
     }
 
     /// Appends an extent to the result.
-    pub(super) fn extent(&mut self, start: u64, end: u64, state: ExtentState) {
+    pub(super) fn push_extent(&mut self, start: u64, end: u64, state: ExtentState) {
         match self.request.extents.last_mut() {
             Some(last) if last.state == state => last.len = end - last.offset,
             _ => self.request.extents.push(Extent { offset: start, len: end - start, state }),

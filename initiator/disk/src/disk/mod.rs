@@ -1,11 +1,11 @@
 //! The state machine of one multipath disk.
 //!
 //! ```text
-//!            ┌─ overlaps an earlier write, or no space to retain it ─▶ held ─┐
-//!  submit ───┤                                                               ├─▶ ready ─▶ in flight on a path ─▶ finished
-//!            └───────────────────────────────────────────────────────────────┘     ▲                │
-//!                                                                                  └── retry ◀──────┘  path lost, busy,
-//!                                                                                                      unit attention
+//!            ┌─ overlaps an earlier write, or no space to retain it ─▶ blocked ─┐
+//!  submit ───┤                                                                  ├─▶ ready ─▶ in flight on a path ─▶ finished
+//!            └──────────────────────────────────────────────────────────────────┘     ▲                │
+//!                                                                                     └── retry ◀──────┘  path lost, busy,
+//!                                                                                                         unit attention
 //! ```
 //!
 //! Invariants:
@@ -45,7 +45,7 @@ use slab::Slab;
 use crate::safety_rules::{SafetyRule, is_enforced};
 use crate::{DiskAction, DiskConfig, DiskContext, PathView, UnitInfo};
 use job::{CommandKind, JobOrigin, RequestJob};
-use path::{DiskPath, PathState, choose};
+use path::{DiskPath, PathState, select_path};
 use replay::RecoveryPhase;
 use retained_writes::RetainedWriteLog;
 use unsupported::UnsupportedFeatures;
@@ -65,36 +65,39 @@ pub struct Disk {
     ready: VecDeque<usize>,
     /// The writes that are waiting for earlier writes, or for memory to retain them.
     blocked_writes: VecDeque<usize>,
-    /// The successful flushes that completed before flushes that were sent earlier.
+    /// The successful flushes that are waiting for the completion of flushes that were sent before them.
     overtaking_flushes: Vec<usize>,
     order: WriteOrder,
     unsupported_features: UnsupportedFeatures,
     /// The index of the most recently selected path.
     last_path_index: usize,
+    /// The serial number of the latest command, which is part of its token.
     serial: u32,
-    /// The number of job commands ever sent (`sent`), and the number in flight that can still complete (`out`).
-    sent: u64,
-    out: usize,
+    /// The number of commands ever sent for jobs, which excludes probes.
+    commands_sent: u64,
+    /// The number of job commands in flight, excluding those that a reset has aborted.
+    commands_in_flight: usize,
     /// The time since which requests have been waiting without a usable path.
-    starved: Option<Mono>,
-    /// The time at which a session last recovered. Any earlier waiting counts against the session, not the LUN.
+    starved_since: Option<Mono>,
+    /// The time at which a session last recovered. Waiting before that time does not count toward `NOT_READY_TIMEOUT`.
     last_recovered_at: Mono,
     retained: RetainedWriteLog,
-    mode: RecoveryPhase,
-    /// The parts that remain to be replayed, in reverse order (`replay_extents`), and the replay jobs that are not yet sent (`replays`).
+    recovery_phase: RecoveryPhase,
+    /// The extents that remain to be replayed, in reverse order.
     replay_extents: Vec<retained_writes::RetainedExtent>,
+    /// The replay jobs that have not been sent yet.
     replays: VecDeque<usize>,
     /// The number of times that the LUN's cache was, or may have been, lost.
     epoch: u64,
-    /// The number of losses that undid a replay since requests were last served.
+    /// The number of cache losses that undid a replay since a user's request last succeeded.
     lost_replays: u32,
-    /// Whether anything was replayed since the last loss.
-    repeated: bool,
+    /// Whether anything was replayed since the last cache loss.
+    has_replayed_since_loss: bool,
     /// The index in `retained` up to which all writes are either on stable storage, or discarded and recorded in `has_unreported_loss`.
     resolved_index: u64,
-    /// Whether acknowledged writes may be lost without any user having been told. If so, the next flush fails.
+    /// Whether acknowledged writes may have been lost, and no flush has reported that yet. If so, the next flush fails.
     has_unreported_loss: bool,
-    /// The time since which writes have been retained, or of the last flush that left some retained.
+    /// The start of the automatic flush timer: the first retained write or the last successful flush, whichever is later.
     writes_retained_since: Mono,
     /// Whether an internal flush is in progress.
     flushing: bool,
@@ -117,17 +120,17 @@ impl Disk {
             unsupported_features: UnsupportedFeatures::default(),
             last_path_index: 0,
             serial: 0,
-            sent: 0,
-            out: 0,
-            starved: None,
+            commands_sent: 0,
+            commands_in_flight: 0,
+            starved_since: None,
             last_recovered_at: Mono::ZERO,
             retained: RetainedWriteLog::default(),
-            mode: RecoveryPhase::default(),
+            recovery_phase: RecoveryPhase::default(),
             replay_extents: Vec::new(),
             replays: VecDeque::new(),
             epoch: 0,
             lost_replays: 0,
-            repeated: false,
+            has_replayed_since_loss: false,
             resolved_index: 0,
             has_unreported_loss: false,
             writes_retained_since: Mono::ZERO,
@@ -144,14 +147,14 @@ impl Disk {
         if self.is_trivial(&mut request) {
             return self.actions.push_back(DiskAction::Finish { request, result: Ok(()) });
         }
-        if let Some(kind) = self.unreachable() {
+        if let Some(kind) = self.unreachable_error() {
             return self.actions.push_back(DiskAction::Finish { request, result: Err(kind.into()) });
         }
         self.start_job(request, JobOrigin::User);
         self.pump(cx);
     }
 
-    /// Whether the request can be completed without sending a command.
+    /// Whether the request can be completed without sending a command. If such a request is a Map, this fills in its extents.
     fn is_trivial(&self, request: &mut Request) -> bool {
         match request.op {
             // A flush is trivial if every acknowledged write is already on stable storage.
@@ -173,16 +176,16 @@ impl Disk {
     }
 
     /// Creates and queues the job for a request.
-    fn start_job(&mut self, request: Request, role: JobOrigin) {
-        let changes = matches!(request.op, Op::Write { .. } | Op::Discard | Op::WriteZeroes { .. });
-        let number = if changes { self.order.number() } else { 0 };
-        let job = RequestJob::new(request, role, number);
+    fn start_job(&mut self, request: Request, origin: JobOrigin) {
+        let is_write = matches!(request.op, Op::Write { .. } | Op::Discard | Op::WriteZeroes { .. });
+        let number = if is_write { self.order.next_number() } else { 0 };
+        let job = RequestJob::new(request, origin, number);
         let span = job.span();
         let key = self.jobs.insert(job);
-        if changes {
-            let excluded = self.order.excluded(number, &span);
+        if is_write {
+            let must_wait = self.order.must_wait(number, &span);
             self.order.begin_write(number, key, span);
-            if excluded {
+            if must_wait {
                 return self.blocked_writes.push_back(key);
             }
         }
@@ -202,9 +205,11 @@ impl Disk {
     fn send_ready(&mut self, cx: &mut DiskContext<'_>) {
         self.finish_overtaking_flushes(cx.now);
         loop {
-            let queue = match self.mode {
+            let queue = match self.recovery_phase {
                 RecoveryPhase::Serving => &self.ready,
-                RecoveryPhase::Draining if self.out > 0 && is_enforced(SafetyRule::Drain) => return,
+                RecoveryPhase::Draining if self.commands_in_flight > 0 && is_enforced(SafetyRule::Drain) => {
+                    return;
+                }
                 // The reset would abort the replay, and would then be reported as another loss.
                 RecoveryPhase::Draining if self.is_resetting() => return,
                 RecoveryPhase::Draining => {
@@ -226,21 +231,22 @@ impl Disk {
         self.fail_unreachable(cx);
     }
 
-    /// Sends the next piece of the first job in the queue. Returns false if no path accepts it.
+    /// Sends the next chunk of the first job in the queue. Returns false if no path accepts it.
     fn send(&mut self, cx: &mut DiskContext<'_>, key: usize) -> bool {
         let job = &mut self.jobs[key];
         job.plan(&self.info, self.unsupported_features);
-        let (command_kind, piece, number, span) =
+        let (command_kind, chunk_bytes, number, span) =
             (job.command_kind, job.chunk_bytes, job.number, job.chunk_span());
-        let replay = matches!(job.role, JobOrigin::Replay(_));
-        let chosen = choose(&self.paths, cx.now, self.config.selector, piece, &mut self.last_path_index);
+        let replay = matches!(job.origin, JobOrigin::Replay(_));
+        let chosen =
+            select_path(&self.paths, cx.now, self.config.selector, chunk_bytes, &mut self.last_path_index);
         let Some(chosen) = chosen else { return false };
-        let waits = match replay {
+        let is_waiting = match replay {
             _ if number == 0 || command_kind == CommandKind::Sync => false,
             true => self.order.conflicts_with_stale_write(number, &span),
             false => self.order.must_wait_for_recovery(number, &span),
         };
-        if waits {
+        if is_waiting {
             // A waiting replay blocks the queue behind it. Any other write is set aside.
             if replay {
                 return false;
@@ -260,19 +266,19 @@ impl Disk {
         self.serial = self.serial % path_events::SERIAL_MAX + 1;
         job.serial = self.serial;
         job.path = path.id;
-        self.sent += 1;
-        job.send_sequence = self.sent;
-        job.session = path.session;
-        job.sent = cx.now;
-        job.queued = path.on_command_sent(cx.now, piece);
+        self.commands_sent += 1;
+        job.send_sequence = self.commands_sent;
+        job.session = path.session_count;
+        job.sent_at = cx.now;
+        job.queued_bytes = path.on_command_sent(cx.now, chunk_bytes);
         job.epoch = self.epoch;
-        if job.done == 0 {
-            job.began = self.epoch;
+        if job.bytes_done == 0 {
+            job.first_chunk_epoch = self.epoch;
         }
-        job.covers = self.retained.newest();
-        self.out += 1;
-        self.repeated |= replay;
-        self.starved = None;
+        job.covered_index = self.retained.newest();
+        self.commands_in_flight += 1;
+        self.has_replayed_since_loss |= replay;
+        self.starved_since = None;
         let (cdb, data) = job.command(&self.info, cx.pool);
         let command = Command { lun: path.lun, cdb, data, timeout: self.config.command };
         let token = u64::from(self.serial) << 32 | key as u64;
@@ -281,15 +287,15 @@ impl Disk {
     }
 
     fn queue(&mut self) -> &mut VecDeque<usize> {
-        if self.mode == RecoveryPhase::Serving { &mut self.ready } else { &mut self.replays }
+        if self.recovery_phase == RecoveryPhase::Serving { &mut self.ready } else { &mut self.replays }
     }
 
-    /// Rechecks the held writes, after something that they may have waited for has finished.
+    /// Rechecks the blocked writes, after something that they may have waited for has finished.
     fn recheck_blocked_writes(&mut self) {
         for _ in 0..self.blocked_writes.len() {
             let Some(key) = self.blocked_writes.pop_front() else { return };
             let job = &self.jobs[key];
-            if self.order.excluded(job.number, &job.span()) {
+            if self.order.must_wait(job.number, &job.span()) {
                 self.blocked_writes.push_back(key);
             } else {
                 self.ready.push_back(key);
@@ -306,38 +312,39 @@ impl Disk {
                 self.recheck_blocked_writes();
             }
         }
-        match job.role {
+        match job.origin {
             JobOrigin::User => self.actions.push_back(DiskAction::Finish { request: job.request, result }),
             JobOrigin::Flush => self.flushing = false,
-            JobOrigin::Replay(part) => self.replayed(part, &job.request, result),
+            JobOrigin::Replay(extent) => self.on_replay_done(extent, &job.request, result),
         }
     }
 
-    /// Returns the error for new requests if no path is worth waiting for.
-    fn unreachable(&self) -> Option<IoErrorKind> {
-        if self.paths.iter().all(|p| p.link == PathState::LunGone) {
+    /// Returns the error with which requests fail if every path has failed or has lost the LUN.
+    fn unreachable_error(&self) -> Option<IoErrorKind> {
+        if self.paths.iter().all(|p| p.state == PathState::LunGone) {
             return Some(IoErrorKind::Gone);
         }
-        let lost = |p: &DiskPath| matches!(p.link, PathState::Failed | PathState::LunGone);
-        self.paths.iter().all(lost).then_some(IoErrorKind::TimedOut)
+        let is_lost = |p: &DiskPath| matches!(p.state, PathState::Failed | PathState::LunGone);
+        self.paths.iter().all(is_lost).then_some(IoErrorKind::TimedOut)
     }
 
     /// Fails the waiting requests if no path can be expected to serve them.
     fn fail_unreachable(&mut self, cx: &mut DiskContext<'_>) {
         if self.paths.iter().any(DiskPath::is_usable) {
-            self.starved = None;
+            self.starved_since = None;
             return;
         }
-        let waits =
-            !self.ready.is_empty() || !self.blocked_writes.is_empty() || self.mode != RecoveryPhase::Serving;
-        if !waits {
-            self.starved = None;
+        let is_waiting = !self.ready.is_empty()
+            || !self.blocked_writes.is_empty()
+            || self.recovery_phase != RecoveryPhase::Serving;
+        if !is_waiting {
+            self.starved_since = None;
             return;
         }
-        let since = *self.starved.get_or_insert(cx.now);
-        let kind = self.unreachable().or_else(|| {
+        let since = *self.starved_since.get_or_insert(cx.now);
+        let kind = self.unreachable_error().or_else(|| {
             // A lost session has its own timeout, which the engine manages.
-            let may_recover = self.paths.iter().any(|p| p.link == PathState::Down);
+            let may_recover = self.paths.iter().any(|p| p.state == PathState::Down);
             (!may_recover && cx.now.since(since.max(self.last_recovered_at)) >= NOT_READY_TIMEOUT)
                 .then_some(IoErrorKind::TimedOut)
         });
@@ -354,12 +361,12 @@ impl Disk {
         for key in std::mem::take(&mut self.ready).into_iter().chain(std::mem::take(&mut self.blocked_writes))
         {
             is_loss_reported |=
-                self.jobs[key].request.op == Op::Flush && self.jobs[key].role == JobOrigin::User;
+                self.jobs[key].request.op == Op::Flush && self.jobs[key].origin == JobOrigin::User;
             self.finish(key, Err(kind.into()));
         }
         // If a user's flush has just failed, the loss has been reported.
         self.has_unreported_loss &= !is_loss_reported;
-        self.starved = None;
+        self.starved_since = None;
     }
 
     /// Takes the next action for the engine.
@@ -379,7 +386,7 @@ impl Disk {
 
     /// Returns how long requests have been waiting for a usable path, or zero if none is waiting.
     pub fn waiting(&self, now: Mono) -> Duration {
-        self.starved.map_or(Duration::ZERO, |since| now.since(since))
+        self.starved_since.map_or(Duration::ZERO, |since| now.since(since))
     }
 }
 
@@ -387,13 +394,13 @@ impl fmt::Debug for Disk {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Disk")
             .field("designator", &self.info.designator)
-            .field("mode", &self.mode)
+            .field("recovery_phase", &self.recovery_phase)
             .field("paths", &self.paths)
-            .field("out", &self.out)
+            .field("commands_in_flight", &self.commands_in_flight)
             .field("ready", &self.ready.len())
-            .field("held", &self.blocked_writes.len())
+            .field("blocked_writes", &self.blocked_writes.len())
             .field("stale", &self.order.stale)
-            .field("kept", &(self.retained.newest() - self.resolved_index))
+            .field("retained", &(self.retained.newest() - self.resolved_index))
             .finish_non_exhaustive()
     }
 }

@@ -42,34 +42,37 @@ pub(super) enum ProbeNeeded {
 pub(super) struct DiskPath {
     pub(super) id: PathId,
     pub(super) lun: u64,
-    pub(super) link: PathState,
+    pub(super) state: PathState,
     pub(super) access: PathAccessState,
     pub(super) group: Option<u16>,
     /// The number of sessions that this path has had, including the current one.
-    pub(super) session: u32,
-    /// The number of commands in flight, and their total size in `bytes`.
+    pub(super) session_count: u32,
+    /// The number of commands in flight.
     pub(super) commands: u32,
+    /// The total size of the commands in flight.
     bytes: u64,
     /// The current estimate of the LUN's queue depth.
     depth: u32,
     ramp_up_count: u32,
-    pub(super) pause: Mono,
-    /// The time until which the path is no alternative, because of a reservation conflict or a missing medium.
+    /// The time before which no job command is sent on this path.
+    pub(super) paused_until: Mono,
+    /// After a reservation conflict or a missing medium, the time until which other paths do not fail over to this one.
     pub(super) excluded_until: Mono,
     /// Whether the LUN is write-protected on this path.
-    pub(super) is_protected: bool,
+    pub(super) is_write_protected: bool,
     /// Whether the path is suspended until the LUN has been reset on another path.
     pub(super) is_suspended: bool,
-    busy: Duration,
-    /// The average service time per 64 KiB in nanoseconds, counting all bytes queued ahead.
+    /// The duration of the next pause after BUSY or NOT READY.
+    busy_backoff: Duration,
+    /// The moving average of the service time, in nanoseconds per 64 KiB in flight.
     cost: u64,
-    last: Mono,
+    last_completion_at: Mono,
     pub(super) probe_needed: ProbeNeeded,
     pub(super) probe_due_at: Mono,
     pub(super) probe: Option<Box<LunProbe>>,
     /// Distinguishes this probe's responses from those of earlier probes.
     pub(super) probe_serial: u32,
-    /// The sequence number that the next job command would have had when the probe began.
+    /// The position of the probe's start in the order of sending: job commands with a lower `send_sequence` preceded it.
     pub(super) probe_start_seq: u64,
     pub(super) done: u64,
     pub(super) failed: u64,
@@ -80,21 +83,21 @@ impl DiskPath {
         DiskPath {
             id,
             lun,
-            link: PathState::Up,
+            state: PathState::Up,
             access: access.map_or(PathAccessState::Optimized, |a| a.0),
             group: access.map(|a| a.1),
-            session: 1,
+            session_count: 1,
             commands: 0,
             bytes: 0,
             depth: depth.max(1),
             ramp_up_count: 0,
-            pause: Mono::ZERO,
+            paused_until: Mono::ZERO,
             excluded_until: Mono::ZERO,
-            is_protected: false,
+            is_write_protected: false,
             is_suspended: false,
-            busy: BUSY_BACKOFF.0,
+            busy_backoff: BUSY_BACKOFF.0,
             cost: 0,
-            last: Mono::ZERO,
+            last_completion_at: Mono::ZERO,
             probe_needed: ProbeNeeded::NotNeeded,
             probe_due_at: Mono::ZERO,
             probe: None,
@@ -107,11 +110,11 @@ impl DiskPath {
 
     /// Whether media access commands may be sent on this path, now or after a pause.
     pub(super) fn is_usable(&self) -> bool {
-        self.link == PathState::Up && self.access.is_active()
+        self.state == PathState::Up && self.access.is_active()
     }
 
     fn can_accept_command(&self, now: Mono) -> bool {
-        self.commands < self.depth && self.pause <= now && !self.is_suspended
+        self.commands < self.depth && self.paused_until <= now && !self.is_suspended
     }
 
     pub(super) fn view(&self) -> PathView {
@@ -125,10 +128,10 @@ impl DiskPath {
         }
     }
 
-    /// Records that a command of `bytes` is sent, and returns the total bytes now in flight. [`DiskPath::ended`] records its
+    /// Records that a command of `bytes` is sent, and returns the total bytes now in flight. [`DiskPath::on_command_done`] records its
     /// completion.
     pub(super) fn on_command_sent(&mut self, now: Mono, bytes: u64) -> u64 {
-        if self.commands == 0 && now.since(self.last) > Duration::from_secs(1) {
+        if self.commands == 0 && now.since(self.last_completion_at) > Duration::from_secs(1) {
             // A path that was slow a while ago may be worth another try.
             self.cost /= 2;
         }
@@ -138,18 +141,18 @@ impl DiskPath {
     }
 
     /// Records that a command has completed, successfully or not.
-    pub(super) fn ended(&mut self, now: Mono, bytes: u64) {
+    pub(super) fn on_command_done(&mut self, now: Mono, bytes: u64) {
         self.commands = self.commands.saturating_sub(1);
         self.bytes = self.bytes.saturating_sub(bytes);
-        self.last = now;
+        self.last_completion_at = now;
         self.done += 1;
     }
 
-    /// Updates the estimates after a successful command that took `time` with `queued` bytes in flight. `max` limits the queue
+    /// Updates the estimates after a successful command that took `time` with `queued_bytes` bytes in flight. `max` limits the queue
     /// depth.
-    pub(super) fn record_success(&mut self, time: Duration, queued: u64, max: u32) {
-        self.busy = BUSY_BACKOFF.0;
-        let sample = (time.as_nanos() as u64).saturating_mul(64 * 1024) / queued.max(4096);
+    pub(super) fn record_success(&mut self, time: Duration, queued_bytes: u64, max: u32) {
+        self.busy_backoff = BUSY_BACKOFF.0;
+        let sample = (time.as_nanos() as u64).saturating_mul(64 * 1024) / queued_bytes.max(4096);
         self.cost = if self.cost == 0 { sample } else { (self.cost * 15 + sample) / 16 };
         if self.depth < max {
             self.ramp_up_count += 1;
@@ -171,39 +174,39 @@ impl DiskPath {
 
     /// Pauses the path with exponential backoff, after BUSY or NOT READY.
     pub(super) fn back_off(&mut self, now: Mono) {
-        self.pause = self.pause.max(now + self.busy);
-        self.busy = (self.busy * 2).min(BUSY_BACKOFF.1);
+        self.paused_until = self.paused_until.max(now + self.busy_backoff);
+        self.busy_backoff = (self.busy_backoff * 2).min(BUSY_BACKOFF.1);
     }
 
-    /// Returns the estimated time until `bytes` more would be done, for comparing paths.
-    fn service(&self, bytes: u64) -> u64 {
+    /// Estimates how long a new command of `bytes` would take. The result is only meaningful for comparing paths.
+    fn estimated_service_time(&self, bytes: u64) -> u64 {
         self.cost.max(1).saturating_mul(self.bytes + bytes)
     }
 }
 
 /// Selects the path for a command of `bytes`, among the usable paths with the best access state. Returns `None` if no path is
 /// usable or those paths are all full, because waiting for one is faster than using a non-optimized path.
-pub(super) fn choose(
+pub(super) fn select_path(
     paths: &[DiskPath],
     now: Mono,
     selector: PathSelector,
     bytes: u64,
-    turn: &mut usize,
+    last_index: &mut usize,
 ) -> Option<usize> {
     if let [only] = paths {
         return (only.is_usable() && only.can_accept_command(now)).then_some(0);
     }
     let best = paths.iter().filter(|p| p.is_usable()).map(|p| p.access).min()?;
     let n = paths.len();
-    *turn = (*turn + 1) % n;
-    let around = (0..n).map(|i| (*turn + i) % n);
-    let mut candidates = around.filter(|&i| {
+    *last_index = (*last_index + 1) % n;
+    let rotated = (0..n).map(|i| (*last_index + i) % n);
+    let mut candidates = rotated.filter(|&i| {
         let p = &paths[i];
         p.is_usable() && p.access == best && p.can_accept_command(now)
     });
     match selector {
-        PathSelector::RoundRobin => candidates.next().inspect(|&i| *turn = i),
-        PathSelector::ServiceTime => candidates.min_by_key(|&i| paths[i].service(bytes)),
+        PathSelector::RoundRobin => candidates.next().inspect(|&i| *last_index = i),
+        PathSelector::ServiceTime => candidates.min_by_key(|&i| paths[i].estimated_service_time(bytes)),
     }
 }
 
@@ -213,33 +216,33 @@ mod tests {
 
     /// Returns how many commands each of two paths completes in a second, with 16 in flight, if the second path is four times
     /// slower.
-    fn done(selector: PathSelector) -> [u64; 2] {
+    fn commands_per_second(selector: PathSelector) -> [u64; 2] {
         let mut paths = [0, 1].map(|i| DiskPath::new(PathId(i), 0, None, 32));
-        let mut turn = 0;
-        // Each path runs one command at a time. `free` is when each path becomes idle, and `out` has the commands in flight.
-        let (mut free, mut out) = ([0u64; 2], Vec::new());
+        let mut last_index = 0;
+        // Each path runs one command at a time. `idle_at` is when each path becomes idle, and `in_flight` has the commands in flight.
+        let (mut idle_at, mut in_flight) = ([0u64; 2], Vec::new());
         let mut now = 0;
         while now < 1_000_000_000 {
-            while out.len() < 16 {
-                let i = choose(&paths, Mono::from_nanos(now), selector, 4096, &mut turn).unwrap();
-                let queued = paths[i].on_command_sent(Mono::from_nanos(now), 4096);
-                free[i] = free[i].max(now) + [100_000, 400_000][i];
-                out.push((free[i], i, now, queued));
+            while in_flight.len() < 16 {
+                let i = select_path(&paths, Mono::from_nanos(now), selector, 4096, &mut last_index).unwrap();
+                let queued_bytes = paths[i].on_command_sent(Mono::from_nanos(now), 4096);
+                idle_at[i] = idle_at[i].max(now) + [100_000, 400_000][i];
+                in_flight.push((idle_at[i], i, now, queued_bytes));
             }
-            out.sort_unstable();
-            let (at, i, sent, queued) = out.remove(0);
+            in_flight.sort_unstable();
+            let (at, i, sent, queued_bytes) = in_flight.remove(0);
             now = at;
-            paths[i].ended(Mono::from_nanos(now), 4096);
-            paths[i].record_success(Duration::from_nanos(now - sent), queued, 32);
+            paths[i].on_command_done(Mono::from_nanos(now), 4096);
+            paths[i].record_success(Duration::from_nanos(now - sent), queued_bytes, 32);
         }
         paths.map(|p| p.done)
     }
 
     #[test]
     fn service_time_selector_prefers_the_faster_path() {
-        let [fast, slow] = done(PathSelector::ServiceTime);
+        let [fast, slow] = commands_per_second(PathSelector::ServiceTime);
         assert!((7..=9).contains(&(fast / 1200)) && (2000..2600).contains(&slow), "{fast} {slow}");
-        let [fast, slow] = done(PathSelector::RoundRobin);
+        let [fast, slow] = commands_per_second(PathSelector::RoundRobin);
         assert!(fast.abs_diff(slow) <= 16, "{fast} {slow}");
     }
 
@@ -250,15 +253,15 @@ mod tests {
         for _ in 0..10 {
             path.on_command_sent(now, 0);
         }
-        path.ended(now, 0);
+        path.on_command_done(now, 0);
         path.on_task_set_full(now);
         assert!(!path.can_accept_command(now), "the queue depth is reduced to nine");
         (0..9 * QUEUE_RAMP_UP_COMMANDS).for_each(|_| path.record_success(Duration::from_micros(1), 0, 32));
         assert!(path.can_accept_command(now), "the queue depth has grown by one");
-        (0..9).for_each(|_| path.ended(now, 0));
+        (0..9).for_each(|_| path.on_command_done(now, 0));
         path.on_task_set_full(now);
         assert!(
-            !path.can_accept_command(now) && path.pause > now,
+            !path.can_accept_command(now) && path.paused_until > now,
             "the path pauses if other initiators fill the queue"
         );
     }

@@ -12,18 +12,20 @@ use crate::probe::{LunProbe, ProbeFailure};
 use crate::safety_rules::{SafetyRule, is_enforced};
 use crate::{DiskAction, DiskContext, PathAccessState, PathId, UnitInfo};
 
-/// Marks the tokens of probes.
+/// The bit that is set in the tokens of probe commands.
 pub(super) const PROBE_TOKEN_BIT: u64 = 1 << 63;
 /// The largest serial number of a command or probe. In a token, it lies between the probe bit and the key.
 pub(super) const SERIAL_MAX: u32 = (1 << 30) - 1;
 /// How long a path is paused after a command was lost on a session that appears to be up.
 pub(super) const LOST_COMMAND_DELAY: Duration = Duration::from_millis(50);
 
-/// The intervals for polling a path's access state while it is not optimized, and while it is transitioning.
+/// The interval for polling the access state of a path that is not optimized.
 const ACCESS_POLL: Duration = Duration::from_secs(5);
+/// The interval for polling the access state of a path that is transitioning.
 const TRANSITION_POLL: Duration = Duration::from_millis(500);
-/// The retry delay after a failed probe, and the polling interval for an absent LUN.
+/// The retry delay after a failed probe.
 const PROBE_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The interval for probing a path on which the LUN is gone.
 const LUN_GONE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 impl DiskPath {
     /// Schedules a probe of the LUN on this path.
@@ -33,14 +35,14 @@ impl DiskPath {
         self.probe_needed = self.probe_needed.max(needed);
     }
 
-    fn start(&mut self, probe: LunProbe, turn: u64) {
-        self.probe_start_seq = turn;
+    fn start_probe(&mut self, probe: LunProbe, send_sequence: u64) {
+        self.probe_start_seq = send_sequence;
         self.probe = Some(Box::new(probe));
         self.probe_serial = self.probe_serial % SERIAL_MAX + 1;
     }
 
     fn can_probe(&self) -> bool {
-        matches!(self.link, PathState::Up | PathState::Probing | PathState::LunGone)
+        matches!(self.state, PathState::Up | PathState::Probing | PathState::LunGone)
     }
 
     /// Schedules the next poll of the access state, unless the path is optimized.
@@ -65,15 +67,15 @@ impl Disk {
     pub fn add_path(&mut self, cx: &mut DiskContext<'_>, path: PathId, info: UnitInfo) {
         self.paths.retain(|p| p.id != path);
         let mut new = DiskPath::new(path, info.lun, info.access, self.config.queue_depth);
-        new.is_protected = info.features.read_only;
+        new.is_write_protected = info.features.read_only;
         new.schedule_access_poll(cx.now);
         if !same_block_size(&info, &self.info.geometry) {
-            new.link = PathState::LunGone;
+            new.state = PathState::LunGone;
             new.schedule_probe(cx.now + LUN_GONE_POLL_INTERVAL, ProbeNeeded::All);
             return self.paths.push(new);
         }
         self.paths.push(new);
-        self.adopt(info);
+        self.adopt_info(info);
         // The scan has consumed any unit attention of the new session, so assume that the cache was lost.
         if is_enforced(SafetyRule::LossByPath) {
             self.on_cache_lost();
@@ -85,14 +87,14 @@ impl Disk {
     /// Handles the recovery of a path's session.
     pub fn path_up(&mut self, cx: &mut DiskContext<'_>, path: PathId) {
         let Some(p) = self.path_mut(path) else { return };
-        p.session += 1;
-        p.link = PathState::Probing;
-        (p.pause, p.excluded_until) = (Mono::ZERO, Mono::ZERO);
+        p.session_count += 1;
+        p.state = PathState::Probing;
+        (p.paused_until, p.excluded_until) = (Mono::ZERO, Mono::ZERO);
         p.probe = None;
         p.schedule_probe(cx.now, ProbeNeeded::All);
         self.last_recovered_at = cx.now;
         if !is_enforced(SafetyRule::OutliveLogins) {
-            self.order.stale.retain(|g| g.path != path);
+            self.order.stale.retain(|write| write.path != path);
             self.recheck_blocked_writes();
         }
         self.drive_probes(cx);
@@ -109,9 +111,9 @@ impl Disk {
         self.take_path_down(cx, path, PathState::Failed);
     }
 
-    fn take_path_down(&mut self, cx: &mut DiskContext<'_>, path: PathId, link: PathState) {
+    fn take_path_down(&mut self, cx: &mut DiskContext<'_>, path: PathId, state: PathState) {
         let Some(p) = self.path_mut(path) else { return };
-        p.link = link;
+        p.state = state;
         p.probe = None;
         self.fail_if_no_path();
         self.pump(cx);
@@ -127,12 +129,12 @@ impl Disk {
     /// If no path is left to wait for, fails the waiting requests. Also discards the retained writes, even if no request is
     /// waiting.
     fn fail_if_no_path(&mut self) {
-        if let Some(kind) = self.unreachable() {
+        if let Some(kind) = self.unreachable_error() {
             self.fail_waiting_requests(kind);
         }
     }
 
-    /// Handles a power-on or reset that the LUN reported to another user of one of this disk's sessions. See
+    /// Handles a power-on or reset that the LUN reported to a scan or a raw command instead of to this disk. See
     /// [`crate::ScanResult::reset`].
     pub fn on_lun_reset(&mut self, cx: &mut DiskContext<'_>) {
         self.on_reset_reported();
@@ -159,14 +161,14 @@ impl Disk {
     }
 
     /// Adopts the size and features that the LUN reports.
-    fn adopt(&mut self, mut info: UnitInfo) {
+    fn adopt_info(&mut self, mut info: UnitInfo) {
         // A standby path does not report the size.
         if info.geometry.size_bytes == 0 && self.info.geometry.size_bytes != 0 {
             return;
         }
         self.unsupported_features.apply(&mut info);
         // A target node that has just started may export the device read-only while another node exports it writable.
-        info.features.read_only &= self.paths.iter().filter(|p| p.is_usable()).all(|p| p.is_protected);
+        info.features.read_only &= self.paths.iter().filter(|p| p.is_usable()).all(|p| p.is_write_protected);
         let changed = info.geometry != self.info.geometry || info.features != self.info.features;
         self.info = info;
         if changed {
@@ -185,7 +187,7 @@ impl Disk {
                     (ProbeNeeded::Access, Some(group)) => LunProbe::access(p.lun, group),
                     _ => LunProbe::new(p.lun),
                 };
-                p.start(probe, self.sent + 1);
+                p.start_probe(probe, self.commands_sent + 1);
             }
             if let Some(command) = p.probe.as_mut().and_then(|probe| probe.poll(cx)) {
                 let token = PROBE_TOKEN_BIT | u64::from(p.probe_serial) << 32 | u64::from(p.id.0);
@@ -216,23 +218,23 @@ impl Disk {
     /// Applies the results of a probe on a path.
     fn apply_probe_result(&mut self, cx: &mut DiskContext<'_>, id: PathId, probe: &LunProbe) {
         let (designator, geometry) = (self.info.designator.clone(), self.info.geometry);
-        let same = |info: &UnitInfo| info.designator == designator && same_block_size(info, &geometry);
+        let is_same_lun = |info: &UnitInfo| info.designator == designator && same_block_size(info, &geometry);
         let Some(p) = self.path_mut(id) else { return };
-        let (was_recovering, turn) = (p.link == PathState::Probing, p.probe_start_seq);
+        let (was_recovering, send_sequence) = (p.state == PathState::Probing, p.probe_start_seq);
         let mut rescan = probe.attentions().luns;
         let mut found = None;
         if probe.is_full_probe() {
             match probe.result() {
-                Ok(info) if same(&info) => {
+                Ok(info) if is_same_lun(&info) => {
                     (p.access, p.group) =
                         info.access.map_or((PathAccessState::Optimized, None), |(a, group)| (a, Some(group)));
-                    p.link = PathState::Up;
-                    p.is_protected = info.features.read_only;
+                    p.state = PathState::Up;
+                    p.is_write_protected = info.features.read_only;
                     found = Some(info);
                 }
                 Ok(_) | Err(ProbeFailure::NoLun) => {
-                    rescan |= p.link != PathState::LunGone;
-                    p.link = PathState::LunGone;
+                    rescan |= p.state != PathState::LunGone;
+                    p.state = PathState::LunGone;
                     p.schedule_probe(cx.now + LUN_GONE_POLL_INTERVAL, ProbeNeeded::All);
                 }
                 Err(_) => p.schedule_probe(cx.now + PROBE_RETRY_DELAY, ProbeNeeded::All),
@@ -241,16 +243,16 @@ impl Disk {
             p.access = probe.probed_access_state().unwrap_or(p.access);
         }
         p.schedule_access_poll(cx.now);
-        let up = p.link == PathState::Up;
+        let up = p.state == PathState::Up;
         if rescan {
             self.actions.push_back(DiskAction::Rescan(id));
         }
         if let Some(info) = found {
-            self.adopt(info);
+            self.adopt_info(info);
         }
         if probe.attentions().reset {
             self.on_reset_reported();
-            self.aborted_by_reset(id, turn);
+            self.mark_aborted_by_reset(id, send_sequence);
         }
         if was_recovering && up && is_enforced(SafetyRule::LossByLogin) {
             self.on_cache_lost();
@@ -268,8 +270,8 @@ impl Disk {
 
     /// Handles a path on which the LUN no longer exists.
     pub(super) fn on_lun_missing(&mut self, cx: &DiskContext<'_>, path: PathId) {
-        if let Some(p) = self.path_mut(path).filter(|p| p.link == PathState::Up) {
-            p.link = PathState::Probing;
+        if let Some(p) = self.path_mut(path).filter(|p| p.state == PathState::Up) {
+            p.state = PathState::Probing;
             p.schedule_probe(cx.now, ProbeNeeded::All);
         }
     }
@@ -278,8 +280,8 @@ impl Disk {
     pub fn next_deadline(&self) -> Mono {
         let mut at = self.auto_flush_deadline();
         for p in &self.paths {
-            if p.pause != Mono::ZERO {
-                at = at.min(p.pause);
+            if p.paused_until != Mono::ZERO {
+                at = at.min(p.paused_until);
             }
             match &p.probe {
                 Some(probe) => at = at.min(probe.deadline()),
@@ -290,7 +292,9 @@ impl Disk {
             }
         }
         // A session that may still recover has its own timeout, which the engine manages.
-        if let Some(since) = self.starved.filter(|_| self.paths.iter().all(|p| p.link != PathState::Down)) {
+        if let Some(since) =
+            self.starved_since.filter(|_| self.paths.iter().all(|p| p.state != PathState::Down))
+        {
             at = at.min(since.max(self.last_recovered_at) + NOT_READY_TIMEOUT);
         }
         at.min(self.stale_writes_deadline())
@@ -299,8 +303,8 @@ impl Disk {
     /// Runs the timers that are due.
     pub fn tick(&mut self, cx: &mut DiskContext<'_>) {
         for p in &mut self.paths {
-            if p.pause <= cx.now {
-                p.pause = Mono::ZERO;
+            if p.paused_until <= cx.now {
+                p.paused_until = Mono::ZERO;
             }
         }
         if self.auto_flush_deadline() <= cx.now {

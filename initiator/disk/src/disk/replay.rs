@@ -48,14 +48,14 @@ impl Disk {
     /// Starts recovery, because the LUN may have lost its cache.
     pub(super) fn on_cache_lost(&mut self) {
         self.epoch += 1;
-        if self.retained.is_empty() && (self.out == 0 || !self.info.features.volatile_cache) {
+        if self.retained.is_empty() && (self.commands_in_flight == 0 || !self.info.features.volatile_cache) {
             return;
         }
-        // Count only losses that undid a replay. Resets while the LUN's disk hangs, or reported on each path in turn, undo
-        // nothing.
-        self.lost_replays += u32::from(std::mem::take(&mut self.repeated));
+        // Count only the cache losses that undid a replay. Nothing is undone by repeated resets while the LUN's disk hangs, or by
+        // one reset that each path reports in turn.
+        self.lost_replays += u32::from(std::mem::take(&mut self.has_replayed_since_loss));
         self.stop_replay();
-        self.mode = RecoveryPhase::Draining;
+        self.recovery_phase = RecoveryPhase::Draining;
         if self.lost_replays > LOST_REPLAYS_MAX {
             self.discard_retained_writes();
         }
@@ -66,20 +66,24 @@ impl Disk {
         }
     }
 
-    /// Handles a reset that the LUN reported on `path`. Commands sent there before sequence number `turn` that are still
-    /// unanswered will never get a response (SAM-5 6.3). Draining stops waiting for them, because that would last until their
-    /// timeout.
-    pub(super) fn aborted_by_reset(&mut self, path: PathId, turn: u64) {
-        if self.mode != RecoveryPhase::Draining {
+    /// Handles a reset that the LUN reported on `path`. Unanswered commands that were sent on that path before `send_sequence`
+    /// will never get a response (SAM-5 6.3). Draining stops waiting for them, because that would last until their timeout.
+    pub(super) fn mark_aborted_by_reset(&mut self, path: PathId, send_sequence: u64) {
+        if self.recovery_phase != RecoveryPhase::Draining {
             return;
         }
         for (_, job) in &mut self.jobs {
             // A shared disk must still wait for its writes, because the data of a write in flight is not available for the
             // comparison.
             let must_wait = self.config.shared && job.number != 0;
-            if job.serial != 0 && !job.aborted && job.path == path && job.send_sequence < turn && !must_wait {
+            if job.serial != 0
+                && !job.aborted
+                && job.path == path
+                && job.send_sequence < send_sequence
+                && !must_wait
+            {
                 job.aborted = true;
-                self.out -= 1;
+                self.commands_in_flight -= 1;
             }
         }
     }
@@ -90,28 +94,28 @@ impl Disk {
         self.has_unreported_loss |= self.resolved_index != self.retained.newest();
         self.resolved_index = self.retained.newest();
         self.retained.clear();
-        self.mode = RecoveryPhase::Serving;
+        self.recovery_phase = RecoveryPhase::Serving;
     }
 
     pub(super) fn start_replay(&mut self) {
         self.replay_extents = self.retained.newest_extents();
-        self.mode = RecoveryPhase::Replaying;
+        self.recovery_phase = RecoveryPhase::Replaying;
     }
 
-    /// Creates jobs for the next parts. Returns true when the replay has finished.
+    /// Creates jobs for the next extents. Returns true when the replay has finished.
     pub(super) fn fill_replay(&mut self, pool: &Pool) -> bool {
-        while self.replays.len() + self.out < REPLAYS_MAX {
-            let Some(part) = self.replay_extents.pop() else {
-                let is_finished = self.replays.is_empty() && self.out == 0;
+        while self.replays.len() + self.commands_in_flight < REPLAYS_MAX {
+            let Some(extent) = self.replay_extents.pop() else {
+                let is_finished = self.replays.is_empty() && self.commands_in_flight == 0;
                 if is_finished {
-                    self.mode = RecoveryPhase::Serving;
+                    self.recovery_phase = RecoveryPhase::Serving;
                 }
                 return is_finished;
             };
-            let Some(entry) = self.retained.get(part.entry) else { continue };
-            let ByteSpan { start, end } = part.span;
+            let Some(entry) = self.retained.get(extent.entry) else { continue };
+            let ByteSpan { start, end } = extent.span;
             let buf = || pool.get((end - start) as usize);
-            let request = match (entry.content, self.retained.data(entry, &part.span)) {
+            let request = match (entry.content, self.retained.data(entry, &extent.span)) {
                 (WriteContent::Discarded, _) => continue,
                 _ if self.config.shared => Request::read(start, std::iter::once(buf()).collect()),
                 (_, Some(data)) => {
@@ -125,16 +129,16 @@ impl Disk {
                 (WriteContent::Data { .. }, None) => continue,
             };
             let number = if self.config.shared { 0 } else { entry.number };
-            let key = self.jobs.insert(RequestJob::new(request, JobOrigin::Replay(part), number));
+            let key = self.jobs.insert(RequestJob::new(request, JobOrigin::Replay(extent), number));
             if number != 0 {
-                self.order.begin_replay_write(number, key, part.span);
+                self.order.begin_replay_write(number, key, extent.span);
             }
             self.replays.push_back(key);
         }
         false
     }
 
-    /// Cancels the parts of the replay that have not been sent.
+    /// Cancels the replay of the extents that have not been sent.
     fn stop_replay(&mut self) {
         self.replay_extents.clear();
         for key in std::mem::take(&mut self.replays) {
@@ -148,14 +152,19 @@ impl Disk {
         self.recheck_blocked_writes();
     }
 
-    /// Handles the result of replaying a part, or of reading it back for verification.
-    pub(super) fn replayed(&mut self, part: RetainedExtent, request: &Request, result: Result<(), IoError>) {
-        let Some(entry) = self.retained.get(part.entry) else { return };
+    /// Handles the result of replaying an extent, or of reading it back for verification.
+    pub(super) fn on_replay_done(
+        &mut self,
+        extent: RetainedExtent,
+        request: &Request,
+        result: Result<(), IoError>,
+    ) {
+        let Some(entry) = self.retained.get(extent.entry) else { return };
         match result {
             Ok(()) if request.op == Op::Read => {
                 let found = request.bufs.first().map_or(&[][..], |b| b);
-                self.has_unreported_loss |= self.retained.data(entry, &part.span) != Some(found)
-                    && !self.matches_expected_data(entry, part.span.start, found);
+                self.has_unreported_loss |= self.retained.data(entry, &extent.span) != Some(found)
+                    && !self.matches_expected_data(entry, extent.span.start, found);
             }
             Ok(()) => {}
             // Another host holds the reservation, so no old data may be written to the LUN.
@@ -183,15 +192,15 @@ impl Disk {
         })
     }
 
-    /// Reserves memory for retaining the next piece of a write. Returns false if the write must wait for a flush.
+    /// Reserves memory for retaining the next chunk of a write. Returns false if the write must wait for a flush.
     pub(super) fn reserve_retention_memory(&mut self, pool: &Pool, key: usize) -> bool {
         if !self.info.features.volatile_cache && self.retained.is_empty() {
             return true;
         }
         let job = &mut self.jobs[key];
-        let bytes = super::retained_writes::cost(job.request.op, job.chunk_bytes);
-        if job.syncing || self.retained.reserve(pool, bytes) {
-            job.reserved = if job.syncing { 0 } else { bytes };
+        let bytes = super::retained_writes::retention_cost(job.request.op, job.chunk_bytes);
+        if job.needs_flush || self.retained.reserve(pool, bytes) {
+            job.reserved = if job.needs_flush { 0 } else { bytes };
             return true;
         }
         if !self.retained.is_empty() {
@@ -220,7 +229,7 @@ impl Disk {
     /// Makes all other pending user flushes fail, because they also cover the lost writes.
     pub(super) fn fail_pending_flushes(&mut self) {
         for (_, job) in &mut self.jobs {
-            job.must_fail |= job.request.op == Op::Flush && job.role == JobOrigin::User;
+            job.must_fail |= job.request.op == Op::Flush && job.origin == JobOrigin::User;
         }
         self.has_unreported_loss = false;
     }

@@ -1,8 +1,7 @@
-//! Retained writes: those that were acknowledged but are not yet covered by a flush, so that the target could lose them with its
-//! cache.
+//! Retains the writes that were acknowledged but not yet flushed, because the target could lose them with its cache.
 //!
-//! Their data is copied on acknowledgment. Memory is bounded, and is reserved before a write is sent. When it is half full, the
-//! disk flushes automatically. When it is full, writes wait for that flush.
+//! Their data is copied on acknowledgment. The memory for the copies is bounded, and is reserved before a write is sent. When
+//! half of it is used, the disk flushes automatically. When all of it is used, writes wait for that flush.
 //!
 //! After a loss, only the newest version of each block is replayed ([`RetainedWriteLog::newest_extents`]). Replaying an older version would
 //! briefly overwrite a newer, durable one, and a second loss at that moment would destroy an acknowledged FUA write. Discards
@@ -19,8 +18,8 @@ use crate::safety_rules::{SafetyRule, is_enforced};
 
 /// The maximum memory for one disk's retained writes.
 const RETAINED_BYTES_MAX: usize = 64 << 20;
-/// The limit while the thread uses more than half of its buffer budget, which many disks share. It still fits one write of the
-/// maximum size.
+/// The lower limit that applies while the thread uses more than half of its buffer budget, which many disks share. One write of
+/// the maximum size still fits.
 const RETAINED_BYTES_LOW_MEMORY: usize = 8 << 20;
 /// The overhead charged for each entry, so that the number of entries is bounded too.
 const ENTRY_BYTES: usize = 256;
@@ -90,13 +89,13 @@ pub(super) struct RetainedWriteLog {
 }
 
 /// Returns the memory needed to retain a write of `len` bytes.
-pub(super) fn cost(op: Op, len: u64) -> usize {
+pub(super) fn retention_cost(op: Op, len: u64) -> usize {
     let data = if matches!(op, Op::Write { .. }) { len as usize } else { 0 };
     // The write may be split across two or more chunks.
     ENTRY_BYTES * (2 + data / CHUNK_BYTES) + data
 }
 
-fn limit(pool: &Pool) -> usize {
+fn memory_limit(pool: &Pool) -> usize {
     if pool.used_bytes() > REACTOR_BUFFER_BYTES_MAX / 2 {
         RETAINED_BYTES_LOW_MEMORY
     } else {
@@ -121,7 +120,7 @@ impl RetainedWriteLog {
 
     /// Reserves memory for a write that is about to be sent. Returns false if there is not enough.
     pub(super) fn reserve(&mut self, pool: &Pool, bytes: usize) -> bool {
-        if self.bytes + self.reserved + bytes > limit(pool) {
+        if self.bytes + self.reserved + bytes > memory_limit(pool) {
             return false;
         }
         self.reserved += bytes;
@@ -133,7 +132,7 @@ impl RetainedWriteLog {
     }
 
     pub(super) fn is_half_full(&self, pool: &Pool) -> bool {
-        self.bytes >= limit(pool) / 2
+        self.bytes >= memory_limit(pool) / 2
     }
 
     /// Retains an acknowledged write of `data`, or an acknowledged operation without data.
@@ -182,8 +181,8 @@ impl RetainedWriteLog {
         self.entries.push_back(entry);
     }
 
-    pub(super) fn get(&self, count: u64) -> Option<&RetainedWrite> {
-        let i = count.checked_sub(self.oldest())?;
+    pub(super) fn get(&self, index: u64) -> Option<&RetainedWrite> {
+        let i = index.checked_sub(self.oldest())?;
         self.entries.get(usize::try_from(i).ok()?)
     }
 
@@ -195,9 +194,9 @@ impl RetainedWriteLog {
         chunk.get(from..from + (span.end - span.start) as usize)
     }
 
-    /// Discards the entries up to index `count`, which a flush has covered.
-    pub(super) fn discard_flushed(&mut self, count: u64) {
-        while self.oldest() <= count {
+    /// Discards the entries up to `index`, which a flush has covered.
+    pub(super) fn discard_flushed(&mut self, index: u64) {
+        while self.oldest() <= index {
             let Some(e) = self.entries.pop_front() else { break };
             self.bytes -= e.bytes();
         }
@@ -210,7 +209,7 @@ impl RetainedWriteLog {
         if self.entries.is_empty() {
             self.last_chunk_used = 0;
         }
-        // Keep spare chunks only while they are needed repeatedly.
+        // Keep only as many spare chunks as the recent peak needs, and let that peak decay.
         self.spare_chunks.truncate(self.peak_chunks.saturating_sub(self.chunks.len()));
         self.peak_chunks = self.chunks.len().max(self.peak_chunks - self.peak_chunks.div_ceil(16));
     }
@@ -222,14 +221,14 @@ impl RetainedWriteLog {
 
     /// Returns the newest write of every range, without overlaps and sorted by offset.
     pub(super) fn newest_extents(&self) -> Vec<RetainedExtent> {
-        let mut parts = Vec::new();
+        let mut extents = Vec::new();
         if !is_enforced(SafetyRule::NewestOnly) {
             let all = self.entries.iter().enumerate().rev();
             return all
                 .map(|(i, e)| RetainedExtent { entry: self.oldest() + i as u64, span: e.span })
                 .collect();
         }
-        // The ranges of newer entries, from start to end, merged if they touch.
+        // The ranges of the newer entries, as a map from start to end. Adjacent ranges are merged.
         let mut newer: BTreeMap<u64, u64> = BTreeMap::new();
         for (i, e) in self.entries.iter().enumerate().rev() {
             let entry = self.oldest() + i as u64;
@@ -240,7 +239,7 @@ impl RetainedWriteLog {
             let touching: Vec<(u64, u64)> = newer.range(first..=end).map(|r| (*r.0, *r.1)).collect();
             for (from, to) in touching {
                 if from > at {
-                    parts.push(RetainedExtent {
+                    extents.push(RetainedExtent {
                         entry,
                         span: ByteSpan { start: at, end: from.min(e.span.end) },
                     });
@@ -250,12 +249,12 @@ impl RetainedWriteLog {
                 newer.remove(&from);
             }
             if at < e.span.end {
-                parts.push(RetainedExtent { entry, span: ByteSpan { start: at, end: e.span.end } });
+                extents.push(RetainedExtent { entry, span: ByteSpan { start: at, end: e.span.end } });
             }
             newer.insert(start, end);
         }
-        parts.sort_unstable_by_key(|p| p.span.start);
-        parts
+        extents.sort_unstable_by_key(|p| p.span.start);
+        extents
     }
 }
 
@@ -313,8 +312,8 @@ mod tests {
             chunks = chunks.max(log.chunks.len() + log.spare_chunks.len());
         }
         let mut found = Vec::new();
-        for count in log.oldest()..=log.newest() {
-            let e = log.get(count).unwrap();
+        for index in log.oldest()..=log.newest() {
+            let e = log.get(index).unwrap();
             found.extend_from_slice(log.data(e, &e.span).unwrap());
         }
         let want: Vec<u8> = all.iter().flat_map(|a| a.1.iter().copied()).collect();
@@ -330,8 +329,8 @@ mod tests {
     fn retained_write_memory_is_bounded() {
         let (pool, mut log) = (Pool::default(), RetainedWriteLog::default());
         let (op, buf) = (Op::Write { fua: false }, [Buf::zeroed(5120)]);
-        while log.reserve(&pool, cost(op, 5120)) {
-            log.release(cost(op, 5120));
+        while log.reserve(&pool, retention_cost(op, 5120)) {
+            log.release(retention_cost(op, 5120));
             log.push(&pool, 1, ByteSpan { start: 0, end: 5120 }, op, &buf);
         }
         assert!(log.bytes <= RETAINED_BYTES_MAX && log.bytes > RETAINED_BYTES_MAX - 20_000);
@@ -341,7 +340,10 @@ mod tests {
         // Even if others are using the memory, one write of the maximum size still fits.
         let others = pool.get(REACTOR_BUFFER_BYTES_MAX / 2 + 1);
         log.clear();
-        assert!(log.reserve(&pool, cost(op, 4 << 20)) && !log.reserve(&pool, cost(op, 4 << 20)));
+        assert!(
+            log.reserve(&pool, retention_cost(op, 4 << 20))
+                && !log.reserve(&pool, retention_cost(op, 4 << 20))
+        );
         drop(others);
     }
 }

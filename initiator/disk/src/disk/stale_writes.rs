@@ -16,8 +16,8 @@
 //!                                                                   └── done: waiting requests resume
 //! ```
 //!
-//! If the target rejects the reset, a stale write expires after [`STALE_WRITE_EXPIRY`], by which time no component is assumed to hold the
-//! command.
+//! If the target rejects the reset, a stale write expires after [`STALE_WRITE_EXPIRY`], on the assumption that neither the
+//! network nor the target still holds the command by then.
 
 use std::time::Duration;
 
@@ -35,26 +35,29 @@ const STALE_WRITE_EXPIRY: Duration = Duration::from_secs(60);
 const ARRIVAL_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// How long the commands on other paths may take to finish before a reset aborts them too.
 const RESET_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
-/// The retry delays after a rejected reset, and after an unanswered one.
+/// The retry delay after a rejected reset.
 const RESET_REJECTED_DELAY: Duration = Duration::from_secs(10);
+/// The retry delay after an unanswered reset.
 const RESET_LOST_DELAY: Duration = Duration::from_millis(100);
 /// The maximum number of individually tracked stale writes. Beyond it, they are merged into one that spans them all.
 const STALE_WRITES_MAX: usize = 256;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct StaleWrite {
+    /// The write's sequence number from [`super::write_order`].
     pub(super) number: u64,
     pub(super) span: ByteSpan,
     pub(super) path: PathId,
-    /// The path's session count when the write was sent.
+    /// The path's `session_count` when the write was sent.
     pub(super) session: u32,
+    /// The time at which the write became stale.
     pub(super) since: Mono,
 }
 
 impl StaleWrite {
-    /// Returns the time by which the target has received all that it will ever receive of this write.
+    /// Returns the time after which no more data of this write can reach the target.
     fn arrival_deadline(&self, paths: &[DiskPath]) -> Mono {
-        let replaced = paths.iter().any(|p| p.id == self.path && p.session > self.session);
+        let replaced = paths.iter().any(|p| p.id == self.path && p.session_count > self.session);
         if replaced { self.since } else { self.since + ARRIVAL_GRACE_PERIOD }
     }
 }
@@ -62,11 +65,13 @@ impl StaleWrite {
 /// The state of the LUN resets that terminate stale writes.
 #[derive(Debug, Default)]
 pub(super) struct ResetState {
+    /// The token of the latest reset.
     serial: u64,
     /// The path for the next reset, and the time since which the other paths are suspended.
     selected_path: Option<(PathId, Mono)>,
     /// The time at which the reset in flight was requested.
-    out: Option<Mono>,
+    in_flight_since: Option<Mono>,
+    /// The earliest time for the next reset.
     not_before: Mono,
     /// Whether the target rejected the last reset.
     refused: bool,
@@ -75,19 +80,19 @@ pub(super) struct ResetState {
 impl Disk {
     /// Records a write that the target may still execute.
     pub(super) fn add_stale_write(&mut self, stale: StaleWrite) {
-        let all = &mut self.order.stale;
-        if all.len() >= STALE_WRITES_MAX {
-            let start = all.iter().map(|g| g.span.start).min().unwrap_or(0);
-            let end = all.iter().map(|g| g.span.end).max().unwrap_or(0);
-            let number = all.iter().map(|g| g.number).min().unwrap_or(0);
-            all.clear();
-            all.push(StaleWrite { number, span: ByteSpan { start, end }, ..stale });
+        let writes = &mut self.order.stale;
+        if writes.len() >= STALE_WRITES_MAX {
+            let start = writes.iter().map(|write| write.span.start).min().unwrap_or(0);
+            let end = writes.iter().map(|write| write.span.end).max().unwrap_or(0);
+            let number = writes.iter().map(|write| write.number).min().unwrap_or(0);
+            writes.clear();
+            writes.push(StaleWrite { number, span: ByteSpan { start, end }, ..stale });
         }
-        all.push(stale);
+        writes.push(stale);
     }
 
-    /// Records that an earlier disk for this LUN left writes that the target may still execute, on a session that this path
-    /// replaces.
+    /// Records that the target may still execute writes of an earlier `Disk` for this LUN. They were sent on a session that the
+    /// session of `path` replaces.
     pub fn expect_stale_writes(&mut self, cx: &mut DiskContext<'_>, path: PathId) {
         let span = ByteSpan { start: 0, end: u64::MAX };
         self.add_stale_write(StaleWrite { number: 0, span, path, session: 0, since: cx.now });
@@ -98,18 +103,18 @@ impl Disk {
         !self.order.stale.is_empty()
     }
 
-    /// Drops expired stale writes, and resets the LUN if a request is waiting for a stale write. It is called after every step
-    /// while any exist. Returns true if more commands can now be sent.
+    /// Drops expired stale writes, and resets the LUN if a request is waiting for a stale write. While stale writes exist, this
+    /// runs after every step. Returns true if more commands can now be sent.
     pub(super) fn expire_stale_writes(&mut self, now: Mono) -> bool {
         let before = self.order.stale.len();
         if self.resets.refused {
-            self.order.stale.retain(|g| now < g.since + STALE_WRITE_EXPIRY);
+            self.order.stale.retain(|write| now < write.since + STALE_WRITE_EXPIRY);
         }
         let any_expired = self.order.stale.len() < before;
         if any_expired {
             self.recheck_blocked_writes();
         }
-        if self.resets.out.is_some() {
+        if self.resets.in_flight_since.is_some() {
             return any_expired;
         }
         match self.lun_reset_deadline().filter(|at| *at <= now).and(self.reset_path()) {
@@ -132,7 +137,7 @@ impl Disk {
             return;
         }
         let Some(lun) = self.lun(path) else { return };
-        self.resets.out = Some(now);
+        self.resets.in_flight_since = Some(now);
         self.resets.serial += 1;
         self.actions.push_back(DiskAction::Reset { path, lun, token: self.resets.serial });
     }
@@ -146,10 +151,10 @@ impl Disk {
 
     /// Returns the path for a reset. The choice does not change as long as that path works.
     fn reset_path(&self) -> Option<PathId> {
-        let works = |p: &&DiskPath| p.is_usable();
+        let is_usable = |p: &&DiskPath| p.is_usable();
         let chosen = self.resets.selected_path.map(|c| c.0);
-        let same = self.paths.iter().filter(works).find(|p| Some(p.id) == chosen);
-        same.or_else(|| self.paths.iter().filter(works).min_by_key(|p| p.access)).map(|p| p.id)
+        let current = self.paths.iter().filter(is_usable).find(|p| Some(p.id) == chosen);
+        current.or_else(|| self.paths.iter().filter(is_usable).min_by_key(|p| p.access)).map(|p| p.id)
     }
 
     fn other_paths_busy(&self, path: PathId) -> bool {
@@ -158,22 +163,22 @@ impl Disk {
 
     /// Whether a reset is in flight or imminent, so that a command sent now would be aborted.
     pub(super) fn is_resetting(&self) -> bool {
-        self.resets.out.is_some() || self.resets.selected_path.is_some()
+        self.resets.in_flight_since.is_some() || self.resets.selected_path.is_some()
     }
 
     /// Returns when the LUN should be reset, if a request is waiting for a stale write.
     fn lun_reset_deadline(&self) -> Option<Mono> {
-        if self.resets.out.is_some() || self.order.stale.is_empty() {
+        if self.resets.in_flight_since.is_some() || self.order.stale.is_empty() {
             return None;
         }
-        let waits = |key: &usize| {
+        let is_blocked = |key: &usize| {
             let job = &self.jobs[*key];
             job.number != 0 && self.order.conflicts_with_stale_write(job.number, &job.span())
         };
-        if !self.blocked_writes.iter().chain(&self.ready).chain(self.replays.front()).any(waits) {
+        if !self.blocked_writes.iter().chain(&self.ready).chain(self.replays.front()).any(is_blocked) {
             return None;
         }
-        let arrived = self.order.stale.iter().map(|g| g.arrival_deadline(&self.paths)).max()?;
+        let arrived = self.order.stale.iter().map(|write| write.arrival_deadline(&self.paths)).max()?;
         Some(arrived.max(self.resets.not_before))
     }
 
@@ -190,28 +195,28 @@ impl Disk {
             (None, _) => Mono::NEVER,
         };
         if self.resets.refused {
-            at = self.order.stale.iter().map(|g| g.since + STALE_WRITE_EXPIRY).fold(at, Mono::min);
+            at = self.order.stale.iter().map(|write| write.since + STALE_WRITE_EXPIRY).fold(at, Mono::min);
         }
         at
     }
 
     /// Handles the result of [`DiskAction::Reset`].
-    pub fn reset_done(&mut self, cx: &mut DiskContext<'_>, token: u64, end: ResetOutcome) {
+    pub fn reset_done(&mut self, cx: &mut DiskContext<'_>, token: u64, outcome: ResetOutcome) {
         if token != self.resets.serial {
             return;
         }
-        let Some(requested_at) = self.resets.out.take() else { return };
+        let Some(requested_at) = self.resets.in_flight_since.take() else { return };
         let chosen = self.resets.selected_path.map(|c| c.0);
         self.select_reset_path(None);
-        self.resets.refused = end == ResetOutcome::Refused;
-        self.resets.not_before = match end {
+        self.resets.refused = outcome == ResetOutcome::Refused;
+        self.resets.not_before = match outcome {
             ResetOutcome::Done => cx.now,
             ResetOutcome::Refused => cx.now + RESET_REJECTED_DELAY,
             ResetOutcome::NoResponse => cx.now + RESET_LOST_DELAY,
         };
-        if end == ResetOutcome::Done {
+        if outcome == ResetOutcome::Done {
             let paths = &self.paths;
-            self.order.stale.retain(|g| g.arrival_deadline(paths) > requested_at);
+            self.order.stale.retain(|write| write.arrival_deadline(paths) > requested_at);
             // The reset also aborted the commands on other paths, which will get no response.
             for p in self.paths.iter().filter(|p| Some(p.id) != chosen && p.is_usable() && p.commands > 0) {
                 self.actions.push_back(DiskAction::Abort { path: p.id, lun: p.lun });

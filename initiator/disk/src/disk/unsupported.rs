@@ -21,12 +21,12 @@ pub(super) struct UnsupportedFeatures {
 }
 
 impl UnsupportedFeatures {
-    /// Records that the LUN rejected a command of kind `command_kind`. `discards` says whether it was for a discard. Returns false if
-    /// there is no fallback. Otherwise the next plan uses the fallback.
-    pub(super) fn record_rejection(&mut self, command_kind: CommandKind, discards: bool, asc: u16) -> bool {
+    /// Records that the LUN rejected a command of `command_kind`. Returns false if there is no fallback. Otherwise the job's next
+    /// command uses the fallback.
+    pub(super) fn record_rejection(&mut self, command_kind: CommandKind, is_discard: bool, asc: u16) -> bool {
         let flag = match command_kind {
             CommandKind::Unmap => &mut self.discard,
-            CommandKind::WriteSame { unmap: true } if discards => &mut self.discard,
+            CommandKind::WriteSame { unmap: true } if is_discard => &mut self.discard,
             CommandKind::WriteSame { unmap: true } => &mut self.unmapping_zeroes,
             CommandKind::WriteSame { unmap: false } => &mut self.write_same,
             CommandKind::Status => &mut self.status,

@@ -6,8 +6,8 @@
 //!
 //! A write also never overtakes a *stale write*: a write from a lost path that the target may still execute ([`super::stale_writes`]).
 //!
-//! A write that is replayed after a loss ([`super::replay`]) keeps its original number. Newer writes that were queued before the
-//! replay started check for it when they are sent, because a reset may not have aborted it, and it could still be executed.
+//! A write that is replayed after a loss ([`super::replay`]) keeps its original number. A newer write that was queued before the
+//! replay started checks for overlapping replays again when it is sent, because a reset may have left a replayed write running.
 
 use super::stale_writes::StaleWrite;
 use crate::safety_rules::{SafetyRule, is_enforced};
@@ -36,7 +36,7 @@ struct UnfinishedWrite {
 /// Tracks the unfinished and stale writes, and decides which writes must wait.
 #[derive(Debug, Default)]
 pub(super) struct WriteOrder {
-    last: u64,
+    last_number: u64,
     unfinished: Vec<UnfinishedWrite>,
     /// The number of replays in `unfinished`.
     replays: usize,
@@ -45,9 +45,9 @@ pub(super) struct WriteOrder {
 
 impl WriteOrder {
     /// Returns the sequence number for a new write.
-    pub(super) fn number(&mut self) -> u64 {
-        self.last += 1;
-        self.last
+    pub(super) fn next_number(&mut self) -> u64 {
+        self.last_number += 1;
+        self.last_number
     }
 
     /// Records that job `key` is an unfinished write.
@@ -62,27 +62,27 @@ impl WriteOrder {
     }
 
     pub(super) fn end_write(&mut self, key: usize) {
-        if let Some(i) = self.unfinished.iter().position(|b| b.key == key) {
+        if let Some(i) = self.unfinished.iter().position(|write| write.key == key) {
             self.replays -= usize::from(self.unfinished.swap_remove(i).replay);
         }
     }
 
     /// Whether this write must wait for an earlier one.
-    pub(super) fn excluded(&self, number: u64, span: &ByteSpan) -> bool {
-        let earlier = |b: &UnfinishedWrite| b.number < number && b.span.overlaps(span);
+    pub(super) fn must_wait(&self, number: u64, span: &ByteSpan) -> bool {
+        let earlier = |write: &UnfinishedWrite| write.number < number && write.span.overlaps(span);
         (is_enforced(SafetyRule::OrderWrites) && self.unfinished.iter().any(earlier))
             || self.conflicts_with_stale_write(number, span)
     }
 
-    /// Whether this write must wait for a replay or stale write that appeared after it began.
+    /// Whether this write must wait for a replay or stale write that appeared after its submission.
     pub(super) fn must_wait_for_recovery(&self, number: u64, span: &ByteSpan) -> bool {
-        (self.replays > 0 && is_enforced(SafetyRule::WaitForReplays) && self.excluded(number, span))
+        (self.replays > 0 && is_enforced(SafetyRule::WaitForReplays) && self.must_wait(number, span))
             || (!self.stale.is_empty() && self.conflicts_with_stale_write(number, span))
     }
 
     /// Whether this write must wait for a stale write: either its own earlier attempt, or that of an earlier write.
     pub(super) fn conflicts_with_stale_write(&self, number: u64, span: &ByteSpan) -> bool {
         is_enforced(SafetyRule::WaitForStaleWrites)
-            && self.stale.iter().any(|g| g.number <= number && g.span.overlaps(span))
+            && self.stale.iter().any(|stale| stale.number <= number && stale.span.overlaps(span))
     }
 }

@@ -28,27 +28,27 @@ impl CompletionHandler for PendingRequests {
 fn arbitrary_reply(
     random: &mut SeededRandom,
     command: Command,
-    honest: &mut MockTarget,
+    target: &mut MockTarget,
     session: u64,
 ) -> CompletedCommand {
-    let honesty = random.below(8);
+    let fidelity = random.below(8);
     let mut sense = smallvec::SmallVec::new();
     let mut status = [0, 0, 0, 2, 2, 2, 2, 8, 0x18, 0x28, 0x30, 0x40, 0x77][random.below(13) as usize];
     let mut received = command.data.len() as u32;
     let mut data = vec![0; received as usize];
     random.fill(&mut data);
-    if honesty > 2 {
-        honest.command(session, 0, &command);
-        while honest.replies.is_empty() {
-            honest.advance(honest.device.next_due().unwrap_or(honest.now));
+    if fidelity > 2 {
+        target.command(session, 0, &command);
+        while target.replies.is_empty() {
+            target.advance(target.device.next_due().unwrap_or(target.now));
         }
-        let real = honest.replies.pop().unwrap();
+        let real = target.replies.pop().unwrap();
         if let CommandOutcome::Completed { status: s, sense: se, received: r } = real.outcome {
             status = if s == Status::Good { 0 } else { 2 };
             (sense, received) = (se, r);
         }
         data[..real.data.len()].copy_from_slice(&real.data);
-        if honesty == 3 && !data.is_empty() {
+        if fidelity == 3 && !data.is_empty() {
             let at = random.below(data.len().min(64) as u64) as usize;
             data[at] = random.next_u64() as u8;
         }
@@ -79,9 +79,9 @@ fn arbitrary_reply(
 
 fn run_seed(seed: u64) {
     let mut random = SeededRandom::new(seed);
-    let mut honest = MockTarget::new(config(), world::FaultConfig::reliable(1 << 20, 512));
-    let session = honest.login(1);
-    let info = scan(&mut honest, session).unwrap().luns.remove(0);
+    let mut target = MockTarget::new(config(), world::FaultConfig::reliable(1 << 20, 512));
+    let session = target.login(1);
+    let info = scan(&mut target, session).unwrap().luns.remove(0);
     let pool = Pool::default();
     let mut cx = DiskContext { now: Mono::from_nanos(1), pool: &pool };
     let shared = random.below(2) == 0;
@@ -89,7 +89,7 @@ fn run_seed(seed: u64) {
     for path in 0..2 {
         disk.add_path(&mut cx, PathId(path), info.clone());
     }
-    let users = Rc::new(PendingRequests::default());
+    let pending = Rc::new(PendingRequests::default());
     for n in 0..2000 {
         if n < 60 {
             let offset = random.below(200) * 4096;
@@ -103,22 +103,22 @@ fn run_seed(seed: u64) {
                 5 => Request::write(offset, bufs, false),
                 _ => Request::read(offset, bufs),
             };
-            users.0.borrow_mut().insert(n);
-            request.push_frame(Rc::clone(&users) as Rc<dyn CompletionHandler>, n);
+            pending.0.borrow_mut().insert(n);
+            request.push_frame(Rc::clone(&pending) as Rc<dyn CompletionHandler>, n);
             disk.submit(&mut cx, request);
         }
         for _ in 0..200 {
             match disk.poll_action() {
                 None => break,
                 Some(DiskAction::Issue { token, command, .. }) => {
-                    let completed = arbitrary_reply(&mut random, command, &mut honest, session);
+                    let completed = arbitrary_reply(&mut random, command, &mut target, session);
                     disk.completed(&mut cx, token, completed);
                 }
                 Some(DiskAction::Finish { request, result }) => request.complete(result),
                 Some(DiskAction::Reset { token, .. }) => {
-                    let end = [ResetOutcome::Done, ResetOutcome::Refused, ResetOutcome::NoResponse]
+                    let outcome = [ResetOutcome::Done, ResetOutcome::Refused, ResetOutcome::NoResponse]
                         [random.below(3) as usize];
-                    disk.reset_done(&mut cx, token, end);
+                    disk.reset_done(&mut cx, token, outcome);
                 }
                 Some(DiskAction::Changed | DiskAction::Rescan(_) | DiskAction::Abort { .. }) => {}
             }
@@ -147,7 +147,11 @@ fn run_seed(seed: u64) {
             _ => {}
         }
     }
-    assert!(users.0.borrow().is_empty(), "seed {seed}: {:?} did not complete: {disk:#?}", users.0.borrow());
+    assert!(
+        pending.0.borrow().is_empty(),
+        "seed {seed}: {:?} did not complete: {disk:#?}",
+        pending.0.borrow()
+    );
 }
 
 #[test]
@@ -159,19 +163,19 @@ fn disk_tolerates_arbitrary_replies() {
 fn lun_scan_terminates_on_arbitrary_replies() {
     for seed in 0..2000 {
         let mut random = SeededRandom::new(seed);
-        let mut honest = MockTarget::new(config(), world::FaultConfig::reliable(1 << 20, 512));
-        let session = honest.login(1);
+        let mut target = MockTarget::new(config(), world::FaultConfig::reliable(1 << 20, 512));
+        let session = target.login(1);
         let pool = Pool::default();
         let mut cx = DiskContext { now: Mono::from_nanos(1), pool: &pool };
         let mut scan = LunScan::new();
-        let end = (0..100_000).find_map(|_| {
+        let result = (0..100_000).find_map(|_| {
             if let Some(command) = scan.poll_command(&mut cx) {
-                let completed = arbitrary_reply(&mut random, command, &mut honest, session);
+                let completed = arbitrary_reply(&mut random, command, &mut target, session);
                 scan.completed(&mut cx, completed);
             }
             cx.now = cx.now.max(scan.next_deadline().min(cx.now + Duration::from_secs(1)));
             scan.finish()
         });
-        assert!(end.is_some(), "seed {seed}: {scan:?}");
+        assert!(result.is_some(), "seed {seed}: {scan:?}");
     }
 }

@@ -30,13 +30,13 @@ pub(crate) struct Rig {
     /// The path that each command took.
     pub(crate) paths_used: Vec<u32>,
     /// The outcome of every reset.
-    pub(crate) resets: ResetOutcome,
+    pub(crate) reset_outcome: ResetOutcome,
 }
 
 /// CHECK CONDITION with fixed sense data.
-pub(crate) fn check(key: u8, asc: u16) -> Option<CommandOutcome> {
-    let [a, q] = asc.to_be_bytes();
-    let sense = [0x70, 0, key, 0, 0, 0, 0, 10, 0, 0, 0, 0, a, q, 0, 0, 0, 0].into_iter().collect();
+pub(crate) fn check_condition(key: u8, asc: u16) -> Option<CommandOutcome> {
+    let [code, qualifier] = asc.to_be_bytes();
+    let sense = [0x70, 0, key, 0, 0, 0, 0, 10, 0, 0, 0, 0, code, qualifier, 0, 0, 0, 0].into_iter().collect();
     Some(CommandOutcome::Completed { status: Status::CheckCondition, sense, received: 0 })
 }
 
@@ -84,19 +84,19 @@ impl Rig {
     pub(crate) fn new(lu: LuConfig, disk: DiskConfig, paths: u32) -> Rig {
         let mut target = MockTarget::new(lu, FaultConfig::reliable(8 << 20, 512));
         let mut sessions = Vec::new();
-        let mut made = None;
+        let mut created_disk = None;
         let pool = Pool::default();
         for i in 0..paths {
             let session = target.login(1 + i as u16);
             let found = scan(&mut target, session).unwrap();
             let [info] = <[UnitInfo; 1]>::try_from(found.luns).unwrap();
             assert_eq!(info.lun, LUN);
-            let d = made.get_or_insert_with(|| Disk::new(info.clone(), disk));
+            let d = created_disk.get_or_insert_with(|| Disk::new(info.clone(), disk));
             d.add_path(&mut DiskContext { now: Mono::ZERO, pool: &pool }, PathId(i), info);
             sessions.push(Some(session));
         }
         target.log.clear();
-        let disk = made.unwrap();
+        let disk = created_disk.unwrap();
         Rig {
             target,
             disk,
@@ -109,7 +109,7 @@ impl Rig {
             hold_replies: false,
             held_replies: Vec::new(),
             paths_used: Vec::new(),
-            resets: ResetOutcome::Done,
+            reset_outcome: ResetOutcome::Done,
         }
     }
 
@@ -127,8 +127,8 @@ impl Rig {
                             self.script.pop_front();
                             self.target.command(session, token, &command);
                             self.target.advance(self.now);
-                            let a = self.target.replies.pop().expect("the target must reply immediately");
-                            (a.outcome, a.data)
+                            let reply = self.target.replies.pop().expect("the target must reply immediately");
+                            (reply.outcome, reply.data)
                         }
                     };
                     let mut bufs = command.data.into_bufs();
@@ -143,7 +143,7 @@ impl Rig {
                 DiskAction::Finish { request, result } => self.finished.push((request, result)),
                 DiskAction::Reset { path, token, .. } => {
                     self.events.push(format!("reset {}", path.0));
-                    self.disk.reset_done(cx!(self), token, self.resets);
+                    self.disk.reset_done(cx!(self), token, self.reset_outcome);
                 }
                 DiskAction::Abort { path, .. } => self.events.push(format!("abort {}", path.0)),
                 DiskAction::Changed => self.events.push("changed".into()),
@@ -281,8 +281,11 @@ fn large_request_is_split_and_its_buffers_are_returned_unchanged() {
     assert_eq!(request.bufs[1].view(), 0..3 << 20);
     assert!(request.bufs[0].iter().all(|&b| b == 1));
     let all = rig.read(0, 6 << 20);
-    let border = (3 << 20) - 1024;
-    assert!(all[..border].iter().all(|&b| b == 1) && all[border..border + (3 << 20)].iter().all(|&b| b == 2));
+    let boundary = (3 << 20) - 1024;
+    assert!(
+        all[..boundary].iter().all(|&b| b == 1)
+            && all[boundary..boundary + (3 << 20)].iter().all(|&b| b == 2)
+    );
 }
 
 #[test]

@@ -127,9 +127,9 @@ impl MockTarget {
         self.sessions.remove(&session);
     }
 
-    fn abort(&mut self, which: impl Fn(&RunningTask) -> bool) {
+    fn abort(&mut self, is_affected: impl Fn(&RunningTask) -> bool) {
         self.tasks.retain(|_, r| {
-            r.aborted |= which(r);
+            r.aborted |= is_affected(r);
             !r.aborted || r.on_disk
         });
     }
@@ -159,24 +159,24 @@ impl MockTarget {
             5 => 12,
             _ => 16,
         };
-        let mut taken = scsi::Command { attribute: Attribute::Simple, ..scsi::Command::default() };
-        taken.cdb.extend_from_slice(&command.cdb[..len]);
+        let mut target_command = scsi::Command { attribute: Attribute::Simple, ..scsi::Command::default() };
+        target_command.cdb.extend_from_slice(&command.cdb[..len]);
         match &command.data {
             CommandData::None => {}
-            CommandData::In(_) => taken.expected_in = command.data.len() as u32,
+            CommandData::In(_) => target_command.expected_in = command.data.len() as u32,
             CommandData::Out(bufs) => {
-                taken.expected_out = command.data.len() as u32;
-                taken.data_out = bufs.iter().map(|b| block::Buf::copy_of(b)).collect();
+                target_command.expected_out = command.data.len() as u32;
+                target_command.data_out = bufs.iter().map(|b| block::Buf::copy_of(b)).collect();
             }
         }
         let inventory = MockInventory(vec![LUN]);
         // REPORT LUNS is sent to LUN 0, which has no logical unit.
         if command.lun != LUN && command.cdb[0] != 0xa0 {
-            let reply = scsi::no_such_lun(&taken, &inventory);
+            let reply = scsi::no_such_lun(&target_command, &inventory);
             return self.push_reply(session, token, reply);
         }
-        let Some(at) = self.sessions.get_mut(&session) else { return };
-        let task = Task::new(at, taken, &inventory);
+        let Some(nexus_lun) = self.sessions.get_mut(&session) else { return };
+        let task = Task::new(nexus_lun, target_command, &inventory);
         self.next += 1;
         self.tasks.insert(
             self.next,

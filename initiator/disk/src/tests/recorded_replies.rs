@@ -7,7 +7,7 @@ use initiator_scsi::{Command, CommandOutcome, CompletedCommand, Status};
 use super::mock_target::fill;
 use crate::*;
 
-fn bytes(hex: &str) -> Vec<u8> {
+fn decode_hex(hex: &str) -> Vec<u8> {
     let digit = |c: u8| char::from(c).to_digit(16).unwrap() as u8;
     hex.trim_matches('-').as_bytes().chunks(2).map(|c| digit(c[0]) << 4 | digit(c[1])).collect()
 }
@@ -31,10 +31,10 @@ fn recorded_reply(recorded: &str, command: &Command) -> (u8, Vec<u8>, Vec<u8>) {
     let [_, status, data, sense] = line.unwrap().split(' ').collect::<Vec<_>>()[..] else {
         panic!("{line:?}")
     };
-    (bytes(status)[0], bytes(data), bytes(sense))
+    (decode_hex(status)[0], decode_hex(data), decode_hex(sense))
 }
 
-fn scanned(recorded: &str, lun: u64) -> UnitInfo {
+fn scan_recorded(recorded: &str, lun: u64) -> UnitInfo {
     let pool = Pool::default();
     let mut cx = DiskContext { now: Mono::ZERO, pool: &pool };
     let mut scan = LunScan::new();
@@ -57,7 +57,7 @@ fn scanned(recorded: &str, lun: u64) -> UnitInfo {
 
 #[test]
 fn recorded_tgt_replies_are_parsed() {
-    let info = scanned(include_str!("answers/tgt.txt"), 1);
+    let info = scan_recorded(include_str!("recorded/tgt.txt"), 1);
     assert_eq!(info.designator, "360000000000000000e00000000010001");
     assert_eq!((&*info.vendor, &*info.product, &*info.revision), ("IET", "VIRTUAL-DISK", "0001"));
     assert_eq!((&*info.serial, info.access), ("beaf11", None));
@@ -65,14 +65,14 @@ fn recorded_tgt_replies_are_parsed() {
     assert!(info.features.volatile_cache && info.fua && !info.features.discard && !info.features.read_only);
     assert!(!info.is_globally_unique());
 
-    let thin = scanned(include_str!("answers/tgt-thin.txt"), 2);
+    let thin = scan_recorded(include_str!("recorded/tgt-thin.txt"), 2);
     assert!(thin.features.discard && thin.write_same_unmaps && thin.features.maps);
     assert_eq!(thin.unmap_bytes_max, u64::from(u32::MAX) * 512);
 }
 
 #[test]
 fn recorded_lio_replies_are_parsed() {
-    let info = scanned(include_str!("answers/lio.txt"), 0);
+    let info = scan_recorded(include_str!("recorded/lio.txt"), 0);
     assert_eq!(info.designator, "360014055f3c1b2a11112222333344445");
     assert_eq!((&*info.vendor, &*info.product, &*info.revision), ("LIO-ORG", "FILEIO", "4.0"));
     assert_eq!(info.serial, "5f3c1b2a-1111-2222-3333-444455556666");

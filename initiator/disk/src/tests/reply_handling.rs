@@ -7,7 +7,7 @@ use initiator_scsi::{CommandOutcome, Status};
 use scsi::alua::AccessState;
 use scsi::{LuChange, LuConfig};
 
-use super::basics::{Rig, check, config, with_status};
+use super::basics::{Rig, check_condition, config, with_status};
 use crate::*;
 
 fn rig(paths: u32) -> Rig {
@@ -32,12 +32,12 @@ fn only_result(rig: &mut Rig) -> Result<(), IoErrorKind> {
 #[test]
 fn sense_data_and_status_map_to_io_errors() {
     let cases = [
-        (check(0x3, 0x1100), Err(IoErrorKind::Medium)),
-        (check(0x7, 0x2707), Err(IoErrorKind::NoSpace)),
-        (check(0x7, 0x2700), Err(IoErrorKind::ReadOnly)),
-        (check(0x5, 0x2100), Err(IoErrorKind::OutOfRange)),
+        (check_condition(0x3, 0x1100), Err(IoErrorKind::Medium)),
+        (check_condition(0x7, 0x2707), Err(IoErrorKind::NoSpace)),
+        (check_condition(0x7, 0x2700), Err(IoErrorKind::ReadOnly)),
+        (check_condition(0x5, 0x2100), Err(IoErrorKind::OutOfRange)),
         (with_status(Status::ReservationConflict), Err(IoErrorKind::ReservationConflict)),
-        (check(0x1, 0x1700), Ok(())),
+        (check_condition(0x1, 0x1700), Ok(())),
     ];
     for (reply, want) in cases {
         let mut rig = rig(1);
@@ -59,7 +59,7 @@ fn not_ready_or_write_protected_path_is_retried_on_another() {
     for (key, asc, kind) in replies {
         for (paths, failing_paths, want) in [(1, 1, Err(kind)), (2, 1, Ok(())), (2, 2, Err(kind))] {
             let mut rig = rig(paths);
-            (0..failing_paths).for_each(|_| rig.script.push_back(check(key, asc)));
+            (0..failing_paths).for_each(|_| rig.script.push_back(check_condition(key, asc)));
             rig.submit(write(0, 1));
             assert_eq!(only_result(&mut rig), want, "{asc:x} from {failing_paths} of {paths} paths");
         }
@@ -71,7 +71,7 @@ fn not_ready_or_write_protected_path_is_retried_on_another() {
 fn write_succeeds_if_only_one_path_is_write_protected() {
     let mut rig = rig(2);
     rig.down(0);
-    let protect = |yes| LuChange { read_only: Some(yes), ..LuChange::default() };
+    let protect = |read_only| LuChange { read_only: Some(read_only), ..LuChange::default() };
     rig.target.unit.update(&protect(true)).unwrap();
     rig.up(0);
     rig.target.unit.update(&protect(false)).unwrap();
@@ -88,7 +88,7 @@ fn write_succeeds_if_only_one_path_is_write_protected() {
 #[test]
 fn busy_path_still_counts_as_an_alternative_path() {
     let mut rig = rig(2);
-    rig.script.extend([with_status(Status::Busy), check(0x2, 0x3a00)]);
+    rig.script.extend([with_status(Status::Busy), check_condition(0x2, 0x3a00)]);
     rig.submit(write(0, 1));
     rig.wait(Duration::from_secs(5));
     assert_eq!(only_result(&mut rig), Ok(()));
@@ -97,8 +97,9 @@ fn busy_path_still_counts_as_an_alternative_path() {
 #[test]
 fn request_survives_a_reset_by_each_cluster_node() {
     let mut rig = rig(1);
-    rig.script
-        .extend((0..base::NODES_MAX).flat_map(|_| [with_status(Status::TaskAborted), check(0x6, 0x2903)]));
+    rig.script.extend(
+        (0..base::NODES_MAX).flat_map(|_| [with_status(Status::TaskAborted), check_condition(0x6, 0x2903)]),
+    );
     rig.submit(write(0, 1));
     rig.wait(Duration::from_secs(20));
     assert_eq!(only_result(&mut rig), Ok(()));
@@ -110,11 +111,11 @@ fn transient_errors_are_retried() {
         with_status(Status::Busy),
         with_status(Status::TaskSetFull),
         with_status(Status::TaskAborted),
-        check(0x2, 0x0401),
-        check(0xb, 0x4700),
-        check(0x6, 0x2900),
-        check(0x6, 0x2f00),
-        check(0x4, 0x4400),
+        check_condition(0x2, 0x0401),
+        check_condition(0xb, 0x4700),
+        check_condition(0x6, 0x2900),
+        check_condition(0x6, 0x2f00),
+        check_condition(0x4, 0x4400),
         Some(CommandOutcome::TimedOut),
         Some(CommandOutcome::Aborted),
         Some(CommandOutcome::ConnectionLost { sent: true }),
@@ -133,10 +134,10 @@ fn retries_are_bounded() {
     // Retries are limited by count or by time. Each case names the error that the caller then gets.
     for (reply, kind) in [
         (with_status(Status::Busy), IoErrorKind::TimedOut),
-        (check(0x2, 0x0401), IoErrorKind::TimedOut),
-        (check(0xb, 0x4700), IoErrorKind::Other),
-        (check(0x6, 0x2f00), IoErrorKind::Other),
-        (check(0x4, 0x4400), IoErrorKind::Medium),
+        (check_condition(0x2, 0x0401), IoErrorKind::TimedOut),
+        (check_condition(0xb, 0x4700), IoErrorKind::Other),
+        (check_condition(0x6, 0x2f00), IoErrorKind::Other),
+        (check_condition(0x4, 0x4400), IoErrorKind::Medium),
         (Some(CommandOutcome::TimedOut), IoErrorKind::TimedOut),
     ] {
         let mut rig = rig(1);
@@ -210,7 +211,7 @@ fn lost_write_is_retried_on_another_path_after_delay_and_reset() {
 #[test]
 fn lost_write_is_retried_after_a_minute_if_resets_are_refused() {
     let mut rig = rig(1);
-    rig.resets = ResetOutcome::Refused;
+    rig.reset_outcome = ResetOutcome::Refused;
     rig.script.push_back(Some(CommandOutcome::ConnectionLost { sent: true }));
     rig.submit(write(0, 1));
     rig.wait(Duration::from_secs(59));
@@ -235,9 +236,9 @@ fn lun_reset_aborts_pending_commands_on_other_paths() {
     let mut rig = rig(3);
     rig.hold_replies = true;
     (0..3).for_each(|i| rig.submit(read(i * 512)));
-    let mut taken = std::mem::take(&mut rig.paths_used);
-    taken.sort_unstable();
-    assert_eq!(taken, [0, 1, 2]);
+    let mut paths_used = std::mem::take(&mut rig.paths_used);
+    paths_used.sort_unstable();
+    assert_eq!(paths_used, [0, 1, 2]);
     rig.expect_stale_writes(0);
     rig.hold_replies = false;
     rig.submit(write(0, 1));
@@ -343,7 +344,7 @@ fn writes_are_replayed_after_flush_fails_with_no_space() {
     rig.write(0, 512, 1).unwrap();
     rig.opcodes();
     // The LUN may have dropped the data, and report success for the next flush.
-    rig.script.push_back(check(0x7, 0x2707));
+    rig.script.push_back(check_condition(0x7, 0x2707));
     assert_eq!(rig.run_request(Request::flush()).1.map_err(|e| e.kind), Err(IoErrorKind::NoSpace));
     rig.run_request(Request::flush()).1.unwrap();
     let opcodes = rig.opcodes();
@@ -371,13 +372,13 @@ fn retained_writes_are_flushed_by_size_and_idle_time() {
 fn advertised_but_rejected_unmap_and_write_same_fall_back() {
     // The LUN rejects UNMAP, and then WRITE SAME.
     let mut rig = rig(1);
-    rig.script.extend([check(0x5, 0x2000), None]);
+    rig.script.extend([check_condition(0x5, 0x2000), None]);
     assert_eq!(rig.run_request(Request::new(Op::Discard, 0, 4096)).1, Ok(()));
     assert!(!rig.disk.info().features.discard);
     assert_eq!(rig.events, ["changed"]);
     rig.write(0, 4096, 5).unwrap();
     rig.opcodes();
-    rig.script.extend([check(0x5, 0x2400), check(0x5, 0x2000), None]);
+    rig.script.extend([check_condition(0x5, 0x2400), check_condition(0x5, 0x2000), None]);
     assert_eq!(rig.run_request(Request::new(Op::WriteZeroes { unmap: true }, 0, 4096)).1, Ok(()));
     assert_eq!(rig.read(0, 4096), [0; 4096]);
     assert_eq!(rig.opcodes(), [0x2a, 0x28]);
@@ -436,10 +437,10 @@ fn replayed_writes_complete_before_newer_writes() {
     rig.write(0, 512, 1).unwrap();
     rig.write(512, 512, 1).unwrap();
     rig.hold_replies = true;
-    rig.script.push_back(check(0x6, 0x2900));
+    rig.script.push_back(check_condition(0x6, 0x2900));
     rig.submit(read(0));
     // Both writes are resent. The LUN reports the reset in reply to the second, while the first is still in flight.
-    rig.script.extend([None, check(0x6, 0x2902)]);
+    rig.script.extend([None, check_condition(0x6, 0x2902)]);
     rig.release_last_reply();
     rig.hold_replies = false;
     rig.release_last_reply();

@@ -89,33 +89,33 @@ enum RequestKind {
     Read(ReadToken),
     Write(WriteToken),
     Discard(WriteToken),
-    /// Also records the state at submission: the lost blocks, the number of losses reported, and the number of losses that had
-    /// occurred.
+    /// A flush, with the state at its submission: the lost blocks, the number of losses reported, and the number of losses that
+    /// had occurred.
     Flush(FlushToken, BTreeSet<u64>, u32, u32),
     Map,
 }
 
 /// A violation that a simulation run found.
 pub(crate) struct Violation {
-    plan: SimulationParams,
+    params: SimulationParams,
     message: String,
     trace: Trace,
 }
 
 impl fmt::Debug for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}\n{:?}: {}", self.trace.last(150).join("\n"), self.plan, self.message)
+        write!(f, "{}\n{:?}: {}", self.trace.last(150).join("\n"), self.params, self.message)
     }
 }
 
 struct Simulation {
-    plan: SimulationParams,
+    params: SimulationParams,
     random: SeededRandom,
     time: Timeline<SimulationEvent>,
     pool: Pool,
     target: MockTarget,
     disk: Disk,
-    links: Vec<SimulatedPath>,
+    paths: Vec<SimulatedPath>,
     /// The number of the last request.
     number: u64,
     oracle: Oracle,
@@ -124,8 +124,9 @@ struct Simulation {
     faults_left: u32,
     /// Users may see errors, because at some point all paths failed permanently or the medium failed.
     may_fail: bool,
-    /// The number of data losses. `reported_losses` counts those that a failed flush has reported.
+    /// The number of data losses.
     data_losses: u32,
+    /// The number of data losses that a failed flush has reported.
     reported_losses: u32,
     /// The scan result for the LUN on each path.
     infos: Vec<UnitInfo>,
@@ -134,15 +135,15 @@ struct Simulation {
     /// The LUN does not support FUA.
     no_fua: bool,
     /// A login does not abort the tasks of the previous session, as with stock tgt.
-    lax: bool,
+    keeps_old_tasks: bool,
     /// The target rejects resets.
-    refuses: bool,
+    rejects_resets: bool,
     /// Blocks whose last write was lost with the cache. A flush must report their loss.
     unreported_lost_blocks: BTreeSet<u64>,
     discarded: BTreeSet<u64>,
     /// For each block, the latest request number at the time that its last write completed.
     write_completed_at: BTreeMap<u64, u64>,
-    users: Rc<CompletionSlot>,
+    completion_slot: Rc<CompletionSlot>,
     is_finishing: bool,
     trace: Trace,
 }
@@ -164,8 +165,8 @@ macro_rules! cx {
 }
 
 macro_rules! trace {
-    ($self:ident, $($what:tt)*) => {
-        $self.trace.log($self.time.now(), format_args!($($what)*));
+    ($self:ident, $($message:tt)*) => {
+        $self.trace.log($self.time.now(), format_args!($($message)*));
     };
 }
 
@@ -180,80 +181,80 @@ fn us(n: u64) -> Duration {
 }
 
 /// Runs one simulation to completion.
-pub(crate) fn run(plan: SimulationParams) -> Result<(), Box<Violation>> {
-    Simulation::new(plan, TraceMode::Off).run_to_completion().map_err(|_| {
+pub(crate) fn run(params: SimulationParams) -> Result<(), Box<Violation>> {
+    Simulation::new(params, TraceMode::Off).run_to_completion().map_err(|_| {
         // Repeat the same deterministic run with tracing enabled.
-        let mut world = Simulation::new(plan, TraceMode::Keep);
-        let what = world.run_to_completion().expect_err("the same seed must reproduce the violation");
-        Box::new(Violation { plan, message: what, trace: std::mem::take(&mut world.trace) })
+        let mut simulation = Simulation::new(params, TraceMode::Keep);
+        let message = simulation.run_to_completion().expect_err("the same seed must reproduce the violation");
+        Box::new(Violation { params, message, trace: std::mem::take(&mut simulation.trace) })
     })
 }
 
 impl Simulation {
-    fn new(plan: SimulationParams, trace_mode: TraceMode) -> Simulation {
-        let mut random = SeededRandom::new(plan.seed);
+    fn new(params: SimulationParams, trace_mode: TraceMode) -> Simulation {
+        let mut random = SeededRandom::new(params.seed);
         let latency = Latency { min: us(10), max: us(300), slow_one_in: 20, slow_extra: us(5000) };
         let device = FaultConfig {
             timing: Timing::Timed(latency),
             crash: CrashPolicy::Any(TearGranularity::Logical),
-            ..FaultConfig::harsh(BLOCKS * BLOCK, BLOCK as u32, plan.seed)
+            ..FaultConfig::harsh(BLOCKS * BLOCK, BLOCK as u32, params.seed)
         };
         let lu = LuConfig { write_cache: random.below(8) != 0, ..config() };
         let mut target = MockTarget::new(lu, device);
         let count = 1 + random.below(3) as usize;
-        let choices = DiskConfig {
+        let disk_config = DiskConfig {
             selector: if random.below(2) == 0 { PathSelector::RoundRobin } else { PathSelector::ServiceTime },
             command: Duration::from_secs(1),
             queue_depth: 1 + random.below(8) as u32,
-            shared: plan.shared,
+            shared: params.shared,
         };
         let pool = Pool::default();
-        let (mut disk, mut links, mut infos) = (None, Vec::new(), Vec::new());
+        let (mut disk, mut paths, mut infos) = (None, Vec::new(), Vec::new());
         for i in 0..count {
             let session = target.login(1 + i as u16);
             let mut info = scan(&mut target, session).unwrap().luns.remove(0);
-            info.fua &= plan.seed % 5 != 2;
-            let d = disk.get_or_insert_with(|| Disk::new(info.clone(), choices));
+            info.fua &= params.seed % 5 != 2;
+            let d = disk.get_or_insert_with(|| Disk::new(info.clone(), disk_config));
             d.add_path(&mut DiskContext { now: Mono::ZERO, pool: &pool }, PathId(i as u32), info.clone());
             infos.push(info);
-            links.push(SimulatedPath { session: Some(session), ..SimulatedPath::default() });
+            paths.push(SimulatedPath { session: Some(session), ..SimulatedPath::default() });
         }
-        let mut world = Simulation {
-            plan,
+        let mut simulation = Simulation {
+            params,
             random,
             time: Timeline::starting(Mono::from_nanos(1)),
             pool,
             target,
             disk: disk.unwrap(),
-            links,
+            paths,
             number: 0,
             oracle: Oracle::new(BLOCK as usize),
             pending: BTreeMap::new(),
-            remaining_requests: plan.requests,
+            remaining_requests: params.requests,
             faults_left: 0,
             may_fail: false,
             data_losses: 0,
             reported_losses: 0,
             infos,
-            omits_unit_attention: plan.seed % 3 == 1,
-            no_fua: plan.seed % 5 == 2,
-            lax: plan.seed % 2 == 1,
-            refuses: plan.seed % 11 == 4,
+            omits_unit_attention: params.seed % 3 == 1,
+            no_fua: params.seed % 5 == 2,
+            keeps_old_tasks: params.seed % 2 == 1,
+            rejects_resets: params.seed % 11 == 4,
             unreported_lost_blocks: BTreeSet::new(),
             discarded: BTreeSet::new(),
             write_completed_at: BTreeMap::new(),
-            users: Rc::default(),
+            completion_slot: Rc::default(),
             is_finishing: false,
             trace: Trace::new(trace_mode),
         };
-        world.faults_left = world.random.below(12) as u32;
-        for _ in 0..1 + world.random.below(8) {
-            world.schedule(0, 100, SimulationEvent::Submit);
+        simulation.faults_left = simulation.random.below(12) as u32;
+        for _ in 0..1 + simulation.random.below(8) {
+            simulation.schedule(0, 100, SimulationEvent::Submit);
         }
-        if world.faults_left > 0 {
-            world.schedule(0, 5000, SimulationEvent::InjectFault);
+        if simulation.faults_left > 0 {
+            simulation.schedule(0, 5000, SimulationEvent::InjectFault);
         }
-        world
+        simulation
     }
 
     /// Schedules `event` between `min` and `max` microseconds from now.
@@ -266,7 +267,7 @@ impl Simulation {
         loop {
             if self.is_finished() {
                 if self.is_finishing {
-                    return self.evaluate_outcome();
+                    return self.check_final_state();
                 }
                 self.start_final_check();
                 self.run_disk_actions()?;
@@ -297,11 +298,11 @@ impl Simulation {
     fn start_final_check(&mut self) {
         self.is_finishing = true;
         self.target.device.clear_all();
-        for path in 0..self.links.len() {
+        for path in 0..self.paths.len() {
             self.target.unit.set_access_state(1 + path as u16, AccessState::ActiveOptimized, false);
-            if self.links[path].session.is_none() {
-                let turn = self.links[path].generation;
-                self.up(path, turn);
+            if self.paths[path].session.is_none() {
+                let generation = self.paths[path].generation;
+                self.up(path, generation);
             }
         }
         let bufs = Bufs::from_iter([Buf::zeroed((BLOCKS * BLOCK) as usize)]);
@@ -317,7 +318,7 @@ impl Simulation {
     }
 
     /// Checks that everything that the last flush covered survives a crash.
-    fn evaluate_outcome(&mut self) -> Result<(), String> {
+    fn check_final_state(&mut self) -> Result<(), String> {
         self.target.device.crash_with(CrashPolicy::LoseAll, InFlightPolicy::Fail);
         for block in 0..BLOCKS {
             let mut bytes = [0; BLOCK as usize];
@@ -346,18 +347,21 @@ impl Simulation {
     }
 
     fn process_completions(&mut self) {
-        for a in std::mem::take(&mut self.target.replies) {
+        for reply in std::mem::take(&mut self.target.replies) {
             let delay = us(5 + self.random.below(50));
-            let Some(path) = self.links.iter().position(|l| l.session == Some(a.session)) else { continue };
-            let link = &mut self.links[path];
-            link.last_reply_at = link.last_reply_at.max(self.time.now() + delay);
-            let mut at = link.last_reply_at;
+            let Some(path) = self.paths.iter().position(|l| l.session == Some(reply.session)) else {
+                continue;
+            };
+            let path_state = &mut self.paths[path];
+            path_state.last_reply_at = path_state.last_reply_at.max(self.time.now() + delay);
+            let mut at = path_state.last_reply_at;
             // With several connections, one of them may delay a reply.
-            let flush = link.in_flight.get(&a.token).is_some_and(|f| f.command.cdb[0] == SYNCHRONIZE_CACHE);
-            if flush && self.plan.seed.is_multiple_of(4) && !is_attention(&a.outcome) {
+            let flush =
+                path_state.in_flight.get(&reply.token).is_some_and(|f| f.command.cdb[0] == SYNCHRONIZE_CACHE);
+            if flush && self.params.seed.is_multiple_of(4) && !is_attention(&reply.outcome) {
                 at = at + us(self.random.below(2000));
             }
-            let TargetReply { session, token, outcome, data } = a;
+            let TargetReply { session, token, outcome, data } = reply;
             self.time.at(at, SimulationEvent::Reply { path, session, token, outcome, data });
         }
     }
@@ -365,9 +369,9 @@ impl Simulation {
     fn event(&mut self, event: SimulationEvent) -> Result<(), String> {
         match event {
             SimulationEvent::CommandArrival { session, token, command } => {
-                for link in &mut self.links {
-                    if link.session == Some(session)
-                        && let Some(f) = link.in_flight.get_mut(&token)
+                for path_state in &mut self.paths {
+                    if path_state.session == Some(session)
+                        && let Some(f) = path_state.in_flight.get_mut(&token)
                     {
                         f.arrived = true;
                     }
@@ -376,18 +380,18 @@ impl Simulation {
                 self.target.command(session, token, &command);
             }
             SimulationEvent::Reply { path, session, token, outcome, data } => {
-                if self.links[path].session == Some(session) {
+                if self.paths[path].session == Some(session) {
                     self.send_reply(path, token, outcome, &data);
                 }
             }
             SimulationEvent::Submit => self.submit_random_request(),
             SimulationEvent::InjectFault => self.inject_fault()?,
-            SimulationEvent::Up { path, generation: turn } => self.up(path, turn),
-            SimulationEvent::Fail { path, generation: turn } => {
-                if self.links[path].generation == turn {
+            SimulationEvent::Up { path, generation } => self.up(path, generation),
+            SimulationEvent::Fail { path, generation } => {
+                if self.paths[path].generation == generation {
                     trace!(self, "path {path} failed");
-                    self.links[path].failed = true;
-                    if self.links.iter().all(|l| l.failed) {
+                    self.paths[path].failed = true;
+                    if self.paths.iter().all(|l| l.failed) {
                         // Unflushed writes are discarded, and the next flush reports the loss.
                         self.may_fail = true;
                         self.data_losses += 1;
@@ -407,10 +411,10 @@ impl Simulation {
 
     /// Replies to a reset once the tasks that it aborted have ended.
     fn reply_to_reset(&mut self, path: usize, session: Option<u64>, token: u64) {
-        if self.links[path].session != session || session.is_none() {
+        if self.paths[path].session != session || session.is_none() {
             return self.disk.reset_done(cx!(self), token, ResetOutcome::NoResponse);
         }
-        if self.refuses {
+        if self.rejects_resets {
             return self.disk.reset_done(cx!(self), token, ResetOutcome::Refused);
         }
         if self.target.is_settling() {
@@ -423,16 +427,16 @@ impl Simulation {
 
     /// Completes the commands that the target aborted without a reply, as the session would.
     fn complete_aborted_commands(&mut self, path: usize) {
-        let ended: Vec<u64> = self.links[path].in_flight.iter().filter(|f| f.1.ended).map(|f| *f.0).collect();
+        let ended: Vec<u64> = self.paths[path].in_flight.iter().filter(|f| f.1.ended).map(|f| *f.0).collect();
         ended.into_iter().for_each(|token| self.send_reply(path, token, CommandOutcome::Aborted, &[]));
     }
 
     fn send_reply(&mut self, path: usize, token: u64, outcome: CommandOutcome, data: &[u8]) {
-        let Some(flight) = self.links[path].in_flight.remove(&token) else { return };
-        trace!(self, "  path {path} {:02x?} -> {outcome:02x?}", &flight.command.cdb[..2]);
-        let mut bufs = flight.command.data.into_bufs();
+        let Some(pending_command) = self.paths[path].in_flight.remove(&token) else { return };
+        trace!(self, "  path {path} {:02x?} -> {outcome:02x?}", &pending_command.command.cdb[..2]);
+        let mut bufs = pending_command.command.data.into_bufs();
         fill(&mut bufs, data);
-        if self.no_fua && flight.command.cdb[0] == 0x1a && !data.is_empty() {
+        if self.no_fua && pending_command.command.cdb[0] == 0x1a && !data.is_empty() {
             // Clear the DPOFUA bit.
             bufs[0][2] &= !0x10;
         }
@@ -443,14 +447,14 @@ impl Simulation {
         while let Some(action) = self.disk.poll_action() {
             match action {
                 DiskAction::Issue { path, token, command } => self.issue(path.0 as usize, token, command),
-                DiskAction::Finish { request, result } => self.finished(request, result)?,
+                DiskAction::Finish { request, result } => self.on_request_finished(request, result)?,
                 DiskAction::Reset { path, token, .. } => {
                     trace!(self, "reset on path {}", path.0);
                     let path = path.0 as usize;
-                    if !self.refuses {
+                    if !self.rejects_resets {
                         self.reset(ResetKind::LogicalUnit);
                     }
-                    let session = self.links[path].session;
+                    let session = self.paths[path].session;
                     self.schedule(50, 100, SimulationEvent::Reset { path, session, token });
                 }
                 DiskAction::Abort { path, .. } => self.complete_aborted_commands(path.0 as usize),
@@ -464,13 +468,14 @@ impl Simulation {
     fn reset(&mut self, kind: ResetKind) {
         self.target.abort_all();
         self.target.unit.reset(kind);
-        for path in 0..self.links.len() {
-            let link = &mut self.links[path];
-            let Some(session) = link.session else { continue };
+        for path in 0..self.paths.len() {
+            let path_state = &mut self.paths[path];
+            let Some(session) = path_state.session else { continue };
             // Replies that are already in transit still arrive, before the timeouts.
-            let at = link.last_reply_at.max(self.time.now()) + Duration::from_secs(1);
-            let lost = link.in_flight.iter_mut().filter(|f| f.1.arrived);
-            let lost: Vec<u64> = lost.map(|(token, flight)| (*token, flight.ended = true).0).collect();
+            let at = path_state.last_reply_at.max(self.time.now()) + Duration::from_secs(1);
+            let lost = path_state.in_flight.iter_mut().filter(|f| f.1.arrived);
+            let lost: Vec<u64> =
+                lost.map(|(token, pending_command)| (*token, pending_command.ended = true).0).collect();
             for token in lost {
                 let outcome = CommandOutcome::TimedOut;
                 self.time.at(at, SimulationEvent::Reply { path, session, token, outcome, data: Vec::new() });
@@ -479,8 +484,8 @@ impl Simulation {
     }
 
     fn issue(&mut self, path: usize, token: u64, command: Command) {
-        let link = &mut self.links[path];
-        let Some(session) = link.session else {
+        let path_state = &mut self.paths[path];
+        let Some(session) = path_state.session else {
             let bufs = command.data.into_bufs();
             return self.disk.completed(
                 cx!(self),
@@ -494,12 +499,13 @@ impl Simulation {
             CommandData::Out(b) => CommandData::Out(b.iter().map(|b| Buf::copy_of(b)).collect()),
         };
         let copy = Command { data, ..command };
-        link.in_flight.insert(token, InFlightCommand { command, arrived: false, ended: false });
+        path_state.in_flight.insert(token, InFlightCommand { command, arrived: false, ended: false });
         // Commands of one session arrive in order (RFC 7143 4.2.2.1).
-        link.last_arrival_at = link.last_arrival_at.max(self.time.now() + us(5 + self.random.below(50)));
-        let mut at = link.last_arrival_at;
+        path_state.last_arrival_at =
+            path_state.last_arrival_at.max(self.time.now() + us(5 + self.random.below(50)));
+        let mut at = path_state.last_arrival_at;
         // A write starts once its data has arrived, and later commands do not wait for it.
-        if matches!(copy.data, CommandData::Out(_)) && !self.plan.shared && self.random.one_in(4) {
+        if matches!(copy.data, CommandData::Out(_)) && !self.params.shared && self.random.one_in(4) {
             at = at + us(self.random.below(20_000));
         }
         if self.random.one_in(200) {
@@ -511,7 +517,7 @@ impl Simulation {
         self.time.at(at, SimulationEvent::CommandArrival { session, token, command: copy });
     }
 
-    fn span(&mut self) -> std::ops::Range<u64> {
+    fn random_blocks(&mut self) -> std::ops::Range<u64> {
         let start = self.random.below(BLOCKS);
         start..(start + 1 + self.random.below(8)).min(BLOCKS)
     }
@@ -521,7 +527,7 @@ impl Simulation {
             return;
         }
         self.remaining_requests -= 1;
-        let blocks = self.span();
+        let blocks = self.random_blocks();
         let (offset, len) = (blocks.start * BLOCK, (blocks.end - blocks.start) * BLOCK);
         let (kind, request) = match self.random.below(20) {
             0..=6 => {
@@ -565,22 +571,22 @@ impl Simulation {
         self.number += 1;
         trace!(self, "user submits {}: {request:?}", self.number);
         self.pending.insert(self.number, kind);
-        request.push_frame(Rc::clone(&self.users) as Rc<dyn CompletionHandler>, self.number);
+        request.push_frame(Rc::clone(&self.completion_slot) as Rc<dyn CompletionHandler>, self.number);
         self.disk.submit(cx!(self), request);
     }
 
-    fn finished(&mut self, request: Request, result: Result<(), IoError>) -> Result<(), String> {
+    fn on_request_finished(&mut self, request: Request, result: Result<(), IoError>) -> Result<(), String> {
         request.complete(result);
-        let Some((id, request)) = self.users.0.take() else {
+        let Some((id, request)) = self.completion_slot.0.take() else {
             return Err("a request came back without its frame".into());
         };
         let Some(kind) = self.pending.remove(&id) else { return Err(format!("request {id} finished twice")) };
         trace!(self, "request {id} completed: {request:?}");
         // A failed flush reports a loss. Only flushes that were submitted before that report may report the same loss again.
-        let excused = matches!(kind, RequestKind::Flush(_, _, reported_losses, _) if self.data_losses > reported_losses);
+        let is_expected_loss = matches!(kind, RequestKind::Flush(_, _, reported_losses, _) if self.data_losses > reported_losses);
         if let Err(e) = result
             && !self.may_fail
-            && !(self.plan.shared && e.kind == IoErrorKind::Medium && excused)
+            && !(self.params.shared && e.kind == IoErrorKind::Medium && is_expected_loss)
         {
             return Err(format!("{request:?} failed although no fault explains it"));
         }
@@ -608,14 +614,14 @@ impl Simulation {
                 self.unreported_lost_blocks.retain(|b| !blocks.contains(b));
                 self.discarded.extend(blocks);
             }
-            RequestKind::Flush(token, owed, _, losses) => {
+            RequestKind::Flush(token, lost_blocks, _, losses) => {
                 if result.is_err() {
                     // A loss that occurred after this flush was submitted may still be reported by another flush.
                     self.reported_losses = self.reported_losses.max(losses);
                 }
                 if result.is_err() {
                     self.unreported_lost_blocks.clear();
-                } else if let Some(block) = owed.intersection(&self.unreported_lost_blocks).next() {
+                } else if let Some(block) = lost_blocks.intersection(&self.unreported_lost_blocks).next() {
                     return Err(format!(
                         "flush {id} succeeded, but block {block}, which it covers, was lost"
                     ));
@@ -632,20 +638,20 @@ impl Simulation {
 }
 
 /// Returns the violation of the first seed that fails, if any.
-fn first(seeds: std::ops::Range<u64>, shared: bool) -> Option<Box<Violation>> {
+fn first_violation(seeds: std::ops::Range<u64>, shared: bool) -> Option<Box<Violation>> {
     seeds.into_iter().find_map(|seed| run(SimulationParams { seed, requests: 150, shared }).err())
 }
 
 #[test]
 fn exclusive_lun_loses_no_data_under_faults() {
-    if let Some(found) = first(seeds(400), false) {
+    if let Some(found) = first_violation(seeds(400), false) {
         panic!("{found:?}");
     }
 }
 
 #[test]
 fn shared_lun_reports_lost_writes_under_faults() {
-    if let Some(found) = first(seeds(400), true) {
+    if let Some(found) = first_violation(seeds(400), true) {
         panic!("{found:?}");
     }
 }
@@ -656,6 +662,6 @@ fn disabling_any_safety_rule_causes_a_violation() {
     for rule in SafetyRule::ALL {
         let shared = matches!(rule, SafetyRule::OrderWrites | SafetyRule::FailInDoubt);
         DISABLED_RULE.set(Some(rule));
-        assert!(first(0..20_000, shared).is_some(), "disabling {rule:?} caused no violation");
+        assert!(first_violation(0..20_000, shared).is_some(), "disabling {rule:?} caused no violation");
     }
 }

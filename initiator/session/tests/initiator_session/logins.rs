@@ -7,34 +7,34 @@ use initiator_session::{LoginFailure, SessionAction, SessionEndReason, SessionPu
 use iscsi::chap::{Account, Algorithm};
 use iscsi::pdu::*;
 
-fn login_request(p: &mut ScriptedTarget) -> (LoginRequest, String) {
-    let requests = p.requests();
+fn login_request(target: &mut ScriptedTarget) -> (LoginRequest, String) {
+    let requests = target.requests();
     let [(RequestPdu::Login(request), text)] = &requests[..] else { panic!("{requests:?}") };
     (*request, String::from_utf8(text.clone()).unwrap())
 }
 
-fn respond(p: &mut ScriptedTarget, to: &LoginRequest, status: LoginStatus, text: &str) {
-    let sn = p.sn();
+fn respond(target: &mut ScriptedTarget, request: &LoginRequest, status: LoginStatus, text: &str) {
+    let sn = target.sn();
     let response = LoginResponse {
         continues: false,
-        stage: to.stage,
-        transit: to.transit.filter(|_| status.is_success()),
+        stage: request.stage,
+        transit: request.transit.filter(|_| status.is_success()),
         version_max: 0,
         version_active: 0,
-        isid: to.isid,
+        isid: request.isid,
         tsih: 9,
-        itt: to.itt,
+        itt: request.itt,
         sn,
         status,
         data_len: 0,
     };
-    p.send_pdu(&ResponsePdu::Login(response), text.as_bytes());
+    target.send_pdu(&ResponsePdu::Login(response), text.as_bytes());
 }
 
 /// Stock tgt behaves this way.
 #[test]
 fn login_retries_with_other_chap_algorithms_if_chosen_one_fails() {
-    for (algorithms, again) in [
+    for (algorithms, expected_offer) in [
         (vec![], Some("CHAP_A=8,6,5\0")),
         (vec![Algorithm::Sha256, Algorithm::Md5], Some("CHAP_A=5\0")),
         (vec![Algorithm::Sha256], None),
@@ -42,17 +42,17 @@ fn login_retries_with_other_chap_algorithms_if_chosen_one_fails() {
         let mut c = config();
         c.credentials.initiator = Some(Account { user: "bob".into(), secret: b"a secret".to_vec() });
         c.credentials.algorithms = algorithms;
-        let mut p = ScriptedTarget::connected(c);
-        let (first, text) = login_request(&mut p);
+        let mut target = ScriptedTarget::connected(c);
+        let (first, text) = login_request(&mut target);
         assert!(text.ends_with("AuthMethod=CHAP,None\0") && first.transit.is_none());
-        respond(&mut p, &first, LoginStatus::Success, "AuthMethod=CHAP\0");
-        let (second, _) = login_request(&mut p);
-        respond(&mut p, &second, LoginStatus::Success, "CHAP_A=7\0CHAP_I=1\0CHAP_C=0x0102030405\0");
-        let (third, text) = login_request(&mut p);
+        respond(&mut target, &first, LoginStatus::Success, "AuthMethod=CHAP\0");
+        let (second, _) = login_request(&mut target);
+        respond(&mut target, &second, LoginStatus::Success, "CHAP_A=7\0CHAP_I=1\0CHAP_C=0x0102030405\0");
+        let (third, text) = login_request(&mut target);
         assert!(text.starts_with("CHAP_N=bob\0CHAP_R=0x") && third.transit == Some(LoginStage::Operational));
-        respond(&mut p, &third, LoginStatus::InitiatorError, "");
-        let Some(again) = again else {
-            let end = p.actions.pop();
+        respond(&mut target, &third, LoginStatus::InitiatorError, "");
+        let Some(expected_offer) = expected_offer else {
+            let end = target.actions.pop();
             let refused = LoginFailure::Refused(LoginStatus::InitiatorError);
             assert!(
                 matches!(&end, Some(SessionAction::Ended(SessionEndReason::Failed(f))) if *f == refused),
@@ -60,14 +60,14 @@ fn login_retries_with_other_chap_algorithms_if_chosen_one_fails() {
             );
             continue;
         };
-        let Some(SessionAction::Connect { conn, .. }) = p.actions.pop() else {
+        let Some(SessionAction::Connect { conn, .. }) = target.actions.pop() else {
             panic!("the login was not retried")
         };
-        (p.conn, p.closed) = (conn, false);
-        near!(p, connected, conn);
-        let (first, _) = login_request(&mut p);
-        respond(&mut p, &first, LoginStatus::Success, "AuthMethod=CHAP\0");
-        assert_eq!(login_request(&mut p).1, again);
+        (target.conn, target.closed) = (conn, false);
+        call_session!(target, connected, conn);
+        let (first, _) = login_request(&mut target);
+        respond(&mut target, &first, LoginStatus::Success, "AuthMethod=CHAP\0");
+        assert_eq!(login_request(&mut target).1, expected_offer);
     }
 }
 
@@ -75,15 +75,15 @@ fn login_retries_with_other_chap_algorithms_if_chosen_one_fails() {
 fn long_login_text_is_split_and_reassembled() {
     let mut c = config();
     c.alias = Some("long ".repeat(2000));
-    let mut p = ScriptedTarget::connected(c);
-    let (first, mut text) = login_request(&mut p);
+    let mut target = ScriptedTarget::connected(c);
+    let (first, mut text) = login_request(&mut target);
     assert!(first.continues && first.transit.is_none() && text.len() == 8192);
-    respond(&mut p, &first, LoginStatus::Success, "");
-    let (second, rest) = login_request(&mut p);
+    respond(&mut target, &first, LoginStatus::Success, "");
+    let (second, rest) = login_request(&mut target);
     assert!(!second.continues && second.transit == Some(LoginStage::Operational));
     text += &rest;
     assert!(text.contains(&"long ".repeat(2000)) && text.ends_with("AuthMethod=None\0"));
-    let sn = p.sn();
+    let sn = target.sn();
     let mut piece = LoginResponse {
         continues: true,
         stage: LoginStage::Security,
@@ -97,12 +97,12 @@ fn long_login_text_is_split_and_reassembled() {
         status: LoginStatus::Success,
         data_len: 0,
     };
-    p.send_pdu(&ResponsePdu::Login(piece), b"AuthMethod=No");
-    let (third, text) = login_request(&mut p);
+    target.send_pdu(&ResponsePdu::Login(piece), b"AuthMethod=No");
+    let (third, text) = login_request(&mut target);
     assert!(text.is_empty() && third.transit.is_none());
-    (piece.continues, piece.sn) = (false, p.sn());
-    p.send_pdu(&ResponsePdu::Login(piece), b"ne\0X-vendor.key=1\0");
-    let (fourth, text) = login_request(&mut p);
+    (piece.continues, piece.sn) = (false, target.sn());
+    target.send_pdu(&ResponsePdu::Login(piece), b"ne\0X-vendor.key=1\0");
+    let (fourth, text) = login_request(&mut target);
     assert_eq!(
         (fourth.transit, text.as_str()),
         (Some(LoginStage::Operational), "X-vendor.key=NotUnderstood\0")
@@ -111,8 +111,8 @@ fn long_login_text_is_split_and_reassembled() {
 
 #[test]
 fn target_can_renegotiate_max_recv_data_segment_length() {
-    let mut p = ScriptedTarget::up(config());
-    let (lun, sn) = (0, p.sn());
+    let mut target = ScriptedTarget::up(config());
+    let (lun, sn) = (0, target.sn());
     let event = AsyncEvent::NegotiationRequest;
     let pdu = AsyncMessage {
         event,
@@ -124,29 +124,31 @@ fn target_can_renegotiate_max_recv_data_segment_length() {
         parameter3: 9,
         data_len: 0,
     };
-    p.send_pdu(&ResponsePdu::Async(pdu), &[]);
-    let requests = p.requests();
+    target.send_pdu(&ResponsePdu::Async(pdu), &[]);
+    let requests = target.requests();
     let [(RequestPdu::Text(request), text)] = &requests[..] else { panic!("{requests:?}") };
     assert_eq!(text, b"MaxRecvDataSegmentLength=262144\0");
-    let (sn, itt) = (p.sn(), request.itt);
+    let (sn, itt) = (target.sn(), request.itt);
     let pdu =
         TextResponse { final_: true, continues: false, lun: 0, itt, ttt: Tag::RESERVED, sn, data_len: 0 };
-    p.send_pdu(&ResponsePdu::Text(pdu), b"MaxRecvDataSegmentLength=1024\0");
-    assert_eq!(p.s.info().connections[0].1.max_send_len, 1024);
-    p.submit(1, crate::common::data_out(4096));
-    assert_eq!(p.requests()[0].1.len(), 1024);
+    target.send_pdu(&ResponsePdu::Text(pdu), b"MaxRecvDataSegmentLength=1024\0");
+    assert_eq!(target.session.info().connections[0].1.max_send_len, 1024);
+    target.submit(1, crate::common::data_out(4096));
+    assert_eq!(target.requests()[0].1.len(), 1024);
 }
 
 #[test]
 fn additional_connection_sends_tsih_and_omits_session_type() {
     let mut c = config();
     c.connections = 2;
-    let mut p = ScriptedTarget::connected(c);
-    p.login();
-    let Some(SessionAction::Connect { conn, .. }) = p.actions.pop() else { panic!("no second connection") };
-    p.conn = conn;
-    near!(p, connected, conn);
-    let (request, text) = login_request(&mut p);
+    let mut target = ScriptedTarget::connected(c);
+    target.login();
+    let Some(SessionAction::Connect { conn, .. }) = target.actions.pop() else {
+        panic!("no second connection")
+    };
+    target.conn = conn;
+    call_session!(target, connected, conn);
+    let (request, text) = login_request(&mut target);
     assert_eq!((request.tsih, request.cid), (77, 1));
     assert!(text.contains("InitiatorName=") && text.contains("TargetName=") && !text.contains("SessionType"));
 }
@@ -159,37 +161,42 @@ const FENCED: &str = "X-dev.plinth.life=Fenced\0";
 
 #[test]
 fn every_session_login_carries_the_node_incarnation() {
-    let named = "X-dev.plinth.life=mycluster/4/12/17\0";
+    let incarnation_key = "X-dev.plinth.life=mycluster/4/12/17\0";
     let mut c = cluster_node_config();
     c.connections = 2;
-    let mut p = ScriptedTarget::connected(c.clone());
-    let (first, text) = login_request(&mut p);
-    assert!(text.contains(named), "{text}");
+    let mut target = ScriptedTarget::connected(c.clone());
+    let (first, text) = login_request(&mut target);
+    assert!(text.contains(incarnation_key), "{text}");
     // A target that does not know the key replies NotUnderstood, and the initiator does not answer that.
-    respond(&mut p, &first, LoginStatus::Success, "AuthMethod=None\0X-dev.plinth.life=NotUnderstood\0");
-    assert!(!login_request(&mut p).1.contains("life"));
+    respond(&mut target, &first, LoginStatus::Success, "AuthMethod=None\0X-dev.plinth.life=NotUnderstood\0");
+    assert!(!login_request(&mut target).1.contains("life"));
 
-    let mut p = ScriptedTarget::connected(c.clone());
-    p.login();
-    let Some(SessionAction::Connect { conn, .. }) = p.actions.pop() else { panic!("no second connection") };
-    p.conn = conn;
-    near!(p, connected, conn);
-    assert!(login_request(&mut p).1.contains(named), "an additional connection must send the incarnation");
+    let mut target = ScriptedTarget::connected(c.clone());
+    target.login();
+    let Some(SessionAction::Connect { conn, .. }) = target.actions.pop() else {
+        panic!("no second connection")
+    };
+    target.conn = conn;
+    call_session!(target, connected, conn);
+    assert!(
+        login_request(&mut target).1.contains(incarnation_key),
+        "an additional connection must send the incarnation"
+    );
 
-    let mut p = ScriptedTarget::up(cluster_node_config());
-    let conn = p.conn;
-    near!(p, conn_failed, conn, "lost");
-    p.down_reason();
-    p.now = p.s.next_deadline();
-    near!(p, tick);
-    p.connect();
-    assert!(login_request(&mut p).1.contains(named), "a reconnect must send the incarnation");
+    let mut target = ScriptedTarget::up(cluster_node_config());
+    let conn = target.conn;
+    call_session!(target, conn_failed, conn, "lost");
+    target.down_reason();
+    target.now = target.session.next_deadline();
+    call_session!(target, tick);
+    target.connect();
+    assert!(login_request(&mut target).1.contains(incarnation_key), "a reconnect must send the incarnation");
 
-    let mut p = ScriptedTarget::connected(initiator_session::SessionConfig {
+    let mut target = ScriptedTarget::connected(initiator_session::SessionConfig {
         purpose: SessionPurpose::Discovery,
         ..c
     });
-    assert!(!login_request(&mut p).1.contains("life"), "a discovery session has no LUNs to fence");
+    assert!(!login_request(&mut target).1.contains("life"), "a discovery session has no LUNs to fence");
 }
 
 #[test]
@@ -198,27 +205,35 @@ fn fenced_incarnation_never_retries_login() {
     let fenced = SessionEndReason::Failed(LoginFailure::Fenced("mycluster/4/12/17".parse().unwrap()));
     let mut c = cluster_node_config();
     c.initial_attempts = 8;
-    let mut p = ScriptedTarget::connected(c);
-    let (first, _) = login_request(&mut p);
-    respond(&mut p, &first, LoginStatus::AuthorizationFailure, FENCED);
-    assert!(matches!(&p.actions[..], [SessionAction::Ended(end)] if *end == fenced), "{:?}", p.actions);
+    let mut target = ScriptedTarget::connected(c);
+    let (first, _) = login_request(&mut target);
+    respond(&mut target, &first, LoginStatus::AuthorizationFailure, FENCED);
+    assert!(
+        matches!(&target.actions[..], [SessionAction::Ended(end)] if *end == fenced),
+        "{:?}",
+        target.actions
+    );
 
     // On a reconnect, the waiting commands complete immediately.
-    let mut p = ScriptedTarget::up(cluster_node_config());
-    p.command(1, crate::common::data_out(512));
-    let conn = p.conn;
-    near!(p, conn_failed, conn, "lost");
-    p.down_reason();
-    p.now = p.s.next_deadline();
-    near!(p, tick);
-    p.connect();
-    p.submit(2, crate::common::data_out(512));
-    let (first, _) = login_request(&mut p);
-    respond(&mut p, &first, LoginStatus::AuthorizationFailure, FENCED);
-    assert!(matches!(&p.actions[..], [SessionAction::Ended(end)] if *end == fenced), "{:?}", p.actions);
-    assert_eq!(p.done.iter().map(|d| d.0).collect::<Vec<_>>(), [1, 2]);
-    p.wait(Duration::from_secs(3600));
-    assert_eq!(p.actions.len(), 1, "a fenced incarnation must not reconnect");
+    let mut target = ScriptedTarget::up(cluster_node_config());
+    target.command(1, crate::common::data_out(512));
+    let conn = target.conn;
+    call_session!(target, conn_failed, conn, "lost");
+    target.down_reason();
+    target.now = target.session.next_deadline();
+    call_session!(target, tick);
+    target.connect();
+    target.submit(2, crate::common::data_out(512));
+    let (first, _) = login_request(&mut target);
+    respond(&mut target, &first, LoginStatus::AuthorizationFailure, FENCED);
+    assert!(
+        matches!(&target.actions[..], [SessionAction::Ended(end)] if *end == fenced),
+        "{:?}",
+        target.actions
+    );
+    assert_eq!(target.done.iter().map(|d| d.0).collect::<Vec<_>>(), [1, 2]);
+    target.wait(Duration::from_secs(3600));
+    assert_eq!(target.actions.len(), 1, "a fenced incarnation must not reconnect");
 }
 
 #[test]
@@ -233,10 +248,15 @@ fn other_login_refusals_are_not_treated_as_fencing() {
         ),
         (cluster_node_config().incarnation, LoginStatus::NotFound, FENCED),
     ] {
-        let mut p = ScriptedTarget::connected(initiator_session::SessionConfig { incarnation, ..config() });
-        let (first, _) = login_request(&mut p);
-        respond(&mut p, &first, status, text);
+        let mut target =
+            ScriptedTarget::connected(initiator_session::SessionConfig { incarnation, ..config() });
+        let (first, _) = login_request(&mut target);
+        respond(&mut target, &first, status, text);
         let refused = SessionEndReason::Failed(LoginFailure::Refused(status));
-        assert!(matches!(&p.actions[..], [SessionAction::Ended(end)] if *end == refused), "{:?}", p.actions);
+        assert!(
+            matches!(&target.actions[..], [SessionAction::Ended(end)] if *end == refused),
+            "{:?}",
+            target.actions
+        );
     }
 }

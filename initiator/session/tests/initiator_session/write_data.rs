@@ -10,9 +10,9 @@ fn unsolicited(initial_r2t: bool, immediate: bool, len: usize) -> (bool, Vec<usi
     c.settings.session.initial_r2t = initial_r2t;
     c.settings.session.immediate_data = immediate;
     c.settings.session.first_burst_len = 20_000;
-    let mut p = ScriptedTarget::up(c);
-    p.submit(1, data_out(len));
-    let sent = p.requests();
+    let mut target = ScriptedTarget::up(c);
+    target.submit(1, data_out(len));
+    let sent = target.requests();
     let RequestPdu::ScsiCommand(command) = sent[0].0 else { panic!() };
     assert!(command.write && !command.read && command.expected_len as usize == len);
     let mut at = sent[0].1.len();
@@ -36,35 +36,35 @@ fn unsolicited_data_follows_negotiated_parameters() {
     assert_eq!(unsolicited(false, false, 512), (false, vec![0, 512]));
 }
 
-fn send_r2t(p: &mut ScriptedTarget, itt: Tag, n: u32, ttt: u32, offset: u32, len: u32) {
-    let sn = p.sequence_numbers(p.stat_sn);
+fn send_r2t(target: &mut ScriptedTarget, itt: Tag, n: u32, ttt: u32, offset: u32, len: u32) {
+    let sn = target.sequence_numbers(target.stat_sn);
     let pdu = R2t { lun: 0, itt, ttt: Tag(ttt), sn, r2t_sn: Serial(n), offset, desired_len: len };
-    p.send_pdu(&ResponsePdu::R2t(pdu), &[]);
+    target.send_pdu(&ResponsePdu::R2t(pdu), &[]);
 }
 
 #[test]
 fn a_small_command_does_not_wait_for_a_large_write() {
-    let mut p = ScriptedTarget::up(config());
-    let write = p.command(1, data_out(4 << 20));
-    send_r2t(&mut p, write, 0, 9, 262_144, 2 << 20);
+    let mut target = ScriptedTarget::up(config());
+    let write = target.command(1, data_out(4 << 20));
+    send_r2t(&mut target, write, 0, 9, 262_144, 2 << 20);
     for token in 2..5 {
-        p.submit(token, read_buffer(512));
+        target.submit(token, read_buffer(512));
     }
     let kinds: Vec<_> =
-        p.requests().into_iter().map(|(pdu, _)| matches!(pdu, RequestPdu::DataOut(_))).collect();
+        target.requests().into_iter().map(|(pdu, _)| matches!(pdu, RequestPdu::DataOut(_))).collect();
     assert_eq!(kinds[..7], [false, true, false, true, false, true, true]);
     assert_eq!(kinds.len(), 3 + (2 << 20) / 8192);
 }
 
 #[test]
 fn outstanding_r2ts_are_served_in_order() {
-    let mut p = ScriptedTarget::up(config());
-    assert_eq!(p.s.info().params.max_outstanding_r2t, 8);
-    let write = p.command(1, data_out(1 << 20));
+    let mut target = ScriptedTarget::up(config());
+    assert_eq!(target.session.info().params.max_outstanding_r2t, 8);
+    let write = target.command(1, data_out(1 << 20));
     for n in 0..8 {
-        send_r2t(&mut p, write, n, 100 + n, 262_144 + n * 10_000, 10_000);
+        send_r2t(&mut target, write, n, 100 + n, 262_144 + n * 10_000, 10_000);
     }
-    let sent = p.requests();
+    let sent = target.requests();
     let all: Vec<_> = sent
         .iter()
         .map(|(pdu, data)| match pdu {
@@ -80,7 +80,7 @@ fn outstanding_r2ts_are_served_in_order() {
         .collect();
     assert_eq!(all, expected);
     // Those R2Ts are complete, so the target may send as many again.
-    send_r2t(&mut p, write, 8, 200, 400_000, 512);
-    assert_eq!(p.requests().len(), 1);
-    assert!(!p.closed);
+    send_r2t(&mut target, write, 8, 200, 400_000, 512);
+    assert_eq!(target.requests().len(), 1);
+    assert!(!target.closed);
 }

@@ -9,7 +9,7 @@ impl Simulation {
             let max = if self.random.one_in(3) { 50_000 } else { 4000 };
             self.schedule(0, max, SimulationEvent::InjectFault);
         }
-        let path = self.random.below(self.links.len() as u64) as usize;
+        let path = self.random.below(self.paths.len() as u64) as usize;
         match self.random.below(16) {
             0..=6 => self.drop_session(path),
             7..=8 => return self.power_loss(),
@@ -38,13 +38,13 @@ impl Simulation {
                 self.target.unit.set_access_state(1 + path as u16, to, false);
                 self.schedule(0, 3_000_000, SimulationEvent::Access { path });
             }
-            14 if self.plan.seed.is_multiple_of(4) => {
+            14 if self.params.seed.is_multiple_of(4) => {
                 self.may_fail = true;
-                let on = if self.random.one_in(2) { FaultScope::Flushes } else { FaultScope::Reads };
-                trace!(self, "{on:?} fail once");
+                let scope = if self.random.one_in(2) { FaultScope::Flushes } else { FaultScope::Reads };
+                trace!(self, "{scope:?} fail once");
                 self.target
                     .device
-                    .inject(Fault::whole_device(on, FaultEffect::Fail(IoErrorKind::Medium)).times(1));
+                    .inject(Fault::whole_device(scope, FaultEffect::Fail(IoErrorKind::Medium)).times(1));
             }
             _ => {
                 trace!(self, "the disk is slow");
@@ -57,23 +57,23 @@ impl Simulation {
 
     /// The initiator loses a session. The target may keep executing the commands that it has received for a while.
     fn drop_session(&mut self, path: usize) {
-        let Some(session) = self.links[path].session.take() else { return };
+        let Some(session) = self.paths[path].session.take() else { return };
         trace!(self, "path {path} is cut");
         let arrivals = self
             .time
             .cancel_all(|e| matches!(e, SimulationEvent::CommandArrival { session: s, .. } if *s == session));
         // A prefix of the commands in transit still arrives, late and in order.
         let received = self.random.below(arrivals.len() as u64 + 1) as usize;
-        let mut late = self.time.now();
+        let mut arrival_at = self.time.now();
         for event in arrivals.into_iter().take(received) {
-            late = late + us(self.random.pick(&[100, 10_000, 400_000]));
-            late = late.min(self.time.now() + ARRIVAL_DELAY_MAX);
-            self.time.at(late, event);
+            arrival_at = arrival_at + us(self.random.pick(&[100, 10_000, 400_000]));
+            arrival_at = arrival_at.min(self.time.now() + ARRIVAL_DELAY_MAX);
+            self.time.at(arrival_at, event);
         }
         match self.random.one_in(3) {
-            true if self.lax => self.target.close(session),
+            true if self.keeps_old_tasks => self.target.close(session),
             true => self.target.logout(session),
-            false => self.links[path].old_sessions.push(session),
+            false => self.paths[path].old_sessions.push(session),
         }
         self.notify_session_lost(path);
     }
@@ -81,42 +81,43 @@ impl Simulation {
     /// Notifies the disk that a path's session is lost, and schedules the path's return.
     fn notify_session_lost(&mut self, path: usize) {
         let id = PathId(path as u32);
-        let first = self.random.one_in(2);
-        if first {
+        let is_reported_first = self.random.one_in(2);
+        if is_reported_first {
             self.disk.path_down(cx!(self), id);
         }
-        for (token, flight) in std::mem::take(&mut self.links[path].in_flight) {
-            let bufs = flight.command.data.into_bufs();
+        for (token, pending_command) in std::mem::take(&mut self.paths[path].in_flight) {
+            let bufs = pending_command.command.data.into_bufs();
             let outcome = CommandOutcome::ConnectionLost { sent: true };
             self.disk.completed(cx!(self), token, CompletedCommand { outcome, bufs });
         }
-        if !first {
+        if !is_reported_first {
             self.disk.path_down(cx!(self), id);
         }
-        let link = &mut self.links[path];
-        link.generation += 1;
-        let turn = link.generation;
-        let away = self.random.pick(&[500, 20_000, 3_000_000]);
-        self.schedule(0, away, SimulationEvent::Up { path, generation: turn });
+        let path_state = &mut self.paths[path];
+        path_state.generation += 1;
+        let generation = path_state.generation;
+        let downtime = self.random.pick(&[500, 20_000, 3_000_000]);
+        self.schedule(0, downtime, SimulationEvent::Up { path, generation });
         if self.random.one_in(4) {
-            self.schedule(0, away, SimulationEvent::Fail { path, generation: turn });
+            self.schedule(0, downtime, SimulationEvent::Fail { path, generation });
         }
     }
 
-    pub(super) fn up(&mut self, path: usize, turn: u32) {
-        if self.links[path].generation != turn {
+    pub(super) fn up(&mut self, path: usize, generation: u32) {
+        if self.paths[path].generation != generation {
             return;
         }
-        // The login replaces the target's old sessions. Unless the target is lax, it waits for their last operations.
-        for session in std::mem::take(&mut self.links[path].old_sessions) {
-            if self.lax { self.target.close(session) } else { self.target.logout(session) }
+        // The login replaces the target's old sessions. Unless the target lets their tasks continue, it waits for their last
+        // operations.
+        for session in std::mem::take(&mut self.paths[path].old_sessions) {
+            if self.keeps_old_tasks { self.target.close(session) } else { self.target.logout(session) }
         }
-        if !self.lax && self.target.is_settling() {
-            return self.schedule(50, 200, SimulationEvent::Up { path, generation: turn });
+        if !self.keeps_old_tasks && self.target.is_settling() {
+            return self.schedule(50, 200, SimulationEvent::Up { path, generation });
         }
         // Sometimes a new session replaces the old one, and its scan consumes the unit attention.
-        let others = self.links.iter().any(|l| l.session.is_some());
-        let is_new_path = others && self.random.one_in(4);
+        let has_other_path = self.paths.iter().any(|l| l.session.is_some());
+        let is_new_path = has_other_path && self.random.one_in(4);
         trace!(self, "path {path} is back{}", if is_new_path { " as a new path" } else { "" });
         let session = self.target.login(1 + path as u16);
         if self.omits_unit_attention || is_new_path {
@@ -128,10 +129,10 @@ impl Simulation {
             );
             self.target.replies.pop();
         }
-        let link = &mut self.links[path];
-        link.generation += 1;
-        link.session = Some(session);
-        link.failed = false;
+        let path_state = &mut self.paths[path];
+        path_state.generation += 1;
+        path_state.session = Some(session);
+        path_state.failed = false;
         let id = PathId(path as u32);
         if is_new_path {
             self.disk.remove_path(cx!(self), id);
@@ -144,21 +145,22 @@ impl Simulation {
     /// The target loses power, and with it its sessions, tasks and cache.
     fn power_loss(&mut self) -> Result<(), String> {
         trace!(self, "the target loses power");
-        for path in 0..self.links.len() {
-            let link = &mut self.links[path];
-            for session in std::mem::take(&mut link.old_sessions).into_iter().chain(link.session) {
+        for path in 0..self.paths.len() {
+            let path_state = &mut self.paths[path];
+            for session in std::mem::take(&mut path_state.old_sessions).into_iter().chain(path_state.session)
+            {
                 self.target.logout(session);
             }
         }
         self.crash()?;
         for (id, kind) in &mut self.pending {
-            if let RequestKind::Flush(_, owed, ..) = kind {
+            if let RequestKind::Flush(_, lost_blocks, ..) = kind {
                 let covered = |b: &&u64| self.write_completed_at.get(*b).is_some_and(|at| at < id);
-                owed.extend(self.unreported_lost_blocks.iter().filter(covered));
+                lost_blocks.extend(self.unreported_lost_blocks.iter().filter(covered));
             }
         }
-        for path in 0..self.links.len() {
-            if self.links[path].session.take().is_some() {
+        for path in 0..self.paths.len() {
+            if self.paths[path].session.take().is_some() {
                 self.notify_session_lost(path);
             }
         }
@@ -177,11 +179,11 @@ impl Simulation {
             self.oracle.check_after_crash(block, &bytes).map_err(|v| format!("after a power loss, {v}"))?;
             let read = self.oracle.read(block..block + 1);
             let lost = self.oracle.read_done(read, &bytes).is_err();
-            if lost && self.plan.shared && !self.discarded.contains(&block) {
+            if lost && self.params.shared && !self.discarded.contains(&block) {
                 self.unreported_lost_blocks.insert(block);
             }
         }
-        if self.plan.shared {
+        if self.params.shared {
             self.oracle.mark_all_in_doubt();
         }
         Ok(())

@@ -17,7 +17,7 @@ use iscsi::serial::Serial;
 use iscsi::text::{DuplicateKeyPolicy, Text, TextLimits, TextWriter};
 
 pub struct ScriptedTarget {
-    pub s: Session,
+    pub session: Session,
     pub pool: Pool,
     pub rng: SeededRandom,
     pub now: Mono,
@@ -33,10 +33,10 @@ pub struct ScriptedTarget {
 }
 
 #[macro_export]
-macro_rules! near {
-    ($p:expr, $method:ident $(, $arg:expr)*) => {{
-        let mut cx = initiator_session::SessionContext { now: $p.now, pool: &$p.pool, entropy: &mut $p.rng };
-        $p.s.$method(&mut cx $(, $arg)*)
+macro_rules! call_session {
+    ($target:expr, $method:ident $(, $arg:expr)*) => {{
+        let mut cx = initiator_session::SessionContext { now: $target.now, pool: &$target.pool, entropy: &mut $target.rng };
+        $target.session.$method(&mut cx $(, $arg)*)
     }};
 }
 
@@ -58,7 +58,7 @@ pub fn config() -> SessionConfig {
 }
 
 /// Encodes a PDU and its data, without digests.
-pub fn wire(pdu: &ResponsePdu, data: &[u8]) -> Vec<u8> {
+pub fn encode_pdu(pdu: &ResponsePdu, data: &[u8]) -> Vec<u8> {
     let mut bhs = [0; BHS_LEN];
     pdu.encode(&mut bhs);
     set_data_len(&mut bhs, data.len() as u32);
@@ -72,9 +72,9 @@ impl ScriptedTarget {
     /// Returns a connected session whose first Login Request is ready to send.
     pub fn connected(config: SessionConfig) -> ScriptedTarget {
         let (pool, mut rng, now) = (Pool::default(), SeededRandom::new(5), Mono::from_nanos(1_000_000_000));
-        let s = Session::new(&mut SessionContext { now, pool: &pool, entropy: &mut rng }, config);
-        let mut p = ScriptedTarget {
-            s,
+        let session = Session::new(&mut SessionContext { now, pool: &pool, entropy: &mut rng }, config);
+        let mut target = ScriptedTarget {
+            session,
             pool,
             rng,
             now,
@@ -87,31 +87,33 @@ impl ScriptedTarget {
             max_receive_bytes: usize::MAX,
             closed: false,
         };
-        p.connect();
-        p
+        target.connect();
+        target
     }
 
     /// Accepts the connection that the session requests.
     pub fn connect(&mut self) {
         let conn = loop {
-            match self.s.poll_action().expect("the session must request a connection") {
+            match self.session.poll_action().expect("the session must request a connection") {
                 SessionAction::Connect { conn, .. } => break conn,
                 other => self.actions.push(other),
             }
         };
         (self.conn, self.closed, self.cmd_sn) = (conn, false, 1);
-        near!(self, connected, conn);
+        call_session!(self, connected, conn);
     }
 
+    /// Returns a session in the full feature phase.
     pub fn up(config: SessionConfig) -> ScriptedTarget {
-        let mut p = ScriptedTarget::connected(config);
-        p.login();
-        p.poll();
-        assert!(matches!(p.actions[..], [SessionAction::Up]), "{:?}", p.actions);
-        p.actions.clear();
-        p
+        let mut target = ScriptedTarget::connected(config);
+        target.login();
+        target.poll();
+        assert!(matches!(target.actions[..], [SessionAction::Up]), "{:?}", target.actions);
+        target.actions.clear();
+        target
     }
 
+    /// Returns the sequence numbers for the next response, and advances StatSN.
     pub fn sn(&mut self) -> TargetSequenceNumbers {
         self.stat_sn = self.stat_sn.wrapping_add(1);
         self.sequence_numbers(self.stat_sn.wrapping_sub(1))
@@ -129,13 +131,13 @@ impl ScriptedTarget {
     pub fn login(&mut self) {
         let mut negotiator = Negotiator::leading(Role::Target, NegotiationSettings::default());
         loop {
-            let [(RequestPdu::Login(p), data)] = &self.requests()[..] else {
+            let [(RequestPdu::Login(request), data)] = &self.requests()[..] else {
                 panic!("expected one Login Request")
             };
             let text =
                 Text::parse(data.clone(), TextLimits::NEGOTIATION, DuplicateKeyPolicy::Refused).unwrap();
             let mut out = TextWriter::new();
-            let security = negotiator.receive(&text, p.stage, &mut out).unwrap().security.len();
+            let security = negotiator.receive(&text, request.stage, &mut out).unwrap().security.len();
             if security > 0 {
                 out.pair("AuthMethod", "None");
                 out.pair("TargetPortalGroupTag", 1);
@@ -143,19 +145,19 @@ impl ScriptedTarget {
             let sn = self.sn();
             let response = LoginResponse {
                 continues: false,
-                stage: p.stage,
-                transit: p.transit,
+                stage: request.stage,
+                transit: request.transit,
                 version_max: 0,
                 version_active: 0,
-                isid: p.isid,
+                isid: request.isid,
                 tsih: 77,
-                itt: p.itt,
+                itt: request.itt,
                 sn,
                 status: LoginStatus::Success,
                 data_len: 0,
             };
             self.send_pdu(&ResponsePdu::Login(response), out.as_bytes());
-            if p.transit == Some(LoginStage::FullFeature) {
+            if request.transit == Some(LoginStage::FullFeature) {
                 return;
             }
         }
@@ -164,10 +166,10 @@ impl ScriptedTarget {
     /// Returns all bytes that the initiator has ready to send.
     pub fn sent(&mut self) -> Vec<u8> {
         let mut bytes = vec![];
-        while let Some(batch) = near!(self, take_tx, self.conn, 64, 256 * 1024) {
+        while let Some(batch) = call_session!(self, take_tx, self.conn, 64, 256 * 1024) {
             batch.segments.iter().for_each(|&s| bytes.extend_from_slice(batch.bytes(s)));
             let n = batch.total;
-            near!(self, tx_done, self.conn, batch, n);
+            call_session!(self, tx_done, self.conn, batch, n);
         }
         bytes
     }
@@ -192,13 +194,13 @@ impl ScriptedTarget {
     }
 
     pub fn send_pdu(&mut self, pdu: &ResponsePdu, data: &[u8]) {
-        self.feed(&wire(pdu, data));
+        self.feed(&encode_pdu(pdu, data));
     }
 
     pub fn feed(&mut self, bytes: &[u8]) {
         let mut rest = bytes;
         while !rest.is_empty() {
-            let Some(mut batch) = near!(self, take_rx, self.conn) else { break };
+            let Some(mut batch) = call_session!(self, take_rx, self.conn) else { break };
             let mut n = 0;
             for to in batch.direct.iter_mut().chain([&mut batch.staging]) {
                 let k = to.len().min(rest.len()).min(self.max_receive_bytes - n);
@@ -207,13 +209,13 @@ impl ScriptedTarget {
                 n += k;
             }
             assert!(n > 0, "the receive batch has no free space");
-            near!(self, rx_done, self.conn, batch, n);
+            call_session!(self, rx_done, self.conn, batch, n);
         }
         self.poll();
     }
 
     pub fn poll(&mut self) {
-        while let Some(action) = self.s.poll_action() {
+        while let Some(action) = self.session.poll_action() {
             match action {
                 SessionAction::Transmit(_) | SessionAction::Resume(_) => {}
                 SessionAction::Close(conn) => {
@@ -228,9 +230,9 @@ impl ScriptedTarget {
 
     pub fn wait(&mut self, time: Duration) {
         let until = self.now + time;
-        while self.s.next_deadline() <= until {
-            self.now = self.now.max(self.s.next_deadline());
-            near!(self, tick);
+        while self.session.next_deadline() <= until {
+            self.now = self.now.max(self.session.next_deadline());
+            call_session!(self, tick);
         }
         self.now = until;
         self.poll();
@@ -238,7 +240,7 @@ impl ScriptedTarget {
 
     pub fn submit(&mut self, token: u64, data: CommandData) {
         let command = Command { lun: 0, cdb: [0x28; 16], data, timeout: Duration::from_secs(30) };
-        near!(self, submit, token, command);
+        call_session!(self, submit, token, command);
     }
 
     /// Sends a command, and returns its tag.

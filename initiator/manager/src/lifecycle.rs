@@ -136,7 +136,8 @@ impl RunningInitiator {
         self.sessions().map_or(Ok(()), |sessions| sessions.end_incarnations(last))
     }
 
-    /// Logs in as the node's new incarnation: to `all` automatic sessions, or only to those that are being retried.
+    /// Logs in as the node's new incarnation. If `all` is set, this starts every automatic session. Otherwise it only retries the
+    /// pending logins.
     pub fn relogin_sessions(&self, root: &Root, all: bool) {
         match self.auto_login() {
             Some(auto_login) if all => auto_login.set_desired(self.automatic_sessions(root)),
@@ -145,7 +146,8 @@ impl RunningInitiator {
         }
     }
 
-    /// The sessions that their records mark as automatic, and those that existed when the previous daemon exited.
+    /// Returns the sessions whose records request an automatic login, and the sessions that existed when the previous daemon
+    /// exited.
     fn automatic_sessions(&self, root: &Root) -> Vec<DesiredSession> {
         let mut problems = Vec::new();
         let persisted = self.sessions().map(SessionManager::persisted_sessions).unwrap_or_default();

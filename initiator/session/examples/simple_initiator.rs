@@ -1,6 +1,6 @@
-//! Talks to a real target, using one thread and plain sockets.
+//! A minimal initiator for testing against a real target, using one thread and plain sockets.
 //!
-//! `talk HOST:PORT` runs a discovery. `talk HOST:PORT TARGET LUN [KEY=VALUE...]` logs in with those keys (and `CHAP=USER:SECRET`,
+//! `simple_initiator HOST:PORT` runs a discovery. `simple_initiator HOST:PORT TARGET LUN [KEY=VALUE...]` logs in with those keys (and `CHAP=USER:SECRET`,
 //! `TARGET_CHAP=USER:SECRET`), OVERWRITES the first 16 MiB of the LUN with a pattern, reads it back, and logs out.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -22,7 +22,7 @@ use iscsi::chap::Account;
 use iscsi::isid::Isid;
 use iscsi::params::NegotiationSettings;
 
-struct Talk {
+struct Client {
     session: Session,
     pool: Pool,
     random: SeededRandom,
@@ -34,10 +34,10 @@ struct Talk {
 }
 
 macro_rules! call {
-    ($t:expr, $method:ident $(, $arg:expr)*) => {{
-        let now = Mono::from_nanos($t.start.elapsed().as_nanos() as u64 + 1);
-        let mut cx = SessionContext { now, pool: &$t.pool, entropy: &mut $t.random };
-        $t.session.$method(&mut cx $(, $arg)*)
+    ($client:expr, $method:ident $(, $arg:expr)*) => {{
+        let now = Mono::from_nanos($client.start.elapsed().as_nanos() as u64 + 1);
+        let mut cx = SessionContext { now, pool: &$client.pool, entropy: &mut $client.random };
+        $client.session.$method(&mut cx $(, $arg)*)
     }};
 }
 
@@ -83,25 +83,29 @@ fn main() {
     let session =
         Session::new(&mut SessionContext { now: Mono::ZERO, pool: &pool, entropy: &mut random }, config);
     let (start, sockets, done) = (Instant::now(), BTreeMap::new(), BTreeMap::new());
-    let mut t = Talk { session, pool, random, start, sockets, done, up: false, end_reason: None };
+    let mut client = Client { session, pool, random, start, sockets, done, up: false, end_reason: None };
     if let Some(lun) = args.get(2) {
-        t.until(|t| t.up);
-        println!("{:#?}", t.session.info());
-        t.exercise(iscsi::lun::encode(lun.parse().unwrap()).unwrap());
+        client.run_until(|client| client.up);
+        println!("{:#?}", client.session.info());
+        client.exercise(iscsi::lun::encode(lun.parse().unwrap()).unwrap());
         // Stay idle for a moment to exercise the pings.
         let until = Instant::now() + Duration::from_secs(6);
-        t.until(|_| Instant::now() > until);
-        println!("{} connections, {:?}", t.session.info().connections.len(), t.session.info().stats);
-        call!(t, logout);
+        client.run_until(|_| Instant::now() > until);
+        println!(
+            "{} connections, {:?}",
+            client.session.info().connections.len(),
+            client.session.info().stats
+        );
+        call!(client, logout);
     }
-    t.until(|t| t.end_reason.is_some());
-    println!("{:?}", t.end_reason);
+    client.run_until(|client| client.end_reason.is_some());
+    println!("{:?}", client.end_reason);
 }
 
-impl Talk {
-    fn until(&mut self, over: impl Fn(&Talk) -> bool) {
-        while !over(self) {
-            assert!(self.end_reason.is_none() || over(self), "{:?}", self.end_reason);
+impl Client {
+    fn run_until(&mut self, is_done: impl Fn(&Client) -> bool) {
+        while !is_done(self) {
+            assert!(self.end_reason.is_none() || is_done(self), "{:?}", self.end_reason);
             self.poll_once();
         }
     }
@@ -165,23 +169,23 @@ impl Talk {
         let Some((socket, armed)) = self.sockets.get_mut(&conn) else { return false };
         let Some(mut batch) = armed.take().or_else(|| call!(self, take_rx, conn)) else { return false };
         let mut n = 0;
-        let mut over = false;
+        let mut is_closed = false;
         for to in batch.direct.iter_mut().chain([&mut batch.staging]) {
             match socket.read(to) {
                 Ok(k) => {
-                    over |= k == 0;
+                    is_closed |= k == 0;
                     n += k;
                     if k < to.len() {
                         break;
                     }
                 }
                 Err(e) => {
-                    over |= e.kind() != ErrorKind::WouldBlock;
+                    is_closed |= e.kind() != ErrorKind::WouldBlock;
                     break;
                 }
             }
         }
-        if n == 0 && !over {
+        if n == 0 && !is_closed {
             *armed = Some(batch);
             return false;
         }
@@ -195,7 +199,7 @@ impl Talk {
             let command = Command { lun, cdb, data, timeout: Duration::from_secs(30) };
             call!(self, submit, token, command);
         }
-        self.until(|t| t.done.len() as u64 == n);
+        self.run_until(|client| client.done.len() as u64 == n);
         std::mem::take(&mut self.done).into_values().collect()
     }
 
