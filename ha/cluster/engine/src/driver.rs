@@ -366,6 +366,7 @@ impl Driver {
         };
         if let Err(e) = task::detach("cluster-names", body) {
             tracing::error!(error = %e, "cannot start a thread to retry unresolved node names");
+            self.is_resolving_names = false;
         }
     }
 

@@ -3,7 +3,7 @@ use std::time::Duration;
 use base::{Incarnation, Mono, NodeId, ViewId};
 
 use super::*;
-use crate::wire::LogEntry;
+use crate::wire::{EntryBody, LogEntry};
 use crate::{MembershipConfig, PersistedMembership, QuorumJudge, QuorumVerdict};
 
 struct NullJudge;
