@@ -23,17 +23,17 @@ pub struct Command {
 pub type Run = fn(&[OsString]) -> i32;
 
 /// A command that replaces a stock tool and has its own link.
-const fn tool(name: &'static str, about: &'static str, run: Run) -> Command {
-    Command { name, summary: about, has_link: true, run }
+const fn tool(name: &'static str, summary: &'static str, run: Run) -> Command {
+    Command { name, summary, has_link: true, run }
 }
 
 /// A command that is only called as `plinth NAME`.
-const fn subcommand_only(name: &'static str, about: &'static str, run: Run) -> Command {
-    Command { name, summary: about, has_link: false, run }
+const fn subcommand_only(name: &'static str, summary: &'static str, run: Run) -> Command {
+    Command { name, summary, has_link: false, run }
 }
 
-/// The command that `plinth lvs` runs if a load balancer subcommand follows. Otherwise, and through its link, `lvs` is lvm2's
-/// command.
+/// The command that `plinth lvs` runs if a load balancer subcommand follows. In all other cases, including a call through the
+/// `lvs` link, `lvs` is lvm2's command.
 pub const BALANCER: &str = "balancer";
 
 /// The public commands: Plinth's own first, then the compatible tools by the package that they replace.

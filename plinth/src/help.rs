@@ -46,7 +46,7 @@ mod tests {
         assert_eq!(listed.len(), command_table::public().count());
         for command in command_table::public() {
             let entries = listed.iter().filter(|(name, _)| *name == command.name);
-            let summaries: Vec<&str> = entries.map(|(_, about)| about.trim()).collect();
+            let summaries: Vec<&str> = entries.map(|(_, summary)| summary.trim()).collect();
             assert_eq!(summaries, [command.summary], "{}", command.name);
             assert!(!command.summary.is_empty(), "{} has no summary", command.name);
         }

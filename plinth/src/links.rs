@@ -11,7 +11,8 @@ const USAGE: &str = "Usage: plinth links DIR
 Creates a link in DIR for each compatible command, and creates DIR if it does not exist. If DIR is in the PATH, it also
 creates a link for plinth itself, and skips links that would hide an installed Pacemaker tool.";
 
-/// Pacemaker's tools, which must not be shadowed: Pacemaker may run Plinth's agents, and they must be able to reach it.
+/// Pacemaker's tools, which must not be shadowed: Pacemaker may run Plinth's agents, and those agents reach Pacemaker through
+/// these tools.
 const PACEMAKER_TOOLS: &[&str] = &["pcs", "crm", "crm_mon", "crm_attribute", "crm_master", "crm_node"];
 
 /// Runs the command and returns its exit code.
@@ -47,16 +48,16 @@ fn create_links(dir: &Path) -> io::Result<Vec<PathBuf>> {
     std::fs::create_dir_all(dir)?;
     let tools = crate::command_table::public().filter(|c| c.has_link).map(|c| c.name);
     let search_path = std::env::var_os("PATH").unwrap_or_default();
-    let own = is_in_search_path(dir, &search_path).then_some("plinth");
+    let plinth_link = is_in_search_path(dir, &search_path).then_some("plinth");
     let mut created = Vec::new();
-    for name in own.into_iter().chain(tools) {
+    for name in plinth_link.into_iter().chain(tools) {
         let path = dir.join(name);
         let with_path = |e: io::Error| io::Error::new(e.kind(), format!("{}: {e}", path.display()));
         if is_lvm2_tool(&path, &program) {
             eprintln!("plinth links: skipping {}: it belongs to lvm2", path.display());
             continue;
         }
-        if let Some(stock_tool) = own.and_then(|_| find_pacemaker_tool(name, &search_path)) {
+        if let Some(stock_tool) = plinth_link.and_then(|_| find_pacemaker_tool(name, &search_path)) {
             eprintln!(
                 "plinth links: not shadowing Pacemaker's {}; run `plinth {name}` to use Plinth's version",
                 stock_tool.display()
@@ -66,7 +67,7 @@ fn create_links(dir: &Path) -> io::Result<Vec<PathBuf>> {
         match std::fs::symlink_metadata(&path) {
             // Replace only symlinks. A real program with this name belongs to another package.
             Ok(meta) if meta.is_symlink() => std::fs::remove_file(&path).map_err(with_path)?,
-            // The program itself is in this directory under that name.
+            // This file is the running program itself.
             Ok(_) if path.canonicalize()? == program => continue,
             Ok(_) => {
                 return Err(with_path(io::Error::new(
@@ -87,11 +88,11 @@ fn is_lvm2_tool(path: &Path, program: &Path) -> bool {
     path.canonicalize().is_ok_and(|real| real != *program && real.file_name() == Some(OsStr::new("lvm")))
 }
 
-/// Finds Pacemaker's own tool of this name in `path`. It is a regular file, whereas Plinth's tools are links.
+/// Finds Pacemaker's tool `name` in the search path `path`. Pacemaker's tools are regular files, whereas Plinth's tools are links.
 fn find_pacemaker_tool(name: &str, path: &OsStr) -> Option<PathBuf> {
-    let mut all =
+    let mut candidates =
         std::env::split_paths(path).map(|dir| dir.join(name)).filter(|_| PACEMAKER_TOOLS.contains(&name));
-    all.find(|file| file.symlink_metadata().is_ok_and(|meta| meta.is_file()))
+    candidates.find(|file| file.symlink_metadata().is_ok_and(|meta| meta.is_file()))
 }
 
 /// Whether a shell with this `PATH` finds programs in `dir`.
@@ -128,13 +129,13 @@ mod tests {
     #[test]
     fn stock_lvm2_tools_are_detected() {
         let dir = tempfile::tempdir().unwrap();
-        let (lvm, pvs, own) = (dir.path().join("lvm"), dir.path().join("pvs"), dir.path().join("plinth"));
+        let (lvm, pvs, plinth) = (dir.path().join("lvm"), dir.path().join("pvs"), dir.path().join("plinth"));
         std::fs::write(&lvm, "").unwrap();
-        std::fs::write(&own, "").unwrap();
+        std::fs::write(&plinth, "").unwrap();
         symlink(&lvm, &pvs).unwrap();
-        assert!(is_lvm2_tool(&lvm, &own) && is_lvm2_tool(&pvs, &own));
+        assert!(is_lvm2_tool(&lvm, &plinth) && is_lvm2_tool(&pvs, &plinth));
         std::fs::remove_file(&pvs).unwrap();
-        symlink(&own, &pvs).unwrap();
-        assert!(!is_lvm2_tool(&pvs, &own) && !is_lvm2_tool(&dir.path().join("vgs"), &own));
+        symlink(&plinth, &pvs).unwrap();
+        assert!(!is_lvm2_tool(&pvs, &plinth) && !is_lvm2_tool(&dir.path().join("vgs"), &plinth));
     }
 }

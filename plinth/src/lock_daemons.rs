@@ -1,5 +1,6 @@
 //! `clvmd` and `lvmlockd`: placeholder processes that run while the node daemon's volumes are part of a cluster. plinthd does the
-//! locking. They exist because Pacemaker's LVM-activate checks for them before it activates a volume of a shared group.
+//! locking. The placeholders exist because Pacemaker's LVM-activate checks for these processes before it activates a volume of a
+//! shared volume group.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -9,7 +10,7 @@ use clap::Parser;
 use clvm_daemon::run_placeholder;
 use service::StartOptions;
 
-/// The maximum wait for quorum. Together with the last poll, it stays below a daemon's start timeout.
+/// The maximum wait for quorum. This wait plus the last poll is shorter than a daemon's start timeout.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Run a placeholder process for programs that check for clvmd. It runs while plinthd's volumes are part of the cluster, and takes no

@@ -35,7 +35,8 @@ use crate::command_table::{BALANCER, find};
 fn main() -> ExitCode {
     let mut arguments: Vec<OsString> = std::env::args_os().collect();
     let invoked_as = arguments.first().map(|a| file_name(a)).unwrap_or_default();
-    // Resource agents find a `dmsetup` link in their PATH, but `plinth links` must not hide the host's own.
+    // Resource agents call `dmsetup` through a link in their own PATH. `plinth links` does not create that link, because it would
+    // hide the host's dmsetup.
     let name = match find(&invoked_as).filter(|c| c.has_link || c.name == "dmsetup") {
         Some(_) => invoked_as,
         None if arguments.len() > 1 => {

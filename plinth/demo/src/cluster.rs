@@ -1,4 +1,4 @@
-//! `plinth demo --cluster`: the process that owns the demo machines, runs the plan on them, and serves the other demo commands.
+//! `plinth demo --cluster`: the process that owns the demo hosts, runs the plan on them, and serves the other demo commands.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -10,16 +10,16 @@ use serde_json::Value;
 use service::{ShutdownReason, ShutdownReceiver, ShutdownSender};
 
 use crate::arguments::Arguments;
+use crate::demo_host::{DemoHostHandle, init};
 use crate::directory::DemoDir;
-use crate::machine::{MachineHandle, init};
 use crate::plan::{self, ClusterParams, SiteSettings, Step, StepAction};
 use crate::process::COMMAND_TIMEOUT;
-use crate::protocol::{FAILED, GetOverview, MachineAction, MachineInfo, Overview, StopDemo, SwitchMachine};
+use crate::protocol::{ControlHost, DemoHostInfo, FAILED, GetOverview, HostAction, Overview, StopDemo};
 use crate::rack::Rack;
 
-/// The timeout for one step on one machine.
+/// The timeout for one step on one demo host.
 const STEP_TIMEOUT: Duration = Duration::from_secs(300);
-/// How many lines of a machine's log are shown if a step fails on it.
+/// How many lines of a demo host's log are shown if a step fails on it.
 const LOG_LINES: usize = 15;
 
 struct Demo {
@@ -52,13 +52,15 @@ pub fn run(directory: &DemoDir, params: ClusterParams, arguments: &Arguments) ->
         _ => ProgressFormat::Commands,
     };
     let locked_dir = directory.create_and_lock()?;
-    let result = Rack::new(directory, params).and_then(|rack| {
-        let settings = SiteSettings::of(params, rack.switch.subnet, &password()?);
-        let (rack, is_ready) = (Mutex::new(Some(rack)), AtomicBool::new(false));
-        let (directory, is_bare, teller) = (directory.clone(), arguments.bare, shutdown.sender());
-        Arc::new(Demo { directory, rack, settings, is_bare, is_ready, shutdown_sender: teller })
-            .run_until_shutdown(params, progress_format, &shutdown)
-    });
+    let result =
+        Rack::new(directory, params).and_then(|rack| {
+            let settings = SiteSettings::of(params, rack.switch.subnet, &password()?);
+            let (rack, is_ready) = (Mutex::new(Some(rack)), AtomicBool::new(false));
+            let (directory, is_bare, shutdown_sender) =
+                (directory.clone(), arguments.bare, shutdown.sender());
+            Arc::new(Demo { directory, rack, settings, is_bare, is_ready, shutdown_sender })
+                .run_until_shutdown(params, progress_format, &shutdown)
+        });
     result.and(locked_dir.remove())?;
     if progress_format != ProgressFormat::Json {
         say!("The demo has stopped. Its machines and disks have been removed.");
@@ -87,13 +89,13 @@ impl Demo {
                 }
             });
             let result = shutdown.wait();
-            // Powering off a machine also ends any step that is running on it.
+            // Powering off a demo host also ends any step that is running on it.
             let rack = self.rack.lock().unwrap_or_else(PoisonError::into_inner).take();
             result.and(rack.map_or(Ok(()), Rack::shut_down))
         })
     }
 
-    fn with<T>(&self, work: impl FnOnce(&mut Rack) -> Result<T>) -> Result<T> {
+    fn with_rack<T>(&self, work: impl FnOnce(&mut Rack) -> Result<T>) -> Result<T> {
         work(
             self.rack
                 .lock()
@@ -117,7 +119,7 @@ impl Demo {
         };
         let names: Vec<String> = params.hosts().into_iter().map(|(name, _)| name).collect();
         title(0, &format!("Start the machines and connect them to a switch: {}", names.join(", ")));
-        names.iter().try_for_each(|name| self.with(|rack| rack.power_on(name)).map(drop))?;
+        names.iter().try_for_each(|name| self.with_rack(|rack| rack.power_on(name)).map(drop))?;
         for (number, step) in (1..).zip(&steps) {
             title(number, step.title);
             if progress_format == ProgressFormat::Commands {
@@ -134,32 +136,34 @@ impl Demo {
         Ok(())
     }
 
-    fn host_handle(&self, name: &str) -> Result<MachineHandle> {
-        self.with(|rack| rack.host(name)?.host_handle().with_context(|| format!("{name} is off")))
+    fn host_handle(&self, name: &str) -> Result<DemoHostHandle> {
+        self.with_rack(|rack| rack.host(name)?.host_handle().with_context(|| format!("{name} is off")))
     }
 
-    /// Runs a step on all of its machines concurrently.
+    /// Runs a step on all of its demo hosts concurrently.
     fn run_step(&self, step: &Step) -> Result<()> {
         let (argv, input) = match &step.action {
             StepAction::Commands(text) => (vec!["sh", "-e"], self.settings.fill(text).into_bytes()),
             StepAction::Copy { from, file, to } => (
-                plan::receiver(to),
+                plan::install_secret_command(to),
                 self.host_handle(from)?.run(&["cat", file], &[], COMMAND_TIMEOUT)?.success()?,
             ),
         };
-        let on = |name: &String| {
+        let run_on_host = |name: &String| {
             let result =
                 self.host_handle(name)?.run(&argv, &input, STEP_TIMEOUT).and_then(|output| output.success());
-            result.map(drop).map_err(|e| anyhow!("on {name}: {e:#}{}", self.log(name)))
+            result.map(drop).map_err(|e| anyhow!("on {name}: {e:#}{}", self.log_tail(name)))
         };
         std::thread::scope(|scope| {
-            let all: Vec<_> = step.on.iter().map(|name| scope.spawn(|| on(name))).collect();
-            all.into_iter().try_for_each(|one| one.join().map_err(|_| anyhow!("a thread panicked"))?)
+            let threads: Vec<_> = step.on.iter().map(|name| scope.spawn(|| run_on_host(name))).collect();
+            threads
+                .into_iter()
+                .try_for_each(|thread| thread.join().map_err(|_| anyhow!("a thread panicked"))?)
         })
     }
 
-    /// The tail of a machine's log, for an error message, because the file is removed when the demo ends.
-    fn log(&self, name: &str) -> String {
+    /// The tail of a demo host's log, for an error message, because the file is removed when the demo ends.
+    fn log_tail(&self, name: &str) -> String {
         let path = self.directory.root(name).join(init::LOG.trim_start_matches('/'));
         let Ok(log) = std::fs::read_to_string(path) else { return String::new() };
         let lines: Vec<&str> = log.lines().collect();
@@ -167,7 +171,7 @@ impl Demo {
     }
 
     fn overview(&self) -> Result<Overview> {
-        self.with(|rack| {
+        self.with_rack(|rack| {
             Ok(Overview {
                 ready: self.is_ready.load(Ordering::Acquire),
                 bare: self.is_bare,
@@ -180,23 +184,23 @@ impl Demo {
         })
     }
 
-    fn control_host(&self, what: MachineAction, name: &str) -> Result<MachineInfo> {
+    fn control_host(&self, action: HostAction, name: &str) -> Result<DemoHostInfo> {
         ensure!(
             self.is_ready.load(Ordering::Acquire),
             "the demo is not ready yet; use `status --wait` to wait for it"
         );
-        match what {
-            MachineAction::Kill => self.with(|rack| rack.power_off(name))?,
-            MachineAction::Cut => self.with(|rack| rack.plug(name, false))?,
-            MachineAction::Heal => self.with(|rack| rack.plug(name, true))?,
-            MachineAction::Start => {
-                let machine_handle = self.with(|rack| rack.power_on(name))?;
+        match action {
+            HostAction::Kill => self.with_rack(|rack| rack.power_off(name))?,
+            HostAction::Disconnect => self.with_rack(|rack| rack.plug(name, false))?,
+            HostAction::Reconnect => self.with_rack(|rack| rack.plug(name, true))?,
+            HostAction::Start => {
+                let handle = self.with_rack(|rack| rack.power_on(name))?;
                 let start = format!("[ ! -x {0} ] || {0}", plan::RC_LOCAL);
-                let started = machine_handle.run(&["sh", "-c", &start], &[], STEP_TIMEOUT)?.success();
+                let started = handle.run(&["sh", "-c", &start], &[], STEP_TIMEOUT)?.success();
                 started.with_context(|| format!("{name} is on, but its {} failed", plan::RC_LOCAL))?;
             }
         }
-        self.with(|rack| rack.host(name))
+        self.with_rack(|rack| rack.host(name))
     }
 }
 
@@ -212,8 +216,8 @@ impl ControlHandler for Demo {
         let mut request = ControlRequest::new(op, body, progress);
         match op {
             GetOverview::NAME => request.serve::<GetOverview>(|(), _| self.overview().map_err(failed)),
-            SwitchMachine::NAME => request
-                .serve::<SwitchMachine>(|(action, name), _| self.control_host(action, &name).map_err(failed)),
+            ControlHost::NAME => request
+                .serve::<ControlHost>(|(action, name), _| self.control_host(action, &name).map_err(failed)),
             StopDemo::NAME => request.serve::<StopDemo>(|(), _| {
                 self.shutdown_sender.request_shutdown(ShutdownReason::Request);
                 Ok(())
@@ -224,7 +228,7 @@ impl ControlHandler for Demo {
 }
 
 fn welcome_message(overview: &Overview, demo: &str, elapsed: Duration) -> String {
-    let (what, examples): (_, &[_]) = match overview.bare {
+    let (subject, examples): (_, &[_]) = match overview.bare {
         true => (
             "The machines are",
             &[("on web1", "open a shell on web1"), ("status", "show the machines' addresses")],
@@ -245,7 +249,7 @@ fn welcome_message(overview: &Overview, demo: &str, elapsed: Duration) -> String
         examples.iter().map(|(argv, description)| [format!("{demo} {argv}"), format!("# {description}")]),
     );
     format!(
-        "\n{what} ready after {} s.\n\n{}In another terminal, as root and in this directory:\n\n{table}\nTo stop: Ctrl-C, or {demo} stop",
+        "\n{subject} ready after {} s.\n\n{}In another terminal, as root and in this directory:\n\n{table}\nTo stop: Ctrl-C, or {demo} stop",
         elapsed.as_secs(),
         crate::status::url_list(overview)
     )

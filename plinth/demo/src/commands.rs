@@ -11,14 +11,14 @@ use control::{CallError, ControlClient, Operation};
 use tool::ExitError;
 
 use crate::directory::DemoDir;
-use crate::protocol::{self, GetOverview, MachineAction, Overview, StopDemo, SwitchMachine};
+use crate::protocol::{self, ControlHost, GetOverview, HostAction, Overview, StopDemo};
 
 /// The exit code if no demo is running. It is the same as for an unreachable daemon.
 pub const EXIT_NO_DEMO: i32 = 20;
 /// The request timeout. It is longer than any of the demo's own timeouts.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(400);
 const STOP_TIMEOUT: Duration = Duration::from_secs(120);
-/// The caller's environment variables that are passed to a command on a machine.
+/// The caller's environment variables that are passed to a command on a demo host.
 const FORWARDED_VARIABLES: [&str; 2] = ["TERM", "NO_COLOR"];
 
 fn request<O: Operation>(directory: &DemoDir, body: &O::Request) -> Result<O::Reply> {
@@ -50,7 +50,7 @@ pub fn overview(directory: &DemoDir) -> Result<Overview> {
     request::<GetOverview>(directory, &())
 }
 
-/// Replaces this process with a command that runs on the machine `name`.
+/// Replaces this process with a command that runs on the demo host `name`.
 pub fn on(directory: &DemoDir, name: &str, argv: &[OsString]) -> Result<Infallible> {
     let hosts = overview(directory)?.hosts;
     let handle = hosts[protocol::find(hosts.iter(), name)?].host_handle();
@@ -64,17 +64,17 @@ pub fn on(directory: &DemoDir, name: &str, argv: &[OsString]) -> Result<Infallib
     Err(command.exec()).context("cannot run nsenter")
 }
 
-pub fn control_host(directory: &DemoDir, action: MachineAction, name: &str, json: bool) -> Result<()> {
-    let host = request::<SwitchMachine>(directory, &(action, name.to_owned()))?;
+pub fn control_host(directory: &DemoDir, action: HostAction, name: &str, json: bool) -> Result<()> {
+    let host = request::<ControlHost>(directory, &(action, name.to_owned()))?;
     match action {
         _ if json => say!("{}", serde_json::to_string_pretty(&host)?),
-        MachineAction::Kill => say!("{name} is off."),
-        MachineAction::Start if host.is_unplugged => {
+        HostAction::Kill => say!("{name} is off."),
+        HostAction::Start if host.is_unplugged => {
             say!("{name} is on, but its network cable is still unplugged.");
         }
-        MachineAction::Start => say!("{name} is on."),
-        MachineAction::Cut => say!("{name}'s network cable is unplugged."),
-        MachineAction::Heal => say!("{name}'s network cable is plugged in."),
+        HostAction::Start => say!("{name} is on."),
+        HostAction::Disconnect => say!("{name}'s network cable is unplugged."),
+        HostAction::Reconnect => say!("{name}'s network cable is plugged in."),
     }
     Ok(())
 }
@@ -87,7 +87,7 @@ pub fn stop(directory: &DemoDir, json: bool) -> Result<()> {
             Err(e) if !existed || !is_no_demo_error(&e) => return Err(e),
             _ if !directory.is_used() => break,
             _ if !directory.is_locked() => {
-                // Take the directory first, because the demo may have cleaned up since the check.
+                // Lock the directory first, because the demo may have cleaned up since the check.
                 directory.create_and_lock()?.remove()?;
                 break;
             }

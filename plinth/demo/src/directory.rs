@@ -14,7 +14,7 @@ use tool::output::escape_for_shell;
 /// The lock file that the demo process holds. It also marks the directory as a demo's, and thus safe to empty.
 const LOCK: &str = "demo.lock";
 const CONSOLE: &str = "console";
-/// How long the machines of a killed demo may take to power off.
+/// How long the demo hosts of a killed demo may take to power off.
 const POWER_OFF_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The paths of one demo cluster's files.
@@ -36,7 +36,7 @@ impl DemoDir {
         DemoDir { dir: dir.to_owned(), cluster_dir: dir.join("cluster") }
     }
 
-    /// The command line with which the user addresses the demo in this directory.
+    /// The start of a command line for the demo in this directory, such as `plinth demo --dir DIR`.
     pub fn command(&self) -> String {
         let program = std::env::args().next().unwrap_or_else(|| "plinth".into());
         let dir = match self.dir == Path::new(quickstart::DIR) {
@@ -50,12 +50,12 @@ impl DemoDir {
         &self.dir
     }
 
-    /// A machine's root directory.
+    /// A demo host's root directory.
     pub fn root(&self, host: &str) -> PathBuf {
         self.cluster_dir.join(host)
     }
 
-    /// The file that receives the output of a machine's init. It stays locked while any process of the machine runs.
+    /// The file that receives the output of a demo host's init. It stays locked while any process of that host runs.
     pub fn console(&self, host: &str) -> PathBuf {
         self.cluster_dir.join(format!("{host}.{CONSOLE}"))
     }
@@ -73,7 +73,7 @@ impl DemoDir {
         self.cluster_dir.join(LOCK).exists()
     }
 
-    /// Whether that demo's process is still running.
+    /// Whether the process of the demo in this directory is still running.
     pub fn is_locked(&self) -> bool {
         File::open(self.cluster_dir.join(LOCK)).is_ok_and(|file| file.try_lock_shared().is_err())
     }
@@ -84,7 +84,7 @@ impl DemoDir {
         fs::create_dir_all(&self.dir).with_context(|| self.dir.display().to_string())?;
         match fs::DirBuilder::new().mode(0o700).create(&self.cluster_dir) {
             Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {
-                // Anyone who can write to the directory controls what the machines run.
+                // Anyone who can write to the directory controls what the demo hosts run.
                 let metadata = self.cluster_dir.symlink_metadata().with_context(|| path.to_string())?;
                 let is_ours = metadata.is_dir() && metadata.uid() == rustix::process::geteuid().as_raw();
                 ensure!(
@@ -107,9 +107,9 @@ impl DemoDir {
                 self.dir.display(),
                 self.command()
             ),
-            taken => taken?,
+            result => result?,
         };
-        self.empty()?;
+        self.remove_contents()?;
         Ok(LockedDemoDir { directory: self.clone(), _lock: lock })
     }
 
@@ -118,7 +118,7 @@ impl DemoDir {
         let _ = (fs::remove_dir(&self.cluster_dir), fs::remove_dir(&self.dir));
     }
 
-    fn empty(&self) -> Result<()> {
+    fn remove_contents(&self) -> Result<()> {
         let entries = fs::read_dir(&self.cluster_dir)?.map(|entry| Ok(entry?.path()));
         let entries = entries.collect::<io::Result<Vec<PathBuf>>>()?;
         let deadline = Instant::now() + POWER_OFF_TIMEOUT;
@@ -141,7 +141,7 @@ impl DemoDir {
 impl LockedDemoDir {
     /// Removes all of the demo's files.
     pub fn remove(self) -> Result<()> {
-        self.directory.empty()?;
+        self.directory.remove_contents()?;
         fs::remove_file(self.directory.cluster_dir.join(LOCK))?;
         self.directory.remove_if_empty();
         Ok(())
@@ -162,7 +162,7 @@ mod tests {
         fs::remove_file(&demo_dir.cluster_dir).unwrap();
         fs::rename(&other, &demo_dir.cluster_dir).unwrap();
         fs::set_permissions(&demo_dir.cluster_dir, PermissionsExt::from_mode(0o777)).unwrap();
-        let _taken = demo_dir.create_and_lock().unwrap();
+        let _locked = demo_dir.create_and_lock().unwrap();
         assert_eq!(demo_dir.cluster_dir.metadata().unwrap().mode() & 0o777, 0o700);
     }
 }

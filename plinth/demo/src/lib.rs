@@ -2,10 +2,11 @@
 //!
 //! ```text
 //!   plan ─┬─▶ script: for real hosts
-//!         └─▶ cluster: the foreground process ─▶ `rack` ─▶ demo machines, each with its own init, on a switch
+//!         └─▶ cluster: the foreground process ─▶ `rack` ─▶ demo hosts, each with its own init, on a switch
 //!                 ▲ control socket
 //!   `commands`, `status`, `load`
 //! ```
+//! A demo host is a set of namespaces that acts as a separate host. The outer host is the one that runs the demo process.
 //!
 //! Invariant: the kernel objects that the demo creates are unnamed, and exist only while a pipe from the demo process is open.
 //! Only files outlast that process, however it ends.
@@ -20,9 +21,9 @@ macro_rules! say {
 mod arguments;
 mod cluster;
 mod commands;
+mod demo_host;
 mod directory;
 mod load;
-mod machine;
 mod network;
 mod plan;
 mod process;
@@ -38,9 +39,9 @@ use std::ffi::OsString;
 use anyhow::Result;
 use arguments::{Arguments, DemoCommand};
 use clap::Parser;
+pub use demo_host::init;
 use directory::DemoDir;
-pub use machine::init;
-use protocol::MachineAction;
+use protocol::HostAction;
 
 /// Runs the command and returns its exit code.
 pub fn main(argv: &[OsString]) -> i32 {
@@ -68,16 +69,16 @@ fn run(arguments: &Arguments, argv: &[OsString]) -> Result<i32> {
         },
         (Some(DemoCommand::On { node, command }), _) => match commands::on(&directory, node, command)? {},
         (Some(DemoCommand::Kill { node }), _) => {
-            commands::control_host(&directory, MachineAction::Kill, node, json)?;
+            commands::control_host(&directory, HostAction::Kill, node, json)?;
         }
         (Some(DemoCommand::Start { node }), _) => {
-            commands::control_host(&directory, MachineAction::Start, node, json)?;
+            commands::control_host(&directory, HostAction::Start, node, json)?;
         }
         (Some(DemoCommand::Disconnect { node }), _) => {
-            commands::control_host(&directory, MachineAction::Cut, node, json)?;
+            commands::control_host(&directory, HostAction::Disconnect, node, json)?;
         }
         (Some(DemoCommand::Reconnect { node }), _) => {
-            commands::control_host(&directory, MachineAction::Heal, node, json)?;
+            commands::control_host(&directory, HostAction::Reconnect, node, json)?;
         }
         (Some(DemoCommand::Load(options)), _) => return load::run(&directory, options, json),
         (Some(DemoCommand::Status { wait }), _) => return status::run(&directory, *wait, json),

@@ -16,7 +16,7 @@ use crate::directory::DemoDir;
 use crate::serve::NODE_HEADER;
 
 const EXIT_FAILED: i32 = 3;
-/// The timeout for a silent connection. A request that reached a machine as it died is never answered.
+/// The timeout for a silent connection. A request that reached a demo host as it died is never answered.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum number of outstanding requests. Each needs a file descriptor.
 const IN_FLIGHT_MAX: u64 = 900;
@@ -53,10 +53,10 @@ struct LoadStats {
     served_by: BTreeMap<String, u64>,
     error_kinds: BTreeMap<String, u64>,
     #[serde(skip)]
-    ended: u64,
+    completed: u64,
     /// The time of the last successful response, relative to the start.
     #[serde(skip)]
-    last: Duration,
+    last_success: Duration,
 }
 
 /// The result of one request.
@@ -67,14 +67,14 @@ struct RequestResult {
 }
 
 impl LoadStats {
-    fn count(&mut self, result: RequestResult, now: Duration) {
-        self.ended += 1;
+    fn record(&mut self, result: RequestResult, now: Duration) {
+        self.completed += 1;
         self.retried += u64::from(result.attempts > 1);
         self.slowest_ms = self.slowest_ms.max(result.took.as_millis());
         self.update_longest_stall(now);
         let (names, name) = match result.node {
             Ok(node) => {
-                self.last = now;
+                self.last_success = now;
                 (&mut self.served_by, node)
             }
             Err(e) => {
@@ -88,7 +88,7 @@ impl LoadStats {
     }
 
     fn update_longest_stall(&mut self, now: Duration) {
-        self.longest_stall_ms = self.longest_stall_ms.max(now.saturating_sub(self.last).as_millis());
+        self.longest_stall_ms = self.longest_stall_ms.max(now.saturating_sub(self.last_success).as_millis());
     }
 
     fn text(&self) -> String {
@@ -102,15 +102,16 @@ impl LoadStats {
             self.errors,
             self.longest_stall_ms,
             self.slowest_ms,
-            since(&self.served_by, &BTreeMap::new())
+            format_increases(&self.served_by, &BTreeMap::new())
         )
     }
 }
 
-fn since(now: &BTreeMap<String, u64>, before: &BTreeMap<String, u64>) -> String {
-    let more = now.iter().map(|(node, n)| (node, n - before.get(node).unwrap_or(&0)));
-    let more: Vec<String> = more.filter(|(_, n)| *n > 0).map(|(node, n)| format!("{node}: {n}")).collect();
-    if more.is_empty() { "none".into() } else { more.join(", ") }
+fn format_increases(now: &BTreeMap<String, u64>, before: &BTreeMap<String, u64>) -> String {
+    let increases = now.iter().map(|(node, n)| (node, n - before.get(node).unwrap_or(&0)));
+    let increases: Vec<String> =
+        increases.filter(|(_, n)| *n > 0).map(|(node, n)| format!("{node}: {n}")).collect();
+    if increases.is_empty() { "none".into() } else { increases.join(", ") }
 }
 
 /// Checks that a response is a complete page, and returns the node that sent it.
@@ -144,9 +145,9 @@ fn http_get(site: SocketAddr) -> io::Result<String> {
 }
 
 fn request_with_retries(site: SocketAddr, retry_timeout: Duration) -> RequestResult {
-    let (started_at, mut tries) = (Instant::now(), 0);
+    let (started_at, mut attempts) = (Instant::now(), 0);
     loop {
-        tries += 1;
+        attempts += 1;
         let node = http_get(site);
         let retryable = [
             ErrorKind::TimedOut,
@@ -157,24 +158,24 @@ fn request_with_retries(site: SocketAddr, retry_timeout: Duration) -> RequestRes
         if !node.as_ref().is_err_and(|e| retryable.contains(&e.kind()))
             || started_at.elapsed() >= retry_timeout
         {
-            return RequestResult { node, attempts: tries, took: started_at.elapsed() };
+            return RequestResult { node, attempts, took: started_at.elapsed() };
         }
         // Pace the retries, in case the server resets every connection.
-        std::thread::sleep((RESPONSE_TIMEOUT / 10 * tries).saturating_sub(started_at.elapsed()));
+        std::thread::sleep((RESPONSE_TIMEOUT / 10 * attempts).saturating_sub(started_at.elapsed()));
     }
 }
 
 /// Returns a flag that Ctrl-C sets.
 fn interrupt_flag() -> Result<Arc<AtomicBool>> {
     let (shutdown, should_stop) = (ShutdownReceiver::default(), Arc::new(AtomicBool::new(false)));
-    let (hangup_sender, set) = (shutdown.sender(), Arc::clone(&should_stop));
+    let (hangup_sender, flag) = (shutdown.sender(), Arc::clone(&should_stop));
     shutdown.serve_signals(move || hangup_sender.request_shutdown(ShutdownReason::Request))?;
-    task::detach("interrupt", move || set.store(shutdown.wait().is_ok(), Ordering::Release))?;
+    task::detach("interrupt", move || flag.store(shutdown.wait().is_ok(), Ordering::Release))?;
     Ok(should_stop)
 }
 
-pub fn run(folder: &DemoDir, options: &LoadOptions, json: bool) -> Result<i32> {
-    let overview = crate::commands::overview(folder)?;
+pub fn run(directory: &DemoDir, options: &LoadOptions, json: bool) -> Result<i32> {
+    let overview = crate::commands::overview(directory)?;
     ensure!(overview.ready, "the demo is not ready yet; use `status --wait` to wait for it");
     let site = SocketAddr::from((overview.address, 80));
     let (retry_timeout, rate) = (Duration::from_secs(options.retry_timeout.into()), u64::from(options.rate));
@@ -184,40 +185,44 @@ pub fn run(folder: &DemoDir, options: &LoadOptions, json: bool) -> Result<i32> {
     let mut before = BTreeMap::new();
     std::thread::scope(|scope| {
         for number in 1..=options.seconds.map_or(u64::MAX, |seconds| u64::from(seconds) * rate) {
-            let mut now = locked();
-            now.requests += 1;
+            let mut current = locked();
+            current.requests += 1;
             let send_request = || {
                 let result = request_with_retries(site, retry_timeout);
-                locked().count(result, started_at.elapsed());
+                locked().record(result, started_at.elapsed());
             };
-            let sent = match now.requests - now.ended > IN_FLIGHT_MAX {
+            let sent = match current.requests - current.completed > IN_FLIGHT_MAX {
                 true => Err(io::Error::other(format!(
                     "not sent because {IN_FLIGHT_MAX} requests are already in flight"
                 ))),
                 false => std::thread::Builder::new().spawn_scoped(scope, send_request),
             };
             if let Err(e) = sent {
-                now.count(
+                current.record(
                     RequestResult { node: Err(e), attempts: 0, took: Duration::ZERO },
                     started_at.elapsed(),
                 );
             }
-            drop(now);
+            drop(current);
             std::thread::sleep(
                 Duration::from_millis(number * 1000 / rate).saturating_sub(started_at.elapsed()),
             );
             if number % rate == 0 {
-                let now = locked();
-                let (waiting, nodes) = (now.requests - now.ended, since(&now.served_by, &before));
-                let line =
-                    format!("{:>4} s  {waiting:>3} waiting  {} errors  {nodes}", number / rate, now.errors);
-                before = now.served_by.clone();
-                drop(now);
+                let current = locked();
+                let (waiting, nodes) =
+                    (current.requests - current.completed, format_increases(&current.served_by, &before));
+                let line = format!(
+                    "{:>4} s  {waiting:>3} waiting  {} errors  {nodes}",
+                    number / rate,
+                    current.errors
+                );
+                before = current.served_by.clone();
+                drop(current);
                 if !json {
                     say!("{line}");
                 }
                 // Stop when the demo has ended, because its address may then belong to another host.
-                should_stop.fetch_or(!folder.is_locked(), Ordering::AcqRel);
+                should_stop.fetch_or(!directory.is_locked(), Ordering::AcqRel);
             }
             if should_stop.load(Ordering::Acquire) || tool::output::is_stdout_closed() {
                 break;
@@ -247,12 +252,9 @@ mod tests {
     #[test]
     fn stall_is_measured_between_successful_responses() {
         let mut stats = LoadStats::default();
-        for (node, tries, at) in [(Some("web1"), 1, 100), (None, 1, 900), (Some("web2"), 3, 2100)] {
+        for (node, attempts, at) in [(Some("web1"), 1, 100), (None, 1, 900), (Some("web2"), 3, 2100)] {
             let node = node.map(str::to_owned).ok_or_else(|| ErrorKind::ConnectionRefused.into());
-            stats.count(
-                RequestResult { node, attempts: tries, took: Duration::ZERO },
-                Duration::from_millis(at),
-            );
+            stats.record(RequestResult { node, attempts, took: Duration::ZERO }, Duration::from_millis(at));
         }
         assert_eq!((stats.longest_stall_ms, stats.errors, stats.retried), (2000, 1, 1));
     }

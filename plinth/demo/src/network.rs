@@ -1,4 +1,4 @@
-//! The demo network: a bridge in its own namespace, with a veth pair ("cable") to each machine and one to the host.
+//! The demo network: a bridge in its own namespace, with a veth pair ("cable") to each demo host and one to the outer host.
 
 use std::net::Ipv4Addr;
 use std::process::Command;
@@ -7,12 +7,13 @@ use anyhow::{Context as _, Result, bail, ensure};
 
 use crate::process::{self, COMMAND_TIMEOUT, ChildGuard};
 
-/// The first three bytes of the candidate subnets. Each private range has some, because a VPN may route an entire range.
+/// The first three bytes of the candidate subnets. There are candidates in each private address range, because a VPN may route an
+/// entire range.
 const RANGES: [[u8; 3]; 3] = [[10, 77, 0], [172, 29, 77], [192, 168, 177]];
 const SUBNETS_PER_RANGE: u8 = 32;
 /// Routes with a shorter prefix are treated as default routes, which cover all or half of the address space.
 const PREFIX_MIN: u32 = 8;
-/// The last byte of the host's address.
+/// The last byte of the outer host's address.
 const HOST_OCTET: u8 = 1;
 
 /// A /24 subnet.
@@ -23,9 +24,9 @@ impl Subnet {
     /// The subnet that a demo uses if it is free.
     pub const FIRST: Subnet = Subnet(RANGES[0]);
 
-    pub fn address(self, last: u8) -> Ipv4Addr {
+    pub fn address(self, last_octet: u8) -> Ipv4Addr {
         let [a, b, c] = self.0;
-        Ipv4Addr::new(a, b, c, last)
+        Ipv4Addr::new(a, b, c, last_octet)
     }
 
     /// Whether a route to `destination`, in `ip` notation, overlaps this subnet.
@@ -40,11 +41,11 @@ impl Subnet {
 }
 
 /// The subnets that overlap none of `routes`, each with its interface name.
-fn free(routes: &[String]) -> impl Iterator<Item = (String, Subnet)> {
-    let of = |[a, b, c]: [u8; 3]| (0..SUBNETS_PER_RANGE).map(move |n| Subnet([a, b, c + n]));
-    let all = RANGES.into_iter().flat_map(of).enumerate();
-    let free = all.filter(|(_, subnet)| !routes.iter().any(|route| subnet.overlaps(route)));
-    free.map(|(number, subnet)| (format!("plinth-demo{number}"), subnet))
+fn free_subnets(routes: &[String]) -> impl Iterator<Item = (String, Subnet)> {
+    let subnets_in = |[a, b, c]: [u8; 3]| (0..SUBNETS_PER_RANGE).map(move |n| Subnet([a, b, c + n]));
+    let all = RANGES.into_iter().flat_map(subnets_in).enumerate();
+    let unrouted = all.filter(|(_, subnet)| !routes.iter().any(|route| subnet.overlaps(route)));
+    unrouted.map(|(number, subnet)| (format!("plinth-demo{number}"), subnet))
 }
 
 fn routes() -> Result<Vec<String>> {
@@ -65,37 +66,38 @@ pub fn ip(mut command: Command, lines: &str) -> Result<()> {
     output.success().map(drop).with_context(|| format!("ip {}", lines.replace('\n', "; ")))
 }
 
-/// The bridge that connects the machines and the host.
+/// The bridge that connects the demo hosts and the outer host.
 #[derive(Debug)]
 pub struct Switch {
     namespace_holder: ChildGuard,
     pub subnet: Subnet,
-    /// The host's end of its veth pair.
+    /// The outer host's end of its veth pair.
     pub interface: String,
 }
 
 impl Switch {
     pub fn start() -> Result<Switch> {
-        let mut keeper = ChildGuard::start(process::clean_command("unshare").args([
+        let mut namespace_holder = ChildGuard::start(process::clean_command("unshare").args([
             "--net",
             "sh",
             "-c",
             "echo; exec cat",
         ]))?;
         ensure!(
-            keeper.read_line().is_some(),
+            namespace_holder.read_line().is_some(),
             "cannot create a network namespace; a container must be privileged"
         );
         // If several demos start concurrently, only one can create the interface that belongs to a subnet.
-        for (interface, subnet) in free(&routes()?) {
-            let cable = format!("link add {interface} type veth peer name host netns {}", keeper.id());
+        for (interface, subnet) in free_subnets(&routes()?) {
+            let cable =
+                format!("link add {interface} type veth peer name host netns {}", namespace_holder.id());
             match ip(process::clean_command("ip"), &cable) {
                 Err(e) if format!("{e:#}").contains("File exists") => continue,
                 result => result?,
             }
             let address = format!("address add {}/24 dev {interface}", subnet.address(HOST_OCTET));
             ip(process::clean_command("ip"), &format!("{address}\nlink set {interface} up"))?;
-            let switch = Switch { namespace_holder: keeper, subnet, interface };
+            let switch = Switch { namespace_holder, subnet, interface };
             switch.ip("link add switch up type bridge\nlink set host master switch up")?;
             return Ok(switch);
         }
@@ -127,7 +129,7 @@ impl Switch {
         self.ip(&format!("link delete {host}"))
     }
 
-    /// Deletes the host's interface explicitly, because the kernel would only remove it after a delay.
+    /// Deletes the outer host's interface explicitly, because the kernel would only remove it after a delay.
     pub fn shut_down(self) -> Result<()> {
         self.disconnect("host").and(self.namespace_holder.shut_down())
     }
@@ -139,7 +141,7 @@ mod tests {
 
     fn first(routes: &[&str]) -> Option<String> {
         let routes: Vec<String> = routes.iter().map(|route| (*route).into()).collect();
-        free(&routes).next().map(|(name, subnet)| format!("{name} {}", subnet.address(0)))
+        free_subnets(&routes).next().map(|(name, subnet)| format!("{name} {}", subnet.address(0)))
     }
 
     #[test]

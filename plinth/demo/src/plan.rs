@@ -1,22 +1,23 @@
-//! The steps that turn empty machines into a SAN. The demo runs them and can print them.
+//! The steps that turn unconfigured hosts into a SAN. The demo runs them and can print them.
 //!
-//! A step may run on its machines concurrently or sequentially, so it must not wait for the same step on another machine.
+//! A step may run on its hosts concurrently or sequentially, so it must not wait for the same step on another host.
 //! `@NAME@` is a placeholder for one of the [`SiteSettings`].
 
 use crate::network::Subnet;
 
 /// The maximum size of a cluster.
 pub const NODES_MAX: u8 = 16;
-/// The last address bytes: of san1, after which the nodes are numbered; of the web site; and of the load balancer's source
-/// address.
+/// The last byte of san1's address. The nodes have the addresses that follow it.
 const STORAGE_OCTET: u8 = 10;
+/// The last byte of the web site's address.
 pub const SITE_OCTET: u8 = 80;
+/// The last byte of the load balancer's source address.
 const SOURCE_OCTET: u8 = 81;
 pub const METRICS_PORT: u16 = 9260;
 pub const WEB_UI_PORT: u16 = 8443;
 /// The user name for the web UI.
 pub const USER: &str = "admin";
-/// The script that a machine runs at boot, with or without systemd.
+/// The script that a host runs at boot, with or without systemd.
 pub const RC_LOCAL: &str = "/etc/rc.local";
 const TARGET: &str = "iqn.2026-01.com.example:san1";
 /// The nodes that hold the replicated disk.
@@ -30,7 +31,7 @@ pub struct ClusterParams {
 }
 
 impl ClusterParams {
-    /// Each machine's name and last address byte, starting with the storage machine.
+    /// Each host's name and last address byte, starting with the storage host.
     pub fn hosts(self) -> Vec<(String, u8)> {
         [("san1".into(), STORAGE_OCTET)]
             .into_iter()
@@ -49,7 +50,7 @@ impl ClusterParams {
     }
 }
 
-/// The file systems that a machine has mounted once setup is complete.
+/// The file systems that a host has mounted once setup is complete.
 pub fn mounts(host: &str) -> &'static [&'static str] {
     match host {
         "san1" => &[],
@@ -86,12 +87,12 @@ pub struct Step {
 pub enum StepAction {
     /// A script for `sh -e`.
     Commands(String),
-    /// Copies a secret file from another machine.
+    /// Copies a secret file from another host.
     Copy { from: &'static str, file: &'static str, to: &'static str },
 }
 
 /// The command that writes a secret from standard input to the file `to`.
-pub fn receiver(to: &str) -> Vec<&str> {
+pub fn install_secret_command(to: &str) -> Vec<&str> {
     vec!["install", "-D", "-m", "600", "/dev/stdin", to]
 }
 
@@ -130,15 +131,15 @@ pub fn steps(params: ClusterParams) -> Vec<Step> {
             &storage,
             "/etc/cluster/keys/demo",
         ),
-        step("Configure an iSCSI target with a quorum disk and two LUNs", &storage, &target(params)),
-        step("Configure the cluster", &nodes, &cluster(params)),
-        step("Start the daemon with its web UI, now and at every boot", &all, &daemon()),
+        step("Configure an iSCSI target with a quorum disk and two LUNs", &storage, &target_script(params)),
+        step("Configure the cluster", &nodes, &cluster_script(params)),
+        step("Start the daemon with its web UI, now and at every boot", &all, &daemon_script()),
         step("Join the cluster and log in to the target", &nodes, LOGIN_SCRIPT),
         step("Create a clustered volume group on the LUNs, with a GFS2 file system", first, &volume),
-        step("Configure a dual-primary replicated disk on two nodes", &pair, &replica()),
+        step("Configure a dual-primary replicated disk on two nodes", &pair, &replica_script()),
         step("Run its initial sync and create a GFS2 file system on it", first, INITIAL_SYNC_SCRIPT),
-        step("Configure a web server on each node, and a load balancer", &nodes, &web(params)),
-        step("Run all of these as cluster services", first, &services(params)),
+        step("Configure a web server on each node, and a load balancer", &nodes, &web_script(params)),
+        step("Run all of these as cluster services", first, &services_script(params)),
         step(
             "Write a web page on one node, for all nodes to serve",
             first,
@@ -148,7 +149,7 @@ pub fn steps(params: ClusterParams) -> Vec<Step> {
     ]
 }
 
-fn target(params: ClusterParams) -> String {
+fn target_script(params: ClusterParams) -> String {
     let admitted = params.lines(|_, _, address| format!("    initiator-address {address}"));
     let conf = format!(
         "<target {TARGET}>
@@ -170,7 +171,7 @@ echo y | mkqdisk -c /srv/luns/0-quorum.img -l demo
 
 /// The quorum disk has one vote, so four nodes survive the first failure without the disk, and need not wait for its election.
 /// Fenced nodes no longer count towards the expected votes, so even the last node keeps running.
-fn cluster(params: ClusterParams) -> String {
+fn cluster_script(params: ClusterParams) -> String {
     let fence = r#"<fence><method name="storage"><device name="san"/></method></fence>"#;
     let nodes = params.lines(|id, name, _| {
         format!(r#"    <clusternode name="{name}" nodeid="{id}">{fence}</clusternode>"#)
@@ -198,7 +199,7 @@ lvmconf --enable-cluster",
     )
 }
 
-fn daemon() -> String {
+fn daemon_script() -> String {
     let daemon = format!("plinthd --web 0.0.0.0:{WEB_UI_PORT} --metrics 0.0.0.0:{METRICS_PORT}");
     format!(
         "printf '%s\\n' '@PASSWORD@' | plinth web passwd {USER} --stdin
@@ -216,7 +217,7 @@ iscsiadm -m node -p @SAN1@ -o update -n node.plinth.shared -v Yes
 iscsiadm -m node -p @SAN1@ -o update -n node.plinth.attach -v No
 iscsiadm -m node -p @SAN1@ --login";
 
-fn replica() -> String {
+fn replica_script() -> String {
     let conf = "resource r0 {
     device minor 0; disk /srv/r0.img; meta-disk internal;
     net { allow-two-primaries yes; verify-alg crc32c; connect-int 1; ping-int 1; }
@@ -235,8 +236,8 @@ drbdadm primary --force r0
 drbdsetup wait-sync 0
 mkfs.gfs2 -O -t demo:mirror -j 2 -J 8 /dev/drbd0";
 
-/// Uses full NAT, because it needs no configuration on the real servers, which are the directors themselves.
-fn web(params: ClusterParams) -> String {
+/// Uses full NAT, which needs no configuration on the real servers. Here, the real servers are also the directors.
+fn web_script(params: ClusterParams) -> String {
     let script = r#"#!/bin/sh
 pid=/run/www.pid
 runs() { [ -s $pid ] && kill -0 "$(cat $pid)" 2>/dev/null; }
@@ -268,7 +269,7 @@ esac"#;
     )
 }
 
-fn services(params: ClusterParams) -> String {
+fn services_script(params: ClusterParams) -> String {
     let others = params.names()[REPLICA_NODES.len()..].join(" ");
     let avoids = |clone| format!("pcs -f new constraint location {clone} avoids {others}\n");
     let only_the_pair =

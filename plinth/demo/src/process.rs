@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail, ensure};
 use service::program::{abandon_child, run_while, scratch, wait_while};
 
-/// The search path for programs, on the host and on the machines.
+/// The search path for programs, on the outer host and on the demo hosts.
 pub const PATH: &str = "/usr/local/sbin:/usr/local/bin:/sbin:/usr/sbin:/usr/bin:/bin";
 /// How many bytes of each output stream are retained.
 const OUTPUT_BYTES_MAX: u64 = 4 << 20;
@@ -94,13 +94,13 @@ impl ChildGuard {
     }
 
     /// Closes the process's input, so that it starts to shut down.
-    pub fn unplug(&mut self) {
+    pub fn close_stdin(&mut self) {
         self.child.stdin = None;
     }
 
     /// Shuts the process down and waits for it to exit.
     pub fn shut_down(mut self) -> Result<()> {
-        self.unplug();
+        self.close_stdin();
         match wait_while(&mut self.child, Instant::now() + COMMAND_TIMEOUT, || true)? {
             Some(status) => ensure!(status.success(), "the process ended with {status}"),
             None => {

@@ -5,13 +5,13 @@ use std::net::{Ipv4Addr, SocketAddr};
 use control::FailureKind;
 use serde::{Deserialize, Serialize};
 
-use crate::machine::MachineHandle;
+use crate::demo_host::DemoHostHandle;
 
 control::operations! {
-    /// Returns the state of the demo and its machines.
+    /// Returns the state of the demo and its hosts.
     GetOverview = "overview": () => Overview;
-    /// Applies an action to the named machine, and returns its new state.
-    SwitchMachine = "switch": (MachineAction, String) => MachineInfo;
+    /// Applies an action to the named demo host, and returns its new state.
+    ControlHost = "switch": (HostAction, String) => DemoHostInfo;
     /// Stops the demo.
     StopDemo = "stop": () => ();
 }
@@ -19,14 +19,16 @@ control::operations! {
 /// The kind of all of the demo's failures.
 pub const FAILED: FailureKind = FailureKind::new("failed");
 
-/// An action on a machine's power or network cable.
+/// An action on a demo host's power or network cable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum MachineAction {
+pub enum HostAction {
     Kill,
     Start,
-    Cut,
-    Heal,
+    #[serde(rename = "cut")]
+    Disconnect,
+    #[serde(rename = "heal")]
+    Reconnect,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -35,7 +37,7 @@ pub struct Overview {
     pub ready: bool,
     /// Whether the demo was started with `--bare`, and so has no setup steps.
     pub bare: bool,
-    /// The host's interface to the machines.
+    /// The outer host's interface to the demo hosts.
     pub interface: String,
     /// The web site's virtual address.
     pub address: Ipv4Addr,
@@ -43,14 +45,14 @@ pub struct Overview {
     pub user: String,
     pub password: String,
     #[serde(rename = "machines")]
-    pub hosts: Vec<MachineInfo>,
+    pub hosts: Vec<DemoHostInfo>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct MachineInfo {
+pub struct DemoHostInfo {
     pub name: String,
     pub address: Ipv4Addr,
-    /// The PID of the machine's init on the host, or `None` while it is off.
+    /// The PID of the demo host's init on the outer host, or `None` while it is off.
     pub pid: Option<u32>,
     /// Whether its network cable is unplugged.
     #[serde(rename = "cut")]
@@ -59,14 +61,14 @@ pub struct MachineInfo {
     pub metrics: SocketAddr,
 }
 
-impl MachineInfo {
-    pub fn host_handle(&self) -> Option<MachineHandle> {
-        self.pid.map(MachineHandle)
+impl DemoHostInfo {
+    pub fn host_handle(&self) -> Option<DemoHostHandle> {
+        self.pid.map(DemoHostHandle)
     }
 }
 
 /// The index of `name` in `hosts`.
-pub fn find<'a>(hosts: impl Iterator<Item = &'a MachineInfo>, name: &str) -> anyhow::Result<usize> {
+pub fn find<'a>(hosts: impl Iterator<Item = &'a DemoHostInfo>, name: &str) -> anyhow::Result<usize> {
     let names: Vec<&str> = hosts.map(|host| host.name.as_str()).collect();
     let index = names.iter().position(|candidate| *candidate == name);
     index.ok_or_else(|| {

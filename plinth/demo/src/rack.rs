@@ -1,43 +1,43 @@
-//! Manages the demo machines, their power and their connections to the switch.
+//! Manages the demo hosts, their power and their connections to the switch.
 
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, ensure};
 
+use crate::demo_host::{self, DemoHostHandle};
 use crate::directory::DemoDir;
-use crate::machine::{self, MachineHandle};
 use crate::network::{self, Switch};
 use crate::plan::{ClusterParams, METRICS_PORT, WEB_UI_PORT};
 use crate::process::ChildGuard;
-use crate::protocol::{self, MachineInfo};
+use crate::protocol::{self, DemoHostInfo};
 
-/// All machines of a demo and their switch.
+/// The demo hosts and their switch.
 #[derive(Debug)]
 pub struct Rack {
     directory: DemoDir,
     program: PathBuf,
     pub switch: Switch,
-    hosts: Vec<(MachineInfo, Option<ChildGuard>)>,
+    hosts: Vec<(DemoHostInfo, Option<ChildGuard>)>,
 }
 
 impl Rack {
-    /// Creates the switch. All machines are initially off.
+    /// Creates the switch. All demo hosts are initially off.
     pub fn new(directory: &DemoDir, params: ClusterParams) -> Result<Rack> {
         let program = std::env::current_exe().context("cannot find the path of the running executable")?;
         let switch = Switch::start()?;
-        let new_host = |(name, last)| {
-            let address = switch.subnet.address(last);
+        let new_host = |(name, last_octet)| {
+            let address = switch.subnet.address(last_octet);
             let (page, metrics) =
                 (format!("https://{address}:{WEB_UI_PORT}/"), (address, METRICS_PORT).into());
-            (MachineInfo { name, address, pid: None, is_unplugged: false, page, metrics }, None)
+            (DemoHostInfo { name, address, pid: None, is_unplugged: false, page, metrics }, None)
         };
         let hosts = params.hosts().into_iter().map(new_host).collect();
         Ok(Rack { directory: directory.clone(), program, switch, hosts })
     }
 
-    pub fn hosts(&mut self) -> Vec<MachineInfo> {
+    pub fn hosts(&mut self) -> Vec<DemoHostInfo> {
         for (host, power) in &mut self.hosts {
-            // The machine's init was killed externally.
+            // If the demo host's init was killed externally, mark the host as off.
             if power.take_if(|power| !power.is_running()).is_some() {
                 host.pid = None;
             }
@@ -49,16 +49,17 @@ impl Rack {
         protocol::find(self.hosts().iter(), name)
     }
 
-    pub fn host(&mut self, name: &str) -> Result<MachineInfo> {
+    pub fn host(&mut self, name: &str) -> Result<DemoHostInfo> {
         self.find(name).map(|index| self.hosts[index].0.clone())
     }
 
-    /// Boots a machine and brings up its network.
-    pub fn power_on(&mut self, name: &str) -> Result<MachineHandle> {
+    /// Boots a demo host and brings up its network.
+    pub fn power_on(&mut self, name: &str) -> Result<DemoHostHandle> {
         let index = self.find(name)?;
         ensure!(self.hosts[index].1.is_none(), "{name} is already on");
-        let (power, handle) = machine::boot(&self.directory, name, &self.program)?;
-        let hosts: String = self.hosts.iter().map(|(m, _)| format!("{} {}\n", m.address, m.name)).collect();
+        let (power, handle) = demo_host::boot(&self.directory, name, &self.program)?;
+        let hosts: String =
+            self.hosts.iter().map(|(host, _)| format!("{} {}\n", host.address, host.name)).collect();
         let file = self.directory.root(name).join("etc/hosts");
         if !file.is_symlink() && !file.exists() {
             std::fs::write(&file, format!("127.0.0.1 localhost\n{hosts}"))?;
@@ -81,7 +82,7 @@ impl Rack {
         let (host, power) = &mut self.hosts[index];
         let power = power.take().with_context(|| format!("{name} is already off"))?;
         host.pid = None;
-        // Disconnect first. Otherwise, the machine's network stack would tell its peers that its connections have closed.
+        // Disconnect first. Otherwise, the demo host's network stack would tell its peers that its connections have closed.
         let disconnected = self.switch.disconnect(name);
         disconnected.and(self.shut_down_host(name, power))
     }
@@ -108,11 +109,11 @@ impl Rack {
         Ok(())
     }
 
-    /// Powers off all machines concurrently.
+    /// Powers off all demo hosts concurrently.
     pub fn shut_down(mut self) -> Result<()> {
-        self.hosts.iter_mut().filter_map(|(_, power)| power.as_mut()).for_each(ChildGuard::unplug);
-        let on = std::mem::take(&mut self.hosts).into_iter();
-        let ends = on.filter_map(|(host, power)| Some(self.shut_down_host(&host.name, power?)));
-        ends.fold(Ok(()), Result::and).and(self.switch.shut_down())
+        self.hosts.iter_mut().filter_map(|(_, power)| power.as_mut()).for_each(ChildGuard::close_stdin);
+        let hosts = std::mem::take(&mut self.hosts).into_iter();
+        let results = hosts.filter_map(|(host, power)| Some(self.shut_down_host(&host.name, power?)));
+        results.fold(Ok(()), Result::and).and(self.switch.shut_down())
     }
 }

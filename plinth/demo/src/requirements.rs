@@ -1,4 +1,4 @@
-//! Checks that the host meets the requirements of the demo cluster.
+//! Checks that the outer host meets the requirements of the demo cluster.
 
 use std::path::Path;
 
@@ -29,7 +29,7 @@ pub fn root() -> Result<()> {
 /// Checks all requirements, and reports everything that is missing in one error.
 pub fn all() -> Result<()> {
     root()?;
-    // Skip /usr/local, because each machine has its own.
+    // Skip /usr/local, because each demo host has its own.
     let directories = || PATH.split(':').filter(|dir| !dir.starts_with("/usr/local"));
     let programs =
         PROGRAMS.iter().filter(|(name, _)| !directories().any(|dir| Path::new(dir).join(name).is_file()));

@@ -13,14 +13,14 @@ pub fn format_step(step: &Step, settings: &SiteSettings) -> String {
     let text = match &step.action {
         StepAction::Commands(text) => settings.fill(text),
         StepAction::Copy { from, file, to } => {
-            format!("ssh {from} cat {file} | {}", plan::receiver(to).join(" "))
+            format!("ssh {from} cat {file} | {}", plan::install_secret_command(to).join(" "))
         }
     };
     let lines: String = text.lines().map(|line| format!("    {line}\n")).collect();
     format!("    # on {}\n{lines}", step.on.join(", "))
 }
 
-fn head(params: ClusterParams, settings: &SiteSettings) -> String {
+fn script_header(params: ClusterParams, settings: &SiteSettings) -> String {
     let host_names: Vec<String> = params.hosts().into_iter().map(|(name, _)| name).collect();
     let values: String =
         settings.0.iter().map(|(name, value)| format!("{name}=${{{name}:-{value}}}\n")).collect();
@@ -57,21 +57,21 @@ on() {{
 
 fn script(params: ClusterParams) -> String {
     let settings = SiteSettings::of(params, Subnet::FIRST, "$(od -An -N8 -tx1 /dev/urandom | tr -d ' ')");
-    // The password appears between single quotes in the machines' commands.
+    // The password appears between single quotes in the hosts' commands.
     let variable = |name: &str| format!("${{{}}}", if name == "PASSWORD" { "QUOTED_PASSWORD" } else { name });
     let variables = SiteSettings(settings.0.iter().map(|(name, _)| (name.clone(), variable(name))).collect());
-    let mut script = head(params, &settings);
-    for Step { title, on, action: work } in plan::steps(params) {
+    let mut script = script_header(params, &settings);
+    for Step { title, on, action } in plan::steps(params) {
         let on = on.join(" ");
         script += &format!("\necho {}\n", tool::output::escape_for_shell(&format!("== {title}")));
-        script += &match work {
+        script += &match action {
             StepAction::Commands(text) => {
                 // The local shell expands only the settings. Everything else is escaped for the remote shell.
                 let text = text.replace('\\', r"\\").replace('$', r"\$").replace('`', r"\`");
                 format!("on {on} <<END\n{}\nEND\n", variables.fill(&text))
             }
             StepAction::Copy { from, file, to } => {
-                let receiver = plan::receiver(to).join(" ");
+                let receiver = plan::install_secret_command(to).join(" ");
                 format!(
                     "for machine in {on}; do\n    $SSH {from} cat {file} | $SSH \"$machine\" {receiver}\ndone\n"
                 )

@@ -1,4 +1,4 @@
-//! `plinth demo status`: collects each machine's own status.
+//! `plinth demo status`: collects each demo host's own status.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 use serde::{Deserialize, Serialize};
 
+use crate::demo_host::DemoHostHandle;
 use crate::directory::DemoDir;
-use crate::machine::MachineHandle;
-use crate::protocol::{MachineInfo, Overview};
+use crate::protocol::{DemoHostInfo, Overview};
 use crate::{commands, plan};
 
 const EXIT_DEGRADED: i32 = 3;
@@ -21,15 +21,15 @@ struct DemoStatus {
     overview: Overview,
     /// The nodes that have the web site's address. There can be several during a partition.
     directors: Vec<String>,
-    /// Each problem starts with its machine's name.
+    /// Each problem starts with its demo host's name.
     problems: Vec<String>,
     #[serde(skip)]
-    host_statuses: Vec<MachineStatus>,
+    host_statuses: Vec<DemoHostStatus>,
 }
 
-/// The status of one machine.
+/// The status of one demo host.
 #[derive(Debug, Default)]
-struct MachineStatus {
+struct DemoHostStatus {
     mounted: Vec<String>,
     is_director: bool,
     problems: Vec<String>,
@@ -41,57 +41,59 @@ struct NodeHealth {
     degraded: Vec<String>,
 }
 
-fn degraded(handle: MachineHandle) -> Result<Vec<String>> {
+fn degraded(handle: DemoHostHandle) -> Result<Vec<String>> {
     let output = handle.run(&["plinth", "status", "--json"], &[], STATUS_TIMEOUT)?;
     let node: NodeHealth =
         serde_json::from_slice(&output.out).ok().with_context(|| output.err.trim_end().to_owned())?;
     Ok(node.degraded)
 }
 
-fn probe_host(overview: &Overview, host: &MachineInfo) -> MachineStatus {
-    let mut seen = MachineStatus::default();
-    seen.problems.extend(host.is_unplugged.then(|| "network cable is unplugged".into()));
+fn probe_host(overview: &Overview, host: &DemoHostInfo) -> DemoHostStatus {
+    let mut host_status = DemoHostStatus::default();
+    host_status.problems.extend(host.is_unplugged.then(|| "network cable is unplugged".into()));
     let Some(handle) = host.host_handle() else {
-        seen.problems.push("powered off".into());
-        return seen;
+        host_status.problems.push("powered off".into());
+        return host_status;
     };
     let mounts = service::mounts::of_process(Path::new(&format!("/proc/{}", handle.0))).unwrap_or_default();
     let shared = mounts.iter().filter(|mount| mount.kind == "fuse.gfs2");
-    seen.mounted = shared.map(|mount| mount.at.display().to_string()).collect();
-    seen.mounted.sort();
+    host_status.mounted = shared.map(|mount| mount.at.display().to_string()).collect();
+    host_status.mounted.sort();
     let addresses = handle.run(
         &["ip", "-brief", "address", "show", "to", &overview.address.to_string()],
         &[],
         STATUS_TIMEOUT,
     );
-    seen.is_director = addresses.is_ok_and(|output| !output.out.is_empty());
+    host_status.is_director = addresses.is_ok_and(|output| !output.out.is_empty());
     if overview.ready && !overview.bare {
-        let missing = plan::mounts(&host.name).iter().filter(|at| !seen.mounted.iter().any(|is| is == *at));
-        seen.problems.extend(missing.map(|at| format!("{at} is not mounted")));
-        seen.problems.extend(degraded(handle).unwrap_or_else(|e| vec![format!("{e:#}")]));
+        let missing = plan::mounts(&host.name)
+            .iter()
+            .filter(|path| !host_status.mounted.iter().any(|mounted| mounted == *path));
+        host_status.problems.extend(missing.map(|path| format!("{path} is not mounted")));
+        host_status.problems.extend(degraded(handle).unwrap_or_else(|e| vec![format!("{e:#}")]));
     }
-    seen
+    host_status
 }
 
 fn collect_status(directory: &DemoDir) -> Result<DemoStatus> {
     let overview = commands::overview(directory)?;
-    let seen: Vec<MachineStatus> = std::thread::scope(|scope| {
-        let all: Vec<_> =
-            overview.hosts.iter().map(|one| scope.spawn(|| probe_host(&overview, one))).collect();
-        all.into_iter().map(|one| one.join().ok()).collect::<Option<_>>()
+    let host_statuses: Vec<DemoHostStatus> = std::thread::scope(|scope| {
+        let threads: Vec<_> =
+            overview.hosts.iter().map(|host| scope.spawn(|| probe_host(&overview, host))).collect();
+        threads.into_iter().map(|thread| thread.join().ok()).collect::<Option<_>>()
     })
     .context("a thread panicked")?;
     let (mut directors, mut problems) = (Vec::new(), Vec::new());
-    for (host, seen) in overview.hosts.iter().zip(&seen) {
-        directors.extend(seen.is_director.then(|| host.name.clone()));
-        problems.extend(seen.problems.iter().map(|problem| format!("{}: {problem}", host.name)));
+    for (host, host_status) in overview.hosts.iter().zip(&host_statuses) {
+        directors.extend(host_status.is_director.then(|| host.name.clone()));
+        problems.extend(host_status.problems.iter().map(|problem| format!("{}: {problem}", host.name)));
     }
     if !overview.ready {
         problems = vec!["demo: not ready yet".into()];
     } else if !overview.bare && directors.is_empty() {
         problems.push(format!("demo: no node has the address {}", overview.address));
     }
-    Ok(DemoStatus { overview, directors, problems, host_statuses: seen })
+    Ok(DemoStatus { overview, directors, problems, host_statuses })
 }
 
 /// Prints the status. With `wait`, it also waits for a demo that is still starting.
@@ -114,7 +116,7 @@ pub fn url_list(overview: &Overview) -> String {
     if overview.bare {
         return String::new();
     }
-    // Skip the storage machine: its web UI shows only itself, whereas the nodes' UIs show all machines.
+    // Skip the storage host: its web UI shows only itself, whereas the nodes' UIs show all demo hosts.
     let reachable = overview.hosts.iter().skip(1).rfind(|host| host.pid.is_some() && !host.is_unplugged);
     let page = reachable.map(|host| {
         let Overview { user, password, .. } = overview;
@@ -125,14 +127,14 @@ pub fn url_list(overview: &Overview) -> String {
 
 fn text(status: &DemoStatus) -> String {
     let mut table = tool::Table::new(["HOST", "ADDRESS", "POWER", "CABLE", "MOUNTED", ""]);
-    for (host, seen) in status.overview.hosts.iter().zip(&status.host_statuses) {
+    for (host, host_status) in status.overview.hosts.iter().zip(&status.host_statuses) {
         table.row([
             host.name.clone(),
             host.address.to_string(),
             if host.pid.is_some() { "on" } else { "off" }.into(),
             if host.is_unplugged { "out" } else { "in" }.into(),
-            seen.mounted.join(" "),
-            if seen.is_director { "load balancer" } else { "" }.into(),
+            host_status.mounted.join(" "),
+            if host_status.is_director { "load balancer" } else { "" }.into(),
         ]);
     }
     let summary = match status.problems.is_empty() {

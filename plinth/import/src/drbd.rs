@@ -26,18 +26,19 @@ const FOREIGN_CLUSTER_HANDLERS: [&str; 6] = [
 ];
 
 pub fn plan(inputs: &[InputFile], host_info: &HostInfo, plan: &mut ImportPlan) {
-    let given = inputs.iter().filter(|input| input.kind == InputKind::Drbd);
-    let given: Vec<String> = given.map(|input| input.path.to_string_lossy().into_owned()).collect();
-    if given.is_empty() {
+    let input_paths = inputs.iter().filter(|input| input.kind == InputKind::Drbd);
+    let input_paths: Vec<String> =
+        input_paths.map(|input| input.path.to_string_lossy().into_owned()).collect();
+    if input_paths.is_empty() {
         return;
     }
-    let ParsedConfig { configuration, warnings } = match merged_config(&given, host_info, plan) {
+    let ParsedConfig { configuration, warnings } = match merged_config(&input_paths, host_info, plan) {
         Ok(parsed) => parsed,
         Err(problems) => return problems.iter().for_each(|problem| plan.error(problem)),
     };
-    warnings.iter().for_each(|warning| plan.changed(warning.to_string()));
+    warnings.iter().for_each(|warning| plan.note_changed(warning.to_string()));
     if configuration.resources.is_empty() {
-        return plan.note_imported(format!("{} defines no resources", given.join(", ")));
+        return plan.note_imported(format!("{} defines no resources", input_paths.join(", ")));
     }
     let local_sections =
         local_host_sections(configuration.clone(), host_info.variables.get("__DRBD_NODE__").cloned());
@@ -53,10 +54,12 @@ pub fn plan(inputs: &[InputFile], host_info: &HostInfo, plan: &mut ImportPlan) {
             ));
             continue;
         }
-        options(&configuration, resource, plan);
+        report_options(&configuration, resource, plan);
         match local_sections.iter().find(|(local_name, _)| local_name == name) {
-            Some((_, host)) => host.volumes.iter().for_each(|volume| metadata(name, volume, host_info, plan)),
-            None => plan.changed(format!(
+            Some((_, host)) => {
+                host.volumes.iter().for_each(|volume| check_metadata(name, volume, host_info, plan));
+            }
+            None => plan.note_changed(format!(
                 "resource {name} has no section for this host, so its metadata was not checked"
             )),
         }
@@ -65,21 +68,21 @@ pub fn plan(inputs: &[InputFile], host_info: &HostInfo, plan: &mut ImportPlan) {
              `systemctl enable plinth-drbd`");
 }
 
-/// Returns the configuration that the host should have. Plans to write it if the host's current configuration lacks anything in
-/// `given`.
+/// Returns the configuration that the host should have. Plans to write it if the host's current configuration lacks anything that
+/// the files `input_paths` define.
 fn merged_config(
-    given: &[String],
+    input_paths: &[String],
     host_info: &HostInfo,
     plan: &mut ImportPlan,
 ) -> Result<ParsedConfig, Vec<String>> {
     let root = &host_info.root;
     let main = main_file(root);
     let main_name: Vec<String> = main.iter().map(|path| path.to_string_lossy().into_owned()).collect();
-    let alone = read_files(root, given)?;
+    let imported = read_files(root, input_paths)?;
     let parsed = match main.is_some().then(|| read_files(root, &main_name)).transpose()? {
-        None => alone,
-        Some(present) => {
-            let (new, old) = (&alone.configuration, &present.configuration);
+        None => imported,
+        Some(existing) => {
+            let (new, old) = (&imported.configuration, &existing.configuration);
             let is_present = |r: &ResourceSection| {
                 old.resource(&r.name).is_some_and(|old| {
                     strip_comments(&dump_resource(old, &ANONYMOUS_NODE))
@@ -93,16 +96,20 @@ fn merged_config(
                 )
             };
             if new.resources.iter().all(is_present) && (new.common.is_none() || common(new) == common(old)) {
-                return Ok(present);
+                return Ok(existing);
             }
-            if old.resources.is_empty() { alone } else { read_files(root, &[&main_name, given].concat())? }
+            if old.resources.is_empty() {
+                imported
+            } else {
+                read_files(root, &[&main_name, input_paths].concat())?
+            }
         }
     };
     let text = strip_comments(&dump(&parsed.configuration, &ANONYMOUS_NODE));
     let source = replicator_conf::SourceFile { name: "the new drbd.conf".into(), text: text.clone() };
     replicator_conf::read(source, &mut |_, _| Ok(Vec::new()))
         .map_err(|all| all.iter().map(ToString::to_string).collect::<Vec<_>>())?;
-    plan.changed("the new drbd.conf is a single file: includes are inlined, and comments are dropped");
+    plan.note_changed("the new drbd.conf is a single file: includes are inlined, and comments are dropped");
     plan.write(main.unwrap_or_else(|| root.join("/etc/drbd.conf")), text);
     Ok(parsed)
 }
@@ -128,7 +135,7 @@ fn unsupported_reason(resource: &ResourceSection) -> Option<String> {
     }
 }
 
-fn options(configuration: &Configuration, resource: &ResourceSection, plan: &mut ImportPlan) {
+fn report_options(configuration: &Configuration, resource: &ResourceSection, plan: &mut ImportPlan) {
     let name = &resource.name;
     let addresses: Vec<String> = resource.hosts.iter().map(|host| host.address.to_string()).collect();
     plan.note_imported(format!("resource {name}, between {}", addresses.join(" and ")));
@@ -143,7 +150,7 @@ fn options(configuration: &Configuration, resource: &ResourceSection, plan: &mut
         if let Some(program) =
             FOREIGN_CLUSTER_HANDLERS.iter().find(|program| handler.value.contains(**program))
         {
-            plan.changed(format!(
+            plan.note_changed(format!(
                 "{}: {program} works only with its own cluster manager. Remove the handler once the nodes form a Plinth cluster, which \
                  fences automatically",
                 handler.location
@@ -159,17 +166,17 @@ fn is_listed(host_info: &HostInfo, file: &str, minor: u32) -> bool {
         .any(|line| line.trim_start().starts_with(&format!("{minor}: cs:")) && !line.contains("Unconfigured"))
 }
 
-fn metadata(resource: &str, volume: &VolumeSection, host_info: &HostInfo, plan: &mut ImportPlan) {
+fn check_metadata(resource: &str, volume: &VolumeSection, host_info: &HostInfo, plan: &mut ImportPlan) {
     let (disk, location) = match &volume.meta_disk {
         MetaDisk::Internal => (&volume.disk, MetadataLocation::Internal),
         MetaDisk::Dedicated(disk) => (disk, MetadataLocation::Flexible),
         MetaDisk::Indexed(disk, index) => (disk, MetadataLocation::Indexed(*index)),
     };
-    let (minor, what) = (volume.device.minor, format!("{resource}/{} on {disk}", volume.number));
+    let (minor, label) = (volume.device.minor, format!("{resource}/{} on {disk}", volume.number));
     if is_listed(host_info, "/run/plinth/proc/drbd", minor)
         && tool::query::<GetStatus<Done>>(&host_info.root).is_ok()
     {
-        return plan.note_imported(format!("{what}: already served by Plinth"));
+        return plan.note_imported(format!("{label}: already served by Plinth"));
     }
     // The DRBD 9 module lists no devices in /proc/drbd, so also check sysfs.
     let in_kernel = is_listed(host_info, "/proc/drbd", minor)
@@ -185,33 +192,33 @@ fn metadata(resource: &str, volume: &VolumeSection, host_info: &HostInfo, plan: 
     };
     match Superblock::decode(&block, location, bytes) {
         Err(SuperblockError::Version09) => plan.note_not_imported(format!(
-            "{what}: the metadata is in DRBD 9 format (v09), but Plinth reads v08. With the resource down on both nodes, the stock \
+            "{label}: the metadata is in DRBD 9 format (v09), but Plinth reads v08. With the resource down on both nodes, the stock \
              `drbdmeta {minor} v08 {disk} {location} create-md` offers to convert two-node metadata; back it up with dump-md first"
         )),
         Err(SuperblockError::Magic(_)) => plan.note_not_imported(format!(
-            "{what}: no metadata found. If the disk has grown, run `drbdadm check-resize {resource}` to locate it; if the disk is new, \
+            "{label}: no metadata found. If the disk has grown, run `drbdadm check-resize {resource}` to locate it; if the disk is new, \
              run `drbdadm create-md {resource}`"
         )),
-        Err(e) => plan.note_not_imported(format!("{what}: {e}")),
+        Err(e) => plan.note_not_imported(format!("{label}: {e}")),
         Ok((superblock, _)) if in_kernel => {
-            plan.note_imported(format!("{what}: metadata v08, generation {:016X}", superblock.current));
-            plan.add_todo(format!("{what} is IN USE by the kernel's DRBD: take it down there before you bring it up in Plinth"));
+            plan.note_imported(format!("{label}: metadata v08, generation {:016X}", superblock.current));
+            plan.add_todo(format!("{label} is IN USE by the kernel's DRBD: take it down there before you bring it up in Plinth"));
         }
-        Ok((superblock, _)) => state(&what, &superblock, plan),
+        Ok((superblock, _)) => report_disk_state(&label, &superblock, plan),
     }
 }
 
-fn state(what: &str, superblock: &Superblock, plan: &mut ImportPlan) {
+fn report_disk_state(label: &str, superblock: &Superblock, plan: &mut ImportPlan) {
     let state = superblock.disk_state();
-    plan.note_imported(format!("{what}: metadata v08, {state}, generation {:016X}", superblock.current));
+    plan.note_imported(format!("{label}: metadata v08, {state}, generation {:016X}", superblock.current));
     let has = |flag| superblock.flags.has(flag);
     if superblock.is_attached || has(SuperblockFlags::PRIMARY) || has(SuperblockFlags::CRASHED_PRIMARY) {
-        plan.changed(format!(
-            "{what} is unclean: it was not shut down properly. `drbdadm up` applies its activity log, and the most recently written \
+        plan.note_changed(format!(
+            "{label} is unclean: it was not shut down properly. `drbdadm up` applies its activity log, and the most recently written \
              extents are resynced"
         ));
     }
     if matches!(state, DiskState::Inconsistent | DiskState::Outdated) {
-        plan.changed(format!("{what} is {state}: it needs its peer before it can become primary"));
+        plan.note_changed(format!("{label} is {state}: it needs its peer before it can become primary"));
     }
 }

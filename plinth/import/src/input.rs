@@ -167,18 +167,18 @@ impl InputFile {
 
     /// The lines with their numbers, without comments and blank lines. A trailing `\` continues a line.
     pub fn lines(&self) -> Vec<(usize, String)> {
-        let (mut all, mut continues) = (Vec::<(usize, String)>::new(), false);
-        for (at, line) in self.text.lines().enumerate() {
+        let (mut lines, mut continues) = (Vec::<(usize, String)>::new(), false);
+        for (index, line) in self.text.lines().enumerate() {
             let line = line.split('#').next().unwrap_or_default().trim();
             let words = line.trim_end_matches('\\');
-            match all.last_mut().filter(|_| continues) {
+            match lines.last_mut().filter(|_| continues) {
                 Some((_, whole)) => whole.extend([" ", words]),
-                None => all.push((at + 1, words.into())),
+                None => lines.push((index + 1, words.into())),
             }
             continues = line.ends_with('\\');
         }
-        all.retain(|(_, line)| !line.trim().is_empty());
-        all
+        lines.retain(|(_, line)| !line.trim().is_empty());
+        lines
     }
 }
 
@@ -198,7 +198,7 @@ pub fn bytes(path: &Path) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Decodes a file lossily. Invalid bytes are harmless in comments, and a plan refuses to write them.
+/// Decodes a file lossily. Invalid bytes are harmless in comments, and a plan rejects any file that would contain them.
 pub fn decoded(bytes: &[u8]) -> String {
     ha_conf::text(bytes).unwrap_or_else(|_| String::from_utf8_lossy(bytes).into_owned())
 }
@@ -209,9 +209,9 @@ pub fn single_of_kind<'a>(
     kind: InputKind,
     plan: &mut ImportPlan,
 ) -> Option<&'a InputFile> {
-    let mut all = inputs.iter().filter(|input| input.kind == kind);
-    let first = all.next()?;
-    if let Some(second) = all.next() {
+    let mut matching = inputs.iter().filter(|input| input.kind == kind);
+    let first = matching.next()?;
+    if let Some(second) = matching.next() {
         plan.error(format!(
             "{} and {} are the same kind of input ({}); specify only one",
             first.name,
@@ -223,15 +223,15 @@ pub fn single_of_kind<'a>(
 }
 
 pub fn read_inputs(paths: &[PathBuf], plan: &mut ImportPlan) -> Vec<InputFile> {
-    let mut all: Vec<InputFile> = Vec::new();
+    let mut inputs: Vec<InputFile> = Vec::new();
     for path in paths {
         match InputFile::read(path) {
-            Ok(_) if all.iter().any(|other| other.is_at(path)) => {}
-            Ok(input) => all.push(input),
+            Ok(_) if inputs.iter().any(|other| other.is_at(path)) => {}
+            Ok(input) => inputs.push(input),
             Err(error) => plan.error(format!("{error:#}")),
         }
     }
-    all
+    inputs
 }
 
 /// Reads the inputs found at the usual paths.
@@ -245,7 +245,7 @@ pub fn find(host_info: &HostInfo, plan: &mut ImportPlan) -> Vec<InputFile> {
     found.extend(first(&LIO).map(|path| (path, InputKind::Lio)));
     let running = running_tgtd(host_info);
     match first(&[TARGETS_CONF]) {
-        Some(path) if running.is_none() && root.join(INSTANCE_ID_FILE).exists() => plan.changed(format!(
+        Some(path) if running.is_none() && root.join(INSTANCE_ID_FILE).exists() => plan.note_changed(format!(
             "{0} is left unchanged because Plinth has already served this host's targets. If initiators know the targets from tgt, run \
              `plinth import {0}`",
             path.display()
@@ -253,44 +253,47 @@ pub fn find(host_info: &HostInfo, plan: &mut ImportPlan) -> Vec<InputFile> {
         path => found.extend(path.map(|path| (path, InputKind::TargetsConf))),
     }
     found.extend(replicator_ctl::main_file(root).map(|path| (path, InputKind::Drbd)));
-    let mut older: Vec<(PathBuf, InputKind)> = Vec::new();
-    older.extend(first(&COROSYNC).map(|path| (path, InputKind::Corosync)));
+    let mut legacy_cluster_files: Vec<(PathBuf, InputKind)> = Vec::new();
+    legacy_cluster_files.extend(first(&COROSYNC).map(|path| (path, InputKind::Corosync)));
     if let Some(path) = first(&HEARTBEAT) {
         let siblings = [("haresources", InputKind::Haresources), ("authkeys", InputKind::Authkeys)];
-        older.push((path.clone(), InputKind::HaCf));
-        older.extend(
+        legacy_cluster_files.push((path.clone(), InputKind::HaCf));
+        legacy_cluster_files.extend(
             siblings
                 .map(|(name, kind)| (path.with_file_name(name), kind))
                 .into_iter()
                 .filter(|(path, _)| path.exists()),
         );
     }
-    older.extend(first(&CIB).map(|path| (path, InputKind::Cib)));
+    legacy_cluster_files.extend(first(&CIB).map(|path| (path, InputKind::Cib)));
     if let Some(path) = first(&[ha_ctl::conf_file::CONFIG_PATH]) {
-        let what = format!("{} exists, so these files are read only if you specify them", path.display());
-        plan.note_no_effect(&what, older.drain(..).map(|(path, _)| path.display().to_string()));
+        let heading = format!("{} exists, so these files are read only if you specify them", path.display());
+        plan.note_no_effect(
+            &heading,
+            legacy_cluster_files.drain(..).map(|(path, _)| path.display().to_string()),
+        );
         found.push((path, InputKind::ClusterConf));
     }
-    let mut all = Vec::new();
-    for (path, kind) in found.into_iter().chain(older) {
+    let mut inputs = Vec::new();
+    for (path, kind) in found.into_iter().chain(legacy_cluster_files) {
         match bytes(&path) {
             Ok(bytes) if bytes.trim_ascii().is_empty() => {}
             // The path determines the kind, even if the file contains only comments.
-            Ok(bytes) => all.push(match InputFile::of(&path, &bytes) {
+            Ok(bytes) => inputs.push(match InputFile::of(&path, &bytes) {
                 Ok(input) => InputFile { kind, ..input },
                 Err(_) => InputFile { name: path.display().to_string(), path, kind, text: decoded(&bytes) },
             }),
             Err(e) => plan.error(format!("{}: {e}", path.display())),
         }
     }
-    all.extend(running);
-    all
+    inputs.extend(running);
+    inputs
 }
 
 /// The state of a running stock tgtd, if one responds.
 fn running_tgtd(host_info: &HostInfo) -> Option<InputFile> {
-    let show = |more: &[&str]| {
-        let words = ["tgtadm", "--lld", "iscsi", "--op", "show", "--mode"].iter().chain(more);
+    let show = |extra_args: &[&str]| {
+        let words = ["tgtadm", "--lld", "iscsi", "--op", "show", "--mode"].iter().chain(extra_args);
         let words: Vec<String> = words.map(|word| (*word).to_owned()).collect();
         let (code, out, _) = Terminal::capture(&host_info.root, "", |t| {
             t.variables.clone_from(&host_info.variables);
@@ -300,7 +303,7 @@ fn running_tgtd(host_info: &HostInfo) -> Option<InputFile> {
     };
     // Only Plinth's target supports `--json`, which distinguishes it from a stock tgtd.
     let targets =
-        show(&["target"]).filter(|shown| !shown.is_empty() && show(&["system", "--json"]).is_none())?;
+        show(&["target"]).filter(|output| !output.is_empty() && show(&["system", "--json"]).is_none())?;
     let text = [show(&["system"])?, show(&["portal"])?, targets].concat();
     Some(InputFile { path: PathBuf::new(), name: "the running tgtd".into(), kind: InputKind::TgtShow, text })
 }

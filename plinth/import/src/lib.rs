@@ -5,8 +5,8 @@
 //!   input: files, detected by content ─▶ targets, drbd, cluster ─▶ ImportPlan: notes and complete files ─▶ report ─ confirmed ─▶ apply
 //! ```
 //!
-//! Only `apply` writes files. Every file in a plan has been validated by the daemon's own parser. Anything that Plinth cannot
-//! express is left closed or stopped, and reported in a note.
+//! Only `apply` writes files. Every file in a plan has been validated by the daemon's own parser. If Plinth cannot express a
+//! setting, the affected target stays closed or the affected resource stays stopped, and a note reports it.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod apply;
@@ -66,7 +66,7 @@ struct HostInfo {
     root: Root,
     variables: BTreeMap<String, String>,
     /// Whether agents and devices may be queried.
-    is_real: bool,
+    may_probe: bool,
     trusts_dump: bool,
 }
 
@@ -88,7 +88,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
 
 fn import(arguments: &Arguments, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
     let (root, variables) = (t.root.clone(), t.variables.clone());
-    let host_info = HostInfo { root, variables, is_real: true, trusts_dump: arguments.trust_dump };
+    let host_info = HostInfo { root, variables, may_probe: true, trusts_dump: arguments.trust_dump };
     let mut plan = ImportPlan::default();
     let inputs = match arguments.files.is_empty() {
         true => input::find(&host_info, &mut plan),
@@ -118,7 +118,7 @@ fn import(arguments: &Arguments, t: &mut Terminal<'_>) -> Result<i32, ExitError>
 }
 
 fn build_plan(inputs: &[InputFile], host_info: &HostInfo, plan: &mut ImportPlan) {
-    plan.read = inputs.iter().map(|input| (input.name.clone(), input.kind)).collect();
+    plan.inputs = inputs.iter().map(|input| (input.name.clone(), input.kind)).collect();
     targets::plan(inputs, host_info, plan);
     cluster::plan(inputs, host_info, plan);
     drbd::plan(inputs, host_info, plan);
@@ -130,7 +130,7 @@ fn build_plan(inputs: &[InputFile], host_info: &HostInfo, plan: &mut ImportPlan)
 #[cfg(feature = "fuzzing")]
 pub fn preview_import(texts: &[&[u8]]) -> (Vec<(PathBuf, String)>, String) {
     let root = Root::new("/nonexistent");
-    let host_info = HostInfo { root, variables: BTreeMap::new(), is_real: false, trusts_dump: false };
+    let host_info = HostInfo { root, variables: BTreeMap::new(), may_probe: false, trusts_dump: false };
     let inputs = texts.iter().filter_map(|bytes| InputFile::of("/nonexistent/given".as_ref(), bytes).ok());
     let inputs: Vec<InputFile> = inputs
         .filter(|input| !matches!(input.kind, input::InputKind::TargetsConf | input::InputKind::Drbd))

@@ -38,7 +38,7 @@ pub struct PlannedFile {
 
 #[derive(Default)]
 pub struct ImportPlan {
-    pub read: Vec<(String, InputKind)>,
+    pub inputs: Vec<(String, InputKind)>,
     /// Each note is a single line, with secrets masked.
     pub notes: Vec<(NoteLevel, String)>,
     /// The files, in the order in which they are written.
@@ -65,7 +65,7 @@ impl ImportPlan {
         self.note(NoteLevel::Imported, text.as_ref());
     }
 
-    pub fn changed(&mut self, text: impl AsRef<str>) {
+    pub fn note_changed(&mut self, text: impl AsRef<str>) {
         self.note(NoteLevel::Changed, text.as_ref());
     }
 
@@ -77,7 +77,7 @@ impl ImportPlan {
         self.note(NoteLevel::ToDo, text.as_ref());
     }
 
-    /// Adds a to-do item for after all of the old services have been stopped.
+    /// Adds a to-do item that is listed last, because all of the old services must be stopped first.
     pub fn add_final_todo(&mut self, text: &'static str) {
         self.final_todos.push(text);
     }
@@ -87,10 +87,10 @@ impl ImportPlan {
     }
 
     /// Adds one note that lists all `names` that have no effect, unless there are none.
-    pub fn note_no_effect<T: AsRef<str>>(&mut self, what: &str, names: impl IntoIterator<Item = T>) {
+    pub fn note_no_effect<T: AsRef<str>>(&mut self, heading: &str, names: impl IntoIterator<Item = T>) {
         let names: BTreeSet<String> = names.into_iter().map(|name| name.as_ref().to_owned()).collect();
         if !names.is_empty() {
-            self.changed(format!("{what}: {}", Vec::from_iter(names).join(", ")));
+            self.note_changed(format!("{heading}: {}", Vec::from_iter(names).join(", ")));
         }
     }
 

@@ -26,7 +26,7 @@ fn notes_at_level(plan: &ImportPlan, level: NoteLevel) -> Vec<&str> {
 
 pub fn text(plan: &ImportPlan) -> String {
     let mut out = String::new();
-    for (name, kind) in &plan.read {
+    for (name, kind) in &plan.inputs {
         out += &format!("Read {}: {}\n", base::text::escape_unprintable(name), kind.description());
     }
     for file in &plan.files {
@@ -70,7 +70,7 @@ pub fn json(plan: &ImportPlan, failure: Option<&anyhow::Error>) -> Value {
     errors.extend(failure.as_deref());
     json!({
         "version": VERSION,
-        "read": plan.read.iter().map(|(name, kind)| json!({ "name": name, "kind": kind })).collect::<Value>(),
+        "read": plan.inputs.iter().map(|(name, kind)| json!({ "name": name, "kind": kind })).collect::<Value>(),
         "files": plan.files.iter().map(file).collect::<Value>(),
         "carried": notes_at_level(plan, NoteLevel::Imported),
         "changed": notes_at_level(plan, NoteLevel::Changed),

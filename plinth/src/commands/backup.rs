@@ -36,7 +36,7 @@ struct RestoreArgs {
 pub fn backup(arguments: &[OsString]) -> i32 {
     command("backup", arguments, |BackupArgs { job, common }| {
         let summary = job.run(&common.root(), common.json)?;
-        summary.warnings.iter().for_each(|remark| eprintln!("plinth backup: {remark}"));
+        summary.warnings.iter().for_each(|warning| eprintln!("plinth backup: {warning}"));
         let description = &summary.description;
         match (common.json, job.is_streamed()) {
             (true, false) => return print_json(&summary),
@@ -66,7 +66,7 @@ pub fn backup(arguments: &[OsString]) -> i32 {
 pub fn restore(arguments: &[OsString]) -> i32 {
     command("restore", arguments, |RestoreArgs { job, common }| {
         let summary = job.run(&common.root(), common.json)?;
-        summary.warnings.iter().for_each(|remark| eprintln!("plinth restore: {remark}"));
+        summary.warnings.iter().for_each(|warning| eprintln!("plinth restore: {warning}"));
         if common.json {
             return print_json(&summary);
         }

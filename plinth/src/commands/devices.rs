@@ -31,8 +31,8 @@ pub fn main(arguments: &[OsString]) -> i32 {
     })
 }
 
-/// The rows for a device and its aliases. For an attached device, they are the links in the file system, because scripts take
-/// their paths from here.
+/// The rows for a device and its aliases. If the device is attached, only its links in the file system are listed as aliases,
+/// because scripts take paths from this output.
 fn rows_of(d: &DeviceView) -> Vec<[String; 4]> {
     let attached = d.attached.iter().map(|p| p.display().to_string());
     let users: Vec<String> = attached.chain(d.users.iter().cloned()).collect();

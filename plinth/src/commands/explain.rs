@@ -38,11 +38,11 @@ pub fn main(arguments: &[OsString]) -> i32 {
             true => a.common.query::<op::View>()?,
             false => Vec::new(),
         };
-        let active = match status.sections.contains_key("Volumes") {
+        let active_volumes = match status.sections.contains_key("Volumes") {
             true => a.common.query::<ListVolumes>()?,
             false => Vec::new(),
         };
-        let lines = explain(&status, (&sessions, &replicas, &active), &a.device, &path)?;
+        let lines = explain(&status, (&sessions, &replicas, &active_volumes), &a.device, &path)?;
         if a.common.json {
             return print_json(&lines);
         }
@@ -53,14 +53,14 @@ pub fn main(arguments: &[OsString]) -> i32 {
 
 fn explain(
     status: &DaemonStatus,
-    (sessions, replicas, active): (&[SessionView], &[ResourceStatus], &[ActiveVolume]),
+    (sessions, replicas, active_volumes): (&[SessionView], &[ResourceStatus], &[ActiveVolume]),
     device: &str,
     path: &std::path::Path,
 ) -> Result<Vec<String>> {
     let attachment = status.attachments.iter().find(|a| a.name == device || a.path == path);
     let name = attachment.map_or(device, |a| a.name.as_str());
     let disk = status.disks.iter().find(|d| d.matches_name(name));
-    let volumes = VolumeStatus::status_lines(active, name);
+    let volume_lines = VolumeStatus::status_lines(active_volumes, name);
     let mut lines = Vec::new();
     if let Some(a) = attachment {
         lines.push(format!("{} is {}", a.path.display(), a.name));
@@ -95,7 +95,7 @@ fn explain(
         None if is_awaited => {}
         Some(disk) => lines.extend(explain_disk(disk, sessions)),
         // Not an iSCSI disk. It may be a logical volume, or a device that the node had before an eviction.
-        None if !volumes.is_empty() => lines.extend(volumes),
+        None if !volume_lines.is_empty() => lines.extend(volume_lines),
         None if attachment.is_none() && status.evicted.is_some() => {
             lines.push(format!("{device}: this node currently has no such device."));
             lines.extend(status.evicted.as_ref().map(evicted_text));
@@ -143,8 +143,8 @@ fn explain_disk(disk: &DiskView, sessions: &[SessionView]) -> Vec<String> {
             .map(|reason| format!(": {reason}"))
             .unwrap_or_default();
         lines.push(format!("  path {} (session {}, LUN {}): {}{reason}", p.portal, p.sid, p.lun, p.state));
-        let limit = session.map_or(0, |s| s.connect.limits.replacement_timeout);
-        max_timeout = max_timeout.filter(|_| limit >= 0).map(|l| l.max(limit));
+        let timeout = session.map_or(0, |s| s.connect.limits.replacement_timeout);
+        max_timeout = max_timeout.filter(|_| timeout >= 0).map(|longest| longest.max(timeout));
     }
     let usable_paths = disk.paths.iter().filter(|p| p.is_usable()).count();
     let in_flight: u32 = disk.paths.iter().map(|p| p.commands).sum();

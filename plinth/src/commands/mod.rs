@@ -1,5 +1,5 @@
 //! Commands that send requests to the node daemon: `plinth status`, `devices`, `attach`, `detach`, `multipath`, `explain`,
-//! `provide`, `remote` and `restart`.
+//! `provide`, `remote`, `restart`, `backup` and `restore`.
 
 mod attach;
 mod backup;

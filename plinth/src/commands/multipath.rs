@@ -30,12 +30,12 @@ pub fn main(arguments: &[OsString]) -> i32 {
         if a.common.json {
             return print_json(&disks);
         }
-        disks.iter().for_each(|d| print!("{}", show(d)));
+        disks.iter().for_each(|d| print!("{}", format_disk(d)));
         Ok(())
     })
 }
 
-fn show(disk: &DiskView) -> String {
+fn format_disk(disk: &DiskView) -> String {
     let usable = disk.paths.iter().filter(|p| p.is_usable()).count();
     let mut text = format!(
         "{} {} {},{}\nsize={} paths={usable}/{}\n",
@@ -88,6 +88,6 @@ mod tests {
                      size=1.0 GiB paths=1/2\n\
                      |- session 1 lun 1 10.0.0.1:3260 active active/optimized: 2 in flight, 7 done, 0 retried\n\
                      `- session 2 lun 1 10.0.0.2:3260 failed active/optimized: 2 in flight, 7 done, 0 retried\n";
-        assert_eq!(show(&disk), lines);
+        assert_eq!(format_disk(&disk), lines);
     }
 }

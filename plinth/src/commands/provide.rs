@@ -97,11 +97,11 @@ impl Arguments {
     }
 
     fn device(&self) -> Result<Option<DeviceView>> {
-        let all: Vec<DeviceView> = self.common.query::<ListDevices>()?;
+        let devices: Vec<DeviceView> = self.common.query::<ListDevices>()?;
         let matches_name = |name: &String| {
             *name == self.name || volume_of(name).is_some_and(|volume| Some(volume) == volume_of(&self.name))
         };
-        Ok(all
+        Ok(devices
             .into_iter()
             .find(|device| matches_name(&device.name) || device.aliases.iter().any(matches_name)))
     }

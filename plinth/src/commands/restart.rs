@@ -1,5 +1,5 @@
-//! `plinth restart`: restarts the daemon, unless that would cause more than a pause. Package upgrades call it, so it uses only
-//! requests that the previous release's daemon supports.
+//! `plinth restart`: restarts the daemon, unless a restart would do more harm than pausing I/O. Package upgrades run this
+//! command, so it uses only requests that the previous release's daemon supports.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -100,14 +100,14 @@ impl NodeSnapshot {
 
     fn restart_blockers(&self, common: &CommonArgs) -> Result<Vec<String>> {
         let mounts: Vec<gfs2_fs::api::MountStatus> = common.query::<ListMounts>()?;
-        let mount_obstacle = |m: &gfs2_fs::api::MountStatus| {
+        let mount_blocker = |m: &gfs2_fs::api::MountStatus| {
             format!("the GFS2 file system at {} would stop with the daemon: unmount it first", m.options.path)
         };
-        let mut all: Vec<String> = mounts.iter().map(mount_obstacle).collect();
+        let mut blockers: Vec<String> = mounts.iter().map(mount_blocker).collect();
         // The next daemon follows cluster.conf, whether or not the current one has joined the cluster.
         let is_member = crate::node::cluster::is_configured(&common.root());
         let fragile_devices = attach::fragile_devices(&common.root());
-        all.extend(self.status.attachments.iter().filter_map(|a| {
+        blockers.extend(self.status.attachments.iter().filter_map(|a| {
             let reason = match fragile_devices.contains(&a.path) {
                 _ if is_member => "a node detaches its previous disks when it joins its cluster",
                 true => "this kernel's FUSE returns errors while no daemon is running",
@@ -116,31 +116,31 @@ impl NodeSnapshot {
             let (path, usage) = (a.path.display(), attach::usage::of(&a.path)?);
             Some(format!("{path} {usage}, and {reason}: unmount it or move its service first"))
         }));
-        let Some(cluster) = &self.cluster else { return Ok(all) };
-        all.extend(quorum_loss_warning(cluster));
-        all.extend(services_blocking_restart(common, cluster)?);
-        // Skip this check if a GFS2 is mounted, because it has too many locks to scan.
+        let Some(cluster) = &self.cluster else { return Ok(blockers) };
+        blockers.extend(quorum_blocker(cluster));
+        blockers.extend(services_blocking_restart(common, cluster)?);
+        // Skip this check if a GFS2 file system is mounted, because GFS2 holds too many locks to scan.
         if mounts.is_empty() {
-            all.extend(self.lock_holders(common, cluster)?);
+            blockers.extend(self.lock_holders(common, cluster)?);
         }
-        Ok(all)
+        Ok(blockers)
     }
 
     fn lock_holders(&self, common: &CommonArgs, cluster: &ClusterStatus) -> Result<BTreeSet<String>> {
         let lockspaces: Vec<LockspaceStatus> =
             common.request::<ListLockspaces>(&(), SHORT_REQUEST_TIMEOUT)?;
-        let mut all = BTreeSet::new();
+        let mut holders = BTreeSet::new();
         for lockspace in lockspaces.into_iter().filter(|lockspace| lockspace.local_locks > 0) {
             let query = LockQuery { lockspace: lockspace.name, name: String::new() };
             let locks: Vec<DumpedLock> = common.request::<DumpLocks>(&query, SHORT_REQUEST_TIMEOUT)?;
             let client_locks = locks.into_iter().filter(|DumpedLock { party, .. }| {
                 party.node == cluster.me.0 && ![0, self.status.pid].contains(&party.pid)
             });
-            all.extend(client_locks.map(|DumpedLock { name, party, .. }| {
+            holders.extend(client_locks.map(|DumpedLock { name, party, .. }| {
                 format!("process {} would lose the lock {name:?}: wait for it to exit", party.pid)
             }));
         }
-        Ok(all)
+        Ok(holders)
     }
 
     fn restart(&self, common: &CommonArgs) -> Result<()> {
@@ -151,8 +151,9 @@ impl NodeSnapshot {
              service detach` if it runs services, stop it, and start it again",
             self.status.pid
         );
-        let detach =
-            |wanted| common.request::<Detach>(&DetachRequest { detach: wanted }, SHORT_REQUEST_TIMEOUT);
+        let detach = |should_detach| {
+            common.request::<Detach>(&DetachRequest { detach: should_detach }, SHORT_REQUEST_TIMEOUT)
+        };
         let has_services = match &self.cluster {
             Some(cluster) => !local_service_instances(common, cluster)?.is_empty(),
             None => false,
@@ -201,7 +202,7 @@ impl NodeSnapshot {
     }
 }
 
-fn quorum_loss_warning(cluster: &ClusterStatus) -> Option<String> {
+fn quorum_blocker(cluster: &ClusterStatus) -> Option<String> {
     let members = || cluster.nodes.iter().filter(|node| node.standing == NodeStanding::Member);
     let own_votes = members().find(|node| node.id == cluster.me)?.votes;
     let (remaining, needed) = (cluster.quorum.total.saturating_sub(own_votes), cluster.quorum.quorum);
@@ -232,7 +233,7 @@ fn services_blocking_restart(common: &CommonArgs, cluster: &ClusterStatus) -> Re
     };
     let is_target =
         |name: &str| parsed.rm.resources.iter().any(|r| r.name == name && r.agent == TARGET_AGENT);
-    let blocking_entries = |services::InstanceStatus { resource, in_flight: under_way, .. }| match under_way {
+    let instance_blocker = |services::InstanceStatus { resource, in_flight, .. }| match in_flight {
         _ if is_target(&resource) => Some(format!(
             "target {resource} is a service that would stop with the daemon: move it to another node first"
         )),
@@ -242,7 +243,7 @@ fn services_blocking_restart(common: &CommonArgs, cluster: &ClusterStatus) -> Re
             operation.as_str()
         )),
     };
-    Ok(instances.into_iter().filter_map(blocking_entries).collect())
+    Ok(instances.into_iter().filter_map(instance_blocker).collect())
 }
 
 fn systemctl(arguments: &[&str]) -> Result<String> {

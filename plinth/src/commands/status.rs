@@ -40,7 +40,7 @@ pub fn main(arguments: &[OsString]) -> i32 {
             if a.common.json {
                 print_json(&status)?;
             } else {
-                print!("{}", show(&status));
+                print!("{}", format_status(&status));
             }
             let _ = CheckedStdout.flush();
             if !a.watch || output::is_stdout_closed() {
@@ -77,7 +77,7 @@ pub(super) fn evicted_text(evicted: &EvictionRecord) -> String {
     )
 }
 
-fn show(s: &DaemonStatus) -> String {
+fn format_status(s: &DaemonStatus) -> String {
     let up = duration_text(s.uptime_s);
     let mut text =
         format!("plinthd {}, pid {}, root {}, up {up}\n", s.version, s.pid, escape_unprintable(&s.root));
@@ -158,7 +158,7 @@ mod tests {
             sections: [("replicas".to_owned(), vec![forged()])].into(),
             ..DaemonStatus::default()
         };
-        let text = show(&status);
+        let text = format_status(&status);
         assert!(!text.contains('\x1b') && !text.contains("\nforged"), "{text}");
         assert_eq!(text.matches("forged").count(), 5);
     }
@@ -168,7 +168,11 @@ mod tests {
         let lines = vec!["r0: connected, up to date".to_owned()];
         let status =
             DaemonStatus { sections: [("replicas".to_owned(), lines)].into(), ..DaemonStatus::default() };
-        assert!(show(&status).ends_with("\nreplicas\n  r0: connected, up to date\n"), "{}", show(&status));
+        assert!(
+            format_status(&status).ends_with("\nreplicas\n  r0: connected, up to date\n"),
+            "{}",
+            format_status(&status)
+        );
         assert!(!serde_json::to_string(&DaemonStatus::default()).unwrap().contains("more"));
     }
 }

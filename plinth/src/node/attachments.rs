@@ -24,8 +24,8 @@ pub struct Attachments;
 #[derive(Default)]
 struct AttachmentsState(OnceLock<Arc<AttachmentManager>>);
 
-/// The node's attachments, for other subsystems. This subsystem starts before them.
-pub fn attached(context: &NodeContext) -> Option<Arc<AttachmentManager>> {
+/// The attachment manager, if it is running. This subsystem starts before the subsystems that use the manager.
+pub fn manager(context: &NodeContext) -> Option<Arc<AttachmentManager>> {
     context.state::<AttachmentsState>().0.get().cloned()
 }
 
@@ -39,21 +39,21 @@ impl Subsystem for Attachments {
     }
 
     fn start(&self, context: &Arc<NodeContext>) -> anyhow::Result<()> {
-        let started = context.state::<AttachmentsState>();
-        if started.0.get().is_none() {
-            let attached =
+        let state = context.state::<AttachmentsState>();
+        if state.0.get().is_none() {
+            let manager =
                 AttachmentManager::start(&context.reactor, &context.root, Arc::clone(&context.registry))
                     .context("cannot take over the existing attachments")?;
-            let attached = Arc::new(attached);
-            attached.watch_files()?;
+            let manager = Arc::new(manager);
+            manager.watch_files()?;
             // This cannot fail, because nothing else sets it.
-            let _ = started.0.set(attached);
+            let _ = state.0.set(manager);
         }
         Ok(())
     }
 
     fn is_running(&self, context: &NodeContext) -> bool {
-        attached(context).is_some()
+        manager(context).is_some()
     }
 
     fn operations(&self) -> &'static [&'static str] {
@@ -69,25 +69,25 @@ impl Subsystem for Attachments {
         context: &Arc<NodeContext>,
         request: &mut ControlRequest<'_>,
     ) -> Result<Value, Failure> {
-        let Some(attached) = attached(context) else { return Err(request.unknown()) };
+        let Some(manager) = manager(context) else { return Err(request.unknown()) };
         match request.op {
             ListDevices::NAME => request
-                .serve::<ListDevices>(|(), _| Ok(attached.devices(|name| device_users::of(context, name)))),
-            ListAttachments::NAME => request.serve::<ListAttachments>(|(), _| Ok(attached.list())),
+                .serve::<ListDevices>(|(), _| Ok(manager.devices(|name| device_users::of(context, name)))),
+            ListAttachments::NAME => request.serve::<ListAttachments>(|(), _| Ok(manager.list())),
             Attach::NAME => request.serve::<Attach>(|AttachRequest { name, backend, read_only }, _| {
-                Ok(attached.attach(&registered(context, name), AttachOptions { backend, read_only })?)
+                Ok(manager.attach(&registered_name(context, name), AttachOptions { backend, read_only })?)
             }),
             Detach::NAME => request.serve::<Detach>(|DetachRequest { name, force }, _| {
-                Ok(attached.detach(&registered(context, name), force)?)
+                Ok(manager.detach(&registered_name(context, name), force)?)
             }),
             _ => Err(request.unknown()),
         }
     }
 
     fn status(&self, context: &NodeContext, status: &mut DaemonStatus, problems: &mut Problems) {
-        let Some(attached) = attached(context) else { return };
-        status.attachments = attached.list();
-        let failed = attached.failed().into_iter().map(|(name, reason)| {
+        let Some(manager) = manager(context) else { return };
+        status.attachments = manager.list();
+        let failed = manager.failed().into_iter().map(|(name, reason)| {
             problems.subjects.device(&name, format!("{name} is not attached: {reason}"))
         });
         problems.without_device.extend(failed);
@@ -103,11 +103,10 @@ impl Subsystem for Attachments {
     }
 
     fn metrics(&self, context: &NodeContext, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let rows =
-            attached(context).map(|attached| attached.list()).unwrap_or_default().into_iter().map(|a| {
-                let labels = vec![("device", a.name), ("path", a.path.display().to_string())];
-                (labels, i64::from(!a.waiting))
-            });
+        let rows = manager(context).map(|manager| manager.list()).unwrap_or_default().into_iter().map(|a| {
+            let labels = vec![("device", a.name), ("path", a.path.display().to_string())];
+            (labels, i64::from(!a.waiting))
+        });
         gauge(
             &mut encoder,
             "attached",
@@ -121,17 +120,17 @@ impl Subsystem for Attachments {
     }
 
     fn stop(&self, context: &NodeContext, limit: Duration) {
-        match attached(context) {
-            Some(attached) if super::membership::is_configured(&context.root) => {
-                attached.sync_and_stop(limit);
+        match manager(context) {
+            Some(manager) if super::membership::is_configured(&context.root) => {
+                manager.sync_and_stop(limit);
             }
-            Some(attached) => attached.stop(limit),
+            Some(manager) => manager.stop(limit),
             None => {}
         }
     }
 }
 
-/// Returns the registry's spelling of a name.
-pub fn registered(context: &NodeContext, name: String) -> String {
+/// Returns the name under which the registry lists the device `name`.
+pub fn registered_name(context: &NodeContext, name: String) -> String {
     attach::registered_name(&context.registry, name)
 }

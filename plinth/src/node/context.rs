@@ -1,4 +1,4 @@
-//! The state that the node's subsystems share. It is created before them and outlives them.
+//! The state that the node's subsystems share. This state is created before the subsystems and outlives them.
 
 use std::any::{Any, TypeId};
 use std::collections::HashMap;

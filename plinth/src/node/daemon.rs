@@ -71,7 +71,7 @@ impl Daemon {
     }
 
     /// Hands over the services, which have their own timeouts, and then stops the daemon within `limit`. On a timeout, the error
-    /// names what it was waiting for.
+    /// names what the daemon was waiting for.
     pub fn stop(self, limit: Duration) -> Result<()> {
         let Daemon { subsystems, servers, pid_file } = self;
         subsystems.hand_over();

@@ -30,12 +30,12 @@ impl MountHost for MountEnvironment<'_> {
     /// Resolves an attached device to its registry device, so that I/O bypasses the kernel.
     fn device(&self, name: &str) -> Option<(String, Arc<dyn BlockDevice>)> {
         let (registry, real) = (&self.0.registry, std::fs::canonicalize(name).ok());
-        let attached = attachments::attached(self.0).map(|attached| attached.list()).unwrap_or_default();
-        let by_path = attached
+        let attached_devices = attachments::manager(self.0).map(|manager| manager.list()).unwrap_or_default();
+        let by_path = attached_devices
             .into_iter()
             .find(|attachment| Some(&attachment.path) == real.as_ref())
             .map(|attachment| attachment.name);
-        let name = by_path.unwrap_or_else(|| attachments::registered(self.0, name.to_owned()));
+        let name = by_path.unwrap_or_else(|| attachments::registered_name(self.0, name.to_owned()));
         Some((names_of(registry, &name).into_iter().next()?, registry.get(&name)?))
     }
 
@@ -139,8 +139,8 @@ impl Subsystem for FileSystems {
     }
 
     fn metrics(&self, context: &NodeContext, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        type Of = fn(&api::MountStatus) -> u64;
-        let gauges: [(&str, &str, Of); 7] = [
+        type Getter = fn(&api::MountStatus) -> u64;
+        let gauges: [(&str, &str, Getter); 7] = [
             ("withdrawn", "Whether the mount is withdrawn", |m| m.withdraw_reason.is_some().into()),
             ("frozen", "Whether this node has frozen the file system", |m| {
                 (m.mount_state() == Some(api::MountState::Frozen)).into()
@@ -155,7 +155,7 @@ impl Subsystem for FileSystems {
             ("journal_used_blocks", "Used blocks in this node's journal", |m| m.journal_blocks.0 as u64),
             ("open_files", "Open files", |m| m.open_files),
         ];
-        let counters: [(&str, &str, Of); 7] = [
+        let counters: [(&str, &str, Getter); 7] = [
             ("requests", "Requests from the kernel", |m| m.counts.requests),
             ("blocks_read", "Metadata blocks read because of cache misses", |m| m.counts.blocks_read),
             ("commits", "Transactions", |m| m.counts.commits),
@@ -165,7 +165,7 @@ impl Subsystem for FileSystems {
             ("replays", "Journals replayed", |m| m.counts.replays),
         ];
         let mounts = context.state::<MountManager>().list();
-        let rows = |getter: Of| {
+        let rows = |getter: Getter| {
             mounts.iter().map(move |mount| (vec![("path", mount.options.path.clone())], getter(mount)))
         };
         for (name, help, getter) in gauges.into_iter().filter(|_| !mounts.is_empty()) {

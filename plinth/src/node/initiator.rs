@@ -52,7 +52,7 @@ impl Subsystem for Initiator {
         if self.is_running(context) {
             return Ok(());
         }
-        let attached = attachments::attached(context)
+        let manager = attachments::manager(context)
             .context("the attachments subsystem must start before the initiator")?;
         let services = Services {
             registry: Arc::clone(&context.registry),
@@ -65,7 +65,7 @@ impl Subsystem for Initiator {
             reactor: context.reactor.clone(),
             registry: Arc::clone(&context.registry),
             services: Arc::new(services),
-            attachments: Box::new(Attachments(attached)),
+            attachments: Box::new(Attachments(manager)),
         })
     }
 

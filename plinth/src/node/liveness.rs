@@ -46,7 +46,7 @@ pub fn watch_reactor(context: &Arc<NodeContext>) -> std::io::Result<()> {
 /// Runs status requests with a timeout, because any subsystem may be stuck.
 #[derive(Default)]
 pub struct StatusCollectors {
-    /// Cloned by each running request.
+    /// Each running request holds a clone, so the reference count tracks their number.
     running: Arc<()>,
     /// The step that the last request timed out in.
     timed_out_step: Mutex<&'static str>,
@@ -58,7 +58,8 @@ impl StatusCollectors {
         !lock(&self.timed_out_step).is_empty()
     }
 
-    /// Returns the result of `collect`, or the name of the step that timed out. `collect` announces each step.
+    /// Returns the result of `collect`, or the name of the step that timed out. `collect` passes the name of each step to its
+    /// callback.
     pub fn run<T: Send + 'static>(
         &self,
         timeout: Duration,
@@ -68,9 +69,9 @@ impl StatusCollectors {
             return Err(*lock(&self.timed_out_step));
         }
         let (running, step) = (Arc::clone(&self.running), Arc::new(Mutex::new("status")));
-        let ((send, receive), announced) = (sync_channel(1), Arc::clone(&step));
+        let ((send, receive), current_step) = (sync_channel(1), Arc::clone(&step));
         let body = move || {
-            let result = collect(&|name| *lock(&announced) = name);
+            let result = collect(&|name| *lock(&current_step) = name);
             drop(running);
             // The requester may have timed out.
             drop(send.send(result));

@@ -53,7 +53,7 @@ impl LockHost for NodeLockHost {
     }
 }
 
-/// Returns the argument that the methods of [`LockService`] need.
+/// Returns the [`LockHost`] through which [`LockService`] reaches this node.
 pub fn host(context: &Arc<NodeContext>) -> Arc<dyn LockHost> {
     let membership = context.state::<Membership>();
     Arc::new(NodeLockHost { context: Arc::downgrade(context), root: context.root.clone(), membership })

@@ -3,19 +3,19 @@
 //! ```text
 //!   commands ── control socket ──▶ ControlDispatcher ─▶ Subsystems ─┬─ attachments   the host's block devices
 //!   tgtadm ──── its own socket ──▶ target                           ├─ target        LUNs backed by files and registry devices
-//!   signals ──▶ ShutdownReceiver                                    ├─ initiator     sessions, and what starts with the node
+//!   signals ──▶ ShutdownReceiver                                    ├─ initiator     iSCSI sessions and automatic logins
 //!                                                                   ├─ cluster       the node's cluster membership
 //!                                                                   └─ witness       the witness service for other clusters
 //!                                                                        │
-//!                                                                     NodeContext: root, registry, ring thread, state that subsystems publish
+//!                                                                     NodeContext: root, registry, reactor, state that subsystems publish
 //! ```
 //!
 //! Each subsystem (`Subsystem`) has an entry in the list in subsystems.rs, and a file or directory next to that file. Subsystems reach each
 //! other through the state that they publish in the [`context::NodeContext`].
 //!
 //! The initiator and the attachments share one reactor ([`reactor::ReactorThread`]), so a request from a mounted file system reaches the
-//! socket without a thread switch. The target's first worker also runs there. Its other workers have their own threads, and reach
-//! that reactor's devices through a relay.
+//! socket without a thread switch. The target's first worker also runs on that reactor. The other workers have their own threads,
+//! and reach the reactor's devices through a relay.
 
 mod attachments;
 pub(crate) mod cluster;

@@ -36,8 +36,8 @@ impl ControlHandler for ReadOnlyHandler {
     }
 }
 
-/// Opens the socket for `group`, given by name or number. `None` selects the default group, and opens no socket if that does not
-/// exist.
+/// Opens the socket for `group`, given by name or GID. `None` selects the default group. If the default group does not exist, no
+/// socket is opened.
 pub fn serve(
     root: &Root,
     group: Option<&str>,
@@ -49,21 +49,17 @@ pub fn serve(
         }
         String::new()
     });
-    let number = number_of(&groups, group.unwrap_or(DEFAULT_VIEW_GROUP));
-    let number = match (number, group) {
-        (Some(number), _) => number,
+    let gid = find_gid(&groups, group.unwrap_or(DEFAULT_VIEW_GROUP));
+    let gid = match (gid, group) {
+        (Some(gid), _) => gid,
         (None, None) => return Ok(None),
         (None, Some(name)) => anyhow::bail!("--view-group {name}: no such group in {GROUP_FILE}"),
     };
-    Ok(Some(ControlServer::bind_for_group(
-        &root.join(VIEW_SOCKET),
-        number,
-        Arc::new(ReadOnlyHandler(control)),
-    )?))
+    Ok(Some(ControlServer::bind_for_group(&root.join(VIEW_SOCKET), gid, Arc::new(ReadOnlyHandler(control)))?))
 }
 
-/// Looks up a group's number. Lines have the group(5) format `name:password:number:members`.
-fn number_of(groups: &str, name: &str) -> Option<u32> {
+/// Looks up a group's GID by name, or else parses `name` as a GID. Lines have the group(5) format `name:password:GID:members`.
+fn find_gid(groups: &str, name: &str) -> Option<u32> {
     let parse_line = |line: &str| {
         let mut fields = line.split(':');
         (fields.next() == Some(name)).then(|| fields.nth(1)?.parse().ok())?
@@ -80,7 +76,7 @@ mod tests {
     #[test]
     fn groups_are_found_by_name_and_number() {
         let groups = "root:x:0:\nplinth-x:x:7:\nplinth:x:990:ann,bob\nodd\n";
-        let number = |name| number_of(groups, name);
+        let number = |name| find_gid(groups, name);
         assert_eq!(
             [number("plinth"), number("12"), number("odd"), number("x")],
             [Some(990), Some(12), None, None]

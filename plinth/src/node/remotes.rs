@@ -29,7 +29,9 @@ fn users(context: &NodeContext, name: &str) -> Vec<String> {
     let mut users = context.state::<target::RunningTarget>().users(&names);
     users.extend(context.state::<gfs2_fs::MountManager>().users(&names));
     users.extend(
-        names.iter().flat_map(|name| [replicas::on(context, name), volumes::on(context, name)].concat()),
+        names.iter().flat_map(|name| {
+            [replicas::devices_on(context, name), volumes::active_on(context, name)].concat()
+        }),
     );
     users
 }
@@ -44,24 +46,24 @@ impl DiskHost for NodeContext {
     }
 
     fn disk_users(&self, name: &str) -> Vec<String> {
-        let attached = attachments::attached(self).map(|manager| manager.list()).unwrap_or_default();
+        let attached = attachments::manager(self).map(|manager| manager.list()).unwrap_or_default();
         let attached = attached.into_iter().filter(|a| remote::is_same(&a.name, name));
         attached.map(|a| a.path.display().to_string()).chain(users(self, name)).collect()
     }
 
     fn awaited_devices(&self) -> Vec<String> {
-        let attached = attachments::attached(self).map(|manager| manager.list()).unwrap_or_default();
+        let attached = attachments::manager(self).map(|manager| manager.list()).unwrap_or_default();
         attached.into_iter().filter(|a| a.waiting).map(|a| a.name).collect()
     }
 
     fn keep_registered(&self, name: &str) {
-        if let Some(manager) = attachments::attached(self) {
+        if let Some(manager) = attachments::manager(self) {
             manager.keep_registered(name);
         }
     }
 
     fn disk_opened(&self, name: &str) {
-        if let Some(manager) = attachments::attached(self) {
+        if let Some(manager) = attachments::manager(self) {
             manager.on_device_added(name);
         }
     }

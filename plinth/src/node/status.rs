@@ -55,13 +55,13 @@ pub struct DaemonStatus {
 /// Problems, grouped so that causes are listed before their effects.
 #[derive(Debug, Default)]
 pub struct Problems {
-    /// Things that worked and have failed.
+    /// Components that were working and have failed.
     pub failures: Vec<String>,
-    /// Things that the configuration requires but that have not appeared yet.
+    /// Components that the configuration requires but that have not appeared yet.
     pub missing: Vec<String>,
-    /// Things whose backing device is missing.
+    /// LUNs and attachments whose backing device is missing.
     pub without_device: Vec<String>,
-    /// What these problems are about.
+    /// The objects that these problems are about.
     pub subjects: ProblemSubjects,
 }
 
@@ -127,7 +127,7 @@ pub struct EvictionRecord {
 pub struct WitnessView {
     /// The listen address.
     pub address: String,
-    /// The clusters whose keys it has.
+    /// The clusters whose keys this host has.
     pub clusters: Vec<ServedCluster>,
     /// The number of requests served.
     pub requests: u64,

@@ -28,7 +28,8 @@ pub trait Subsystem: Sync {
         false
     }
 
-    /// Creates devices that are available immediately. This runs before any subsystem starts, so that their users find them.
+    /// Creates devices that are available immediately. This runs before any subsystem starts, so that subsystems find the devices
+    /// that they use.
     fn prepare(&self, _context: &Arc<NodeContext>) {}
 
     /// Starts the subsystem unless it is already running.
@@ -59,7 +60,7 @@ pub trait Subsystem: Sync {
         Err(request.unknown())
     }
 
-    /// Adds its state to `status`, which already contains that of the preceding subsystems.
+    /// Adds its state to `status`, which already contains the state of the preceding subsystems.
     fn status(&self, _context: &NodeContext, _status: &mut DaemonStatus, _problems: &mut Problems) {}
 
     /// The prefix of its metric names.

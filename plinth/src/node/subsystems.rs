@@ -143,14 +143,14 @@ impl Subsystems {
         }
     }
 
-    /// Starts the enabled subsystems. After the `first` start, not even a vital subsystem's failure keeps the others from
-    /// starting.
-    fn start_enabled_subsystems(&self, first: bool) -> Result<()> {
+    /// Starts the enabled subsystems. If a required subsystem fails on the first start, returns its error. Any other failure is
+    /// recorded, and the remaining subsystems still start.
+    fn start_enabled_subsystems(&self, is_first_start: bool) -> Result<()> {
         let _guard = lock(&self.starting);
         for subsystem in SUBSYSTEMS.iter().filter(|subsystem| self.should_run(**subsystem)) {
             match subsystem.start(&self.context) {
                 Ok(()) => self.context.set_running(subsystem.name()),
-                Err(e) if first && subsystem.is_required() => return Err(e),
+                Err(e) if is_first_start && subsystem.is_required() => return Err(e),
                 Err(e) => {
                     tracing::error!(subsystem = subsystem.name(), error = %format_args!("{e:#}"), "cannot start subsystem");
                     self.context.set_stopped(subsystem.name(), format!("{e:#}"));
@@ -232,7 +232,7 @@ impl Subsystems {
     }
 
     /// Checks that the node's reactor still responds.
-    pub fn is_alive(&self, limit: Duration) -> Result<(), reactor::ReactorCallError> {
+    pub fn ping_reactor(&self, limit: Duration) -> Result<(), reactor::ReactorCallError> {
         self.context.reactor.call(limit, |_| ())
     }
 
@@ -247,8 +247,8 @@ impl Subsystems {
             gauge(&mut encoder, "degraded", "Number of current problems on this node", rows)
         });
         registry.sub_registry_with_prefix("plinth").register_collector(degraded);
-        // The status above is collected first, with a timeout. If a subsystem is stuck, skip these metrics, or it would block the
-        // scrape that should report it.
+        // The collector above runs first, and requests the status with a timeout. If that request timed out, skip the subsystems'
+        // metrics, because the stuck subsystem would block the scrape that should report it.
         for subsystem in SUBSYSTEMS {
             let subsystems = Arc::downgrade(self);
             let metrics = fn_collector(move |encoder| match subsystems.upgrade() {
@@ -263,13 +263,13 @@ impl Subsystems {
         registry
     }
 
-    /// Calls [`Subsystem::hand_over`] on every subsystem, and then runs the shutdown unmounts.
+    /// Calls [`Subsystem::hand_over`] on every subsystem, and then unmounts the attached devices if the host is shutting down.
     pub fn hand_over(&self) {
         SUBSYSTEMS.iter().for_each(|subsystem| subsystem.hand_over(&self.context));
-        let Some(attached) = attachments::attached(&self.context) else { return };
+        let Some(manager) = attachments::manager(&self.context) else { return };
         service::host_shutdown::unmount(|| {
             // Skip attachments that are waiting for their device, because the unmount would hang.
-            let disks = attached.list().into_iter().filter(|disk| !disk.waiting);
+            let disks = manager.list().into_iter().filter(|disk| !disk.waiting);
             disks.flat_map(|disk| attach::usage::mount_points(&disk.path)).collect()
         });
     }

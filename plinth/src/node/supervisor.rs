@@ -29,7 +29,7 @@ pub(super) fn start(subsystems: &Arc<Subsystems>) -> std::io::Result<()> {
 fn run_watchdog_notifier(subsystems: &Weak<Subsystems>, interval: Duration) {
     while let Some(subsystems) = subsystems.upgrade() {
         let started = Instant::now();
-        match (subsystems.is_alive(interval), health::verdict().node_problem()) {
+        match (subsystems.ping_reactor(interval), health::verdict().node_problem()) {
             (Ok(()), None) => notify::watchdog_heartbeat(),
             (Err(error), _) => {
                 tracing::error!(%error, "not feeding the systemd watchdog: the main I/O thread is not responding");

@@ -208,7 +208,8 @@ fn on_target_stopped(name: &'static str, context: &Weak<NodeContext>, reason: St
     }
 }
 
-/// Applies targets.conf. If the file defines targets, it is authoritative. Otherwise, what tgtadm created is left unchanged.
+/// Applies targets.conf. If the file defines targets, it is authoritative. Otherwise, the targets that tgtadm created are left
+/// unchanged.
 fn apply_targets_conf(root: &Root, daemon: TargetHandle) {
     let path = root.join(TARGETS_CONF);
     if !path.exists() {
@@ -234,15 +235,15 @@ mod tests {
     use super::*;
     use crate::node::context::NodeSettings;
 
-    /// A device that blocks a change to its LUN.
+    /// A device that blocks a change to its LUN for as long as `gate` is locked.
     #[derive(Debug)]
-    struct Slow {
+    struct BlockingDevice {
         device: NullDevice,
         gate: Mutex<()>,
         is_blocked: AtomicBool,
     }
 
-    impl BlockDevice for Slow {
+    impl BlockDevice for BlockingDevice {
         fn geometry(&self) -> Geometry {
             self.device.geometry()
         }
@@ -272,7 +273,8 @@ mod tests {
             NodeSettings { iscsi: format!("portal=127.0.0.1:{port}"), threads: 1, ..NodeSettings::default() };
         let context = Arc::new(NodeContext::new(dir.root().clone(), settings).unwrap());
         let device = NullDevice::new(1 << 20, 512);
-        let slow = Arc::new(Slow { device, gate: Mutex::default(), is_blocked: AtomicBool::new(false) });
+        let slow =
+            Arc::new(BlockingDevice { device, gate: Mutex::default(), is_blocked: AtomicBool::new(false) });
         context.registry.insert("slow", Arc::clone(&slow) as _).unwrap();
         Target.start(&context).unwrap();
         let running = context.state::<RunningTarget>();

@@ -31,7 +31,7 @@ struct VolumeEnvironment(Weak<NodeContext>);
 
 impl VolumeHost for VolumeEnvironment {
     fn stacked(&self) -> Vec<ReplicatedDevice> {
-        self.0.upgrade().map(|context| replicas::stacked(&context)).unwrap_or_default()
+        self.0.upgrade().map(|context| replicas::replicated_devices(&context)).unwrap_or_default()
     }
 
     fn configured_backing_disks(&self) -> Result<Vec<String>, HostError> {
@@ -55,11 +55,11 @@ impl VolumeHost for VolumeEnvironment {
     fn users(&self, name: &str) -> Vec<String> {
         let Some(context) = self.0.upgrade() else { return Vec::new() };
         let mut users = super::device_users::of(&context, name);
-        users.extend(replicas::on(&context, name));
-        if let Some(attached) = attachments::attached(&context) {
-            let attachments = attached.list().into_iter().filter(|entry| entry.name == name);
+        users.extend(replicas::devices_on(&context, name));
+        if let Some(manager) = attachments::manager(&context) {
+            let attachments = manager.list().into_iter().filter(|entry| entry.name == name);
             let used = attachments.filter_map(|entry| {
-                let usage = attached.describe_usage(name)?;
+                let usage = manager.describe_usage(name)?;
                 Some(format!("{}, which {usage}", entry.path.display()))
             });
             users.extend(used);
@@ -69,15 +69,15 @@ impl VolumeHost for VolumeEnvironment {
 
     fn users_of_all(&self, names: &[String]) -> HashMap<String, Vec<String>> {
         let Some(context) = self.0.upgrade() else { return HashMap::new() };
-        let (units, mounts) =
+        let (running_target, mounts) =
             (context.state::<target::RunningTarget>(), context.state::<gfs2_fs::MountManager>());
         // A volume has only one name in the registry.
         let in_daemon = |name: &String| {
             let names = std::slice::from_ref(name);
-            (name.clone(), [units.users(names), mounts.users(names)].concat())
+            (name.clone(), [running_target.users(names), mounts.users(names)].concat())
         };
         let mut users: HashMap<String, Vec<String>> = names.iter().map(in_daemon).collect();
-        for replica in replicas::stacked(&context) {
+        for replica in replicas::replicated_devices(&context) {
             for disk in &replica.backing_devices {
                 if let Some(users) = users.get_mut(disk).filter(|users| !users.contains(&replica.name)) {
                     users.push(replica.name.clone());
@@ -98,16 +98,16 @@ impl VolumeHost for VolumeEnvironment {
     fn attached(&self) -> Vec<(String, PathBuf)> {
         let Some(context) = self.0.upgrade() else { return Vec::new() };
         // While the daemon starts, the previous daemon's attachments are still in the kernel.
-        let all = attachments::attached(&context)
-            .map_or_else(|| attach::orphaned_attachments(&context.root), |attached| attached.list());
+        let all = attachments::manager(&context)
+            .map_or_else(|| attach::orphaned_attachments(&context.root), |manager| manager.list());
         all.into_iter().map(|entry| (entry.name, entry.path)).collect()
     }
 
     fn mounts(&self, name: &str) -> Vec<String> {
         let Some(context) = self.0.upgrade() else { return Vec::new() };
         let mut mounts = context.state::<gfs2_fs::MountManager>().users(&[name.to_owned()]);
-        let attachment = attachments::attached(&context)
-            .and_then(|attached| attached.list().into_iter().find(|entry| entry.name == name));
+        let attachment = attachments::manager(&context)
+            .and_then(|manager| manager.list().into_iter().find(|entry| entry.name == name));
         if let Some(DeviceUsage::Mounted(mount_point)) =
             attachment.and_then(|entry| attach::usage::of(&entry.path))
         {
@@ -118,9 +118,9 @@ impl VolumeHost for VolumeEnvironment {
 
     /// Detaches the volume's block device, so that an unused attachment does not block a change.
     fn device_removing(&self, name: &str) {
-        let attached = self.0.upgrade().and_then(|context| attachments::attached(&context));
-        if let Some(attached) = attached.filter(|a| a.list().iter().any(|entry| entry.name == name))
-            && let Err(e) = attached.detach(name, false)
+        let manager = self.0.upgrade().and_then(|context| attachments::manager(&context));
+        if let Some(manager) = manager.filter(|a| a.list().iter().any(|entry| entry.name == name))
+            && let Err(e) = manager.detach(name, false)
         {
             tracing::info!(device = %name, error = %e, "cannot detach the volume; it remains attached");
         }
@@ -129,22 +129,22 @@ impl VolumeHost for VolumeEnvironment {
     fn device_added(&self, name: &str) {
         let Some(context) = self.0.upgrade() else { return };
         context.state::<target::RunningTarget>().on_device_added(&names_of(&context.registry, name));
-        if let Some(attached) = attachments::attached(&context) {
-            attached.on_device_added(name);
+        if let Some(manager) = attachments::manager(&context) {
+            manager.on_device_added(name);
         }
     }
 
     fn device_removed(&self, name: &str) {
-        let attached = self.0.upgrade().and_then(|context| attachments::attached(&context));
-        if let Some(attached) = attached {
-            attached.on_device_removed(name);
+        let manager = self.0.upgrade().and_then(|context| attachments::manager(&context));
+        if let Some(manager) = manager {
+            manager.on_device_removed(name);
         }
     }
 
     fn renamed(&self, old: &str, new: &str) {
-        let attached = self.0.upgrade().and_then(|context| attachments::attached(&context));
-        if let Some(attached) = attached {
-            attached.renamed(old, new);
+        let manager = self.0.upgrade().and_then(|context| attachments::manager(&context));
+        if let Some(manager) = manager {
+            manager.renamed(old, new);
         }
     }
 }
@@ -170,16 +170,16 @@ impl ClusterHost for VolumeEnvironment {
     }
 }
 
-fn running(context: &NodeContext) -> Option<Arc<VolumeEngine>> {
+fn running_engine(context: &NodeContext) -> Option<Arc<VolumeEngine>> {
     context.state::<VolumeService>().engine()
 }
 
 /// The active volumes on the device `name`.
-pub fn on(context: &NodeContext, name: &str) -> Vec<String> {
-    running(context).map(|volumes| volumes.on(name)).unwrap_or_default()
+pub fn active_on(context: &NodeContext, name: &str) -> Vec<String> {
+    running_engine(context).map(|volumes| volumes.on(name)).unwrap_or_default()
 }
 
-fn join(context: &Arc<NodeContext>) -> std::io::Result<()> {
+fn join_cluster(context: &Arc<NodeContext>) -> std::io::Result<()> {
     context.state::<VolumeService>().join_cluster(Arc::new(VolumeEnvironment(Arc::downgrade(context))))
 }
 
@@ -195,7 +195,7 @@ impl Subsystem for LogicalVolumes {
         // This also covers a cluster whose cluster.conf is created after the daemon has started.
         let node = Arc::downgrade(context);
         context.state::<Membership>().subscribe(move || {
-            if let Some(Err(e)) = node.upgrade().map(|context| join(&context)) {
+            if let Some(Err(e)) = node.upgrade().map(|context| join_cluster(&context)) {
                 tracing::error!(error = %e, "cannot use clustered volumes");
             }
         });
@@ -203,12 +203,12 @@ impl Subsystem for LogicalVolumes {
 
     fn start(&self, context: &Arc<NodeContext>) -> anyhow::Result<()> {
         let join_if_configured =
-            || if cluster::is_configured(&context.root) { join(context) } else { Ok(()) };
+            || if cluster::is_configured(&context.root) { join_cluster(context) } else { Ok(()) };
         Ok(context.state::<VolumeService>().start(join_if_configured)?)
     }
 
     fn is_running(&self, context: &NodeContext) -> bool {
-        running(context).is_some()
+        running_engine(context).is_some()
     }
 
     fn operations(&self) -> &'static [&'static str] {
@@ -228,8 +228,8 @@ impl Subsystem for LogicalVolumes {
     }
 
     fn status(&self, context: &NodeContext, status: &mut DaemonStatus, problems: &mut Problems) {
-        let Some(engine) = running(context) else { return };
-        let VolumeStatus { volumes, backups, degraded, awaiting_reactivation: awaited } =
+        let Some(engine) = running_engine(context) else { return };
+        let VolumeStatus { volumes, backups, degraded, awaiting_reactivation } =
             VolumeStatus::of(&engine, &context.registry);
         for (title, lines) in [("Backups", backups), ("Volumes", volumes)] {
             if !lines.is_empty() {
@@ -238,40 +238,41 @@ impl Subsystem for LogicalVolumes {
         }
         let mut about_device = |(path, message): (String, String)| problems.subjects.device(&path, message);
         problems.failures.extend(degraded.into_iter().map(&mut about_device));
-        problems.missing.extend(awaited.into_iter().map(about_device));
+        problems.missing.extend(awaiting_reactivation.into_iter().map(about_device));
     }
 
     fn metrics(&self, context: &NodeContext, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let all = running(context).map(|volumes| volumes.list()).unwrap_or_default();
+        let active_volumes = running_engine(context).map(|volumes| volumes.list()).unwrap_or_default();
         let labels = |active: &ActiveVolume| -> Labels {
             vec![("group", active.group.clone()), ("volume", active.name.clone())]
         };
         let rows = |getter: fn(&ActiveVolume) -> Option<u32>| {
             let ratio =
                 move |active: &ActiveVolume| Some((labels(active), f64::from(getter(active)?) / 10_000.0));
-            all.iter().filter_map(ratio).collect::<Vec<_>>()
+            active_volumes.iter().filter_map(ratio).collect::<Vec<_>>()
         };
-        let to = &mut encoder;
+        let encoder = &mut encoder;
         gauge(
-            to,
+            encoder,
             "volume_sync_ratio",
             "Progress of a RAID or mirror sync or a pvmove, from 0 to 1",
             rows(|a| a.sync),
         )?;
         gauge(
-            to,
+            encoder,
             "volume_data_ratio",
             "Data usage of a snapshot or thin pool, from 0 to 1",
             rows(|a| a.data),
         )?;
         gauge(
-            to,
+            encoder,
             "volume_metadata_ratio",
             "Metadata usage of a thin pool, from 0 to 1",
             rows(|a| a.metadata),
         )?;
-        let degraded = all.iter().map(|active| (labels(active), i64::from(active.problem.is_some())));
-        gauge(to, "volume_degraded", "Whether the volume is degraded or has another problem", degraded)
+        let degraded =
+            active_volumes.iter().map(|active| (labels(active), i64::from(active.problem.is_some())));
+        gauge(encoder, "volume_degraded", "Whether the volume is degraded or has another problem", degraded)
     }
 
     fn quiesce(&self, context: &NodeContext) {

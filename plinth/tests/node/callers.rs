@@ -49,13 +49,13 @@ fn background_daemon_closes_inherited_descriptors() {
     // The command substitution ends only when stdout and stderr are both closed. The lock is free only when no process holds the
     // inherited descriptor.
     let line = "cd \"$PLINTH_ROOT\"; exec 9>caller; flock 9; output=$(node 2>&1); echo \"$? $output\"";
-    let done = shell(&rig, &format!("{line}; exec 9>&-; flock -n caller echo free; plinth status"));
+    let result = shell(&rig, &format!("{line}; exec 9>&-; flock -n caller echo free; plinth status"));
     stop_daemon(&rig);
-    let output = text(&done);
+    let output = text(&result);
     assert!(
-        done.status.success() && output.starts_with('0') && output.contains("free\n"),
+        result.status.success() && output.starts_with('0') && output.contains("free\n"),
         "{}: {output}",
-        done.status
+        result.status
     );
     let refused = shell(&rig, "node --view-group no-such-group");
     assert!(
@@ -67,7 +67,7 @@ fn background_daemon_closes_inherited_descriptors() {
 
 /// Stops a daemon that runs in the background.
 fn stop_daemon(rig: &Rig) {
-    let pid = std::fs::read_to_string(rig.at("run/plinth/plinthd.pid")).unwrap();
+    let pid = std::fs::read_to_string(rig.path("run/plinth/plinthd.pid")).unwrap();
     tool("kill", &[pid.trim()]);
     let program = Path::new("/proc").join(pid.trim()).join("exe");
     wait_for_value("the daemon to exit", || std::fs::read_link(&program).is_err().then_some(()));
@@ -94,10 +94,10 @@ fn daemon_files_are_not_writable_by_others_with_any_umask_needs_root() {
     let image = rig.image("disk.img", 16);
     std::fs::set_permissions(&image, std::fs::Permissions::from_mode(0o600)).unwrap();
     let line = format!("umask 0; node && plinth attach {image} && plinth detach {image}");
-    let done = shell(&rig, &line);
+    let result = shell(&rig, &line);
     let found = writable_by_others(rig.root.dir());
     stop_daemon(&rig);
-    assert!(done.status.success(), "{}", text(&done));
+    assert!(result.status.success(), "{}", text(&result));
     assert_eq!(found, Vec::<String>::new());
 }
 
@@ -108,7 +108,7 @@ fn view_group_has_read_only_access_needs_root() {
     let image = rig.image("disk.img", 16);
     // Other users can access neither the test's directory nor the build directory.
     std::fs::set_permissions(rig.root.dir(), std::fs::Permissions::from_mode(0o755)).unwrap();
-    let program = rig.at("plinth");
+    let program = rig.path("plinth");
     // Copy in a separate process, because a binary that this process has open for writing cannot be executed.
     tool("cp", &[PLINTH, program.to_str().unwrap()]);
     let run_as = |group: u32, args: &[&str]| {

@@ -24,7 +24,7 @@ fn file_can_be_attached_and_back_a_lun_concurrently_needs_root() {
     assert_eq!(devices[0]["attached"], device, "{devices}");
     assert_eq!(devices[0]["users"][0], format!("{IQN} LUN 1"), "{devices}");
     let url = format!("iscsi://127.0.0.1:{}/{IQN}/1", rig.port);
-    let copy = rig.at("copy.img");
+    let copy = rig.path("copy.img");
     rig.run(&["iscsi", "copy", &url, copy.to_str().unwrap(), "--verify"]);
     tool("cmp", &[device, copy.to_str().unwrap()]);
     let piped = rig.try_run(&["iscsi", "read", &url, "-", "--length", "4096", "--json"]);
@@ -33,8 +33,8 @@ fn file_can_be_attached_and_back_a_lun_concurrently_needs_root() {
         let refused = rig.try_run(other);
         assert_eq!(refused.status.code(), Some(28), "{other:?}: {}", text(&refused));
     }
-    let wrong = rig.try_run(&["attach", "nothing"]);
-    assert!(text(&wrong).contains("plinth devices"), "{}", text(&wrong));
+    let unknown_device = rig.try_run(&["attach", "nothing"]);
+    assert!(text(&unknown_device).contains("plinth devices"), "{}", text(&unknown_device));
     let directory = rig.try_run(&["attach", rig.root.dir().to_str().unwrap()]);
     assert_eq!(directory.status.code(), Some(1), "{}", text(&directory));
     assert_eq!(
@@ -97,16 +97,16 @@ fn mounted_iscsi_disk_recovers_after_daemon_is_killed_needs_root() {
 
     // A LUN that is deleted and recreated remains the same disk for a process that has it open.
     let open = std::fs::File::open(&device).unwrap();
-    let unit = |op: &[&str]| {
+    let change_lun = |op: &[&str]| {
         let all = ["tgtadm", "--mode", "logicalunit", "--tid", "1", "--lun", "1", "--op"];
         rig.run(&all.into_iter().chain(op.iter().copied()).collect::<Vec<_>>());
         host.run(&["iscsiadm", "-m", "session", "--rescan"]);
     };
-    unit(&["delete"]);
+    change_lun(&["delete"]);
     wait_for_value("the report of the missing LUN", || {
         text(&host.try_run(&["status"])).contains("has lost").then_some(())
     });
-    unit(&["new", "-b", &image]);
+    change_lun(&["new", "-b", &image]);
     wait_for_value("the disk to return", || {
         (!text(&host.try_run(&["status"])).contains("has lost")).then_some(())
     });

@@ -19,9 +19,9 @@ fn cluster(port: u16, fence: Option<&str>) -> [Rig; 3] {
         let method = if fence.is_some() { method } else { "" };
         format!("<clusternode name=\"{name}\" nodeid=\"{n}\" votes=\"1\">{method}</clusternode>")
     };
-    let device = fence.map(|at| {
+    let device = fence.map(|address| {
         format!(
-            "<fencedevices><fencedevice name=\"san\" agent=\"fence_plinth\" ipaddr=\"{at}\"/></fencedevices>"
+            "<fencedevices><fencedevice name=\"san\" agent=\"fence_plinth\" ipaddr=\"{address}\"/></fencedevices>"
         )
     });
     let conf = format!(
@@ -68,13 +68,13 @@ fn log_in(rig: &Rig, storage: &Rig) -> (String, String) {
 }
 
 /// Waits until the node has rejoined the cluster as a new incarnation and has a session.
-fn wait_for_rejoin(rig: &Rig, first: &str) -> Value {
+fn wait_for_rejoin(rig: &Rig, old_incarnation: &str) -> Value {
     let status = wait_for_value("the node to rejoin", || {
         let status = rig.json(&["status"]);
-        let new_incarnation = incarnation(&status).filter(|current| current != first);
+        let new_incarnation = incarnation(&status).filter(|current| current != old_incarnation);
         (status["evicted"]["back"] == true && new_incarnation.is_some()).then_some(status)
     });
-    assert_eq!(status["evicted"]["life"], first, "{status}");
+    assert_eq!(status["evicted"]["life"], old_incarnation, "{status}");
     status
 }
 
@@ -97,7 +97,7 @@ fn evicted_node_releases_its_disks_and_logs_in_again_needs_root() {
     let (storage, _) = storage();
     let [one, two, three] = cluster(reserve_port(), None);
     wait_for_members(&three, 3);
-    let (first, device) = log_in(&three, &storage);
+    let (old_incarnation, device) = log_in(&three, &storage);
     let mount = mount_point(&three);
     let mount = mount.to_str().unwrap();
     tool("mkfs.ext4", &["-q", "-F", &device]);
@@ -108,7 +108,7 @@ fn evicted_node_releases_its_disks_and_logs_in_again_needs_root() {
     three.signal("STOP");
     wait_for_members(&one, 2);
     three.signal("CONT");
-    wait_for_rejoin(&three, &first);
+    wait_for_rejoin(&three, &old_incarnation);
     wait_for_members(&one, 3);
     // The old mount can no longer write. The disk reappears as a different device.
     let stale_write = std::fs::write(format!("{mount}/file"), "after")
@@ -116,8 +116,8 @@ fn evicted_node_releases_its_disks_and_logs_in_again_needs_root() {
     assert!(stale_write.is_err(), "the previous incarnation's mount can still write");
     tool("umount", &["-l", mount]);
     let path = || three.json(&["status"])["attachments"][0]["path"].as_str().map(str::to_owned);
-    let again = wait_for_value("the disk", path);
-    tool("mount", &[&again, mount]);
+    let new_device = wait_for_value("the disk", path);
+    tool("mount", &[&new_device, mount]);
     assert_eq!(std::fs::read_to_string(format!("{mount}/file")).unwrap(), "before");
     unmount(mount);
     let output = three.run(&["status"]);
@@ -137,7 +137,7 @@ fn storage_rejects_writes_from_a_fenced_node_needs_root() {
     let port = reserve_port();
     let [one, two, three] = cluster(port, Some(&service));
     wait_for_members(&three, 3);
-    let (first, device) = log_in(&three, &storage);
+    let (old_incarnation, device) = log_in(&three, &storage);
     // Write in a loop until a write fails.
     let write = "while dd if=/dev/urandom of=$0 bs=64k count=4 oflag=direct conv=notrunc; do :; done";
     let mut writer = Command::new("sh").args(["-c", write, &device]).stderr(Stdio::null()).spawn().unwrap();
@@ -153,7 +153,7 @@ fn storage_rejects_writes_from_a_fenced_node_needs_root() {
     let fenced = content();
     three.signal("CONT");
     assert!(writer.wait().unwrap().success());
-    let status = wait_for_rejoin(&three, &first);
+    let status = wait_for_rejoin(&three, &old_incarnation);
     assert_eq!(content(), fenced, "a fenced incarnation wrote to the disk: {status}");
     wait_for_members(&one, 3);
     for mut rig in [three, two, one, storage] {

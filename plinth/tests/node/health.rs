@@ -20,11 +20,11 @@ fn replaced_backing_file_is_reported_until_it_is_back() {
     );
     rig.start(&[]);
     assert_eq!(problems(&rig), [""; 0]);
-    std::fs::rename(&image, rig.at("moved.img")).unwrap();
+    std::fs::rename(&image, rig.path("moved.img")).unwrap();
     rig.image("disk.img", 1);
     let problem = wait_for_value("the report", || problems(&rig).pop());
     assert!(problem.contains("LUN 1") && problem.contains("disk.img was deleted or replaced"), "{problem}");
-    std::fs::rename(rig.at("moved.img"), &image).unwrap();
+    std::fs::rename(rig.path("moved.img"), &image).unwrap();
     wait_for("a healthy status", || problems(&rig).is_empty());
 }
 

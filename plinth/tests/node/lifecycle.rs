@@ -34,10 +34,10 @@ fn daemon_starts_stops_and_restarts_after_a_kill() {
 
     // Killing the daemon releases its lock, and the next daemon replaces the leftover files.
     rig.stop_with_signal("KILL");
-    assert!(exists(&rig.at("run/plinth/control")));
+    assert!(exists(&rig.path("run/plinth/control")));
     rig.start(&[]);
     assert_eq!(rig.stop_with_signal("TERM"), Some(0), "{}", rig.log());
-    assert!(!exists(&rig.at("run/plinth/control")) && !exists(&rig.at("run/plinth/plinthd.pid")));
+    assert!(!exists(&rig.path("run/plinth/control")) && !exists(&rig.path("run/plinth/plinthd.pid")));
 }
 
 #[test]
@@ -69,11 +69,11 @@ fn subsystems_start_when_their_config_appears() {
     });
     // If a backing file is missing at startup, its LUN uses it again once it reappears.
     rig.stop_with_signal("KILL");
-    std::fs::rename(&image, rig.at("away.img")).unwrap();
+    std::fs::rename(&image, rig.path("away.img")).unwrap();
     rig.start(&[]);
     let missing = || rig.json(&["status"])["target"]["targets"][0]["units"][0]["missing"].as_bool();
     assert_eq!(missing(), Some(true));
-    std::fs::rename(rig.at("away.img"), &image).unwrap();
+    std::fs::rename(rig.path("away.img"), &image).unwrap();
     wait_for_value("the LUN to come online", || (missing() == Some(false)).then_some(()));
     assert_eq!(rig.stop_with_signal("TERM"), Some(0), "{}", rig.log());
 }
@@ -85,9 +85,9 @@ fn daemon_forks_to_the_background_once_ready() {
     assert!(started.status.success(), "{}", text(&started));
     // The daemon must be ready when the command returns, so do not wait.
     let pid = rig.json(&["status"])["pid"].as_u64().unwrap().to_string();
-    assert_eq!(std::fs::read_to_string(rig.at("run/plinth/plinthd.pid")).unwrap().trim(), pid);
+    assert_eq!(std::fs::read_to_string(rig.path("run/plinth/plinthd.pid")).unwrap().trim(), pid);
     crate::rig::tool("kill", &[&pid]);
-    wait_for_value("the daemon to exit", || (!exists(&rig.at("run/plinth/plinthd.pid"))).then_some(()));
+    wait_for_value("the daemon to exit", || (!exists(&rig.path("run/plinth/plinthd.pid"))).then_some(()));
 }
 
 /// Imitates what systemd does for a unit with Type=notify, WatchdogSec= and socket activation.
@@ -95,9 +95,9 @@ fn daemon_forks_to_the_background_once_ready() {
 fn socket_activation_and_sd_notify_work() {
     let rig = Rig::new();
     rig.write("/etc/tgt/targets.conf", "");
-    std::fs::create_dir_all(rig.at("run/plinth")).unwrap();
-    let socket = UnixListener::bind(rig.at("run/plinth/control")).unwrap();
-    let notify_socket = UnixDatagram::bind(rig.at("notify")).unwrap();
+    std::fs::create_dir_all(rig.path("run/plinth")).unwrap();
+    let socket = UnixListener::bind(rig.path("run/plinth/control")).unwrap();
+    let notify_socket = UnixDatagram::bind(rig.path("notify")).unwrap();
     notify_socket.set_read_timeout(Some(std::time::Duration::from_secs(120))).unwrap();
     // A command issued before the daemon starts waits for its reply instead of failing.
     let early = rig.command(&["status", "--json"]).stdout(Stdio::piped()).spawn().unwrap();
@@ -107,21 +107,21 @@ fn socket_activation_and_sd_notify_work() {
     let mut daemon = Command::new("sh")
         .args(["-c", script, env!("CARGO_BIN_EXE_plinth"), &rig.port.to_string()])
         .env("PLINTH_ROOT", rig.root.dir())
-        .env("NOTIFY_SOCKET", rig.at("notify"))
+        .env("NOTIFY_SOCKET", rig.path("notify"))
         .env("WATCHDOG_USEC", "1000000")
         .stdin(OwnedFd::from(socket))
         .stderr(Stdio::null())
         .spawn()
         .unwrap();
-    let wait_for = |what: &str| {
+    let wait_for = |prefix: &str| {
         let mut buf = [0; 4096];
         loop {
             match notify_socket.recv(&mut buf) {
-                Ok(len) if buf[..len].starts_with(what.as_bytes()) => return,
+                Ok(len) if buf[..len].starts_with(prefix.as_bytes()) => return,
                 Ok(_) => {}
                 // The kernel does not restart a receive that has a timeout after the process was briefly stopped.
                 Err(e) if e.kind() == std::io::ErrorKind::Interrupted => {}
-                Err(e) => panic!("waiting for {what}: {e}"),
+                Err(e) => panic!("waiting for {prefix}: {e}"),
             }
         }
     };
@@ -134,15 +134,15 @@ fn socket_activation_and_sd_notify_work() {
     image.lock().unwrap();
     rig.run(&["tgtadm", "--mode", "target", "--op", "new", "--tid", "1", "-T", "iqn.2026-01.com.example:t"]);
     let new = ["tgtadm", "--mode", "logicalunit", "--op", "new", "--tid", "1", "--lun", "1", "-b"];
-    let mut slow = rig.command(&new).arg(rig.at("disk.img")).stderr(Stdio::null()).spawn().unwrap();
-    let (began, mut pings) = (Instant::now(), 0);
+    let mut slow = rig.command(&new).arg(rig.path("disk.img")).stderr(Stdio::null()).spawn().unwrap();
+    let (started_at, mut pings) = (Instant::now(), 0);
     while slow.try_wait().unwrap().is_none() {
         wait_for("WATCHDOG=1");
         pings += 1;
     }
-    assert!(pings + 1 >= began.elapsed().as_secs(), "{pings} in {:?}", began.elapsed());
+    assert!(pings + 1 >= started_at.elapsed().as_secs(), "{pings} in {:?}", started_at.elapsed());
     crate::rig::tool("kill", &[&daemon.id().to_string()]);
     wait_for("STOPPING=1");
     assert!(daemon.wait().unwrap().success());
-    assert!(exists(&rig.at("run/plinth/control")), "the daemon must not remove the supervisor's socket");
+    assert!(exists(&rig.path("run/plinth/control")), "the daemon must not remove the supervisor's socket");
 }

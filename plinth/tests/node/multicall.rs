@@ -31,19 +31,19 @@ fn command_behaves_the_same_as_symlink_and_subcommand() {
 #[test]
 fn links_adds_a_plinth_link_only_outside_its_own_directory() {
     let dir = tempfile::tempdir().unwrap();
-    let own = dir.path().join("plinth");
+    let program = dir.path().join("plinth");
     // Copy in a separate process, because a binary that this process has open for writing cannot be executed.
-    assert!(Command::new("cp").arg(PLINTH).arg(&own).status().unwrap().success());
+    assert!(Command::new("cp").arg(PLINTH).arg(&program).status().unwrap().success());
     let elsewhere = dir.path().join("bin");
     let path = std::env::join_paths([&elsewhere, dir.path()]).unwrap();
-    for at in [&elsewhere, dir.path(), &elsewhere] {
-        let linked = Command::new(&own).env("PATH", &path).arg("links").arg(at).output().unwrap();
+    for link_dir in [&elsewhere, dir.path(), &elsewhere] {
+        let linked = Command::new(&program).env("PATH", &path).arg("links").arg(link_dir).output().unwrap();
         assert!(linked.status.success(), "{}", text(&linked));
-        let help = Command::new(at.join("plinth")).args(["links", "--help"]).output().unwrap();
+        let help = Command::new(link_dir.join("plinth")).args(["links", "--help"]).output().unwrap();
         assert!(text(&help).starts_with("Usage: plinth links DIR"), "{}", text(&help));
     }
-    assert!(own.symlink_metadata().unwrap().is_file());
-    assert_eq!(std::fs::read_link(elsewhere.join("plinth")).unwrap(), own.canonicalize().unwrap());
+    assert!(program.symlink_metadata().unwrap().is_file());
+    assert_eq!(std::fs::read_link(elsewhere.join("plinth")).unwrap(), program.canonicalize().unwrap());
 }
 
 #[test]

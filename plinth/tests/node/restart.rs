@@ -22,18 +22,18 @@ fn cluster<const N: usize>(nodes: u8, services: &str) -> [Rig; N] {
     let nodes: String = (1..=nodes).map(node).collect();
     let mut rigs = [(); N].map(|()| Rig::new());
     rigs[0].run(&["keygen"]);
-    let key = rigs[0].at("/etc/cluster/key");
-    for (at, rig) in rigs.iter_mut().enumerate() {
-        let all = format!(
+    let key = rigs[0].path("/etc/cluster/key");
+    for (index, rig) in rigs.iter_mut().enumerate() {
+        let elements = format!(
             "<cman port=\"{port}\"/><fence_daemon clean_start=\"1\"/><clusternodes>{nodes}</clusternodes>{services}"
         );
         rig.write(
             "/etc/cluster/cluster.conf",
-            &format!("<cluster name=\"few\" config_version=\"1\">{all}</cluster>"),
+            &format!("<cluster name=\"few\" config_version=\"1\">{elements}</cluster>"),
         );
-        rig.write("/etc/cluster/nodename", &format!("{}\n", node_address(port, at as u8 + 1)));
-        if at > 0 {
-            std::fs::copy(&key, rig.at("/etc/cluster/key")).unwrap();
+        rig.write("/etc/cluster/nodename", &format!("{}\n", node_address(port, index as u8 + 1)));
+        if index > 0 {
+            std::fs::copy(&key, rig.path("/etc/cluster/key")).unwrap();
         }
         rig.start(&[]);
     }
@@ -84,7 +84,7 @@ fn clustered_target_service_blocks_restart() {
 fn provide_waits_for_a_volume_and_activates_it_needs_root() {
     let mut rig = Rig::new();
     rig.write("disks/none", "");
-    rig.write("/etc/lvm/lvm.conf", &format!("devices {{ scan = [\"{}\"] }}\n", rig.at("disks").display()));
+    rig.write("/etc/lvm/lvm.conf", &format!("devices {{ scan = [\"{}\"] }}\n", rig.path("disks").display()));
     rig.start(&[]);
     assert_output(&rig, &["provide", "--timeout", "0", "/dev/my-vg/db"], 1, "\"my-vg\" not found");
     let mut provide = rig.command(&["provide", "/dev/mapper/my--vg-db"]).spawn().unwrap();

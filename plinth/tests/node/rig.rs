@@ -32,11 +32,11 @@ pub fn tool(name: &str, args: &[&str]) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// Unmounts `at`, retrying while it is busy. A child process of another test holds a copy of every open file until it execs,
-/// which keeps the mount busy.
-pub fn unmount(at: &str) {
+/// Unmounts `mount_point`, retrying while it is busy. A child process of another test holds a copy of every open file until it
+/// execs, which keeps the mount busy.
+pub fn unmount(mount_point: &str) {
     wait_for_value("umount", || {
-        let output = Command::new("umount").arg(at).env("LC_ALL", "C").output().unwrap();
+        let output = Command::new("umount").arg(mount_point).env("LC_ALL", "C").output().unwrap();
         assert!(output.status.success() || text(&output).contains("busy"), "{}", text(&output));
         output.status.success().then_some(())
     });
@@ -55,13 +55,13 @@ impl Rig {
     }
 
     /// Resolves a path under the root directory.
-    pub fn at(&self, path: &str) -> PathBuf {
+    pub fn path(&self, path: &str) -> PathBuf {
         self.root.path(path)
     }
 
     /// Creates a sparse file of `mib` MiB and returns its path.
     pub fn image(&self, name: &str, mib: u64) -> String {
-        let path = self.at(name);
+        let path = self.path(name);
         std::fs::File::create(&path).unwrap().set_len(mib << 20).unwrap();
         path.to_str().unwrap().to_owned()
     }
@@ -95,12 +95,12 @@ impl Rig {
     }
 
     pub fn log(&self) -> String {
-        std::fs::read_to_string(self.at("log")).unwrap_or_default()
+        std::fs::read_to_string(self.path("log")).unwrap_or_default()
     }
 
     /// Starts the daemon and waits until it responds.
     pub fn start(&mut self, extra_args: &[&str]) {
-        let log = std::fs::File::options().create(true).append(true).open(self.at("log")).unwrap();
+        let log = std::fs::File::options().create(true).append(true).open(self.path("log")).unwrap();
         let portal = format!("portal=127.0.0.1:{}", self.port);
         let mut command = self.command(&["plinthd", "--foreground", "--iscsi", &portal]);
         let daemon = command.args(extra_args).stdin(Stdio::null()).stderr(log).spawn().unwrap();
@@ -160,7 +160,7 @@ pub fn node_address(port: u16, id: u8) -> Ipv4Addr {
 
 /// Creates a directory to use as a mount point.
 pub fn mount_point(rig: &Rig) -> PathBuf {
-    let path = rig.at("mnt");
+    let path = rig.path("mnt");
     std::fs::create_dir_all(&path).unwrap();
     path
 }

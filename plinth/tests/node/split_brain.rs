@@ -44,21 +44,21 @@ fn drbdadm(rig: &Rig, line: &str) -> String {
     rig.run(&std::iter::once("drbdadm").chain(line.split(' ')).collect::<Vec<_>>())
 }
 
-fn wait_for_status(rig: &Rig, what: &str) {
-    wait_for_value(what, || drbdadm(rig, "status r0").contains(what).then_some(()));
+fn wait_for_status(rig: &Rig, expected: &str) {
+    wait_for_value(expected, || drbdadm(rig, "status r0").contains(expected).then_some(()));
 }
 
 fn attach(rig: &Rig, command: &[&str]) -> PathBuf {
     rig.run(command).trim().into()
 }
 
-/// Runs `what` while the device is mounted.
-fn mounted<T>(rig: &Rig, device: &Path, options: &str, what: impl FnOnce(&Path) -> T) -> T {
-    let at = mount_point(rig);
-    tool("mount", &["-o", options, device.to_str().unwrap(), at.to_str().unwrap()]);
-    let done = what(&at);
-    unmount(at.to_str().unwrap());
-    done
+/// Runs `body` while the device is mounted.
+fn while_mounted<T>(rig: &Rig, device: &Path, options: &str, body: impl FnOnce(&Path) -> T) -> T {
+    let mount_dir = mount_point(rig);
+    tool("mount", &["-o", options, device.to_str().unwrap(), mount_dir.to_str().unwrap()]);
+    let result = body(&mount_dir);
+    unmount(mount_dir.to_str().unwrap());
+    result
 }
 
 /// Returns a checksum of the device's contents, bypassing the page cache.
@@ -73,7 +73,7 @@ fn write_while_disconnected(rig: &Rig, name: &str, content: &[u8]) {
     drbdadm(rig, "disconnect r0");
     drbdadm(rig, "primary r0");
     let device = attach(rig, &["attach", "/dev/drbd0"]);
-    mounted(rig, &device, "rw", |at| std::fs::write(at.join(name), content).unwrap());
+    while_mounted(rig, &device, "rw", |mount_dir| std::fs::write(mount_dir.join(name), content).unwrap());
     rig.run(&["detach", "/dev/drbd0"]);
     drbdadm(rig, "secondary r0");
 }
@@ -106,7 +106,7 @@ fn discarded_data_is_readable_until_snapshot_is_dropped_needs_root() {
     // List the differences while both nodes are StandAlone.
     let on_bob = bob.run(&["replica", "diff", "r0", "--json"]);
     bob.write("/list", &on_bob);
-    let list = bob.at("list");
+    let list = bob.path("list");
     let both = alice.json(&["replica", "diff", "r0/0", "--with", list.to_str().unwrap()]);
     let sum = |by: &str| -> u64 {
         let ranges = both[0]["ranges"].as_array().unwrap().iter().filter(|range| range["by"] == by);
@@ -141,20 +141,22 @@ fn discarded_data_is_readable_until_snapshot_is_dropped_needs_root() {
     drbdadm(&bob, "up r0");
     wait_for_status(&alice, "peer-disk:UpToDate");
     assert_eq!((checksum(&device), &snapshots(&bob)[0]["is_whole"]), (before, &Value::Bool(true)));
-    mounted(&bob, &device, "ro,noload", |at| {
-        assert!(std::fs::read(at.join("orders")).unwrap() == vec![2; 5 << 20]);
-        assert!(!at.join("invoices").exists());
+    while_mounted(&bob, &device, "ro,noload", |mount_dir| {
+        assert!(std::fs::read(mount_dir.join("orders")).unwrap() == vec![2; 5 << 20]);
+        assert!(!mount_dir.join("invoices").exists());
     });
     let refused = bob.try_run(&["replica", "snapshots", "drop", "1"]);
     assert!(!refused.status.success() && text(&refused).contains("is attached"), "{}", text(&refused));
     bob.run(&["detach", "/dev/drbd0-kept-1"]);
     bob.run(&["replica", "snapshots", "drop", "1"]);
     assert_eq!(snapshots(&bob).len(), 0);
-    assert_eq!(std::fs::read_dir(bob.at("var/lib/plinth/kept")).unwrap().count(), 0);
+    assert_eq!(std::fs::read_dir(bob.path("var/lib/plinth/kept")).unwrap().count(), 0);
     // Bob now has Alice's data.
     drbdadm(&bob, "primary r0");
     let device = attach(&bob, &["attach", "/dev/drbd0"]);
-    mounted(&bob, &device, "ro", |at| assert!(at.join("invoices").exists() && !at.join("orders").exists()));
+    while_mounted(&bob, &device, "ro", |mount_dir| {
+        assert!(mount_dir.join("invoices").exists() && !mount_dir.join("orders").exists())
+    });
 }
 
 #[test]
@@ -162,7 +164,7 @@ fn resync_continues_and_reports_gaps_if_snapshot_is_full_needs_root() {
     let [alice, bob] = connected_pair();
     write_while_disconnected(&alice, "invoices", &vec![1; 20 << 20]);
     write_while_disconnected(&bob, "orders", &vec![2; 20 << 20]);
-    let dir = bob.at("var/lib/plinth/kept");
+    let dir = bob.path("var/lib/plinth/kept");
     std::fs::create_dir_all(&dir).unwrap();
     tool("mount", &["-t", "tmpfs", "-o", "size=8m", "plinth-test", dir.to_str().unwrap()]);
     resolve_split_brain(&alice, &bob);

@@ -13,7 +13,7 @@ fn start() -> (Rig, [String; 2]) {
     let mut rig = Rig::new();
     rig.write("disks/none", "");
     let disks = ["disks/a", "disks/b"].map(|name| rig.image(name, 96));
-    let dir = rig.at("disks");
+    let dir = rig.path("disks");
     rig.write("/etc/lvm/lvm.conf", &format!("devices {{ scan = [\"{}\"] }}\n", dir.display()));
     rig.start(&["--engines", "target"]);
     rig.run(&["pvcreate", &disks[0], &disks[1]]);
@@ -31,16 +31,16 @@ fn file_system_stays_mounted_through_pvmove_and_daemon_kill_needs_root() {
     tool("mkfs.ext4", &["-q", "-F", device]);
     tool("mount", &[device, mount]);
     tool("dd", &["if=/dev/urandom", &format!("of={mount}/before"), "bs=1M", "count=16"]);
-    tool("cp", &[&format!("{mount}/before"), rig.at("before").to_str().unwrap()]);
+    tool("cp", &[&format!("{mount}/before"), rig.path("before").to_str().unwrap()]);
     let busy = rig.try_run(&["lvchange", "-an", "vgx/data"]);
     assert!(!busy.status.success() && text(&busy).contains("is mounted at"), "{}", text(&busy));
 
     rig.run(&["pvmove", "-b", &disks[0], &disks[1]]);
     rig.stop_with_signal("KILL");
     rig.start(&["--engines", "target"]);
-    let left = || rig.run(&["pvs", "--noheadings", "-o", "pv_used", &disks[0]]);
-    wait_for_value("the resumed move to finish", || (left().trim() == "0").then_some(()));
-    tool("cmp", &[&format!("{mount}/before"), rig.at("before").to_str().unwrap()]);
+    let used_space = || rig.run(&["pvs", "--noheadings", "-o", "pv_used", &disks[0]]);
+    wait_for_value("the resumed move to finish", || (used_space().trim() == "0").then_some(()));
+    tool("cmp", &[&format!("{mount}/before"), rig.path("before").to_str().unwrap()]);
     tool("dd", &["if=/dev/urandom", &format!("of={mount}/after"), "bs=1M", "count=4", "conv=fsync"]);
     let status = rig.json(&["status"]);
     assert!(
@@ -95,7 +95,7 @@ fn reads_from_a_block_device_see_what_another_host_wrote_needs_root_needs_losetu
     rig.write("/etc/lvm/lvm.conf", &format!("devices {{ filter = [\"a|^{}$|\", \"r|.*|\"] }}\n", disk.0));
     rig.start(&["--engines", "target"]);
     let check = |name: &str, offset: u64| {
-        let (device, copy) = (rig.run(&["attach", name]), rig.at("copy"));
+        let (device, copy) = (rig.run(&["attach", name]), rig.path("copy"));
         for byte in [1, 2] {
             let other_host = std::fs::File::options().write(true).open(&image).unwrap();
             other_host.write_all_at(&[byte; 4096], FIRST_EXTENT).unwrap();

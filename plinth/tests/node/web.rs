@@ -34,7 +34,7 @@ impl San {
         let [peers, witness, replica, cman] = [(); 4].map(|()| reserve_port());
         let mut san = San { rigs: [Rig::new(), Rig::new(), Rig::new()], peers, witness };
         san.rigs[1].host = "bob";
-        let script = san.rigs[2].at("/script");
+        let script = san.rigs[2].path("/script");
         write_script(&script, SCRIPT).unwrap();
         let node = |name, id| {
             format!(
@@ -73,29 +73,39 @@ impl San {
             "<target {IQN}>\nbacking-store {disk}\nincominguser {SECRET}-user {SECRET}-chap-secret\n</target>\n"
         );
         san.rigs[2].write("/etc/tgt/targets.conf", &target);
-        [2, 0, 1].into_iter().for_each(|at| san.start(at));
+        [2, 0, 1].into_iter().for_each(|index| san.start(index));
         san
     }
 
-    fn start(&mut self, at: usize) {
-        let [peers, witness] = [self.peers, self.witness].map(|port| format!("{}:{port}", [A, B, SAN][at]));
-        self.rigs[at].start(&["--web", "0", "--web-peers", &peers, "--witness", &witness, "--threads", "1"]);
+    fn start(&mut self, index: usize) {
+        let [peers, witness] =
+            [self.peers, self.witness].map(|port| format!("{}:{port}", [A, B, SAN][index]));
+        self.rigs[index].start(&[
+            "--web",
+            "0",
+            "--web-peers",
+            &peers,
+            "--witness",
+            &witness,
+            "--threads",
+            "1",
+        ]);
     }
 
-    fn login(&self, at: usize) -> Browser {
-        let mut passwd = self.rigs[at].command(&["web", "passwd", "ann", "--stdin"]);
+    fn login(&self, index: usize) -> Browser {
+        let mut passwd = self.rigs[index].command(&["web", "passwd", "ann", "--stdin"]);
         let mut passwd = passwd.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
         passwd.stdin.take().unwrap().write_all(PASSWORD.as_bytes()).unwrap();
         assert!(passwd.wait().unwrap().success());
-        Browser::new(self.rigs[at].json(&["web"])["url"].as_str().unwrap()).login("ann")
+        Browser::new(self.rigs[index].json(&["web"])["url"].as_str().unwrap()).login("ann")
     }
 }
 
 /// The service's script. It records that it is running in a file under the node's root directory.
 const SCRIPT: &str = "#!/bin/sh\nf=${PLINTH_ROOT:?}/runs\ncase $1 in start) touch $f;; stop) rm -f $f;; *) test -e $f || exit 3;; esac\n";
 
-fn owner(all: &Value) -> Option<&str> {
-    let service = &all["services"][0];
+fn owner(overview: &Value) -> Option<&str> {
+    let service = &overview["services"][0];
     service["owners"][0].as_str().filter(|_| service["state"] == "started")
 }
 
@@ -105,8 +115,10 @@ fn run_action(ann: &Browser, action: &Value) -> (Value, Value) {
     let token = json!({ "token": plan["token"] });
     let id = ann.post("confirm", &token).json()["id"].clone();
     assert_eq!(ann.post("confirm", &token).status, 409, "a plan token must be valid only once");
-    let all = ann.until("overview", |all| all["jobs"][0]["id"] == id && all["jobs"][0]["state"] != "running");
-    (plan, all["jobs"][0].clone())
+    let overview = ann.until("overview", |overview| {
+        overview["jobs"][0]["id"] == id && overview["jobs"][0]["state"] != "running"
+    });
+    (plan, overview["jobs"][0].clone())
 }
 
 fn act_successfully(ann: &Browser, action: &Value) -> Value {
@@ -118,7 +130,8 @@ fn act_successfully(ann: &Browser, action: &Value) -> Value {
 /// Requests every explanation that `value` offers, and asserts that none reveals a secret.
 fn explain_all(ann: &Browser, value: &Value, commands: &mut Vec<String>) {
     if let Some(topic) = value.get("explain").filter(|topic| topic.is_object()) {
-        // On a busy host, a subsystem may respond slowly, in which case the server does not query it. Retry.
+        // On a busy host, a subsystem may respond slowly, and the server then rejects the request with "no reply". Retry in that
+        // case.
         let response = wait_for_value("an explanation", || {
             Some(ann.post("explain", topic)).filter(|response| !response.body.contains("no reply"))
         })
@@ -146,27 +159,33 @@ fn check_overview(san: &San, ann: &Browser) {
         rig.run(&["drbdadm", "--", "--force", "create-md", "r0"]);
         rig.run(&["drbdadm", "up", "r0"]);
     }
-    let sides =
-        |all: &Value, disk: &str| (0..2).all(|at| all["replicas"][0]["sides"][at]["peer_disk"] == disk);
-    let all = ann.until("overview", |all| sides(all, "Inconsistent"));
+    let sides = |overview: &Value, disk: &str| {
+        (0..2).all(|index| overview["replicas"][0]["sides"][index]["peer_disk"] == disk)
+    };
+    let overview = ann.until("overview", |overview| sides(overview, "Inconsistent"));
     assert!(
-        all["level"] == "bad" && find(&all["problems"], "text", "no access to up-to-date data").is_object()
+        overview["level"] == "bad"
+            && find(&overview["problems"], "text", "no access to up-to-date data").is_object()
     );
     san.rigs[0].run(&["drbdadm", "--", "--clear-bitmap", "new-current-uuid", "r0"]);
-    let all = ann.until("overview", |all| {
-        let is_complete =
-            all["cluster"]["votes"] == 3 && all["targets"][0].is_object() && sides(all, "UpToDate");
+    let overview = ann.until("overview", |overview| {
+        let is_complete = overview["cluster"]["votes"] == 3
+            && overview["targets"][0].is_object()
+            && sides(overview, "UpToDate");
         is_complete
-            && all["level"] == "ok"
-            && find(&all["services"][0]["places"], "node", B)["allowed"] == true
+            && overview["level"] == "ok"
+            && find(&overview["services"][0]["places"], "node", B)["allowed"] == true
     });
-    assert_eq!((&all["cluster"]["may_lose"], &all["targets"][0]["machine"]), (&json!(1), &json!(SAN)));
     assert_eq!(
-        (&all["machines"][2]["role"], &all["machines"][1]["state"]),
+        (&overview["cluster"]["may_lose"], &overview["targets"][0]["machine"]),
+        (&json!(1), &json!(SAN))
+    );
+    assert_eq!(
+        (&overview["machines"][2]["role"], &overview["machines"][1]["state"]),
         (&json!("storage"), &json!("member"))
     );
     let mut commands = Vec::new();
-    explain_all(ann, &all, &mut commands);
+    explain_all(ann, &overview, &mut commands);
     for command in [
         format!("{A}: plinth cluster explain {B}"),
         format!("{A}: plinth service explain service:www"),
@@ -178,45 +197,45 @@ fn check_overview(san: &San, ann: &Browser) {
 }
 
 fn check_graphs(san: &San, ann: &Browser) {
-    ann.until("history", |all| find(&all["series"], "name", IQN).is_object());
+    ann.until("history", |history| find(&history["series"], "name", IQN).is_object());
     let url = format!("iscsi://{SECRET}-user%{SECRET}-chap-secret@127.0.0.1:{}/{IQN}/1", san.rigs[2].port);
-    san.rigs[0].run(&["iscsi", "copy", &url, san.rigs[0].at("copy").to_str().unwrap()]);
+    san.rigs[0].run(&["iscsi", "copy", &url, san.rigs[0].path("copy").to_str().unwrap()]);
     let has_read = |point: &Value| point[1].as_f64() > Some(0.0) && point[5].as_f64() > Some(0.0);
-    ann.until("history", |all| {
-        find(&all["series"], "name", IQN)["points"]
+    ann.until("history", |history| {
+        find(&history["series"], "name", IQN)["points"]
             .as_array()
             .is_some_and(|points| points.iter().any(has_read))
     });
 }
 
 fn check_actions(san: &San, ann: &Browser) {
-    let all = ann.until("overview", |all| owner(all).is_some());
-    let (from, to) = if owner(&all) == Some(A) { (A, B) } else { (B, A) };
+    let overview = ann.until("overview", |overview| owner(overview).is_some());
+    let (from, to) = if owner(&overview) == Some(A) { (A, B) } else { (B, A) };
     let drain = json!({ "kind": "drain", "node": to });
-    let old = ann.post("plan", &drain).json();
+    let earlier_plan = ann.post("plan", &drain).json();
     let plan = act_successfully(ann, &json!({ "kind": "move", "service": "service:www", "to": to }));
     assert!(
         plan["steps"][0].as_str().unwrap().contains(from) && plan["steps"][3].as_str().unwrap().contains(to),
         "{plan}"
     );
-    let runs = |node: &str| san.rigs[usize::from(node == B)].at("runs").exists();
+    let runs = |node: &str| san.rigs[usize::from(node == B)].path("runs").exists();
     assert!(runs(to) && !runs(from));
-    let stale = ann.post("confirm", &json!({ "token": old["token"] }));
+    let stale = ann.post("confirm", &json!({ "token": earlier_plan["token"] }));
     assert!(stale.status == 409 && stale.body.contains("the plan has changed"), "{stale:?}");
 
-    let of_another = ann.login("ann").post("plan", &drain).json();
-    assert_eq!(ann.post("confirm", &json!({ "token": of_another["token"] })).status, 409);
+    let other_session_plan = ann.login("ann").post("plan", &drain).json();
+    assert_eq!(ann.post("confirm", &json!({ "token": other_session_plan["token"] })).status, 409);
     assert!(runs(to), "a plan changes nothing");
     assert_eq!(act_successfully(ann, &drain)["steps"].as_array().unwrap().len(), 5);
     assert!(runs(from) && !runs(to));
-    ann.until("overview", |all| find(&all["machines"], "name", to)["drained"] == true);
+    ann.until("overview", |overview| find(&overview["machines"], "name", to)["drained"] == true);
     assert_eq!(ann.post("plan", &drain).status, 409);
     act_successfully(ann, &json!({ "kind": "undrain", "node": to }));
     assert_eq!(ann.post("plan", &json!({ "kind": "drain", "node": "--all" })).status, 409);
     act_successfully(ann, &json!({ "kind": "drill" }));
 
     let verify = json!({ "kind": "verify", "machine": B, "resource": "r0" });
-    let mut disk = std::fs::File::options().write(true).open(san.rigs[0].at("disk")).unwrap();
+    let mut disk = std::fs::File::options().write(true).open(san.rigs[0].path("disk")).unwrap();
     disk.write_all(b"rot").and_then(|()| disk.sync_all()).unwrap();
     let (_, job) = run_action(ann, &verify);
     assert!(
@@ -239,29 +258,32 @@ fn web_ui_shows_and_controls_a_san_and_survives_quorum_loss() {
         command.stdin(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap()
     };
     let mut holders = [hold(&san.rigs[0]), hold(&san.rigs[1])];
-    let all = ann.until("overview", |all| all["lock_waits"][0]["waiters"][0].is_object());
-    let wait = &all["lock_waits"][0];
+    let overview = ann.until("overview", |overview| overview["lock_waits"][0]["waiters"][0].is_object());
+    let wait = &overview["lock_waits"][0];
     assert!(wait["resource"] == "door" && wait["waiters"][0]["mode"] == "EX", "{wait}");
     assert_ne!(wait["holders"][0]["machine"], wait["waiters"][0]["machine"]);
     holders.iter_mut().for_each(|holder| drop(holder.stdin.take()));
     holders.iter_mut().for_each(|holder| drop(holder.wait()));
 
     san.rigs[1].stop_with_signal("KILL");
-    let all = ann.until("overview", |all| {
-        all["machines"][1]["state"] == "fenced"
-            && all["machines"][1]["silent"].is_string()
-            && owner(all) == Some(A)
+    let overview = ann.until("overview", |overview| {
+        overview["machines"][1]["state"] == "fenced"
+            && overview["machines"][1]["silent"].is_string()
+            && owner(overview) == Some(A)
     });
     assert!(
-        all["replicas"][0]["sides"][1].is_null() && all["cluster"]["budget"]["fence_ms"].is_u64(),
-        "{all}"
+        overview["replicas"][0]["sides"][1].is_null() && overview["cluster"]["budget"]["fence_ms"].is_u64(),
+        "{overview}"
     );
     san.rigs[2].stop_with_signal("KILL");
     assert_eq!(san.rigs[0].stop_with_signal("TERM"), Some(0));
     san.start(0);
     let ann = san.login(0);
-    let all = ann.until("overview", |all| all["cluster"]["quorate"] == false);
-    assert!(all["level"] == "bad" && find(&all["problems"], "text", "no quorum: ").is_object(), "{all}");
+    let overview = ann.until("overview", |overview| overview["cluster"]["quorate"] == false);
+    assert!(
+        overview["level"] == "bad" && find(&overview["problems"], "text", "no quorum: ").is_object(),
+        "{overview}"
+    );
     assert_eq!(ann.post("plan", &json!({ "kind": "drain", "node": A })).status, 409);
 
     let events = &ann.get("events").json()["events"];
@@ -271,7 +293,7 @@ fn web_ui_shows_and_controls_a_san_and_survives_quorum_loss() {
         assert!(find(events, "text", text).is_object(), "no {text} in {events:#}");
     }
     assert_eq!(find(events, "text", "Fence drill from 127.0.19.1: done")["user"], "ann");
-    assert!(!format!("{all}{events}").contains(SECRET));
+    assert!(!format!("{overview}{events}").contains(SECRET));
 }
 
 #[test]

@@ -22,15 +22,16 @@ use crate::status_cache::StatusCache;
 use crate::timeline::{EventKind, event};
 use crate::{lock, now_ms, overview, pollers, run_blocking};
 
-/// The maximum number of jobs that are listed, and that run concurrently.
+/// The maximum number of jobs that are listed.
 const JOBS_MAX: usize = 20;
+/// The maximum number of jobs that run concurrently.
 const RUNNING_MAX: usize = 8;
 /// The timeout for services to stop and start, and for fence devices to respond.
 const ACTION_TIMEOUT: Duration = Duration::from_secs(600);
 const RESULT_CHARS_MAX: usize = 8000;
 /// The poll interval for a verify's progress.
 const VERIFY_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How many consecutive polls may go unanswered. Some are tolerated because a verify takes hours.
+/// How many consecutive polls may get no reply. A few missed polls are tolerated, because a verify takes hours.
 const MISSED_POLLS_MAX: u32 = 10;
 
 /// The recent jobs, newest first.
@@ -43,26 +44,26 @@ impl Jobs {
     }
 
     fn add(&self, user: &str, title: &str) -> Result<Job, ApiError> {
-        let mut all = lock(&self.0);
-        let running = || all.iter().filter(|job| job.state == JobState::Running);
-        if let Some(same) = running().find(|job| job.title == title) {
+        let mut jobs = lock(&self.0);
+        let running = || jobs.iter().filter(|job| job.state == JobState::Running);
+        if let Some(duplicate) = running().find(|job| job.title == title) {
             return Err(ApiError::Refused(format!(
                 "the same action is already running, started by {}",
-                same.user
+                duplicate.user
             )));
         }
         if running().count() >= RUNNING_MAX {
             return Err(ApiError::Refused(format!("too many running actions; the limit is {RUNNING_MAX}")));
         }
-        let id = all.front().map_or(1, |last| last.id + 1);
+        let id = jobs.front().map_or(1, |last| last.id + 1);
         let job =
             Job { id, at_ms: now_ms(), user: user.to_owned(), title: title.to_owned(), ..Job::default() };
         if let Some(finished) =
-            all.iter().rposition(|job| job.state != JobState::Running).filter(|_| all.len() >= JOBS_MAX)
+            jobs.iter().rposition(|job| job.state != JobState::Running).filter(|_| jobs.len() >= JOBS_MAX)
         {
-            all.remove(finished);
+            jobs.remove(finished);
         }
-        all.push_front(job.clone());
+        jobs.push_front(job.clone());
         Ok(job)
     }
 }
@@ -84,24 +85,26 @@ fn command(action: &Action) -> Vec<&str> {
 /// Plans `action` against the current state, without changing anything.
 pub async fn plan(app: &AppState, action: &Action) -> Result<Plan, ApiError> {
     app.peers.register_viewer().await;
-    let (all, cache, action) = (overview::of(&app.peers.snapshots()), Arc::clone(&app.cache), action.clone());
+    let (overview, cache, action) =
+        (overview::of(&app.peers.snapshots()), Arc::clone(&app.cache), action.clone());
     let work = move || {
         let stall_reason = cache.unresponsive_subsystems().remove(pollers::SERVICES);
         let plan = match (&action, stall_reason) {
-            (Action::Verify { host, resource }, _) => plan_verify(&all, host, resource),
-            (Action::Drill, _) => plan_drill(&all),
+            (Action::Verify { host, resource }, _) => plan_verify(&overview, host, resource),
+            (Action::Drill, _) => plan_drill(&overview),
             (_, Some(reason)) => Err(Error::msg(reason)),
-            (Action::Move { service, to }, _) => plan_move(&cache, &all, service, to),
-            (Action::Drain { node }, _) => plan_drain(&cache, &all, node, true),
-            (Action::Undrain { node }, _) => plan_drain(&cache, &all, node, false),
+            (Action::Move { service, to }, _) => plan_move(&cache, &overview, service, to),
+            (Action::Drain { node }, _) => plan_drain(&cache, &overview, node, true),
+            (Action::Undrain { node }, _) => plan_drain(&cache, &overview, node, false),
         };
         Ok(Plan { command: shell_quoted(&command(&action)), ..plan? })
     };
     run_blocking(work).await.map_err(|error| ApiError::Refused(format!("{error:#}")))
 }
 
-fn check_node(all: &Overview, name: &str) -> Result<()> {
-    let is_known = all.machines.iter().any(|host| host.name == name && host.role == HostRole::Node.name());
+fn check_node(overview: &Overview, name: &str) -> Result<()> {
+    let is_known =
+        overview.machines.iter().any(|host| host.name == name && host.role == HostRole::Node.name());
     if is_known && !name.starts_with('-') { Ok(()) } else { Err(anyhow!("the cluster has no node {name:?}")) }
 }
 
@@ -110,9 +113,9 @@ fn steps(cache: &StatusCache, preview: &PreviewRequest) -> Result<Vec<String>> {
     Ok(waves.iter().map(|wave| wave.join(", ")).collect())
 }
 
-fn plan_move(cache: &StatusCache, all: &Overview, service: &str, to: &str) -> Result<Plan> {
-    check_node(all, to)?;
-    if !all.services.iter().any(|known| known.name == service) {
+fn plan_move(cache: &StatusCache, overview: &Overview, service: &str, to: &str) -> Result<Plan> {
+    check_node(overview, to)?;
+    if !overview.services.iter().any(|known| known.name == service) {
         bail!("the cluster has no service {service:?}");
     }
     let request = AdminRequest::Move { service: service.to_owned(), node: Some(to.to_owned()) };
@@ -127,27 +130,27 @@ fn plan_move(cache: &StatusCache, all: &Overview, service: &str, to: &str) -> Re
     Ok(Plan { title: format!("Move {service} to {to}"), steps, warnings, ..Plan::default() })
 }
 
-fn plan_drain(cache: &StatusCache, all: &Overview, node: &str, on: bool) -> Result<Plan> {
-    check_node(all, node)?;
-    if !all.cluster.as_ref().is_some_and(|cluster| cluster.quorate) {
+fn plan_drain(cache: &StatusCache, overview: &Overview, node: &str, should_drain: bool) -> Result<Plan> {
+    check_node(overview, node)?;
+    if !overview.cluster.as_ref().is_some_and(|cluster| cluster.quorate) {
         bail!("cannot change the cluster configuration without quorum");
     }
     let text: String = call_daemon::<GetConfiguration>(cache, &())?;
     let mut draft = Draft::open(&text).map_err(Error::msg)?;
-    if draft.is_node_in_mode(node, "standby") == on {
-        bail!("{node} is {}", if on { "already drained" } else { "not drained" });
+    if draft.is_node_in_mode(node, "standby") == should_drain {
+        bail!("{node} is {}", if should_drain { "already drained" } else { "not drained" });
     }
-    draft.set_node_mode(node, "standby", on);
+    draft.set_node_mode(node, "standby", should_drain);
     let service_steps =
         steps(cache, &PreviewRequest { text: Some(draft.text().map_err(Error::msg)?), request: None })?;
-    let (title, first) = match on {
+    let (title, first) = match should_drain {
         true => (format!("Drain {node}"), format!("put {node} in standby, in cluster.conf on all nodes")),
         false => {
             (format!("Undrain {node}"), format!("take {node} out of standby, in cluster.conf on all nodes"))
         }
     };
     let mut warnings = Vec::new();
-    for service in all.services.iter().filter(|service| on && service.owners == [node]) {
+    for service in overview.services.iter().filter(|service| should_drain && service.owners == [node]) {
         let has_no_alternative = !service.placements.is_empty()
             && !service.placements.iter().any(|placement| placement.allowed && placement.node != node);
         warnings.extend(
@@ -155,18 +158,18 @@ fn plan_drain(cache: &StatusCache, all: &Overview, node: &str, on: bool) -> Resu
                 .then(|| format!("{} will stop, because it cannot run on any other node.", service.name)),
         );
     }
-    warnings.extend(on.then(|| {
+    warnings.extend(should_drain.then(|| {
         format!("{node} remains a member. Mounts, replicas and real servers that are not cluster services keep running on it.")
     }));
     Ok(Plan { title, steps: [vec![first], service_steps].concat(), warnings, ..Plan::default() })
 }
 
-fn plan_verify(all: &Overview, host: &str, resource: &str) -> Result<Plan> {
-    if host != all.machine {
-        check_node(all, host)?;
+fn plan_verify(overview: &Overview, host: &str, resource: &str) -> Result<Plan> {
+    if host != overview.machine {
+        check_node(overview, host)?;
     }
     let mut steps = Vec::new();
-    for replica in all.replicas.iter().filter(|replica| replica.resource == resource) {
+    for replica in overview.replicas.iter().filter(|replica| replica.resource == resource) {
         let Some(side) = replica.sides.iter().find(|side| side.machine == host) else { continue };
         if side.connection != ConnectionState::Connected.to_string() {
             bail!(
@@ -186,19 +189,20 @@ fn plan_verify(all: &Overview, host: &str, resource: &str) -> Result<Plan> {
     Ok(Plan { title: format!("Verify {resource} from {host}"), steps, warnings, ..Plan::default() })
 }
 
-fn plan_drill(all: &Overview) -> Result<Plan> {
-    all.cluster.as_ref().context("this host is not in a cluster")?;
+fn plan_drill(overview: &Overview) -> Result<Plan> {
+    overview.cluster.as_ref().context("this host is not in a cluster")?;
     let step = |node: &crate::api::Machine| match node.fence_methods.as_slice() {
         [] => format!("report that {} has no fence method", node.name),
         methods => format!("check the fence devices of {}: {}", node.name, methods.join(", ")),
     };
-    let steps = all.machines.iter().filter(|host| host.role == HostRole::Node.name()).map(step).collect();
+    let steps =
+        overview.machines.iter().filter(|host| host.role == HostRole::Node.name()).map(step).collect();
     let warnings = vec!["No node is fenced.".into()];
-    Ok(Plan { title: format!("Fence drill from {}", all.machine), steps, warnings, ..Plan::default() })
+    Ok(Plan { title: format!("Fence drill from {}", overview.machine), steps, warnings, ..Plan::default() })
 }
 
-fn record_job_event(cache: &StatusCache, job: &Job, level: HealthLevel, what: &str) {
-    let text = format!("{}: {what}", job.title);
+fn record_job_event(cache: &StatusCache, job: &Job, level: HealthLevel, outcome: &str) {
+    let text = format!("{}: {outcome}", job.title);
     tracing::info!(user = %job.user, action = %base::text::escape_unprintable(&text), "web UI action");
     cache.timeline.add([Event {
         at_ms: now_ms(),
@@ -271,7 +275,7 @@ fn wait_until_settled(cache: &StatusCache) -> Result<ManagerStatus> {
     .map_err(Error::msg)
 }
 
-/// Checks that the service runs on `to`, because the command succeeds if any node has taken it.
+/// Checks that the service runs on `to`, because the command succeeds if the service has started on any node.
 fn check_service_moved(cache: &StatusCache, name: &str, to: &str) -> Result<String> {
     let status = wait_until_settled(cache)?;
     let service = status

@@ -191,7 +191,7 @@ data! {
         pub detect_ms: u64,
         pub agree_ms: u64,
         pub delay_ms: u64,
-        /// The duration of the last fencing.
+        /// The duration of the most recent fence operation.
         pub fence_ms: Option<u64>,
     }
 
@@ -203,7 +203,7 @@ data! {
         /// For a node: `member`, `joining`, `stale`, `away`, `unclean` (away and not fenced yet) or `fenced`. For other hosts:
         /// `up` or `silent`.
         pub state: String,
-        /// Why the host is not reporting. Its objects are then omitted from all lists.
+        /// Why the host is not reporting its status. While it is not, its objects are omitted from all lists.
         pub silent: Option<String>,
         /// Whether it is in standby, and so takes no services.
         pub drained: bool,
@@ -260,7 +260,7 @@ data! {
         pub machine: String,
         pub level: HealthLevel,
         pub device: String,
-        /// The role. It and the following states use DRBD's terms.
+        /// The role, in DRBD's terms. The disk and connection states also use DRBD's terms.
         pub role: String,
         pub disk: String,
         pub connection: String,

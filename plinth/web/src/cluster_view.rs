@@ -28,14 +28,14 @@ fn member_votes(view: &ClusterFacts) -> Vec<u32> {
 
 /// How many members can fail without losing quorum, assuming that those with the most votes fail first and the quorum device
 /// votes for the survivors.
-fn tolerated_failures(mut votes: Vec<u32>, spare: u32) -> u32 {
+fn tolerated_failures(mut votes: Vec<u32>, spare_vote_count: u32) -> u32 {
     votes.sort_unstable_by(|one, other| other.cmp(one));
     votes.pop();
-    let left = votes.iter().scan(spare, |spare, lost| {
-        *spare = spare.checked_sub(*lost)?;
+    let tolerated = votes.iter().scan(spare_vote_count, |spare_vote_count, failed_votes| {
+        *spare_vote_count = spare_vote_count.checked_sub(*failed_votes)?;
         Some(())
     });
-    left.count() as u32
+    tolerated.count() as u32
 }
 
 fn spare_votes(view: &ClusterFacts) -> Option<u32> {
@@ -43,11 +43,18 @@ fn spare_votes(view: &ClusterFacts) -> Option<u32> {
     quorum.quorate.then(|| quorum.total.saturating_sub(quorum.quorum))
 }
 
-/// Describes the effect of losing a member with `votes`. `others` are the other members' votes, excluding the quorum device's.
-fn failure_effect(votes: u32, spare: u32, others: u32, needed: u32, is_master: bool) -> &'static str {
-    if votes > spare || others == 0 {
+/// Describes the effect of losing a member with `votes`. `other_votes` is the sum of the other members' votes, excluding the
+/// quorum device's.
+fn failure_effect(
+    votes: u32,
+    spare_vote_count: u32,
+    other_votes: u32,
+    needed: u32,
+    is_master: bool,
+) -> &'static str {
+    if votes > spare_vote_count || other_votes == 0 {
         "quorum is lost"
-    } else if is_master && others < needed {
+    } else if is_master && other_votes < needed {
         "the cluster blocks until the tie-breaker has a new master"
     } else {
         "the cluster keeps running"
@@ -76,7 +83,8 @@ pub fn cluster(view: &ClusterFacts, me: &str) -> Cluster {
         votes: quorum.total,
         expected_votes: quorum.expected,
         quorum_votes: quorum.quorum,
-        tolerated_failures: spare_votes(view).map(|spare| tolerated_failures(member_votes(view), spare)),
+        tolerated_failures: spare_votes(view)
+            .map(|spare_vote_count| tolerated_failures(member_votes(view), spare_vote_count)),
         generation: cluster.generation,
         config_version: cluster.config_version,
         arbiter,
@@ -141,17 +149,24 @@ pub fn nodes(facts: &NodeFacts, view: &ClusterFacts, me: &str) -> (Vec<Machine>,
     for node in &view.cluster.nodes {
         let (state, level, report) = node_health(facts, view, node);
         problems.extend(report.map(|(level, text)| problem(level, text, TopicKind::Node, &node.name)));
-        let others = member_votes(view).iter().sum::<u32>().saturating_sub(node.votes);
+        let other_votes = member_votes(view).iter().sum::<u32>().saturating_sub(node.votes);
         let is_master = view.cluster.disk.as_ref().is_some_and(|disk| disk.master == Some(node.id));
-        let spare = spare_votes(view).filter(|_| node.standing == NodeStanding::Member);
+        let spare_vote_count = spare_votes(view).filter(|_| node.standing == NodeStanding::Member);
         nodes.push(Machine {
             name: node.name.clone(),
             role: HostRole::Node.name().into(),
             level,
             state: state.into(),
             drained: facts.drained.1.contains(&node.name),
-            failure_effect: spare.map(|spare| {
-                failure_effect(node.votes, spare, others, view.cluster.quorum.quorum, is_master).into()
+            failure_effect: spare_vote_count.map(|spare_vote_count| {
+                failure_effect(
+                    node.votes,
+                    spare_vote_count,
+                    other_votes,
+                    view.cluster.quorum.quorum,
+                    is_master,
+                )
+                .into()
             }),
             id: Some(node.id.0),
             votes: Some(node.votes),
@@ -209,14 +224,16 @@ pub fn failure(failure: &FailureStatus) -> String {
 
 fn placements(
     status: &ManagerStatus,
-    ExplainReply { explanation, failover_plans: deaths, .. }: &ExplainReply,
+    ExplainReply { explanation, failover_plans, .. }: &ExplainReply,
 ) -> Vec<Placement> {
     let is_online =
         |name: &str| status.nodes.iter().any(|node| node.name == name && node.state == NodeState::Online);
     let mut placements = Vec::new();
     for candidate in &explanation.nodes {
         let name = &candidate.node;
-        let takes_over = deaths.iter().any(|(_, after)| after.planned.iter().any(|spot| spot.node == *name));
+        let takes_over = failover_plans
+            .iter()
+            .any(|(_, after)| after.planned.iter().any(|placement| placement.node == *name));
         // A service that is colocated with a promoted replica has a negative score on the secondary, but can move there with the
         // role.
         let follows = takes_over && !candidate.chosen && candidate.score < Score::ZERO;
@@ -243,10 +260,10 @@ fn placements(
 
 pub fn services(facts: &NodeFacts, me: &str) -> Vec<Service> {
     let Some(status) = &facts.services else { return Vec::new() };
-    let one = |service: &ServiceStatus| {
+    let to_service = |service: &ServiceStatus| {
         let (state_name, level) = state(status, service);
         let explained = facts.placements.get(&service.name);
-        let is_own =
+        let is_of_service =
             |failed: &&FailureStatus| facts.service_by_resource.get(&failed.resource) == Some(&service.name);
         let budget = explained.and_then(|explained| explained.budget);
         Service {
@@ -259,15 +276,15 @@ pub fn services(facts: &NodeFacts, me: &str) -> Vec<Service> {
             placements: explained.map(|explained| placements(status, explained)).unwrap_or_default(),
             failover_ms: budget
                 .map(|b| b.detect_ms + b.agree_ms + b.delay_ms + b.fence_ms.unwrap_or(0) + b.start_ms),
-            failures: status.failures.iter().filter(is_own).map(failure).collect(),
+            failures: status.failures.iter().filter(is_of_service).map(failure).collect(),
             explain: topic(TopicKind::Service, me, &service.name),
         }
     };
-    status.services.iter().map(one).collect()
+    status.services.iter().map(to_service).collect()
 }
 
 pub fn lock_waits(facts: &NodeFacts, view: &ClusterFacts, me: &str) -> Vec<LockWait> {
-    let party = |party: &ha_locks::api::LockParty, mode: Option<String>| LockClient {
+    let to_client = |party: &ha_locks::api::LockParty, mode: Option<String>| LockClient {
         machine: view.name_of(NodeId(party.node)),
         pid: party.pid,
         command: party.command.clone(),
@@ -275,9 +292,11 @@ pub fn lock_waits(facts: &NodeFacts, view: &ClusterFacts, me: &str) -> Vec<LockW
         seconds: party.seconds,
         lost: party.is_awaiting_fence,
     };
-    let all =
-        facts.locks.iter().flat_map(|space| space.contended.iter().map(move |one| (&space.lockspace, one)));
-    let one =
+    let contended = facts
+        .locks
+        .iter()
+        .flat_map(|space| space.contended.iter().map(move |entry| (&space.lockspace, entry)));
+    let to_lock_wait =
         |(lockspace, (resource, contention)): (&String, &(String, ha_locks::api::ResourceContention))| {
             LockWait {
                 lockspace: lockspace.clone(),
@@ -290,17 +309,19 @@ pub fn lock_waits(facts: &NodeFacts, view: &ClusterFacts, me: &str) -> Vec<LockW
                 holders: contention
                     .holders
                     .iter()
-                    .map(|one| party(one, one.mode.map(|mode| format!("{mode:?}").to_uppercase())))
+                    .map(|party| to_client(party, party.mode.map(|mode| format!("{mode:?}").to_uppercase())))
                     .collect(),
                 waiters: contention
                     .waiters
                     .iter()
-                    .map(|one| party(one, one.requested.map(|mode| format!("{mode:?}").to_uppercase())))
+                    .map(|party| {
+                        to_client(party, party.requested.map(|mode| format!("{mode:?}").to_uppercase()))
+                    })
                     .collect(),
                 explain: topic(TopicKind::Locks, me, lockspace),
             }
         };
-    all.map(one).collect()
+    contended.map(to_lock_wait).collect()
 }
 
 #[cfg(test)]
@@ -355,12 +376,12 @@ mod tests {
             notices: Vec::new(),
             problems: Vec::new(),
         };
-        let (alone, together) = (status(None), status(Some("web1")));
-        assert_eq!(state(&alone, &service), (UNKNOWN, HealthLevel::Warn));
-        assert_eq!(state(&together, &service), ("stopped", HealthLevel::Bad));
-        assert_eq!(crate::events::services(&alone, &together)[0].text, "db is stopped");
+        let (isolated, quorate) = (status(None), status(Some("web1")));
+        assert_eq!(state(&isolated, &service), (UNKNOWN, HealthLevel::Warn));
+        assert_eq!(state(&quorate, &service), ("stopped", HealthLevel::Bad));
+        assert_eq!(crate::events::services(&isolated, &quorate)[0].text, "db is stopped");
         assert!(
-            crate::events::services(&together, &alone)[0]
+            crate::events::services(&quorate, &isolated)[0]
                 .text
                 .starts_with("this node cannot tell whether db is running")
         );

@@ -99,9 +99,9 @@ fn role_name(view_only: bool) -> &'static str {
 fn list(as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     let users = users::read(&t.root)?;
     if as_json {
-        let one =
+        let to_json =
             |(name, user): (&String, &users::User)| json!({ "user": name, "view_only": user.view_only });
-        return Ok(t.json(&users.iter().map(one).collect::<Vec<_>>())?);
+        return Ok(t.json(&users.iter().map(to_json).collect::<Vec<_>>())?);
     }
     let mut table = Table::new(["USER", "ACCESS"]);
     table.extend(users.iter().map(|(name, user)| [name.clone(), role_name(user.view_only).to_owned()]));
@@ -157,9 +157,9 @@ fn prompt_password(t: &mut Terminal<'_>) -> Result<String, ExitError> {
     stty("-echo")?;
     let [first, second] = ["Password: ", "Retype password: "].map(|prompt| {
         t.print_stderr(prompt);
-        let shell_quoted = read_password_line(t);
+        let line = read_password_line(t);
         t.print_stderr("\n");
-        shell_quoted
+        line
     });
     stty("echo")?;
     let password = first?;

@@ -32,8 +32,8 @@ pub fn cluster(before: Option<&ClusterFacts>, now: Option<&ClusterFacts>) -> Vec
     };
     let (previous, current) = (members(before), members(now));
     // Compare the join epoch too, to detect a node that left and rejoined between two polls.
-    let lacks = |all: &[&NodeStatus], one: &NodeStatus| {
-        !all.iter().any(|n| (n.id, n.joined_at) == (one.id, one.joined_at))
+    let lacks = |nodes: &[&NodeStatus], node: &NodeStatus| {
+        !nodes.iter().any(|other| (other.id, other.joined_at) == (node.id, node.joined_at))
     };
     let mut events = Vec::new();
     let mut emit = |kind, level, text| events.push(event(kind, level, text));
@@ -131,7 +131,7 @@ pub fn replica(line: &replicator_engine::api::EventLine) -> Option<Event> {
     const HEALTHY_STATES: [&str; 6] = ["Connected", "Established", "UpToDate", "Primary", "Secondary", "no"];
     let (object, fields) = line.text.strip_prefix("change ")?.split_once(' ')?;
     let pairs = || fields.split(' ').filter_map(|field| field.split_once(':'));
-    let what = |key: &str| match key {
+    let label = |key: &str| match key {
         "role" if object == "connection" => Some("peer role"),
         "role" => Some("role"),
         "connection" => Some("connection"),
@@ -144,10 +144,10 @@ pub fn replica(line: &replicator_engine::api::EventLine) -> Option<Event> {
     // Skip connection attempts, because a node without a peer retries continuously.
     let is_attempt = |value: &str| ["Connecting", "Unconnected"].contains(&value);
     let changes: Vec<(&str, &str)> = pairs()
-        .filter_map(|(key, value)| Some((what(key)?, value)))
+        .filter_map(|(key, value)| Some((label(key)?, value)))
         .filter(|(_, value)| !is_attempt(value))
         .collect();
-    let descriptions: Vec<String> = changes.iter().map(|(what, value)| format!("{what} {value}")).collect();
+    let descriptions: Vec<String> = changes.iter().map(|(label, value)| format!("{label} {value}")).collect();
     let volume =
         pairs().find(|&(key, value)| key == "volume" && value != "0").map(|(_, number)| format!("/{number}"));
     let text = format!("{}{}: {}", line.resource, volume.unwrap_or_default(), descriptions.join(", "));
@@ -157,12 +157,12 @@ pub fn replica(line: &replicator_engine::api::EventLine) -> Option<Event> {
 }
 
 pub fn mounts(before: &[MountStatus], now: &[MountStatus]) -> Vec<Event> {
-    let find = |all: &'_ [MountStatus], one: &MountStatus| {
-        all.iter().position(|other| other.options.path == one.options.path)
+    let find = |mounts: &'_ [MountStatus], mount: &MountStatus| {
+        mounts.iter().position(|other| other.options.path == mount.options.path)
     };
     let mut events = Vec::new();
-    let mut emit = |mount: &MountStatus, level, what: String| {
-        events.push(event(EventKind::FileSystem, level, format!("{} {what}", mount.options.path)));
+    let mut emit = |mount: &MountStatus, level, description: String| {
+        events.push(event(EventKind::FileSystem, level, format!("{} {description}", mount.options.path)));
     };
     before
         .iter()
@@ -188,9 +188,13 @@ pub fn mounts(before: &[MountStatus], now: &[MountStatus]) -> Vec<Event> {
 }
 
 pub fn targets(before: &[ServedTarget], now: &[ServedTarget]) -> Vec<Event> {
-    let sessions = |all: &[ServedTarget]| -> std::collections::BTreeSet<(String, String, u64)> {
-        let of = all.iter().flat_map(|one| one.target.sessions.iter().map(move |session| (one, session)));
-        of.map(|(one, session)| (session.initiator.clone(), one.target.name.clone(), session.id)).collect()
+    let sessions = |targets: &[ServedTarget]| -> std::collections::BTreeSet<(String, String, u64)> {
+        let pairs = targets
+            .iter()
+            .flat_map(|served| served.target.sessions.iter().map(move |session| (served, session)));
+        pairs
+            .map(|(served, session)| (session.initiator.clone(), served.target.name.clone(), session.id))
+            .collect()
     };
     let (previous, current) = (sessions(before), sessions(now));
     let closed = previous
@@ -224,9 +228,10 @@ pub fn disks(before: &[DiskView], now: &[DiskView]) -> Vec<Event> {
 }
 
 pub fn balancers(before: &[ServiceReport], now: &[ServiceReport]) -> Vec<Event> {
-    let servers = |all: &[ServiceReport]| -> std::collections::BTreeMap<String, bool> {
-        let servers =
-            all.iter().flat_map(|one| one.servers.iter().map(move |server| (one.service.key, server)));
+    let servers = |reports: &[ServiceReport]| -> std::collections::BTreeMap<String, bool> {
+        let servers = reports
+            .iter()
+            .flat_map(|report| report.servers.iter().map(move |server| (report.service.key, server)));
         servers
             .map(|(key, server)| (format!("{} of {key}", server.view.server.address), is_up(server)))
             .collect()

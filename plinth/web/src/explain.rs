@@ -57,8 +57,8 @@ fn filter_by_target(output: &str, name: &str) -> String {
         }
         !is_account
     };
-    let own = lines.take_while(|line| !is_heading(line)).filter(is_shown);
-    std::iter::once(heading).chain(own).flat_map(|line| [line, "\n"]).collect()
+    let section = lines.take_while(|line| !is_heading(line)).filter(is_shown);
+    std::iter::once(heading).chain(section).flat_map(|line| [line, "\n"]).collect()
 }
 
 pub async fn run(cache: &Arc<StatusCache>, topic: ExplainTopic) -> Result<Explanation> {

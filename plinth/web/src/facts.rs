@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::api;
 
-/// A field is `None` if no reply has arrived yet, or the node has no such subsystem.
+/// The latest reply of each subsystem. An optional field is `None` if no reply has arrived yet, or the node has no such subsystem.
 #[derive(Default)]
 pub struct NodeFacts {
     /// This host's name in cluster.conf.
@@ -66,7 +66,7 @@ impl HostRole {
     }
 }
 
-/// The cluster, as this node sees it.
+/// The cluster's membership and fencing state, as this node sees it.
 #[derive(Clone)]
 pub struct ClusterFacts {
     pub cluster: ClusterStatus,

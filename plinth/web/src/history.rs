@@ -7,8 +7,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::Series;
 
-/// The minimum interval between samples, just under 2 s. Samples older than [`RECENT_MS`] are thinned to [`OLD_SAMPLE_INTERVAL_MS`].
+/// The minimum interval between samples, just under 2 s.
 const SAMPLE_INTERVAL_MS: u64 = 1900;
+/// Samples older than this are thinned out to [`OLD_SAMPLE_INTERVAL_MS`].
 const RECENT_MS: u64 = 5 * 60_000;
 const OLD_SAMPLE_INTERVAL_MS: u64 = 29_000;
 const AGE_MS_MAX: u64 = 3_600_000;
@@ -21,8 +22,8 @@ pub const REPLICA: &str = "replica";
 pub const FILE_SYSTEM: &str = "file_system";
 pub const BALANCER: &str = "balancer";
 
-/// The column of each counter. A `_us` column's counter holds the total nanoseconds of the operations counted two columns
-/// earlier.
+/// The column names for an object of this `kind`, in the order of its counters. For a `_us` column, the counter is the total
+/// latency in nanoseconds, and the number of operations is two columns to its left.
 fn columns(kind: &str) -> &'static [&'static str] {
     match kind {
         TARGET => &["read_bytes", "write_bytes", "read_ops", "write_ops", "read_us", "write_us"],
@@ -74,41 +75,43 @@ impl History {
     }
 
     /// Adds the samples that another host reported.
-    pub fn extend(&mut self, traces: Vec<TimeSeries>) {
-        for TimeSeries { kind, name, samples } in traces.into_iter().take(SERIES_MAX) {
+    pub fn extend(&mut self, received: Vec<TimeSeries>) {
+        for TimeSeries { kind, name, samples } in received.into_iter().take(SERIES_MAX) {
             samples.into_iter().for_each(|sample| self.add(&kind, &name, sample));
         }
     }
 
     /// The samples from `from_ms` on.
     pub fn since(&self, from_ms: u64) -> Vec<TimeSeries> {
-        let trace = |((kind, name), samples): (&(String, String), &Vec<Sample>)| TimeSeries {
+        let to_time_series = |((kind, name), samples): (&(String, String), &Vec<Sample>)| TimeSeries {
             kind: kind.clone(),
             name: name.clone(),
             samples: samples.iter().filter(|sample| sample.0 >= from_ms).cloned().collect(),
         };
-        self.0.iter().map(trace).filter(|trace| !trace.samples.is_empty()).collect()
+        self.0.iter().map(to_time_series).filter(|series| !series.samples.is_empty()).collect()
     }
 
     pub fn series(&self, host: &str) -> Vec<Series> {
-        let one = |((kind, name), samples): (&(String, String), &Vec<Sample>)| Series {
+        let to_series = |((kind, name), samples): (&(String, String), &Vec<Sample>)| Series {
             kind: kind.clone(),
             machine: host.to_owned(),
             name: name.clone(),
             columns: columns(kind).iter().map(|&column| column.to_owned()).collect(),
-            points: samples.windows(2).map(|two| point(columns(kind), &two[0], &two[1])).collect(),
+            points: samples.windows(2).map(|pair| point(columns(kind), &pair[0], &pair[1])).collect(),
         };
-        self.0.iter().map(one).filter(|series| !series.columns.is_empty()).collect()
+        self.0.iter().map(to_series).filter(|series| !series.columns.is_empty()).collect()
     }
 }
 
 fn point(columns: &[&str], before: &Sample, now: &Sample) -> Vec<Option<f64>> {
     // A counter that decreased was reset, so its rate is unknown.
-    let delta = |at: usize| Some(now.1.get(at)?.checked_sub(*before.1.get(at)?)? as f64);
-    let value = |(at, column): (usize, &&str)| {
+    let delta = |index: usize| Some(now.1.get(index)?.checked_sub(*before.1.get(index)?)? as f64);
+    let value = |(index, column): (usize, &&str)| {
         let value = match column.ends_with("_us") {
-            true => delta(at)? / 1000.0 / delta(at.checked_sub(2)?).filter(|commands| *commands > 0.0)?,
-            false => delta(at)? * 1000.0 / (now.0 - before.0) as f64,
+            true => {
+                delta(index)? / 1000.0 / delta(index.checked_sub(2)?).filter(|commands| *commands > 0.0)?
+            }
+            false => delta(index)? * 1000.0 / (now.0 - before.0) as f64,
         };
         Some((value * 10.0).round() / 10.0)
     };

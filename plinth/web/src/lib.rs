@@ -139,11 +139,12 @@ impl WebServer {
             runtime.spawn(http::serve(listener.try_into()?, acceptor, app));
             runtime.spawn(peer_server::serve(Arc::clone(&cache)));
         }
-        let (end, ended) = tokio::sync::oneshot::channel();
-        let server = WebServer { cache, listening: WebEndpoint { url, fingerprint }, _shutdown: end };
+        let (shutdown_sender, shutdown_receiver) = tokio::sync::oneshot::channel();
+        let server =
+            WebServer { cache, listening: WebEndpoint { url, fingerprint }, _shutdown: shutdown_sender };
         let body = move || {
             service::panics::isolate_thread();
-            let _ = runtime.block_on(ended);
+            let _ = runtime.block_on(shutdown_receiver);
             runtime.shutdown_background();
         };
         task::detach("web", body)?;

@@ -32,51 +32,55 @@ impl HostSnapshot {
 pub fn of(snapshots: &[HostSnapshot]) -> Overview {
     let reports = || snapshots.iter().filter_map(HostSnapshot::received_report);
     let host = snapshots.first().map(|own| own.name.clone()).unwrap_or_default();
-    let mut all = Overview { at_ms: now_ms(), machine: host, ..Overview::default() };
-    // Use the first node that has a view, so that a node that has left its cluster can still show it.
+    let mut overview = Overview { at_ms: now_ms(), machine: host, ..Overview::default() };
+    // Use the first node that has a view, so that a node that has left its cluster can still show that cluster.
     let mut views = snapshots
         .iter()
         .filter(|snapshot| snapshot.role == HostRole::Node)
         .filter_map(|snapshot| snapshot.received_report()?.common.clone());
     if let Some(common) = views.next() {
-        (all.cluster, all.machines, all.problems) = (Some(common.cluster), common.nodes, common.problems);
-        (all.services, all.lock_waits) = (common.services, common.lock_waits);
+        (overview.cluster, overview.machines, overview.problems) =
+            (Some(common.cluster), common.nodes, common.problems);
+        (overview.services, overview.lock_waits) = (common.services, common.lock_waits);
     }
-    snapshots.iter().for_each(|snapshot| add_host_overview(&mut all, snapshot));
+    snapshots.iter().for_each(|snapshot| add_host_overview(&mut overview, snapshot));
     let pending = snapshots.iter().filter(|snapshot| {
         snapshot.report.is_none() || snapshot.received_report().is_some_and(|report| report.is_behind)
     });
-    all.pending = pending.map(|snapshot| snapshot.name.clone()).collect();
+    overview.pending = pending.map(|snapshot| snapshot.name.clone()).collect();
     let mut groups = Vec::new();
-    reports().for_each(|report| add_storage(&mut all, &mut groups, report.clone()));
-    all.volume_groups = groups.into_iter().map(|group| group.group).collect();
-    all.replicas.iter_mut().for_each(|replica| replica.sides.sort_by(|a, b| a.machine.cmp(&b.machine)));
-    all.file_systems.iter_mut().for_each(|system| system.mounts.sort_by(|a, b| a.machine.cmp(&b.machine)));
-    all.problems.extend(collect_problems(&all));
+    reports().for_each(|report| add_storage(&mut overview, &mut groups, report.clone()));
+    overview.volume_groups = groups.into_iter().map(|group| group.group).collect();
+    overview.replicas.iter_mut().for_each(|replica| replica.sides.sort_by(|a, b| a.machine.cmp(&b.machine)));
+    overview
+        .file_systems
+        .iter_mut()
+        .for_each(|file_system| file_system.mounts.sort_by(|a, b| a.machine.cmp(&b.machine)));
+    overview.problems.extend(collect_problems(&overview));
     for snapshot in snapshots {
         snapshot
             .received_report()
             .iter()
             .flat_map(|report| &report.degraded)
-            .for_each(|line| add_host_problem(&mut all, &snapshot.name, line));
+            .for_each(|line| add_host_problem(&mut overview, &snapshot.name, line));
     }
-    all.problems.sort_by_key(|problem| std::cmp::Reverse(problem.level));
-    if let Some(more) = all.problems.len().checked_sub(PROBLEMS_MAX).filter(|more| *more > 0) {
-        all.problems.truncate(PROBLEMS_MAX);
-        all.problems.push(Problem {
+    overview.problems.sort_by_key(|problem| std::cmp::Reverse(problem.level));
+    if let Some(omitted) = overview.problems.len().checked_sub(PROBLEMS_MAX).filter(|omitted| *omitted > 0) {
+        overview.problems.truncate(PROBLEMS_MAX);
+        overview.problems.push(Problem {
             level: HealthLevel::Warn,
-            text: format!("and {more} more"),
+            text: format!("and {omitted} more"),
             ..Problem::default()
         });
     }
-    all.level = all.problems.first().map_or(HealthLevel::Ok, |worst| worst.level);
-    all
+    overview.level = overview.problems.first().map_or(HealthLevel::Ok, |worst| worst.level);
+    overview
 }
 
-fn add_host_overview(all: &mut Overview, snapshot: &HostSnapshot) {
+fn add_host_overview(overview: &mut Overview, snapshot: &HostSnapshot) {
     let name = &snapshot.name;
-    let known = all.machines.iter().position(|host| host.name == *name);
-    let at = known.unwrap_or_else(|| {
+    let known = overview.machines.iter().position(|host| host.name == *name);
+    let index = known.unwrap_or_else(|| {
         let is_node = snapshot.role == HostRole::Node;
         let (state, level) = match &snapshot.report {
             _ if is_node => ("away", HealthLevel::Bad),
@@ -86,9 +90,14 @@ fn add_host_overview(all: &mut Overview, snapshot: &HostSnapshot) {
         let (role, explain) = (snapshot.role.name().into(), topic(TopicKind::Host, name, ""));
         if is_node {
             let text = format!("{name} is not in the cluster");
-            all.problems.push(Problem { level, machines: Vec::new(), text, explain: Some(explain.clone()) });
+            overview.problems.push(Problem {
+                level,
+                machines: Vec::new(),
+                text,
+                explain: Some(explain.clone()),
+            });
         }
-        all.machines.push(Machine {
+        overview.machines.push(Machine {
             name: name.clone(),
             role,
             level,
@@ -96,18 +105,18 @@ fn add_host_overview(all: &mut Overview, snapshot: &HostSnapshot) {
             explain,
             ..Machine::default()
         });
-        all.machines.len() - 1
+        overview.machines.len() - 1
     });
-    let host = &mut all.machines[at];
+    let host = &mut overview.machines[index];
     match &snapshot.report {
         None => host.silent = Some("waiting for its first reply".into()),
         Some(Err(error)) => {
             host.silent = Some(format!("{error:#}"));
-            // Do not report silence from a node that is already known to be down.
+            // If the node is already known to be down, do not also report that it does not reply.
             if host.level < HealthLevel::Bad {
                 host.level = HealthLevel::Warn;
                 let text = format!("{name} is not reporting its status: {error:#}");
-                all.problems.push(Problem { level: HealthLevel::Warn, text, ..Problem::default() });
+                overview.problems.push(Problem { level: HealthLevel::Warn, text, ..Problem::default() });
             }
         }
         Some(Ok(report)) => {
@@ -120,60 +129,65 @@ fn add_host_overview(all: &mut Overview, snapshot: &HostSnapshot) {
     }
 }
 
-fn add_storage(all: &mut Overview, groups: &mut Vec<IdentifiedGroup>, report: HostReport) {
+fn add_storage(overview: &mut Overview, groups: &mut Vec<IdentifiedGroup>, report: HostReport) {
     for replica in report.replicas {
         let is_same_replica = |known: &&mut crate::api::Replica| {
             (&known.resource, known.volume) == (&replica.resource, replica.volume) && known.sides.len() < 2
         };
-        match all.replicas.iter_mut().find(is_same_replica) {
+        match overview.replicas.iter_mut().find(is_same_replica) {
             Some(known) => {
                 (known.level, known.size_bytes) =
                     (known.level.max(replica.level), known.size_bytes.max(replica.size_bytes));
                 known.sides.extend(replica.sides);
             }
-            None => all.replicas.push(replica),
+            None => overview.replicas.push(replica),
         }
     }
-    for system in report.file_systems {
+    for file_system in report.file_systems {
         // Do not merge by device path, which is meaningful only on its own host.
-        match all
+        match overview
             .file_systems
             .iter_mut()
-            .find(|known| known.name == system.name && !known.name.starts_with('/'))
+            .find(|known| known.name == file_system.name && !known.name.starts_with('/'))
         {
             Some(known) => {
-                known.level = known.level.max(system.level);
-                known.free_bytes = known.free_bytes.into_iter().chain(system.free_bytes).min();
-                known.mounts.extend(system.mounts);
+                known.level = known.level.max(file_system.level);
+                known.free_bytes = known.free_bytes.into_iter().chain(file_system.free_bytes).min();
+                known.mounts.extend(file_system.mounts);
             }
-            None => all.file_systems.push(system),
+            None => overview.file_systems.push(file_system),
         }
     }
-    for one in report.groups {
+    for reported in report.groups {
         let Some(IdentifiedGroup { group: known, .. }) =
-            groups.iter_mut().find(|known| known.uuid == one.uuid)
+            groups.iter_mut().find(|known| known.uuid == reported.uuid)
         else {
-            groups.push(one);
+            groups.push(reported);
             continue;
         };
-        known.level = known.level.max(one.group.level);
-        known.missing_volumes = known.missing_volumes.max(one.group.missing_volumes);
-        known.machines.extend(one.group.machines);
+        known.level = known.level.max(reported.group.level);
+        known.missing_volumes = known.missing_volumes.max(reported.group.missing_volumes);
+        known.machines.extend(reported.group.machines);
         known.machines.sort();
-        for volume in one.group.volumes {
-            let Some(same) = known.volumes.iter_mut().find(|same| same.name == volume.name) else { continue };
-            same.active_on.extend(volume.active_on);
-            same.active_on.sort();
-            (same.full, same.copied) = (same.full.or(volume.full), same.copied.or(volume.copied));
+        for volume in reported.group.volumes {
+            let Some(known_volume) =
+                known.volumes.iter_mut().find(|known_volume| known_volume.name == volume.name)
+            else {
+                continue;
+            };
+            known_volume.active_on.extend(volume.active_on);
+            known_volume.active_on.sort();
+            (known_volume.full, known_volume.copied) =
+                (known_volume.full.or(volume.full), known_volume.copied.or(volume.copied));
         }
     }
-    all.targets.extend(report.targets);
-    all.disks.extend(report.disks);
-    all.balancers.extend(report.balancers);
+    overview.targets.extend(report.targets);
+    overview.disks.extend(report.disks);
+    overview.balancers.extend(report.balancers);
 }
 
-/// The problems with storage, locks, services and load balancers. Lesser degradations are in each host's own status lines.
-fn collect_problems(all: &Overview) -> Vec<Problem> {
+/// The problems with storage, locks, services and load balancers. Less severe problems come from each host's own status.
+fn collect_problems(overview: &Overview) -> Vec<Problem> {
     let mut problems = Vec::new();
     let mut add_problem = |level, host: Option<&String>, explain: &ExplainTopic, text| {
         problems.push(Problem {
@@ -183,7 +197,7 @@ fn collect_problems(all: &Overview) -> Vec<Problem> {
             explain: Some(explain.clone()),
         });
     };
-    for disk in all.disks.iter().filter(|disk| disk.level == HealthLevel::Bad) {
+    for disk in overview.disks.iter().filter(|disk| disk.level == HealthLevel::Bad) {
         add_problem(
             HealthLevel::Bad,
             Some(&disk.machine),
@@ -191,7 +205,7 @@ fn collect_problems(all: &Overview) -> Vec<Problem> {
             format!("no usable path to {}", disk.device),
         );
     }
-    for target in all.targets.iter().filter(|target| target.level == HealthLevel::Bad) {
+    for target in overview.targets.iter().filter(|target| target.level == HealthLevel::Bad) {
         add_problem(
             HealthLevel::Bad,
             Some(&target.machine),
@@ -199,9 +213,8 @@ fn collect_problems(all: &Overview) -> Vec<Problem> {
             format!("a LUN of {} is offline (no medium)", target.name),
         );
     }
-    for side in
-        all.replicas.iter().flat_map(|replica| &replica.sides).filter(|side| side.level == HealthLevel::Bad)
-    {
+    let sides = overview.replicas.iter().flat_map(|replica| &replica.sides);
+    for side in sides.filter(|side| side.level == HealthLevel::Bad) {
         let condition = if side.suspended { "has suspended I/O" } else { "has no access to up-to-date data" };
         add_problem(
             HealthLevel::Bad,
@@ -210,7 +223,7 @@ fn collect_problems(all: &Overview) -> Vec<Problem> {
             format!("{} {condition}", side.device),
         );
     }
-    for group in all.volume_groups.iter().filter(|group| group.level == HealthLevel::Bad) {
+    for group in overview.volume_groups.iter().filter(|group| group.level == HealthLevel::Bad) {
         add_problem(
             HealthLevel::Bad,
             None,
@@ -218,13 +231,13 @@ fn collect_problems(all: &Overview) -> Vec<Problem> {
             format!("volume group {} is missing a physical volume", group.name),
         );
     }
-    let mounts = all.file_systems.iter().flat_map(|system| &system.mounts);
+    let mounts = overview.file_systems.iter().flat_map(|file_system| &file_system.mounts);
     for mount in mounts.filter(|mount| mount.level > HealthLevel::Ok) {
         add_problem(mount.level, Some(&mount.machine), &mount.explain, describe_unhealthy_mount(mount));
     }
-    for system in &all.file_systems {
-        let free = system.free_bytes.filter(|free| *free < system.size_bytes / FULL_DIVISOR);
-        if let (Some(free), Some(mount)) = (free, system.mounts.first()) {
+    for file_system in &overview.file_systems {
+        let free = file_system.free_bytes.filter(|free| *free < file_system.size_bytes / FULL_DIVISOR);
+        if let (Some(free), Some(mount)) = (free, file_system.mounts.first()) {
             let (path, free) = (&mount.path, tool::size::text(free));
             let text = format!(
                 "{path} is nearly full, with {free} free: delete files, or extend its device and run `gfs2_grow {path}`"
@@ -232,7 +245,7 @@ fn collect_problems(all: &Overview) -> Vec<Problem> {
             add_problem(HealthLevel::Warn, Some(&mount.machine), &mount.explain, text);
         }
     }
-    for wait in all.lock_waits.iter().filter(|wait| wait.level > HealthLevel::Ok) {
+    for wait in overview.lock_waits.iter().filter(|wait| wait.level > HealthLevel::Ok) {
         add_problem(
             wait.level,
             None,
@@ -240,7 +253,7 @@ fn collect_problems(all: &Overview) -> Vec<Problem> {
             format!("lock {} in {} has waiters", wait.resource, wait.lockspace),
         );
     }
-    for service in all.services.iter().filter(|service| service.level > HealthLevel::Ok) {
+    for service in overview.services.iter().filter(|service| service.level > HealthLevel::Ok) {
         add_problem(
             service.level,
             None,
@@ -248,7 +261,7 @@ fn collect_problems(all: &Overview) -> Vec<Problem> {
             crate::cluster_view::state_message(&service.name, &service.state),
         );
     }
-    for balancer in all.balancers.iter().filter(|balancer| balancer.level > HealthLevel::Ok) {
+    for balancer in overview.balancers.iter().filter(|balancer| balancer.level > HealthLevel::Ok) {
         let condition = if balancer.level == HealthLevel::Bad {
             "has no available real server"
         } else {
@@ -274,10 +287,10 @@ fn describe_unhealthy_mount(mount: &Mount) -> String {
 }
 
 /// Adds a host's problem, merging identical lines from several hosts.
-fn add_host_problem(all: &mut Overview, host: &str, line: &str) {
-    match all.problems.iter_mut().find(|known| known.text == line) {
+fn add_host_problem(overview: &mut Overview, host: &str, line: &str) {
+    match overview.problems.iter_mut().find(|known| known.text == line) {
         Some(known) => known.machines.push(host.to_owned()),
-        None => all.problems.push(Problem {
+        None => overview.problems.push(Problem {
             level: HealthLevel::Warn,
             machines: vec![host.to_owned()],
             text: line.to_owned(),
@@ -303,10 +316,10 @@ pub fn fuzz(input: &[u8]) {
         role: HostRole::Node,
         report: Some(Ok(reply.report.clone())),
     };
-    let all = of(&[snapshot("a"), snapshot("b")]);
+    let overview = of(&[snapshot("a"), snapshot("b")]);
     assert!(
-        all.problems.len() <= PROBLEMS_MAX + 1
-            && all.problems.iter().all(|one| one.level <= all.level.max(HealthLevel::Warn))
+        overview.problems.len() <= PROBLEMS_MAX + 1
+            && overview.problems.iter().all(|problem| problem.level <= overview.level.max(HealthLevel::Warn))
     );
 }
 
@@ -331,14 +344,14 @@ mod tests {
     fn full_file_system_is_a_warning() {
         let level = |free_bytes| {
             let mounts = vec![Mount { state: "mounted".into(), level: HealthLevel::Ok, ..Mount::default() }];
-            let system = FileSystem {
+            let file_system = FileSystem {
                 size_bytes: 1000,
                 free_bytes,
                 mounts,
                 level: HealthLevel::Ok,
                 ..FileSystem::default()
             };
-            overview(HostReport { file_systems: vec![system], ..HostReport::default() }).level
+            overview(HostReport { file_systems: vec![file_system], ..HostReport::default() }).level
         };
         assert_eq!(
             [None, Some(500), Some(0)].map(level),
@@ -355,8 +368,8 @@ mod tests {
             why: Some("corruption detected: inode 7".into()),
             ..Mount::default()
         };
-        let system = FileSystem { mounts: vec![mount], ..FileSystem::default() };
-        let shown = overview(HostReport { file_systems: vec![system], ..HostReport::default() });
+        let file_system = FileSystem { mounts: vec![mount], ..FileSystem::default() };
+        let shown = overview(HostReport { file_systems: vec![file_system], ..HostReport::default() });
         assert_eq!(shown.problems[0].text, "/a is mounted but unhealthy: corruption detected: inode 7");
     }
 }

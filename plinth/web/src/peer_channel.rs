@@ -44,7 +44,7 @@ pub enum PeerRequest {
 /// The reply to a [`PeerRequest`].
 pub type PeerReply<T> = Result<T, PeerRefusal>;
 
-/// A host's message for a request that it rejected, as it is sent.
+/// The error message that a host sends when it rejects a request.
 #[derive(Debug, Serialize, Deserialize, thiserror::Error)]
 #[serde(transparent)]
 #[error("{0}")]
@@ -90,6 +90,7 @@ pub struct ReportReply {
     pub clock_ms: u64,
     /// The samples since the previous reply.
     pub traces: Vec<TimeSeries>,
+    /// The version of the host's timeline, which the requester sends back in its next request.
     pub mark: u64,
     /// `None` if the events have not changed since the previous reply.
     pub events: Option<Vec<Event>>,
@@ -165,7 +166,7 @@ impl PeerChannel {
     }
 
     /// Accepts a connection, and returns the cluster whose key the caller used. The caller is authenticated only by its first
-    /// message, because the greeting could be a replay.
+    /// message, because the handshake could be a replay.
     pub async fn accept(stream: TcpStream, keys: &ClusterKeys) -> Result<(PeerChannel, String), PeerError> {
         let mut socket = FramedSocket::new(stream);
         let hello = socket.read(first).await?;

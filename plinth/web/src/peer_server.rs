@@ -1,4 +1,4 @@
-//! Answers requests for this host's status, from its own web UI or from another host that has a cluster key.
+//! Serves requests for this host's status, from its own web UI or from another host that has a cluster key.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -30,7 +30,8 @@ const CONNECTIONS_PER_CLIENT_MAX: usize = 16;
 const PEER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The interval between rereads of the keys, and between attempts to listen.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
-/// Samples are resent for this long, because one may have been taken while the last reply was being built.
+/// Each reply repeats the samples from this long before the previous reply, because a sample may have been taken while that reply
+/// was being built.
 const OVERLAP_MS: u64 = 1000;
 
 /// The requester's relationship to this host.
@@ -40,7 +41,7 @@ pub enum Requester {
     Member,
     /// A cluster that this host serves, while the host is not in a cluster itself.
     Client,
-    /// A cluster that this host serves in addition to its own. It learns nothing about the host's own cluster.
+    /// A cluster that this host serves in addition to its own. The requester learns nothing about the host's own cluster.
     Guest,
 }
 
@@ -51,8 +52,9 @@ struct Keyring(ClusterKeys, Option<String>);
 impl Keyring {
     /// Ignores invalid keys, because the witness reports them.
     fn read(root: &Root) -> Keyring {
-        let own = ha_engine::is_configured(root).then(|| ha_engine::configured(root).map(|conf| conf.name));
-        Keyring(read_keys(root).0, own.map(Result::unwrap_or_default))
+        let own_cluster =
+            ha_engine::is_configured(root).then(|| ha_engine::configured(root).map(|conf| conf.name));
+        Keyring(read_keys(root).0, own_cluster.map(Result::unwrap_or_default))
     }
 }
 
@@ -61,21 +63,21 @@ impl Keyring {
 struct KeyringCache(tokio::sync::Mutex<Option<(Instant, Arc<Keyring>)>>);
 
 impl KeyringCache {
-    async fn now(&self, cache: &StatusCache) -> Arc<Keyring> {
+    async fn current(&self, cache: &StatusCache) -> Arc<Keyring> {
         let mut last = self.0.lock().await;
-        if let Some((_, ring)) = last.as_ref().filter(|(read, _)| read.elapsed() < RETRY_INTERVAL) {
-            return Arc::clone(ring);
+        if let Some((_, keyring)) = last.as_ref().filter(|(read_at, _)| read_at.elapsed() < RETRY_INTERVAL) {
+            return Arc::clone(keyring);
         }
         let root = cache.options.root.clone();
-        let ring = Arc::new(run_blocking(move || Ok(Keyring::read(&root))).await.unwrap_or_default());
-        *last = Some((Instant::now(), Arc::clone(&ring)));
-        ring
+        let keyring = Arc::new(run_blocking(move || Ok(Keyring::read(&root))).await.unwrap_or_default());
+        *last = Some((Instant::now(), Arc::clone(&keyring)));
+        keyring
     }
 }
 
-async fn listen(at: Option<SocketAddr>) -> std::io::Result<TcpListener> {
-    match TcpListener::bind(at.unwrap_or((Ipv6Addr::UNSPECIFIED, PEERS_PORT).into())).await {
-        Err(e) if at.is_none() && e.kind() != std::io::ErrorKind::AddrInUse => {
+async fn listen(address: Option<SocketAddr>) -> std::io::Result<TcpListener> {
+    match TcpListener::bind(address.unwrap_or((Ipv6Addr::UNSPECIFIED, PEERS_PORT).into())).await {
+        Err(e) if address.is_none() && e.kind() != std::io::ErrorKind::AddrInUse => {
             TcpListener::bind((Ipv4Addr::UNSPECIFIED, PEERS_PORT)).await
         }
         bound => bound,
@@ -85,10 +87,10 @@ async fn listen(at: Option<SocketAddr>) -> std::io::Result<TcpListener> {
 /// Listens for other hosts as soon as this host has a key.
 pub async fn serve(cache: Arc<StatusCache>) {
     let listener = loop {
-        let (root, at) = (cache.options.root.clone(), cache.options.peers);
+        let (root, address) = (cache.options.root.clone(), cache.options.peers);
         if run_blocking(move || Ok(is_configured(&root))).await.is_ok_and(|has_key| has_key) {
-            let bound = listen(at).await;
-            let port = at.map_or(PEERS_PORT, |at| at.port());
+            let bound = listen(address).await;
+            let port = address.map_or(PEERS_PORT, |address| address.port());
             let problem = bound.as_ref().err().map(|e| {
                 format!("cannot listen on TCP port {port}: {e}; the web UIs of other hosts cannot show this host; choose another port \
                          with `plinthd --web-peers`")
@@ -101,52 +103,54 @@ pub async fn serve(cache: Arc<StatusCache>) {
         sleep(RETRY_INTERVAL).await;
     };
     let limiter = ConnectionLimiter::new(CONNECTIONS_MAX, CONNECTIONS_PER_CLIENT_MAX);
-    let rings = Arc::<KeyringCache>::default();
+    let keyring_cache = Arc::<KeyringCache>::default();
     loop {
         let Ok((stream, from)) = listener.accept().await else {
             sleep(http::ACCEPT_RETRY_DELAY).await;
             continue;
         };
         let Some(permit) = limiter.try_acquire(from.ip()) else { continue };
-        let (cache, rings) = (Arc::clone(&cache), Arc::clone(&rings));
+        let (cache, keyring_cache) = (Arc::clone(&cache), Arc::clone(&keyring_cache));
         tokio::spawn(async move {
             let _permit = permit;
-            if let Err(error) = serve_connection(&cache, stream, &rings).await {
+            if let Err(error) = serve_connection(&cache, stream, &keyring_cache).await {
                 tracing::debug!(peer = %from, error = %format_args!("{error:#}"), "web UI peer connection ended");
             }
         });
     }
 }
 
-async fn serve_connection(cache: &Arc<StatusCache>, stream: TcpStream, rings: &KeyringCache) -> Result<()> {
+async fn serve_connection(
+    cache: &Arc<StatusCache>,
+    stream: TcpStream,
+    keyring_cache: &KeyringCache,
+) -> Result<()> {
     let timed_out = |_| anyhow!("timed out waiting for the peer");
-    let first = rings.now(cache).await;
+    let initial_keyring = keyring_cache.current(cache).await;
     let (mut channel, cluster) =
-        timeout(PEER_TIMEOUT, PeerChannel::accept(stream, &first.0)).await.map_err(timed_out)??;
-    let key = |ring: &Keyring| ring.0.get(&cluster).map(|key| key.0);
+        timeout(PEER_TIMEOUT, PeerChannel::accept(stream, &initial_keyring.0)).await.map_err(timed_out)??;
+    let key = |keyring: &Keyring| keyring.0.get(&cluster).map(|key| key.0);
     loop {
         let request: Value = timeout(PEER_TIMEOUT, channel.receive()).await.map_err(timed_out)??;
         // Recheck on each request, because connections are long-lived: the key may have been removed, or this host may have
         // joined a cluster.
-        let ring = rings.now(cache).await;
-        if key(&ring) != key(&first) {
+        let keyring = keyring_cache.current(cache).await;
+        if key(&keyring) != key(&initial_keyring) {
             bail!("the peer's key for cluster {cluster} is no longer valid");
         }
-        let requester = match &ring.1 {
-            Some(own) if *own == cluster => Requester::Member,
+        let requester = match &keyring.1 {
+            Some(own_cluster) if *own_cluster == cluster => Requester::Member,
             Some(_) => Requester::Guest,
             None => Requester::Client,
         };
-        let answer = match serde_json::from_value(request) {
+        let reply = match serde_json::from_value(request) {
             Ok(request) => handle_request(cache, requester, request).await,
             Err(e) => Err(anyhow!(
                 "the peer's plinthd {} does not support this request: {e}",
                 env!("CARGO_PKG_VERSION")
             )),
         };
-        timeout(PEER_TIMEOUT, channel.send(&answer.map_err(PeerRefusal::from)))
-            .await
-            .map_err(timed_out)??;
+        timeout(PEER_TIMEOUT, channel.send(&reply.map_err(PeerRefusal::from))).await.map_err(timed_out)??;
     }
 }
 
@@ -161,19 +165,19 @@ pub async fn handle_request(
 ) -> Result<Value> {
     cache.register_viewer(ViewerPresence::Remote);
     cache.wait_for_fresh_status().await;
-    let own = Arc::clone(cache);
+    let worker_cache = Arc::clone(cache);
     match request {
-        PeerRequest::Report { host_name: called, clock_ms, mark } => {
-            value(build_report(cache, requester, &called, clock_ms, mark))
+        PeerRequest::Report { host_name, clock_ms, mark } => {
+            value(build_report(cache, requester, &host_name, clock_ms, mark))
         }
         PeerRequest::Explain(topic) if requester != Requester::Guest || topic.kind == TopicKind::Target => {
             value(explain::run(cache, topic).await?)
         }
         PeerRequest::Verify(resource) if requester == Requester::Member => {
-            value(run_blocking(move || verify(&own, &resource)).await?)
+            value(run_blocking(move || start_verify(&worker_cache, &resource)).await?)
         }
         PeerRequest::Verified(resource) if requester == Requester::Member => {
-            value(run_blocking(move || verified(&own, &resource)).await?)
+            value(run_blocking(move || verify_result(&worker_cache, &resource)).await?)
         }
         _ => Err(anyhow!("this host is not a node of that cluster; use its own web UI instead")),
     }
@@ -182,7 +186,7 @@ pub async fn handle_request(
 fn build_report(
     cache: &StatusCache,
     requester: Requester,
-    called: &str,
+    host_name: &str,
     last_ms: Option<u64>,
     mark: Option<u64>,
 ) -> ReportReply {
@@ -190,10 +194,10 @@ fn build_report(
     let from_ms = last_ms.filter(|last| *last <= clock_ms).unwrap_or(0).saturating_sub(OVERLAP_MS);
     let (mark, mut events) = cache.timeline.since(mark);
     let mut traces = lock(&cache.history).since(from_ms);
-    let mut report = HostReport::of(cache, called);
+    let mut report = HostReport::of(cache, host_name);
     if requester == Requester::Guest {
         report = report.redact_for_guests();
-        traces.retain(|trace| trace.kind == history::TARGET);
+        traces.retain(|series| series.kind == history::TARGET);
         events.iter_mut().for_each(|all| all.retain(|event| event.kind == EventKind::Daemon.name()));
     }
     ReportReply { report, clock_ms, traces, mark, events }
@@ -206,7 +210,7 @@ fn resource(cache: &StatusCache, name: &str) -> Result<ResourceStatus> {
         .with_context(|| format!("resource {name} does not exist on this host"))
 }
 
-fn verify(cache: &StatusCache, name: &str) -> Result<()> {
+fn start_verify(cache: &StatusCache, name: &str) -> Result<()> {
     for volume in resource(cache, name)?.volumes {
         let (succeeded, output) =
             cache.run(&["drbdsetup", "verify", &volume.minor.to_string()], explain::COMMAND_TIMEOUT)?;
@@ -217,7 +221,7 @@ fn verify(cache: &StatusCache, name: &str) -> Result<()> {
     Ok(())
 }
 
-fn verified(cache: &StatusCache, name: &str) -> Result<Option<u64>> {
+fn verify_result(cache: &StatusCache, name: &str) -> Result<Option<u64>> {
     let volumes = resource(cache, name)?.volumes;
     if volumes.iter().any(is_verifying) {
         return Ok(None);

@@ -47,7 +47,7 @@ struct Roster {
     cluster: String,
     keys: ClusterKeys,
     hosts: Vec<ConfiguredHost>,
-    /// This node's name, as far as the files determine it.
+    /// This node's name, if the configuration files determine it.
     me: Option<String>,
 }
 
@@ -75,8 +75,9 @@ impl Roster {
             }
         }
         hosts.truncate(HOSTS_MAX);
-        let named = std::fs::read_to_string(root.join(ha_engine::NODE_NAME_PATH));
-        let me = conf.node_of_host(named.as_deref().map_or(host, str::trim)).map(|node| node.name.clone());
+        let node_name = std::fs::read_to_string(root.join(ha_engine::NODE_NAME_PATH));
+        let me =
+            conf.node_of_host(node_name.as_deref().map_or(host, str::trim)).map(|node| node.name.clone());
         let keys = ha_engine::read_key(root).map(|key| (conf.name.clone(), key)).into_iter().collect();
         Roster { cluster: conf.name, keys, hosts, me }
     }
@@ -97,7 +98,7 @@ struct PeerData {
 pub struct Peers {
     cache: Arc<StatusCache>,
     /// When cluster.conf was last read. The lock is held during the read.
-    read: tokio::sync::Mutex<Option<Instant>>,
+    roster_read_at: tokio::sync::Mutex<Option<Instant>>,
     roster: Mutex<Arc<Roster>>,
     peer_data: Mutex<BTreeMap<String, PeerData>>,
 }
@@ -106,7 +107,7 @@ impl Peers {
     pub fn new(cache: Arc<StatusCache>) -> Peers {
         Peers {
             cache,
-            read: tokio::sync::Mutex::default(),
+            roster_read_at: tokio::sync::Mutex::default(),
             roster: Mutex::default(),
             peer_data: Mutex::default(),
         }
@@ -140,18 +141,18 @@ impl Peers {
             }
         }
         self.cache.wait_for_fresh_status().await;
-        let is_due = |peer_data: &PeerData| {
+        let is_awaited = |peer_data: &PeerData| {
             peer_data.report.is_none()
                 && peer_data.polling_since.is_some_and(|since| since.elapsed() < FRESH_DATA_TIMEOUT)
         };
-        while lock(&self.peer_data).values().any(is_due) {
+        while lock(&self.peer_data).values().any(is_awaited) {
             sleep(FRESH_POLL_INTERVAL).await;
         }
     }
 
     async fn reload_roster(&self) {
-        let mut read = self.read.lock().await;
-        if read.is_some_and(|read| read.elapsed() < 2 * POLL_INTERVAL) {
+        let mut read_at = self.roster_read_at.lock().await;
+        if read_at.is_some_and(|read_at| read_at.elapsed() < 2 * POLL_INTERVAL) {
             return;
         }
         let cache = Arc::clone(&self.cache);
@@ -162,7 +163,7 @@ impl Peers {
         let mut facts = lock(&self.cache.facts);
         facts.name = facts.name.take().or_else(|| roster.me.clone());
         *lock(&self.roster) = Arc::new(roster);
-        *read = Some(Instant::now());
+        *read_at = Some(Instant::now());
     }
 
     async fn connect(&self, peer: &ConfiguredHost) -> Result<PeerChannel> {
@@ -187,19 +188,19 @@ impl Peers {
     }
 
     async fn poll_peer(self: Arc<Self>, peer: ConfiguredHost) {
-        let mut open = None;
-        while self.cache.interest() == ViewerPresence::Local && self.other_hosts().contains(&peer) {
+        let mut open_channel = None;
+        while self.cache.viewer_presence() == ViewerPresence::Local && self.other_hosts().contains(&peer) {
             let known =
                 lock(&self.peer_data).get(&peer.name).map(|peer_data| (peer_data.clock_ms, peer_data.mark));
             let (clock_ms, mark) = known.unwrap_or_default();
             let request = PeerRequest::Report { host_name: peer.name.clone(), clock_ms, mark };
             let reply = async {
-                let mut channel = match open.take() {
+                let mut channel = match open_channel.take() {
                     Some(channel) => channel,
                     None => self.connect(&peer).await?,
                 };
                 let reply = with_timeout(PEER_TIMEOUT, exchange(&mut channel, &request)).await?;
-                open = Some(channel);
+                open_channel = Some(channel);
                 anyhow::Ok(reply?)
             };
             let reply = reply.await;
@@ -235,8 +236,8 @@ impl Peers {
             }));
     }
 
-    /// Calls `what` with each other host's data. A host that has two names in cluster.conf counts once.
-    fn each<T>(&self, mut what: impl FnMut(&ConfiguredHost, &PeerData) -> T) -> Vec<T> {
+    /// Calls `convert` with each other host's data. A host that has two names in cluster.conf counts once.
+    fn map_peers<T>(&self, mut convert: impl FnMut(&ConfiguredHost, &PeerData) -> T) -> Vec<T> {
         let (others, all, no_data) = (self.other_hosts(), lock(&self.peer_data), PeerData::default());
         let mut seen = vec![self.cache.instance.as_str()];
         let mut found = Vec::new();
@@ -244,7 +245,7 @@ impl Peers {
             let peer_data = all.get(&other.name).unwrap_or(&no_data);
             let instance = peer_data.report.iter().flatten().map(|report| report.instance.as_str()).next();
             if instance.is_none_or(|instance| !seen.contains(&instance)) {
-                found.push(what(other, peer_data));
+                found.push(convert(other, peer_data));
             }
             seen.extend(instance);
         }
@@ -256,7 +257,7 @@ impl Peers {
         let name = self.cache.name();
         let report = HostReport::of(&self.cache, &name);
         let role = if report.node.is_some() { HostRole::Node } else { HostRole::Standalone };
-        let others = self.each(|peer, peer_data| HostSnapshot {
+        let others = self.map_peers(|peer, peer_data| HostSnapshot {
             name: peer.name.clone(),
             role: if peer.is_node { HostRole::Node } else { HostRole::Storage },
             report: peer_data.report.clone(),
@@ -267,13 +268,13 @@ impl Peers {
     pub fn history(&self) -> api::History {
         let name = self.cache.name();
         let mut series = lock(&self.cache.history).series(&name);
-        series.extend(self.each(|peer, peer_data| peer_data.history.series(&peer.name)).concat());
+        series.extend(self.map_peers(|peer, peer_data| peer_data.history.series(&peer.name)).concat());
         api::History { at_ms: now_ms(), series }
     }
 
     pub fn events(&self) -> api::Events {
         let mut all = vec![(self.cache.name(), self.cache.timeline.since(None).1.unwrap_or_default())];
-        all.extend(self.each(|peer, peer_data| (peer.name.clone(), peer_data.events.clone())));
+        all.extend(self.map_peers(|peer, peer_data| (peer.name.clone(), peer_data.events.clone())));
         api::Events { events: timeline::merge(all) }
     }
 

@@ -31,7 +31,7 @@ const SECOND: Duration = Duration::from_secs(1);
 const NO_TIMEOUT: Duration = Duration::from_secs(365 * 86_400);
 /// The maximum age of service placements and volume groups while nothing indicates a change.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(15);
-/// The maximum number of services whose placement is computed per poll, because each costs the service manager a plan.
+/// The maximum number of services whose placement is computed per poll, because the service manager computes a plan for each one.
 const PLACEMENTS_MAX: usize = 16;
 /// The maximum backoff; see [`volumes`].
 const BACKOFF_MAX: Duration = Duration::from_secs(3600);
@@ -69,9 +69,10 @@ type PollResult = Result<(), PollError>;
 #[derive(Default)]
 struct PollerState {
     /// The position in the replicator's event log.
-    next: Option<u64>,
-    /// The state on which the cached replies are based, and when each expires.
+    next_event: Option<u64>,
+    /// A summary of the state on which the cached replies are based. They are refreshed when it changes.
     cache_fingerprint: String,
+    /// When each cached reply expires.
     next_poll_at: BTreeMap<String, Instant>,
     failures: u32,
     problem: Option<Arc<anyhow::Error>>,
@@ -79,8 +80,8 @@ struct PollerState {
 
 struct Poller {
     subsystem: &'static str,
-    /// The minimum level of interest at which it polls.
-    from: ViewerPresence,
+    /// The poller runs only if the viewer presence is at least this.
+    min_presence: ViewerPresence,
     /// The poll interval in seconds while there are no viewers.
     idle_interval_s: u32,
     run_poll: fn(&StatusCache, &mut PollerState) -> PollResult,
@@ -88,18 +89,18 @@ struct Poller {
 
 const fn always(
     subsystem: &'static str,
-    idle_s: u32,
+    idle_interval_s: u32,
     run_poll: fn(&StatusCache, &mut PollerState) -> PollResult,
 ) -> Poller {
-    Poller { subsystem, from: ViewerPresence::Nobody, idle_interval_s: idle_s, run_poll }
+    Poller { subsystem, min_presence: ViewerPresence::Nobody, idle_interval_s, run_poll }
 }
 
-const fn when(
-    from: ViewerPresence,
+const fn on_demand(
+    min_presence: ViewerPresence,
     subsystem: &'static str,
     run_poll: fn(&StatusCache, &mut PollerState) -> PollResult,
 ) -> Poller {
-    Poller { subsystem, from, idle_interval_s: 3600, run_poll }
+    Poller { subsystem, min_presence, idle_interval_s: 3600, run_poll }
 }
 
 static POLLERS: [Poller; 11] = [
@@ -110,11 +111,11 @@ static POLLERS: [Poller; 11] = [
     always(TARGETS, 6, targets),
     always("imported disks", 6, disks),
     always(BALANCERS, 6, balancers),
-    when(ViewerPresence::Remote, STATUS, status),
-    when(ViewerPresence::Remote, VOLUMES, volumes),
+    on_demand(ViewerPresence::Remote, STATUS, status),
+    on_demand(ViewerPresence::Remote, VOLUMES, volumes),
     // These replies are the same on every node, so only the node with the viewer polls them.
-    when(ViewerPresence::Local, "service placement", placements),
-    when(ViewerPresence::Local, LOCKS, locks),
+    on_demand(ViewerPresence::Local, "service placement", placements),
+    on_demand(ViewerPresence::Local, LOCKS, locks),
 ];
 
 pub fn start(cache: &Arc<StatusCache>) -> io::Result<()> {
@@ -129,17 +130,17 @@ impl Poller {
         let mut state = PollerState::default();
         loop {
             let mut period = SECOND * self.idle_interval_s;
-            let wake_count = cache.run_poll(self.subsystem, |interest| {
-                if interest < self.from {
+            let generation = cache.run_poll(self.subsystem, |viewer_presence| {
+                if viewer_presence < self.min_presence {
                     return Ok(());
                 }
                 let result = (self.run_poll)(cache, &mut state);
-                if interest > ViewerPresence::Nobody || matches!(result, Err(PollError::Closed)) {
+                if viewer_presence > ViewerPresence::Nobody || matches!(result, Err(PollError::Closed)) {
                     period = SECOND;
                 }
                 result
             });
-            if !cache.wait_for_next_poll(wake_count, period) {
+            if !cache.wait_for_next_poll(generation, period) {
                 return;
             }
         }
@@ -166,7 +167,7 @@ fn request<O: Operation>(cache: &StatusCache, request: &O::Request) -> Result<Op
     optional_reply(tool::request::<O>(&cache.options.root, request, NO_TIMEOUT))
 }
 
-fn sample(cache: &StatusCache, kind: &str, name: &str, counters: Vec<u64>) {
+fn record_sample(cache: &StatusCache, kind: &str, name: &str, counters: Vec<u64>) {
     lock(&cache.history).add(kind, name, (now_ms(), counters));
 }
 
@@ -194,8 +195,8 @@ fn cluster(cache: &StatusCache, _: &mut PollerState) -> PollResult {
 
 fn services(cache: &StatusCache, _: &mut PollerState) -> PollResult {
     let now: Option<ha_manager::api::ManagerStatus> = query::<ha_runner::operations::GetStatus>(cache)?;
-    let known = lock(&cache.facts).drained.0;
-    if let Some(now) = now.as_ref().filter(|now| now.config_version != known)
+    let known_version = lock(&cache.facts).drained.0;
+    if let Some(now) = now.as_ref().filter(|now| now.config_version != known_version)
         && let Some(outline) = query::<GetOutline>(cache)?
     {
         let draft = Draft::open(&outline).map_err(PollError::InvalidConfiguration)?;
@@ -205,8 +206,8 @@ fn services(cache: &StatusCache, _: &mut PollerState) -> PollResult {
             .map(|node| node.name.clone())
             .filter(|name| draft.is_node_in_mode(name, "standby"));
         let rm = ha_conf::rm::read(&outline).map(|reading| reading.rm).unwrap_or_default();
-        let owner = |(at, resource): (usize, &ha_conf::rm::Resource)| {
-            (resource.name.clone(), rm.service_of(at).name.clone())
+        let owner = |(index, resource): (usize, &ha_conf::rm::Resource)| {
+            (resource.name.clone(), rm.service_of(index).name.clone())
         };
         let mut facts = lock(&cache.facts);
         facts.drained = (draft.version(), drained.collect());
@@ -263,21 +264,22 @@ fn locks(cache: &StatusCache, _: &mut PollerState) -> PollResult {
 
 fn replicas(cache: &StatusCache, state: &mut PollerState) -> PollResult {
     // If the replicator is not running, the node has no replicas, and its status says why.
-    let all: Vec<ResourceStatus> = match tool::request::<op::View>(&cache.options.root, &(), NO_TIMEOUT) {
+    let resources: Vec<ResourceStatus> = match tool::request::<op::View>(&cache.options.root, &(), NO_TIMEOUT)
+    {
         Err(CallError::Refused(_)) => Vec::new(),
         reply => optional_reply(reply)?.unwrap_or_default(),
     };
-    for (resource, volume) in all.iter().flat_map(|r| r.volumes.iter().map(move |v| (r, v))) {
+    for (resource, volume) in resources.iter().flat_map(|r| r.volumes.iter().map(move |v| (r, v))) {
         let done = volume.done;
         let counters = vec![done.read_bytes, done.written_bytes, done.sent_bytes, done.received_bytes];
-        sample(cache, REPLICA, &format!("{}/{}", resource.name, volume.number), counters);
+        record_sample(cache, REPLICA, &format!("{}/{}", resource.name, volume.number), counters);
     }
-    let has_any = !all.is_empty();
-    lock(&cache.facts).replicas = all;
+    let has_any = !resources.is_empty();
+    lock(&cache.facts).replicas = resources;
     if has_any {
-        let since = EventsRequest { next: state.next, wait_ms: 0 };
+        let since = EventsRequest { next: state.next_event, wait_ms: 0 };
         let batch: EventBatch = request::<op::Events>(cache, &since)?.unwrap_or_default();
-        state.next = Some(batch.next);
+        state.next_event = Some(batch.next);
         cache.timeline.add(batch.events.iter().filter_map(events::replica));
     }
     Ok(())
@@ -312,7 +314,7 @@ fn volumes(cache: &StatusCache, state: &mut PollerState) -> PollResult {
 fn mounts(cache: &StatusCache, _: &mut PollerState) -> PollResult {
     let now: Vec<gfs2_fs::api::MountStatus> = query::<ListMounts>(cache)?.unwrap_or_default();
     for mount in &now {
-        sample(
+        record_sample(
             cache,
             FILE_SYSTEM,
             &file_system_name(mount),
@@ -327,8 +329,13 @@ fn mounts(cache: &StatusCache, _: &mut PollerState) -> PollResult {
 
 fn targets(cache: &StatusCache, _: &mut PollerState) -> PollResult {
     let now = query::<ListTargets>(cache)?.unwrap_or_default();
-    for one in &now {
-        sample(cache, TARGET, &one.target.name, [one.bytes, one.commands, one.nanoseconds].concat());
+    for served in &now {
+        record_sample(
+            cache,
+            TARGET,
+            &served.target.name,
+            [served.bytes, served.commands, served.nanoseconds].concat(),
+        );
     }
     let mut facts = lock(&cache.facts);
     cache.timeline.add(events::targets(facts.targets.as_deref().unwrap_or_default(), &now));
@@ -349,18 +356,18 @@ fn disks(cache: &StatusCache, _: &mut PollerState) -> PollResult {
 }
 
 fn balancers(cache: &StatusCache, _: &mut PollerState) -> PollResult {
-    let mut pieces = Vec::new();
+    let mut chunks = Vec::new();
     let call = |mut client: ControlClient| {
         // Only the progress lines are used, so the final reply is not parsed.
-        client.call_with::<control::Done>(lvs_engine::api::op::Status::NAME, &(), NO_TIMEOUT, |piece| {
-            pieces.push(piece);
+        client.call_with::<control::Done>(lvs_engine::api::op::Status::NAME, &(), NO_TIMEOUT, |chunk| {
+            chunks.push(chunk);
         })
     };
     optional_reply(ControlClient::connect(&cache.options.root).and_then(call))?;
-    let pieces: Result<Vec<Vec<ServiceReport>>, _> = pieces.into_iter().map(serde_json::from_value).collect();
-    let now = pieces.map_err(PollError::InvalidReply)?.concat();
+    let chunks: Result<Vec<Vec<ServiceReport>>, _> = chunks.into_iter().map(serde_json::from_value).collect();
+    let now = chunks.map_err(PollError::InvalidReply)?.concat();
     for ServiceReport { service, counters, .. } in &now {
-        sample(
+        record_sample(
             cache,
             BALANCER,
             &service.key.to_string(),

@@ -35,7 +35,7 @@ pub struct AppState {
     pub jobs: Jobs,
     sessions: Mutex<LoginSessions>,
     logins: Mutex<LoginThrottle>,
-    /// Limits password hashing to one at a time, because each hash takes a CPU and 19 MiB.
+    /// Allows only one password to be hashed at a time, because hashing takes a whole CPU and 19 MiB of memory.
     hashing: Arc<Semaphore>,
 }
 

@@ -8,13 +8,15 @@ use crate::api::{Action, Plan};
 use crate::token;
 use crate::users::User;
 
-/// A session's idle timeout and maximum lifetime.
+/// A session ends after this long without a request.
 const SESSION_IDLE_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+/// The maximum lifetime of a session.
 const SESSION_AGE_MAX: Duration = Duration::from_secs(12 * 3600);
 /// The maximum number of sessions per user. Beyond it, the least recently used session ends.
 const SESSIONS_MAX: usize = 32;
-/// The maximum number of unconfirmed plans per session, and their lifetime.
+/// The maximum number of unconfirmed plans per session.
 const PLANS_MAX: usize = 8;
+/// How long a plan can be confirmed.
 const PLAN_AGE_MAX: Duration = Duration::from_secs(120);
 
 /// A logged-in user.
@@ -30,8 +32,8 @@ pub struct AuthenticatedUser {
 
 struct LoginSession {
     user: AuthenticatedUser,
-    began: Instant,
-    used: Instant,
+    created_at: Instant,
+    last_used_at: Instant,
     plans: VecDeque<(Instant, Action, Plan)>,
 }
 
@@ -41,27 +43,30 @@ pub struct LoginSessions(HashMap<String, LoginSession>);
 impl LoginSessions {
     fn expire(&mut self, now: Instant) {
         self.0.retain(|_, session| {
-            now - session.used < SESSION_IDLE_TIMEOUT && now - session.began < SESSION_AGE_MAX
+            now - session.last_used_at < SESSION_IDLE_TIMEOUT && now - session.created_at < SESSION_AGE_MAX
         });
     }
 
     pub fn create(&mut self, name: &str, user: User, now: Instant) -> io::Result<AuthenticatedUser> {
         self.expire(now);
-        let own = || self.0.values().filter(|session| session.user.name == name);
-        let oldest = own().min_by_key(|session| session.used).filter(|_| own().count() >= SESSIONS_MAX);
+        let user_sessions = || self.0.values().filter(|session| session.user.name == name);
+        let oldest = user_sessions()
+            .min_by_key(|session| session.last_used_at)
+            .filter(|_| user_sessions().count() >= SESSIONS_MAX);
         if let Some(token) = oldest.map(|session| session.user.token.clone()) {
             self.remove(&token);
         }
-        let who = AuthenticatedUser { token: token()?, name: name.to_owned(), user, csrf: token()? };
-        let session = LoginSession { user: who.clone(), began: now, used: now, plans: VecDeque::new() };
-        self.0.insert(who.token.clone(), session);
-        Ok(who)
+        let caller = AuthenticatedUser { token: token()?, name: name.to_owned(), user, csrf: token()? };
+        let session =
+            LoginSession { user: caller.clone(), created_at: now, last_used_at: now, plans: VecDeque::new() };
+        self.0.insert(caller.token.clone(), session);
+        Ok(caller)
     }
 
     pub fn find(&mut self, token: &str, now: Instant) -> Option<AuthenticatedUser> {
         self.expire(now);
         let session = self.0.get_mut(token)?;
-        session.used = now;
+        session.last_used_at = now;
         Some(session.user.clone())
     }
 
@@ -72,13 +77,13 @@ impl LoginSessions {
     /// Stores a plan in the session, and returns it with its confirmation token.
     pub fn offer(
         &mut self,
-        who: &AuthenticatedUser,
+        caller: &AuthenticatedUser,
         action: Action,
         plan: Plan,
         now: Instant,
     ) -> io::Result<Plan> {
         let plan = Plan { token: token()?, valid_s: PLAN_AGE_MAX.as_secs(), ..plan };
-        if let Some(session) = self.0.get_mut(&who.token) {
+        if let Some(session) = self.0.get_mut(&caller.token) {
             session.plans.truncate(PLANS_MAX - 1);
             session.plans.push_front((now, action, plan.clone()));
         }
@@ -86,8 +91,13 @@ impl LoginSessions {
     }
 
     /// Removes and returns the plan that `token` confirms, so that each token works only once.
-    pub fn redeem(&mut self, who: &AuthenticatedUser, token: &str, now: Instant) -> Option<(Action, Plan)> {
-        let plans = &mut self.0.get_mut(&who.token)?.plans;
+    pub fn redeem(
+        &mut self,
+        caller: &AuthenticatedUser,
+        token: &str,
+        now: Instant,
+    ) -> Option<(Action, Plan)> {
+        let plans = &mut self.0.get_mut(&caller.token)?.plans;
         let (created_at, action, plan) =
             plans.remove(plans.iter().position(|(.., plan)| plan.token == token)?)?;
         (now - created_at < PLAN_AGE_MAX).then_some((action, plan))
@@ -122,9 +132,10 @@ mod tests {
     #[test]
     fn plan_token_expires() {
         let (mut sessions, now) = (LoginSessions::default(), Instant::now());
-        let who = sessions.create("ann", user(), now).unwrap();
-        let [one, two] = [(); 2].map(|()| sessions.offer(&who, Action::Drill, Plan::default(), now).unwrap());
-        assert!(sessions.redeem(&who, &one.token, now + PLAN_AGE_MAX / 2).is_some());
-        assert!(sessions.redeem(&who, &two.token, now + PLAN_AGE_MAX).is_none());
+        let caller = sessions.create("ann", user(), now).unwrap();
+        let [one, two] =
+            [(); 2].map(|()| sessions.offer(&caller, Action::Drill, Plan::default(), now).unwrap());
+        assert!(sessions.redeem(&caller, &one.token, now + PLAN_AGE_MAX / 2).is_some());
+        assert!(sessions.redeem(&caller, &two.token, now + PLAN_AGE_MAX).is_none());
     }
 }

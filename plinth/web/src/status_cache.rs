@@ -42,35 +42,35 @@ pub enum ViewerPresence {
 #[derive(Default)]
 struct PollRecord {
     /// When the poller's outstanding request began.
-    began: Option<Instant>,
-    /// The value of `interest_increases` at the start of its last completed poll.
+    started_at: Option<Instant>,
+    /// The value of [`PollingState::generation`] at the start of its last completed poll.
     completed_generation: Option<u64>,
     problem: Option<String>,
 }
 
 #[derive(Default)]
 struct PollingState {
-    until: BTreeMap<ViewerPresence, Instant>,
-    /// How often the level of interest has risen, and when it last did.
-    interest_increases: u64,
+    /// When each level of viewer presence expires.
+    present_until: BTreeMap<ViewerPresence, Instant>,
+    /// Increases each time the viewer presence rises.
+    generation: u64,
+    /// When the viewer presence last rose.
     woken_at: Option<Instant>,
     poll_records: BTreeMap<&'static str, PollRecord>,
     is_shut_down: bool,
 }
 
 impl PollingState {
-    fn interest(&self) -> ViewerPresence {
+    fn viewer_presence(&self) -> ViewerPresence {
         let now = Instant::now();
-        self.until
+        self.present_until
             .iter()
             .rfind(|(_, until)| now < **until)
-            .map_or(ViewerPresence::Nobody, |(interest, _)| *interest)
+            .map_or(ViewerPresence::Nobody, |(viewer_presence, _)| *viewer_presence)
     }
 
     fn is_behind(&self) -> bool {
-        self.poll_records
-            .values()
-            .any(|run_poll| run_poll.completed_generation != Some(self.interest_increases))
+        self.poll_records.values().any(|record| record.completed_generation != Some(self.generation))
     }
 }
 
@@ -140,32 +140,32 @@ impl StatusCache {
             limit: timeout,
             output_bytes_max: OUTPUT_BYTES_MAX as u64,
         };
-        let ended = program.run().map_err(|e| anyhow!("`{}`: {e}", command.join(" ")))?;
-        Ok((ended.status.success(), ended.first(OUTPUT_BYTES_MAX)))
+        let output = program.run().map_err(|e| anyhow!("`{}`: {e}", command.join(" ")))?;
+        Ok((output.status.success(), output.first(OUTPUT_BYTES_MAX)))
     }
 
     /// Sets or clears a problem with the server itself. A new problem is logged once.
     pub fn set_problem(&self, key: &'static str, problem: Option<String>) {
-        let mut all = lock(&self.local_problems);
-        let Some(problem) = problem else { return drop(all.remove(key)) };
-        if all.insert(key, problem.clone()).as_ref() != Some(&problem) {
+        let mut problems = lock(&self.local_problems);
+        let Some(problem) = problem else { return drop(problems.remove(key)) };
+        if problems.insert(key, problem.clone()).as_ref() != Some(&problem) {
             tracing::error!("web: {problem}");
         }
     }
 
-    pub fn interest(&self) -> ViewerPresence {
-        lock(&self.polling).interest()
+    pub fn viewer_presence(&self) -> ViewerPresence {
+        lock(&self.polling).viewer_presence()
     }
 
-    /// Records that there is a viewer, and wakes the pollers if the level of interest rises.
-    pub fn register_viewer(&self, interest: ViewerPresence) {
-        let mut watch = lock(&self.polling);
-        if watch.interest() < interest {
-            watch.interest_increases += 1;
-            watch.woken_at = Some(Instant::now());
+    /// Records that there is a viewer, and wakes the pollers if the viewer presence rises.
+    pub fn register_viewer(&self, viewer_presence: ViewerPresence) {
+        let mut polling = lock(&self.polling);
+        if polling.viewer_presence() < viewer_presence {
+            polling.generation += 1;
+            polling.woken_at = Some(Instant::now());
             self.changed.notify_all();
         }
-        watch.until.insert(interest, Instant::now() + VIEWER_TIMEOUT);
+        polling.present_until.insert(viewer_presence, Instant::now() + VIEWER_TIMEOUT);
     }
 
     /// Whether any data is still older than the last [`StatusCache::register_viewer`].
@@ -175,11 +175,11 @@ impl StatusCache {
 
     /// Waits briefly for data that is newer than the last [`StatusCache::register_viewer`].
     pub async fn wait_for_fresh_status(&self) {
-        let is_due = || {
-            let watch = lock(&self.polling);
-            watch.woken_at.is_some_and(|woken| woken.elapsed() < FRESH_DATA_TIMEOUT) && watch.is_behind()
+        let should_wait = || {
+            let polling = lock(&self.polling);
+            polling.woken_at.is_some_and(|woken| woken.elapsed() < FRESH_DATA_TIMEOUT) && polling.is_behind()
         };
-        while is_due() {
+        while should_wait() {
             tokio::time::sleep(FRESH_POLL_INTERVAL).await;
         }
     }
@@ -190,41 +190,43 @@ impl StatusCache {
         subsystem: &'static str,
         run_poll: impl FnOnce(ViewerPresence) -> Result<(), E>,
     ) -> u64 {
-        let (interest, wake_count) = {
-            let mut watch = lock(&self.polling);
-            watch.poll_records.entry(subsystem).or_default().began = Some(Instant::now());
-            (watch.interest(), watch.interest_increases)
+        let (viewer_presence, generation) = {
+            let mut polling = lock(&self.polling);
+            polling.poll_records.entry(subsystem).or_default().started_at = Some(Instant::now());
+            (polling.viewer_presence(), polling.generation)
         };
-        let problem = run_poll(interest).err().map(|error| error.to_string());
-        lock(&self.polling)
-            .poll_records
-            .insert(subsystem, PollRecord { began: None, completed_generation: Some(wake_count), problem });
-        wake_count
+        let problem = run_poll(viewer_presence).err().map(|error| error.to_string());
+        lock(&self.polling).poll_records.insert(
+            subsystem,
+            PollRecord { started_at: None, completed_generation: Some(generation), problem },
+        );
+        generation
     }
 
     /// Sleeps until a viewer arrives or the clock reaches a multiple of `period`, so that all pollers wake together. Returns
     /// false if the server has stopped.
-    pub fn wait_for_next_poll(&self, wake_count: u64, period: Duration) -> bool {
+    pub fn wait_for_next_poll(&self, generation: u64, period: Duration) -> bool {
         let period = (period.as_millis() as u64).max(1);
         let pause = Duration::from_millis(period - now_ms() % period);
-        let is_quiet =
-            |watch: &mut PollingState| !watch.is_shut_down && watch.interest_increases == wake_count;
+        let is_quiet = |polling: &mut PollingState| !polling.is_shut_down && polling.generation == generation;
         let waited = self.changed.wait_timeout_while(lock(&self.polling), pause, is_quiet);
         !waited.unwrap_or_else(PoisonError::into_inner).0.is_shut_down
     }
 
     /// The subsystems that do not respond, each with a message.
     pub fn unresponsive_subsystems(&self) -> BTreeMap<&'static str, String> {
-        let watch = lock(&self.polling);
-        let describe = |(&subsystem, run_poll): (&&'static str, &PollRecord)| {
-            let stuck =
-                run_poll.began.map(|began| began.elapsed()).filter(|waited| *waited > STALL_THRESHOLD);
+        let polling = lock(&self.polling);
+        let describe = |(&subsystem, record): (&&'static str, &PollRecord)| {
+            let stuck = record
+                .started_at
+                .map(|started_at| started_at.elapsed())
+                .filter(|waited| *waited > STALL_THRESHOLD);
             let reason = stuck
                 .map(|waited| format!("no reply for {} s", waited.as_secs()))
-                .or(run_poll.problem.clone())?;
+                .or(record.problem.clone())?;
             Some((subsystem, format!("the data for {subsystem} may be stale: {reason}")))
         };
-        watch.poll_records.iter().filter_map(describe).collect()
+        polling.poll_records.iter().filter_map(describe).collect()
     }
 
     pub fn shut_down(&self) {

@@ -48,7 +48,7 @@ fn replica_side(resource: &ResourceStatus, volume: &VolumeStatus, me: &str) -> R
 }
 
 pub fn replicas(facts: &NodeFacts, me: &str) -> Vec<Replica> {
-    let one = |(resource, volume): (&ResourceStatus, &VolumeStatus)| {
+    let to_replica = |(resource, volume): (&ResourceStatus, &VolumeStatus)| {
         let side = replica_side(resource, volume, me);
         Replica {
             resource: resource.name.clone(),
@@ -58,7 +58,7 @@ pub fn replicas(facts: &NodeFacts, me: &str) -> Vec<Replica> {
             sides: vec![side],
         }
     };
-    facts.replicas.iter().flat_map(|r| r.volumes.iter().map(move |v| (r, v))).map(one).collect()
+    facts.replicas.iter().flat_map(|r| r.volumes.iter().map(move |v| (r, v))).map(to_replica).collect()
 }
 
 pub fn groups(facts: &NodeFacts, me: &str) -> Vec<IdentifiedGroup> {
@@ -87,11 +87,11 @@ pub fn file_system_name(mount: &MountStatus) -> String {
 }
 
 pub fn file_systems(facts: &NodeFacts, me: &str) -> Vec<FileSystem> {
-    let one = |mount: &MountStatus| {
+    let to_file_system = |mount: &MountStatus| {
         let reason = mount
             .withdraw_reason
             .clone()
-            .or_else(|| mount.blocked_by.as_ref().map(|what| format!("waiting for {what}")));
+            .or_else(|| mount.blocked_by.as_ref().map(|blocker| format!("waiting for {blocker}")));
         let reason =
             reason.or_else(|| mount.corruption.as_ref().map(|fault| format!("corruption detected: {fault}")));
         let level = match (&reason, mount.mount_state()) {
@@ -121,17 +121,17 @@ pub fn file_systems(facts: &NodeFacts, me: &str) -> Vec<FileSystem> {
             }],
         }
     };
-    facts.mounts.iter().flatten().map(one).collect()
+    facts.mounts.iter().flatten().map(to_file_system).collect()
 }
 
 pub fn targets(facts: &NodeFacts, me: &str) -> Vec<Target> {
-    let one = |target: &Target| Target {
+    let to_target = |target: &Target| Target {
         machine: me.to_owned(),
         level: if target.units.iter().all(|unit| unit.online) { HealthLevel::Ok } else { HealthLevel::Bad },
         explain: topic(TopicKind::Target, me, &target.name),
         ..target.clone()
     };
-    facts.targets.iter().flatten().map(|served| one(&served.target)).collect()
+    facts.targets.iter().flatten().map(|served| to_target(&served.target)).collect()
 }
 
 pub fn disks(facts: &NodeFacts, me: &str) -> Vec<Disk> {
@@ -145,7 +145,7 @@ pub fn disks(facts: &NodeFacts, me: &str) -> Vec<Disk> {
         lun: path.lun.into(),
         state: path.state.clone(),
     };
-    let one = |disk: &initiator_engine::api::DiskView| Disk {
+    let to_disk = |disk: &initiator_engine::api::DiskView| Disk {
         machine: me.to_owned(),
         device: disk.device.clone(),
         level: match disk.paths.iter().filter(|path| path.is_usable()).count() {
@@ -157,7 +157,7 @@ pub fn disks(facts: &NodeFacts, me: &str) -> Vec<Disk> {
         paths: disk.paths.iter().map(path).collect(),
         explain: topic(TopicKind::Device, me, &disk.device),
     };
-    facts.disks.iter().flatten().map(one).collect()
+    facts.disks.iter().flatten().map(to_disk).collect()
 }
 
 pub fn is_up(server: &ServerReport) -> bool {
@@ -171,7 +171,7 @@ pub fn balancers(facts: &NodeFacts, me: &str) -> Vec<Balancer> {
         weight: server.view.server.weight,
         connections: server.view.active.into(),
     };
-    let one = |report: &ServiceReport| Balancer {
+    let to_balancer = |report: &ServiceReport| Balancer {
         machine: me.to_owned(),
         name: report.service.key.to_string(),
         level: match report.servers.iter().all(is_up) {
@@ -183,5 +183,5 @@ pub fn balancers(facts: &NodeFacts, me: &str) -> Vec<Balancer> {
         servers: report.servers.iter().map(server).collect(),
         explain: topic(TopicKind::Balancer, me, &report.service.key.to_string()),
     };
-    facts.balancers.iter().flatten().map(one).collect()
+    facts.balancers.iter().flatten().map(to_balancer).collect()
 }

@@ -15,7 +15,8 @@ const FAILURE_EXPIRY: Duration = Duration::from_secs(900);
 /// The maximum number of clients that are tracked separately. All others share one entry.
 const CLIENTS_MAX: usize = 4096;
 
-/// The key that identifies a client. One host has all loopback addresses, and may have a whole IPv6 /64.
+/// The key that identifies a client. All loopback addresses count as one client, and so does an IPv6 /64, because a single host
+/// can use all of its addresses.
 fn client_key(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         address if address.is_loopback() => Ipv4Addr::LOCALHOST.into(),
@@ -46,8 +47,8 @@ impl LoginThrottle {
         Ok(())
     }
 
-    /// Takes back one attempt after a successful login. Earlier failures still count, so knowing one password gives no extra
-    /// guesses at another.
+    /// Subtracts the failure that `begin_attempt` counted for a login that succeeded. Earlier failures still count, so knowing
+    /// one password gives no extra guesses at another.
     pub fn record_login_success(&mut self, from: IpAddr) {
         if let Some((failures, _)) = self.0.get_mut(&client_key(from)) {
             *failures = failures.saturating_sub(1);
@@ -72,22 +73,22 @@ impl ConnectionLimiter {
 
     /// Returns `None` if the total or the per-client limit is reached.
     pub fn try_acquire(&self, from: IpAddr) -> Option<ConnectionPermit> {
-        let (from, mut taken) = (client_key(from), lock(&self.active_clients));
-        if taken.len() >= self.total_connections_max
-            || taken.iter().filter(|other| **other == from).count() >= self.per_client_max
+        let (from, mut clients) = (client_key(from), lock(&self.active_clients));
+        if clients.len() >= self.total_connections_max
+            || clients.iter().filter(|other| **other == from).count() >= self.per_client_max
         {
             return None;
         }
-        taken.push(from);
+        clients.push(from);
         Some(ConnectionPermit(Arc::clone(&self.active_clients), from))
     }
 }
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        let mut taken = lock(&self.0);
-        if let Some(at) = taken.iter().position(|other| *other == self.1) {
-            taken.swap_remove(at);
+        let mut clients = lock(&self.0);
+        if let Some(index) = clients.iter().position(|other| *other == self.1) {
+            clients.swap_remove(index);
         }
     }
 }
@@ -132,10 +133,10 @@ mod tests {
     #[test]
     fn connections_are_limited_per_client_and_in_total() {
         let limiter = ConnectionLimiter::new(3, 2);
-        let own = ["127.0.0.1", "127.0.0.2", "::1"].map(|from| limiter.try_acquire(ip(from)));
-        let others = ["192.0.2.1", "192.0.2.2"].map(|from| limiter.try_acquire(ip(from)));
-        assert!(matches!((&own, &others), ([Some(_), Some(_), None], [Some(_), None])));
-        drop(own);
+        let loopback = ["127.0.0.1", "127.0.0.2", "::1"].map(|from| limiter.try_acquire(ip(from)));
+        let remote = ["192.0.2.1", "192.0.2.2"].map(|from| limiter.try_acquire(ip(from)));
+        assert!(matches!((&loopback, &remote), ([Some(_), Some(_), None], [Some(_), None])));
+        drop(loopback);
         assert!(limiter.try_acquire(ip("192.0.2.2")).is_some());
     }
 }

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::api::{Event, HealthLevel};
 use crate::{lock, now_ms};
 
-/// The limit is per kind, so that frequent session events do not displace actions.
+/// The maximum number of events of each kind. The limit is per kind, so that frequent session events do not displace actions.
 const EVENTS_PER_KIND_MAX: usize = 100;
 /// The maximum number of events in a reply.
 pub const EVENTS_MAX: usize = 1000;
@@ -97,7 +97,7 @@ impl Timeline {
         };
         let timeline = Arc::new(Timeline { inner: Mutex::new(inner), changed: Condvar::new() });
         let writer = Arc::clone(&timeline);
-        task::detach("web-timeline", move || writer.write(&path))?;
+        task::detach("web-timeline", move || writer.run_writer(&path))?;
         Ok(timeline)
     }
 
@@ -149,7 +149,7 @@ impl Timeline {
         self.changed.wait_timeout_while(inner, limit, keep_waiting).unwrap_or_else(PoisonError::into_inner).0
     }
 
-    fn write(&self, path: &Path) {
+    fn run_writer(&self, path: &Path) {
         let mut inner = lock(&self.inner);
         while !inner.is_closed || inner.persisted_mark != inner.mark {
             inner = self.wait(inner, 60 * WRITE_INTERVAL, |inner| {
@@ -179,17 +179,17 @@ pub fn merge(hosts: Vec<(String, Vec<Event>)>) -> Vec<Event> {
     let mut all: Vec<Event> = Vec::new();
     let mut seen: HashMap<String, Vec<u64>> = HashMap::new();
     for (host, events) in hosts {
-        let is_common = |e: &Event| {
+        let is_cluster_event = |e: &Event| {
             [EventKind::View, EventKind::Fence, EventKind::Service].iter().any(|k| k.name() == e.kind)
         };
         let is_duplicate = |e: &Event| {
             seen.get(&e.text).is_some_and(|all| all.iter().any(|at| at.abs_diff(e.at_ms) <= MERGE_WINDOW_MS))
         };
         let new_events: Vec<Event> =
-            events.into_iter().filter(|e| !(is_common(e) && is_duplicate(e))).collect();
+            events.into_iter().filter(|e| !(is_cluster_event(e) && is_duplicate(e))).collect();
         new_events
             .iter()
-            .filter(|e| is_common(e))
+            .filter(|e| is_cluster_event(e))
             .for_each(|e| seen.entry(e.text.clone()).or_default().push(e.at_ms));
         all.extend(new_events.into_iter().map(|event| Event { machine: host.clone(), ..event }));
     }

@@ -19,8 +19,9 @@ pub struct ReplicaArbiter {
     rules: ArbitrationRules,
     /// Resources that are waiting for a verdict.
     awaiting_verdict: BTreeSet<String>,
-    /// When this node lost its lease. `has_demoted` records whether it has demoted since.
-    suspended: Option<Mono>,
+    /// When this node lost its lease.
+    lease_lost_at: Option<Mono>,
+    /// Whether this node has demoted since it lost its lease.
     has_demoted: bool,
     /// The cluster has two nodes and no third vote. See [`ReplicaArbiter::set_two_node`].
     two_node: bool,
@@ -34,29 +35,29 @@ impl ReplicaArbiter {
         self.rules.has_resources()
     }
 
-    /// Disables demotion for lack of quorum, for a two-node cluster without a third vote. There, the survivor also lacks quorum
-    /// until it has fenced its peer, however long that takes. Neither node demotes, because mounts and volumes have no other path
-    /// and the loser is about to be fenced.
+    /// Disables demotion for lack of quorum, for a two-node cluster without a third vote. In such a cluster, the survivor also
+    /// lacks quorum until it has fenced its peer, however long that takes. Neither node demotes, because mounts and volumes have
+    /// no other path and the loser is about to be fenced.
     pub fn set_two_node(&mut self, two_node: bool) {
         self.two_node = two_node;
     }
 
-    /// When this node lost its lease, if it still has to demote for that reason.
+    /// When this node lost its lease, if the demotion for that loss is still pending.
     fn demotion_pending_since(&self) -> Option<Mono> {
-        self.suspended.filter(|_| !self.has_demoted && !self.two_node)
+        self.lease_lost_at.filter(|_| !self.has_demoted && !self.two_node)
     }
 
     /// Registers a resource whose peer is the node `peer`.
     pub fn register_resource(&mut self, now: Mono, resource: &str, peer: NodeId) -> Vec<ArbiterAction> {
         let actions = self.rules.register_resource(resource, peer);
-        self.count(now);
+        self.track_lease(now);
         actions
     }
 
     /// Handles a group event and returns the resulting actions.
     pub fn on_group_event(&mut self, now: Mono, event: &GroupEvent) -> Vec<ArbiterAction> {
         let actions = self.rules.on_group_event(event);
-        self.count(now);
+        self.track_lease(now);
         actions
     }
 
@@ -74,11 +75,11 @@ impl ReplicaArbiter {
         self.rules.demote_all(reason)
     }
 
-    fn count(&mut self, now: Mono) {
+    fn track_lease(&mut self, now: Mono) {
         if self.rules.has_lease() {
-            (self.suspended, self.has_demoted) = (None, false);
-        } else if self.suspended.is_none() && self.has_resources() {
-            (self.suspended, self.last_check) = (Some(now), now);
+            (self.lease_lost_at, self.has_demoted) = (None, false);
+        } else if self.lease_lost_at.is_none() && self.has_resources() {
+            (self.lease_lost_at, self.last_check) = (Some(now), now);
         }
     }
 

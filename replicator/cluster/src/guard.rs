@@ -38,8 +38,8 @@ pub struct ResourceGuard {
     pub two_primaries: bool,
     may_connect: bool,
     is_peer_fenced: bool,
-    /// Set from a `Withdraw` verdict until a `PeerIsMember` or `Demote`. The value is whether all volumes were UpToDate at the
-    /// withdrawal.
+    /// A `Withdraw` verdict sets this, and `PeerIsMember` or `Demote` clears it. The value is whether all volumes were UpToDate
+    /// when the node withdrew.
     withdrawn: Option<bool>,
     /// Volumes to promote again.
     volumes_to_repromote: BTreeSet<u16>,
@@ -59,7 +59,7 @@ impl ResourceGuard {
         self.is_peer_fenced
     }
 
-    /// Records a verdict. Steps are queued only if the resource `is_guarded` already.
+    /// Records a verdict. Steps are queued only if `is_guarded` is true, which means that the cluster already guards the resource.
     pub fn apply_verdict(&mut self, verdict: ClusterVerdict, is_guarded: bool) {
         // This also applies to a connection that is being established.
         self.may_connect = verdict == ClusterVerdict::PeerIsMember;
@@ -91,8 +91,8 @@ impl ResourceGuard {
     pub fn step(&mut self, states: &[(u16, ReplicaState)]) -> Option<GuardStep> {
         let step = self.steps.pop_front()?;
         match &step {
-            // A node that was up to date when it withdrew still is: the peer could have continued only after this node's eviction
-            // or consent.
+            // A node that was up to date when it withdrew is still up to date, because the peer can continue alone only after
+            // this node has been evicted or has yielded.
             GuardStep::Continue if self.withdrawn.take() != Some(true) && !continues_alone(states) => {
                 return self.step(states);
             }
@@ -167,7 +167,7 @@ impl Drop for ResourceGuard {
 /// has demoted.
 fn continues_alone(states: &[(u16, ReplicaState)]) -> bool {
     let all_up_to_date = states.iter().all(|(_, state)| state.disk == DiskState::UpToDate);
-    // The verdict can be repeated.
+    // The verdict can be repeated, so check that this node has not already continued.
     all_up_to_date && states.iter().any(|(_, s)| s.suspended_fencing || s.peer_disk > DiskState::Outdated)
 }
 

@@ -24,8 +24,9 @@ pub enum ArbiterAction {
     Release,
 }
 
-/// A group message is one of these letters, followed by the name of a resource.
+/// The sender has lost its replication link to the peer. Each group message is a type byte, followed by a resource name.
 const MSG_PEER_LOST: u8 = b'l';
+/// The sender has demoted, so its peer may continue alone.
 const MSG_YIELDED: u8 = b'g';
 
 #[derive(Debug)]
@@ -77,7 +78,8 @@ impl ArbitrationRules {
         ArbiterAction::DeliverVerdict(resource.to_owned(), verdict)
     }
 
-    /// Returns no verdicts while this node has no lease. All of them are delivered once it has one.
+    /// The verdicts for the resources whose peer passes `peer_filter`. There are none while this node has no lease. Every
+    /// resource gets its verdict once the lease is valid again.
     fn verdicts(&self, peer_filter: impl Fn(NodeId) -> bool) -> Vec<ArbiterAction> {
         let affected =
             self.resources.iter().filter(|(_, resource)| self.has_lease && peer_filter(resource.peer));
@@ -103,7 +105,8 @@ impl ArbitrationRules {
         self.resources.keys().map(deliver).collect()
     }
 
-    /// Demotes all resources, because this node has no lease. It has not learned that others continued.
+    /// Demotes all resources, because this node has no lease. Unlike with `demote_all`, no other node is known to have continued
+    /// without it.
     pub fn withdraw(&self, reason: &str) -> Vec<ArbiterAction> {
         self.resources
             .keys()
@@ -146,8 +149,8 @@ impl ArbitrationRules {
             }
             GroupEvent::Fenced(incarnation) => {
                 self.awaiting_fence.remove(&incarnation.node);
-                let is_back = self.members.contains(&incarnation.node);
-                self.verdicts(|id| id == incarnation.node && !is_back)
+                let has_rejoined = self.members.contains(&incarnation.node);
+                self.verdicts(|id| id == incarnation.node && !has_rejoined)
             }
             GroupEvent::Evicted { reason } => {
                 (self.has_lease, self.members) = (false, BTreeSet::new());

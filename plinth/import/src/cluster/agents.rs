@@ -1,4 +1,4 @@
-//! Handles the old cluster's resource agents that control software which Plinth replaces.
+//! Handles the old cluster's resource agents for software that Plinth replaces.
 
 use crate::HostInfo;
 use crate::plan::ImportPlan;
@@ -21,13 +21,13 @@ pub fn replacement_agent(
     plan: &mut ImportPlan,
 ) -> Option<(&'static str, bool)> {
     if REDUNDANT_AGENTS.contains(&agent) {
-        plan.changed(format!(
+        plan.note_changed(format!(
             "{id} now uses {NO_OP_AGENT}, which does nothing but keeps its constraints: plinthd replaces {agent}"
         ));
         return Some((NO_OP_AGENT, false));
     }
     if matches!(agent, "ocf:heartbeat:Filesystem" | "Filesystem") && fstype == Some("gfs2") {
-        plan.changed(format!(
+        plan.note_changed(format!(
             "{id} now uses ocf:plinth:Filesystem, because the stock agent would mount with the kernel's GFS2"
         ));
         return Some(("ocf:plinth:Filesystem", true));

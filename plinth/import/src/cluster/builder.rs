@@ -81,7 +81,7 @@ impl std::fmt::Display for InvalidDraft {
     }
 }
 
-/// The message of an error from [`ClusterConfBuilder::allows`], without any list of accepted names.
+/// The message of an error from [`ClusterConfBuilder::validate_resource`], without any list of accepted names.
 pub fn error_summary(error: &Error) -> String {
     let summary = error.downcast_ref().and_then(|InvalidDraft(problem)| problem.summary.clone());
     summary.unwrap_or_else(|| format!("{error:#}"))
@@ -92,28 +92,28 @@ pub struct ClusterConfBuilder<'a> {
     pub plan: &'a mut ImportPlan,
     pub host_info: &'a HostInfo,
     /// A draft without services, for validating items that refer to no other item.
-    empty: Draft,
+    base_draft: Draft,
 }
 
 impl<'a> ClusterConfBuilder<'a> {
-    pub fn new(members: &ClusterBasics, host_info: &'a HostInfo, plan: &'a mut ImportPlan) -> Result<Self> {
-        if members.nodes.is_empty() {
+    pub fn new(basics: &ClusterBasics, host_info: &'a HostInfo, plan: &'a mut ImportPlan) -> Result<Self> {
+        if basics.nodes.is_empty() {
             bail!("no input file lists the cluster's nodes; specify the CIB as well");
         }
-        validate(&members.text(&[])?)?;
-        let mut settings: Vec<_> = members.settings.iter().collect();
-        if validate(&members.text(&settings)?).is_err() {
+        validate(&basics.text(&[])?)?;
+        let mut settings: Vec<_> = basics.settings.iter().collect();
+        if validate(&basics.text(&settings)?).is_err() {
             settings.clear();
-            for setting @ (_, name, _) in &members.settings {
+            for setting @ (_, name, _) in &basics.settings {
                 settings.push(setting);
-                if let Err(error) = validate(&members.text(&settings)?) {
+                if let Err(error) = validate(&basics.text(&settings)?) {
                     plan.note_not_imported(format!("{name}: {error:#}"));
                     settings.pop();
                 }
             }
         }
-        let draft = Draft::open(&members.text(&settings)?).map_err(|problem| Error::msg(problem.message))?;
-        Ok(ClusterConfBuilder { empty: draft.clone(), draft, plan, host_info })
+        let draft = Draft::open(&basics.text(&settings)?).map_err(|problem| Error::msg(problem.message))?;
+        Ok(ClusterConfBuilder { base_draft: draft.clone(), draft, plan, host_info })
     }
 
     pub fn nodes(&self) -> Vec<String> {
@@ -130,10 +130,10 @@ impl<'a> ClusterConfBuilder<'a> {
     }
 
     /// Checks whether a resource is valid on its own.
-    pub fn allows(&self, resource: Element) -> Result<()> {
-        let mut alone = self.empty.clone();
-        alone.add(resource);
-        validate(&alone.text().map_err(Error::msg)?)
+    pub fn validate_resource(&self, resource: Element) -> Result<()> {
+        let mut draft = self.base_draft.clone();
+        draft.add(resource);
+        validate(&draft.text().map_err(Error::msg)?)
     }
 
     /// Applies a pcs command to the draft, and returns the warnings about its omitted parts.
@@ -162,8 +162,8 @@ impl<'a> ClusterConfBuilder<'a> {
 
 /// Builds a primitive, omitting parameters with an empty value.
 pub fn primitive<T: AsRef<str>>(id: &str, agent: &str, parameters: &[(T, String)]) -> Element {
-    let mut all = Element::new("params");
-    parameters.iter().for_each(|(name, value)| all.assign(name.as_ref(), value));
+    let mut params = Element::new("params");
+    parameters.iter().for_each(|(name, value)| params.assign(name.as_ref(), value));
     let primitive = Element::new("primitive").with("id", id).with("agent", agent);
-    if all.attributes().next().is_some() { primitive.with_child(all) } else { primitive }
+    if params.attributes().next().is_some() { primitive.with_child(params) } else { primitive }
 }

@@ -106,38 +106,40 @@ pub fn is_on(text: Option<&str>) -> Option<bool> {
     text.and_then(base::parse_bool)
 }
 
-/// Completes `members` with information that only the CIB has.
-pub fn complete(document: &Document<'_>, members: &mut ClusterBasics, plan: &mut ImportPlan) {
+/// Completes `basics` with information that only the CIB has.
+pub fn complete_basics(document: &Document<'_>, basics: &mut ClusterBasics, plan: &mut ImportPlan) {
     let (properties, _) = pairs(section(document, "crm_config"));
-    members.name = members.name.take().or(value(&properties, "cluster-name").map(Into::into));
+    basics.name = basics.name.take().or(value(&properties, "cluster-name").map(Into::into));
     let nodes =
         section(document, "nodes").filter(|node| !matches!(node.attribute("type"), Some("remote" | "ping")));
-    let has_list = !members.nodes.is_empty();
-    for (number, name) in nodes.filter_map(|node| Some((id(node), node.attribute("uname")?))) {
-        let is_known = members.nodes.iter().any(|node| base::text::same_name(&node.name, name));
-        match members.nodes.iter_mut().find(|node| node.id.as_deref() == Some(number)) {
+    let has_node_list = !basics.nodes.is_empty();
+    for (node_id, name) in nodes.filter_map(|node| Some((id(node), node.attribute("uname")?))) {
+        let is_known = basics.nodes.iter().any(|node| base::text::same_name(&node.name, name));
+        match basics.nodes.iter_mut().find(|node| node.id.as_deref() == Some(node_id)) {
             _ if is_known => {}
             // corosync.conf lists this node by its address.
-            Some(node) if has_list => {
+            Some(node) if has_node_list => {
                 node.other_names.insert(0, std::mem::replace(&mut node.name, name.into()));
             }
-            _ if has_list => plan.changed(format!("node {name} is omitted because only the CIB lists it")),
+            _ if has_node_list => {
+                plan.note_changed(format!("node {name} is omitted because only the CIB lists it"));
+            }
             _ => {
-                members.nodes.push(Member {
+                basics.nodes.push(Member {
                     name: name.into(),
-                    id: Some(number.into()),
+                    id: Some(node_id.into()),
                     ..Member::default()
                 });
             }
         }
     }
     let ignores_quorum = value(&properties, "no-quorum-policy") == Some("ignore");
-    if ignores_quorum && members.nodes.len() == 2 && !members.has("two_node") && !members.has("witness") {
-        members.set_two_node();
-        members.set("cman", "wait_for_all", "1");
-        plan.changed("no-quorum-policy=ignore with two nodes becomes two_node: a node continues alone after it has fenced its peer");
-    } else if ignores_quorum && !members.has("two_node") {
-        plan.changed("no-quorum-policy=ignore behaves like freeze: without quorum, running services continue but none fail over");
+    if ignores_quorum && basics.nodes.len() == 2 && !basics.has("two_node") && !basics.has("witness") {
+        basics.set_two_node();
+        basics.set("cman", "wait_for_all", "1");
+        plan.note_changed("no-quorum-policy=ignore with two nodes becomes two_node: a node continues alone after it has fenced its peer");
+    } else if ignores_quorum && !basics.has("two_node") {
+        plan.note_changed("no-quorum-policy=ignore behaves like freeze: without quorum, running services continue but none fail over");
     }
 }
 
@@ -176,8 +178,8 @@ pub fn convert(document: &Document<'_>, builder: &mut ClusterConfBuilder<'_>) ->
             reader.builder.plan.note_not_imported(format!("{}: {error:#}", id(node)));
         }
     }
-    let CibReader { incomplete_resources: held, omitted_resources, .. } = reader;
-    held.iter().for_each(|id| builder.keep_stopped(id));
+    let CibReader { incomplete_resources, omitted_resources, .. } = reader;
+    incomplete_resources.iter().for_each(|id| builder.keep_stopped(id));
     super::constraints::convert(document, &omitted_resources, builder);
     for level in section(document, "fencing-topology") {
         let [index, devices] = ["index", "devices"].map(|name| level.attribute(name).unwrap_or_default());
@@ -262,10 +264,10 @@ impl<'a> CibReader<'a, '_> {
             modes.iter().for_each(|(mode, on)| {
                 self.builder.draft.set_node_mode(&node, mode, is_on(Some(on)) == Some(true));
             });
-            let what = format!(
+            let heading = format!(
                 "attributes of {node} are not imported; rules are evaluated with their current values"
             );
-            self.builder.plan.note_no_effect(&what, others.iter().map(|(name, _)| name));
+            self.builder.plan.note_no_effect(&heading, others.iter().map(|(name, _)| name));
         }
         if configuration(self.document)
             .iter()
@@ -278,8 +280,8 @@ impl<'a> CibReader<'a, '_> {
         }
     }
 
-    /// Converts a resource. `wrap` nests it in its future parents, which affect what settings are valid. `None` means that it
-    /// was omitted and reported.
+    /// Converts a resource. `wrap` nests it in its future parents, which affect what settings are valid. Returns `None` if the
+    /// resource was omitted, which is reported in a note.
     fn resource(&mut self, node: Xml<'a, 'a>, wrap: &dyn Fn(Element) -> Element) -> Option<Element> {
         let template = node
             .attribute("template")
@@ -310,7 +312,7 @@ impl<'a> CibReader<'a, '_> {
             meta.iter().filter(|(name, value)| !value.is_empty() && name != "id" && name != "agent")
         {
             let next = element.clone().with(name, value);
-            match self.builder.allows(wrap(next.clone())) {
+            match self.builder.validate_resource(wrap(next.clone())) {
                 Ok(()) => element = next,
                 Err(error) if CRITICAL_META_ATTRIBUTES.contains(&name.as_str()) => {
                     self.report_incomplete(node, &format!("{error:#}"));
@@ -323,8 +325,8 @@ impl<'a> CibReader<'a, '_> {
         Some(element)
     }
 
-    fn report_incomplete(&mut self, node: Xml<'_, '_>, what: &str) {
-        self.builder.plan.note_not_imported(format!("{}: {what}", id(node)));
+    fn report_incomplete(&mut self, node: Xml<'_, '_>, reason: &str) {
+        self.builder.plan.note_not_imported(format!("{}: {reason}", id(node)));
         self.incomplete_resources.extend(
             node.ancestors()
                 .take_while(|ancestor| tag(*ancestor) != "resources")
@@ -377,7 +379,7 @@ impl<'a> CibReader<'a, '_> {
             }) {
                 self.builder
                     .plan
-                    .changed(format!("fence device {} is omitted because it is disabled", id(node)));
+                    .note_changed(format!("fence device {} is omitted because it is disabled", id(node)));
             } else if has_rule {
                 self.builder.plan.note_not_imported(format!(
                     "fence device {}: parameters with a rule are not supported",
@@ -395,26 +397,26 @@ impl<'a> CibReader<'a, '_> {
                     parameters,
                     value(meta, "provides") == Some("unfencing"),
                 );
-                self.builder.plan.changed("fence devices do not run as resources and are not monitored: any node may use them, regardless of constraints");
+                self.builder.plan.note_changed("fence devices do not run as resources and are not monitored: any node may use them, regardless of constraints");
             }
             return None;
         }
-        let new = super::agents::replacement_agent(
+        let replacement = super::agents::replacement_agent(
             id(node),
             &agent,
             value(&parameters, "fstype"),
             self.builder.plan,
         );
-        parameters.retain(|_| new.is_none_or(|(_, keeps)| keeps));
-        let agent = new.map_or(agent, |(new, _)| new.into());
+        parameters.retain(|_| replacement.is_none_or(|(_, keeps_parameters)| keeps_parameters));
+        let agent = replacement.map_or(agent, |(replacement, _)| replacement.into());
         let element = primitive(id(node), &agent, &parameters);
-        let allowed = match class == "ocf" && UNSUPPORTED_AGENTS.contains(&kind) {
+        let validated = match class == "ocf" && UNSUPPORTED_AGENTS.contains(&kind) {
             true => {
                 Err(anyhow!("{agent} requires node attributes or notifications, which are not supported"))
             }
-            false => self.builder.allows(wrap(element.clone())),
+            false => self.builder.validate_resource(wrap(element.clone())),
         };
-        if let Err(error) = allowed {
+        if let Err(error) = validated {
             self.report_incomplete(node, &format!("{error:#}"));
             return None;
         }
@@ -447,30 +449,33 @@ impl<'a> CibReader<'a, '_> {
         if ["notify", "reload", "reload-agent", "migrate_to", "migrate_from", "meta-data", "validate-all"]
             .contains(&name)
         {
-            self.builder.plan.changed(format!("op {name} is omitted because Plinth never calls this action"));
+            self.builder
+                .plan
+                .note_changed(format!("op {name} is omitted because Plinth never calls this action"));
             return element;
         }
         let attributes =
             op.attributes().map(|attribute| (attribute.name().to_owned(), attribute.value().to_owned()));
-        let mut all: Pairs = attributes.chain(pairs(op.children().filter(Xml::is_element)).0).collect();
-        all.retain(|(key, _)| key != "id" && key != "name" && (key != "interval" || name == "monitor"));
+        let mut settings: Pairs = attributes.chain(pairs(op.children().filter(Xml::is_element)).0).collect();
+        settings.retain(|(key, _)| key != "id" && key != "name" && (key != "interval" || name == "monitor"));
         // Apply the role first, because the valid failure actions depend on it.
-        all.sort_by_key(|(name, _)| name != "role");
-        let allows = |op: &Element| self.builder.allows(wrap(element.clone().with_child(op.clone())));
-        let (mut new, mut refused) = (Element::new("op").with("name", name), Vec::new());
-        let mut is_kept = allows(&new).map_err(|error| refused.push(error)).is_ok();
-        for (name, value) in all.iter().filter(|_| refused.is_empty()).collect::<Vec<_>>() {
-            match allows(&new.clone().with(name, value)) {
-                Ok(()) => new.set(name, value),
+        settings.sort_by_key(|(name, _)| name != "role");
+        let validate_op =
+            |op: &Element| self.builder.validate_resource(wrap(element.clone().with_child(op.clone())));
+        let (mut converted, mut errors) = (Element::new("op").with("name", name), Vec::new());
+        let mut is_kept = validate_op(&converted).map_err(|error| errors.push(error)).is_ok();
+        for (name, value) in settings.iter().filter(|_| errors.is_empty()).collect::<Vec<_>>() {
+            match validate_op(&converted.clone().with(name, value)) {
+                Ok(()) => converted.set(name, value),
                 Err(error) => {
                     is_kept &= name != "role" && name != "enabled";
-                    refused.push(error);
+                    errors.push(error);
                 }
             }
         }
-        refused.iter().for_each(|error| {
+        errors.iter().for_each(|error| {
             self.builder.plan.note_not_imported(format!("{}, op {name}: {error:#}", element.id()));
         });
-        if is_kept { element.with_child(new) } else { element }
+        if is_kept { element.with_child(converted) } else { element }
     }
 }

@@ -1,5 +1,5 @@
-//! Converts the CIB's constraints to simple ones: sets become pairs, and rules are evaluated for each node at import time. A
-//! resource that loses a mandatory constraint is stopped.
+//! Converts the CIB's constraints to simple ones: sets become pairs, and rules are evaluated for each node at import time. If a
+//! mandatory constraint cannot be imported, its resource is stopped.
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
@@ -76,13 +76,13 @@ impl<'a> ConstraintReader<'a, '_> {
             .collect()
     }
 
-    fn report_incomplete<T: AsRef<str>>(&mut self, node: Xml<'_, '_>, reason: &str, held: &[T]) {
+    fn report_incomplete<T: AsRef<str>>(&mut self, node: Xml<'_, '_>, reason: &str, resources_to_stop: &[T]) {
         self.builder.plan.note_not_imported(format!("constraint {}: {reason}", id(node)));
-        held.iter().for_each(|id| self.builder.keep_stopped(id.as_ref()));
+        resources_to_stop.iter().for_each(|id| self.builder.keep_stopped(id.as_ref()));
     }
 
-    /// Adds a constraint. If that fails, the resources in `held` are stopped, because they must not run without it.
-    fn add(&mut self, node: Xml<'_, '_>, mut constraint: Element, held: &[&str]) {
+    /// Adds a constraint. If that fails, the `resources_to_stop` are stopped, because they must not run without the constraint.
+    fn add(&mut self, node: Xml<'_, '_>, mut constraint: Element, resources_to_stop: &[&str]) {
         if ha_conf::draft::referenced_resources(&constraint).any(|name| self.omitted_resources.contains(name))
         {
             return;
@@ -101,14 +101,15 @@ impl<'a> ConstraintReader<'a, '_> {
             _ => Err(anyhow!("the limit of {ITEMS_MAX} constraints is exceeded")),
         };
         if let Err(error) = added {
-            self.report_incomplete(node, &format!("{error:#}"), held);
+            self.report_incomplete(node, &format!("{error:#}"), resources_to_stop);
         }
     }
 
     fn location(&mut self, node: Xml<'a, 'a>) {
         let mut resources = self.resources(node);
         if let Some(pattern) = node.attribute("rsc-pattern") {
-            let (pattern, fits) = pattern.strip_prefix('!').map_or((pattern, true), |rest| (rest, false));
+            let (pattern, should_match) =
+                pattern.strip_prefix('!').map_or((pattern, true), |rest| (rest, false));
             let all = nested_resources(self.builder.draft.rm())
                 .into_iter()
                 .filter(|candidate| self.builder.draft.parent(candidate.id()).is_none());
@@ -116,8 +117,8 @@ impl<'a> ConstraintReader<'a, '_> {
             let Ok(pattern) = regex_lite::Regex::new(pattern) else {
                 return self.report_incomplete(node, "cannot parse its pattern", &all);
             };
-            resources.extend(all.into_iter().filter(|candidate| pattern.is_match(candidate) == fits));
-            self.builder.plan.changed(format!(
+            resources.extend(all.into_iter().filter(|candidate| pattern.is_match(candidate) == should_match));
+            self.builder.plan.note_changed(format!(
                 "constraint {}: its pattern applies only to the resources that exist now",
                 id(node)
             ));
@@ -127,26 +128,27 @@ impl<'a> ConstraintReader<'a, '_> {
         let rules: Vec<Xml> = children_named(node, "rule").map(resolve_id_ref).collect();
         for rule in if rules.is_empty() { vec![node] } else { rules } {
             let score = rule.attribute("score").unwrap_or_default();
-            // Only a lost ban stops the resource. Losing a preference is safe, even if resources run only on nodes that a
-            // location allows.
+            // Stop the resource only if a ban cannot be imported. Dropping a preference is safe, even if resources run only on
+            // nodes that a location allows.
             let is_ban = score.starts_with('-') || rule.has_attribute("score-attribute");
-            let held: Vec<&str> = resources.iter().map(String::as_str).filter(|_| is_ban).collect();
+            let resources_to_stop: Vec<&str> =
+                resources.iter().map(String::as_str).filter(|_| is_ban).collect();
             let nodes = match self.nodes(rule) {
                 Ok(nodes) => nodes,
                 Err(error) => {
-                    self.report_incomplete(node, &format!("{error:#}"), &held);
+                    self.report_incomplete(node, &format!("{error:#}"), &resources_to_stop);
                     continue;
                 }
             };
             for (resource, host) in
                 resources.iter().flat_map(|resource| nodes.iter().map(move |host| (resource, host)))
             {
-                let mut new = Element::new("location")
+                let mut constraint = Element::new("location")
                     .with("id", "")
                     .with("rsc", resource)
                     .with("node", host)
                     .with("score", score);
-                new.assign(
+                constraint.assign(
                     "role",
                     rule.attribute("role")
                         .or(node.attribute("role"))
@@ -154,8 +156,9 @@ impl<'a> ConstraintReader<'a, '_> {
                         .filter(|role| *role != "Started")
                         .unwrap_or_default(),
                 );
-                new.assign("resource-discovery", node.attribute("resource-discovery").unwrap_or_default());
-                self.add(node, new, &[resource.as_str()][..usize::from(is_ban)]);
+                constraint
+                    .assign("resource-discovery", node.attribute("resource-discovery").unwrap_or_default());
+                self.add(node, constraint, &[resource.as_str()][..usize::from(is_ban)]);
             }
         }
     }
@@ -168,7 +171,7 @@ impl<'a> ConstraintReader<'a, '_> {
         if let Some(name) = rule.attribute("node") {
             let known = self.builder.draft.node(name);
             if known.is_none() {
-                self.builder.plan.changed(format!(
+                self.builder.plan.note_changed(format!(
                     "constraint {} is omitted because {name} is not a cluster node",
                     id(rule)
                 ));
@@ -187,7 +190,7 @@ impl<'a> ConstraintReader<'a, '_> {
             "rule" if depth < RULE_DEPTH_MAX && !part.has_attribute("id-ref") => {
                 self.evaluate_rule(part, node, depth + 1)
             }
-            "expression" => self.is_true(part, node),
+            "expression" => self.evaluate_expression(part, node),
             other => Err(anyhow!(
                 "its rule contains a {other}, but only node expressions can be evaluated at import time"
             )),
@@ -200,14 +203,14 @@ impl<'a> ConstraintReader<'a, '_> {
         })
     }
 
-    fn is_true(&self, expression: Xml<'_, '_>, node: &str) -> Result<bool> {
+    fn evaluate_expression(&self, expression: Xml<'_, '_>, node: &str) -> Result<bool> {
         let [name, operation, wanted] =
             ["attribute", "operation", "value"].map(|name| expression.attribute(name).unwrap_or_default());
-        let of = |node: &str| value(&node_attributes(self.document, node), name).map(str::to_owned);
+        let attribute_of = |node: &str| value(&node_attributes(self.document, node), name).map(str::to_owned);
         let actual = match name {
             "#uname" => Some(node.to_owned()),
             "#kind" => Some("cluster".into()),
-            _ if self.builder.nodes().iter().any(|node| of(node).is_some()) => of(node),
+            _ if self.builder.nodes().iter().any(|node| attribute_of(node).is_some()) => attribute_of(node),
             _ => bail!("its rule depends on {name}, which agents set at run time"),
         };
         if expression.attribute("value-source").is_some_and(|source| source != "literal")
@@ -237,7 +240,11 @@ impl<'a> ConstraintReader<'a, '_> {
     }
 
     /// The resource pairs of a constraint that has no sets.
-    fn sides(&self, node: Xml<'a, 'a>, [one, other]: [(&str, &str); 2]) -> Vec<[ConstraintOperand<'a>; 2]> {
+    fn operand_pairs(
+        &self,
+        node: Xml<'a, 'a>,
+        [one, other]: [(&str, &str); 2],
+    ) -> Vec<[ConstraintOperand<'a>; 2]> {
         let side = |(name, qualifier): (&str, &str)| -> Vec<ConstraintOperand<'a>> {
             node.attribute(name)
                 .into_iter()
@@ -266,41 +273,45 @@ impl<'a> ConstraintReader<'a, '_> {
             .attribute("score")
             .or(children_named(node, "resource_set").find_map(|set| set.attribute("score")))
             .unwrap_or("0");
-        let mut pairs = self.sides(node, [("rsc", "rsc-role"), ("with-rsc", "with-rsc-role")]);
+        let mut pairs = self.operand_pairs(node, [("rsc", "rsc-role"), ("with-rsc", "with-rsc-role")]);
         let sets = self.resource_sets(node, "role");
         // Within a set, each member is placed relative to those before it. A set is placed relative to the next set.
-        for (members, _) in sets.iter().filter(|(_, in_sequence)| *in_sequence) {
-            for at in 1..members.len() {
+        for (members, _) in sets.iter().filter(|(_, is_sequential)| *is_sequential) {
+            for index in 1..members.len() {
                 pairs.extend(product(
-                    &members[at..=at],
-                    &members[if score.starts_with('-') { 0 } else { at - 1 }..at],
+                    &members[index..=index],
+                    &members[if score.starts_with('-') { 0 } else { index - 1 }..index],
                 ));
             }
         }
-        for both in sets.windows(2) {
-            pairs.extend(product(boundary_members(&both[0], false), boundary_members(&both[1], true)));
+        for pair in sets.windows(2) {
+            pairs.extend(product(boundary_members(&pair[0], false), boundary_members(&pair[1], true)));
         }
         for [(resource, role), (with, with_role)] in pairs.into_iter().take(ITEMS_MAX + 1) {
-            let held = &[resource][..usize::from(is_infinite(score))];
+            let resources_to_stop = &[resource][..usize::from(is_infinite(score))];
             let top =
                 |name: &str| self.builder.draft.path_to_resource(name).first().map(|top| top.id().to_owned());
             if node.attribute("node-attribute").is_some_and(|name| name != "#uname") {
-                self.report_incomplete(node, "colocation by node attribute is not supported", held);
+                self.report_incomplete(
+                    node,
+                    "colocation by node attribute is not supported",
+                    resources_to_stop,
+                );
             } else if top(resource).is_some() && top(resource) == top(with) && !score.starts_with('-') {
-                self.builder.plan.changed(format!(
+                self.builder.plan.note_changed(format!(
                     "constraint {}: {resource} and {with} are in the same group, so they already run on the same node",
                     id(node)
                 ));
             } else {
-                let mut new = Element::new("colocation")
+                let mut constraint = Element::new("colocation")
                     .with("id", "")
                     .with("rsc", resource)
                     .with("with-rsc", with)
                     .with("score", score);
                 for (name, role) in [("rsc-role", role), ("with-rsc-role", with_role)] {
-                    new.assign(name, role.filter(|role| *role != "Started").unwrap_or_default());
+                    constraint.assign(name, role.filter(|role| *role != "Started").unwrap_or_default());
                 }
-                self.add(node, new, held);
+                self.add(node, constraint, resources_to_stop);
             }
         }
     }
@@ -311,17 +322,17 @@ impl<'a> ConstraintReader<'a, '_> {
             .filter(|score| Score::parse(score) == Some(Score::ZERO))
             .map(|_| "Optional");
         let kind = node.attribute("kind").or(by_score).filter(|kind| *kind != "Mandatory");
-        let mut pairs = self.sides(node, [("first", "first-action"), ("then", "then-action")]);
+        let mut pairs = self.operand_pairs(node, [("first", "first-action"), ("then", "then-action")]);
         pairs.iter_mut().for_each(|[first, then]| then.1 = then.1.or(first.1));
         let sets = self.resource_sets(node, "action");
-        for (members, _) in sets.iter().filter(|(_, in_sequence)| *in_sequence) {
-            pairs.extend(members.windows(2).map(|both| [both[0], both[1]]));
+        for (members, _) in sets.iter().filter(|(_, is_sequential)| *is_sequential) {
+            pairs.extend(members.windows(2).map(|pair| [pair[0], pair[1]]));
         }
-        for both in sets.windows(2) {
-            pairs.extend(product(boundary_members(&both[0], true), boundary_members(&both[1], false)));
+        for pair in sets.windows(2) {
+            pairs.extend(product(boundary_members(&pair[0], true), boundary_members(&pair[1], false)));
         }
         if node.descendants().any(|item| is_on(item.attribute("require-all")) == Some(false)) {
-            self.builder.plan.changed(format!(
+            self.builder.plan.note_changed(format!(
                 "constraint {}: require-all is ignored; a resource waits for all resources ordered before it",
                 id(node)
             ));
@@ -338,27 +349,28 @@ impl<'a> ConstraintReader<'a, '_> {
             if let Some((one, other)) = opposite(first.1).zip(opposite(then.1)).filter(|_| is_symmetrical) {
                 (first, then) = ((then.0, Some(other)), (first.0, Some(one)));
             }
-            let mut new = Element::new("order").with("id", "").with("first", first.0).with("then", then.0);
+            let mut constraint =
+                Element::new("order").with("id", "").with("first", first.0).with("then", then.0);
             // A clone that is not promotable can only be started.
             let can_promote =
                 self.builder.draft.enclosing_clone(then.0).is_some_and(|clone| clone.is_on("promotable"));
             let then_action = then.1.filter(|action| *action != "promote" || can_promote);
             for (name, action) in [("first-action", first.1), ("then-action", then_action)] {
-                new.assign(name, action.filter(|action| *action != "start").unwrap_or_default());
+                constraint.assign(name, action.filter(|action| *action != "start").unwrap_or_default());
             }
-            new.assign("kind", kind.unwrap_or_default());
-            new.assign("symmetrical", if is_symmetrical { "" } else { "false" });
-            self.add(node, new, &[then.0][..usize::from(kind.is_none())]);
+            constraint.assign("kind", kind.unwrap_or_default());
+            constraint.assign("symmetrical", if is_symmetrical { "" } else { "false" });
+            self.add(node, constraint, &[then.0][..usize::from(kind.is_none())]);
         }
     }
 }
 
 /// The members that relate to a neighboring set: the first or `last` member of a sequential set, otherwise all of them.
 fn boundary_members<'s, 'a>(
-    (members, in_sequence): &'s (Vec<ConstraintOperand<'a>>, bool),
+    (members, is_sequential): &'s (Vec<ConstraintOperand<'a>>, bool),
     last: bool,
 ) -> &'s [ConstraintOperand<'a>] {
-    match (in_sequence, last) {
+    match (is_sequential, last) {
         (false, _) => members,
         (true, true) => &members[members.len() - 1..],
         (true, false) => &members[..1],

@@ -9,8 +9,9 @@ use crate::input::InputFile;
 use crate::plan::ImportPlan;
 
 const DEPTH_MAX: usize = 8;
-/// Corosync 3's default token timeout, in milliseconds. Each node after the second adds the coefficient.
+/// Corosync 3's default token timeout, in milliseconds. See also [`TOKEN_COEFFICIENT`].
 const DEFAULT_TOKEN_MS: u64 = 3000;
+/// The default time that each node after the second adds to the token timeout, in milliseconds.
 const TOKEN_COEFFICIENT: u64 = 650;
 /// Settings that map directly to a cluster.conf section and attribute.
 const DIRECT_MAPPINGS: [(&str, &str, &str); 10] = [
@@ -30,15 +31,16 @@ type Values = BTreeMap<String, String>;
 
 /// Returns the global values by their dotted names, and each node's values. The first value of each name wins.
 fn parse(input: &InputFile) -> Result<(Values, Vec<Values>)> {
-    let (mut values, mut nodes, mut open) = (Values::new(), Vec::<Values>::new(), Vec::<&str>::new());
+    let (mut values, mut nodes, mut open_sections) =
+        (Values::new(), Vec::<Values>::new(), Vec::<&str>::new());
     let lines = input.lines();
     for (number, line) in &lines {
         for part in line.split_inclusive(['{', '}']).map(str::trim).filter(|part| !part.is_empty()) {
             let syntax_error = |reason: &str| anyhow!("{}:{number}: {reason}", input.name);
             if let Some(section) = part.strip_suffix('{') {
-                open.push(section.trim());
-                nodes.extend((open == ["nodelist", "node"]).then(Values::new));
-                if open.len() > DEPTH_MAX || nodes.len() > base::NODES_MAX {
+                open_sections.push(section.trim());
+                nodes.extend((open_sections == ["nodelist", "node"]).then(Values::new));
+                if open_sections.len() > DEPTH_MAX || nodes.len() > base::NODES_MAX {
                     return Err(syntax_error(&format!(
                         "sections are nested more than {DEPTH_MAX} levels deep, or there are more than {} nodes",
                         base::NODES_MAX
@@ -51,35 +53,35 @@ fn parse(input: &InputFile) -> Result<(Values, Vec<Values>)> {
                 let (name, value) = setting
                     .split_once(':')
                     .ok_or_else(|| syntax_error("expected `name: value`, `section {` or `}`"))?;
-                match nodes.last_mut().filter(|_| open == ["nodelist", "node"]) {
+                match nodes.last_mut().filter(|_| open_sections == ["nodelist", "node"]) {
                     Some(node) => node.entry(name.trim().into()),
-                    None => values.entry([&open[..], &[name.trim()]].concat().join(".")),
+                    None => values.entry([&open_sections[..], &[name.trim()]].concat().join(".")),
                 }
                 .or_insert_with(|| value.trim().into());
             }
             if part.ends_with('}') {
-                open.pop().ok_or_else(|| syntax_error("unexpected }: no section is open"))?;
+                open_sections.pop().ok_or_else(|| syntax_error("unexpected }: no section is open"))?;
             }
         }
     }
-    open.last().map_or(Ok((values, nodes)), |section| {
+    open_sections.last().map_or(Ok((values, nodes)), |section| {
         Err(anyhow!("{}: section {section} has no closing }}", input.name))
     })
 }
 
 pub fn read(input: &InputFile, plan: &mut ImportPlan) -> Result<ClusterBasics> {
     let (mut values, nodes) = parse(input)?;
-    let mut members = ClusterBasics { name: values.remove("totem.cluster_name"), ..ClusterBasics::default() };
+    let mut basics = ClusterBasics { name: values.remove("totem.cluster_name"), ..ClusterBasics::default() };
     for mut node in nodes {
         let mut rings: Vec<String> =
             (0..8).filter_map(|ring| node.remove(&format!("ring{ring}_addr"))).collect();
         let name = node.remove("name").or(rings.first().cloned());
         let name = name.with_context(|| format!("{}: a node has neither name nor ring0_addr", input.name))?;
         if !rings.contains(&name) {
-            plan.changed("nodes communicate over the addresses that their names resolve to, in addition to the ring addresses");
+            plan.note_changed("nodes communicate over the addresses that their names resolve to, in addition to the ring addresses");
         }
         rings.retain(|ring| *ring != name);
-        members.nodes.push(Member {
+        basics.nodes.push(Member {
             name,
             id: node.remove("nodeid"),
             votes: node.remove("quorum_votes"),
@@ -94,29 +96,29 @@ pub fn read(input: &InputFile, plan: &mut ImportPlan) -> Result<ClusterBasics> {
             .map_err(|_| anyhow!("{}: invalid value '{text}' for {name}: expected a number", input.name)),
         None => Ok(default),
     };
-    let beyond_two = members.nodes.len().saturating_sub(2) as u64;
+    let beyond_two = basics.nodes.len().saturating_sub(2) as u64;
     let token = number("totem.token", DEFAULT_TOKEN_MS)?
         + beyond_two * number("totem.token_coefficient", TOKEN_COEFFICIENT)?;
-    members.set("totem", "token", token.to_string());
-    let has_two = number("quorum.two_node", 0)? == 1;
+    basics.set("totem", "token", token.to_string());
+    let is_two_node = number("quorum.two_node", 0)? == 1;
     // Corosync keeps counting a fenced node in the expected votes.
-    members.set("cman", "lower_after_fence", "0");
+    basics.set("cman", "lower_after_fence", "0");
     for (key, section, name) in DIRECT_MAPPINGS {
-        values.remove(key).into_iter().for_each(|value| members.set(section, name, value));
+        values.remove(key).into_iter().for_each(|value| basics.set(section, name, value));
     }
-    if members.has("witness") {
+    if basics.has("witness") {
         let is_last_man =
             values.remove("quorum.device.net.algorithm").is_some_and(|algorithm| algorithm == "lms");
         let votes = values.remove("quorum.device.votes").or((!is_last_man).then(|| "1".into()));
-        votes.into_iter().for_each(|votes| members.set("quorumd", "votes", votes));
+        votes.into_iter().for_each(|votes| basics.set("quorumd", "votes", votes));
         plan.add_todo("the quorum device becomes a witness: run plinthd instead of corosync-qnetd on that host, with the cluster key in \
                  /etc/cluster/keys");
-    } else if has_two && members.nodes.len() <= 2 {
-        members.set_two_node();
-        if !members.has("wait_for_all") {
-            members.set("cman", "wait_for_all", "1");
+    } else if is_two_node && basics.nodes.len() <= 2 {
+        basics.set_two_node();
+        if !basics.has("wait_for_all") {
+            basics.set("cman", "wait_for_all", "1");
         }
-    } else if has_two {
+    } else if is_two_node {
         values.insert("quorum.two_node".into(), String::new());
     }
     if values.keys().any(|name| name.starts_with("quorum.device.heuristics.exec_")) {
@@ -126,5 +128,5 @@ pub fn read(input: &InputFile, plan: &mut ImportPlan) -> Result<ClusterBasics> {
         "ignored Corosync settings (messages are always unicast and encrypted)",
         values.keys(),
     );
-    Ok(members)
+    Ok(basics)
 }

@@ -29,29 +29,29 @@ const AGENTS: [(&str, &str, &[&str]); 11] = [
 type Parameters = Vec<(&'static str, String)>;
 
 /// Parses `ADDRESS[/BITS][/INTERFACE][/BROADCAST]`.
-fn address(text: &str) -> Option<Parameters> {
+fn parse_address(text: &str) -> Option<Parameters> {
     let mut parts = text.split('/');
-    let mut all = vec![("ip", parts.next()?.parse::<IpAddr>().ok()?.to_string())];
+    let mut parameters = vec![("ip", parts.next()?.parse::<IpAddr>().ok()?.to_string())];
     for part in parts {
         let mask = part.parse::<std::net::Ipv4Addr>().ok().map(|ip| ip.to_bits());
         match (mask, part.split_once(':')) {
-            (Some(bits), _) if all.len() == 1 && bits.leading_ones() == bits.count_ones() => {
-                all.push(("cidr_netmask", bits.count_ones().to_string()));
+            (Some(bits), _) if parameters.len() == 1 && bits.leading_ones() == bits.count_ones() => {
+                parameters.push(("cidr_netmask", bits.count_ones().to_string()));
             }
-            (Some(_), _) => all.push(("broadcast", part.into())),
-            _ if part.parse::<u8>().is_ok() => all.push(("cidr_netmask", part.into())),
-            (_, Some((nic, label))) => all.extend([("nic", nic.into()), ("iflabel", label.into())]),
-            _ => all.push(("nic", part.into())),
+            (Some(_), _) => parameters.push(("broadcast", part.into())),
+            _ if part.parse::<u8>().is_ok() => parameters.push(("cidr_netmask", part.into())),
+            (_, Some((nic, label))) => parameters.extend([("nic", nic.into()), ("iflabel", label.into())]),
+            _ => parameters.push(("nic", part.into())),
         }
     }
-    Some(all)
+    Some(parameters)
 }
 
 /// Returns the agent and parameters for one word of a line.
 fn agent(word: &str, builder: &mut ClusterConfBuilder<'_>) -> Result<(String, Parameters)> {
     let (name, rest) = word.split_once("::").unwrap_or((word, ""));
     let is_address = matches!(name, "IPaddr" | "IPaddr2" | "IPv6addr");
-    if let Some(parameters) = address(if is_address { rest } else { word }) {
+    if let Some(parameters) = parse_address(if is_address { rest } else { word }) {
         return Ok(("ocf:plinth:IPaddr2".into(), parameters));
     }
     let arguments: Vec<&str> = rest.split("::").filter(|_| !rest.is_empty()).collect();
@@ -63,7 +63,7 @@ fn agent(word: &str, builder: &mut ClusterConfBuilder<'_>) -> Result<(String, Pa
             names.iter().copied().zip(arguments.iter().map(|&value| value.into())).collect();
         if name == "LVM" {
             parameters.extend([("vg_access_mode", "tagging".into()), ("tag", "plinth".into())]);
-            builder.plan.changed(format!(
+            builder.plan.note_changed(format!(
                 "when volume group {rest} is started, the tag plinth replaces its current tag"
             ));
         }
@@ -72,11 +72,11 @@ fn agent(word: &str, builder: &mut ClusterConfBuilder<'_>) -> Result<(String, Pa
         }
         return Ok(((*agent).into(), parameters));
     }
-    let has = |directory: &str| builder.host_info.root.join(directory).join(name).exists();
+    let has_script = |directory: &str| builder.host_info.root.join(directory).join(name).exists();
     match arguments[..] {
         [] if name.contains('/')
             || name == "drbddisk"
-            || has("/etc/ha.d/resource.d") && !has("/etc/init.d") =>
+            || has_script("/etc/ha.d/resource.d") && !has_script("/etc/init.d") =>
         {
             Err(anyhow!("scripts must be in /etc/init.d, and drbddisk requires a resource name"))
         }
@@ -106,33 +106,40 @@ pub fn convert(input: &InputFile, fails_back: bool, builder: &mut ClusterConfBui
         draft.set_op_default("timeout", "300s");
     })?;
     for (index, (number, line)) in (1..).zip(&lines) {
-        let at = format!("{}:{number}", input.name);
+        let source_line = format!("{}:{number}", input.name);
         let words: Vec<&str> = line.split_whitespace().collect();
         let node = builder
             .draft
             .node(words[0])
-            .with_context(|| format!("{at}: {} is not a node in ha.cf", words[0]))?;
-        group(builder, &format!("group{index}"), &node, &words[1..], &at).context(at)?;
+            .with_context(|| format!("{source_line}: {} is not a node in ha.cf", words[0]))?;
+        group(builder, &format!("group{index}"), &node, &words[1..], &source_line).context(source_line)?;
     }
-    builder.plan.changed("as with Heartbeat, resources are not monitored, except for replicas; to monitor one, run `pcs resource op add ID monitor \
+    builder.plan.note_changed("as with Heartbeat, resources are not monitored, except for replicas; to monitor one, run `pcs resource op add ID monitor \
              interval=10s`");
-    builder.plan.changed(
+    builder.plan.note_changed(
         "a failed node's groups start elsewhere only after it is fenced, and a node is fenced if a stop fails on it",
     );
     Ok(())
 }
 
-fn group(builder: &mut ClusterConfBuilder<'_>, id: &str, node: &str, words: &[&str], at: &str) -> Result<()> {
+fn group(
+    builder: &mut ClusterConfBuilder<'_>,
+    id: &str,
+    node: &str,
+    words: &[&str],
+    source_line: &str,
+) -> Result<()> {
     let (mut is_complete, mut replicas) = (true, Vec::new());
     for word in words {
         if let Some(resource) = word.strip_prefix("drbddisk::").or(word.strip_prefix("datadisk::")) {
-            replicas.push(replica(builder, resource)?);
+            replicas.push(add_replica(builder, resource)?);
             continue;
         }
         let added = agent(word, builder).and_then(|(agent, parameters)| {
             let kind = agent.rsplit(':').next().unwrap_or_default();
-            let about = parameters.iter().find(|(name, _)| ["ip", "directory", "vgname"].contains(name));
-            let member_id = format!("{id}-{}", sanitize_id(about.map_or(kind, |(_, value)| value)));
+            let key_parameter =
+                parameters.iter().find(|(name, _)| ["ip", "directory", "vgname"].contains(name));
+            let member_id = format!("{id}-{}", sanitize_id(key_parameter.map_or(kind, |(_, value)| value)));
             let member = primitive(&builder.draft.unused_id(&member_id), &agent, &parameters);
             builder.change(|draft| match draft.resource_mut(id) {
                 Ok(group) => group.push(member),
@@ -142,7 +149,7 @@ fn group(builder: &mut ClusterConfBuilder<'_>, id: &str, node: &str, words: &[&s
         if let Err(error) = added {
             // Omit the arguments, because they may contain passwords.
             builder.plan.note_not_imported(format!(
-                "{at}: {}: {error:#}",
+                "{source_line}: {}: {error:#}",
                 word.split("::").next().unwrap_or_default()
             ));
             is_complete = false;
@@ -176,7 +183,7 @@ fn group(builder: &mut ClusterConfBuilder<'_>, id: &str, node: &str, words: &[&s
 
 /// Adds a promotable clone for a DRBD resource, and returns its ID. Unlike `drbddisk`, which only changed the role, the clone
 /// also brings the resource up.
-fn replica(builder: &mut ClusterConfBuilder<'_>, resource: &str) -> Result<String> {
+fn add_replica(builder: &mut ClusterConfBuilder<'_>, resource: &str) -> Result<String> {
     let id = builder.draft.unused_id(&format!("drbd-{}", sanitize_id(resource)));
     let monitor = |interval| Element::new("op").with("name", "monitor").with("interval", interval);
     // Give both nodes the same promotion score if both have the data, so that the group's location preference decides.

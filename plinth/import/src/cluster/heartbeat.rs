@@ -11,7 +11,7 @@ use crate::plan::ImportPlan;
 const IPMI: [&str; 5] = ["hostname", "ipaddr", "userid", "passwd", "interface"];
 
 pub struct Heartbeat {
-    pub members: ClusterBasics,
+    pub basics: ClusterBasics,
     /// Whether Pacemaker manages the resources.
     pub has_crm: bool,
     pub auto_failback: bool,
@@ -20,7 +20,7 @@ pub struct Heartbeat {
 }
 
 /// Converts a time to cluster.conf's syntax. Heartbeat allows fractional seconds.
-fn time(word: &str) -> String {
+fn convert_time(word: &str) -> String {
     match word.parse::<f64>() {
         Ok(seconds) if word.contains('.') => format!("{:.0}ms", seconds * 1000.0),
         _ => word.into(),
@@ -28,11 +28,11 @@ fn time(word: &str) -> String {
 }
 
 pub fn read(input: &InputFile, plan: &mut ImportPlan) -> Result<Heartbeat> {
-    let members = ClusterBasics { name: Some("linux-ha".into()), ..ClusterBasics::default() };
-    let mut read = Heartbeat { members, has_crm: false, auto_failback: true, devices: Vec::new() };
+    let basics = ClusterBasics { name: Some("linux-ha".into()), ..ClusterBasics::default() };
+    let mut heartbeat = Heartbeat { basics, has_crm: false, auto_failback: true, devices: Vec::new() };
     // Heartbeat's defaults.
-    read.members.set("cman", "port", "694");
-    read.members.set("heartbeat", "deadtime", "30");
+    heartbeat.basics.set("cman", "port", "694");
+    heartbeat.basics.set("heartbeat", "deadtime", "30");
     let mut ignored = Vec::new();
     for (number, line) in input.lines() {
         let words: Vec<&str> = line.split_whitespace().collect();
@@ -40,23 +40,23 @@ pub fn read(input: &InputFile, plan: &mut ImportPlan) -> Result<Heartbeat> {
         let is_on = |word: &str| base::parse_bool(word).unwrap_or(true);
         match (directive.as_str(), &words[1..]) {
             ("node", names) => {
-                read.members.nodes.extend(names.iter().map(|name| Member { name: name.to_lowercase(), ..Member::default() }));
+                heartbeat.basics.nodes.extend(names.iter().map(|name| Member { name: name.to_lowercase(), ..Member::default() }));
             }
-            ("keepalive", [word]) => read.members.set("heartbeat", "keepalive", time(word)),
-            ("warntime", [word]) => read.members.set("heartbeat", "warntime", time(word)),
-            ("deadtime", [word]) => read.members.set("heartbeat", "deadtime", time(word)),
-            ("initdead", [word]) => read.members.set("heartbeat", "initdead", time(word)),
-            ("udpport", [port]) => read.members.set("cman", "port", *port),
-            ("cluster", [name]) => read.members.name = Some((*name).into()),
-            ("auto_failback", [word]) => read.auto_failback = is_on(word),
-            ("nice_failback", [word]) => read.auto_failback = !is_on(word),
-            ("crm" | "pacemaker", [word]) => read.has_crm = is_on(word),
+            ("keepalive", [word]) => heartbeat.basics.set("heartbeat", "keepalive", convert_time(word)),
+            ("warntime", [word]) => heartbeat.basics.set("heartbeat", "warntime", convert_time(word)),
+            ("deadtime", [word]) => heartbeat.basics.set("heartbeat", "deadtime", convert_time(word)),
+            ("initdead", [word]) => heartbeat.basics.set("heartbeat", "initdead", convert_time(word)),
+            ("udpport", [port]) => heartbeat.basics.set("cman", "port", *port),
+            ("cluster", [name]) => heartbeat.basics.name = Some((*name).into()),
+            ("auto_failback", [word]) => heartbeat.auto_failback = is_on(word),
+            ("nice_failback", [word]) => heartbeat.auto_failback = !is_on(word),
+            ("crm" | "pacemaker", [word]) => heartbeat.has_crm = is_on(word),
             ("keepalive" | "warntime" | "deadtime" | "initdead" | "udpport" | "auto_failback" | "nice_failback" | "crm" | "pacemaker", _) => {
                 bail!("{at}: {directive} takes exactly one value");
             }
-            ("stonith_host", [_, device @ ..]) => read.devices.push(device.iter().map(|word| (*word).into()).collect()),
+            ("stonith_host", [_, device @ ..]) => heartbeat.devices.push(device.iter().map(|word| (*word).into()).collect()),
             ("stonith", [kind, ..]) => plan.note_not_imported(format!("{at}: stonith {kind}: create a fence device for it with `pcs stonith create`")),
-            ("bcast" | "mcast" | "ucast" | "udp" | "mcast6" | "ucast6", _) => plan.changed(
+            ("bcast" | "mcast" | "ucast" | "udp" | "mcast6" | "ucast6", _) => plan.note_changed(
                 "bcast, mcast and ucast are ignored: nodes communicate over the addresses that their names resolve to; for a second \
                  path, give each node an `altname`",
             ),
@@ -72,14 +72,14 @@ pub fn read(input: &InputFile, plan: &mut ImportPlan) -> Result<Heartbeat> {
         }
     }
     plan.note_no_effect("ignored Heartbeat settings", ignored);
-    if read.members.nodes.len() == 2 {
-        read.members.set_two_node();
+    if heartbeat.basics.nodes.len() == 2 {
+        heartbeat.basics.set_two_node();
     }
-    Ok(read)
+    Ok(heartbeat)
 }
 
 impl Heartbeat {
-    pub fn fence(&self, builder: &mut ClusterConfBuilder<'_>) {
+    pub fn add_fence_devices(&self, builder: &mut ClusterConfBuilder<'_>) {
         for (number, words) in (1..).zip(&self.devices) {
             let Some((kind, values)) = words.split_first() else { continue };
             let parameters = IPMI.iter().map(|name| (*name).to_owned()).zip(values.iter().cloned()).collect();

@@ -42,13 +42,16 @@ fn build_plan(inputs: &[InputFile], host_info: &HostInfo, plan: &mut ImportPlan)
     let [rhcs, corosync, ha_cf, cib, commands, mut haresources, authkeys] =
         kinds.map(|kind| single_of_kind(inputs, kind, plan));
     if let Some(keys) = authkeys {
-        plan.changed(format!("{} is not used: all messages are encrypted with the cluster key", keys.name));
+        plan.note_changed(format!(
+            "{} is not used: all messages are encrypted with the cluster key",
+            keys.name
+        ));
     }
     let heartbeat = ha_cf.map(|input| heartbeat::read(input, plan)).transpose()?;
     if let Some(input) =
         haresources.take_if(|_| heartbeat.as_ref().is_some_and(|heartbeat| heartbeat.has_crm))
     {
-        plan.changed(format!(
+        plan.note_changed(format!(
             "{} is ignored, as it is by Heartbeat: ha.cf says that Pacemaker manages the resources",
             input.name
         ));
@@ -71,11 +74,11 @@ fn build_plan(inputs: &[InputFile], host_info: &HostInfo, plan: &mut ImportPlan)
         return import_rhcs_config(input, host_info, plan);
     }
     let document = cib.map(cib::open).transpose()?;
-    let (mut members, old_services) = match (corosync, &heartbeat, &document, commands.or(haresources)) {
+    let (mut basics, old_services) = match (corosync, &heartbeat, &document, commands.or(haresources)) {
         (Some(input), ..) => (corosync::read(input, plan)?, "pacemaker corosync pcsd"),
-        (_, Some(heartbeat), ..) => (heartbeat.members.clone(), "heartbeat"),
+        (_, Some(heartbeat), ..) => (heartbeat.basics.clone(), "heartbeat"),
         (_, _, Some(_), _) => {
-            plan.changed(
+            plan.note_changed(
                 "without corosync.conf, the nodes are taken from the CIB, and timeouts and quorum settings use their defaults",
             );
             (ClusterBasics::default(), "pacemaker corosync pcsd")
@@ -85,9 +88,9 @@ fn build_plan(inputs: &[InputFile], host_info: &HostInfo, plan: &mut ImportPlan)
         }
         _ => return Ok(()),
     };
-    document.iter().for_each(|document| cib::complete(document, &mut members, plan));
-    let mut builder = ClusterConfBuilder::new(&members, host_info, plan)?;
-    heartbeat.iter().for_each(|heartbeat| heartbeat.fence(&mut builder));
+    document.iter().for_each(|document| cib::complete_basics(document, &mut basics, plan));
+    let mut builder = ClusterConfBuilder::new(&basics, host_info, plan)?;
+    heartbeat.iter().for_each(|heartbeat| heartbeat.add_fence_devices(&mut builder));
     match (&document, commands, haresources) {
         (Some(document), ..) => cib::convert(document, &mut builder)?,
         (_, Some(input), _) => pcs::convert(input, &mut builder)?,
@@ -98,7 +101,9 @@ fn build_plan(inputs: &[InputFile], host_info: &HostInfo, plan: &mut ImportPlan)
                 &mut builder,
             )?;
         }
-        _ => builder.plan.changed("the cluster has no resources: neither a CIB nor haresources was read"),
+        _ => {
+            builder.plan.note_changed("the cluster has no resources: neither a CIB nor haresources was read");
+        }
     }
     let mut draft = builder.draft;
     let names = draft.rm().children().filter(|child| ha_conf::draft::is_resource(child));
@@ -111,9 +116,12 @@ fn import_rhcs_config(input: &InputFile, host_info: &HostInfo, plan: &mut Import
     let open = |text: &str| Draft::open(text).map_err(|problem| anyhow!("{}: {problem}", input.name));
     let mut draft = open(&input.text)?;
     if draft.nodes().any(|node| node.get("nodeid").is_none()) {
-        let (text, given) =
+        let (text, assigned_ids) =
             ha_conf::add_node_ids(&input.text, 1).map_err(|e| anyhow!("{}: {e}", input.name))?;
-        plan.note_no_effect("assigned node IDs", given.iter().map(|(name, id)| format!("{name} {id}")));
+        plan.note_no_effect(
+            "assigned node IDs",
+            assigned_ids.iter().map(|(name, id)| format!("{name} {id}")),
+        );
         draft = open(&text)?;
     }
     if draft.devices().any(|device| device.text("agent") == "fence_pcmk") {
@@ -135,16 +143,16 @@ fn finalize(
     plan: &mut ImportPlan,
 ) -> Result<()> {
     let path = host_info.root.join(CONFIG_PATH);
-    if let Some(present) =
+    if let Some(existing) =
         input::bytes(&path).ok().and_then(|bytes| Draft::open(&input::decoded(&bytes)).ok())
     {
         // Nodes use the file with the highest version, so a changed file needs a higher one.
         let imported_version = draft.version();
-        draft.set_version(present.version());
-        draft = if draft.cluster() == present.cluster() {
-            present
+        draft.set_version(existing.version());
+        draft = if draft.cluster() == existing.cluster() {
+            existing
         } else {
-            draft.set_version(imported_version.max(present.version().saturating_add(1)));
+            draft.set_version(imported_version.max(existing.version().saturating_add(1)));
             draft
         };
     }
@@ -167,7 +175,7 @@ fn finalize(
     [file.notes, services.notes, services.warnings]
         .iter()
         .flatten()
-        .for_each(|problem| plan.changed(with_file_name(problem)));
+        .for_each(|problem| plan.note_changed(with_file_name(problem)));
     plan.add_todo(format!("stop and disable the old cluster on ALL nodes ({old_services}): two cluster managers would start each service twice"));
     let agents = ha_conf::check_agents(&text, |parameters| {
         host_info.fence_agent(parameters.get("agent").map_or("", String::as_str))
@@ -176,7 +184,7 @@ fn finalize(
         .iter()
         .chain(&agents)
         .for_each(|problem| plan.add_todo(format!("fencing: {}", problem.message)));
-    resource_agents(&draft, &services.rm, host_info, plan);
+    report_missing_agents(&draft, &services.rm, host_info, plan);
     let key = if host_info.root.join("/etc/cluster/key").exists() {
         ""
     } else {
@@ -189,7 +197,7 @@ fn finalize(
 }
 
 /// Reports the resource agents that this host lacks.
-fn resource_agents(draft: &Draft, rm: &ha_conf::rm::Rm, host_info: &HostInfo, plan: &mut ImportPlan) {
+fn report_missing_agents(draft: &Draft, rm: &ha_conf::rm::Rm, host_info: &HostInfo, plan: &mut ImportPlan) {
     for element in rm
         .definitions
         .iter()
@@ -207,7 +215,7 @@ fn resource_agents(draft: &Draft, rm: &ha_conf::rm::Rm, host_info: &HostInfo, pl
     for agent in nested_resources(draft.rm())
         .iter()
         .filter_map(|resource| resource.get("agent"))
-        .filter(|_| host_info.is_real)
+        .filter(|_| host_info.may_probe)
     {
         let is_installed = match agent.split(':').collect::<Vec<_>>()[..] {
             ["ocf", "linbit", "drbd"] | ["ocf", "pacemaker", "controld"] | ["systemd" | "service", _] => true,
@@ -229,7 +237,7 @@ impl HostInfo {
     /// Queries a fence agent's metadata. The name must start with `fence_`, because the query executes the program.
     fn fence_agent(&self, name: &str) -> ha_conf::AgentProbe {
         let is_valid_agent_name = name.rsplit('/').next().is_some_and(|file| file.starts_with("fence_"));
-        if self.is_real && is_valid_agent_name {
+        if self.may_probe && is_valid_agent_name {
             ha_engine::describe_agent(name)
         } else {
             ha_conf::AgentProbe::NoMetadata

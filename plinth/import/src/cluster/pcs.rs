@@ -33,9 +33,9 @@ fn substitute_builtin_agent(mut words: Vec<String>, plan: &mut ImportPlan) -> Ve
     }
     let parameters = rest.iter().take_while(|word| word.contains('=')).count();
     let fstype = rest.iter().find_map(|word| word.strip_prefix("fstype="));
-    if let Some((new, keeps)) = agents::replacement_agent(id, agent, fstype, plan) {
+    if let Some((new, keeps_parameters)) = agents::replacement_agent(id, agent, fstype, plan) {
         words[4] = new.into();
-        words.drain(5..5 + if keeps { 0 } else { parameters });
+        words.drain(5..5 + if keeps_parameters { 0 } else { parameters });
     }
     words
 }
@@ -47,7 +47,7 @@ pub fn convert(input: &InputFile, builder: &mut ClusterConfBuilder<'_>) -> Resul
     }
     let mut is_complete = true;
     for (line, words) in commands {
-        let (at, words) = (
+        let (source_line, words) = (
             format!("{}:{line}", input.name),
             substitute_builtin_agent(strip_irrelevant_args(words), builder.plan),
         );
@@ -61,7 +61,9 @@ pub fn convert(input: &InputFile, builder: &mut ClusterConfBuilder<'_>) -> Resul
                 let parameters = pairs.map(|(name, value)| (name.into(), value.into())).collect();
                 match rest.contains(&"target-role=Stopped") || rest.contains(&"--disabled") {
                     true => {
-                        builder.plan.changed(format!("fence device {id} is omitted because it is disabled"));
+                        builder
+                            .plan
+                            .note_changed(format!("fence device {id} is omitted because it is disabled"));
                     }
                     false => {
                         stonith::add(builder, id, agent, parameters, rest.contains(&"provides=unfencing"));
@@ -75,15 +77,19 @@ pub fn convert(input: &InputFile, builder: &mut ClusterConfBuilder<'_>) -> Resul
             }
             ["pcs", ..] => match builder.pcs(&words) {
                 Ok(warnings) => {
-                    warnings.iter().for_each(|warning| builder.plan.changed(format!("{at}: {warning}")));
+                    warnings
+                        .iter()
+                        .for_each(|warning| builder.plan.note_changed(format!("{source_line}: {warning}")));
                 }
                 Err(error) => {
-                    builder.plan.note_not_imported(format!("{at}: {error:#}"));
+                    builder.plan.note_not_imported(format!("{source_line}: {error:#}"));
                     is_complete = false;
                 }
             },
             _ => {
-                bail!("{at}: not a pcs command; import the CIB (`pcs cluster cib`) instead of a script");
+                bail!(
+                    "{source_line}: not a pcs command; import the CIB (`pcs cluster cib`) instead of a script"
+                );
             }
         }
     }

@@ -13,7 +13,7 @@ const HOST_PARAMETERS: [&str; 2] = ["pcmk_host_list", "pcmk_host_map"];
 
 /// Translates the parameters of cluster-glue's IPMI plugin to those of the fence agent.
 fn translate_ipmi_params(parameters: Pairs) -> Pairs {
-    let one = |(name, value): (String, String)| {
+    let translate = |(name, value): (String, String)| {
         let (name, value) = match name.as_str() {
             "hostname" => ("pcmk_host_list", value),
             "userid" => ("login", value),
@@ -23,7 +23,7 @@ fn translate_ipmi_params(parameters: Pairs) -> Pairs {
         };
         (name.to_owned(), value)
     };
-    parameters.into_iter().map(one).collect()
+    parameters.into_iter().map(translate).collect()
 }
 
 pub fn add(builder: &mut ClusterConfBuilder<'_>, id: &str, agent: &str, parameters: Pairs, unfences: bool) {
@@ -65,7 +65,7 @@ fn try_add_fence_device(
         );
     }
     // Problems with the agent itself are reported later, for the whole file.
-    warnings.iter().for_each(|warning| builder.plan.changed(format!("fence device {id}: {warning}")));
+    warnings.iter().for_each(|warning| builder.plan.note_changed(format!("fence device {id}: {warning}")));
     Ok(())
 }
 
@@ -73,7 +73,7 @@ fn try_add_fence_device(
 fn can_identify_nodes(builder: &ClusterConfBuilder<'_>, id: &str) -> bool {
     let uses = builder.draft.fenced_by(id);
     let has_ports = uses.iter().all(|(_, uses)| uses.iter().all(|used| used.get("port").is_some()));
-    // An agent for a host's own controller (`port_as_ip`) uses its address as the port, and switches that host regardless of the
+    // An agent for a host's own controller (`port_as_ip`) uses its address as the port, and powers off that host regardless of the
     // requested node.
     let is_switch = |agent: &str| match builder.host_info.fence_agent(agent) {
         ha_conf::AgentProbe::Metadata(metadata) => {
@@ -105,11 +105,11 @@ pub fn add_level(builder: &mut ClusterConfBuilder<'_>, node: &str, index: &str, 
         ));
         if let Some(node) = builder.draft.node(node) {
             let levels = builder.draft.levels();
-            let is_alone = |name: &&str| {
+            let is_in_no_level = |name: &&str| {
                 !levels.iter().any(|(owner, _, devices)| *owner == node && devices.contains(name))
             };
-            let alone: Vec<&str> = names.into_iter().filter(is_alone).collect();
-            alone.iter().for_each(|name| builder.draft.remove_device_from_node(&node, name));
+            let unassigned: Vec<&str> = names.into_iter().filter(is_in_no_level).collect();
+            unassigned.iter().for_each(|name| builder.draft.remove_device_from_node(&node, name));
         }
     }
 }

@@ -17,7 +17,7 @@ fn key(option: &str) -> &str {
 }
 
 /// Converts a tcmu-runner LUN. `config` has the form `POOL/IMAGE[;OPTION=VALUE]...`.
-pub(super) fn convert_tcmu_lun(config: &str, what: &str, plan: &mut ImportPlan) -> Result<LunSection> {
+pub(super) fn convert_tcmu_lun(config: &str, label: &str, plan: &mut ImportPlan) -> Result<LunSection> {
     let mut words = config.split(';');
     let image = words.next().unwrap_or_default();
     let is_image = image.split('/').map(str::is_empty).eq([false, false]) && !image.contains('@');
@@ -34,11 +34,12 @@ pub(super) fn convert_tcmu_lun(config: &str, what: &str, plan: &mut ImportPlan) 
     plan.add_todo(
         "stop LIO and then tcmu-runner on ALL gateways of these images: they acquire an image's lock by blocklisting its holder",
     );
-    check(what, &mut unit, plan);
+    check(label, &mut unit, plan);
     Ok(unit)
 }
 
-/// Identifies Ceph images in a dump, which has no `bs-type`. tgtd's files have absolute paths, whereas its images do not.
+/// Identifies Ceph images in a dump, which has no `bs-type`. tgtd gives backing files absolute paths, and Ceph images relative
+/// ones.
 pub(super) fn find_in_dump(dump: &InputFile, name: &str, target: &mut TargetSection, plan: &mut ImportPlan) {
     let directory = dump.path.parent().unwrap_or(Path::new(""));
     let stores =
@@ -48,7 +49,7 @@ pub(super) fn find_in_dump(dump: &InputFile, name: &str, target: &mut TargetSect
         if let Some(image) = images.iter().find(|image| directory.join(image) == Path::new(&unit.path)) {
             unit.path = (*image).into();
             set(&mut unit.options, "bs-type", "rbd");
-            plan.changed(format!(
+            plan.note_changed(format!(
                 "{name}: {image} is not an absolute path, so in a dump it is treated as a Ceph image"
             ));
         }
@@ -56,11 +57,11 @@ pub(super) fn find_in_dump(dump: &InputFile, name: &str, target: &mut TargetSect
 }
 
 /// Removes options that would make the daemon reject the LUN, and reports what the image requires.
-pub(super) fn check(what: &str, unit: &mut LunSection, plan: &mut ImportPlan) {
+pub(super) fn check(label: &str, unit: &mut LunSection, plan: &mut ImportPlan) {
     plan.add_todo("install librbd1, and leave Ceph's configuration and keyring in place");
     let Some(options) = unit.options.remove("bsopts") else {
         return plan.add_todo(format!(
-            "{what} opens {} as client.admin with /etc/ceph/ceph.conf. If it used another client or cluster, through tgtadm's --bsopts \
+            "{label} opens {} as client.admin with /etc/ceph/ceph.conf. If it used another client or cluster, through tgtadm's --bsopts \
              (which tgtd does not show) or CEPH_ARGS, add `bsopts \"conf=PATH;id=ID\"`",
             unit.path
         ));
@@ -70,12 +71,12 @@ pub(super) fn check(what: &str, unit: &mut LunSection, plan: &mut ImportPlan) {
         ceph_options.split(';').partition(|word| key(word).is_empty() || OPTIONS.contains(&key(word)));
     for name in unknown.into_iter().map(key) {
         plan.note_not_imported(format!(
-            "{what}: {name} is omitted from bsopts; put keys in a keyring, and other settings in ceph.conf"
+            "{label}: {name} is omitted from bsopts; put keys in a keyring, and other settings in ceph.conf"
         ));
     }
     if known.iter().filter_map(|word| word.trim().strip_prefix("conf=")).any(|path| !path.starts_with('/')) {
         plan.note_not_imported(format!(
-            "{what} cannot be opened until conf= in its bsopts is an absolute path"
+            "{label} cannot be opened until conf= in its bsopts is an absolute path"
         ));
     }
     let options = known.join(";") + plinth_options;

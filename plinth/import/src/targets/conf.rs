@@ -64,17 +64,17 @@ pub fn logins(conf: &TargetsConf) -> impl Iterator<Item = &AccountConf> {
 }
 
 impl TargetsConfModel {
-    pub fn of(read: &TargetsConf) -> TargetsConfModel {
-        let mut conf = TargetsConfModel { portals: texts(&read.portals), ..TargetsConfModel::default() };
-        conf.options.extend(read.isns.iter().map(|(name, value)| (name.clone(), value.text.clone())));
-        conf.options.extend(read.control_port.map(|port| ("control-port".into(), port.to_string())));
-        conf.options.extend(read.ignore_errors.then(|| ("ignore-errors".into(), "yes".into())));
-        for login in logins(read) {
+    pub fn of(parsed: &TargetsConf) -> TargetsConfModel {
+        let mut conf = TargetsConfModel { portals: texts(&parsed.portals), ..TargetsConfModel::default() };
+        conf.options.extend(parsed.isns.iter().map(|(name, value)| (name.clone(), value.text.clone())));
+        conf.options.extend(parsed.control_port.map(|port| ("control-port".into(), port.to_string())));
+        conf.options.extend(parsed.ignore_errors.then(|| ("ignore-errors".into(), "yes".into())));
+        for login in logins(parsed) {
             conf.accounts.entry(login.user.clone()).or_insert_with(|| login.password.clone());
         }
-        conf.discovery = ChapUsers::of(&read.incoming_discovery, read.outgoing_discovery.as_ref());
+        conf.discovery = ChapUsers::of(&parsed.incoming_discovery, parsed.outgoing_discovery.as_ref());
         conf.targets =
-            read.targets.iter().map(|(name, target)| (name.clone(), TargetSection::of(target))).collect();
+            parsed.targets.iter().map(|(name, target)| (name.clone(), TargetSection::of(target))).collect();
         conf
     }
 
@@ -94,11 +94,11 @@ impl TargetsConfModel {
                 push_directive(&mut out, 0, "account", &format!("{user} {password}"));
             }
         }
-        self.users(&mut out, 0, &self.discovery, ["incomingdiscoveryuser", "outgoingdiscoveryuser"]);
+        self.write_users(&mut out, 0, &self.discovery, ["incomingdiscoveryuser", "outgoingdiscoveryuser"]);
         for (name, target) in &self.targets {
             out += &format!("\n<target {name}>\n");
             target.options.iter().for_each(|(name, value)| push_directive(&mut out, 1, name, value));
-            self.users(&mut out, 1, &target.users, ["incominguser", "outgoinguser"]);
+            self.write_users(&mut out, 1, &target.users, ["incominguser", "outgoinguser"]);
             target.addresses.iter().for_each(|rule| push_directive(&mut out, 1, "initiator-address", rule));
             target.names.iter().for_each(|rule| push_directive(&mut out, 1, "initiator-name", rule));
             if target.addresses.is_empty() && target.names.is_empty() {
@@ -110,9 +110,15 @@ impl TargetsConfModel {
         out
     }
 
-    /// Writes each password next to its user if possible. A stock tgt-admin does not know `account`, and would otherwise require
-    /// no password.
-    fn users(&self, out: &mut String, depth: usize, users: &ChapUsers, [incoming, outgoing]: [&str; 2]) {
+    /// Writes each password next to its user if possible. A stock tgt-admin does not know the `account` directive, so it would
+    /// otherwise set up the target without a password.
+    fn write_users(
+        &self,
+        out: &mut String,
+        depth: usize,
+        users: &ChapUsers,
+        [incoming, outgoing]: [&str; 2],
+    ) {
         let directives = users
             .incoming
             .iter()
@@ -141,17 +147,17 @@ impl ChapUsers {
 }
 
 impl TargetSection {
-    pub fn of(read: &TargetConf) -> TargetSection {
+    pub fn of(parsed: &TargetConf) -> TargetSection {
         let mut options: SingleOptions =
-            read.keys.iter().map(|(name, value)| (name.clone(), value.text.clone())).collect();
-        options.extend(read.tid.map(|tid| ("controller_tid".into(), tid.to_string())));
-        let is_open = read.addresses.is_empty() && read.names.is_empty() && !read.closed;
+            parsed.keys.iter().map(|(name, value)| (name.clone(), value.text.clone())).collect();
+        options.extend(parsed.tid.map(|tid| ("controller_tid".into(), tid.to_string())));
+        let is_open = parsed.addresses.is_empty() && parsed.names.is_empty() && !parsed.closed;
         TargetSection {
             options,
-            users: ChapUsers::of(&read.incoming, read.outgoing.as_ref()),
-            addresses: if is_open { vec!["ALL".into()] } else { texts(&read.addresses) },
-            names: texts(&read.names),
-            luns: read.stores.iter().map(|store| (store.lun, LunSection::of(store))).collect(),
+            users: ChapUsers::of(&parsed.incoming, parsed.outgoing.as_ref()),
+            addresses: if is_open { vec!["ALL".into()] } else { texts(&parsed.addresses) },
+            names: texts(&parsed.names),
+            luns: parsed.stores.iter().map(|store| (store.lun, LunSection::of(store))).collect(),
         }
     }
 
@@ -159,7 +165,7 @@ impl TargetSection {
     pub fn summary(&self) -> String {
         let rules = [self.addresses.join(", "), self.names.join(", ")];
         let rules: Vec<&str> = rules.iter().map(String::as_str).filter(|rules| !rules.is_empty()).collect();
-        let who = match rules[..] {
+        let initiators = match rules[..] {
             [] => "no initiators".into(),
             ["ALL"] => "all initiators".into(),
             _ => rules.join(" as "),
@@ -167,7 +173,7 @@ impl TargetSection {
         let has_chap = !self.users.incoming.is_empty()
             || self.options.contains_key(target_control::initiator_access::ACCOUNTS_PARAMETER);
         let units = if self.luns.len() == 1 { "LUN" } else { "LUNs" };
-        format!("{} {units}, for {who}{}", self.luns.len(), if has_chap { ", with CHAP" } else { "" })
+        format!("{} {units}, for {initiators}{}", self.luns.len(), if has_chap { ", with CHAP" } else { "" })
     }
 }
 
@@ -202,7 +208,7 @@ impl LunSection {
 
     fn write(&self, out: &mut String, lun: u64) {
         let kind = if self.is_direct { "direct-store" } else { "backing-store" };
-        *out += &format!("    <{kind} {}>\n", value(&self.path));
+        *out += &format!("    <{kind} {}>\n", quote_value(&self.path));
         push_directive(out, 2, "lun", &lun.to_string());
         self.options.iter().for_each(|(name, value)| push_directive(out, 2, name, value));
         self.lines.iter().for_each(|(name, value)| push_directive(out, 2, name, value));
@@ -210,7 +216,7 @@ impl LunSection {
     }
 }
 
-fn value(text: &str) -> String {
+fn quote_value(text: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "/._-:,@+".contains(c);
     // Escape control characters, so that a value cannot start a new line.
     if !text.is_empty() && text.chars().all(is_plain) {
@@ -221,5 +227,5 @@ fn value(text: &str) -> String {
 }
 
 fn push_directive(out: &mut String, depth: usize, name: &str, text: &str) {
-    *out += &format!("{}{name} {}\n", "    ".repeat(depth), value(text));
+    *out += &format!("{}{name} {}\n", "    ".repeat(depth), quote_value(text));
 }

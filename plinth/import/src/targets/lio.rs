@@ -158,7 +158,7 @@ pub(super) fn convert(
         false => anyhow!("{}: {e}", input.name),
     })?;
     let mut conf = TargetsConfModel::default();
-    saved.fabric_modules.iter().try_for_each(|module| lio_access::discovery(module, &mut conf))?;
+    saved.fabric_modules.iter().try_for_each(|module| lio_access::convert_discovery(module, &mut conf))?;
     for fabric in &saved.targets {
         let name = &fabric.wwn;
         match check_target_name(name) {
@@ -173,7 +173,7 @@ pub(super) fn convert(
                 bail!("{}: {name} is defined twice", input.name);
             }
             Ok(()) => {
-                let target = target(fabric, &saved, &mut conf, host_info, plan);
+                let target = convert_target(fabric, &saved, &mut conf, host_info, plan);
                 plan.note_imported(format!("target {name}: {}", target.summary()));
                 conf.targets.insert(name.clone(), target);
             }
@@ -229,7 +229,7 @@ fn share_devices(conf: &mut TargetsConfModel) {
     }
 }
 
-fn target(
+fn convert_target(
     fabric: &FabricTarget,
     saved: &SaveConfig,
     conf: &mut TargetsConfModel,
@@ -237,11 +237,13 @@ fn target(
     plan: &mut ImportPlan,
 ) -> TargetSection {
     let (name, mut target) = (&fabric.wwn, TargetSection::default());
-    let Some(group) = lio_access::portals(name, &fabric.tpgs, &mut target, conf, plan) else { return target };
+    let Some(group) = lio_access::convert_portals(name, &fabric.tpgs, &mut target, conf, plan) else {
+        return target;
+    };
     for (key, default) in KEYS {
         let Some(value) = text(&group.parameters, key).filter(|value| value != default) else { continue };
         if value == "CRC32C" {
-            plan.changed(format!(
+            plan.note_changed(format!(
                 "{name}: {key} is offered but not enforced: an initiator that declines it can still log in"
             ));
         }
@@ -253,14 +255,14 @@ fn target(
     // Maps each LUN's index in the portal group to its new number.
     let mut numbers = BTreeMap::new();
     for lun in &group.luns {
-        let what = format!("{name} LUN {}", lun.index);
+        let label = format!("{name} LUN {}", lun.index);
         let object = saved.storage_objects.iter().find(|object| object.path() == lun.storage_object);
         let unit = object
             .with_context(|| format!("storage object {} does not exist", lun.storage_object))
             .and_then(|object| {
-                let unit = object.lun_section(lun, &what, plan)?;
+                let unit = object.lun_section(lun, &label, plan)?;
                 report_problems(
-                    &what,
+                    &label,
                     &unit.path,
                     object.size.filter(|_| object.plugin == "fileio"),
                     host_info,
@@ -268,28 +270,29 @@ fn target(
                 );
                 Ok(unit)
             });
-        // Number 0 belongs to the controller. A LUN gets another number, and is only mapped to 0 for initiators.
+        // LUN 0 is reserved for the controller. LIO's LUN 0 therefore gets another number, which is mapped back to 0 for
+        // initiators.
         let is_free = |number: &u64| {
             !target.luns.contains_key(number) && group.luns.iter().all(|lun| lun.index != *number)
         };
         let number = if lun.index == 0 { (1..).find(is_free).unwrap_or_default() } else { lun.index };
         match unit {
             Ok(_) if target.luns.contains_key(&number) => {
-                plan.note_not_imported(format!("{what} is defined twice"));
+                plan.note_not_imported(format!("{label} is defined twice"));
             }
             Ok(unit) => {
                 if number != lun.index {
-                    plan.changed(format!(
-                        "{what} appears as LUN {number} in tgtadm; initiators still see LUN 0"
+                    plan.note_changed(format!(
+                        "{label} appears as LUN {number} in tgtadm; initiators still see LUN 0"
                     ));
                 }
                 numbers.insert(lun.index, number);
                 target.luns.insert(number, unit);
             }
-            Err(error) => plan.note_not_imported(format!("{what}: {error:#}")),
+            Err(error) => plan.note_not_imported(format!("{label}: {error:#}")),
         }
     }
-    lio_access::initiators(name, group, &numbers, &mut target, conf, plan);
+    lio_access::convert_initiators(name, group, &numbers, &mut target, conf, plan);
     target
 }
 
@@ -298,14 +301,14 @@ impl StorageObject {
         format!("/backstores/{}/{}", self.plugin, self.name)
     }
 
-    fn is(&self, attribute: &str) -> bool {
+    fn is_set(&self, attribute: &str) -> bool {
         flag(self.attributes.get(attribute)) == Some(true)
     }
 
     /// Returns the LUN with its backing store, and LIO's product name for that kind of store.
-    fn store(&self, what: &str, plan: &mut ImportPlan) -> Result<(LunSection, &'static str)> {
+    fn store(&self, label: &str, plan: &mut ImportPlan) -> Result<(LunSection, &'static str)> {
         if let Some(config) = self.config.strip_prefix("rbd/").filter(|_| self.plugin == "user") {
-            return Ok((ceph::convert_tcmu_lun(config, what, plan)?, TCMU));
+            return Ok((ceph::convert_tcmu_lun(config, label, plan)?, TCMU));
         }
         let mut unit = LunSection { path: self.dev.clone(), ..LunSection::default() };
         let options = &mut unit.options;
@@ -334,8 +337,8 @@ impl StorageObject {
         Ok((unit, model))
     }
 
-    fn lun_section(&self, lun: &Lun, what: &str, plan: &mut ImportPlan) -> Result<LunSection> {
-        let (mut unit, model) = self.store(what, plan)?;
+    fn lun_section(&self, lun: &Lun, label: &str, plan: &mut ImportPlan) -> Result<LunSection> {
+        let (mut unit, model) = self.store(label, plan)?;
         // tgtadm's parameters are separated by commas.
         if self.wwn.contains(',') || model.contains(',') {
             bail!("the wwn and product name of {} must not contain a comma", self.path());
@@ -345,7 +348,7 @@ impl StorageObject {
         let is_tcmu = model == TCMU;
         // The kernel truncates the name to 15 characters.
         let alias = self.name.chars().take(15).collect::<String>();
-        let model = if self.is("emulate_model_alias") && !is_tcmu { &alias } else { model };
+        let model = if self.is_set("emulate_model_alias") && !is_tcmu { &alias } else { model };
         [
             ("vendor_id", "LIO-ORG"),
             ("product_id", model),
@@ -354,8 +357,8 @@ impl StorageObject {
         .iter()
         .for_each(|(name, value)| set(options, name, *value));
         if self.wwn.is_empty() {
-            plan.changed(format!(
-                "{what} has no wwn, so LIO generated a new one at each start; it now gets a stable one"
+            plan.note_changed(format!(
+                "{label} has no wwn, so LIO generated a new one at each start; it now gets a stable one"
             ));
         } else {
             // The NAA ID consists of the company ID and as many of the serial number's hex digits as fit.
@@ -373,22 +376,22 @@ impl StorageObject {
         if is_passive {
             set(options, "online", "0");
             plan.note_not_imported(format!(
-                "{what} is OFFLINE: its ALUA group is not active, and port states are not imported"
+                "{label} is OFFLINE: its ALUA group is not active, and port states are not imported"
             ));
         } else if self.alua_tpgs.len() > 1 {
-            plan.changed(format!(
-                "{what}: each portal group becomes an ALUA group, and all are active/optimized"
+            plan.note_changed(format!(
+                "{label}: each portal group becomes an ALUA group, and all are active/optimized"
             ));
         }
         let flags = [
             ("readonly", flag(Some(&self.readonly)) == Some(true)),
-            ("thin_provisioning", self.is("emulate_tpu") || self.is("emulate_tpws")),
-            ("rotation_rate", self.is("is_nonrot")),
+            ("thin_provisioning", self.is_set("emulate_tpu") || self.is_set("emulate_tpws")),
+            ("rotation_rate", self.is_set("is_nonrot")),
         ];
         flags.iter().filter(|(_, on)| *on).for_each(|(name, _)| set(options, name, "1"));
-        if self.is("pi_prot_type") {
+        if self.is_set("pi_prot_type") {
             plan.note_not_imported(format!(
-                "{what}: protection information (pi_prot_type) is not supported; the data is served without it"
+                "{label}: protection information (pi_prot_type) is not supported; the data is served without it"
             ));
         }
         Ok(unit)

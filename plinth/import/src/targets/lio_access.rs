@@ -57,7 +57,7 @@ impl Chap {
     }
 }
 
-pub(super) fn discovery(module: &Map, conf: &mut TargetsConfModel) -> Result<()> {
+pub(super) fn convert_discovery(module: &Map, conf: &mut TargetsConfModel) -> Result<()> {
     if flag(module.get("discovery_enable_auth")) == Some(true) {
         conf.discovery = Chap::of(module, "discovery_").users(conf).context("discovery")?;
         if conf.discovery.incoming.is_empty() {
@@ -68,12 +68,13 @@ pub(super) fn discovery(module: &Map, conf: &mut TargetsConfModel) -> Result<()>
 }
 
 /// Makes the daemon listen on each of a target's `portals` that its default listener does not cover.
-pub(super) fn listen(conf: &mut TargetsConfModel, portals: &[String]) {
+pub(super) fn add_listeners(conf: &mut TargetsConfModel, portals: &[String]) {
     let addresses = portals.iter().filter_map(|portal| portal.split('/').next()?.parse::<SocketAddr>().ok());
     for new in addresses.filter(|address| address.port() != PORT) {
-        let is = |portal: &String, test: &dyn Fn(SocketAddr) -> bool| portal.parse().is_ok_and(test);
-        if !conf.portals.iter().any(|portal| is(portal, &|existing| covers(existing, new))) {
-            conf.portals.retain(|portal| !is(portal, &|existing| covers(new, existing)));
+        let portal_matches =
+            |portal: &String, test: &dyn Fn(SocketAddr) -> bool| portal.parse().is_ok_and(test);
+        if !conf.portals.iter().any(|portal| portal_matches(portal, &|existing| covers(existing, new))) {
+            conf.portals.retain(|portal| !portal_matches(portal, &|existing| covers(new, existing)));
             conf.portals.push(new.to_string());
         }
     }
@@ -84,12 +85,12 @@ impl PortalGroup {
         flag(Some(&self.enable)) != Some(false)
     }
 
-    fn is(&self, attribute: &str, default: bool) -> bool {
+    fn is_set(&self, attribute: &str, default: bool) -> bool {
         flag(self.attributes.get(attribute)).unwrap_or(default)
     }
 
     /// All settings that decide which initiator sees which LUN, for comparing portal groups.
-    fn offer(&self) -> impl PartialEq + '_ {
+    fn access_settings(&self) -> impl PartialEq + '_ {
         let object =
             |index: u64| self.luns.iter().find(|lun| lun.index == index).map(|lun| &lun.storage_object);
         let acl = |acl: &Acl| {
@@ -106,7 +107,7 @@ impl PortalGroup {
     }
 
     fn addresses(&self, name: &str, plan: &mut ImportPlan) -> Vec<String> {
-        let mut all = Vec::new();
+        let mut addresses = Vec::new();
         for portal in &self.portals {
             let (host, port) = (
                 text(portal, "ip_address").unwrap_or_default(),
@@ -126,24 +127,26 @@ impl PortalGroup {
                 ));
             }
             // In the kernel, a socket on the IPv6 wildcard address also accepts IPv4.
-            let also = (ip.is_ipv6() && ip.is_unspecified()).then_some(Ipv4Addr::UNSPECIFIED.into());
+            let ipv4_wildcard = (ip.is_ipv6() && ip.is_unspecified()).then_some(Ipv4Addr::UNSPECIFIED.into());
             let tag = self.tag.filter(|tag| *tag != 1).map_or(String::new(), |tag| format!("/{tag}"));
-            for word in [ip].into_iter().chain(also).map(|ip| format!("{}{tag}", SocketAddr::new(ip, port))) {
+            for word in
+                [ip].into_iter().chain(ipv4_wildcard).map(|ip| format!("{}{tag}", SocketAddr::new(ip, port)))
+            {
                 match check_target_parameter(initiator_access::PORTALS_PARAMETER, &word) {
-                    Ok(()) => all.push(word),
+                    Ok(()) => addresses.push(word),
                     Err(_) => plan.note_not_imported(format!(
                         "{name}: portal {word}: the portal group tag must be between 1 and 4095"
                     )),
                 }
             }
         }
-        all
+        addresses
     }
 }
 
 /// Gives `target` the portals of its first reachable group, and of all groups with the same access settings. Returns that first
 /// group.
-pub(super) fn portals<'a>(
+pub(super) fn convert_portals<'a>(
     name: &str,
     groups: &'a [PortalGroup],
     target: &mut TargetSection,
@@ -155,22 +158,22 @@ pub(super) fn portals<'a>(
     let mut portals = Vec::new();
     for group in groups {
         let tag = group.tag.unwrap_or(1);
-        match (group.is_enabled(), group.offer() == first.offer()) {
+        match (group.is_enabled(), group.access_settings() == first.access_settings()) {
             (true, true) => portals.extend(group.addresses(name, plan)),
             (true, false) => plan.note_not_imported(format!(
                 "{name} tpg{tag} and its portals: its LUNs, initiators or passwords differ from those of tpg{}, but they must be the \
                  same on all portals of a target",
                 first.tag.unwrap_or(1)
             )),
-            (false, _) => plan.changed(format!("{name} tpg{tag} is disabled: its portals accept no logins")),
+            (false, _) => plan.note_changed(format!("{name} tpg{tag} is disabled: its portals accept no logins")),
         }
     }
     if portals.is_empty() {
         set(&mut target.options, "state", "offline");
-        plan.changed(format!("{name} is offline because LIO does not serve it on any portal"));
+        plan.note_changed(format!("{name} is offline because LIO does not serve it on any portal"));
         portals = first.addresses(name, plan);
     } else {
-        listen(conf, &portals);
+        add_listeners(conf, &portals);
     }
     target.options.extend(
         (!portals.is_empty()).then(|| (initiator_access::PORTALS_PARAMETER.into(), portals.join(" "))),
@@ -180,7 +183,7 @@ pub(super) fn portals<'a>(
 
 /// Gives `target` the access rules, accounts and LUN mappings of `group`. `numbers` maps the group's LUN indexes to the new
 /// numbers.
-pub(super) fn initiators(
+pub(super) fn convert_initiators(
     name: &str,
     group: &PortalGroup,
     numbers: &BTreeMap<u64, u64>,
@@ -195,12 +198,12 @@ pub(super) fn initiators(
     invalid.iter().for_each(|acl| {
         plan.note_not_imported(format!("{name}: '{}' is not a valid initiator name", acl.node_wwn));
     });
-    let is_open = group.is("generate_node_acls", false);
+    let is_open = group.is_set("generate_node_acls", false);
     match is_open {
         true => target.addresses.push("ALL".into()),
         false => target.names.extend(acls.iter().map(|acl| acl.node_wwn.clone())),
     }
-    accounts(name, group, &acls, target, conf, plan);
+    convert_accounts(name, group, &acls, target, conf, plan);
     for (index, number) in numbers {
         let mapping = |lun: u64, read_only: bool| {
             format!(
@@ -210,10 +213,10 @@ pub(super) fn initiators(
             )
         };
         let hidden = format!("/{NO_INITIATORS}");
-        let mut all: Vec<(&str, String)> = Vec::new();
+        let mut mappings: Vec<(&str, String)> = Vec::new();
         for acl in &acls {
             let mut mapped = acl.mapped_luns.iter().filter(|mapped| mapped.tpg_lun == *index);
-            all.push((
+            mappings.push((
                 &acl.node_wwn,
                 mapped
                     .next()
@@ -227,21 +230,21 @@ pub(super) fn initiators(
             }
         }
         // An initiator that is admitted later must not see LUNs that LIO would hide from it.
-        let others = is_open.then(|| mapping(*index, group.is("demo_mode_write_protect", true)));
-        all.retain(|(_, acl_mapping)| acl_mapping != others.as_ref().unwrap_or(&hidden));
-        all.extend(others.map(|mapping| (OTHER_INITIATORS, mapping)));
-        let words = all
+        let default_mapping = is_open.then(|| mapping(*index, group.is_set("demo_mode_write_protect", true)));
+        mappings.retain(|(_, acl_mapping)| acl_mapping != default_mapping.as_ref().unwrap_or(&hidden));
+        mappings.extend(default_mapping.map(|mapping| (OTHER_INITIATORS, mapping)));
+        let entries = mappings
             .iter()
             .map(|(initiator, mapping)| format!("{initiator}{mapping}"))
             .collect::<Vec<_>>()
             .join(" ");
-        if let Some(unit) = target.luns.get_mut(number).filter(|_| words != OTHER_INITIATORS) {
-            set(&mut unit.options, "initiators", if words.is_empty() { NO_INITIATORS } else { &words });
+        if let Some(unit) = target.luns.get_mut(number).filter(|_| entries != OTHER_INITIATORS) {
+            set(&mut unit.options, "initiators", if entries.is_empty() { NO_INITIATORS } else { &entries });
         }
     }
 }
 
-fn accounts(
+fn convert_accounts(
     name: &str,
     group: &PortalGroup,
     acls: &[&Acl],
@@ -250,20 +253,20 @@ fn accounts(
     plan: &mut ImportPlan,
 ) {
     let methods = text(&group.parameters, "AuthMethod").unwrap_or("CHAP,None".into());
-    let is_required = group.is("authentication", true) || !methods.contains("None");
+    let is_required = group.is_set("authentication", true) || !methods.contains("None");
     // Returns `None` if the initiator cannot log in.
     let mut users = |initiator: &str, map: &Map, is_required: bool| {
         let chap = Chap::of(map, "chap_");
         match chap.users(conf) {
             Ok(users) if users.incoming.is_empty() && is_required => {
-                plan.changed(format!(
+                plan.note_changed(format!(
                     "{name} requires CHAP but has no account for {initiator}, which therefore cannot log in, as with LIO"
                 ));
                 None
             }
             Ok(users) => {
                 if !is_required && !users.incoming.is_empty() {
-                    plan.changed(format!("{name} now requires a password from {initiator}; LIO had one configured, but also accepted logins without CHAP"));
+                    plan.note_changed(format!("{name} now requires a password from {initiator}; LIO had one configured, but also accepted logins without CHAP"));
                 }
                 Some(users)
             }
@@ -274,7 +277,7 @@ fn accounts(
         }
     };
     let default_users = group
-        .is("generate_node_acls", false)
+        .is_set("generate_node_acls", false)
         .then(|| users("an initiator without an ACL", &group.other_fields, is_required));
     let acl_users = |acl: &&Acl| {
         users(
@@ -288,7 +291,7 @@ fn accounts(
         Some(first) if per_acl.iter().all(|other| other == first) => first.clone(),
         _ => Some(ChapUsers::default()),
     });
-    let mut words = Vec::new();
+    let mut entries = Vec::new();
     for (acl, own_users) in acls.iter().zip(per_acl).filter(|(_, own_users)| *own_users != common) {
         let names = own_users.map_or(vec![NO_USER.into()], |users| users.all().cloned().collect());
         match names.is_empty() {
@@ -296,12 +299,12 @@ fn accounts(
                 "{name}: {} needed no password, but now needs the one that all other initiators use",
                 acl.node_wwn
             )),
-            false => words.push(format!("{}/{}", acl.node_wwn, names.join("/"))),
+            false => entries.push(format!("{}/{}", acl.node_wwn, names.join("/"))),
         }
     }
-    target
-        .options
-        .extend((!words.is_empty()).then(|| (initiator_access::ACCOUNTS_PARAMETER.into(), words.join(" "))));
+    target.options.extend(
+        (!entries.is_empty()).then(|| (initiator_access::ACCOUNTS_PARAMETER.into(), entries.join(" "))),
+    );
     match common {
         Some(users) => target.users = users,
         None => set(&mut target.options, "AuthMethod", "CHAP"),

@@ -75,7 +75,7 @@ fn build_plan(inputs: &[InputFile], host_info: &HostInfo, plan: &mut ImportPlan)
     let main = std::path::absolute(&main).unwrap_or(main);
     let lio_path = main.with_file_name(LIO_FILE);
     let mut files = Overlay { system: SystemFiles(host_info.root.clone()), files: BTreeMap::new() };
-    let present = match input::bytes(&main) {
+    let existing_text = match input::bytes(&main) {
         Ok(bytes) => input::decoded(&bytes),
         Err(e) if e.kind() == io::ErrorKind::NotFound => files.files.entry(main.clone()).or_default().clone(),
         Err(e) => bail!("{}: {e}", main.display()),
@@ -95,8 +95,9 @@ fn build_plan(inputs: &[InputFile], host_info: &HostInfo, plan: &mut ImportPlan)
     }
 
     let head = "# Written by plinth import. Initiators know each disk by its scsi_sn, scsi_id and naa.\n";
-    let mut text = tgt_conf.as_ref().map_or_else(|| present.clone(), |conf| format!("{head}{}", conf.text()));
-    if (lio_conf.is_some() || includes(&present)) && !includes(&text) {
+    let mut text =
+        tgt_conf.as_ref().map_or_else(|| existing_text.clone(), |conf| format!("{head}{}", conf.text()));
+    if (lio_conf.is_some() || includes(&existing_text)) && !includes(&text) {
         text += &format!("{}{include}\n", if text.is_empty() { "" } else { "\n" });
     }
     files.files.insert(main.clone(), text.clone());
@@ -105,7 +106,7 @@ fn build_plan(inputs: &[InputFile], host_info: &HostInfo, plan: &mut ImportPlan)
     check(&files.load(&main)?, tgt_conf.iter().chain(&lio_conf))?;
     lio_text.into_iter().for_each(|text| plan.write(lio_path.clone(), text));
     plan.write(main, text);
-    plan.changed("persistent reservations are not imported: initiators must register again");
+    plan.note_changed("persistent reservations are not imported: initiators must register again");
     plan.add_final_todo(
         "start plinthd; initiators that are waiting for the target resume, and others log in again",
     );
@@ -113,14 +114,14 @@ fn build_plan(inputs: &[InputFile], host_info: &HostInfo, plan: &mut ImportPlan)
 }
 
 /// Verifies that the daemon parses the new files as intended.
-fn check<'a>(read: &LoadedConfig, expected: impl Iterator<Item = &'a TargetsConfModel>) -> Result<()> {
-    let found = TargetsConfModel::of(&read.conf);
+fn check<'a>(loaded: &LoadedConfig, expected: impl Iterator<Item = &'a TargetsConfModel>) -> Result<()> {
+    let found = TargetsConfModel::of(&loaded.conf);
     for conf in expected {
         for (name, target) in &conf.targets {
-            if let Some(e) = read.conf.refused.get(name) {
+            if let Some(e) = loaded.conf.refused.get(name) {
                 bail!("{name} would be rejected: {}; is it already in targets.conf?", e.message);
             }
-            let plain = |t: &conf::TargetSection| {
+            let comparable = |t: &conf::TargetSection| {
                 let paths: Vec<_> = t
                     .luns
                     .iter()
@@ -128,13 +129,13 @@ fn check<'a>(read: &LoadedConfig, expected: impl Iterator<Item = &'a TargetsConf
                     .collect();
                 (paths, t.users.clone(), t.names.clone(), t.addresses.len())
             };
-            if found.targets.get(name).map(plain) != Some(plain(target)) {
+            if found.targets.get(name).map(comparable) != Some(comparable(target)) {
                 bail!(
                     "{name} is already in targets.conf, or has a name or path that targets.conf cannot represent"
                 );
             }
         }
-        if let Some(login) = conf::logins(&read.conf)
+        if let Some(login) = conf::logins(&loaded.conf)
             .find(|l| conf.accounts.get(&l.user).is_some_and(|password| *password != l.password))
         {
             bail!(
@@ -147,19 +148,19 @@ fn check<'a>(read: &LoadedConfig, expected: impl Iterator<Item = &'a TargetsConf
 }
 
 /// Reports problems with a LUN's backing file or device.
-fn report_problems(what: &str, path: &str, bytes: Option<u64>, host_info: &HostInfo, plan: &mut ImportPlan) {
-    if !host_info.is_real || !path.starts_with('/') {
+fn report_problems(label: &str, path: &str, bytes: Option<u64>, host_info: &HostInfo, plan: &mut ImportPlan) {
+    if !host_info.may_probe || !path.starts_with('/') {
         return;
     }
     match (std::fs::metadata(path), bytes) {
-        (Err(e), _) => plan.add_todo(format!("{what} requires {path}, which is not accessible: {e}")),
+        (Err(e), _) => plan.add_todo(format!("{label} requires {path}, which is not accessible: {e}")),
         (Ok(file), Some(bytes)) if file.is_file() && file.len() < bytes => plan.add_todo(format!(
-            "{what} had {bytes} bytes, but would shrink to the {} bytes of its file: run `truncate -s {bytes} {}`",
+            "{label} had {bytes} bytes, but would shrink to the {} bytes of its file: run `truncate -s {bytes} {}`",
             file.len(),
             tool::output::escape_for_shell(path)
         )),
         (Ok(file), Some(bytes)) if file.is_file() && file.len() > bytes => {
-            plan.changed(format!("{what} had {bytes} bytes, and grows to the {} bytes of its file", file.len()));
+            plan.note_changed(format!("{label} had {bytes} bytes, and grows to the {} bytes of its file", file.len()));
         }
         _ => {}
     }

@@ -1,5 +1,5 @@
 //! Converts tgt's targets. A running daemon's state shows what initiators actually see. targets.conf adds the passwords and the
-//! settings that the daemon does not show. A dump has the least information.
+//! settings that the daemon does not show. The output of `tgt-admin --dump` has the least information.
 
 use std::path::Path;
 
@@ -30,44 +30,44 @@ pub(super) fn convert(
 ) -> Result<Option<TargetsConfModel>> {
     let sources =
         inputs.iter().filter(|input| matches!(input.kind, InputKind::TargetsConf | InputKind::TgtDump));
-    let (mut sources, shown): (Vec<&InputFile>, _) =
+    let (mut sources, live): (Vec<&InputFile>, _) =
         (sources.collect(), single_of_kind(inputs, InputKind::TgtShow, plan));
-    if sources.is_empty() && shown.is_none() {
+    if sources.is_empty() && live.is_none() {
         return Ok(None);
     }
     sources.sort_by_key(|input| input.kind == InputKind::TgtDump);
-    let present = files.load(main)?.conf;
-    let before = TargetsConfModel::of(&present);
+    let existing = files.load(main)?.conf;
+    let before = TargetsConfModel::of(&existing);
     let (mut conf, mut imported) = (before.clone(), Vec::<String>::new());
     for input in sources {
         files.files.entry(input.path.clone()).or_insert_with(|| input.text.clone());
-        let read = files.load(&input.path)?;
-        read.warnings.iter().for_each(|warning| plan.changed(warning));
-        refused(&read.conf, plan);
+        let parsed_conf = files.load(&input.path)?;
+        parsed_conf.warnings.iter().for_each(|warning| plan.note_changed(warning));
+        report_refused_targets(&parsed_conf.conf, plan);
         let is_dump = input.kind == InputKind::TgtDump && !input.is_at(main);
-        for (name, mut target) in assign_target_ids(&read.conf, is_dump) {
+        for (name, mut target) in assign_target_ids(&parsed_conf.conf, is_dump) {
             if is_dump {
                 ceph::find_in_dump(input, &name, &mut target, plan);
             }
-            if is_dump && shown.is_none() && !conf.targets.contains_key(&name) {
-                from_dump(&name, &mut target, host_info, plan);
+            if is_dump && live.is_none() && !conf.targets.contains_key(&name) {
+                set_offline_unless_trusted(&name, &mut target, host_info, plan);
             }
             if !is_dump || !conf.targets.contains_key(&name) {
                 conf.targets.insert(name.clone(), target);
-            } else if let Some((_, known)) = assign_target_ids(&present, false)
+            } else if let Some((_, known)) = assign_target_ids(&existing, false)
                 .into_iter()
-                .find(|(present_name, _)| *present_name == name && !imported.contains(present_name))
+                .find(|(existing_name, _)| *existing_name == name && !imported.contains(existing_name))
             {
                 conf.targets.insert(name.clone(), known);
             }
             imported.push(name);
         }
-        globals(&mut conf, &read.conf, &imported, plan)?;
+        merge_globals(&mut conf, &parsed_conf.conf, &imported, plan)?;
     }
-    if let Some(input) = shown {
-        imported.extend(from_daemon(input, &mut conf, plan)?);
+    if let Some(input) = live {
+        imported.extend(merge_live_state(input, &mut conf, plan)?);
     } else if !imported.is_empty() {
-        plan.changed("target IDs and LUNs, from which tgt derives serial numbers, are assumed to be as after a fresh start; portals on \
+        plan.note_changed("target IDs and LUNs, from which tgt derives serial numbers, are assumed to be as after a fresh start; portals on \
                  tgtd's command line are unknown. Import while tgtd is running to get the actual values");
     }
     conf.accounts.retain(|_, password| password != NO_PASSWORD);
@@ -91,9 +91,11 @@ pub(super) fn convert(
     if imported.is_empty() || conf == before {
         return Ok(None);
     }
-    refused(&present, plan);
+    report_refused_targets(&existing, plan);
     if main.exists() {
-        plan.changed("the new targets.conf is a single file: includes are inlined, and comments are dropped");
+        plan.note_changed(
+            "the new targets.conf is a single file: includes are inlined, and comments are dropped",
+        );
     }
     plan.add_todo(
         "stop tgt, which does not understand all directives in the new file: `systemctl disable --now tgt`",
@@ -108,16 +110,20 @@ fn unknown_discovery_password(user: &str) -> Error {
     )
 }
 
-fn refused(read: &TargetsConf, plan: &mut ImportPlan) {
-    read.refused.iter().for_each(|(name, reason)| plan.note_not_imported(format!("target {name}: {reason}")));
+fn report_refused_targets(parsed_conf: &TargetsConf, plan: &mut ImportPlan) {
+    parsed_conf
+        .refused
+        .iter()
+        .for_each(|(name, reason)| plan.note_not_imported(format!("target {name}: {reason}")));
 }
 
 /// Returns the targets with the IDs that tgt-admin would assign in an empty daemon. A dump lists LUNs in numerical order.
-fn assign_target_ids(read: &TargetsConf, is_dump: bool) -> Vec<(String, TargetSection)> {
-    let names: std::collections::BTreeSet<&String> = read.targets.keys().chain(read.refused.keys()).collect();
+fn assign_target_ids(parsed_conf: &TargetsConf, is_dump: bool) -> Vec<(String, TargetSection)> {
+    let names: std::collections::BTreeSet<&String> =
+        parsed_conf.targets.keys().chain(parsed_conf.refused.keys()).collect();
     let (mut all, mut tid) = (Vec::new(), 0_i32);
     for name in names {
-        let parsed = read.targets.get(name);
+        let parsed = parsed_conf.targets.get(name);
         tid = parsed.and_then(|target| target.tid).unwrap_or(tid.saturating_add(1));
         let Some(parsed) = parsed else { continue };
         let mut target = TargetSection::of(parsed);
@@ -133,7 +139,12 @@ fn assign_target_ids(read: &TargetsConf, is_dump: bool) -> Vec<(String, TargetSe
     all
 }
 
-fn from_dump(name: &str, target: &mut TargetSection, host_info: &HostInfo, plan: &mut ImportPlan) {
+fn set_offline_unless_trusted(
+    name: &str,
+    target: &mut TargetSection,
+    host_info: &HostInfo,
+    plan: &mut ImportPlan,
+) {
     if !host_info.trusts_dump {
         set(&mut target.options, "state", "offline");
         plan.note_not_imported(format!(
@@ -144,13 +155,13 @@ fn from_dump(name: &str, target: &mut TargetSection, host_info: &HostInfo, plan:
 }
 
 /// Merges the accounts, options and portals. `imported` names the targets that the import replaces.
-fn globals(
+fn merge_globals(
     conf: &mut TargetsConfModel,
-    read: &TargetsConf,
+    parsed_conf: &TargetsConf,
     imported: &[String],
     plan: &mut ImportPlan,
 ) -> Result<()> {
-    let new = TargetsConfModel::of(read);
+    let new = TargetsConfModel::of(parsed_conf);
     // A user has one password for all targets.
     let other_targets = conf.targets.iter().filter(|(name, _)| !imported.contains(name));
     let discovery = ("discovery", &conf.discovery);
@@ -166,8 +177,8 @@ fn globals(
             );
         }
     }
-    for login in logins(read).filter(|login| new.accounts.get(&login.user) != Some(&login.password)) {
-        plan.changed(format!(
+    for login in logins(parsed_conf).filter(|login| new.accounts.get(&login.user) != Some(&login.password)) {
+        plan.note_changed(format!(
             "{}: user {} keeps the password from an earlier line, as with tgt",
             login.at, login.user
         ));
@@ -188,24 +199,28 @@ fn globals(
 
 /// Removes the users whose password is unknown. Returns true if there were incoming users and none remain.
 fn drop_passwordless_users(
-    what: &str,
+    label: &str,
     users: &mut ChapUsers,
     accounts: &super::conf::SingleOptions,
     plan: &mut ImportPlan,
 ) -> bool {
-    let had_some = !users.incoming.is_empty();
+    let had_incoming = !users.incoming.is_empty();
     for user in users.all().filter(|user| !accounts.contains_key(*user)) {
         plan.note_not_imported(format!(
-            "{what}: tgt does not reveal the password of {user}, who cannot log in until you add it to targets.conf"
+            "{label}: tgt does not reveal the password of {user}, who cannot log in until you add it to targets.conf"
         ));
     }
     users.incoming.retain(|user| accounts.contains_key(user));
     users.outgoing.take_if(|user| !accounts.contains_key(user));
-    had_some && users.incoming.is_empty()
+    had_incoming && users.incoming.is_empty()
 }
 
 /// Updates the targets to match the daemon's state, and returns their names.
-fn from_daemon(input: &InputFile, conf: &mut TargetsConfModel, plan: &mut ImportPlan) -> Result<Vec<String>> {
+fn merge_live_state(
+    input: &InputFile,
+    conf: &mut TargetsConfModel,
+    plan: &mut ImportPlan,
+) -> Result<Vec<String>> {
     let portals =
         input.text.lines().filter_map(|line| Some(line.strip_prefix("Portal: ")?.trim().replace(',', "/")));
     let mut portals: Vec<String> = portals.collect();
@@ -213,7 +228,7 @@ fn from_daemon(input: &InputFile, conf: &mut TargetsConfModel, plan: &mut Import
     if portals == ["0.0.0.0:3260/1", "[::]:3260/1"] {
         portals.clear();
     }
-    super::lio_access::listen(conf, &portals);
+    super::lio_access::add_listeners(conf, &portals);
     let system =
         input.text.split("\nTarget ").next().filter(|head| head.starts_with("System:")).unwrap_or_default();
     let users = system.split_once("Account information:\n").map(|(_, users)| users).unwrap_or_default();
@@ -225,51 +240,51 @@ fn from_daemon(input: &InputFile, conf: &mut TargetsConfModel, plan: &mut Import
         }
     }
     let mut names = Vec::new();
-    for (shown, unsupported) in parse_target_show(&input.text) {
-        if shown.luns.is_empty() {
+    for (live, unsupported) in parse_target_show(&input.text) {
+        if live.luns.is_empty() {
             bail!(
                 "{}: {} has no LUN 0; the text is incomplete or has lost its indentation",
                 input.name,
-                shown.name
+                live.name
             );
         }
         for (lun, kind) in unsupported {
-            plan.note_not_imported(format!("{} LUN {lun}: {kind} is not supported", shown.name));
+            plan.note_not_imported(format!("{} LUN {lun}: {kind} is not supported", live.name));
         }
-        if !conf.targets.contains_key(&shown.name) {
-            plan.changed(format!(
+        if !conf.targets.contains_key(&live.name) {
+            plan.note_changed(format!(
                 "{} is not in any targets.conf: tgt does not show its vendor, product, write cache or iSCSI keys, so tgt's defaults \
                  are assumed",
-                shown.name
+                live.name
             ));
         }
-        let tid = shown.tid.to_string();
+        let tid = live.tid.to_string();
         for (_, other) in conf
             .targets
             .iter_mut()
-            .filter(|(name, t)| **name != shown.name && t.options.get(TID) == Some(&tid))
+            .filter(|(name, t)| **name != live.name && t.options.get(TID) == Some(&tid))
         {
             other.options.remove(TID);
         }
-        let target = conf.targets.entry(shown.name.clone()).or_default();
-        apply_live_target_state(target, &shown, plan);
+        let target = conf.targets.entry(live.name.clone()).or_default();
+        apply_live_target_state(target, &live, plan);
         if !portals.is_empty() {
             set(&mut target.options, initiator_access::PORTALS_PARAMETER, portals.join(" "));
         }
-        names.push(shown.name);
+        names.push(live.name);
     }
     Ok(names)
 }
 
-fn apply_live_target_state(target: &mut TargetSection, shown: &SavedTarget, plan: &mut ImportPlan) {
-    set(&mut target.options, TID, shown.tid.to_string());
+fn apply_live_target_state(target: &mut TargetSection, live: &SavedTarget, plan: &mut ImportPlan) {
+    set(&mut target.options, TID, live.tid.to_string());
     target.options.remove("state");
-    target.options.extend((!shown.ready).then(|| ("state".into(), "offline".into())));
+    target.options.extend((!live.ready).then(|| ("state".into(), "offline".into())));
     target.users =
-        ChapUsers { incoming: shown.bindings.incoming.clone(), outgoing: shown.bindings.outgoing.clone() };
-    (target.addresses, target.names) = (shown.acl.addresses.clone(), shown.acl.names.clone());
+        ChapUsers { incoming: live.bindings.incoming.clone(), outgoing: live.bindings.outgoing.clone() };
+    (target.addresses, target.names) = (live.acl.addresses.clone(), live.acl.names.clone());
     let mut known: Vec<LunSection> = std::mem::take(&mut target.luns).into_values().collect();
-    for SavedLun(spec) in shown.luns.iter().filter(|unit| unit.0.lun != 0) {
+    for SavedLun(spec) in live.luns.iter().filter(|unit| unit.0.lun != 0) {
         let path = spec.path.clone().unwrap_or_default();
         let mut unit = known.extract_if(.., |unit| unit.path == path).next().unwrap_or_default();
         unit.path = path;
@@ -277,15 +292,15 @@ fn apply_live_target_state(target: &mut TargetSection, shown: &SavedTarget, plan
         target.luns.insert(spec.lun, unit);
     }
     for unit in known {
-        plan.changed(format!(
+        plan.note_changed(format!(
             "{}: {} is omitted because it is in targets.conf but not in tgtd",
-            shown.name, unit.path
+            live.name, unit.path
         ));
     }
 }
 
 fn apply_live_lun_state(unit: &mut LunSection, spec: &LunSpec) {
-    let plain = LunSpec::new(spec.lun, spec.device_type);
+    let default_spec = LunSpec::new(spec.lun, spec.device_type);
     let flags: Vec<&str> = [(spec.flags.sync, "sync"), (spec.flags.direct, "direct")]
         .iter()
         .filter(|f| f.0)
@@ -294,11 +309,14 @@ fn apply_live_lun_state(unit: &mut LunSection, spec: &LunSpec) {
     let store_options = [
         ("bs-type", (spec.store != StoreType::Rdwr).then(|| spec.store.name().to_owned())),
         ("bsoflags", (!flags.is_empty()).then(|| flags.join(":"))),
-        ("block-size", (spec.block_size != plain.block_size).then(|| spec.block_size.to_string())),
+        ("block-size", (spec.block_size != default_spec.block_size).then(|| spec.block_size.to_string())),
     ];
     let reported = LUN_PARAMETERS.iter().filter(|parameter| parameter.is_reported_by_tgt());
     let reported = reported.map(|parameter| {
-        (parameter.name, parameter.text(spec).filter(|text| Some(text) != parameter.text(&plain).as_ref()))
+        (
+            parameter.name,
+            parameter.text(spec).filter(|text| Some(text) != parameter.text(&default_spec).as_ref()),
+        )
     });
     for (name, value) in store_options.into_iter().chain(reported).chain([("naa", None)]) {
         unit.options.remove(name);
@@ -310,22 +328,22 @@ fn apply_live_lun_state(unit: &mut LunSection, spec: &LunSpec) {
 fn finalize(name: &str, target: &mut TargetSection, host_info: &HostInfo, plan: &mut ImportPlan) {
     let tid = target.options.get(TID).and_then(|tid| tid.parse::<u32>().ok());
     for (lun, unit) in &mut target.luns {
-        let what = format!("{name} LUN {lun}");
+        let label = format!("{name} LUN {lun}");
         if let Some(tid) = tid.filter(|_| !unit.options.contains_key("naa")) {
-            identify(&what, unit, tid, *lun, plan);
+            set_identifiers(&label, unit, tid, *lun, plan);
         }
         if unit.options.get("bs-type").is_some_and(|store| store == "rbd") {
-            ceph::check(&what, unit, plan);
+            ceph::check(&label, unit, plan);
         }
         if !unit.options.contains_key("create")
             && unit.options.get("bs-type").is_none_or(|store| store == "aio" || store == "rdwr")
         {
-            report_problems(&what, &unit.path, None, host_info, plan);
+            report_problems(&label, &unit.path, None, host_info, plan);
         }
     }
     if !target.names.is_empty() {
         target.addresses.retain(|rule| rule != "ALL");
-        plan.changed(match target.addresses.is_empty() {
+        plan.note_changed(match target.addresses.is_empty() {
             true => format!("{name} admits only the initiators that it names; tgt-admin opened such a target to all"),
             false => format!("{name} admits only initiators that match one of its addresses AND one of its names; tgt accepted either"),
         });
@@ -333,7 +351,7 @@ fn finalize(name: &str, target: &mut TargetSection, host_info: &HostInfo, plan: 
     plan.note_imported(format!("target {name}: {}", target.summary()));
 }
 
-fn identify(what: &str, unit: &mut LunSection, tid: u32, lun: u64, plan: &mut ImportPlan) {
+fn set_identifiers(label: &str, unit: &mut LunSection, tid: u32, lun: u64, plan: &mut ImportPlan) {
     let given =
         |name: &str| unit.options.get(name).map(|text| text.chars().take(IDENTITY_MAX).collect::<String>());
     let id = given("scsi_id").unwrap_or_else(|| format!("IET     {tid:04x}{lun:04x}"));
@@ -350,7 +368,7 @@ fn identify(what: &str, unit: &mut LunSection, tid: u32, lun: u64, plan: &mut Im
     let vendor = format!("{:8}", unit.options.get("vendor_id").map_or("IET", String::as_str));
     let rest = id.strip_prefix(&vendor).filter(|rest| !rest.trim().is_empty());
     if rest.is_none() {
-        plan.changed(format!("{what}: its T10 ID is now prefixed with the vendor; the NAA ID and serial number, by which udev and multipath name \
+        plan.note_changed(format!("{label}: its T10 ID is now prefixed with the vendor; the NAA ID and serial number, by which udev and multipath name \
                  it, are unchanged"));
     }
     set(&mut unit.options, "scsi_id", rest.unwrap_or(&id));

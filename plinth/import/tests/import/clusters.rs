@@ -1,43 +1,46 @@
 //! Tests for importing RHCS, Heartbeat and Pacemaker configurations.
 
-use crate::{TestHost, has, sample};
+use crate::{TestHost, assert_contains, sample};
 
 const CONF: &str = "/etc/cluster/cluster.conf";
 
 /// Imports `texts` and returns the command's output and the resulting cluster.conf.
-fn cluster(texts: &[&str], code: i32) -> (String, String) {
-    let m = TestHost::new();
-    (m.import(texts, code), m.text(CONF))
+fn import_cluster(texts: &[&str], code: i32) -> (String, String) {
+    let host = TestHost::new();
+    (host.import(texts, code), host.text(CONF))
 }
 
-fn cib([resources, constraints, sections]: [&str; 3], code: i32) -> (String, String) {
+fn import_cib([resources, constraints, sections]: [&str; 3], code: i32) -> (String, String) {
     let cib = sample("cib.xml")
         .replace("<!-- more resources -->", resources)
         .replace("<!-- more constraints -->", constraints);
-    cluster(&[&sample("corosync.conf"), &cib.replace("<!-- more sections -->", sections)], code)
+    import_cluster(&[&sample("corosync.conf"), &cib.replace("<!-- more sections -->", sections)], code)
 }
 
 #[test]
 fn rhcs_cluster_conf_is_preserved_and_gets_node_ids() {
-    let (output, text) = cluster(&[&sample("cluster.conf")], 0);
-    has(&text, &["From before", "name=\"n2\" nodeid=\"2\"", "config_version=\"8\"", "SECRET-of-apc"]);
-    has(&output, &["plinth keygen", "service web"]);
+    let (output, text) = import_cluster(&[&sample("cluster.conf")], 0);
+    assert_contains(
+        &text,
+        &["From before", "name=\"n2\" nodeid=\"2\"", "config_version=\"8\"", "SECRET-of-apc"],
+    );
+    assert_contains(&output, &["plinth keygen", "service web"]);
 }
 
 #[test]
 fn import_over_existing_cluster_conf_increments_config_version() {
-    let m = TestHost::new();
-    m.import(&[&sample("cluster.conf")], 0);
-    m.import(&[&sample("ha.cf"), &sample("haresources")], 0);
-    has(&m.text(CONF), &["config_version=\"9\""]);
-    has(&m.text("/etc/cluster/cluster.conf.before-import"), &["name=\"old\""]);
+    let host = TestHost::new();
+    host.import(&[&sample("cluster.conf")], 0);
+    host.import(&[&sample("ha.cf"), &sample("haresources")], 0);
+    assert_contains(&host.text(CONF), &["config_version=\"9\""]);
+    assert_contains(&host.text("/etc/cluster/cluster.conf.before-import"), &["name=\"old\""]);
 }
 
 #[test]
 fn haresources_lines_become_groups() {
     let lines = "n1 drbddisk::r0 Filesystem::/dev/drbd0::/srv::ext4 IPaddr::192.0.2.7/24/eth0:1 nfs\nn2 192.0.2.8 mine::SECRET\n";
-    let (output, text) = cluster(&[&sample("ha.cf"), lines], 3);
-    has(
+    let (output, text) = import_cluster(&[&sample("ha.cf"), lines], 3);
+    assert_contains(
         &text,
         &[
             "keepalive=\"500ms\"",
@@ -47,7 +50,7 @@ fn haresources_lines_become_groups() {
             "service:nfs",
         ],
     );
-    has(
+    assert_contains(
         &text,
         &[
             "first=\"drbd-r0-clone\" first-action=\"promote\" then=\"group1\"",
@@ -55,7 +58,7 @@ fn haresources_lines_become_groups() {
             "id=\"group2\" target-role=\"Stopped\"",
         ],
     );
-    has(&output, &["mine: scripts cannot take arguments", "no device fences n2"]);
+    assert_contains(&output, &["mine: scripts cannot take arguments", "no device fences n2"]);
 }
 
 #[test]
@@ -66,8 +69,8 @@ fn cib_imports_fencing_resources_and_constraints() {
         <resource_set id="s2" action="start"><resource_ref id="web"/></resource_set></rsc_order>
         <rsc_colocation id="c" rsc="web" with-rsc="ms" with-rsc-role="Master" score="INFINITY"/>
         <rsc_order id="l" first="locks" then="web"/>"#;
-    let (_, text) = cib([disk, sets, ""], 0);
-    has(
+    let (_, text) = import_cib([disk, sets, ""], 0);
+    assert_contains(
         &text,
         &[
             "token=\"3000\"",
@@ -77,7 +80,7 @@ fn cib_imports_fencing_resources_and_constraints() {
             "name=\"start\" timeout=\"60s\"",
         ],
     );
-    has(
+    assert_contains(
         &text,
         &[
             "rsc=\"web\" node=\"n1\" score=\"-INFINITY\"",
@@ -100,30 +103,30 @@ fn resource_losing_a_mandatory_constraint_is_imported_stopped() {
         r#"<rsc_ticket id="t" rsc="address" ticket="a"/>"#,
         r#"<rsc_order id="o" first="box" then="web"/>"#,
     ] {
-        let (output, text) = cib([r#"<bundle id="box"/>"#, constraint, ""], 3);
-        has(&output, &["web is STOPPED", "box: bundle is not supported"]);
-        has(&text, &["id=\"web\" target-role=\"Stopped\""]);
+        let (output, text) = import_cib([r#"<bundle id="box"/>"#, constraint, ""], 3);
+        assert_contains(&output, &["web is STOPPED", "box: bundle is not supported"]);
+        assert_contains(&text, &["id=\"web\" target-role=\"Stopped\""]);
     }
-    assert!(!cib(["", &rule("50"), ""], 3).1.contains("Stopped"));
+    assert!(!import_cib(["", &rule("50"), ""], 3).1.contains("Stopped"));
 }
 
 #[test]
 fn unsafe_fence_device_and_its_level_are_not_imported() {
     let no_host_list = r#"<primitive id="bmc" class="stonith" type="fence_ipmilan"/>"#;
     let level = r#"<fencing-topology><fencing-level id="f" target="n1" index="1" devices="power,bmc"/></fencing-topology>"#;
-    let (output, text) = cib([no_host_list, "", level], 3);
-    has(&output, &["fence device bmc", "fencing level 1 of n1", "no device fences n1"]);
+    let (output, text) = import_cib([no_host_list, "", level], 3);
+    assert_contains(&output, &["fence device bmc", "fencing level 1 of n1", "no device fences n1"]);
     assert!(!text.contains("bmc") && !text.contains("port=\"1\""), "{text}");
 }
 
 #[test]
 fn pcs_commands_are_applied_to_the_imported_config() {
     let script = "pcs resource create --no-default-ops --force -- a ocf:heartbeat:Dummy \\\n  op monitor interval=10s id=a-monitor;\npcs constraint location a prefers n1=5\n";
-    let (_, text) = cluster(&[&sample("corosync.conf"), script], 0);
-    has(&text, &["agent=\"ocf:heartbeat:Dummy\"", "interval=\"10s\"", "score=\"5\""]);
+    let (_, text) = import_cluster(&[&sample("corosync.conf"), script], 0);
+    assert_contains(&text, &["agent=\"ocf:heartbeat:Dummy\"", "interval=\"10s\"", "score=\"5\""]);
     let (_, text) =
-        cluster(&[&sample("corosync.conf"), &format!("{script}pcs constraint ticket add t a\n")], 3);
-    has(&text, &["stop-all-resources=\"true\""]);
+        import_cluster(&[&sample("corosync.conf"), &format!("{script}pcs constraint ticket add t a\n")], 3);
+    assert_contains(&text, &["stop-all-resources=\"true\""]);
 }
 
 #[test]
@@ -138,23 +141,25 @@ fn replacing_clvmd_preserves_order_constraints() {
         pcs resource create locks ocf:heartbeat:clvm with_cmirrord=true clone\n\
         pcs resource create tree ocf:heartbeat:Filesystem device=/dev/a/b directory=/b fstype=gfs2 clone\n\
         pcs constraint order below then locks-clone\npcs constraint order locks-clone then tree-clone\n";
-    for (_, text) in [cib([resources, constraints, ""], 0), cluster(&[&sample("corosync.conf"), commands], 0)]
-    {
-        has(
+    for (_, text) in [
+        import_cib([resources, constraints, ""], 0),
+        import_cluster(&[&sample("corosync.conf"), commands], 0),
+    ] {
+        assert_contains(
             &text,
             &[r#"id="locks" agent="ocf:pacemaker:controld""#, r#"id="tree" agent="ocf:plinth:Filesystem""#],
         );
-        has(&text, &[r#"first="below""#, r#"then="locks-clone""#, r#"first="locks-clone""#]);
+        assert_contains(&text, &[r#"first="below""#, r#"then="locks-clone""#, r#"first="locks-clone""#]);
         assert!(!text.contains("cmirrord"), "{text}");
     }
 }
 
 #[test]
 fn resource_that_still_runs_the_old_target_is_reported() {
-    let (output, text) = cluster(&[&sample("ha.cf"), "n1 datadisk::r0 192.0.2.8 tgt\n"], 0);
-    has(&output, &["group1-tgt still starts the old target"]);
-    has(&text, &["drbd_resource=\"r0\""]);
+    let (output, text) = import_cluster(&[&sample("ha.cf"), "n1 datadisk::r0 192.0.2.8 tgt\n"], 0);
+    assert_contains(&output, &["group1-tgt still starts the old target"]);
+    assert_contains(&text, &["drbd_resource=\"r0\""]);
     let target = r#"<primitive id="san" class="ocf" provider="heartbeat" type="iSCSITarget">
         <instance_attributes id="s"><nvpair id="s1" name="implementation" value="lio-t"/></instance_attributes></primitive>"#;
-    has(&cib([target, "", ""], 0).0, &["san still controls the old target (lio-t)"]);
+    assert_contains(&import_cib([target, "", ""], 0).0, &["san still controls the old target (lio-t)"]);
 }

@@ -2,42 +2,45 @@
 
 use std::os::unix::fs::PermissionsExt;
 
-use crate::{TestHost, has, sample};
+use crate::{TestHost, assert_contains, sample};
 
 #[test]
 fn nothing_is_written_without_confirmation() {
-    let m = TestHost::new();
-    m.write_file("/etc/target/saveconfig.json", sample("saveconfig.json"));
+    let host = TestHost::new();
+    host.write_file("/etc/target/saveconfig.json", sample("saveconfig.json"));
     for (input, args, code) in
         [("", &[][..], 1), ("n\n", &[], 1), ("y\n", &["--dry-run"], 0), ("y\n", &["--json"], 0)]
     {
-        assert_eq!(m.run(input, args).0, code, "{args:?}");
-        assert!(!m.path("/etc/tgt").exists());
+        assert_eq!(host.run(input, args).0, code, "{args:?}");
+        assert!(!host.path("/etc/tgt").exists());
     }
-    let plan: serde_json::Value = serde_json::from_str(&m.run("", &["--json"]).1).unwrap();
+    let plan: serde_json::Value = serde_json::from_str(&host.run("", &["--json"]).1).unwrap();
     assert_eq!((&plan["read"][0]["kind"], &plan["files"][1]["written"]), (&"lio".into(), &false.into()));
-    assert_eq!(m.run("y\n", &[]).0, 0);
-    assert_eq!(m.path("/etc/tgt/imported-lio.conf").metadata().unwrap().permissions().mode() & 0o777, 0o600);
+    assert_eq!(host.run("y\n", &[]).0, 0);
+    assert_eq!(
+        host.path("/etc/tgt/imported-lio.conf").metadata().unwrap().permissions().mode() & 0o777,
+        0o600
+    );
 }
 
 #[test]
 fn default_paths_are_searched_and_replaced_files_are_backed_up() {
-    let m = TestHost::new();
-    has(&m.run("", &[]).1, &["nothing to import", "/etc/corosync/corosync.conf"]);
+    let host = TestHost::new();
+    assert_contains(&host.run("", &[]).1, &["nothing to import", "/etc/corosync/corosync.conf"]);
     for (dir, name) in [
         ("/etc/target", "saveconfig.json"),
         ("/etc/tgt", "targets.conf"),
         ("/etc/ha.d", "ha.cf"),
         ("/etc/ha.d", "haresources"),
     ] {
-        m.write_file(&format!("{dir}/{name}"), sample(name));
+        host.write_file(&format!("{dir}/{name}"), sample(name));
     }
-    let (code, output) = m.run("", &["--yes"]);
+    let (code, output) = host.run("", &["--yes"]);
     assert_eq!(code, 0, "{output}");
-    assert_eq!(m.text("/etc/tgt/targets.conf.before-import"), sample("targets.conf"));
-    has(&m.text("/etc/tgt/targets.conf"), &["example:a>", "include imported-lio.conf"]);
-    has(&m.text("/etc/cluster/cluster.conf"), &["192.0.2.200"]);
-    has(&m.run("", &["--yes"]).1, &["No files need to change."]);
+    assert_eq!(host.text("/etc/tgt/targets.conf.before-import"), sample("targets.conf"));
+    assert_contains(&host.text("/etc/tgt/targets.conf"), &["example:a>", "include imported-lio.conf"]);
+    assert_contains(&host.text("/etc/cluster/cluster.conf"), &["192.0.2.200"]);
+    assert_contains(&host.run("", &["--yes"]).1, &["No files need to change."]);
 }
 
 #[test]
@@ -48,12 +51,12 @@ fn one_invalid_file_aborts_the_whole_import() {
         ("totem {\n", "has no closing }"),
         ("<cib><configuration>", "given/1"),
     ] {
-        let m = TestHost::new();
-        has(&m.import(&[&lio, bad], 1), &[expected, "Nothing was written."]);
-        assert!(!m.path("/etc").exists());
+        let host = TestHost::new();
+        assert_contains(&host.import(&[&lio, bad], 1), &[expected, "Nothing was written."]);
+        assert!(!host.path("/etc").exists());
     }
     let wrong = lio.replace("\"size\": 8388608", "\"size\": \"SECRET\"");
-    has(&TestHost::new().import(&[&wrong], 1), &["line 4"]);
+    assert_contains(&TestHost::new().import(&[&wrong], 1), &["line 4"]);
 }
 
 #[test]
@@ -89,6 +92,6 @@ fn crm_syntax_is_not_mistaken_for_heartbeat() {
         "node web1\nproperty cib-bootstrap-options: \\\n  stonith-enabled=false\n",
         "crm configure primitive address IPaddr2 params ip=10.9.0.5\n",
     ] {
-        has(&TestHost::new().import(&[text], 1), &["crm configure", "cibadmin --query"]);
+        assert_contains(&TestHost::new().import(&[text], 1), &["crm configure", "cibadmin --query"]);
     }
 }

@@ -55,7 +55,7 @@ impl TestHost {
         let files: Vec<String> = texts
             .iter()
             .enumerate()
-            .map(|(at, text)| self.write_file(&format!("/given/{at}"), text))
+            .map(|(index, text)| self.write_file(&format!("/given/{index}"), text))
             .collect();
         let args: Vec<&str> = files.iter().map(String::as_str).chain(["--yes"]).collect();
         let (first, second) = (self.run("", &args), self.run("", &args));
@@ -66,7 +66,7 @@ impl TestHost {
 }
 
 #[track_caller]
-fn has(text: &str, parts: &[&str]) {
+fn assert_contains(text: &str, parts: &[&str]) {
     for part in parts {
         assert!(text.contains(part), "no {part:?} in\n{text}");
     }

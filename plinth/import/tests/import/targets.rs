@@ -1,21 +1,21 @@
 //! Tests for importing LIO and tgt configurations.
 
-use crate::{TestHost, has, sample};
+use crate::{TestHost, assert_contains, sample};
 
 const LIO: &str = "/etc/tgt/imported-lio.conf";
 const TGT: &str = "/etc/tgt/targets.conf";
 
-fn lio(edit: impl FnOnce(&mut serde_json::Value), code: i32) -> (String, String) {
+fn import_lio(edit: impl FnOnce(&mut serde_json::Value), code: i32) -> (String, String) {
     let mut saved = serde_json::from_str(&sample("saveconfig.json")).unwrap();
     edit(&mut saved);
-    let m = TestHost::new();
-    (m.import(&[&saved.to_string()], code), m.text(LIO))
+    let host = TestHost::new();
+    (host.import(&[&saved.to_string()], code), host.text(LIO))
 }
 
 #[test]
 fn each_initiator_keeps_its_disks_and_its_password() {
-    let (_, text) = lio(|_| {}, 0);
-    has(
+    let (_, text) = import_lio(|_| {}, 0);
+    assert_contains(
         &text,
         &[
             "naa 60014050f3a9c1e77b24d059e615c8d2",
@@ -23,7 +23,7 @@ fn each_initiator_keeps_its_disks_and_its_password() {
             "product_id shared-by-all-h\n",
         ],
     );
-    has(
+    assert_contains(
         &text,
         &[
             "initiators iqn.2003-01.org.example:alice/0\n",
@@ -31,7 +31,7 @@ fn each_initiator_keeps_its_disks_and_its_password() {
             "initiators \"*/ro\"",
         ],
     );
-    has(
+    assert_contains(
         &text,
         &[
             "example:alice/alice/store iqn.2003-01.org.example:bob/bob",
@@ -44,18 +44,19 @@ fn each_initiator_keeps_its_disks_and_its_password() {
 #[test]
 fn unrepresentable_lio_settings_fail_closed() {
     let (output, text) =
-        lio(|saved| saved["targets"][0]["tpgs"][0]["node_acls"][1]["chap_userid"] = "alice".into(), 3);
-    has(&output, &["bob cannot log in", "has a different password elsewhere"]);
-    has(&text, &["example:bob/-"]);
+        import_lio(|saved| saved["targets"][0]["tpgs"][0]["node_acls"][1]["chap_userid"] = "alice".into(), 3);
+    assert_contains(&output, &["bob cannot log in", "has a different password elsewhere"]);
+    assert_contains(&text, &["example:bob/-"]);
 
-    let (_, text) = lio(|saved| saved["targets"][1]["tpgs"][0]["enable"] = false.into(), 0);
+    let (_, text) = import_lio(|saved| saved["targets"][1]["tpgs"][0]["enable"] = false.into(), 0);
     assert!(text.contains("state offline") && !text.contains("\nportal "), "{text}");
 
-    let (_, text) = lio(|saved| saved["targets"][0]["tpgs"][0]["node_acls"] = serde_json::json!([]), 0);
-    has(&text, &["initiator-address none", "initiators none"]);
+    let (_, text) =
+        import_lio(|saved| saved["targets"][0]["tpgs"][0]["node_acls"] = serde_json::json!([]), 0);
+    assert_contains(&text, &["initiator-address none", "initiators none"]);
 
-    let (output, text) = lio(|saved| saved["storage_objects"][0]["wwn"] = "a,initiators=*".into(), 3);
-    has(&output, &["must not contain a comma"]);
+    let (output, text) = import_lio(|saved| saved["storage_objects"][0]["wwn"] = "a,initiators=*".into(), 3);
+    assert_contains(&output, &["must not contain a comma"]);
     assert!(!text.contains("initiators=*"), "{text}");
 
     let merged = |saved: &mut serde_json::Value| {
@@ -63,23 +64,26 @@ fn unrepresentable_lio_settings_fail_closed() {
         saved["targets"][0]["tpgs"].as_array_mut().unwrap().push(other);
         saved["storage_objects"][0]["plugin"] = "ramdisk".into();
     };
-    let (output, text) = lio(merged, 3);
-    has(&output, &["tpg2 and its portals", "LUN 0: storage object /backstores/fileio/boot does not exist"]);
+    let (output, text) = import_lio(merged, 3);
+    assert_contains(
+        &output,
+        &["tpg2 and its portals", "LUN 0: storage object /backstores/fileio/boot does not exist"],
+    );
     assert!(!text.contains("3261") && !text.contains("ALL"), "{text}");
 }
 
 #[test]
 fn password_that_cannot_round_trip_is_rejected() {
     let saved = sample("saveconfig.json").replace("SECRET-of-bob", "SECRET/*of*/bob");
-    has(&TestHost::new().import(&[&saved], 1), &["bob has a different password"]);
+    assert_contains(&TestHost::new().import(&[&saved], 1), &["bob has a different password"]);
 }
 
 #[test]
 fn identifiers_that_tgt_derives_are_written_explicitly() {
-    let m = TestHost::new();
-    m.import(&[&sample("targets.conf")], 0);
-    let text = m.text(TGT);
-    has(
+    let host = TestHost::new();
+    host.import(&[&sample("targets.conf")], 0);
+    let text = host.text(TGT);
+    assert_contains(
         &text,
         &[
             "y.img>\n        lun 1\n        naa 60000000000000000e00000000020001",
@@ -87,15 +91,18 @@ fn identifiers_that_tgt_derives_are_written_explicitly() {
             "carol SECRET-of-carol",
         ],
     );
-    has(&text, &["naa 60000000000000000000000000d00007", "write-cache off", "initiator-address ALL"]);
+    assert_contains(
+        &text,
+        &["naa 60000000000000000000000000d00007", "write-cache off", "initiator-address ALL"],
+    );
 }
 
 #[test]
 fn dump_without_passwords_imports_the_target_offline() {
-    let m = TestHost::new();
-    has(&m.import(&[&sample("dump")], 3), &["OFFLINE", "password of carol"]);
-    let text = m.text(TGT);
-    has(
+    let host = TestHost::new();
+    assert_contains(&host.import(&[&sample("dump")], 3), &["OFFLINE", "password of carol"]);
+    let text = host.text(TGT);
+    assert_contains(
         &text,
         &["state offline", "AuthMethod CHAP", "z.img>\n        lun 1", "initiator-address 10.0.0.0/8"],
     );
@@ -106,7 +113,7 @@ fn dump_without_passwords_imports_the_target_offline() {
 fn discovery_is_not_opened_if_its_password_is_unknown() {
     let user = "\nincomingdiscoveryuser dave PLEASE_CORRECT_THE_PASSWORD\n";
     let dump = sample("dump").replacen('\n', user, 1);
-    has(&TestHost::new().import(&[&dump], 1), &["incomingdiscoveryuser dave PASSWORD"]);
+    assert_contains(&TestHost::new().import(&[&dump], 1), &["incomingdiscoveryuser dave PASSWORD"]);
 }
 
 #[test]
@@ -114,28 +121,37 @@ fn import_keeps_the_authentication_of_existing_targets_and_of_discovery() {
     let target = |name: &str, password: &str| {
         format!("<target iqn.2003-01.org.example:{name}>\n incominguser carol {password}\n</target>\n")
     };
-    let m = TestHost::new();
-    m.write_file(
+    let host = TestHost::new();
+    host.write_file(
         TGT,
         format!("incomingdiscoveryuser dave SECRET-of-dave\n{}", target("old", "SECRET-of-carol")),
     );
-    has(&m.import(&[&target("new", "SECRET-of-another")], 1), &["would change the password of carol"]);
+    assert_contains(
+        &host.import(&[&target("new", "SECRET-of-another")], 1),
+        &["would change the password of carol"],
+    );
     let as_dave = target("new", "SECRET-of-another").replace("carol", "dave");
-    has(&m.import(&[&as_dave], 1), &["password of dave, who is also a user of discovery"]);
-    m.import(
+    assert_contains(&host.import(&[&as_dave], 1), &["password of dave, who is also a user of discovery"]);
+    host.import(
         &[&format!("outgoingdiscoveryuser x SECRET-of-xavier\n{}", target("new", "SECRET-of-carol"))],
         0,
     );
-    has(&m.text(TGT), &["incomingdiscoveryuser \"dave", "outgoingdiscoveryuser \"x", "example:new"]);
+    assert_contains(
+        &host.text(TGT),
+        &["incomingdiscoveryuser \"dave", "outgoingdiscoveryuser \"x", "example:new"],
+    );
 }
 
 #[test]
 fn live_tgt_state_is_merged_with_passwords_from_targets_conf() {
-    let m = TestHost::new();
-    m.write_file(TGT, sample("targets.conf"));
-    has(&m.import(&[&sample("dump"), &sample("show")], 3), &["LUN 2: cd/dvd is not supported"]);
-    let text = m.text(TGT);
-    has(
+    let host = TestHost::new();
+    host.write_file(TGT, sample("targets.conf"));
+    assert_contains(
+        &host.import(&[&sample("dump"), &sample("show")], 3),
+        &["LUN 2: cd/dvd is not supported"],
+    );
+    let text = host.text(TGT);
+    assert_contains(
         &text,
         &[
             "lun 11",
@@ -151,15 +167,15 @@ fn live_tgt_state_is_merged_with_passwords_from_targets_conf() {
 
 #[test]
 fn targets_conf_already_served_by_plinth_is_unchanged() {
-    let m = TestHost::new();
-    m.write_file(TGT, sample("targets.conf"));
-    m.write_file("/var/lib/plinth/instance-id", "");
-    has(&m.run("", &["--yes"]).1, &["is left unchanged", "No files need to change."]);
+    let host = TestHost::new();
+    host.write_file(TGT, sample("targets.conf"));
+    host.write_file("/var/lib/plinth/instance-id", "");
+    assert_contains(&host.run("", &["--yes"]).1, &["is left unchanged", "No files need to change."]);
 }
 
 #[test]
 fn tcmu_runner_rbd_image_keeps_its_client_and_identifiers() {
-    let with = |config: &'static str| {
+    let with_rbd_config = |config: &'static str| {
         move |saved: &mut serde_json::Value| {
             saved["storage_objects"][2] = serde_json::json!({
                 "name": "public", "plugin": "user", "config": config, "size": 8388608, "hw_max_sectors": 128,
@@ -167,24 +183,31 @@ fn tcmu_runner_rbd_image_keeps_its_client_and_identifiers() {
             saved["targets"][1]["tpgs"][0]["luns"][0]["storage_object"] = "/backstores/user/public".into();
         }
     };
-    let (output, text) = lio(with("rbd/disks/vm1;osd_op_timeout=30;conf=/etc/ceph/far.conf;id=gate"), 0);
-    has(&output, &["osd_op_timeout", "ALL gateways"]);
-    has(&text, &["<backing-store disks/vm1>", "bs-type rbd", "bsopts \"conf=/etc/ceph/far.conf;id=gate\""]);
-    has(&text, &["\"TCMU device\"", "rev 0002", "scsi_id d41c6e08-", "naa 6001405d41c6e081b9f4a378c52e0a7f"]);
+    let (output, text) =
+        import_lio(with_rbd_config("rbd/disks/vm1;osd_op_timeout=30;conf=/etc/ceph/far.conf;id=gate"), 0);
+    assert_contains(&output, &["osd_op_timeout", "ALL gateways"]);
+    assert_contains(
+        &text,
+        &["<backing-store disks/vm1>", "bs-type rbd", "bsopts \"conf=/etc/ceph/far.conf;id=gate\""],
+    );
+    assert_contains(
+        &text,
+        &["\"TCMU device\"", "rev 0002", "scsi_id d41c6e08-", "naa 6001405d41c6e081b9f4a378c52e0a7f"],
+    );
     for config in ["rbd/vm1", "rbd/disks/vm1@old", "rbd/disks/vm1;id=a:shared=b", "glfs/a@b/c"] {
-        assert!(!lio(with(config), 3).1.contains("bs-type"), "{config}");
+        assert!(!import_lio(with_rbd_config(config), 3).1.contains("bs-type"), "{config}");
     }
 }
 
 #[test]
 fn rbd_image_in_a_dump_is_not_imported_as_a_file() {
-    let m = TestHost::new();
-    has(
-        &m.import(&[&sample("dump").replace("/srv/z.img", "disks/z")], 3),
+    let host = TestHost::new();
+    assert_contains(
+        &host.import(&[&sample("dump").replace("/srv/z.img", "disks/z")], 3),
         &["treated as a Ceph image", "client.admin"],
     );
-    has(
-        &m.text(TGT),
+    assert_contains(
+        &host.text(TGT),
         &[
             "<backing-store disks/z>\n        lun 1\n        bs-type rbd",
             "/srv/y.img>\n        lun 2\n        naa",
@@ -194,11 +217,11 @@ fn rbd_image_in_a_dump_is_not_imported_as_a_file() {
 
 #[test]
 fn cephx_key_is_neither_imported_nor_printed() {
-    let m = TestHost::new();
+    let host = TestHost::new();
     let unit = "bs-type rbd\nbacking-store disks/z\nbsopts \"id=gate;cephx_key=SECRET==\"";
-    m.write_file(TGT, format!("<target iqn.2001-04.org.example:c>\n{unit}\n</target>\n"));
-    let (code, output) = m.run("", &["--yes"]);
+    host.write_file(TGT, format!("<target iqn.2001-04.org.example:c>\n{unit}\n</target>\n"));
+    let (code, output) = host.run("", &["--yes"]);
     assert_eq!(code, 3, "{output}");
-    has(&output, &["cephx_key is omitted from bsopts"]);
-    has(&m.text(TGT), &["bsopts \"id=gate\"\n"]);
+    assert_contains(&output, &["cephx_key is omitted from bsopts"]);
+    assert_contains(&host.text(TGT), &["bsopts \"id=gate\"\n"]);
 }

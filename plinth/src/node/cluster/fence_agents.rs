@@ -19,7 +19,7 @@ use crate::node::membership::Membership;
 /// timeout.
 pub fn built_in(context: &Arc<NodeContext>) -> BuiltInFencer {
     let context = Arc::downgrade(context);
-    let registered = RegisteredKey::default();
+    let registered_key = RegisteredKey::default();
     Arc::new(move |run, _victim| {
         let context = context.upgrade()?;
         if run.verb == DeviceAction::On && run.node == run.by.node {
@@ -28,23 +28,23 @@ pub fn built_in(context: &Arc<NodeContext>) -> BuiltInFencer {
             context.state::<Membership>().begin_incarnation(&run.by);
         }
         match run.parameters.get("agent").map(String::as_str) {
-            Some("fence_plinth") => Some(storage(&context.root, run)),
-            Some("fence_scsi") => reservations(&context, run, &registered),
+            Some("fence_plinth") => Some(run_fence_plinth(&context.root, run)),
+            Some("fence_scsi") => run_fence_scsi(&context, run, &registered_key),
             _ => None,
         }
     })
 }
 
 /// Runs `fence_scsi` on this node's disks. Returns `None` if the devices are kernel disks, which the external agent handles.
-fn reservations(
+fn run_fence_scsi(
     context: &NodeContext,
     run: &FenceRun,
-    registered: &RegisteredKey,
+    registered_key: &RegisteredKey,
 ) -> Option<Result<(), FenceAgentError>> {
-    let attached = attachments::attached(context);
+    let manager = attachments::manager(context);
     let name_of = |name: &str| {
-        let attached = attached.iter().flat_map(|a| a.list()).find(|a| a.path == Path::new(name));
-        let name = attached.map_or_else(|| name.to_owned(), |a| a.name);
+        let attachment = manager.iter().flat_map(|a| a.list()).find(|a| a.path == Path::new(name));
+        let name = attachment.map_or_else(|| name.to_owned(), |a| a.name);
         names_of(&context.registry, &name).into_iter().next().unwrap_or(name)
     };
     if fence_scsi::names_only_kernel_disks(run, |name| context.registry.get(&name_of(name)).is_some()) {
@@ -57,10 +57,19 @@ fn reservations(
     };
     let (is_logging_in, is_incomplete) =
         (&|| running.is_first_login_pending(), &|| running.may_lack_disks(&context.root));
-    Some(ScsiFenceAgent { initiator, registered, name_of: &name_of, is_logging_in, is_incomplete }.run(run))
+    Some(
+        ScsiFenceAgent {
+            initiator,
+            registered: registered_key,
+            name_of: &name_of,
+            is_logging_in,
+            is_incomplete,
+        }
+        .run(run),
+    )
 }
 
-fn storage(root: &Root, run: &FenceRun) -> Result<(), FenceAgentError> {
+fn run_fence_plinth(root: &Root, run: &FenceRun) -> Result<(), FenceAgentError> {
     // Read the key each time, so that a replaced key takes effect immediately.
     let key = read_key(root).map_err(FenceAgentError::failed)?;
     fence_plinth(run, &key)

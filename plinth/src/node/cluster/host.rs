@@ -54,16 +54,17 @@ impl MemberHost for DaemonHost<'_> {
     }
 }
 
+/// Returns a function that maps the device number of an attached block device to the device's name.
 fn attached_as(context: &Arc<NodeContext>) -> AttachedAs {
     let context = Arc::downgrade(context);
     Arc::new(move |number| {
-        let attached = attachments::attached(&*context.upgrade()?)?;
+        let manager = attachments::manager(&*context.upgrade()?)?;
         let has_number = |path: &Path| std::fs::metadata(path).is_ok_and(|m| m.rdev() == number);
-        attached.list().into_iter().find(|a| has_number(&a.path)).map(|a| a.name)
+        manager.list().into_iter().find(|a| has_number(&a.path)).map(|a| a.name)
     })
 }
 
-/// Returns a check for whether this node has iSCSI sessions. If in doubt, it returns true.
+/// Returns a function that checks whether this node has iSCSI sessions. If that is unknown, the function returns true.
 fn uses_iscsi(context: &Arc<NodeContext>) -> Arc<dyn Fn() -> bool + Send + Sync> {
     let context = Arc::downgrade(context);
     Arc::new(move || {

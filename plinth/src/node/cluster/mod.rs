@@ -29,7 +29,7 @@ use host::DaemonHost;
 /// The subsystem that runs the cluster engine.
 pub struct Cluster;
 
-/// The quorum disk subsystem. The disk may be a LUN, so its master resigns before the node's sessions end.
+/// The quorum disk subsystem. The quorum disk may be an iSCSI LUN, so this node resigns as master before its sessions end.
 pub struct QuorumDisk;
 
 impl Subsystem for QuorumDisk {
@@ -98,9 +98,9 @@ impl Subsystem for Cluster {
     fn start(&self, context: &Arc<NodeContext>) -> anyhow::Result<()> {
         let member = context.state::<ClusterMember>();
         if !member.is_running()
-            && let Some(attached) = attachments::attached(context)
+            && let Some(manager) = attachments::manager(context)
         {
-            attached.detach_waiting().map_err(Error::msg)?;
+            manager.detach_waiting().map_err(Error::msg)?;
         }
         eviction::start(context)?;
         // The message of a `SetupError` includes its cause.

@@ -63,11 +63,11 @@ impl TargetHost for NodeContext {
     }
 
     fn can_attach(&self) -> bool {
-        attachments::attached(self).is_some()
+        attachments::manager(self).is_some()
     }
 
     fn attach(&self, device: &str) -> Result<PathBuf, HostError> {
-        let attached = attachments::attached(self).ok_or("cannot attach devices on this node")?;
-        Ok(attached.attach(device, attach::AttachOptions::default())?.path)
+        let manager = attachments::manager(self).ok_or("cannot attach devices on this node")?;
+        Ok(manager.attach(device, attach::AttachOptions::default())?.path)
     }
 }

@@ -19,7 +19,7 @@ const RESOLVE_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct DirectorEnvironment {
     root: Root,
     context: Weak<NodeContext>,
-    warned: Once,
+    key_exposure_warning: Once,
 }
 
 impl DirectorEnvironment {
@@ -27,13 +27,13 @@ impl DirectorEnvironment {
         DirectorEnvironment {
             root: context.root.clone(),
             context: Arc::downgrade(context),
-            warned: Once::new(),
+            key_exposure_warning: Once::new(),
         }
     }
 }
 
 impl lvs_engine::DirectorHost for DirectorEnvironment {
-    /// Derives a key from the cluster key, which is not used directly because it has other purposes.
+    /// Derives the synchronization key from the cluster key. The cluster key is not used directly, because it has other purposes.
     fn key(&self) -> Result<Option<Vec<u8>>, HostError> {
         if self
             .root
@@ -43,7 +43,8 @@ impl lvs_engine::DirectorHost for DirectorEnvironment {
         {
             return Ok(None);
         }
-        self.warned.call_once(|| ha_engine::warn_if_key_exposed(&self.root.join(ha_engine::KEY_PATH)));
+        self.key_exposure_warning
+            .call_once(|| ha_engine::warn_if_key_exposed(&self.root.join(ha_engine::KEY_PATH)));
         let key = ha_engine::read_key(&self.root)?;
         Ok(Some(Sha256::new().chain_update("plinth lvs sync 1").chain_update(key.0).finalize().to_vec()))
     }
@@ -53,25 +54,26 @@ impl lvs_engine::DirectorHost for DirectorEnvironment {
             return Ok(None);
         }
         let conf = ha_engine::configured(&self.root)?;
-        let (mut own, mut others, mut resolve_error) = (None, Vec::new(), None);
+        let (mut local_address, mut peer_addresses, mut resolve_error) = (None, Vec::new(), None);
         for node in &conf.nodes {
             let resolved = ha_engine::addresses_of(&node.name, IPVS_SYNC_GROUP.port(), RESOLVE_TIMEOUT)
                 .map_err(|e| e.to_string());
-            match resolved.map(|all| all.first().copied()) {
+            match resolved.map(|addresses| addresses.first().copied()) {
                 Ok(Some(address))
-                    if own.is_none()
-                        && AddressLocality::of(address.ip()).is_ok_and(|w| w == AddressLocality::Local) =>
+                    if local_address.is_none()
+                        && AddressLocality::of(address.ip())
+                            .is_ok_and(|locality| locality == AddressLocality::Local) =>
                 {
-                    own = Some(address);
+                    local_address = Some(address);
                 }
-                Ok(address) => others.extend(address),
+                Ok(address) => peer_addresses.extend(address),
                 Err(reason) => resolve_error = Some(reason),
             }
         }
-        match (own, resolve_error) {
-            (Some(own), _) if !others.is_empty() => Ok(Some(SyncSettings {
+        match (local_address, resolve_error) {
+            (Some(local_address), _) if !peer_addresses.is_empty() => Ok(Some(SyncSettings {
                 id: 0,
-                transport: SyncTransport::Peers { local: own, peers: others },
+                transport: SyncTransport::Peers { local: local_address, peers: peer_addresses },
                 bytes_max: 0,
             })),
             (_, Some(error)) => Err(error.into()),

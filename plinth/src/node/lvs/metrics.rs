@@ -28,13 +28,14 @@ fn unlabeled<V>(value: V) -> [(Labels, V); 1] {
 }
 
 pub fn encode_director_metrics(status: &DirectorStatus, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
-    routers(status, encoder)?;
+    encode_router_metrics(status, encoder)?;
     let service_labels = |service: &ServiceReport| vec![("service", service.service.key.to_string())];
     let server_labels = |service, server: &ServerReport| {
         [service_labels(service), vec![("server", server.view.server.address.to_string())]].concat()
     };
-    let each =
-        |value: fn(&ServerReport) -> i64| servers(status).map(move |(a, b)| (server_labels(a, b), value(b)));
+    let per_server = |value: fn(&ServerReport) -> i64| {
+        servers(status).map(move |(service, server)| (server_labels(service, server), value(server)))
+    };
     gauge(
         encoder,
         "ready",
@@ -54,40 +55,46 @@ pub fn encode_director_metrics(status: &DirectorStatus, encoder: &mut Descriptor
     gauge(encoder, "service_quorum", "Whether enough real servers are up", quorum)?;
     let is_up =
         |s: &ServerReport| i64::from(!matches!(s.state, RealServerState::Down | RealServerState::Unchecked));
-    gauge(encoder, "server_up", "Whether the real server passes its health checks", each(is_up))?;
+    gauge(encoder, "server_up", "Whether the real server passes its health checks", per_server(is_up))?;
     gauge(
         encoder,
         "server_weight",
         "Current weight of the real server",
-        each(|s| s.view.server.weight.into()),
+        per_server(|s| s.view.server.weight.into()),
     )?;
     gauge(
         encoder,
         "server_active_connections",
         "Active connections of the real server",
-        each(|s| s.view.active.into()),
+        per_server(|s| s.view.active.into()),
     )?;
     gauge(
         encoder,
         "server_inactive_connections",
         "Inactive connections of the real server",
-        each(|s| s.view.inactive.into()),
+        per_server(|s| s.view.inactive.into()),
     )?;
     for (name, help, count) in COUNTERS {
-        let rows = servers(status).map(|(a, b)| (server_labels(a, b), count(&b.view.counters)));
+        let rows = servers(status)
+            .map(|(service, server)| (server_labels(service, server), count(&server.view.counters)));
         counter(encoder, &format!("server_{name}"), help, rows)?;
     }
     let checked = || servers(status).filter(|(_, server)| !server.checks.is_empty());
-    let failures =
-        checked().map(|(a, b)| (server_labels(a, b), b.checks.iter().map(|(_, h)| h.failures).sum()));
+    let failures = checked().map(|(service, server)| {
+        (server_labels(service, server), server.checks.iter().map(|(_, check)| check.failures).sum())
+    });
     counter(encoder, "check_failures", "Failed health checks", failures)?;
-    let changes =
-        checked().map(|(a, b)| (server_labels(a, b), b.checks.iter().map(|(_, h)| h.changes).sum()));
+    let changes = checked().map(|(service, server)| {
+        (server_labels(service, server), server.checks.iter().map(|(_, check)| check.changes).sum())
+    });
     counter(encoder, "check_changes", "Health check state changes", changes)?;
-    table(status, encoder)
+    encode_table_and_sync_metrics(status, encoder)
 }
 
-fn table(status: &DirectorStatus, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+fn encode_table_and_sync_metrics(
+    status: &DirectorStatus,
+    encoder: &mut DescriptorEncoder<'_>,
+) -> fmt::Result {
     let view =
         |value: fn(&PathView) -> u64| status.path.iter().map(move |path| (Labels::new(), value(&path.view)));
     gauge(
@@ -128,7 +135,7 @@ fn table(status: &DirectorStatus, encoder: &mut DescriptorEncoder<'_>) -> fmt::R
         encoder,
         "sync_peer_entries",
         "Connections and templates last reported by a peer director",
-        peers().map(|(l, p)| (l, p.entries as i64)),
+        peers().map(|(labels, peer)| (labels, peer.entries as i64)),
     )?;
     let ages = peers().map(|(labels, peer)| (labels, peer.age_ms as f64 / 1000.0));
     gauge(encoder, "sync_peer_age_seconds", "Time since the last message from a peer director", ages)?;
@@ -141,18 +148,19 @@ fn signed((labels, value): (Labels, u64)) -> (Labels, i64) {
     (labels, value as i64)
 }
 
-fn routers(status: &DirectorStatus, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
-    let all = || status.routers.iter().map(|router| (vec![("router", router.name.clone())], router));
-    let is_master =
-        all().map(|(labels, r)| (labels, i64::from(r.state == lvs_model::vrrp::VrrpState::Master)));
+fn encode_router_metrics(status: &DirectorStatus, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+    let labeled_routers =
+        || status.routers.iter().map(|router| (vec![("router", router.name.clone())], router));
+    let is_master = labeled_routers()
+        .map(|(labels, router)| (labels, i64::from(router.state == lvs_model::vrrp::VrrpState::Master)));
     gauge(
         encoder,
         "vrrp_master",
         "Whether the VRRP router is the master and holds the virtual addresses",
         is_master,
     )?;
-    let is_faulty =
-        all().map(|(labels, r)| (labels, i64::from(r.state == lvs_model::vrrp::VrrpState::Fault)));
+    let is_faulty = labeled_routers()
+        .map(|(labels, router)| (labels, i64::from(router.state == lvs_model::vrrp::VrrpState::Fault)));
     gauge(
         encoder,
         "vrrp_fault",
@@ -163,12 +171,12 @@ fn routers(status: &DirectorStatus, encoder: &mut DescriptorEncoder<'_>) -> fmt:
         encoder,
         "vrrp_priority",
         "Effective priority of the VRRP router",
-        all().map(|(l, r)| (l, i64::from(r.effective_priority))),
+        labeled_routers().map(|(labels, router)| (labels, i64::from(router.effective_priority))),
     )
 }
 
-/// Writes the metrics under node_exporter's names. Does nothing for the kernel's ip_vs, because node_exporter already exports
-/// that and sums would count it twice.
+/// Writes the metrics under node_exporter's names. Does nothing for the kernel's ip_vs, because node_exporter already exports its
+/// metrics, and sums would count them twice.
 pub fn write_ipvs_metrics(status: &DirectorStatus, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
     if status.path.as_ref().is_none_or(|path| path.kind == DataPathKind::Kernel) {
         return Ok(());
@@ -193,19 +201,25 @@ pub fn write_ipvs_metrics(status: &DirectorStatus, encoder: &mut DescriptorEncod
         ]
     };
     let existing = || servers(status).filter(|(_, server)| server.state != RealServerState::Deleted);
-    let each =
-        |value: fn(&ServerReport) -> u32| existing().map(move |(a, b)| (labels(a, b), i64::from(value(b))));
+    let per_server = |value: fn(&ServerReport) -> u32| {
+        existing().map(move |(service, server)| (labels(service, server), i64::from(value(server))))
+    };
     gauge(
         encoder,
         "backend_connections_active",
         "Active connections of the real server",
-        each(|s| s.view.active),
+        per_server(|s| s.view.active),
     )?;
     gauge(
         encoder,
         "backend_connections_inactive",
         "Inactive connections of the real server",
-        each(|s| s.view.inactive),
+        per_server(|s| s.view.inactive),
     )?;
-    gauge(encoder, "backend_weight", "Current weight of the real server", each(|s| s.view.server.weight))
+    gauge(
+        encoder,
+        "backend_weight",
+        "Current weight of the real server",
+        per_server(|s| s.view.server.weight),
+    )
 }

@@ -29,9 +29,9 @@ pub struct IpvsCompatMetrics;
 #[derive(Default)]
 struct LvsState {
     engine: OnceLock<Arc<Engine>>,
-    /// Set by the first `read_files`, which is skipped because the engine read the files at startup. Later calls come from
-    /// SIGHUP.
-    has_read: OnceLock<()>,
+    /// Set by the first call of `read_files`. That call does nothing, because the engine has read the files at startup. Later
+    /// calls come from SIGHUP.
+    first_read_skipped: OnceLock<()>,
 }
 
 fn engine(context: &NodeContext) -> Option<Arc<Engine>> {
@@ -61,7 +61,7 @@ impl Subsystem for Lvs {
     }
 
     fn read_files(&self, context: &NodeContext) {
-        if context.state::<LvsState>().has_read.set(()).is_err()
+        if context.state::<LvsState>().first_read_skipped.set(()).is_err()
             && let Some(engine) = engine(context)
         {
             engine.reload_or_log();

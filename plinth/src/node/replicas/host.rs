@@ -55,25 +55,25 @@ impl DeviceUsers for NodeContext {
     }
 
     fn is_attached(&self, device: &str) -> bool {
-        attachments::attached(self)
-            .is_some_and(|attached| attached.list().iter().any(|attachment| attachment.name == device))
+        attachments::manager(self)
+            .is_some_and(|manager| manager.list().iter().any(|attachment| attachment.name == device))
     }
 
     fn attachment_in_use(&self, device: &str) -> Option<String> {
-        attachments::attached(self)?.describe_usage(device)
+        attachments::manager(self)?.describe_usage(device)
     }
 
     fn detach(&self, device: &str) -> Result<(), HostError> {
-        if let Some(attached) = attachments::attached(self) {
-            attached.detach(device, false)?;
+        if let Some(manager) = attachments::manager(self) {
+            manager.detach(device, false)?;
         }
         Ok(())
     }
 
     fn device_appeared(&self, device: &str) {
         self.state::<RunningTarget>().on_device_added(&names_of(&self.registry, device));
-        if let Some(attached) = attachments::attached(self) {
-            attached.on_device_added(device);
+        if let Some(manager) = attachments::manager(self) {
+            manager.on_device_added(device);
         }
     }
 
@@ -83,13 +83,13 @@ impl DeviceUsers for NodeContext {
 
     fn device_opened(&self, device: &str, detached: Option<&Attachment>) {
         self.state::<RunningTarget>().renew(device);
-        if let (Some(attachment), Some(attached)) = (detached, attachments::attached(self)) {
-            attached.restore(attachment);
+        if let (Some(attachment), Some(manager)) = (detached, attachments::manager(self)) {
+            manager.restore(attachment);
         }
     }
 
     fn device_closed(&self, device: &str) -> Option<Attachment> {
-        match attachments::attached(self)?.detach(device, true) {
+        match attachments::manager(self)?.detach(device, true) {
             Ok(attachment) => {
                 tracing::warn!(path = %attachment.path.display(), "block device was forcibly detached; its users will get I/O errors");
                 Some(attachment)

@@ -12,78 +12,104 @@ type Row<T> = (Labels, T);
 
 /// One row per device, with the value that `value` returns.
 fn rows<'a, T>(
-    all: &'a [ResourceStatus],
+    resources: &'a [ResourceStatus],
     value: impl Fn(&VolumeStatus) -> Option<T> + 'a,
 ) -> impl Iterator<Item = Row<T>> + 'a {
-    let volumes = all.iter().flat_map(|r| r.volumes.iter().map(move |v| (r, v)));
-    volumes.filter_map(move |(r, v)| Some((device(r, v), value(v)?)))
+    let volumes = resources.iter().flat_map(|r| r.volumes.iter().map(move |v| (r, v)));
+    volumes.filter_map(move |(r, v)| Some((device_labels(r, v), value(v)?)))
 }
 
-fn device(resource: &ResourceStatus, volume: &VolumeStatus) -> Labels {
+fn device_labels(resource: &ResourceStatus, volume: &VolumeStatus) -> Labels {
     vec![("device", volume.device.clone()), ("resource", resource.name.clone())]
 }
 
 /// One row per device, with its current state as a label and the value 1.
-fn state<'a>(
-    all: &'a [ResourceStatus],
+fn state_rows<'a>(
+    resources: &'a [ResourceStatus],
     label: impl Fn(&VolumeStatus) -> &'static str + 'a,
 ) -> impl Iterator<Item = Row<i64>> + 'a {
-    let volumes = all.iter().flat_map(|r| r.volumes.iter().map(move |v| (r, v)));
+    let volumes = resources.iter().flat_map(|r| r.volumes.iter().map(move |v| (r, v)));
     volumes.map(move |(r, v)| {
-        let mut labels = device(r, v);
+        let mut labels = device_labels(r, v);
         labels.push(("state", label(v).to_owned()));
         (labels, 1)
     })
 }
 
 /// Writes all replica metrics.
-pub fn write(all: &[ResourceStatus], encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+pub fn write(resources: &[ResourceStatus], encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
     let connected = |v: &VolumeStatus| Some(i64::from(v.state.connection >= ConnectionState::Connected));
-    gauge(encoder, "replica_connected", "Whether the device is connected to its peer", rows(all, connected))?;
+    gauge(
+        encoder,
+        "replica_connected",
+        "Whether the device is connected to its peer",
+        rows(resources, connected),
+    )?;
     let primary = |v: &VolumeStatus| Some(i64::from(v.state.role == Role::Primary));
-    gauge(encoder, "replica_primary", "Whether the device is primary on this node", rows(all, primary))?;
+    gauge(
+        encoder,
+        "replica_primary",
+        "Whether the device is primary on this node",
+        rows(resources, primary),
+    )?;
     let up_to_date = |v: &VolumeStatus| Some(i64::from(v.state.disk == DiskState::UpToDate));
-    gauge(encoder, "replica_up_to_date", "Whether this node's disk is up to date", rows(all, up_to_date))?;
+    gauge(
+        encoder,
+        "replica_up_to_date",
+        "Whether this node's disk is up to date",
+        rows(resources, up_to_date),
+    )?;
     let suspended = |v: &VolumeStatus| Some(i64::from(v.is_io_suspended()));
-    gauge(encoder, "replica_suspended", "Whether I/O to the device is suspended", rows(all, suspended))?;
+    gauge(
+        encoder,
+        "replica_suspended",
+        "Whether I/O to the device is suspended",
+        rows(resources, suspended),
+    )?;
     let label = |v: &VolumeStatus| v.state.connection.word();
     gauge(
         encoder,
         "replica_connection_state",
         "Connection state, as a label with the value 1",
-        state(all, label),
+        state_rows(resources, label),
     )?;
     let label = |v: &VolumeStatus| v.state.disk.word();
     gauge(
         encoder,
         "replica_disk_state",
         "State of this node's disk, as a label with the value 1",
-        state(all, label),
+        state_rows(resources, label),
     )?;
     let label = |v: &VolumeStatus| v.state.peer_disk.word();
     gauge(
         encoder,
         "replica_peer_disk_state",
         "State of the peer's disk, as a label with the value 1",
-        state(all, label),
+        state_rows(resources, label),
     )?;
     let out_of_sync = |v: &VolumeStatus| v.out_of_sync_bytes.map(|bytes| bytes as i64);
     gauge(
         encoder,
         "replica_out_of_sync_bytes",
         "Bytes that may be out of sync with the peer",
-        rows(all, out_of_sync),
+        rows(resources, out_of_sync),
     )?;
     let ratio = |v: &VolumeStatus| v.progress.map(|p| p.ratio());
-    gauge(encoder, "replica_sync_ratio", "Progress of a resync or verify, from 0 to 1", rows(all, ratio))?;
+    gauge(
+        encoder,
+        "replica_sync_ratio",
+        "Progress of a resync or verify, from 0 to 1",
+        rows(resources, ratio),
+    )?;
     let speed = |v: &VolumeStatus| v.progress.map(|p| p.bytes_per_second);
-    gauge(encoder, "replica_sync_bytes_per_second", "Speed of a resync or verify", rows(all, speed))?;
-    counters(all, encoder)?;
-    let pending = all.iter().flat_map(|r| r.volumes.iter().map(move |v| (r, v))).flat_map(|(r, v)| {
+    gauge(encoder, "replica_sync_bytes_per_second", "Speed of a resync or verify", rows(resources, speed))?;
+    write_counters(resources, encoder)?;
+    let pending = resources.iter().flat_map(|r| r.volumes.iter().map(move |v| (r, v))).flat_map(|(r, v)| {
         let p = v.pending;
-        let all = [("users", p.upper), ("disk", p.lower), ("peer", p.peer), ("for_peer", p.unacknowledged)];
-        all.map(|(queue, count)| {
-            let mut labels = device(r, v);
+        let queues =
+            [("users", p.upper), ("disk", p.lower), ("peer", p.peer), ("for_peer", p.unacknowledged)];
+        queues.map(|(queue, count)| {
+            let mut labels = device_labels(r, v);
             labels.push(("of", queue.to_owned()));
             (labels, count as i64)
         })
@@ -96,7 +122,7 @@ pub fn write(all: &[ResourceStatus], encoder: &mut DescriptorEncoder<'_>) -> fmt
     )
 }
 
-fn counters(all: &[ResourceStatus], encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+fn write_counters(resources: &[ResourceStatus], encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
     type Value = fn(&VolumeStatus) -> u64;
     let values: [(&str, &str, Value); 6] = [
         ("replica_sent_bytes", "Data sent to the peer", |v| v.done.sent_bytes),
@@ -106,7 +132,7 @@ fn counters(all: &[ResourceStatus], encoder: &mut DescriptorEncoder<'_>) -> fmt:
         ("replica_activity_log_writes", "Blocks written to the activity log", |v| v.done.log_writes),
         ("replica_bitmap_writes", "Blocks written to the bitmap", |v| v.done.bitmap_writes),
     ];
-    values
-        .into_iter()
-        .try_for_each(|(name, help, value)| counter(encoder, name, help, rows(all, move |v| Some(value(v)))))
+    values.into_iter().try_for_each(|(name, help, value)| {
+        counter(encoder, name, help, rows(resources, move |v| Some(value(v))))
+    })
 }

@@ -31,19 +31,19 @@ pub fn replicator(context: &NodeContext) -> Option<Arc<Replicator>> {
 }
 
 /// The names of the replicated devices whose backing disk is `name`.
-pub fn on(context: &NodeContext, name: &str) -> Vec<String> {
+pub fn devices_on(context: &NodeContext, name: &str) -> Vec<String> {
     context.replicas().devices_on(name)
 }
 
 /// All replicated devices, for the PV scan.
-pub fn stacked(context: &NodeContext) -> Vec<ReplicatedDevice> {
+pub fn replicated_devices(context: &NodeContext) -> Vec<ReplicatedDevice> {
     let config = match replicator(context) {
         Some(replicator) => replicator.persisted_config(),
         // The previous daemon's devices are about to be restored.
         None => PersistedConfig::load(&context.root).ok().flatten().unwrap_or_default(),
     };
     let describe_device = |minor: u32| {
-        let passed_over = if config.is_primary(minor) {
+        let skip_reason = if config.is_primary(minor) {
             config
                 .is_suspended(minor)
                 .then(|| format!("its I/O is suspended; run `drbdadm resume-io minor-{minor}` to resume it"))
@@ -57,7 +57,7 @@ pub fn stacked(context: &NodeContext) -> Vec<ReplicatedDevice> {
                 .into_iter()
                 .flat_map(super::device_users::device_name_aliases)
                 .collect(),
-            skip_reason: passed_over,
+            skip_reason,
         }
     };
     config.minors().map(describe_device).collect()
@@ -106,16 +106,18 @@ impl Subsystem for Replicas {
         problems
             .failures
             .extend(unrestored.iter().map(|p| format!("cannot restore a replicated device: {p}")));
-        let Some(all) = replicas.view() else {
+        let Some(resources) = replicas.view() else {
             let problem =
                 "the replicator is not responding; if this persists, run `systemctl restart plinthd`";
             return problems.missing.push(problem.into());
         };
-        let lines: Vec<String> = all.iter().map(status::summary).collect();
+        let lines: Vec<String> = resources.iter().map(status::summary).collect();
         if !lines.is_empty() {
             daemon.sections.insert("Replicas".to_owned(), lines);
         }
-        problems.missing.extend(all.iter().filter(|resource| !resource.is_healthy()).map(status::problem));
+        problems
+            .missing
+            .extend(resources.iter().filter(|resource| !resource.is_healthy()).map(status::problem));
     }
 
     fn metrics(&self, context: &NodeContext, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {

@@ -1,6 +1,6 @@
-//! Delays service starts until their disks appear. A node that has just joined its cluster receives services while its sessions
-//! are still logging in, its replicas are being promoted, and its clustered volumes are being activated. A start that failed for
-//! that reason would ban the service from the node until a cleanup.
+//! Delays the start of a service until its disks appear. A node that has just joined its cluster receives services while its
+//! sessions are still logging in, its replicas are being promoted, and its clustered volumes are being activated. A start that
+//! failed for that reason would ban the service from the node until a cleanup.
 
 use std::path::Path;
 use std::sync::{Arc, Mutex};
@@ -13,10 +13,10 @@ use crate::node::context::NodeContext;
 use crate::node::membership::Membership;
 use crate::node::{attachments, initiator};
 
-/// How long after joining a disk is still expected to appear.
+/// How long a disk may take to appear after the node has joined its cluster.
 const DISK_ARRIVAL_WINDOW: Duration = Duration::from_secs(30);
 
-/// Returns a check for whether a start must wait for a disk.
+/// Returns a function that checks whether the start of a resource must wait for a disk.
 pub fn pending_disk_check(context: &Arc<NodeContext>) -> impl Fn(&AgentCall) -> bool + Send + Sync + use<> {
     let joined_at = Arc::new(Mutex::new(Instant::now()));
     let (last_join, node) = (Arc::clone(&joined_at), Arc::downgrade(context));
@@ -32,7 +32,7 @@ fn is_disk_missing(context: &NodeContext, call: &AgentCall) -> bool {
     // If the node has no devices and no pending logins, no further device can appear.
     let may_appear = is_logging_in || !context.registry.names().is_empty();
     let is_missing = |path: &String| {
-        let name = attachments::registered(context, path.clone());
+        let name = attachments::registered_name(context, path.clone());
         path.starts_with("/dev/") && context.registry.get(&name).is_none() && !Path::new(path).exists()
     };
     call.parameters.iter().any(|(name, value)| match name.as_str() {

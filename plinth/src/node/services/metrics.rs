@@ -8,8 +8,8 @@ use prometheus_client::encoding::DescriptorEncoder;
 use crate::node::metrics::gauge;
 
 pub fn encode(status: &ManagerStatus, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
-    type Of = fn(&ServiceStatus) -> i64;
-    let gauges: [(&str, &str, Of); 4] = [
+    type Getter = fn(&ServiceStatus) -> i64;
+    let gauges: [(&str, &str, Getter); 4] = [
         ("up", "Whether the service is started", |entry| (entry.state == ServiceState::Started).into()),
         ("disabled", "Whether the service is disabled", |entry| {
             (entry.state == ServiceState::Disabled).into()

@@ -1,5 +1,5 @@
-//! The cluster's services (ha_runner). They are handed over before any other subsystem stops, because their agents need those
-//! subsystems.
+//! The cluster's services (ha_runner). They are handed over to other nodes before any other subsystem stops, because resource
+//! agents need those subsystems.
 
 mod disk_wait;
 mod metrics;
@@ -31,9 +31,9 @@ pub struct Services;
 
 /// The agents that are built into this daemon.
 fn built_in(context: &Arc<NodeContext>) -> Vec<Arc<dyn BuiltInAgent>> {
-    let mut all = super::ha_target::built_in(context);
-    all.push(super::lvs::agent(context));
-    all
+    let mut agents = super::ha_target::built_in(context);
+    agents.push(super::lvs::agent(context));
+    agents
 }
 
 fn runner(context: &NodeContext) -> Option<Arc<Runner>> {

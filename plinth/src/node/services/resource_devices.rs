@@ -60,13 +60,14 @@ fn device_names(context: &NodeContext, call: &AgentCall) -> Vec<String> {
     }
 }
 
-/// `device` and its registry names, even if it is given as an attached block device or a link to one.
+/// Returns `device` and its names in the registry. `device` may also be an attached block device, or a link to one.
 fn aliases(context: &NodeContext, device: &str) -> Vec<String> {
-    // Resolving any other path could block on the file system that has stalled.
+    // Resolve only paths in /dev, because any other path may be on a stalled file system.
     let path = device.starts_with("/dev/").then(|| std::fs::canonicalize(device).ok()).flatten();
-    let attached = attachments::attached(context).map(|attached| attached.list()).unwrap_or_default();
-    let name = attached.into_iter().find(|entry| Some(&entry.path) == path.as_ref()).map(|entry| entry.name);
-    let name = name.unwrap_or_else(|| attachments::registered(context, device.to_owned()));
+    let attached_devices = attachments::manager(context).map(|manager| manager.list()).unwrap_or_default();
+    let name =
+        attached_devices.into_iter().find(|entry| Some(&entry.path) == path.as_ref()).map(|entry| entry.name);
+    let name = name.unwrap_or_else(|| attachments::registered_name(context, device.to_owned()));
     names_of(&context.registry, &name).into_iter().chain([name, device.to_owned()]).collect()
 }
 

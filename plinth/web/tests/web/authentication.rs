@@ -17,11 +17,11 @@ use crate::rig::TestHost;
 fn only_static_files_are_served_without_login() {
     let mut host = TestHost::new();
     let anonymous = host.serve();
-    for what in ["session", "overview", "history", "events"] {
-        assert_eq!(anonymous.get(what).status, 401, "{what}");
+    for endpoint in ["session", "overview", "history", "events"] {
+        assert_eq!(anonymous.get(endpoint).status, 401, "{endpoint}");
     }
-    for what in ["explain", "plan", "confirm"] {
-        assert_eq!(anonymous.post(what, &json!({})).status, 401, "{what}");
+    for endpoint in ["explain", "plan", "confirm"] {
+        assert_eq!(anonymous.post(endpoint, &json!({})).status, 401, "{endpoint}");
     }
     let forged = anonymous.with("Cookie", &format!("plinth-{}=00", anonymous.address.port()));
     assert_eq!(forged.get("overview").status, 401);
@@ -43,8 +43,8 @@ fn cross_origin_requests_and_invalid_bodies_are_rejected() {
     let mut host = TestHost::new();
     let ann = host.serve().login("ann");
     let topic = json!({ "kind": "machine", "machine": ann.get("session").json()["machine"] });
-    let own = ann.with("Origin", &format!("http://{}", ann.address));
-    assert_eq!(own.post("explain", &topic).json()["command"], "plinth status");
+    let same_origin = ann.with("Origin", &format!("http://{}", ann.address));
+    assert_eq!(same_origin.post("explain", &topic).json()["command"], "plinth status");
     for (header, value, status) in [
         ("Origin", "http://127.0.0.1:1", 403),
         ("Origin", "null", 403),
@@ -170,23 +170,24 @@ fn non_loopback_listener_uses_tls_with_a_persistent_certificate() {
     let browser = host.try_serve("0.0.0.0:0", None).unwrap();
     let file = host.directory.path("/var/lib/plinth/web/certificate.pem");
     assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o600);
-    let own = CertificateDer::from_pem_file(&file).unwrap();
-    let sum: Vec<String> = Sha256::digest(&own).iter().map(|byte| format!("{byte:02X}")).collect();
-    let response = login_with_tls(&browser, own);
+    let self_signed = CertificateDer::from_pem_file(&file).unwrap();
+    let sum: Vec<String> = Sha256::digest(&self_signed).iter().map(|byte| format!("{byte:02X}")).collect();
+    let response = login_with_tls(&browser, self_signed);
     let cookie = response.header("set-cookie");
     assert!(cookie.starts_with("__Host-") && cookie.ends_with("; Secure"), "{cookie}");
     assert!(browser.request_over(browser.connect(), "GET /", "").is_none(), "plain HTTP must be refused");
     host.try_serve("0.0.0.0:0", None).unwrap();
     assert_eq!(fingerprint(&host), sum.join(":"));
 
-    let [admins, other] = [(); 2].map(|()| rcgen::generate_simple_self_signed(["localhost".into()]).unwrap());
-    host.directory.write_file("/etc/plinth/web.crt", admins.cert.pem());
+    let [installed, other] =
+        [(); 2].map(|()| rcgen::generate_simple_self_signed(["localhost".into()]).unwrap());
+    host.directory.write_file("/etc/plinth/web.crt", installed.cert.pem());
     for key in [String::new(), other.signing_key.serialize_pem()] {
         host.directory.write_file("/etc/plinth/web.key", key);
         let refused = format!("{:#}", host.try_serve("0.0.0.0:0", None).err().unwrap());
         assert!(refused.contains("web.key"), "{refused}");
     }
-    host.directory.write_file("/etc/plinth/web.key", admins.signing_key.serialize_pem());
+    host.directory.write_file("/etc/plinth/web.key", installed.signing_key.serialize_pem());
     let browser = host.try_serve("0.0.0.0:0", None).unwrap();
-    assert_eq!(login_with_tls(&browser, admins.cert.der().clone()).status, 200);
+    assert_eq!(login_with_tls(&browser, installed.cert.der().clone()).status, 200);
 }

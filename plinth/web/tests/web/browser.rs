@@ -82,12 +82,12 @@ impl Browser {
         self.request_over(self.connect(), request, body).unwrap()
     }
 
-    pub fn get(&self, what: &str) -> HttpResponse {
-        self.send(&format!("GET /api/v1/{what}"), "")
+    pub fn get(&self, endpoint: &str) -> HttpResponse {
+        self.send(&format!("GET /api/v1/{endpoint}"), "")
     }
 
-    pub fn post(&self, what: &str, body: &Value) -> HttpResponse {
-        self.send(&format!("POST /api/v1/{what}"), &body.to_string())
+    pub fn post(&self, endpoint: &str, body: &Value) -> HttpResponse {
+        self.send(&format!("POST /api/v1/{endpoint}"), &body.to_string())
     }
 
     pub fn login(&self, user: &str) -> Browser {
@@ -97,9 +97,9 @@ impl Browser {
             .with("Cookie", &format!("other=ä; {}", response.header("set-cookie").split(';').next().unwrap()))
     }
 
-    /// Polls `what` until the response satisfies `is`.
-    pub fn until(&self, what: &str, is: impl Fn(&Value) -> bool) -> Value {
-        wait_for_state(what, || self.get(what).json(), is)
+    /// Polls `endpoint` until the response satisfies `condition`.
+    pub fn until(&self, endpoint: &str, condition: impl Fn(&Value) -> bool) -> Value {
+        wait_for_state(endpoint, || self.get(endpoint).json(), condition)
     }
 }
 
@@ -109,6 +109,6 @@ pub fn find<'v>(list: &'v Value, field: &str, text: &str) -> &'v Value {
         .as_array()
         .into_iter()
         .flatten()
-        .find(|one| one[field].as_str().is_some_and(|own| own.contains(text)));
+        .find(|element| element[field].as_str().is_some_and(|value| value.contains(text)));
     found.unwrap_or(&Value::Null)
 }

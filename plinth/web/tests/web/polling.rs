@@ -31,15 +31,15 @@ fn hung_subsystem_is_reported_and_not_polled_again() {
     let mut host = TestHost::new();
     host.node.hang(&["status", "lock.explain"]);
     let ann = host.serve().login("ann");
-    let is_named =
+    let reports_stale_locks =
         |all: &Value| find(&all["problems"], "text", "locks may be stale: no reply for").is_object();
-    let all = ann.until("overview", |all| is_named(all) && all["targets"][0]["name"] == "iqn.t");
+    let all = ann.until("overview", |all| reports_stale_locks(all) && all["targets"][0]["name"] == "iqn.t");
     assert_eq!(all["level"], "warn");
     let refused = ann.post("explain", &json!({ "kind": "locks", "machine": all["machine"] }));
     assert!(refused.status == 409 && refused.body.contains("no reply"), "{refused:?}");
     assert_eq!([host.node.request_count("status"), host.node.request_count("lock.explain")], [1, 1]);
     host.node.hang(&[]);
-    ann.until("overview", |all| !is_named(all) && all["machines"][0]["uptime_s"] == 7);
+    ann.until("overview", |all| !reports_stale_locks(all) && all["machines"][0]["uptime_s"] == 7);
 }
 
 #[test]
@@ -78,8 +78,10 @@ fn conf(name: &str, node: &str, storages: &str) -> String {
 #[test]
 fn status_exchange_requires_the_key_and_tolerates_silent_hosts() {
     // This listener accepts connections but never responds.
-    let mute = TcpListener::bind("127.0.18.5:0").unwrap();
-    let at = |last: u8| Some(SocketAddr::from(([127, 0, 18, last], mute.local_addr().unwrap().port())));
+    let unresponsive = TcpListener::bind("127.0.18.5:0").unwrap();
+    let peer_address = |last_octet: u8| {
+        Some(SocketAddr::from(([127, 0, 18, last_octet], unresponsive.local_addr().unwrap().port())))
+    };
     let [mut node, mut storage, mut wrong_key, mut neighbour] = [(); 4].map(|()| TestHost::new());
     node.directory.write_file(
         "/etc/cluster/cluster.conf",
@@ -91,10 +93,10 @@ fn status_exchange_requires_the_key_and_tolerates_silent_hosts() {
     neighbour.directory.write_file("/etc/cluster/keys/own", [1; 32]);
     neighbour.directory.write_file("/etc/cluster/cluster.conf", conf("other", "127.0.18.4", "127.0.18.4"));
     neighbour.directory.write_file("/etc/cluster/key", [3; 32]);
-    for (host, last) in [(&mut storage, 2), (&mut wrong_key, 3), (&mut neighbour, 4)] {
-        host.try_serve("0", at(last)).unwrap();
+    for (host, last_octet) in [(&mut storage, 2), (&mut wrong_key, 3), (&mut neighbour, 4)] {
+        host.try_serve("0", peer_address(last_octet)).unwrap();
     }
-    let ann = node.try_serve("0", at(1)).unwrap().login("ann");
+    let ann = node.try_serve("0", peer_address(1)).unwrap().login("ann");
     let is_unreachable = |all: &Value, name: &str, reason: &str| {
         find(&all["machines"], "name", name)["silent"].as_str().is_some_and(|silent| silent.contains(reason))
     };

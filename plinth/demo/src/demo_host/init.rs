@@ -1,4 +1,4 @@
-//! The init process of a demo machine. It writes the system log, and powers the machine off when its standard input closes.
+//! The init process of a demo host. It writes the system log, and powers the demo host off when its standard input closes.
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -22,7 +22,7 @@ const REAP_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
 /// How long to wait for the other processes to die.
 const KILL_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Runs until the machine is powered off, and returns the exit code.
+/// Runs until the demo host is powered off, and returns the exit code.
 pub fn main(_: &[OsString]) -> i32 {
     match run() {
         Ok(()) => 0,
@@ -48,7 +48,7 @@ fn run() -> Result<()> {
             return power_off();
         }
         if let Ok(bytes) = socket.recv(&mut message) {
-            // A full disk loses log lines, but must not power the machine off.
+            // A full disk loses log lines, but must not power the demo host off.
             let _ = log(&String::from_utf8_lossy(&message[..bytes]));
         }
         reap();

@@ -1,4 +1,4 @@
-//! A demo machine: it has its own processes, mounts, network and host name, a directory as its disk, and none of the host's
+//! A demo host: it has its own processes, mounts, network and host name, a directory as its disk, and none of the outer host's
 //! devices.
 
 pub mod init;
@@ -14,11 +14,11 @@ use crate::process::{self, ChildGuard, CommandOutput};
 
 const BOOT_SCRIPT: &str = include_str!("boot.sh");
 
-/// A handle for entering a running machine: the PID of its init, as seen from the host.
+/// A handle for entering a running demo host: the PID of its init, as seen from the outer host.
 #[derive(Clone, Copy, Debug)]
-pub struct MachineHandle(pub u32);
+pub struct DemoHostHandle(pub u32);
 
-impl MachineHandle {
+impl DemoHostHandle {
     /// Returns an nsenter command, to which the caller appends the program and its arguments.
     pub fn command(self) -> Command {
         let mut command = process::clean_command("nsenter");
@@ -27,14 +27,14 @@ impl MachineHandle {
         command
     }
 
-    /// Runs the command `argv` on the machine.
+    /// Runs the command `argv` on the demo host.
     pub fn run(self, argv: &[&str], input: &[u8], timeout: Duration) -> Result<CommandOutput> {
         process::run(self.command().args(argv), input, timeout)
     }
 }
 
-/// Boots a machine. It has no network yet, and runs only its init.
-pub fn boot(directory: &DemoDir, name: &str, program: &Path) -> Result<(ChildGuard, MachineHandle)> {
+/// Boots a demo host. It has no network yet, and runs only its init.
+pub fn boot(directory: &DemoDir, name: &str, program: &Path) -> Result<(ChildGuard, DemoHostHandle)> {
     let (root, console) = (directory.root(name), directory.console(name));
     std::fs::create_dir_all(&root).with_context(|| root.display().to_string())?;
     let mut command = process::clean_command("unshare");
@@ -44,5 +44,5 @@ pub fn boot(directory: &DemoDir, name: &str, program: &Path) -> Result<(ChildGua
     let pid = power.read_line().and_then(|line| line.parse().ok()).filter(|_| power.read_line().is_some());
     let console_output = || std::fs::read_to_string(&console).unwrap_or_default();
     let pid = pid.with_context(|| format!("{name} failed to boot: {}", console_output().trim_end()))?;
-    Ok((power, MachineHandle(pid)))
+    Ok((power, DemoHostHandle(pid)))
 }

@@ -1,7 +1,7 @@
-# Sets up a machine in new namespaces, and becomes its init process. The host's programs are mounted read-only.
+# Sets up a demo host in new namespaces, and becomes its init process. The outer host's programs are mounted read-only.
 set -eu
 root=$1 name=$2 program=$3
-# The host's /proc is still mounted, so it shows this process's PID on the host.
+# The outer host's /proc is still mounted, so it shows this process's PID on the outer host.
 read -r pid _ </proc/self/stat
 echo "$pid"
 umask 022
@@ -42,7 +42,7 @@ mount -t sysfs -o ro sysfs sys
 mount -t tmpfs -o mode=755 tmpfs run
 mount -t tmpfs -o mode=755 tmpfs dev
 mkdir dev/net dev/pts dev/shm run/lock run/host
-# Copy only character devices, so that the machine sees none of the host's disks.
+# Copy only character devices, so that the demo host sees none of the outer host's disks.
 cp -aL /dev/null /dev/zero /dev/full /dev/random /dev/urandom /dev/tty /dev/fuse dev
 cp -aL /dev/net/tun dev/net
 [ ! -e /dev/loop-control ] || cp -aL /dev/loop-control dev
