@@ -95,7 +95,9 @@ impl ConfigPrinter {
                 out.write_line(format_args!("disable-ip-verification;"));
             }
             let usage = usage_count.map(|yes| if yes { "yes" } else { "no" });
-            let timeout = |seconds: u16, usual: u16| Some(seconds.to_string()).filter(|_| seconds != usual);
+            let timeout = |seconds: u16, default_seconds: u16| {
+                Some(seconds.to_string()).filter(|_| seconds != default_seconds)
+            };
             let lines = [
                 ("minor-count", minor_count.map(|count| count.to_string())),
                 ("dialog-refresh", refresh.map(|seconds| seconds.to_string())),
@@ -133,12 +135,12 @@ impl ConfigPrinter {
         for section in OptionSection::ALL {
             let settings = sections.of(section);
             let names = &sections.become_primary_on;
-            let more = match section {
+            let has_other_statements = match section {
                 OptionSection::Startup => sections.stacked_timeouts || !names.is_empty(),
                 OptionSection::Proxy => !sections.plugins.is_empty(),
                 _ => false,
             };
-            if settings.is_empty() && !more {
+            if settings.is_empty() && !has_other_statements {
                 continue;
             }
             self.block(format_args!("{}", section.name()), |out| {
@@ -148,7 +150,7 @@ impl ConfigPrinter {
                         out.write_line(format_args!("stacked-timeouts;"));
                     }
                     if !names.is_empty() {
-                        out.write_line(format_args!("become-primary-on {};", list(names)));
+                        out.write_line(format_args!("become-primary-on {};", quoted_list(names)));
                     }
                 }
                 if section == OptionSection::Proxy {
@@ -174,13 +176,13 @@ impl ConfigPrinter {
 
     fn host(&mut self, host: &HostSection) {
         let head = match &host.identity {
-            HostIdentity::Names(names) => format!("on {}", list(names)),
+            HostIdentity::Names(names) => format!("on {}", quoted_list(names)),
             HostIdentity::Address => format!("floating {}", host.address),
             HostIdentity::Stacked { lower, .. } => format!("stacked-on-top-of {}", quoted(lower)),
         };
         self.block(format_args!("{head}"), |out| {
             if let HostIdentity::Stacked { names, .. } = &host.identity {
-                out.write_line(format_args!("# on {} ", list(names)));
+                out.write_line(format_args!("# on {} ", quoted_list(names)));
             }
             let is_stacked = matches!(host.identity, HostIdentity::Stacked { .. });
             for volume in &host.volumes {
@@ -225,7 +227,7 @@ impl ConfigPrinter {
     }
 
     fn proxy(&mut self, proxy: &HostProxy) {
-        self.block(format_args!("proxy on {}", list(&proxy.names)), |out| {
+        self.block(format_args!("proxy on {}", quoted_list(&proxy.names)), |out| {
             out.write_line(format_args!("{:NAME_WIDTH_MIN$} {};", "inside", proxy.inside));
             out.write_line(format_args!("{:NAME_WIDTH_MIN$} {};", "outside", proxy.outside));
             if !proxy.options.is_empty() || !proxy.plugins.is_empty() {
@@ -238,6 +240,6 @@ impl ConfigPrinter {
     }
 }
 
-fn list(names: &[String]) -> String {
+fn quoted_list(names: &[String]) -> String {
     names.iter().map(|name| quoted(name)).collect::<Vec<_>>().join(" ")
 }

@@ -31,7 +31,7 @@ pub(crate) enum Token<'t> {
     /// One of `{};:[]`.
     Mark(char),
     /// A quoted string that is not closed on its line.
-    Open(&'t str),
+    UnclosedQuote(&'t str),
     /// An unquoted word with characters that require quotes.
     NeedsQuotes(&'t str),
 }
@@ -63,7 +63,7 @@ pub(crate) fn token(text: &str) -> Parsed<'_, Token<'_>> {
         map(quoted, Token::Quoted),
         map(inet6, Token::Inet6),
         map(one_of("{};:[]"), Token::Mark),
-        map(recognize(pair(char('"'), opt(is_not("\n")))), Token::Open),
+        map(recognize(pair(char('"'), opt(is_not("\n")))), Token::UnclosedQuote),
         map(
             recognize(pair(anychar, take_while(|c: char| !c.is_whitespace() && !"{};\"".contains(c)))),
             Token::NeedsQuotes,
@@ -148,7 +148,7 @@ mod tests {
 
     #[test]
     fn tokenizer_splits_words_strings_and_punctuation() {
-        use Token::{Inet6, Mark, NeedsQuotes, Open, Quoted, Word};
+        use Token::{Inet6, Mark, NeedsQuotes, Quoted, UnclosedQuote, Word};
         let quoted = |text: &'static str| Quoted(Cow::Borrowed(text));
         assert_eq!(
             tokens("on \"a b\" { # } \"\n address ipv6 [fd00::1%eth0]:7789;\t}"),
@@ -167,7 +167,7 @@ mod tests {
         );
         assert_eq!(tokens("/dev/x[3]"), [Word("/dev/x"), Mark('['), Word("3"), Mark(']')]);
         assert_eq!(tokens(r#""a\"b\\c\d" "" "#), [quoted(r#"a"b\cd"#), quoted("")]);
-        assert_eq!(tokens("\"a;\nb"), [Open("\"a;"), Word("b")]);
+        assert_eq!(tokens("\"a;\nb"), [UnclosedQuote("\"a;"), Word("b")]);
         assert_eq!(tokens("a+x;é"), [NeedsQuotes("a+x"), Mark(';'), NeedsQuotes("é")]);
     }
 

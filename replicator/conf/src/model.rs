@@ -31,7 +31,7 @@ pub struct GlobalSection {
     pub dialog_refresh_seconds: u16,
     /// Whether LINBIT may count this installation. Plinth never sends anything.
     pub usage_count: Option<bool>,
-    /// udev links include the volume number even if the file specifies none.
+    /// Whether udev links include the volume number even if the file specifies none.
     pub udev_always_use_vnr: bool,
     /// Timeout for commands that should be quick.
     pub cmd_timeout_short_seconds: u16,
@@ -236,15 +236,15 @@ pub struct VolumeSection {
     pub number: u16,
     /// Disk options specific to this volume.
     pub disk_options: Settings,
-    /// The device that is replicated.
+    /// The replicated device that users open.
     pub device: DeviceSetting,
     /// The backing disk.
     pub disk: String,
-    /// Where it keeps its metadata.
+    /// The location of its metadata.
     pub meta_disk: MetaDisk,
 }
 
-/// A device.
+/// A volume's `device` statement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeviceSetting {
     /// Its name, if the file specifies one.

@@ -19,7 +19,7 @@ pub struct ReplicatorReply {
     /// The node does not have the requested device, so tools may access its disk directly.
     #[serde(rename = "absent")]
     pub is_device_absent: bool,
-    /// The cause of a failure, if the daemon itself reacts to it. It is not sent to clients.
+    /// The cause of a failure that the daemon handles specially. It is not sent to clients.
     #[serde(skip)]
     pub cause: Option<FailureCause>,
 }
@@ -59,7 +59,7 @@ pub enum ReplicatorRequest {
     ResourceOptions {
         /// Its name.
         resource: String,
-        /// What changes.
+        /// The option changes.
         changes: OptionChanges,
     },
     /// Creates a device.
@@ -86,7 +86,7 @@ pub enum ReplicatorRequest {
     DiskOptions {
         /// The device.
         minor: u32,
-        /// What changes.
+        /// The option changes.
         changes: OptionChanges,
     },
     /// Detaches a device's backing disk.
@@ -117,7 +117,7 @@ pub enum ReplicatorRequest {
         local: HostAddress,
         /// The peer's address.
         peer: HostAddress,
-        /// What changes.
+        /// The option changes.
         changes: OptionChanges,
     },
     /// Closes a connection.

@@ -5,17 +5,17 @@ use crate::model::{
 };
 use crate::options::{DiskOptions, NetOptions, OptionSection, ResourceOptions, StartupOptions};
 
-/// Inherits the options that `own` does not set. As in DRBD, each inherited option is prepended.
-pub(crate) fn inherit(own: &mut Settings, from: &[Setting]) {
+/// Inherits the options that `settings` does not contain. As in DRBD, each inherited option is prepended.
+pub(crate) fn inherit(settings: &mut Settings, from: &[Setting]) {
     let mut all: Vec<&Setting> = Vec::new();
     for setting in from {
         let is_same_option = |other: &Setting| other.option.name == setting.option.name;
-        if !own.iter().any(is_same_option) && !all.iter().any(|other| is_same_option(other)) {
+        if !settings.iter().any(is_same_option) && !all.iter().any(|other| is_same_option(other)) {
             all.push(setting);
         }
     }
     if !all.is_empty() {
-        own.splice(0..0, all.into_iter().rev().cloned());
+        settings.splice(0..0, all.into_iter().rev().cloned());
     }
 }
 
@@ -34,25 +34,25 @@ impl Configuration {
         settings
     }
 
-    /// The effective `net` options on the host `me`. `discard-node-NAME` becomes `discard-local` or `discard-remote`.
-    pub fn net_settings(&self, resource: &ResourceSection, me: &HostSection) -> Settings {
+    /// The effective `net` options on `host`. `discard-node-NAME` becomes `discard-local` or `discard-remote`.
+    pub fn net_settings(&self, resource: &ResourceSection, host: &HostSection) -> Settings {
         let mut settings = self.settings(resource, OptionSection::Net);
         for setting in &mut settings {
             if let Some(name) = setting.value.strip_prefix("discard-node-") {
                 setting.value =
-                    if me.matches_name(name) { "discard-local" } else { "discard-remote" }.to_owned();
+                    if host.matches_name(name) { "discard-local" } else { "discard-remote" }.to_owned();
             }
         }
         settings
     }
 
-    /// A volume's effective `disk` options. `resync-after` is resolved to a minor number, using `me` to find this host in a
-    /// resource.
+    /// A volume's effective `disk` options. `resync-after` is resolved to a minor number, using `find_local_host` to find
+    /// this host's section in the other resource.
     pub fn disk_settings(
         &self,
         resource: &ResourceSection,
         volume: &VolumeSection,
-        me: &dyn Fn(&ResourceSection) -> Option<HostSection>,
+        find_local_host: &dyn Fn(&ResourceSection) -> Option<HostSection>,
     ) -> Settings {
         let mut settings = volume.disk_options.clone();
         inherit(&mut settings, &self.settings(resource, OptionSection::Disk));
@@ -60,17 +60,21 @@ impl Configuration {
             if setting.option.name != "resync-after" {
                 return true;
             }
-            let minor = self.minor(&setting.value, me);
+            let minor = self.minor(&setting.value, find_local_host);
             setting.value = minor.map_or(String::new(), |minor| minor.to_string());
             minor.is_some()
         });
         settings
     }
 
-    /// The minor number that `RESOURCE` or `RESOURCE/VOLUME` has on a node.
-    fn minor(&self, name: &str, me: &dyn Fn(&ResourceSection) -> Option<HostSection>) -> Option<u32> {
+    /// The minor number that `RESOURCE` or `RESOURCE/VOLUME` has on this host.
+    fn minor(
+        &self,
+        name: &str,
+        find_local_host: &dyn Fn(&ResourceSection) -> Option<HostSection>,
+    ) -> Option<u32> {
         let (resource, number) = self.volume_name(name)?;
-        let host = me(resource)?;
+        let host = find_local_host(resource)?;
         let volume =
             host.volumes.iter().find(|volume| number.is_none_or(|number| volume.number == number))?;
         Some(volume.device.minor)
@@ -85,36 +89,36 @@ impl Configuration {
         Some((self.resource(resource)?, Some(number.parse().ok()?)))
     }
 
-    /// `options` of a resource.
+    /// The typed options of a resource's `options` section.
     pub fn resource_options(&self, resource: &ResourceSection) -> ResourceOptions {
         let mut options = ResourceOptions::default();
         apply(&self.settings(resource, OptionSection::Options), |name, value| options.set(name, value));
         options
     }
 
-    /// `startup` of a resource.
+    /// The typed `startup` options of a resource.
     pub fn startup_options(&self, resource: &ResourceSection) -> StartupOptions {
         let mut options = StartupOptions::default();
         apply(&self.settings(resource, OptionSection::Startup), |name, value| options.set(name, value));
         options
     }
 
-    /// `net` of a resource, as the node `me` sees it.
-    pub fn net_options(&self, resource: &ResourceSection, me: &HostSection) -> NetOptions {
+    /// The typed `net` options of a resource on `host`.
+    pub fn net_options(&self, resource: &ResourceSection, host: &HostSection) -> NetOptions {
         let mut options = NetOptions::default();
-        apply(&self.net_settings(resource, me), |name, value| options.set(name, value));
+        apply(&self.net_settings(resource, host), |name, value| options.set(name, value));
         options
     }
 
-    /// `disk` of a volume; see [`Configuration::disk_settings`].
+    /// The typed `disk` options of a volume; see [`Configuration::disk_settings`].
     pub fn disk_options(
         &self,
         resource: &ResourceSection,
         volume: &VolumeSection,
-        me: &dyn Fn(&ResourceSection) -> Option<HostSection>,
+        find_local_host: &dyn Fn(&ResourceSection) -> Option<HostSection>,
     ) -> DiskOptions {
         let mut options = DiskOptions::default();
-        apply(&self.disk_settings(resource, volume, me), |name, value| options.set(name, value));
+        apply(&self.disk_settings(resource, volume, find_local_host), |name, value| options.set(name, value));
         options
     }
 
@@ -125,7 +129,7 @@ impl Configuration {
     }
 }
 
-/// Ignores errors, because all values were validated during parsing.
+/// Calls `set` for each setting. Ignores errors, because all values were validated during parsing.
 fn apply<E>(settings: &[Setting], mut set: impl FnMut(&str, &str) -> Result<(), E>) {
     for setting in settings {
         let _ = set(setting.option.name, &setting.value);
@@ -137,7 +141,7 @@ impl HostSection {
     pub fn matches_name(&self, name: &str) -> bool {
         match &self.identity {
             HostIdentity::Names(names) | HostIdentity::Stacked { names, .. } => {
-                names.iter().any(|own| own == name)
+                names.iter().any(|host_name| host_name == name)
             }
             HostIdentity::Address => self.address.ip == name,
         }

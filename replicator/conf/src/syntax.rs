@@ -138,7 +138,7 @@ impl StatementParser<'_> {
             Token::Mark('{') => self.begin_block(),
             Token::Mark('}') => self.end_block(),
             Token::Mark(mark) => self.push_word(mark.encode_utf8(&mut [0; 4]), WordKind::Mark),
-            Token::Open(text) => {
+            Token::UnclosedQuote(text) => {
                 self.malformed_word(text, "has no closing quote; a string must end on the same line");
             }
             Token::NeedsQuotes(text) => self.malformed_word(

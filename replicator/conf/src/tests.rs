@@ -9,26 +9,26 @@ fn source(name: &str, text: &str) -> SourceFile {
     SourceFile { name: name.into(), text: text.into() }
 }
 
-fn reading(text: &str) -> Result<ParsedConfig, Vec<String>> {
+fn parse_config(text: &str) -> Result<ParsedConfig, Vec<String>> {
     let read = read(source("/f", text), &mut |pattern, _| Err(format!("no {pattern}").into()));
     read.map_err(|problems| problems.iter().map(ToString::to_string).collect())
 }
 
 fn problems(text: &str) -> Vec<String> {
-    reading(text).expect_err(text)
+    parse_config(text).expect_err(text)
 }
 
-/// Returns a resource with two hosts, with `more` inserted in its body.
-fn two_host_resource(name: &str, number: u16, more: &str) -> String {
+/// Returns a resource with two hosts, with `extra` inserted in its body.
+fn two_host_resource(name: &str, number: u16, extra: &str) -> String {
     format!(
-        "resource {name} {{ device minor {number}; disk /dev/sd{number}; meta-disk internal; {more}\n\
+        "resource {name} {{ device minor {number}; disk /dev/sd{number}; meta-disk internal; {extra}\n\
          on alice {{ address 10.1.1.31:{port}; }} on bob {{ address 10.1.1.32:{port}; }} }}\n",
         port = 7789 + number
     )
 }
 
 fn warnings(text: &str) -> Vec<String> {
-    reading(text).unwrap().warnings.iter().map(ToString::to_string).collect()
+    parse_config(text).unwrap().warnings.iter().map(ToString::to_string).collect()
 }
 
 #[test]
@@ -40,7 +40,7 @@ fn options_are_inherited_from_common() {
             "net { timeout 30; after-sb-0pri discard-node-bob; } disk { al-extents 300; }",
         )
         + &two_host_resource("b", 1, "disk { resync-after a; } syncer { rate 1M; verify-alg md5; }");
-    let all = reading(&text).unwrap().configuration;
+    let all = parse_config(&text).unwrap().configuration;
     let (a, b) = (all.resource("a").unwrap(), all.resource("b").unwrap());
     let (alice, bob) = (&a.hosts[0], &a.hosts[1]);
     let net = all.net_options(a, alice);
@@ -50,11 +50,11 @@ fn options_are_inherited_from_common() {
     );
     assert_eq!(all.net_options(a, bob).after_sb_0pri.word(), "discard-local");
     let node = LocalHost { name: "alice", has_address: NO_LOCAL_ADDRESS };
-    let me = |resource: &ResourceSection| node.host(resource).cloned();
-    let disk = all.disk_options(b, &b.hosts[0].volumes[0], &me);
+    let find_local_host = |resource: &ResourceSection| node.host(resource).cloned();
+    let disk = all.disk_options(b, &b.hosts[0].volumes[0], &find_local_host);
     assert_eq!((disk.resync_rate_kib_per_second, disk.al_extents, disk.resync_after), (1024, 200, Some(0)));
     assert_eq!(all.net_options(b, alice).verify_alg, "md5");
-    assert_eq!(all.disk_options(a, &alice.volumes[0], &me).al_extents, 300);
+    assert_eq!(all.disk_options(a, &alice.volumes[0], &find_local_host).al_extents, 300);
     assert_eq!(node.peer(a, None).map(|host| host.address.ip.as_str()), Ok("10.1.1.32"));
 }
 
@@ -170,7 +170,7 @@ fn resources_cannot_share_minors_disks_or_addresses() {
             format!("/f:2: resource s cannot use {expected}: it is already used by resource r at /f:1");
         assert_eq!(problems(&two(&first, &second)), [expected]);
     }
-    assert!(reading(&two(&first, &host(1, "/dev/b", "/dev/m[1]", "10.0.0.1:2"))).is_ok());
+    assert!(parse_config(&two(&first, &host(1, "/dev/b", "/dev/m[1]", "10.0.0.1:2"))).is_ok());
 }
 
 #[test]
@@ -211,7 +211,7 @@ fn stacked_resource_uses_the_local_lower_device() {
                  on bob { device minor 2; address 10.0.0.2:1; } }";
     let above = "resource up { device /dev/drbd9; stacked-on-top-of low { address 10.0.0.9:1; } \
                  on carol { disk /dev/b; meta-disk internal; address 10.0.0.3:1; } }";
-    let all = reading(&format!("{above}\n{below}")).unwrap().configuration;
+    let all = parse_config(&format!("{above}\n{below}")).unwrap().configuration;
     let disk = |all: &Configuration| all.resources[0].hosts[0].volumes[0].disk.clone();
     assert_eq!(
         (disk(&all).as_str(), disk(&all.clone().resolved_for_host("bob")).as_str()),
@@ -237,7 +237,7 @@ fn dump_round_trips_through_the_parser() {
             )
             + &two_host_resource("b", 1, "")
                 .replace("on bob { address 10.1.1.32:7790; }", "floating ipv6 [fd00::1]:7790;");
-    let all = reading(&text).unwrap().configuration;
+    let all = parse_config(&text).unwrap().configuration;
     let node = LocalHost { name: "alice", has_address: NO_LOCAL_ADDRESS };
     let printed = dump(&all, &node);
     assert!(
@@ -245,7 +245,7 @@ fn dump_round_trips_through_the_parser() {
         "{printed}"
     );
     assert_eq!(
-        dump(&reading(&printed).unwrap().configuration, &node).replace(char::is_numeric, ""),
+        dump(&parse_config(&printed).unwrap().configuration, &node).replace(char::is_numeric, ""),
         printed.replace(char::is_numeric, "")
     );
     assert!(dump_xml(&all).contains("<option name=\"fence-peer\" value=\"/x &quot;y&quot;\"/>"));
@@ -265,14 +265,14 @@ proptest! {
 
     #[test]
     fn arbitrary_text_is_parsed_or_rejected(words in prop::collection::vec(word(), 0..60)) {
-        if let Err(found) = reading(&words.join(" ")) {
+        if let Err(found) = parse_config(&words.join(" ")) {
             prop_assert!((1..=PROBLEMS_MAX + 1).contains(&found.len()));
         }
     }
 
     #[test]
     fn quoted_strings_round_trip(text in "[^\\n]{0,20}") {
-        let all = reading(&two_host_resource("r", 0, &format!("handlers {{ pri-lost {}; }}", quoted(&text)))).unwrap().configuration;
+        let all = parse_config(&two_host_resource("r", 0, &format!("handlers {{ pri-lost {}; }}", quoted(&text)))).unwrap().configuration;
         prop_assert_eq!(all.handler(&all.resources[0], "pri-lost"), Some(text));
     }
 }

@@ -16,7 +16,7 @@ pub(crate) fn host_name(host: &HostSection) -> String {
 }
 
 pub(crate) fn check(configuration: &Configuration, findings: &mut DiagnosticSink) {
-    let mut taken = ExclusiveItems::default();
+    let mut exclusive_items = ExclusiveItems::default();
     let mut names = BTreeMap::new();
     for resource in &configuration.resources {
         if let Some(first) = names.insert(&resource.name, &resource.location) {
@@ -25,15 +25,15 @@ pub(crate) fn check(configuration: &Configuration, findings: &mut DiagnosticSink
                 format!("duplicate resource {}; first defined at {first}", resource.name),
             );
         }
-        taken.resource(resource, findings);
-        startup(configuration, resource, findings);
-        net(configuration, resource, findings);
-        proxy(resource, findings);
+        exclusive_items.resource(resource, findings);
+        check_startup(configuration, resource, findings);
+        check_net(configuration, resource, findings);
+        check_proxy(resource, findings);
     }
-    resync_after(configuration, findings);
+    check_resync_after(configuration, findings);
 }
 
-/// Exclusive items and their owners.
+/// The minors, disks, metadata slots and addresses in use, each with its owner. The key is the host name and the item.
 #[derive(Default)]
 struct ExclusiveItems<'c>(BTreeMap<(String, String), ItemOwner<'c>>);
 
@@ -42,25 +42,25 @@ struct ItemOwner<'c> {
     resource: &'c str,
     location: &'c SourceLocation,
     /// Other owners may use other parts of the item.
-    shares: bool,
+    is_shared: bool,
 }
 
 impl<'c> ExclusiveItems<'c> {
-    fn claim(&mut self, host: &str, what: String, owner: ItemOwner<'c>, findings: &mut DiagnosticSink) {
-        let key = (host.to_owned(), what);
+    fn claim(&mut self, host: &str, item: String, owner: ItemOwner<'c>, findings: &mut DiagnosticSink) {
+        let key = (host.to_owned(), item);
         let Some(first) = self.0.get(&key) else {
             self.0.insert(key, owner);
             return;
         };
-        if first.shares && owner.shares {
+        if first.is_shared && owner.is_shared {
             return;
         }
-        let (what, location, other) = (&key.1, first.location, first.resource);
+        let (item, location, other) = (&key.1, first.location, first.resource);
         let on = if host.is_empty() { String::new() } else { format!(" on {host}") };
         let message = match owner.resource {
-            resource if resource == other => format!("resource {resource} uses {what}{on} twice"),
+            resource if resource == other => format!("resource {resource} uses {item}{on} twice"),
             resource => format!(
-                "resource {resource} cannot use {what}{on}: it is already used by resource {other} at {location}"
+                "resource {resource} cannot use {item}{on}: it is already used by resource {other} at {location}"
             ),
         };
         findings.problem(owner.location, message);
@@ -69,7 +69,7 @@ impl<'c> ExclusiveItems<'c> {
     fn resource(&mut self, resource: &'c ResourceSection, findings: &mut DiagnosticSink) {
         let mut hosts: BTreeMap<&str, &SourceLocation> = BTreeMap::new();
         for host in &resource.hosts {
-            let owner = ItemOwner { resource: &resource.name, location: &host.location, shares: false };
+            let owner = ItemOwner { resource: &resource.name, location: &host.location, is_shared: false };
             let names: Vec<&str> = match &host.identity {
                 HostIdentity::Names(names) | HostIdentity::Stacked { names, .. } => {
                     names.iter().map(String::as_str).collect()
@@ -112,7 +112,7 @@ impl<'c> ExclusiveItems<'c> {
                     self.claim(
                         name,
                         format!("the disk {disk}"),
-                        ItemOwner { shares: true, ..owner },
+                        ItemOwner { is_shared: true, ..owner },
                         findings,
                     );
                     self.claim(name, format!("metadata slot {index} of {disk}"), owner, findings);
@@ -122,14 +122,14 @@ impl<'c> ExclusiveItems<'c> {
     }
 }
 
-fn startup(configuration: &Configuration, resource: &ResourceSection, findings: &mut DiagnosticSink) {
-    let own = &resource.sections.become_primary_on;
+fn check_startup(configuration: &Configuration, resource: &ResourceSection, findings: &mut DiagnosticSink) {
+    let resource_names = &resource.sections.become_primary_on;
     let common = configuration.common.as_ref().map(|common| &common.become_primary_on);
-    let names = if own.is_empty() { common.unwrap_or(own) } else { own };
+    let names = if resource_names.is_empty() { common.unwrap_or(resource_names) } else { resource_names };
     if names.iter().any(|name| name == "both") {
-        let two = last(configuration, resource, "allow-two-primaries")
+        let two_primaries = net_setting(configuration, resource, "allow-two-primaries")
             .is_some_and(|setting| setting.value == "yes");
-        if !two {
+        if !two_primaries {
             let message = format!(
                 "resource {} has become-primary-on both, which requires allow-two-primaries in the net section",
                 resource.name
@@ -138,7 +138,9 @@ fn startup(configuration: &Configuration, resource: &ResourceSection, findings: 
         }
         return;
     }
-    for name in own.iter().filter(|name| !resource.hosts.iter().any(|host| host.matches_name(name))) {
+    for name in
+        resource_names.iter().filter(|name| !resource.hosts.iter().any(|host| host.matches_name(name)))
+    {
         let hint = findings.hint(name, names_of(resource).into_iter());
         findings.problem(
             &resource.location,
@@ -156,32 +158,32 @@ fn names_of(resource: &ResourceSection) -> Vec<&str> {
 }
 
 /// The effective value of a `net` option.
-fn last(configuration: &Configuration, resource: &ResourceSection, name: &str) -> Option<Setting> {
+fn net_setting(configuration: &Configuration, resource: &ResourceSection, name: &str) -> Option<Setting> {
     configuration
         .settings(resource, OptionSection::Net)
         .into_iter()
         .rfind(|setting| setting.option.name == name)
 }
 
-fn net(configuration: &Configuration, resource: &ResourceSection, findings: &mut DiagnosticSink) {
-    let last = |name| last(configuration, resource, name);
+fn check_net(configuration: &Configuration, resource: &ResourceSection, findings: &mut DiagnosticSink) {
+    let net_setting = |name| net_setting(configuration, resource, name);
     let protocol =
-        last("protocol").filter(|protocol| !protocol.value.eq_ignore_ascii_case(Protocol::C.word()));
-    if let (Some(two), Some(protocol)) =
-        (last("allow-two-primaries").filter(|two| two.value == "yes"), protocol)
+        net_setting("protocol").filter(|protocol| !protocol.value.eq_ignore_ascii_case(Protocol::C.word()));
+    if let (Some(two_primaries), Some(protocol)) =
+        (net_setting("allow-two-primaries").filter(|two_primaries| two_primaries.value == "yes"), protocol)
     {
         let message = format!(
             "resource {} sets allow-two-primaries, which requires protocol C, but {} sets protocol {}",
             resource.name, protocol.location, protocol.value
         );
-        findings.problem(&two.location, message);
+        findings.problem(&two_primaries.location, message);
     }
-    if let Some(secret) = last("shared-secret")
-        && last("cram-hmac-alg").is_none()
+    if let Some(secret) = net_setting("shared-secret")
+        && net_setting("cram-hmac-alg").is_none()
     {
         findings.warn(&secret.location, "shared-secret has no effect without cram-hmac-alg");
     }
-    if let Some(after) = last("after-sb-0pri")
+    if let Some(after) = net_setting("after-sb-0pri")
         && let Some(name) = after.value.strip_prefix("discard-node-")
         && !resource.hosts.iter().any(|host| host.matches_name(name))
     {
@@ -194,7 +196,7 @@ fn net(configuration: &Configuration, resource: &ResourceSection, findings: &mut
 }
 
 /// Checks that `resync-after` names existing volumes and forms no cycle.
-fn resync_after(configuration: &Configuration, findings: &mut DiagnosticSink) {
+fn check_resync_after(configuration: &Configuration, findings: &mut DiagnosticSink) {
     let resources = configuration.resources.iter().map(|resource| (resource.name.as_str(), resource));
     let resources: BTreeMap<&str, &ResourceSection> = resources.collect();
     let mut waits: BTreeMap<&str, (&str, &Setting)> = BTreeMap::new();
@@ -255,12 +257,12 @@ fn resync_after(configuration: &Configuration, findings: &mut DiagnosticSink) {
     }
 }
 
-fn proxy(resource: &ResourceSection, findings: &mut DiagnosticSink) {
-    let with = resource.hosts.iter().filter(|host| host.proxy.is_some()).count();
-    if with == 0 {
+fn check_proxy(resource: &ResourceSection, findings: &mut DiagnosticSink) {
+    let proxy_count = resource.hosts.iter().filter(|host| host.proxy.is_some()).count();
+    if proxy_count == 0 {
         return;
     }
-    if with < resource.hosts.len() {
+    if proxy_count < resource.hosts.len() {
         let message = format!(
             "resource {} has a proxy on only one side; configure it on both sides or on neither",
             resource.name

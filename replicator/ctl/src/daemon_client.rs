@@ -15,7 +15,7 @@ pub const EXIT_OTHER_ERROR: i32 = 20;
 #[derive(Debug)]
 pub struct RequestFailure {
     /// The exit code and the message.
-    pub stop: ExitError,
+    pub exit_error: ExitError,
     /// The message comes from the node, and is printed without a prefix as drbdsetup does.
     pub from_daemon: bool,
     /// The node has not attached the disk, so tools may access it directly.
@@ -23,8 +23,8 @@ pub struct RequestFailure {
 }
 
 impl From<ExitError> for RequestFailure {
-    fn from(stop: ExitError) -> RequestFailure {
-        RequestFailure { stop, from_daemon: false, disk_is_unattached: false }
+    fn from(exit_error: ExitError) -> RequestFailure {
+        RequestFailure { exit_error, from_daemon: false, disk_is_unattached: false }
     }
 }
 
@@ -67,7 +67,7 @@ pub fn send_and_print(request: &ReplicatorRequest, t: &mut Terminal<'_>) -> Resu
         0 => Ok(()),
         _ if reply.is_device_absent && ignores_missing_object(request) => Ok(()),
         code => Err(RequestFailure {
-            stop: ExitError::new(code.into(), reply.stderr.trim_end()),
+            exit_error: ExitError::new(code.into(), reply.stderr.trim_end()),
             from_daemon: true,
             disk_is_unattached: reply.is_device_absent,
         }),
@@ -104,7 +104,7 @@ pub fn poll_events_since(
     query::<op::Events>(t, &api::EventsRequest { next: Some(next), wait_ms }, wait + SHORT_REQUEST_TIMEOUT)
 }
 
-/// The volume with that minor, and its resource.
+/// Finds the volume that has the minor number `minor`, and its resource.
 pub fn find(
     all: &[api::ResourceStatus],
     minor: u32,
@@ -112,7 +112,11 @@ pub fn find(
     let mut volumes = all.iter().flat_map(|r| r.volumes.iter().map(move |v| (r, v)));
     volumes.find(|(_, v)| v.minor == minor).ok_or_else(|| {
         let message = format!("{minor}: Failure: (127) Device minor not allocated");
-        RequestFailure { from_daemon: true, disk_is_unattached: true, stop: ExitError::new(10, message) }
+        RequestFailure {
+            from_daemon: true,
+            disk_is_unattached: true,
+            exit_error: ExitError::new(10, message),
+        }
     })
 }
 

@@ -28,11 +28,11 @@ pub struct PeerWaitOptions {
 
 impl PeerWaitOptions {
     fn limit(&self, peer: LastPeerState) -> Option<Duration> {
-        // The special timeouts never exceed the normal one.
-        let shorter = |own: u32, other: u32| match (own, other) {
-            (0, other) => other,
-            (own, 0) => own,
-            (own, other) => own.min(other),
+        // The degraded and outdated timeouts never exceed the default timeout.
+        let shorter = |timeout: u32, cap: u32| match (timeout, cap) {
+            (0, cap) => cap,
+            (timeout, 0) => timeout,
+            (timeout, cap) => timeout.min(cap),
         };
         let seconds = match peer {
             LastPeerState::Connected => self.default_timeout,

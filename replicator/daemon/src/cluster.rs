@@ -21,7 +21,7 @@ use replicator_engine::Replicator;
 use replicator_engine::cluster::{ClusterError, ClusterInterface, EncryptionMode, ReplicaEvent};
 use task::Task;
 
-use crate::backlog::Backlog;
+use crate::dedup_worker::DedupWorker;
 use crate::notify::{self, DeviceEvent};
 use crate::peers::{PeerError, PeerResolver};
 use crate::{ReplicaHost, services};
@@ -102,7 +102,7 @@ impl ClusterInterface for ReplicaClusterLink {
         peer: &HostAddress,
     ) -> Result<EncryptionMode, ClusterError> {
         let Some(node) = self.find(resource, peer)? else { return Ok(EncryptionMode::Unencrypted) };
-        let params = self.peers.terms(resource, local, node)?;
+        let params = self.peers.handshake_params(resource, local, node)?;
         let allowed = self.peers.allows_plaintext(&params.peer.1);
         Ok(if allowed {
             EncryptionMode::PlainUntilPeerEncrypts(params)
@@ -154,9 +154,9 @@ impl ClusterWorkerHandle {
     ) -> std::io::Result<()> {
         let Some(inputs) = self.inputs.take() else { return Ok(()) };
         let users = notify::start(Arc::downgrade(host), Arc::clone(replicator))?;
-        let node = Arc::downgrade(host);
-        let config_saver = Backlog::start("replica-saver", move |()| {
-            if let Some(host) = node.upgrade() {
+        let weak_host = Arc::downgrade(host);
+        let config_saver = DedupWorker::start("replica-saver", move |()| {
+            if let Some(host) = weak_host.upgrade() {
                 host.replicas().save(host.root());
             }
         })?;
@@ -185,9 +185,9 @@ struct ClusterWorker {
     link: Arc<ReplicaClusterLink>,
     replicator: Arc<Replicator>,
     arbiter: ReplicaArbiter,
-    users: Backlog<DeviceEvent>,
-    /// Writes the replicator's configuration, because this thread must wait neither for the state's lock nor for a disk.
-    config_saver: Backlog<()>,
+    users: DedupWorker<DeviceEvent>,
+    /// Saves the replicator's configuration on another thread, because this thread must not wait for the manager's lock or a disk.
+    config_saver: DedupWorker<()>,
 }
 
 impl ClusterWorker {

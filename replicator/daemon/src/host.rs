@@ -23,7 +23,7 @@ pub type IncarnationSource = Box<dyn Fn() -> Result<Option<NodeIncarnation>, Evi
 
 /// The daemon in which the replicator runs. Threads hold only weak references to it.
 pub trait ReplicaHost: DeviceUsers + Send + Sync {
-    /// The root of all files.
+    /// The directory below which all of the daemon's paths are resolved.
     fn root(&self) -> &Root;
     /// The thread on which the replicator runs.
     fn reactor(&self) -> &ReactorThread;
@@ -43,7 +43,7 @@ pub trait ReplicaHost: DeviceUsers + Send + Sync {
 
 /// The subsystems that use replicated devices, such as the target and the attachments.
 pub trait DeviceUsers {
-    /// Describes the first subsystem that uses a device, such as a LUN.
+    /// Describes the first user of a device, such as a LUN.
     fn device_user(&self, device: &str) -> Option<String>;
     /// Whether a device is attached to the kernel.
     fn is_attached(&self, device: &str) -> bool;
@@ -51,7 +51,7 @@ pub trait DeviceUsers {
     fn attachment_in_use(&self, device: &str) -> Option<String>;
     /// Detaches a device from the kernel, unless it is in use.
     fn detach(&self, device: &str) -> Result<(), HostError>;
-    /// Reports a device that users may be waiting for.
+    /// Reports that a device has become available, because users may be waiting for it.
     fn device_appeared(&self, device: &str);
     /// Reports a change of a device, such as its size.
     fn device_changed(&self, device: &str);

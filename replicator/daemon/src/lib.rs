@@ -10,15 +10,15 @@
 //! | `handlers` | runs the handlers of drbd.conf |
 //! | `cluster` | the group through which nodes decide which replica continues |
 //! | `peers` | maps the peers of resources to cluster nodes |
-//! | [`services`] | the replicas that cluster.conf makes services |
+//! | [`services`] | the replicas that cluster.conf defines as services |
 //! | `notify` | notifies the users of a device |
-//! | `backlog` | a worker whose queue never blocks the sender |
+//! | `dedup_worker` | a worker thread whose queue merges equal items and never blocks the sender |
 //! | `proc` | the replacement for /proc/drbd |
 //! | [`status`] | the lines in the daemon's status |
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
-mod backlog;
 mod cluster;
+mod dedup_worker;
 mod handlers;
 mod host;
 mod manager;

@@ -18,7 +18,7 @@ const DIVERGENCE_SNAPSHOT_DIR: &str = "/var/lib/plinth/kept";
 /// The directory that records each disk's revision, which is used to detect a rollback.
 const REVISIONS_DIRECTORY: &str = "/var/lib/plinth/replica-revisions";
 /// DRBD's configuration files. Even without one, an earlier daemon may have left resources.
-const CONFIGURATION: &[&str] = &["/etc/drbd-84.conf", "/etc/drbd-83.conf", "/etc/drbd.conf"];
+const DRBD_CONF_PATHS: &[&str] = &["/etc/drbd-84.conf", "/etc/drbd-83.conf", "/etc/drbd.conf"];
 
 #[derive(Default)]
 struct RunningReplicator {
@@ -123,7 +123,7 @@ impl ReplicaManager {
 
 /// Whether the files below `root` require a replicator.
 pub fn is_configured(root: &Root) -> bool {
-    CONFIGURATION.iter().any(|file| root.join(file).exists()) || root.join(PersistedConfig::FILE).exists()
+    DRBD_CONF_PATHS.iter().any(|file| root.join(file).exists()) || root.join(PersistedConfig::FILE).exists()
 }
 
 /// The minor to which a request attaches a disk, if it is an attach request.

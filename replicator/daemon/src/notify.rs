@@ -11,7 +11,7 @@ use attach::Attachment;
 use replicator_engine::{Replicator, api};
 
 use crate::ReplicaHost;
-use crate::backlog::Backlog;
+use crate::dedup_worker::DedupWorker;
 
 /// An event on a device. See [`replicator_engine::cluster::ReplicaEvent`].
 #[derive(PartialEq)]
@@ -26,10 +26,10 @@ pub enum DeviceEvent {
 pub fn start(
     host: Weak<dyn ReplicaHost>,
     replicator: Arc<Replicator>,
-) -> std::io::Result<Backlog<DeviceEvent>> {
+) -> std::io::Result<DedupWorker<DeviceEvent>> {
     // The attachments of closed devices, so that they can be restored.
     let mut detached: BTreeMap<String, Attachment> = BTreeMap::new();
-    Backlog::start("replica-users", move |event| {
+    DedupWorker::start("replica-users", move |event| {
         let Some(host) = host.upgrade() else { return };
         match event {
             DeviceEvent::Appeared { minor } => disk_appeared(&*host, &replicator, minor),

@@ -1,5 +1,5 @@
 //! Determines which resources have a cluster node as their peer, from the current cluster.conf and drbd.conf. It also provides
-//! the terms for the replicator's handshake with that node.
+//! the parameters for the replicator's handshake with that node.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,7 +16,7 @@ use replicator_conf::HostAddress;
 
 use crate::host::{Evicted, IncarnationSource};
 
-/// Why a resource's peer, or the terms of the handshake with it, cannot be determined.
+/// Why a resource's peer, or the parameters of the handshake with it, cannot be determined.
 #[derive(Debug, thiserror::Error)]
 pub enum PeerError {
     /// cluster.conf or the cluster key is unreadable or invalid.
@@ -54,7 +54,7 @@ pub struct PeerResolver {
     incarnation: IncarnationSource,
     /// The last peer address and node found for each resource.
     last_resolved: Mutex<BTreeMap<String, (HostAddress, NodeId)>>,
-    /// The latest incarnation of each node that has ended.
+    /// Each node's latest incarnation that has ended.
     ended: Mutex<BTreeMap<NodeId, NodeIncarnation>>,
     /// The peers outside this cluster for which a warning has been logged.
     foreign_peers: Mutex<BTreeMap<String, HostAddress>>,
@@ -137,8 +137,8 @@ impl PeerResolver {
         (is_exact || !is_other).then_some(node.id)
     }
 
-    /// The handshake terms for a resource's connection to `peer`.
-    pub fn terms(
+    /// The handshake parameters for a resource's connection to `peer`.
+    pub fn handshake_params(
         &self,
         resource: &str,
         local: &HostAddress,
@@ -146,8 +146,8 @@ impl PeerResolver {
     ) -> Result<HandshakeParams, PeerError> {
         let conf = ha_engine::configured(&self.root)?;
         let key = ha_engine::read_key(&self.root)?;
-        let own = match (self.incarnation)()? {
-            Some(own) => own,
+        let local_incarnation = match (self.incarnation)()? {
+            Some(local_incarnation) => local_incarnation,
             None => {
                 let found = self
                     .find_node_by_name(&conf, resource, local)
@@ -167,7 +167,7 @@ impl PeerResolver {
         };
         Ok(HandshakeParams {
             key,
-            local: NodeIdentity { name: name(own.node), incarnation: own },
+            local: NodeIdentity { name: name(local_incarnation.node), incarnation: local_incarnation },
             peer: (peer, name(peer)),
             ended: self.ended(peer),
             ciphers: Cipher::preferred_on_this_host().to_vec(),
@@ -179,7 +179,7 @@ impl PeerResolver {
         self.plaintext_permit_path(name).is_some_and(|file| file.exists())
     }
 
-    /// The path of the empty file that grants this permission for the node `name`.
+    /// The path of the empty file that permits unencrypted connections to the node `name`.
     fn plaintext_permit_path(&self, name: &str) -> Option<PathBuf> {
         (!name.contains('/')).then(|| self.root.join(format!("/etc/cluster/{name}.plain")))
     }
@@ -209,7 +209,7 @@ impl PeerResolver {
         }
     }
 
-    /// The latest incarnation of a node that has ended.
+    /// The latest of a node's incarnations that have ended.
     pub fn ended(&self, node: NodeId) -> Option<NodeIncarnation> {
         lock(&self.ended).get(&node).cloned()
     }
@@ -237,7 +237,7 @@ impl PeerResolver {
     }
 }
 
-/// Finds the node with a name that resolves to this address.
+/// Finds the node that has a name that resolves to `host_address`.
 fn find_node_by_address(conf: &ClusterConf, host_address: &HostAddress) -> Result<Option<NodeId>, PeerError> {
     let Ok(ip) = host_address.ip.parse::<IpAddr>() else { return Ok(None) };
     let mut unresolved = None;
@@ -323,11 +323,11 @@ mod tests {
         assert_eq!(peers.find("r0", &peer).unwrap(), Some((NodeId(2), true)), "the same name with a domain");
         configure(&root, ["alice", "bob"]);
         assert_eq!(peers.find("r0", &peer).unwrap(), Some((NodeId(2), false)));
-        let params = peers.terms("r0", &local, NodeId(2)).unwrap();
+        let params = peers.handshake_params("r0", &local, NodeId(2)).unwrap();
         assert_eq!((params.local.to_string(), params.peer.1.as_str()), ("alice (c/1/0/0)".into(), "bob"));
         assert_eq!((params.key.0, params.ended), ([7; 32], None));
         write(&root, ha_engine::KEY_PATH, &[8; 32]);
-        assert_eq!(peers.terms("r0", &local, NodeId(2)).unwrap().key.0, [8; 32]);
+        assert_eq!(peers.handshake_params("r0", &local, NodeId(2)).unwrap().key.0, [8; 32]);
         // The administrator's permission applies to one node, until that node encrypts.
         write(&root, "/etc/cluster/bob.plain", b"");
         assert!(
@@ -341,13 +341,18 @@ mod tests {
         assert!(!peers.allows_plaintext("bob"));
         *lock(&membership) = MembershipState::Evicted;
         assert!(
-            peers.terms("r0", &local, NodeId(2)).is_err_and(|error| error.to_string().contains("evicted"))
+            peers
+                .handshake_params("r0", &local, NodeId(2))
+                .is_err_and(|error| error.to_string().contains("evicted"))
         );
         *lock(&membership) = MembershipState::Member("c/1/4/12");
-        assert_eq!(peers.terms("r0", &local, NodeId(2)).unwrap().local.to_string(), "alice (c/1/4/12)");
+        assert_eq!(
+            peers.handshake_params("r0", &local, NodeId(2)).unwrap().local.to_string(),
+            "alice (c/1/4/12)"
+        );
         // A broken file must not result in an unencrypted connection.
         write(&root, ha_engine::KEY_PATH, &[8; 31]);
-        assert!(peers.terms("r0", &local, NodeId(2)).is_err());
+        assert!(peers.handshake_params("r0", &local, NodeId(2)).is_err());
         write(&root, ha_engine::CONF_PATH, b"<cluster");
         assert!(peers.find("r0", &peer).is_err());
     }

@@ -12,8 +12,9 @@ use replicator_engine::{Replicator, show};
 
 /// The file's path, relative to the root. Programs can use its directory in place of /proc (`node_exporter --path.procfs`).
 pub const FILE: &str = "/run/plinth/proc/drbd";
-/// The maximum age of the counters while devices are busy, and while they are idle. State changes appear immediately.
+/// The maximum age of the counters while devices are busy. State changes appear immediately.
 const BUSY_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+/// The maximum age of the counters while devices are idle.
 const IDLE_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 /// The pause after an update, for each byte of the file: about 2 ms for each device.
 const PAUSE_PER_BYTE: Duration = Duration::from_micros(10);

@@ -73,7 +73,7 @@ pub fn handle_request(
     // Start the replicator on demand, even if there is no configuration file yet.
     start(host).map_err(|e| failure(format!("{e:#}")))?;
     let replicator = host.replicas().replicator().ok_or_else(|| failure("the replicator has stopped"))?;
-    // The state is not locked here, so other requests are served in the meantime.
+    // The manager's lock is not held here, so other requests are served in the meantime.
     let reply = reject_demotion_if_open(&**host, &replicator, request).unwrap_or_else(|| {
         detach_before_down(&**host, &replicator, request);
         let suspends = matches!(
@@ -138,7 +138,7 @@ fn reject_demotion_if_open(
     }
 }
 
-/// Detaches the block devices of a resource that is being taken down. They are not in use.
+/// Detaches the block devices of a resource that is being taken down. A device that is in use stays attached.
 fn detach_before_down(host: &dyn ReplicaHost, replicator: &Replicator, request: &ReplicatorRequest) {
     let ReplicatorRequest::Down { resource } = request else { return };
     for minor in minors_of(replicator, resource) {

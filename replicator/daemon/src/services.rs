@@ -1,5 +1,5 @@
-//! Finds the replicas that cluster.conf makes services. They have fencing however they are brought up, because the cluster can
-//! promote the peer automatically.
+//! Finds the replicas that cluster.conf defines as services. They use fencing even if they were brought up by hand, because the
+//! cluster can promote the peer automatically.
 
 use replicator_conf::request::{DeviceAction, ReplicatorRequest};
 
@@ -33,7 +33,7 @@ pub(crate) fn find(host: &dyn ReplicaHost, name: &str) -> Option<String> {
 
 fn find_in(cluster_conf: &str, name: &str) -> Option<String> {
     let Ok(parsed) = ha_conf::rm::read(cluster_conf) else {
-        // Service managers keep using the last valid file, so any resource that this one names may be a service.
+        // Service managers keep using the last valid file, so any resource that the invalid file names may be a service.
         let is_named = cluster_conf.split(['"', '\'']).any(|value| value.trim() == name);
         return is_named.then(|| DEFAULT_DRBD_CONF.to_owned());
     };
@@ -73,7 +73,7 @@ pub(crate) fn guard_promotion(
     let Some(replicator) = host.replicas().replicator() else { return Ok(()) };
     let name = replicator.with_persisted_config(|config| config.resource_of(minor).map(str::to_owned));
     let Some(name) = name else { return Ok(()) };
-    // The file may have been edited without being activated.
+    // cluster.conf may have been edited without being activated, so also check the active version.
     let in_active_config = || find_in(&host.active_cluster_conf()?, &name);
     let Some(drbd_conf) = find(host, &name).or_else(in_active_config) else { return Ok(()) };
     let has_peer = has_cluster_peer(host, &name, &drbd_conf)

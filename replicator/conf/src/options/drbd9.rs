@@ -1,5 +1,5 @@
-//! Keywords that DRBD 9 introduced. They distinguish a DRBD 9 file from a misspelling. Those that are irrelevant to two nodes are
-//! ignored.
+//! Keywords that DRBD 9 introduced. The parser knows them so that it does not report them as misspellings. It ignores those that
+//! are irrelevant to two nodes.
 
 use super::OptionSection;
 
@@ -87,5 +87,5 @@ pub fn find_keyword(section: Option<OptionSection>, word: &str) -> Option<Drbd9K
         Some(OptionSection::Handlers) => HANDLERS,
         Some(OptionSection::Startup | OptionSection::Proxy) => &[],
     };
-    keywords.iter().find(|later| later.keyword == word).copied()
+    keywords.iter().find(|drbd9_keyword| drbd9_keyword.keyword == word).copied()
 }

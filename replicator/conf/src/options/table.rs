@@ -19,7 +19,7 @@ pub const MINOR_MAX: u32 = 0xf_ffff;
 /// Maximum disk size.
 const DISK_SECTORS_MAX: u64 = 1 << 41;
 
-/// Options whose default in DRBD has no effect here unless the user sets it.
+/// Options that take effect only if the user sets them. DRBD's default value does not apply implicitly.
 const APPLIES_ONLY_IF_SET: [&str; 1] = ["c-max-rate"];
 
 /// Converts between an option value and a field of the typed options.
@@ -233,14 +233,14 @@ choices! {
 /// Defines a section's typed options struct and its rows of the table.
 macro_rules! options {
     ($($(#[$meta:meta])* $struct:ident in $section:ident {
-        $($name:literal since $since:literal, $field:ident: $type:ty = $kind:expr, $about:literal;)*
+        $($name:literal since $since:literal, $field:ident: $type:ty = $kind:expr, $description:literal;)*
     })*) => { $(
         $(#[$meta])*
         #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
         #[serde(default, deny_unknown_fields)]
         pub struct $struct {
-            $(#[doc = $about] pub $field: $type,)*
-            /// Options that were set to their default value, if that differs from leaving them out.
+            $(#[doc = $description] pub $field: $type,)*
+            /// The options of `APPLIES_ONLY_IF_SET` that the user has explicitly set to their default value.
             #[serde(skip_serializing_if = "BTreeSet::is_empty")]
             pub explicit_defaults: BTreeSet<String>,
         }
@@ -248,7 +248,7 @@ macro_rules! options {
         impl $struct {
             /// The table rows of these options.
             pub const OPTIONS: &'static [OptionSpec] = &[$(
-                OptionSpec { name: $name, section: OptionSection::$section, kind: $kind, since: $since, description: $about },
+                OptionSpec { name: $name, section: OptionSection::$section, kind: $kind, since: $since, description: $description },
             )*];
 
             /// Sets the option `name`. Options of other sections are ignored.
@@ -277,7 +277,7 @@ macro_rules! options {
             pub fn differences_from(&self, other: &$struct) -> Vec<(&'static OptionSpec, String)> {
                 let both = self.settings().into_iter().zip(other.settings());
                 let is_explicit = |spec: &OptionSpec| [self, other].map(|of| of.explicit_defaults.contains(spec.name));
-                both.filter(|(own, other)| own.1 != other.1 || matches!(is_explicit(own.0), [a, b] if a != b)).map(|(own, _)| own).collect()
+                both.filter(|(current, other)| current.1 != other.1 || matches!(is_explicit(current.0), [a, b] if a != b)).map(|(current, _)| current).collect()
             }
 
             /// Applies `changes`, and resets all other options to their defaults if `changes` requests that.
@@ -452,24 +452,24 @@ options! {
     }
 }
 
-const fn handler(name: &'static str, since: &'static str, about: &'static str) -> OptionSpec {
+const fn handler(name: &'static str, since: &'static str, description: &'static str) -> OptionSpec {
     OptionSpec {
         name,
         section: OptionSection::Handlers,
         kind: OptionKind::Text(COMMAND_BYTES_MAX),
         since,
-        description: about,
+        description,
     }
 }
 
 const fn proxy(name: &'static str) -> OptionSpec {
-    let about = "Option of DRBD Proxy, which is a separate product";
+    let description = "Option of DRBD Proxy, which is a separate product";
     OptionSpec {
         name,
         section: OptionSection::Proxy,
         kind: OptionKind::Text(SECRET_BYTES_MAX),
         since: "8.3",
-        description: about,
+        description,
     }
 }
 

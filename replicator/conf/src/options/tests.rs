@@ -62,18 +62,18 @@ fn option_values_are_parsed_and_validated() {
         assert_eq!(number(text, unit), expected, "{text}");
     }
     let kind = |section: OptionSection, name: &str| section.option(name).unwrap().kind;
-    let wrong = |section, name, text: &str| kind(section, name).read(text).unwrap_err().to_string();
+    let error_text = |section, name, text: &str| kind(section, name).read(text).unwrap_err().to_string();
     assert_eq!(
-        wrong(OptionSection::Net, "timeout", "601"),
+        error_text(OptionSection::Net, "timeout", "601"),
         "expected a number from 1 to 600 (tenths of a second), found '601'"
     );
     assert_eq!(
-        wrong(OptionSection::Disk, "on-io-error", "pass-on"),
+        error_text(OptionSection::Disk, "on-io-error", "pass-on"),
         "expected detach, pass_on or call-local-io-error, found 'pass-on'; did you mean pass_on?"
     );
     assert_eq!(kind(OptionSection::Net, "protocol").read("b"), Ok(OptionValue::Text("B")));
     assert_eq!(
-        wrong(OptionSection::Net, "shared-secret", &"x".repeat(65)),
+        error_text(OptionSection::Net, "shared-secret", &"x".repeat(65)),
         "expected at most 64 bytes, found 65 bytes"
     );
 }

@@ -42,8 +42,8 @@ impl<'s> WordCursor<'s> {
         Some(first)
     }
 
-    /// Consumes the next word. `what` describes it in error messages.
-    pub fn text(&mut self, what: &str) -> StatementResult<&'s str> {
+    /// Consumes the next word. `expected` describes it in error messages.
+    pub fn text(&mut self, expected: &str) -> StatementResult<&'s str> {
         match self.peek() {
             Some(word) if matches!(word.kind, WordKind::Unquoted | WordKind::Quoted) => {
                 self.next();
@@ -51,21 +51,21 @@ impl<'s> WordCursor<'s> {
             }
             Some(word) if word.is_secret => Err(self.error("the shared secret must be in double quotes")),
             Some(word) => {
-                Err(self.error(format!("{}: expected {what}, found {}", self.name, word.display_text())))
+                Err(self.error(format!("{}: expected {expected}, found {}", self.name, word.display_text())))
             }
-            None => Err(self.error(format!("{}: expected {what}", self.name))),
+            None => Err(self.error(format!("{}: expected {expected}", self.name))),
         }
     }
 
     /// Consumes an integer.
-    pub fn number(&mut self, what: &str, max: u32) -> StatementResult<u32> {
+    pub fn number(&mut self, expected: &str, max: u32) -> StatementResult<u32> {
         let at = self.clone();
-        let text = self.text(what)?;
+        let text = self.text(expected)?;
         let value =
             number(text, OptionUnit::Count("")).and_then(|n| u32::try_from(n).ok()).filter(|n| *n <= max);
         value.ok_or_else(|| {
             at.error(format!(
-                "{}: expected {what} from 0 to {max}, found {}",
+                "{}: expected {expected} from 0 to {max}, found {}",
                 self.name,
                 quote_for_display(text)
             ))
@@ -82,13 +82,13 @@ impl<'s> WordCursor<'s> {
     }
 
     /// Consumes a required punctuation mark.
-    pub fn mark(&mut self, mark: &str, what: &str) -> StatementResult<()> {
+    pub fn mark(&mut self, mark: &str, expected: &str) -> StatementResult<()> {
         match self.peek() {
             Some(word) if word.is_punctuation(mark) => {
                 self.next();
                 Ok(())
             }
-            _ => Err(self.error(format!("{}: missing {mark}{what}", self.name))),
+            _ => Err(self.error(format!("{}: missing {mark}{expected}", self.name))),
         }
     }
 

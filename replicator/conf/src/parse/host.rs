@@ -217,7 +217,7 @@ impl ConfigParser<'_, '_> {
             }
             words.expect_end()?;
         }
-        let missing = |what| words.error(format!("the proxy has no {what} address"));
+        let missing = |side| words.error(format!("the proxy has no {side} address"));
         Ok(HostProxy {
             names,
             inside: inside.ok_or_else(|| missing("inside"))?,
@@ -237,11 +237,11 @@ fn names(words: &mut WordCursor<'_>) -> StatementResult<Vec<String>> {
     Ok(names)
 }
 
-fn path(words: &mut WordCursor<'_>, what: &str) -> StatementResult<String> {
+fn path(words: &mut WordCursor<'_>, expected: &str) -> StatementResult<String> {
     let at = words.clone();
-    let path = words.text(what)?;
+    let path = words.text(expected)?;
     if path.is_empty() || path.contains(base::text::is_nonprinting) {
-        return Err(at.error(format!("invalid path {}: expected {what}", quote_for_display(path))));
+        return Err(at.error(format!("invalid path {}: expected {expected}", quote_for_display(path))));
     }
     Ok(path.to_owned())
 }
@@ -263,11 +263,12 @@ fn device(words: &mut WordCursor<'_>) -> StatementResult<DeviceSetting> {
     let name = Some(format!("/dev/drbd{tail}"));
     let minor = if words.consume("minor") { Some(words.number("a minor number", MINOR_MAX)?) } else { None };
     let digits = !tail.is_empty() && tail.bytes().all(|b| b.is_ascii_digit());
-    let own = digits.then(|| tail.parse::<u32>().ok().filter(|own| *own <= MINOR_MAX));
-    match (own, minor) {
+    let implied_minor =
+        digits.then(|| tail.parse::<u32>().ok().filter(|implied_minor| *implied_minor <= MINOR_MAX));
+    match (implied_minor, minor) {
         (Some(None), _) => Err(invalid(&format!("the highest minor number is {MINOR_MAX}"))),
-        (Some(Some(own)), Some(minor)) if own != minor => {
-            Err(invalid(&format!("the name implies minor {own}, but minor {minor} is specified")))
+        (Some(Some(implied_minor)), Some(minor)) if implied_minor != minor => {
+            Err(invalid(&format!("the name implies minor {implied_minor}, but minor {minor} is specified")))
         }
         (Some(Some(minor)), _) => Ok(DeviceSetting { name, minor }),
         (None, _) if !tail.starts_with('_') => {

@@ -27,8 +27,8 @@ fn host(
 ) -> Option<HostSection> {
     let HostDraft { identity, location, address, alternate_link_address, proxy, mut volumes } = draft;
     for volume in inherited {
-        match volumes.iter_mut().find(|own| own.number == volume.number) {
-            Some(own) => fill(own, volume),
+        match volumes.iter_mut().find(|host_volume| host_volume.number == volume.number) {
+            Some(host_volume) => inherit_missing(host_volume, volume),
             None => volumes.push(volume.clone()),
         }
     }
@@ -62,12 +62,12 @@ fn name_of(identity: &HostIdentity) -> String {
     }
 }
 
-/// Inherits whatever `own` does not specify.
-fn fill(own: &mut VolumeDraft, from: &VolumeDraft) {
-    own.device = own.device.take().or_else(|| from.device.clone());
-    own.disk = own.disk.take().or_else(|| from.disk.clone());
-    own.meta_disk = own.meta_disk.take().or_else(|| from.meta_disk.clone());
-    inherit(&mut own.disk_options, &from.disk_options);
+/// Copies the settings that `host_volume` does not specify from the volume `from`.
+fn inherit_missing(host_volume: &mut VolumeDraft, from: &VolumeDraft) {
+    host_volume.device = host_volume.device.take().or_else(|| from.device.clone());
+    host_volume.disk = host_volume.disk.take().or_else(|| from.disk.clone());
+    host_volume.meta_disk = host_volume.meta_disk.take().or_else(|| from.meta_disk.clone());
+    inherit(&mut host_volume.disk_options, &from.disk_options);
 }
 
 fn complete_volume(
@@ -79,22 +79,22 @@ fn complete_volume(
     findings: &mut DiagnosticSink,
 ) -> Option<VolumeSection> {
     let VolumeDraft { number, device, disk, meta_disk, disk_options, .. } = draft;
-    let mut need = |missing: bool, what: &str| {
+    let mut report_if_missing = |missing: bool, keyword: &str| {
         if missing {
             findings.problem(
                 location,
-                format!("{host} has no {what} for volume {number} of resource {resource}"),
+                format!("{host} has no {keyword} for volume {number} of resource {resource}"),
             );
         }
     };
-    need(device.is_none(), "device");
+    report_if_missing(device.is_none(), "device");
     if is_stacked {
         // The backing disk is the lower device, which is resolved later.
         let (disk, meta_disk) = (String::new(), MetaDisk::Internal);
         return Some(VolumeSection { number, disk_options, device: device?, disk, meta_disk });
     }
-    need(disk.is_none(), "disk");
-    need(meta_disk.is_none(), "meta-disk");
+    report_if_missing(disk.is_none(), "disk");
+    report_if_missing(meta_disk.is_none(), "meta-disk");
     let device: DeviceSetting = device?;
     Some(VolumeSection { number, disk_options, device, disk: disk?, meta_disk: meta_disk? })
 }
@@ -107,11 +107,11 @@ fn check_same_volumes(resource: &str, hosts: &[HostSection], findings: &mut Diag
     for other in others {
         let other_numbers = numbers(other);
         let (one, two) = (host_name(first), host_name(other));
-        let lone = first_numbers
+        let candidates = first_numbers
             .iter()
             .map(|n| (n, &other_numbers, &one, &two))
             .chain(other_numbers.iter().map(|n| (n, &first_numbers, &two, &one)));
-        for (number, _, has, lacks) in lone.filter(|(number, all, ..)| !all.contains(number)) {
+        for (number, _, has, lacks) in candidates.filter(|(number, all, ..)| !all.contains(number)) {
             findings.problem(
                 &other.location,
                 format!("volume {number} of resource {resource} is defined on {has}, but not on {lacks}"),

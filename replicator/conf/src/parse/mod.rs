@@ -63,18 +63,18 @@ pub fn read_all(
     include: &mut IncludeResolver<'_>,
 ) -> Result<ParsedConfig, Vec<ConfigDiagnostic>> {
     let file = sources.first().map(|main| main.name.clone()).unwrap_or_default();
-    let mut reader = ConfigParser {
+    let mut parser = ConfigParser {
         include,
         findings: DiagnosticSink::default(),
-        names: BTreeMap::new(),
+        file_order: BTreeMap::new(),
         bytes: 0,
         file: file.as_str().into(),
         global: None,
         common: None,
         resources: Vec::new(),
     };
-    sources.into_iter().for_each(|source| reader.source(source));
-    let ConfigParser { mut findings, global, common, resources, names, .. } = reader;
+    sources.into_iter().for_each(|source| parser.source(source));
+    let ConfigParser { mut findings, global, common, resources, file_order, .. } = parser;
     let resources = inherit::resources(resources, &mut findings);
     let mut configuration = Configuration {
         file,
@@ -85,8 +85,9 @@ pub fn read_all(
     stacked::resolve_lower_devices(&mut configuration, "", Some(&mut findings));
     validate::check(&configuration, &mut findings);
     let DiagnosticSink { mut problems, mut warnings } = findings;
-    let order =
-        |problem: &ConfigDiagnostic| (names.get(&*problem.location.file).copied(), problem.location.line);
+    let order = |problem: &ConfigDiagnostic| {
+        (file_order.get(&*problem.location.file).copied(), problem.location.line)
+    };
     problems.sort_by_key(order);
     warnings.sort_by_key(order);
     if problems.is_empty() { Ok(ParsedConfig { configuration, warnings }) } else { Err(problems) }
@@ -96,7 +97,7 @@ struct ConfigParser<'r, 'i> {
     include: &'r mut IncludeResolver<'i>,
     findings: DiagnosticSink,
     /// The files read so far, with their order. Each is read only once.
-    names: BTreeMap<String, usize>,
+    file_order: BTreeMap<String, usize>,
     bytes: usize,
     /// The current file.
     file: Arc<str>,
@@ -111,13 +112,13 @@ const TOP_LEVEL_KEYWORDS: &[&str] = &["global", "common", "resource", "include",
 impl ConfigParser<'_, '_> {
     fn source(&mut self, source: SourceFile) {
         let SourceFile { name, text } = source;
-        if self.names.contains_key(&name) {
+        if self.file_order.contains_key(&name) {
             return;
         }
-        self.names.insert(name.clone(), self.names.len());
+        self.file_order.insert(name.clone(), self.file_order.len());
         let outer = std::mem::replace(&mut self.file, name.as_str().into());
         self.bytes = self.bytes.saturating_add(text.len());
-        if self.names.len() > FILES_MAX || self.bytes > BYTES_MAX || text.len() > FILE_BYTES_MAX {
+        if self.file_order.len() > FILES_MAX || self.bytes > BYTES_MAX || text.len() > FILE_BYTES_MAX {
             self.problem(
                 1,
                 format!(
@@ -156,12 +157,12 @@ impl ConfigParser<'_, '_> {
             "global" => {
                 words.expect_end()?;
                 let global = self.global(block(statement)?);
-                self.set_once(statement, "global", |reader| &mut reader.global, global)
+                self.set_once(statement, "global", |parser| &mut parser.global, global)
             }
             "common" => {
                 words.expect_end()?;
                 let common = self.common(block(statement)?);
-                self.set_once(statement, "common", |reader| &mut reader.common, common)
+                self.set_once(statement, "common", |parser| &mut parser.common, common)
             }
             "resource" => {
                 let name = words.text("a name")?;
@@ -176,17 +177,17 @@ impl ConfigParser<'_, '_> {
             "include" => {
                 let pattern = words.text("a file or a pattern such as drbd.d/*.res")?;
                 words.expect_end()?;
-                self.included(pattern, statement)
+                self.parse_include(pattern, statement)
             }
-            name => Err(self.unknown(statement, name)),
+            name => Err(self.unknown_keyword_error(statement, name)),
         }
     }
 
-    fn unknown(&self, statement: &Statement, name: &str) -> StatementError {
+    fn unknown_keyword_error(&self, statement: &Statement, name: &str) -> StatementError {
         let message = if resource::RESOURCE_KEYWORDS.contains(&name) {
             format!("{name} is only valid inside a resource; is there an extra }} before it?")
-        } else if let Some(later) = find_keyword(None, name) {
-            format!("{name} is a DRBD 9 keyword; in 8.4, {}", later.equivalent)
+        } else if let Some(drbd9_keyword) = find_keyword(None, name) {
+            format!("{name} is a DRBD 9 keyword; in 8.4, {}", drbd9_keyword.equivalent)
         } else {
             format!(
                 "unknown top-level keyword {}{}",
@@ -204,18 +205,18 @@ impl ConfigParser<'_, '_> {
         slot: impl Fn(&mut Self) -> &mut Option<(SourceLocation, T)>,
         value: T,
     ) -> StatementResult<()> {
-        let place = self.location(statement.line());
-        let old = slot(self).get_or_insert((place.clone(), value));
+        let location = self.location(statement.line());
+        let old = slot(self).get_or_insert((location.clone(), value));
         match old.0.clone() {
-            first if first == place => Ok(()),
+            first if first == location => Ok(()),
             first => Err(StatementError {
-                line: place.line,
+                line: location.line,
                 message: format!("duplicate {name} section; first defined at {first}"),
             }),
         }
     }
 
-    fn included(&mut self, pattern: &str, statement: &Statement) -> StatementResult<()> {
+    fn parse_include(&mut self, pattern: &str, statement: &Statement) -> StatementResult<()> {
         let invalid = |message| StatementError { line: statement.line(), message };
         let sources =
             (self.include)(pattern, &self.file).map_err(|e| invalid(format!("include {pattern}: {e}")))?;
@@ -276,9 +277,8 @@ impl ConfigParser<'_, '_> {
             }
             name => {
                 return Err(match find_keyword(None, name) {
-                    Some(later) => {
-                        words.error(format!("{name} is a DRBD 9 keyword; in 8.4, {}", later.equivalent))
-                    }
+                    Some(drbd9_keyword) => words
+                        .error(format!("{name} is a DRBD 9 keyword; in 8.4, {}", drbd9_keyword.equivalent)),
                     None => {
                         let hint = self.findings.hint(name, GLOBAL_KEYWORDS.iter().copied());
                         words.error(format!("unknown option {} in global{hint}", quote_for_display(name)))

@@ -64,7 +64,7 @@ impl ConfigParser<'_, '_> {
             hosts,
             volumes,
         };
-        self.body(inside, &mut draft, false);
+        self.parse_body(inside, &mut draft, false);
         draft
     }
 
@@ -72,7 +72,7 @@ impl ConfigParser<'_, '_> {
         let location = self.location(inside.first().map_or(0, Statement::line));
         let (sections, hosts, volumes) = (OptionSections::default(), Vec::new(), Vec::new());
         let mut draft = ResourceDraft { name: "common".into(), location, sections, hosts, volumes };
-        self.body(inside, &mut draft, true);
+        self.parse_body(inside, &mut draft, true);
         for volume in &draft.volumes {
             self.findings.warn(
                 &volume.location,
@@ -82,26 +82,26 @@ impl ConfigParser<'_, '_> {
         draft.sections
     }
 
-    fn body(&mut self, inside: &[Statement], draft: &mut ResourceDraft, is_common: bool) {
+    fn parse_body(&mut self, inside: &[Statement], draft: &mut ResourceDraft, is_common: bool) {
         let mut seen: Vec<(&str, u32)> = Vec::new();
         for statement in inside {
             let name = statement.name();
             // `disk PATH` and `disk { ... }` are different statements.
-            let once =
+            let is_unique =
                 matches!(name, "protocol" | "net" | "startup" | "handlers" | "syncer" | "options" | "proxy")
                     || (name == "disk" && statement.words.len() == 1);
-            let first = seen.iter().find(|(old, _)| once && *old == name).map(|(_, line)| *line);
-            let read = match first {
+            let first = seen.iter().find(|(old, _)| is_unique && *old == name).map(|(_, line)| *line);
+            let result = match first {
                 Some(first) => Err(StatementError {
                     line: statement.line(),
                     message: format!("duplicate {name} in {}; first defined on line {first}", draft.name),
                 }),
                 None => self.parse_resource_statement(statement, draft, is_common),
             };
-            if once {
+            if is_unique {
                 seen.push((name, statement.line()));
             }
-            if let Err(StatementError { line, message }) = read {
+            if let Err(StatementError { line, message }) = result {
                 self.problem(line, message);
             }
         }
@@ -187,7 +187,9 @@ impl ConfigParser<'_, '_> {
                 );
                 Ok(())
             }
-            Some(later) => invalid(format!("{name} is a DRBD 9 keyword; in 8.4, {}", later.equivalent)),
+            Some(drbd9_keyword) => {
+                invalid(format!("{name} is a DRBD 9 keyword; in 8.4, {}", drbd9_keyword.equivalent))
+            }
             None => match OptionSection::ALL.into_iter().find(|section| section.option(name).is_some()) {
                 Some(section) => invalid(format!("{name} belongs in {} {{ ... }}", section.name())),
                 None if matches!(name, "include" | "global" | "common" | "resource") => {

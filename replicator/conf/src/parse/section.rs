@@ -21,7 +21,7 @@ impl ConfigParser<'_, '_> {
         sections: &mut OptionSections,
     ) {
         for statement in inside {
-            let read = match (section, statement.name()) {
+            let result = match (section, statement.name()) {
                 (OptionSection::Startup, "become-primary-on") => become_primary_on(statement, sections),
                 (OptionSection::Startup, "stacked-timeouts") => {
                     sections.stacked_timeouts = true;
@@ -34,7 +34,7 @@ impl ConfigParser<'_, '_> {
                     .option(section, statement)
                     .map(|setting| sections.section_options_mut(section).extend(setting)),
             };
-            if let Err(StatementError { line, message }) = read {
+            if let Err(StatementError { line, message }) = result {
                 self.problem(line, message);
             }
         }
@@ -43,11 +43,11 @@ impl ConfigParser<'_, '_> {
     /// Parses the old `syncer` section, whose options now belong to three other sections.
     pub(super) fn syncer(&mut self, inside: &[Statement], sections: &mut OptionSections) {
         for statement in inside {
-            let read = match from_syncer_keyword(statement.name()) {
+            let result = match from_syncer_keyword(statement.name()) {
                 Some(spec) => self.value(spec, statement),
                 None => Err(self.unknown_option("syncer", None, statement)),
             };
-            match read {
+            match result {
                 Ok(setting) => sections.section_options_mut(setting.option.section).push(setting),
                 Err(StatementError { line, message }) => self.problem(line, message),
             }
@@ -125,22 +125,23 @@ impl ConfigParser<'_, '_> {
                 )
                 .collect()
         };
-        let message = if let Some(later) = section.and_then(|section| find_keyword(Some(section), name)) {
-            format!("{name} is a DRBD 9 option; in 8.4, {}", later.equivalent)
-        } else if let Some(other) = elsewhere {
-            format!("{name} belongs in the {} section, not in {section_name}", other.name())
-        } else if statement.block.is_some() || super::resource::RESOURCE_KEYWORDS.contains(&name) {
-            format!(
-                "unknown option {} in {section_name}; is a }} missing before it?",
-                quote_for_display(name)
-            )
-        } else {
-            format!(
-                "unknown option {} in {section_name}{}",
-                quote_for_display(name),
-                self.findings.hint(name, keywords().into_iter())
-            )
-        };
+        let message =
+            if let Some(drbd9_keyword) = section.and_then(|section| find_keyword(Some(section), name)) {
+                format!("{name} is a DRBD 9 option; in 8.4, {}", drbd9_keyword.equivalent)
+            } else if let Some(other) = elsewhere {
+                format!("{name} belongs in the {} section, not in {section_name}", other.name())
+            } else if statement.block.is_some() || super::resource::RESOURCE_KEYWORDS.contains(&name) {
+                format!(
+                    "unknown option {} in {section_name}; is a }} missing before it?",
+                    quote_for_display(name)
+                )
+            } else {
+                format!(
+                    "unknown option {} in {section_name}{}",
+                    quote_for_display(name),
+                    self.findings.hint(name, keywords().into_iter())
+                )
+            };
         StatementError { line: statement.line(), message }
     }
 }

@@ -27,13 +27,13 @@ const EXIT_NO_DATA: i32 = 17;
 
 /// An action in progress.
 pub(super) struct AgentInvocation<'a, 't> {
-    p: AgentParameters,
+    params: AgentParameters,
     t: &'a mut Terminal<'t>,
-    until: Instant,
+    deadline: Instant,
     /// The resource is stacked on another one.
     stacked: bool,
     devices: Vec<String>,
-    me: String,
+    host_name: String,
 }
 
 /// Runs drbdadm and returns its exit code and captured output.
@@ -57,38 +57,49 @@ pub(super) fn run_drbdadm_captured(args: &[&str], t: &Terminal<'_>) -> (i32, Str
 
 impl<'a, 't> AgentInvocation<'a, 't> {
     /// Creates the agent for an action. If a running resource must stop but its configuration is unreadable, takes the resource
-    /// down directly and returns `None`. Pacemaker fences the node after a failed stop, and the error may be in another
-    /// resource's configuration.
-    pub fn of(
+    /// down directly and returns `None`. The stop must not fail, because Pacemaker would then fence the node, although the
+    /// error may be in another resource's configuration.
+    pub fn for_action(
         action: &str,
-        p: AgentParameters,
+        params: AgentParameters,
         t: &'a mut Terminal<'t>,
     ) -> Result<Option<AgentInvocation<'a, 't>>, OcfError> {
-        let runs = |t: &Terminal<'_>| {
-            daemon_client::view(t).is_ok_and(|all| all.iter().any(|r| r.name == p.resource))
+        let is_running = |t: &Terminal<'_>| {
+            daemon_client::view(t).is_ok_and(|all| all.iter().any(|r| r.name == params.resource))
         };
-        if action == "stop" && runs(t) {
-            let exit_code_of =
-                |more: &[&str]| run_drbdadm_captured(&[&["drbdadm", "-c", &p.file], more].concat(), t).0;
-            let is_known = exit_code_of(&["sh-dev", &p.resource]) == 0
-                || exit_code_of(&["-S", "sh-dev", &p.resource]) == 0;
+        if action == "stop" && is_running(t) {
+            let exit_code_of = |extra_args: &[&str]| {
+                run_drbdadm_captured(&[&["drbdadm", "-c", &params.file], extra_args].concat(), t).0
+            };
+            let is_known = exit_code_of(&["sh-dev", &params.resource]) == 0
+                || exit_code_of(&["-S", "sh-dev", &params.resource]) == 0;
             if !is_known
-                && daemon_client::send_and_print(&ReplicatorRequest::Down { resource: p.resource.clone() }, t)
-                    .is_ok()
+                && daemon_client::send_and_print(
+                    &ReplicatorRequest::Down { resource: params.resource.clone() },
+                    t,
+                )
+                .is_ok()
             {
                 return Ok(None);
             }
         }
-        AgentInvocation::new(p, t).map(Some)
+        AgentInvocation::new(params, t).map(Some)
     }
 
     /// Looks up the resource in its configuration file.
-    fn new(p: AgentParameters, t: &'a mut Terminal<'t>) -> Result<AgentInvocation<'a, 't>, OcfError> {
+    fn new(params: AgentParameters, t: &'a mut Terminal<'t>) -> Result<AgentInvocation<'a, 't>, OcfError> {
         let limit = ocf::limit(t);
         let is_probe = t.variable("OCF_RESKEY_CRM_meta_interval").is_none_or(|interval| interval == "0");
-        let me = drbdadm::local_host_name(t).map_err(|stop| OcfError(OcfCode::Installed, stop.message))?;
-        let mut agent =
-            AgentInvocation { p, t, until: Instant::now() + limit, stacked: false, devices: Vec::new(), me };
+        let host_name =
+            drbdadm::local_host_name(t).map_err(|error| OcfError(OcfCode::Installed, error.message))?;
+        let mut agent = AgentInvocation {
+            params,
+            t,
+            deadline: Instant::now() + limit,
+            stacked: false,
+            devices: Vec::new(),
+            host_name,
+        };
         let (mut code, mut output) = agent.adm(&["sh-dev"]);
         if code != 0 {
             agent.stacked = true;
@@ -109,10 +120,10 @@ impl<'a, 't> AgentInvocation<'a, 't> {
 
     /// Runs drbdadm on the resource and returns its exit code and output.
     fn adm(&mut self, command: &[&str]) -> (i32, String) {
-        let mut args = vec!["drbdadm", "-c", &self.p.file];
+        let mut args = vec!["drbdadm", "-c", &self.params.file];
         args.extend(self.stacked.then_some("-S"));
         args.extend(command);
-        args.push(&self.p.resource);
+        args.push(&self.params.resource);
         run_drbdadm_captured(&args, self.t)
     }
 
@@ -120,23 +131,27 @@ impl<'a, 't> AgentInvocation<'a, 't> {
     fn run_adm_or_log(&mut self, command: &[&str]) -> i32 {
         let (code, output) = self.adm(command);
         if code != 0 {
-            self.t.print_stderr(&format!("drbdadm {} {}: {output}\n", command.join(" "), self.p.resource));
+            self.t.print_stderr(&format!(
+                "drbdadm {} {}: {output}\n",
+                command.join(" "),
+                self.params.resource
+            ));
         }
         code
     }
 
     /// The resource's current state. Waits for a restarting daemon, which restores the same resources.
     fn query_status(&mut self) -> Result<Option<ResourceStatus>, OcfError> {
-        let until = Instant::now() + DAEMON_RESTART_TIMEOUT;
+        let deadline = Instant::now() + DAEMON_RESTART_TIMEOUT;
         loop {
             match daemon_client::view(self.t) {
                 Ok(all) => {
-                    let found = all.into_iter().find(|r| r.name == self.p.resource);
+                    let found = all.into_iter().find(|r| r.name == self.params.resource);
                     return Ok(found.filter(|r| !r.volumes.is_empty()));
                 }
                 // The next daemon will not restore the resource.
                 Err(CallError::NoDaemon { .. }) if !self.is_persisted() => return Ok(None),
-                Err(e) if Instant::now() >= until => return Err(generic(e.to_string())),
+                Err(e) if Instant::now() >= deadline => return Err(generic(e.to_string())),
                 Err(_) => std::thread::sleep(RETRY_DELAY / 5),
             }
         }
@@ -145,13 +160,13 @@ impl<'a, 't> AgentInvocation<'a, 't> {
     /// Whether the resource is in the persisted configuration, so that the next daemon restores it.
     fn is_persisted(&self) -> bool {
         let persisted = PersistedConfig::load(&self.t.root).ok().flatten().unwrap_or_default();
-        persisted.resources().any(|(name, _)| name == self.p.resource)
+        persisted.resources().any(|(name, _)| name == self.params.resource)
     }
 
     /// Sleeps before a retry. Fails if the retry would exceed Pacemaker's timeout.
-    fn sleep_before_retry(&self, what: &str) -> Result<(), OcfError> {
-        if Instant::now() + RETRY_DELAY >= self.until {
-            return Err(generic(format!("{}: {what} in time", self.p.resource)));
+    fn sleep_before_retry(&self, failure_text: &str) -> Result<(), OcfError> {
+        if Instant::now() + RETRY_DELAY >= self.deadline {
+            return Err(generic(format!("{}: {failure_text} in time", self.params.resource)));
         }
         std::thread::sleep(RETRY_DELAY);
         Ok(())
@@ -162,23 +177,24 @@ impl<'a, 't> AgentInvocation<'a, 't> {
             && r.peer_role() == Role::Primary
             && r.volumes.iter().all(|v| v.state.peer_disk == DiskState::UpToDate);
         let removes_score = peer_is_primary
-            && (self.p.unscore_if_peer_primary
-                || (self.p.unscore_unexpected_primary && !has_other_promoted_node(self.t, &self.me)));
-        let score = if removes_score { PromotionScore::None } else { score(r, self.p.scores) };
+            && (self.params.unscore_if_peer_primary
+                || (self.params.unscore_unexpected_primary
+                    && !has_other_promoted_node(self.t, &self.host_name)));
+        let score = if removes_score { PromotionScore::None } else { score(r, self.params.scores) };
         set_score(self.t, score);
         let is_in_sync = |v: &replicator_engine::api::VolumeStatus| {
             v.state.disk == DiskState::UpToDate && v.state.peer_disk == DiskState::UpToDate
         };
-        if self.p.unfences && r.role() == Role::Primary && r.volumes.iter().all(is_in_sync) {
+        if self.params.unfences && r.role() == Role::Primary && r.volumes.iter().all(is_in_sync) {
             self.run_adm_or_log(&["unfence-peer"]);
         }
     }
 
     pub fn start(&mut self) -> Result<OcfCode, OcfError> {
-        if self.p.primaries_max > 1 && !self.allows_two_primaries() {
+        if self.params.primaries_max > 1 && !self.allows_two_primaries() {
             let reason = format!(
                 "promoted-max is 2, but {} does not set allow-two-primaries in drbd.conf",
-                self.p.resource
+                self.params.resource
             );
             return Err(OcfError(OcfCode::Configured, reason));
         }
@@ -186,7 +202,8 @@ impl<'a, 't> AgentInvocation<'a, 't> {
         loop {
             match self.query_status()? {
                 Some(r) if r.role() == Role::Primary => {
-                    self.t.print_stderr(&format!("{} is already primary; demoting it\n", self.p.resource));
+                    self.t
+                        .print_stderr(&format!("{} is already primary; demoting it\n", self.params.resource));
                     self.detach_block_devices();
                     self.run_adm_or_log(&["secondary"]);
                 }
@@ -199,13 +216,16 @@ impl<'a, 't> AgentInvocation<'a, 't> {
                     }
                     failures += 1;
                     if failures == 2 {
-                        return Err(generic(format!("{}: cannot attach the backing disks", self.p.resource)));
+                        return Err(generic(format!(
+                            "{}: cannot attach the backing disks",
+                            self.params.resource
+                        )));
                     }
                 }
             }
             self.sleep_before_retry("did not start")?;
         }
-        if !self.p.connect_only_after_promote {
+        if !self.params.connect_only_after_promote {
             self.connect();
         }
         if let Some(r) = self.query_status()? {
@@ -233,7 +253,7 @@ impl<'a, 't> AgentInvocation<'a, 't> {
             };
             self.run_adm_or_log(&command);
         }
-        let Some(seconds) = self.p.wait_seconds.filter(|seconds| *seconds > 0) else { return };
+        let Some(seconds) = self.params.wait_seconds.filter(|seconds| *seconds > 0) else { return };
         let minors: Vec<u32> = self
             .query_status()
             .ok()
@@ -260,7 +280,7 @@ impl<'a, 't> AgentInvocation<'a, 't> {
             .filter_map(|list| self.t.variable(&format!("OCF_RESKEY_CRM_meta_notify_{list}_uname")));
         names
             .flat_map(str::split_whitespace)
-            .find(|name| !name.eq_ignore_ascii_case(&self.me))
+            .find(|name| !name.eq_ignore_ascii_case(&self.host_name))
             .map(str::to_owned)
     }
 
@@ -276,7 +296,7 @@ impl<'a, 't> AgentInvocation<'a, 't> {
         }
         // The resource may still exist without devices.
         let _ = self.adm(&["down"]);
-        if self.p.stop_outdates_secondary && self.is_other_node_primary() {
+        if self.params.stop_outdates_secondary && self.is_other_node_primary() {
             self.run_adm_or_log(&["outdate"]);
         }
         set_score(self.t, PromotionScore::None);
@@ -285,27 +305,28 @@ impl<'a, 't> AgentInvocation<'a, 't> {
 
     /// Whether another node is primary, according to Pacemaker's notification variables at the start of this action.
     fn is_other_node_primary(&self) -> bool {
-        let of = |list: &str| {
+        let notify_list = |list: &str| {
             self.t.variable(&format!("OCF_RESKEY_CRM_meta_notify_{list}_uname")).unwrap_or_default()
         };
-        let stopping = of("stop");
-        let primaries = of("promoted").split_whitespace().chain(of("master").split_whitespace());
+        let stopping = notify_list("stop");
+        let primaries =
+            notify_list("promoted").split_whitespace().chain(notify_list("master").split_whitespace());
         let is_stopping = |name: &str| stopping.split_whitespace().any(|other| other == name);
-        primaries.into_iter().any(|name| !name.eq_ignore_ascii_case(&self.me) && !is_stopping(name))
+        primaries.into_iter().any(|name| !name.eq_ignore_ascii_case(&self.host_name) && !is_stopping(name))
     }
 
     pub fn promote(&mut self) -> Result<OcfCode, OcfError> {
         let mut tried = false;
         loop {
             let Some(r) = self.query_status()? else {
-                return Err(generic(format!("{} was not started", self.p.resource)));
+                return Err(generic(format!("{} was not started", self.params.resource)));
             };
             if r.role() == Role::Primary {
                 break;
             }
             let is_rejected =
-                tried && r.peer_role() == Role::Primary && !has_other_promoted_node(self.t, &self.me);
-            if is_rejected && self.p.fail_promote_early && self.p.primaries_max == 1 {
+                tried && r.peer_role() == Role::Primary && !has_other_promoted_node(self.t, &self.host_name);
+            if is_rejected && self.params.fail_promote_early && self.params.primaries_max == 1 {
                 set_score(self.t, PromotionScore::None);
                 return Err(generic(
                     "cannot promote: the peer is primary, but Pacemaker does not know it as promoted",
@@ -321,10 +342,10 @@ impl<'a, 't> AgentInvocation<'a, 't> {
             tried = true;
             self.sleep_before_retry("was not promoted")?;
         }
-        if self.p.connect_only_after_promote {
+        if self.params.connect_only_after_promote {
             self.connect();
         }
-        if self.p.attaches {
+        if self.params.attaches {
             for device in self.devices.clone() {
                 self.attach(&device)?;
             }
@@ -334,7 +355,7 @@ impl<'a, 't> AgentInvocation<'a, 't> {
 
     /// Attaches a device as a kernel block device, and links its configured name to it.
     fn attach(&mut self, device: &str) -> Result<(), OcfError> {
-        let made = tool::request::<Attach>(
+        let attachment = tool::request::<Attach>(
             &self.t.root,
             &AttachRequest { name: device.to_owned(), ..AttachRequest::default() },
             LONG_REQUEST_TIMEOUT,
@@ -343,7 +364,7 @@ impl<'a, 't> AgentInvocation<'a, 't> {
             generic(format!("cannot attach {device}: {e}; set attach_devices=false to skip this step"))
         })?;
         let link = self.t.root.join(device);
-        link_to(&link, &made.path).map_err(|e| generic(format!("{}: {e}", link.display())))
+        link_to(&link, &attachment.path).map_err(|e| generic(format!("{}: {e}", link.display())))
     }
 
     /// Detaches the kernel block devices. Devices that are in use are reported and stay attached.
@@ -374,7 +395,7 @@ impl<'a, 't> AgentInvocation<'a, 't> {
     pub fn demote(&mut self) -> Result<OcfCode, OcfError> {
         loop {
             match self.query_status()? {
-                None => return Err(generic(format!("{} was not started", self.p.resource))),
+                None => return Err(generic(format!("{} was not started", self.params.resource))),
                 Some(r) if r.role() == Role::Secondary => return Ok(OcfCode::Success),
                 Some(_) => {
                     self.detach_block_devices();
@@ -400,7 +421,7 @@ impl<'a, 't> AgentInvocation<'a, 't> {
             self.t.variable(&format!("OCF_RESKEY_CRM_meta_notify_{name}")).unwrap_or_default().to_owned()
         };
         let (kind, operation) = (meta("type"), meta("operation"));
-        if operation == "start" && !self.p.connect_only_after_promote {
+        if operation == "start" && !self.params.connect_only_after_promote {
             self.connect();
         }
         if kind == "post"
@@ -409,7 +430,7 @@ impl<'a, 't> AgentInvocation<'a, 't> {
             self.set_score(&r);
             let is_peer_unknown = r.volumes.iter().any(|v| v.state.peer_disk == DiskState::DUnknown);
             if is_peer_unknown
-                && self.p.stop_outdates_secondary
+                && self.params.stop_outdates_secondary
                 && r.role() == Role::Secondary
                 && self.is_other_node_primary()
             {

@@ -17,7 +17,7 @@ use super::score::score;
 
 /// A replicated resource as configured in a service.
 pub struct ServiceReplica {
-    p: AgentParameters,
+    params: AgentParameters,
     root: Root,
     variables: BTreeMap<String, String>,
 }
@@ -42,8 +42,8 @@ impl ServiceReplica {
         });
         let error_output = OcfError(OcfCode::Configured, error_output);
         match read {
-            Some(Ok(p)) if error_output.1.is_empty() || action != "start" => {
-                Ok(ServiceReplica { p, root: root.clone(), variables })
+            Some(Ok(params)) if error_output.1.is_empty() || action != "start" => {
+                Ok(ServiceReplica { params, root: root.clone(), variables })
             }
             Some(Err(failed)) => Err(failed),
             _ => Err(error_output),
@@ -52,27 +52,27 @@ impl ServiceReplica {
 
     /// Its name in drbd.conf.
     pub fn name(&self) -> &str {
-        &self.p.resource
+        &self.params.resource
     }
 
     /// Whether its devices are attached as kernel block devices while it is promoted.
     pub fn attaches(&self) -> bool {
-        self.p.attaches
+        self.params.attaches
     }
 
     /// The maximum number of promoted nodes.
     pub fn primaries_max(&self) -> u32 {
-        self.p.primaries_max
+        self.params.primaries_max
     }
 
     /// How long a start waits for the peer.
     pub fn peer_wait_timeout(&self) -> Duration {
-        Duration::from_secs(self.p.wait_seconds.unwrap_or(0).into())
+        Duration::from_secs(self.params.wait_seconds.unwrap_or(0).into())
     }
 
     /// The promotion score.
     pub fn score(&self, resource: &ResourceStatus) -> PromotionScore {
-        score(resource, self.p.scores)
+        score(resource, self.params.scores)
     }
 
     /// The device names from drbd.conf.
@@ -92,12 +92,12 @@ impl ServiceReplica {
     }
 
     fn adm(&self, command: &str) -> anyhow::Result<String> {
-        let (mut output, file) = (String::new(), self.root.join(&self.p.file));
+        let (mut output, file) = (String::new(), self.root.join(&self.params.file));
         let (code, ..) = Terminal::capture(&self.root, "", |t| {
             t.variables.clone_from(&self.variables);
             let code;
             (code, output) = run_drbdadm_captured(
-                &["drbdadm", "-c", &file.to_string_lossy(), command, &self.p.resource],
+                &["drbdadm", "-c", &file.to_string_lossy(), command, &self.params.resource],
                 t,
             );
             code

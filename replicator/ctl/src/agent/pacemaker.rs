@@ -28,13 +28,13 @@ pub(super) fn set_score(t: &mut Terminal<'_>, score: PromotionScore) {
         }
     };
     match program(t, "crm_master").args(arguments).output() {
-        Ok(done) if done.status.success() => {}
-        Ok(done) => {
-            let output = String::from_utf8_lossy(&done.stderr).into_owned();
+        Ok(finished) if finished.status.success() => {}
+        Ok(finished) => {
+            let output = String::from_utf8_lossy(&finished.stderr).into_owned();
             t.print_stderr(&format!(
                 "crm_master {}: {}: {}\n",
                 arguments.join(" "),
-                done.status,
+                finished.status,
                 output.trim()
             ));
         }
@@ -50,7 +50,8 @@ pub(super) fn set_score(t: &mut Terminal<'_>, score: PromotionScore) {
 pub(super) fn has_other_promoted_node(t: &Terminal<'_>, local_name: &str) -> bool {
     let Some(instance) = t.variable("OCF_RESOURCE_INSTANCE") else { return false };
     let output = program(t, "crm_resource").args(["--resource", instance, "--locate"]).output();
-    let output = output.map(|done| String::from_utf8_lossy(&done.stdout).into_owned()).unwrap_or_default();
+    let output =
+        output.map(|finished| String::from_utf8_lossy(&finished.stdout).into_owned()).unwrap_or_default();
     output.lines().filter_map(|line| line.split_once("is running on: ")).any(|(_, node)| {
         let mut words = node.split_whitespace();
         let name = words.next().unwrap_or_default();

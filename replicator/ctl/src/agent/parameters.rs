@@ -119,9 +119,9 @@ pub(super) struct AgentParameters {
     pub scores: [u32; 4],
     pub stop_outdates_secondary: bool,
     pub wait_seconds: Option<u32>,
-    /// Remove the score while the peer is primary. `unscore_unexpected_primary` does so only if Pacemaker does not know of that
-    /// primary.
+    /// Remove the score while the peer is primary.
     pub unscore_if_peer_primary: bool,
+    /// Remove the score while the peer is primary, but only if Pacemaker does not know that the peer is promoted.
     pub unscore_unexpected_primary: bool,
     pub fail_promote_early: bool,
     pub unfences: bool,
@@ -134,9 +134,9 @@ impl AgentParameters {
     /// Reads the parameters for `action` from the environment.
     pub fn read(action: &str, t: &mut Terminal<'_>) -> Result<AgentParameters, OcfError> {
         let misconfigured = |reason: String| OcfError(OcfCode::Configured, reason);
-        let given = |name: &str| DESCRIPTION.parameter_value(t, name);
+        let parameter = |name: &str| DESCRIPTION.parameter_value(t, name);
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "-%+./:=@_".contains(c);
-        let (resource, file) = (given("drbd_resource"), given("drbdconf"));
+        let (resource, file) = (parameter("drbd_resource"), parameter("drbdconf"));
         for (name, value) in [("drbd_resource", &resource), ("drbdconf", &file)] {
             if value.is_empty() || value.starts_with('-') || !value.chars().all(is_plain) {
                 return Err(misconfigured(format!(
@@ -146,7 +146,7 @@ impl AgentParameters {
         }
         for (name, is_met) in [("ge", [true, true, false]), ("lt", [false, false, true])] {
             let name = format!("require_drbd_module_version_{name}");
-            let value = given(&name);
+            let value = parameter(&name);
             if value.is_empty() {
                 continue;
             }
@@ -174,31 +174,31 @@ impl AgentParameters {
         let is_quiet = matches!(action, "stop" | "monitor" | "status" | "validate-all");
         let has_notifications =
             meta(t, &["notify"]).is_some_and(is_true) || meta(t, &["notify_start_uname"]).is_some();
-        if !is_quiet && !has_notifications && !is_true(&given("ignore_missing_notifications")) {
+        if !is_quiet && !has_notifications && !is_true(&parameter("ignore_missing_notifications")) {
             let reason = "the clone needs notify=true, so that each node is notified of the other's actions (or set \
                      ignore_missing_notifications=true)";
             return Err(misconfigured(reason.to_owned()));
         }
-        let unscore_if_peer_primary = given("remove_master_score_if_peer_primary");
+        let unscore_if_peer_primary = parameter("remove_master_score_if_peer_primary");
         let scores: Vec<u32> =
-            given("adjust_master_score").split_whitespace().filter_map(|n| n.parse().ok()).collect();
+            parameter("adjust_master_score").split_whitespace().filter_map(|n| n.parse().ok()).collect();
         let scores = <[u32; 4]>::try_from(scores).ok().filter(|scores| scores.is_sorted());
         if scores.is_none() {
             t.print_stderr("invalid adjust_master_score: expected four numbers in non-decreasing order; using 0 10 1000 10000\n");
         }
-        let given = |name: &str| DESCRIPTION.parameter_value(t, name);
+        let parameter = |name: &str| DESCRIPTION.parameter_value(t, name);
         Ok(AgentParameters {
             resource,
             file,
             scores: scores.unwrap_or([0, 10, 1000, 10_000]),
-            stop_outdates_secondary: is_true(&given("stop_outdates_secondary")),
-            wait_seconds: given("wfc_timeout").parse().ok(),
+            stop_outdates_secondary: is_true(&parameter("stop_outdates_secondary")),
+            wait_seconds: parameter("wfc_timeout").parse().ok(),
             unscore_if_peer_primary: is_true(&unscore_if_peer_primary),
             unscore_unexpected_primary: unscore_if_peer_primary == "unexpected",
-            fail_promote_early: is_true(&given("fail_promote_early_if_peer_primary")),
-            unfences: is_true(&given("unfence_if_all_uptodate")),
-            connect_only_after_promote: is_true(&given("connect_only_after_promote")),
-            attaches: is_true(&given("attach_devices")),
+            fail_promote_early: is_true(&parameter("fail_promote_early_if_peer_primary")),
+            unfences: is_true(&parameter("unfence_if_all_uptodate")),
+            connect_only_after_promote: is_true(&parameter("connect_only_after_promote")),
+            attaches: is_true(&parameter("attach_devices")),
             primaries_max,
         })
     }

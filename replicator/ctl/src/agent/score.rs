@@ -16,21 +16,21 @@ pub enum PromotionScore {
 
 /// Computes the score from the state of `r`. `scores` holds the values of `adjust_master_score`.
 pub(super) fn score(r: &ResourceStatus, scores: [u32; 4]) -> PromotionScore {
-    let [may_be_old, at_peer, peer_unknown, good] = scores;
-    let own = || r.volumes.iter().map(|v| v.state.disk);
-    let peers = || r.volumes.iter().map(|v| v.state.peer_disk);
-    let score = if own().all(|disk| disk == Disk::UpToDate) {
-        if r.role() == Role::Primary || !peers().any(|disk| disk == Disk::DUnknown) {
-            good
+    let [maybe_outdated, only_peer_up_to_date, peer_unknown, up_to_date] = scores;
+    let local_disks = || r.volumes.iter().map(|v| v.state.disk);
+    let peer_disks = || r.volumes.iter().map(|v| v.state.peer_disk);
+    let score = if local_disks().all(|disk| disk == Disk::UpToDate) {
+        if r.role() == Role::Primary || !peer_disks().any(|disk| disk == Disk::DUnknown) {
+            up_to_date
         } else {
             peer_unknown
         }
-    } else if peers().all(|disk| disk == Disk::UpToDate) {
-        at_peer
-    } else if own().any(|disk| matches!(disk, Disk::Attaching | Disk::Negotiating)) {
+    } else if peer_disks().all(|disk| disk == Disk::UpToDate) {
+        only_peer_up_to_date
+    } else if local_disks().any(|disk| matches!(disk, Disk::Attaching | Disk::Negotiating)) {
         return PromotionScore::Unchanged;
-    } else if own().all(|disk| disk >= Disk::Consistent) {
-        may_be_old
+    } else if local_disks().all(|disk| disk >= Disk::Consistent) {
+        maybe_outdated
     } else {
         0
     };
@@ -44,7 +44,7 @@ mod tests {
 
     #[test]
     fn promotion_score_increases_with_data_quality() {
-        let of = |states: &str| score(&resource(state(states)), [5, 10, 1000, 10_000]);
+        let score_of = |states: &str| score(&resource(state(states)), [5, 10, 1000, 10_000]);
         for (states, expected) in [
             ("Primary/Unknown WFConnection UpToDate/DUnknown", PromotionScore::Is(10_000)),
             ("Secondary/Secondary Connected UpToDate/UpToDate", PromotionScore::Is(10_000)),
@@ -56,7 +56,7 @@ mod tests {
             ("Secondary/Unknown WFConnection Outdated/DUnknown", PromotionScore::None),
             ("Secondary/Unknown WFConnection Inconsistent/DUnknown", PromotionScore::None),
         ] {
-            assert_eq!(of(states), expected, "{states}");
+            assert_eq!(score_of(states), expected, "{states}");
         }
         let consistent = resource(state("Secondary/Unknown WFConnection Consistent/DUnknown"));
         assert_eq!(score(&consistent, [0, 10, 1000, 10_000]), PromotionScore::None);

@@ -20,7 +20,7 @@ struct MockNode {
     requests: Vec<ReplicatorRequest>,
     attached: bool,
     /// The exit code of a promotion.
-    refuses: u8,
+    promotion_exit_code: u8,
 }
 
 struct MockDaemon(Mutex<MockNode>);
@@ -47,8 +47,10 @@ impl MockNode {
                 r.connection.as_mut().unwrap().state = ConnectionState::Connected;
                 r.volumes[0].state = state("Secondary/Secondary Connected UpToDate/UpToDate");
             }
-            ReplicatorRequest::Device { action: DeviceAction::Primary { .. }, .. } if self.refuses > 0 => {
-                code = self.refuses;
+            ReplicatorRequest::Device { action: DeviceAction::Primary { .. }, .. }
+                if self.promotion_exit_code > 0 =>
+            {
+                code = self.promotion_exit_code;
             }
             ReplicatorRequest::Device { action: DeviceAction::Primary { .. }, .. } => {
                 self.resource.as_mut().unwrap().volumes[0].state.role = Role::Primary;
@@ -135,11 +137,11 @@ impl AgentFixture {
         AgentFixture { dir, daemon, _server: server }
     }
 
-    fn call(&self, action: &str, more: &[(&str, &str)]) -> (i32, String) {
+    fn call(&self, action: &str, extra: &[(&str, &str)]) -> (i32, String) {
         let file = self.dir.path("etc/drbd.conf").display().to_string();
         let sbin = self.dir.path("sbin").display().to_string();
         let (code, _, err) = Terminal::capture(self.dir.root(), "", |t| {
-            let usual = [
+            let defaults = [
                 ("__DRBD_NODE__", "alice"),
                 ("HA_SBIN_DIR", &sbin),
                 ("OCF_RESKEY_drbd_resource", "r0"),
@@ -148,7 +150,8 @@ impl AgentFixture {
                 ("OCF_RESKEY_CRM_meta_interval", "10000"),
                 ("OCF_RESKEY_CRM_meta_timeout", "3000"),
             ];
-            let all = usual.iter().chain(more).map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
+            let all =
+                defaults.iter().chain(extra).map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
             t.variables.extend(all);
             super::run(&["drbd".to_owned(), action.to_owned()], t)
         });
@@ -189,14 +192,14 @@ fn impossible_promotion_fails_immediately() {
     let fixture = AgentFixture::new();
     assert_eq!(fixture.call("promote", &[]).0, 1, "the resource was not started");
     assert_eq!(fixture.call("start", &[]).0, 0);
-    fixture.daemon.node().refuses = 17;
+    fixture.daemon.node().promotion_exit_code = 17;
     let (code, err) = fixture.call("promote", &[]);
     assert!(
         code == 1
             && err.contains("ocf-exit-reason:cannot promote this node: no up-to-date data is accessible"),
         "{err}"
     );
-    fixture.daemon.node().refuses = 11;
+    fixture.daemon.node().promotion_exit_code = 11;
     let (code, err) = fixture.call("promote", &[("OCF_RESKEY_attach_devices", "false")]);
     assert!(code == 1 && err.contains("r0: was not promoted in time"), "{err}");
 }

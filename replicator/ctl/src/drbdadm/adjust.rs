@@ -3,7 +3,7 @@
 use replicator_conf::options::{DiskOptions, NetOptions, OptionSpec, ResourceOptions};
 use replicator_conf::request::{DeviceAction, OptionChanges, ReplicatorRequest};
 use replicator_engine::PersistedConfig;
-use replicator_engine::api::ResourceStatus as Running;
+use replicator_engine::api::ResourceStatus;
 use replicator_wire::ConnectionState;
 
 use super::DrbdadmContext;
@@ -12,20 +12,20 @@ use super::selection::SelectedResource;
 
 /// The node's current configuration and state.
 #[derive(Debug, Default)]
-pub(super) struct CurrentSetup {
+pub(super) struct NodeState {
     pub persisted: PersistedConfig,
-    pub running: Vec<Running>,
+    pub running: Vec<ResourceStatus>,
 }
 
 /// Options that apply only when the disk is attached.
 const ATTACH_ONLY_OPTIONS: [&str; 2] = ["size", "max-bio-bvecs"];
 
-fn node(args: &[&str], request: ReplicatorRequest) -> PlannedStep {
+fn request_step(args: &[&str], request: ReplicatorRequest) -> PlannedStep {
     CommandStep::node_request(args.iter().map(|word| (*word).to_owned()).collect(), request).into()
 }
 
 /// A step that sets these options and resets all others.
-fn change(
+fn set_options_step(
     head: &[&str],
     settings: Vec<(&'static OptionSpec, String)>,
     request: impl FnOnce(OptionChanges) -> ReplicatorRequest,
@@ -37,7 +37,7 @@ fn change(
     CommandStep::node_request(args, request(OptionChanges { set_defaults: true, settings })).into()
 }
 
-impl CurrentSetup {
+impl NodeState {
     /// Reduces `steps`, which create everything from scratch, to the changes that are needed.
     pub fn drop_satisfied_steps(&self, steps: Vec<PlannedStep>) -> Vec<PlannedStep> {
         let mut needed: Vec<PlannedStep> = Vec::new();
@@ -56,9 +56,10 @@ impl CurrentSetup {
                 _ => None,
             };
             // Skip `apply-al` for a disk that stays attached, because the node is using its activity log.
-            let stays = matches!(&**request, ReplicatorRequest::Attach { .. })
+            let stays_attached = matches!(&**request, ReplicatorRequest::Attach { .. })
                 && replacement.as_ref().is_some_and(|steps| !steps.iter().any(is_detach));
-            if stays && matches!(needed.last(), Some(PlannedStep { step: CommandStep::Meta(_), .. })) {
+            if stays_attached && matches!(needed.last(), Some(PlannedStep { step: CommandStep::Meta(_), .. }))
+            {
                 needed.pop();
             }
             if let Some(steps) = &mut replacement
@@ -84,7 +85,7 @@ impl CurrentSetup {
             return Some(Vec::new());
         }
         let request = |changes| ReplicatorRequest::ResourceOptions { resource: name.to_owned(), changes };
-        Some(vec![change(
+        Some(vec![set_options_step(
             &["resource-options", name],
             wanted.differences_from(&ResourceOptions::default()),
             request,
@@ -94,9 +95,12 @@ impl CurrentSetup {
     fn disk(&self, minor: u32, wanted: &ReplicatorRequest) -> Option<Vec<PlannedStep>> {
         let ReplicatorRequest::Attach { disk, meta_disk, options, .. } = wanted else { return None };
         let number = minor.to_string();
-        let (own, current_meta_disk, current_options) = self.persisted.disk(minor)?;
-        if (own, current_meta_disk) != (disk.as_str(), meta_disk) {
-            return Some(vec![node(&["detach", &number], ReplicatorRequest::Detach { minor, force: false })]);
+        let (current_disk, current_meta_disk, current_options) = self.persisted.disk(minor)?;
+        if (current_disk, current_meta_disk) != (disk.as_str(), meta_disk) {
+            return Some(vec![request_step(
+                &["detach", &number],
+                ReplicatorRequest::Detach { minor, force: false },
+            )]);
         }
         let mut steps = Vec::new();
         if current_options.size_sectors != options.size_sectors {
@@ -106,7 +110,8 @@ impl CurrentSetup {
                 assume_peer_has_space: false,
                 assume_clean: false,
             };
-            steps.push(node(&["resize", &number, &size], ReplicatorRequest::Device { minor, action }));
+            steps
+                .push(request_step(&["resize", &number, &size], ReplicatorRequest::Device { minor, action }));
         }
         let is_changeable =
             |(spec, _): &(&'static OptionSpec, String)| !ATTACH_ONLY_OPTIONS.contains(&spec.name);
@@ -114,39 +119,39 @@ impl CurrentSetup {
             let settings =
                 options.differences_from(&DiskOptions::default()).into_iter().filter(is_changeable).collect();
             let request = |changes| ReplicatorRequest::DiskOptions { minor, changes };
-            steps.push(change(&["disk-options", &number], settings, request));
+            steps.push(set_options_step(&["disk-options", &number], settings, request));
         }
         Some(steps)
     }
 
     fn connection(&self, name: &str, wanted: &ReplicatorRequest) -> Option<Vec<PlannedStep>> {
         let ReplicatorRequest::Connect { local, peer, options, .. } = wanted else { return None };
-        let own = self.persisted.connection(name)?;
-        if (own.local, own.peer) != (local, peer) {
-            let (local_end, peer_end) = (format_endpoint(own.local), format_endpoint(own.peer));
+        let current = self.persisted.connection(name)?;
+        if (current.local, current.peer) != (local, peer) {
+            let (local_end, peer_end) = (format_endpoint(current.local), format_endpoint(current.peer));
             let request = ReplicatorRequest::Disconnect {
-                local: own.local.clone(),
-                peer: own.peer.clone(),
+                local: current.local.clone(),
+                peer: current.peer.clone(),
                 force: false,
             };
             // Disconnect, then connect with the new addresses.
             let connect =
                 CommandStep::node_request(connect_command_args(name, wanted), wanted.clone()).into();
-            return Some(vec![node(&["disconnect", &local_end, &peer_end], request), connect]);
+            return Some(vec![request_step(&["disconnect", &local_end, &peer_end], request), connect]);
         }
         let running = self.running.iter().find(|resource| resource.name == name);
         if running.is_none_or(|resource| resource.connection_state() == ConnectionState::StandAlone) {
             return None;
         }
-        // Reapply the options if two primaries were allowed for a migration: that allowance ends, or becomes permanent if the
-        // file has it.
-        if own.options == options && !self.persisted.dual_primary_grants.contains_key(name) {
+        // Reapply the options if two primaries were allowed temporarily for a migration. This revokes the permission, or makes
+        // it permanent if drbd.conf sets `allow-two-primaries`.
+        if current.options == options && !self.persisted.dual_primary_grants.contains_key(name) {
             return Some(Vec::new());
         }
         let request =
             |changes| ReplicatorRequest::NetOptions { local: local.clone(), peer: peer.clone(), changes };
         let settings = options.differences_from(&NetOptions::default());
-        Some(vec![change(
+        Some(vec![set_options_step(
             &["net-options", &format_endpoint(local), &format_endpoint(peer)],
             settings,
             request,
@@ -160,20 +165,23 @@ impl CurrentSetup {
         selected: &SelectedResource<'_>,
     ) -> Vec<PlannedStep> {
         // If the user named a volume, leave the others alone.
-        if selected.volumes.len() != selected.me.volumes.len()
+        if selected.volumes.len() != selected.local_host.volumes.len()
             || context.arguments.names.iter().any(|name| name.contains('/'))
         {
             return Vec::new();
         }
-        let is_removed = |minor: u32| !selected.me.volumes.iter().any(|v| v.device.minor == minor);
+        let is_removed = |minor: u32| !selected.local_host.volumes.iter().any(|v| v.device.minor == minor);
         let volumes = self.persisted.volumes(&selected.resource.name);
         let removed = volumes.iter().filter(|v| is_removed(v.minor));
         removed
             .flat_map(|v| {
                 let number = v.minor.to_string();
                 [
-                    node(&["detach", &number], ReplicatorRequest::Detach { minor: v.minor, force: false }),
-                    node(&["del-minor", &number], ReplicatorRequest::DelMinor { minor: v.minor }),
+                    request_step(
+                        &["detach", &number],
+                        ReplicatorRequest::Detach { minor: v.minor, force: false },
+                    ),
+                    request_step(&["del-minor", &number], ReplicatorRequest::DelMinor { minor: v.minor }),
                 ]
             })
             .collect()

@@ -19,9 +19,10 @@ pub(super) struct DrbdadmArguments {
     /// `-c`
     pub configuration: Option<String>,
     /// `-t`: additional files to read.
-    pub test: Vec<String>,
-    /// `-s`, `-m`: the program names that `-d` prints.
+    pub files_to_test: Vec<String>,
+    /// `-s`: the program name that `-d` prints for drbdsetup.
     pub drbdsetup: Option<String>,
+    /// `-m`: the program to run instead of the built-in drbdmeta.
     pub drbdmeta: Option<String>,
     /// `-P`: which of several hosts is the peer.
     pub peer: Option<String>,
@@ -29,7 +30,7 @@ pub(super) struct DrbdadmArguments {
     pub backend: Vec<String>,
 }
 
-/// Options of drbdadm itself.
+/// Options of drbdadm itself: the name, the letter, whether it takes a value, and the description.
 pub(super) const GENERAL_OPTIONS: &[(&str, char, bool, &str)] = &[
     ("stacked", 'S', false, "Act on stacked resources instead of normal ones"),
     ("dry-run", 'd', false, "Print the commands without running them"),
@@ -56,10 +57,10 @@ fn backend_options(command: Option<&str>) -> Vec<(&'static str, bool)> {
     for command in found {
         all.extend(command.flags.iter().copied());
         let section = command.section.map_or(&[][..], OptionSection::options);
-        let added = section
+        let section_specs = section
             .iter()
             .filter(|spec| !command.is_change() || !matches!(spec.name, "size" | "max-bio-bvecs"));
-        all.extend(added.map(|spec| (spec.name, !matches!(spec.kind, OptionKind::Boolean { .. }))));
+        all.extend(section_specs.map(|spec| (spec.name, !matches!(spec.kind, OptionKind::Boolean { .. }))));
     }
     all.sort_unstable();
     all.dedup();
@@ -69,56 +70,67 @@ fn backend_options(command: Option<&str>) -> Vec<(&'static str, bool)> {
 impl DrbdadmArguments {
     /// Parses `args`, whose first element is the program name.
     pub fn read(args: &[String]) -> anyhow::Result<DrbdadmArguments> {
-        let mut given = DrbdadmArguments::default();
+        let mut parsed = DrbdadmArguments::default();
         let all = backend_options(None);
         // Backend options. They are checked at the end, when the command is known.
-        let mut passed: Vec<&str> = Vec::new();
+        let mut backend_names: Vec<&str> = Vec::new();
         let mut rest = args.iter().skip(1);
         let mut only_words = false;
         while let Some(arg) = rest.next() {
             if arg == "--" && !only_words {
                 only_words = true;
             } else if only_words
-                && (arg.starts_with('-') || (given.command.is_none() && command::find(arg).is_none()))
+                && (arg.starts_with('-') || (parsed.command.is_none() && command::find(arg).is_none()))
             {
-                given.backend.push(arg.clone());
+                parsed.backend.push(arg.clone());
             } else if let Some(long) = arg.strip_prefix("--").filter(|_| !only_words) {
                 let (name, value) =
                     long.split_once('=').map_or((long, None), |(name, value)| (name, Some(value)));
                 let mut next = || rest.next().cloned();
-                match general(name) {
+                match find_general_option(name) {
                     Some((letter, takes_value)) => {
-                        given.general(letter, takes_value, name, value.map(str::to_owned), &mut next)?;
+                        parsed.record_general_option(
+                            letter,
+                            takes_value,
+                            name,
+                            value.map(str::to_owned),
+                            &mut next,
+                        )?;
                     }
-                    None => passed.push(given.record_backend_option(name, value, &all, &mut next)?),
+                    None => backend_names.push(parsed.record_backend_option(name, value, &all, &mut next)?),
                 }
-            } else if let Some(cluster) = arg.strip_prefix('-').filter(|c| !c.is_empty() && !only_words) {
-                given.cluster(cluster, &mut || rest.next().cloned())?;
-            } else if given.command.is_none() {
-                given.command = Some(arg.clone());
+            } else if let Some(short_options) = arg.strip_prefix('-').filter(|c| !c.is_empty() && !only_words)
+            {
+                parsed.parse_short_options(short_options, &mut || rest.next().cloned())?;
+            } else if parsed.command.is_none() {
+                parsed.command = Some(arg.clone());
             } else {
-                given.names.push(arg.clone());
+                parsed.names.push(arg.clone());
             }
         }
-        let command = given.command.as_deref().unwrap_or_default();
+        let command = parsed.command.as_deref().unwrap_or_default();
         let known = backend_options(Some(command));
-        match passed.into_iter().find(|name| !known.iter().any(|(known, _)| known == name)) {
+        match backend_names.into_iter().find(|name| !known.iter().any(|(known, _)| known == name)) {
             Some(name) if command::find(command).is_some() => {
                 Err(anyhow!("{command} has no option --{name}; see drbdadm help {command}"))
             }
-            _ => Ok(given),
+            _ => Ok(parsed),
         }
     }
 
-    fn cluster(&mut self, cluster: &str, next: &mut dyn FnMut() -> Option<String>) -> anyhow::Result<()> {
-        let mut letters = cluster.chars();
+    fn parse_short_options(
+        &mut self,
+        short_options: &str,
+        next: &mut dyn FnMut() -> Option<String>,
+    ) -> anyhow::Result<()> {
+        let mut letters = short_options.chars();
         while let Some(letter) = letters.next() {
             let Some((name, _, takes_value, _)) = GENERAL_OPTIONS.iter().find(|option| option.1 == letter)
             else {
                 bail!("unknown option -{letter}; see drbdadm help");
             };
             let joined = Some(letters.as_str()).filter(|joined| *takes_value && !joined.is_empty());
-            self.general(letter, *takes_value, name, joined.map(str::to_owned), next)?;
+            self.record_general_option(letter, *takes_value, name, joined.map(str::to_owned), next)?;
             if *takes_value {
                 break;
             }
@@ -126,7 +138,7 @@ impl DrbdadmArguments {
         Ok(())
     }
 
-    fn general(
+    fn record_general_option(
         &mut self,
         letter: char,
         takes_value: bool,
@@ -148,7 +160,7 @@ impl DrbdadmArguments {
             'V' => self.version = true,
             'h' => self.help = true,
             'c' => self.configuration = value,
-            't' => self.test.extend(value),
+            't' => self.files_to_test.extend(value),
             's' => self.drbdsetup = value,
             'm' => self.drbdmeta = value,
             'P' => self.peer = value,
@@ -193,7 +205,7 @@ impl DrbdadmArguments {
 }
 
 /// Looks up a general option by its name or a unique prefix.
-fn general(name: &str) -> Option<(char, bool)> {
+fn find_general_option(name: &str) -> Option<(char, bool)> {
     let mut prefix_matches = GENERAL_OPTIONS.iter().filter(|option| option.0.starts_with(name));
     let exact = GENERAL_OPTIONS.iter().find(|option| option.0 == name);
     let only = prefix_matches.next().filter(|_| prefix_matches.next().is_none() && name.len() > 2);

@@ -11,7 +11,7 @@ const DRBDMETA_COMMANDS: [&str; 5] = ["create-md", "dump-md", "wipe-md", "apply-
 
 /// The options that `command` reads, and whether each needs a value.
 pub(super) fn options(command: &DrbdadmCommand) -> Vec<(&'static str, bool)> {
-    let (sections, more): (&[OptionSection], &[(&str, bool)]) = match command.name {
+    let (sections, extra_flags): (&[OptionSection], &[(&str, bool)]) = match command.name {
         "up" | "adjust" | "adjust-with-progress" => (
             &[OptionSection::Options, OptionSection::Disk, OptionSection::Net],
             &[("discard-my-data", false)],
@@ -22,8 +22,8 @@ pub(super) fn options(command: &DrbdadmCommand) -> Vec<(&'static str, bool)> {
     };
     let specs = sections.iter().flat_map(|section| section.options());
     let specs = specs.filter(|spec| !command.is_change() || !matches!(spec.name, "size" | "max-bio-bvecs"));
-    let of_file = specs.map(|spec| (spec.name, !matches!(spec.kind, OptionKind::Boolean { .. })));
-    command.flags.iter().chain(more).copied().chain(of_file).collect()
+    let section_options = specs.map(|spec| (spec.name, !matches!(spec.kind, OptionKind::Boolean { .. })));
+    command.flags.iter().chain(extra_flags).copied().chain(section_options).collect()
 }
 
 /// Normalizes `args` to `--name` or `--name=value`, with full names. An error names the option that `command` does not accept.

@@ -46,23 +46,31 @@ impl DrbdadmCommand {
     }
 }
 
-const fn admin_command(name: &'static str, scope: CommandScope, about: &'static str) -> DrbdadmCommand {
+const fn admin_command(name: &'static str, scope: CommandScope, description: &'static str) -> DrbdadmCommand {
     DrbdadmCommand {
         name,
         group: CommandAudience::Administrators,
         scope,
         section: None,
         flags: &[],
-        description: about,
+        description,
     }
 }
 
-const fn scripts(name: &'static str, scope: CommandScope, about: &'static str) -> DrbdadmCommand {
-    DrbdadmCommand { group: CommandAudience::Scripts, ..admin_command(name, scope, about) }
+const fn script_command(
+    name: &'static str,
+    scope: CommandScope,
+    description: &'static str,
+) -> DrbdadmCommand {
+    DrbdadmCommand { group: CommandAudience::Scripts, ..admin_command(name, scope, description) }
 }
 
-const fn expert_command(name: &'static str, scope: CommandScope, about: &'static str) -> DrbdadmCommand {
-    DrbdadmCommand { group: CommandAudience::Experts, ..admin_command(name, scope, about) }
+const fn expert_command(
+    name: &'static str,
+    scope: CommandScope,
+    description: &'static str,
+) -> DrbdadmCommand {
+    DrbdadmCommand { group: CommandAudience::Experts, ..admin_command(name, scope, description) }
 }
 
 const fn handler(name: &'static str, scope: CommandScope) -> DrbdadmCommand {
@@ -72,7 +80,7 @@ const fn handler(name: &'static str, scope: CommandScope) -> DrbdadmCommand {
     }
 }
 
-const fn with(
+const fn with_options(
     command: DrbdadmCommand,
     section: Option<OptionSection>,
     flags: &'static [(&'static str, bool)],
@@ -87,33 +95,45 @@ use CommandScope::{AnyResources, File, OneVolume, Resources, Volumes};
 
 /// All commands.
 pub(super) const COMMANDS: &[DrbdadmCommand] = &[
-    with(admin_command("attach", Volumes, "Attach the backing disks"), Some(OptionSection::Disk), &[]),
-    with(
+    with_options(
+        admin_command("attach", Volumes, "Attach the backing disks"),
+        Some(OptionSection::Disk),
+        &[],
+    ),
+    with_options(
         admin_command("status", AnyResources, "Show the status of resources"),
         None,
         &[("verbose", false), ("statistics", false)],
     ),
-    with(admin_command("disk-options", Volumes, "Change disk options"), Some(OptionSection::Disk), DEFAULTS),
-    with(admin_command("detach", Volumes, "Detach the backing disks"), None, FORCE),
-    with(
+    with_options(
+        admin_command("disk-options", Volumes, "Change disk options"),
+        Some(OptionSection::Disk),
+        DEFAULTS,
+    ),
+    with_options(admin_command("detach", Volumes, "Detach the backing disks"), None, FORCE),
+    with_options(
         admin_command("connect", Resources, "Connect resources to their peers"),
         Some(OptionSection::Net),
         &[("discard-my-data", false), ("tentative", false)],
     ),
-    with(
+    with_options(
         admin_command("net-options", Resources, "Change network options"),
         Some(OptionSection::Net),
         DEFAULTS,
     ),
-    with(admin_command("disconnect", Resources, "Disconnect resources from their peers"), None, FORCE),
+    with_options(
+        admin_command("disconnect", Resources, "Disconnect resources from their peers"),
+        None,
+        FORCE,
+    ),
     admin_command("up", Volumes, "Create, attach and connect resources"),
-    with(
+    with_options(
         admin_command("resource-options", Resources, "Change resource options"),
         Some(OptionSection::Options),
         DEFAULTS,
     ),
     admin_command("down", Resources, "Disconnect, detach and delete resources"),
-    with(
+    with_options(
         admin_command("primary", Volumes, "Promote devices to primary, making them writable on this node"),
         None,
         &[("force", false), ("overwrite-data-of-peer", false)],
@@ -122,12 +142,12 @@ pub(super) const COMMANDS: &[DrbdadmCommand] = &[
     admin_command("invalidate", Volumes, "Resync all data from the peer"),
     admin_command("invalidate-remote", Volumes, "Resync all data to the peer"),
     admin_command("outdate", Volumes, "Mark the local data as outdated"),
-    with(
+    with_options(
         admin_command("resize", Volumes, "Resize devices after their disks have grown"),
         None,
         &[("size", true), ("assume-peer-has-space", false), ("assume-clean", false)],
     ),
-    with(
+    with_options(
         admin_command("verify", Volumes, "Compare the disks of both nodes (online verification)"),
         None,
         &[("start", true), ("stop", true)],
@@ -143,30 +163,30 @@ pub(super) const COMMANDS: &[DrbdadmCommand] = &[
     admin_command("dstate", Volumes, "Show the local and peer disk states"),
     admin_command("dump", AnyResources, "Print the configuration in normalized form"),
     admin_command("dump-xml", AnyResources, "Print the configuration as XML"),
-    with(admin_command("create-md", Volumes, "Create metadata on the disks"), None, FORCE),
+    with_options(admin_command("create-md", Volumes, "Create metadata on the disks"), None, FORCE),
     admin_command("show-gi", Volumes, "Show the data generation identifiers, with explanations"),
     admin_command("get-gi", Volumes, "Show the data generation identifiers on one line"),
-    with(admin_command("dump-md", Volumes, "Print the metadata as text"), None, FORCE),
-    with(admin_command("wipe-md", Volumes, "Wipe the metadata from the disks"), None, FORCE),
+    with_options(admin_command("dump-md", Volumes, "Print the metadata as text"), None, FORCE),
+    with_options(admin_command("wipe-md", Volumes, "Wipe the metadata from the disks"), None, FORCE),
     admin_command("apply-al", Volumes, "Apply the activity log to the bitmap after a crash"),
     admin_command("hidden-commands", File, "List all other commands"),
-    scripts("sh-nop", File, "Check that the configuration is valid"),
-    scripts("sh-resources", File, "Print resource names on one line"),
-    scripts("sh-resource", Resources, "Print resource names, one per line"),
-    scripts("sh-mod-parms", File, "Print the DRBD kernel module parameters"),
-    scripts("sh-dev", Volumes, "Print device paths"),
-    scripts("sh-udev", OneVolume, "Print a device's links, for udev"),
-    scripts("sh-minor", Volumes, "Print minor numbers"),
-    scripts("sh-ll-dev", Volumes, "Print backing disks"),
-    scripts("sh-md-dev", Volumes, "Print metadata disks"),
-    scripts("sh-md-idx", Volumes, "Print the location of the metadata on each metadata disk"),
-    scripts("sh-ip", Volumes, "Print this node's addresses"),
-    scripts("sh-lr-of", Resources, "Print the lower resources of stacked resources"),
-    scripts("sh-b-pri", File, "Promote resources according to become-primary-on"),
-    scripts("sh-status", File, "Print all states as shell variables"),
-    scripts("proxy-up", Resources, "Not available: requires DRBD Proxy"),
-    scripts("proxy-down", Resources, "Not available: requires DRBD Proxy"),
-    scripts("new-resource", Resources, "Create resources without devices"),
+    script_command("sh-nop", File, "Check that the configuration is valid"),
+    script_command("sh-resources", File, "Print resource names on one line"),
+    script_command("sh-resource", Resources, "Print resource names, one per line"),
+    script_command("sh-mod-parms", File, "Print the DRBD kernel module parameters"),
+    script_command("sh-dev", Volumes, "Print device paths"),
+    script_command("sh-udev", OneVolume, "Print a device's links, for udev"),
+    script_command("sh-minor", Volumes, "Print minor numbers"),
+    script_command("sh-ll-dev", Volumes, "Print backing disks"),
+    script_command("sh-md-dev", Volumes, "Print metadata disks"),
+    script_command("sh-md-idx", Volumes, "Print the location of the metadata on each metadata disk"),
+    script_command("sh-ip", Volumes, "Print this node's addresses"),
+    script_command("sh-lr-of", Resources, "Print the lower resources of stacked resources"),
+    script_command("sh-b-pri", File, "Promote resources according to become-primary-on"),
+    script_command("sh-status", File, "Print all states as shell variables"),
+    script_command("proxy-up", Resources, "Not available: requires DRBD Proxy"),
+    script_command("proxy-down", Resources, "Not available: requires DRBD Proxy"),
+    script_command("new-resource", Resources, "Create resources without devices"),
     handler("before-resync-target", OneVolume),
     handler("after-resync-target", OneVolume),
     handler("before-resync-source", OneVolume),
@@ -184,7 +204,7 @@ pub(super) const COMMANDS: &[DrbdadmCommand] = &[
     expert_command("suspend-io", Volumes, "Suspend I/O"),
     expert_command("resume-io", Volumes, "Resume suspended I/O"),
     expert_command("set-gi", OneVolume, "Set the data generation identifiers"),
-    with(
+    with_options(
         expert_command("new-current-uuid", Volumes, "Start a new data generation"),
         None,
         &[("clear-bitmap", false)],

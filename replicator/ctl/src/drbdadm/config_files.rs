@@ -16,7 +16,7 @@ pub(super) const CONFIG_PATHS: [&str; 5] =
 const HOST_NAME_PATH: &str = "/proc/sys/kernel/hostname";
 const IPV4_ADDRESSES_PATH: &str = "/proc/net/fib_trie";
 const IPV6_ADDRESSES_PATH: &str = "/proc/net/if_inet6";
-/// Maximum number of bytes read from one of these files.
+/// Maximum number of bytes read from an address list in /proc/net.
 const SYSTEM_BYTES_MAX: u64 = 8 << 20;
 
 /// Reads the named file, or else the first default file that exists, and then the files in `tested`.
@@ -31,31 +31,31 @@ pub(super) fn read(
                 .map_err(|e| ExitError::new(EXIT_UNREADABLE, format!("standard input: {e}")))?;
             SourceFile { name: "STDIN".into(), text }
         }
-        Some(path) => source(Path::new(path))?,
+        Some(path) => read_source(Path::new(path))?,
         None => {
             let found =
                 CONFIG_PATHS.iter().map(|config_path| root.join(config_path)).find(|path| path.exists());
             let not_found =
                 || format!("configuration file {} does not exist", root.join("/etc/drbd.conf").display());
-            source(&found.ok_or_else(|| ExitError::new(EXIT_UNREADABLE, not_found()))?)?
+            read_source(&found.ok_or_else(|| ExitError::new(EXIT_UNREADABLE, not_found()))?)?
         }
     };
     let mut sources = vec![main];
     for path in tested {
-        sources.push(source(Path::new(path))?);
+        sources.push(read_source(Path::new(path))?);
     }
     Ok(read_all(sources, &mut |pattern, from| Ok(include(root, pattern, from)?)))
 }
 
-fn link(root: &Root, minor: u32) -> PathBuf {
+fn config_link_path(root: &Root, minor: u32) -> PathBuf {
     root.join(format!("/var/lib/drbd/drbd-minor-{minor}.conf"))
 }
 
 /// If `names` is a single `minor-N`, returns the non-default configuration file from which that device was created.
-pub(super) fn of_device(root: &Root, names: &[String]) -> Option<String> {
+pub(super) fn config_file_of_device(root: &Root, names: &[String]) -> Option<String> {
     let [name] = names else { return None };
     let minor = name.strip_prefix("minor-")?.parse().ok()?;
-    Some(std::fs::read_link(link(root, minor)).ok()?.to_string_lossy().into_owned())
+    Some(std::fs::read_link(config_link_path(root, minor)).ok()?.to_string_lossy().into_owned())
 }
 
 /// Whether this host has a drbd.conf.
@@ -65,7 +65,7 @@ pub(super) fn config_exists(root: &Root) -> bool {
 
 /// Records the configuration file from which a device is created, as drbd-utils does. Handlers are looked up in that file.
 pub(super) fn record_device_config(root: &Root, minor: u32, named: Option<&str>) -> std::io::Result<()> {
-    let link = link(root, minor);
+    let link = config_link_path(root, minor);
     match std::fs::remove_file(&link) {
         Err(e) if e.kind() != std::io::ErrorKind::NotFound => return Err(e),
         _ => {}
@@ -75,7 +75,7 @@ pub(super) fn record_device_config(root: &Root, minor: u32, named: Option<&str>)
     std::os::unix::fs::symlink(Path::new(named).canonicalize()?, link)
 }
 
-fn source(path: &Path) -> Result<SourceFile, ExitError> {
+fn read_source(path: &Path) -> Result<SourceFile, ExitError> {
     let read = || {
         // Resolve symbolic links in the directory, but not in the file name.
         let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
@@ -111,7 +111,7 @@ fn include(root: &Root, pattern: &str, from: &str) -> Result<Vec<SourceFile>, Ex
     if is_pattern(pattern) {
         found.retain(|path| path.exists());
     }
-    found.iter().map(|path| source(path)).collect()
+    found.iter().map(|path| read_source(path)).collect()
 }
 
 /// Whether a name contains wildcards.
@@ -143,7 +143,7 @@ pub(super) fn addresses() -> BTreeSet<String> {
         let _ = file.map(|file| file.take(SYSTEM_BYTES_MAX).read_to_string(&mut text));
         text
     };
-    inet(&read(IPV4_ADDRESSES_PATH)).chain(inet6(&read(IPV6_ADDRESSES_PATH))).collect()
+    parse_fib_trie(&read(IPV4_ADDRESSES_PATH)).chain(parse_if_inet6(&read(IPV6_ADDRESSES_PATH))).collect()
 }
 
 /// Normalizes an address to the form used in the address lists.
@@ -153,7 +153,7 @@ pub(super) fn normalize_address(address: &str) -> String {
 }
 
 /// Parses fib_trie, in which an address is followed by a line that marks it as local.
-fn inet(table: &str) -> impl Iterator<Item = String> {
+fn parse_fib_trie(table: &str) -> impl Iterator<Item = String> {
     let mut last = "";
     table.lines().filter_map(move |line| {
         if let Some((_, address)) = line.split_once("-- ") {
@@ -165,7 +165,7 @@ fn inet(table: &str) -> impl Iterator<Item = String> {
 }
 
 /// Parses if_inet6, in which each line starts with 32 hexadecimal digits.
-fn inet6(table: &str) -> impl Iterator<Item = String> {
+fn parse_if_inet6(table: &str) -> impl Iterator<Item = String> {
     table.lines().filter_map(|line| {
         let bits = u128::from_str_radix(line.split_whitespace().next()?, 16).ok()?;
         Some(std::net::Ipv6Addr::from_bits(bits).to_string())
@@ -180,9 +180,9 @@ mod tests {
     fn local_addresses_are_parsed_from_proc_net() {
         let trie = "Main:\n  +-- 0.0.0.0/0 3 0 5\n     |-- 10.0.0.0\n        /24 link UNICAST\n     |-- 10.0.0.7\n        \
                     /32 host LOCAL\n     |-- 10.0.0.255\n        /32 link BROADCAST\n";
-        assert_eq!(inet(trie).collect::<Vec<_>>(), ["10.0.0.7"]);
+        assert_eq!(parse_fib_trie(trie).collect::<Vec<_>>(), ["10.0.0.7"]);
         let table = "00000000000000000000000000000001 01 80 10 80       lo\nx\n";
-        assert_eq!(inet6(table).collect::<Vec<_>>(), ["::1"]);
+        assert_eq!(parse_if_inet6(table).collect::<Vec<_>>(), ["::1"]);
         assert!(addresses().contains("127.0.0.1"));
     }
 }

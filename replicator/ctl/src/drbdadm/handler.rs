@@ -10,10 +10,10 @@ use super::command::CommandScope;
 use super::plan::quoted_for_shell;
 use super::selection::SelectedResource;
 
-/// The environment variable that marks a call from the node, which must distinguish a handler's exit code from a failure to run
-/// it.
+/// The environment variable that marks a call from the node daemon. The daemon must distinguish a handler's exit code from a
+/// failure to run the handler.
 pub const NODE_CALLER_VARIABLE: &str = "PLINTH_ASKS_HANDLER";
-/// The exit code for the node if no handler could run, because the configuration is unreadable or lacks the device.
+/// The exit code that the daemon receives if no handler could run, because the configuration is unreadable or lacks the device.
 pub const EXIT_HANDLER_NOT_RUN: i32 = 233;
 
 /// The exit code to return to the node.
@@ -21,8 +21,8 @@ pub(super) fn exit_code_for_node(result: Result<i32, ExitError>, t: &mut Termina
     match result {
         Ok(EXIT_HANDLER_NOT_RUN) => 1,
         Ok(code) => code,
-        Err(stop) => {
-            t.print_stderr(&format!("{}\n", stop.message));
+        Err(exit_error) => {
+            t.print_stderr(&format!("{}\n", exit_error.message));
             EXIT_HANDLER_NOT_RUN
         }
     }
@@ -31,11 +31,11 @@ pub(super) fn exit_code_for_node(result: Result<i32, ExitError>, t: &mut Termina
 /// Runs the handler that the command names and returns its exit code. A handler that is not configured is skipped.
 pub(super) fn run(
     context: &DrbdadmContext<'_>,
-    chosen: &[SelectedResource<'_>],
+    selection: &[SelectedResource<'_>],
     t: &mut Terminal<'_>,
 ) -> Result<i32, ExitError> {
     let mut code = 0;
-    for selected in chosen {
+    for selected in selection {
         let Some(line) = context.configuration.handler(selected.resource, context.command.name) else {
             continue;
         };

@@ -30,8 +30,8 @@ pub(super) fn text(about: Option<&str>) -> Result<String, ExitError> {
         out.push_str(
             "Usage: drbdadm [OPTION...] COMMAND [OPTION...] {all | RESOURCE[/VOLUME]...}\n\nCommands:\n",
         );
-        list(&mut out, CommandAudience::Administrators);
-        general(&mut out);
+        write_command_list(&mut out, CommandAudience::Administrators);
+        write_general_options(&mut out);
         out.push_str("\nRun drbdadm help COMMAND to see a command's options.\n");
         return Ok(out);
     };
@@ -39,7 +39,7 @@ pub(super) fn text(about: Option<&str>) -> Result<String, ExitError> {
         out,
         "Usage: drbdadm {} [OPTION...] {}\n\n{}.",
         command.name,
-        names(command),
+        operand_syntax(command),
         command.description
     );
     let section = command.section.map_or(&[][..], OptionSection::options);
@@ -57,11 +57,11 @@ pub(super) fn text(about: Option<&str>) -> Result<String, ExitError> {
         let _ =
             writeln!(out, "  {:<34} {}: {}", format!("--{}{value}", spec.name), spec.description, spec.kind);
     }
-    general(&mut out);
+    write_general_options(&mut out);
     Ok(out)
 }
 
-fn names(command: &DrbdadmCommand) -> &'static str {
+fn operand_syntax(command: &DrbdadmCommand) -> &'static str {
     use super::command::CommandScope::{AnyResources, File, OneVolume, Resources, Volumes};
     match command.scope {
         File => "",
@@ -72,13 +72,13 @@ fn names(command: &DrbdadmCommand) -> &'static str {
     }
 }
 
-fn list(out: &mut String, group: CommandAudience) {
+fn write_command_list(out: &mut String, group: CommandAudience) {
     for command in COMMANDS.iter().filter(|command| command.group == group) {
         let _ = writeln!(out, "  {:<22} {}", command.name, command.description);
     }
 }
 
-fn general(out: &mut String) {
+fn write_general_options(out: &mut String) {
     out.push_str("\nGeneral options:\n");
     for (name, letter, takes_value, about) in GENERAL_OPTIONS {
         let name = format!("-{letter}, --{name}{}", if *takes_value { "=..." } else { "" });
@@ -96,7 +96,7 @@ pub(super) fn hidden() -> String {
     ];
     for (group, title) in groups {
         let _ = writeln!(out, "{title}:");
-        list(&mut out, group);
+        write_command_list(&mut out, group);
         out.push('\n');
     }
     out

@@ -73,11 +73,11 @@ pub fn peer_address(root: &Root, file: &str, resource: &str) -> anyhow::Result<O
     let path = root.join(file).to_string_lossy().into_owned();
     let configuration = read_files(root, &[path]).map_err(|all| anyhow!(all.join("; ")))?.configuration;
     let hosts = configuration.resource(resource).map(|r| r.hosts.clone()).unwrap_or_default();
-    let (_, own) = local_host_sections(configuration, std::env::var(NODE_VARIABLE).ok())?
+    let (_, local_host) = local_host_sections(configuration, std::env::var(NODE_VARIABLE).ok())?
         .into_iter()
         .find(|(name, _)| name == resource)
         .ok_or_else(|| anyhow!("{file} has no resource {resource} for this host"))?;
-    Ok(hosts.into_iter().map(|host| host.address).find(|address| *address != own.address))
+    Ok(hosts.into_iter().map(|host| host.address).find(|address| *address != local_host.address))
 }
 
 /// The resources of this host, or of the host `name`, each with that host's section.
@@ -89,8 +89,8 @@ pub fn local_host_sections(
     name: Option<String>,
 ) -> anyhow::Result<Vec<(String, replicator_conf::HostSection)>> {
     let host_name = name.map_or_else(config_files::host_name, Ok)?;
-    let own = config_files::addresses();
-    let has_address = |address: &str| own.contains(&config_files::normalize_address(address));
+    let local_addresses = config_files::addresses();
+    let has_address = |address: &str| local_addresses.contains(&config_files::normalize_address(address));
     let node = LocalHost { name: &host_name, has_address: &has_address };
     let resources = configuration.resolved_for_host(&host_name).resources;
     Ok(resources.iter().filter_map(|r| Some((r.name.clone(), node.host(r)?.clone()))).collect())
@@ -103,7 +103,8 @@ pub fn local_host_sections(
 pub fn read_files(root: &Root, paths: &[String]) -> Result<replicator_conf::ParsedConfig, Vec<String>> {
     let read =
         config_files::read(root, paths.first().map(String::as_str), paths.get(1..).unwrap_or_default());
-    read.map_err(|stop| vec![stop.message])?.map_err(|all| all.iter().map(ToString::to_string).collect())
+    read.map_err(|exit_error| vec![exit_error.message])?
+        .map_err(|all| all.iter().map(ToString::to_string).collect())
 }
 
 /// The drbd.conf in effect below `root`.
@@ -115,7 +116,7 @@ pub fn main_file(root: &Root) -> Option<std::path::PathBuf> {
 pub(crate) fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let result = DrbdadmArguments::read(args)
         .map_err(|e| ExitError::new(1, format!("{e:#}")))
-        .and_then(|given| execute(&given, t));
+        .and_then(|arguments| execute(&arguments, t));
     if t.variable(handler::NODE_CALLER_VARIABLE).is_some() {
         return handler::exit_code_for_node(result, t);
     }
@@ -134,8 +135,8 @@ fn execute(arguments: &DrbdadmArguments, t: &mut Terminal<'_>) -> Result<i32, Ex
     }
     let name = arguments.command.as_deref();
     if arguments.help || name == Some("help") {
-        let about = name.filter(|name| *name != "help").or(arguments.names.first().map(String::as_str));
-        t.print(&help::text(about)?);
+        let topic = name.filter(|name| *name != "help").or(arguments.names.first().map(String::as_str));
+        t.print(&help::text(topic)?);
         return Ok(0);
     }
     let Some(name) = name else {
@@ -147,15 +148,18 @@ fn execute(arguments: &DrbdadmArguments, t: &mut Terminal<'_>) -> Result<i32, Ex
         t.print(&help::hidden());
         return Ok(0);
     }
-    if !arguments.test.is_empty() && !matches!(name, "dump" | "sh-nop") {
+    if !arguments.files_to_test.is_empty() && !matches!(name, "dump" | "sh-nop") {
         return Err("-t is only valid with dump and sh-nop".into());
     }
     let arguments = &DrbdadmArguments {
         backend: backend_options::check(command, &arguments.backend).map_err(|e| format!("{e:#}"))?,
         ..arguments.clone()
     };
-    let file = arguments.configuration.clone().or_else(|| config_files::of_device(&t.root, &arguments.names));
-    let parsed = config_files::read(&t.root, file.as_deref(), &arguments.test)?;
+    let file = arguments
+        .configuration
+        .clone()
+        .or_else(|| config_files::config_file_of_device(&t.root, &arguments.names));
+    let parsed = config_files::read(&t.root, file.as_deref(), &arguments.files_to_test)?;
     let parsed = parsed.map_err(|problems| {
         let lines: Vec<String> = problems.iter().map(ToString::to_string).collect();
         ExitError::new(EXIT_INVALID_CONFIG, lines.join("\ndrbdadm: "))
@@ -168,10 +172,10 @@ fn execute(arguments: &DrbdadmArguments, t: &mut Terminal<'_>) -> Result<i32, Ex
     if t.variable(NODE_VARIABLE).is_some() {
         t.print_stderr(&format!("drbdadm: using host name {host_name} from {NODE_VARIABLE}\n"));
     }
-    let own = config_files::addresses();
-    let has_address = |address: &str| own.contains(&config_files::normalize_address(address));
+    let local_addresses = config_files::addresses();
+    let has_address = |address: &str| local_addresses.contains(&config_files::normalize_address(address));
     let configuration = parsed.configuration.resolved_for_host(&host_name);
     let node = LocalHost { name: &host_name, has_address: &has_address };
     let context = DrbdadmContext { arguments, command, configuration: &configuration, node };
-    run::job(&context, t)
+    run::run_command(&context, t)
 }

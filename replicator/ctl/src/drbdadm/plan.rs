@@ -14,17 +14,17 @@ use crate::wait::PeerWaitOptions;
 /// One step of a command. Steps run in order.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum CommandStep {
-    /// Sends a request to the node. Has the drbdsetup arguments.
+    /// Sends a request to the node. The strings are the arguments of the equivalent drbdsetup call.
     Node(Vec<String>, Box<ReplicatorRequest>),
-    /// Waits for the peer. Has the drbdsetup arguments.
+    /// Waits for the peer. The strings are the arguments of the equivalent drbdsetup call.
     Wait(Vec<String>, PeerWaitOptions),
     /// Runs drbdmeta on the disk.
     Meta(Vec<String>),
-    /// Records the size of the device's disk. Has the drbdsetup arguments.
+    /// Records the size of the device's disk. The strings are the arguments of the equivalent drbdsetup call.
     RecordSize(Vec<String>, u32),
     /// Prints text.
     Print(String),
-    /// Reports that something is missing. The following steps still run.
+    /// Reports that the peer cannot be determined. The following steps still run.
     Missing(String),
 }
 
@@ -107,22 +107,22 @@ impl From<CommandStep> for PlannedStep {
 }
 
 impl DrbdadmContext<'_> {
-    /// Plans the command's steps for `chosen`.
-    pub fn plan(&self, chosen: &[SelectedResource<'_>]) -> Result<Vec<PlannedStep>, ExitError> {
+    /// Plans the command's steps for `selection`.
+    pub fn plan(&self, selection: &[SelectedResource<'_>]) -> Result<Vec<PlannedStep>, ExitError> {
         let mut steps: Vec<PlannedStep> = Vec::new();
         match self.command.name {
             "up" | "adjust" | "adjust-with-progress" => {
-                let chosen = || chosen.iter().filter(|selected| !selected.volumes.is_empty());
-                for selected in chosen() {
+                let selection = || selection.iter().filter(|selected| !selected.volumes.is_empty());
+                for selected in selection() {
                     steps.push(self.new_resource(selected.resource)?.into());
                     steps.extend(
                         selected.volumes.iter().map(|volume| new_minor(selected.resource, volume).into()),
                     );
                 }
-                for selected in chosen() {
+                for selected in selection() {
                     steps.extend(self.attach(selected)?);
                 }
-                for selected in chosen() {
+                for selected in selection() {
                     steps.push(self.connection(selected, "connect")?.into());
                 }
             }
@@ -134,19 +134,19 @@ impl DrbdadmContext<'_> {
                         ReplicatorRequest::Status { resource: Some(name.clone()) },
                     )
                 };
-                steps.extend(chosen.iter().map(|selected| status_step(&selected.resource.name).into()));
+                steps.extend(selection.iter().map(|selected| status_step(&selected.resource.name).into()));
             }
             "sh-b-pri" => {
-                for selected in chosen.iter().filter(|selected| self.becomes_primary(selected)) {
+                for selected in selection.iter().filter(|selected| self.becomes_primary(selected)) {
                     let action = |volume: &&VolumeSection| {
                         self.device("primary", volume, DeviceAction::Primary { force: false })
                     };
                     steps.extend(selected.volumes.iter().map(|volume| action(volume).into()));
                 }
             }
-            "sh-status" => chosen.iter().for_each(|selected| steps.extend(self.sh_status(selected))),
+            "sh-status" => selection.iter().for_each(|selected| steps.extend(self.sh_status(selected))),
             _ => {
-                for selected in chosen {
+                for selected in selection {
                     steps.extend(self.resource_steps(selected)?);
                 }
             }
@@ -228,10 +228,12 @@ impl DrbdadmContext<'_> {
             "invalidate-remote" => device_steps(DeviceAction::InvalidateRemote),
             "outdate" => or_meta(DeviceAction::Outdate),
             "resize" | "check-resize" => {
-                let me = |resource: &ResourceSection| self.node.host(resource).cloned();
-                let mut of_file = self.configuration.disk_settings(selected.resource, volume, &me);
-                of_file.retain(|setting| setting.option.name == "size");
-                let wanted = self.configuration.disk_options(selected.resource, volume, &me).size_sectors;
+                let find_local_host = |resource: &ResourceSection| self.node.host(resource).cloned();
+                let mut file_settings =
+                    self.configuration.disk_settings(selected.resource, volume, &find_local_host);
+                file_settings.retain(|setting| setting.option.name == "size");
+                let wanted =
+                    self.configuration.disk_options(selected.resource, volume, &find_local_host).size_sectors;
                 let size_sectors = if self.has("size") { self.sectors("size")? } else { wanted };
                 let resize = DeviceAction::Resize {
                     size_sectors,
@@ -240,8 +242,9 @@ impl DrbdadmContext<'_> {
                 };
                 let minor = volume.device.minor;
                 let check = vec!["check-resize".to_owned(), minor.to_string()];
-                let args =
-                    ["resize".to_owned(), minor.to_string()].into_iter().chain(settings_to_args(&of_file));
+                let args = ["resize".to_owned(), minor.to_string()]
+                    .into_iter()
+                    .chain(settings_to_args(&file_settings));
                 vec![
                     CommandStep::node_request(
                         self.with_backend_options(args),
@@ -285,9 +288,9 @@ impl DrbdadmContext<'_> {
     /// The value of a command-line option; empty if it was given without one.
     fn option_value(&self, name: &str) -> Option<&str> {
         self.arguments.backend.iter().rev().find_map(|word| {
-            let (own, value) =
+            let (option_name, value) =
                 word.strip_prefix("--")?.split_once('=').unwrap_or((word.strip_prefix("--")?, ""));
-            (own == name).then_some(value)
+            (option_name == name).then_some(value)
         })
     }
 
@@ -343,11 +346,11 @@ impl DrbdadmContext<'_> {
     }
 
     fn attach(&self, selected: &SelectedResource<'_>) -> Result<Vec<PlannedStep>, ExitError> {
-        let me = |resource: &ResourceSection| self.node.host(resource).cloned();
+        let find_local_host = |resource: &ResourceSection| self.node.host(resource).cloned();
         let mut steps = Vec::new();
         for volume in &selected.volumes {
-            let settings = self.configuration.disk_settings(selected.resource, volume, &me);
-            let mut options = self.configuration.disk_options(selected.resource, volume, &me);
+            let settings = self.configuration.disk_settings(selected.resource, volume, &find_local_host);
+            let mut options = self.configuration.disk_options(selected.resource, volume, &find_local_host);
             set(&self.changes(OptionSection::Disk)?.settings, |name, value| options.set(name, value))?;
             let VolumeSection { disk, meta_disk, .. } = volume;
             let minor = volume.device.minor;
@@ -370,7 +373,7 @@ impl DrbdadmContext<'_> {
         Ok(steps)
     }
 
-    /// `MINOR v08 DISK WHERE COMMAND`
+    /// The drbdmeta arguments: `MINOR v08 DISK LOCATION COMMAND`.
     fn meta(&self, volume: &VolumeSection, command: &str) -> Vec<String> {
         let (disk, index) = match &volume.meta_disk {
             MetaDisk::Internal => (&volume.disk, "internal".to_owned()),
@@ -388,8 +391,9 @@ impl DrbdadmContext<'_> {
         };
         let resource = selected.resource.name.clone();
         // If a proxy is configured, connect to the proxy instead of the peer.
-        let proxy = selected.me.proxy.as_ref().map(|proxy| proxy.inside.clone());
-        let (local, peer) = (selected.me.address.clone(), proxy.unwrap_or_else(|| peer.address.clone()));
+        let proxy = selected.local_host.proxy.as_ref().map(|proxy| proxy.inside.clone());
+        let (local, peer) =
+            (selected.local_host.address.clone(), proxy.unwrap_or_else(|| peer.address.clone()));
         let ends = [format_endpoint(&local), format_endpoint(&peer)];
         let head = |args: &[&str]| args.iter().map(|word| (*word).to_owned()).chain(ends).collect::<Vec<_>>();
         Ok(match name {
@@ -405,8 +409,8 @@ impl DrbdadmContext<'_> {
                 )
             }
             _ => {
-                let settings = self.configuration.net_settings(selected.resource, selected.me);
-                let mut options = self.configuration.net_options(selected.resource, selected.me);
+                let settings = self.configuration.net_settings(selected.resource, selected.local_host);
+                let mut options = self.configuration.net_options(selected.resource, selected.local_host);
                 set(&self.changes(OptionSection::Net)?.settings, |name, value| options.set(name, value))?;
                 let args = head(&["connect", &resource]).into_iter().chain(settings_to_args(&settings));
                 let (discard_my_data, tentative) = (self.has("discard-my-data"), self.has("tentative"));
@@ -443,9 +447,9 @@ impl DrbdadmContext<'_> {
 
     fn becomes_primary(&self, selected: &SelectedResource<'_>) -> bool {
         let common = self.configuration.common.as_ref().map(|common| &common.become_primary_on);
-        let own = &selected.resource.sections.become_primary_on;
-        let names = if own.is_empty() { common.unwrap_or(own) } else { own };
-        names.iter().any(|name| name == "both" || selected.me.matches_name(name))
+        let resource_names = &selected.resource.sections.become_primary_on;
+        let names = if resource_names.is_empty() { common.unwrap_or(resource_names) } else { resource_names };
+        names.iter().any(|name| name == "both" || selected.local_host.matches_name(name))
     }
 
     fn sh_status(&self, selected: &SelectedResource<'_>) -> Vec<PlannedStep> {
@@ -454,7 +458,7 @@ impl DrbdadmContext<'_> {
             "_conf_res_name={}\n_conf_file_line={location}\n\n",
             quoted_for_shell(&selected.resource.name)
         );
-        let (lower, device, minor) = match &selected.me.identity {
+        let (lower, device, minor) = match &selected.local_host.identity {
             replicator_conf::HostIdentity::Stacked { lower, .. } => {
                 let below = self
                     .configuration
@@ -482,7 +486,7 @@ fn new_minor(resource: &ResourceSection, volume: &VolumeSection) -> CommandStep 
     CommandStep::node_request(args, ReplicatorRequest::NewMinor { resource, minor, volume })
 }
 
-/// `ipv4:10.0.0.1:7789`
+/// Formats an address for drbdsetup, as in `ipv4:10.0.0.1:7789`.
 pub(super) fn format_endpoint(address: &HostAddress) -> String {
     let HostAddress { family, ip, port } = address;
     match family {

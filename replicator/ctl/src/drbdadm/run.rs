@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use replicator_conf::request::ReplicatorRequest;
 use tool::{ExitError, Terminal};
 
-use super::adjust::CurrentSetup;
+use super::adjust::NodeState;
 use super::command::{CommandAudience, CommandScope};
 use super::plan::{CommandStep, PlannedStep, quoted_for_shell};
 use super::selection::SelectedResource;
@@ -13,7 +13,7 @@ use super::{DrbdadmContext, config_files, handler, meta, show};
 use crate::daemon_client::{self, RequestFailure};
 
 /// Runs the command and returns its exit code.
-pub(super) fn job(context: &DrbdadmContext<'_>, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
+pub(super) fn run_command(context: &DrbdadmContext<'_>, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
     if context.command.scope == CommandScope::File && !context.arguments.names.is_empty() {
         t.print_stderr(&format!(
             "drbdadm: {} applies to the whole configuration; ignoring the resource names\n",
@@ -24,31 +24,31 @@ pub(super) fn job(context: &DrbdadmContext<'_>, t: &mut Terminal<'_>) -> Result<
         t.print(&text);
         return Ok(0);
     }
-    let chosen = context.selected_resources()?;
+    let selection = context.selected_resources()?;
     if context.command.group == CommandAudience::Handlers {
-        return handler::run(context, &chosen, t);
+        return handler::run(context, &selection, t);
     }
-    let mut steps = context.plan(&chosen)?;
+    let mut steps = context.plan(&selection)?;
     if context.arguments.stacked && !context.arguments.dry_run && !steps.is_empty() {
         return Err("stacked resources need a third node, which Plinth does not support yet".into());
     }
     if context.command.name.starts_with("adjust") {
-        let present = current_setup(context, t)?;
+        let node_state = query_node_state(context, t)?;
         let removals: Vec<PlannedStep> =
-            chosen.iter().flat_map(|selected| present.removal_steps(context, selected)).collect();
-        steps = removals.into_iter().chain(present.drop_satisfied_steps(steps)).collect();
+            selection.iter().flat_map(|selected| node_state.removal_steps(context, selected)).collect();
+        steps = removals.into_iter().chain(node_state.drop_satisfied_steps(steps)).collect();
     }
     if matches!(context.command.name, "up" | "connect" | "adjust" | "adjust-with-progress") {
-        context.verify_addresses(&chosen, t)?;
+        context.verify_addresses(&selection, t)?;
     }
     if matches!(context.command.name, "up" | "attach") && !context.arguments.dry_run {
-        // The activity log of an attached disk is in use. The node rejects the following attach and gives the reason.
+        // Skip `apply-al` for an attached disk, because its activity log is in use. The node then rejects the attach with the reason.
         let persisted = daemon_client::persisted_config(t).unwrap_or_default();
         let is_attached =
             |step: &CommandStep| step.minor().is_some_and(|minor| persisted.disk(minor).is_some());
         steps.retain(|planned| !(matches!(planned.step, CommandStep::Meta(_)) && is_attached(&planned.step)));
     }
-    run_steps(context, &chosen, &steps, t)
+    run_steps(context, &selection, &steps, t)
 }
 
 /// What to skip after a failure while bringing resources up. All other resources and devices continue.
@@ -64,14 +64,21 @@ impl<'c> SkipList<'c> {
             || step.resource().is_some_and(|name| self.resources.contains(name))
     }
 
+    /// Records what to skip after the step `failed`.
+    ///
     /// `adjust` connects a device whose disk cannot be attached, so that it can use the peer's disk. `up` leaves the resource
     /// unconnected, so that the command can be repeated.
-    fn add(&mut self, failed: &CommandStep, context: &DrbdadmContext<'_>, chosen: &[SelectedResource<'c>]) {
+    fn add(
+        &mut self,
+        failed: &CommandStep,
+        context: &DrbdadmContext<'_>,
+        selection: &[SelectedResource<'c>],
+    ) {
         self.minors.extend(failed.minor());
         let minors = |selected: &SelectedResource<'c>| {
             selected.volumes.iter().map(|volume| volume.device.minor).collect::<Vec<_>>()
         };
-        for selected in chosen {
+        for selected in selection {
             if failed.resource() == Some(&selected.resource.name) {
                 self.minors.extend(minors(selected));
                 self.resources.insert(&selected.resource.name);
@@ -87,7 +94,7 @@ impl<'c> SkipList<'c> {
 /// Runs the steps. The first failure decides the exit code.
 fn run_steps(
     context: &DrbdadmContext<'_>,
-    chosen: &[SelectedResource<'_>],
+    selection: &[SelectedResource<'_>],
     steps: &[PlannedStep],
     t: &mut Terminal<'_>,
 ) -> Result<i32, ExitError> {
@@ -106,7 +113,7 @@ fn run_steps(
         let exit_code = match result {
             Ok(()) => continue,
             Err(failure) if failure.from_daemon => {
-                let ExitError { code: exit_code, message } = failure.stop;
+                let ExitError { code: exit_code, message } = failure.exit_error;
                 let args = step.args().join(" ");
                 t.print_stderr(&format!(
                     "{message}\nCommand 'drbdsetup {args}' terminated with exit code {exit_code}\n"
@@ -120,12 +127,12 @@ fn run_steps(
                 if matches!(step, CommandStep::Missing(_))
                     || brings_up && matches!(step, CommandStep::Meta(_)) =>
             {
-                t.finish("drbdadm", Err(failure.stop))
+                t.finish("drbdadm", Err(failure.exit_error))
             }
-            Err(failure) => return Err(failure.stop),
+            Err(failure) => return Err(failure.exit_error),
         };
         if brings_up {
-            skipped.add(step, context, chosen);
+            skipped.add(step, context, selection);
         }
         code = if code == 0 { exit_code } else { code };
     }
@@ -133,12 +140,12 @@ fn run_steps(
 }
 
 /// The node's current state. With `-d`, an unreachable node is treated as empty.
-fn current_setup(context: &DrbdadmContext<'_>, t: &Terminal<'_>) -> Result<CurrentSetup, ExitError> {
+fn query_node_state(context: &DrbdadmContext<'_>, t: &Terminal<'_>) -> Result<NodeState, ExitError> {
     let found = daemon_client::persisted_config(t)
-        .and_then(|persisted| Ok(CurrentSetup { persisted, running: daemon_client::view(t)? }));
+        .and_then(|persisted| Ok(NodeState { persisted, running: daemon_client::view(t)? }));
     match found {
-        Err(_) if context.arguments.dry_run => Ok(CurrentSetup::default()),
-        found => found.map_err(|e| RequestFailure::from(e).stop),
+        Err(_) if context.arguments.dry_run => Ok(NodeState::default()),
+        found => found.map_err(|e| RequestFailure::from(e).exit_error),
     }
 }
 
@@ -159,7 +166,7 @@ impl DrbdadmContext<'_> {
                 t.print(text);
                 return Ok(());
             }
-            CommandStep::Missing(what) => return Err(ExitError::from(what.as_str()).into()),
+            CommandStep::Missing(message) => return Err(ExitError::from(message.as_str()).into()),
             _ => arguments.drbdsetup.as_deref().unwrap_or("drbdsetup"),
         };
         if arguments.dry_run || arguments.verbose {

@@ -11,7 +11,7 @@ use super::command::CommandScope;
 pub(super) struct SelectedResource<'c> {
     pub resource: &'c ResourceSection,
     /// This host's section.
-    pub me: &'c HostSection,
+    pub local_host: &'c HostSection,
     pub volumes: Vec<&'c VolumeSection>,
 }
 
@@ -20,12 +20,12 @@ impl<'j> DrbdadmContext<'j> {
     pub fn all(&self) -> Vec<SelectedResource<'j>> {
         let local =
             self.configuration.resources.iter().filter_map(|resource| self.select_all_volumes(resource));
-        local.filter(|chosen| self.node.is_stacked(chosen.resource) == self.arguments.stacked).collect()
+        local.filter(|selected| self.node.is_stacked(selected.resource) == self.arguments.stacked).collect()
     }
 
     fn select_all_volumes(&self, resource: &'j ResourceSection) -> Option<SelectedResource<'j>> {
-        let me = self.node.host(resource)?;
-        Some(SelectedResource { resource, me, volumes: me.volumes.iter().collect() })
+        let local_host = self.node.host(resource)?;
+        Some(SelectedResource { resource, local_host, volumes: local_host.volumes.iter().collect() })
     }
 
     /// The resources and volumes named on the command line.
@@ -50,10 +50,10 @@ impl<'j> DrbdadmContext<'j> {
         if !all.is_empty() {
             return Ok(all);
         }
-        let me = self.node.name;
+        let host_name = self.node.name;
         Err(match self.configuration.resources.is_empty() {
             true => format!("{} has no resources", self.configuration.file).into(),
-            false if self.arguments.stacked => format!("no resource is stacked on {me}").into(),
+            false if self.arguments.stacked => format!("no resource is stacked on {host_name}").into(),
             false => {
                 let hosts = self.configuration.resources.iter().flat_map(|r| &r.hosts).flat_map(|host| {
                     match &host.identity {
@@ -61,9 +61,9 @@ impl<'j> DrbdadmContext<'j> {
                         _ => &[],
                     }
                 });
-                let hint = base::nearest(me, hosts.map(String::as_str))
+                let hint = base::nearest(host_name, hosts.map(String::as_str))
                     .map_or(String::new(), |near| format!("; did you mean {near}?"));
-                format!("no resource has a section for this host ({me}){hint}").into()
+                format!("no resource has a section for this host ({host_name}){hint}").into()
             }
         })
     }
@@ -71,7 +71,7 @@ impl<'j> DrbdadmContext<'j> {
     fn select_by_name(&self, name: &str) -> Result<SelectedResource<'j>, ExitError> {
         let command = self.command.name;
         let minor = name.strip_prefix("minor-").and_then(|minor| minor.parse::<u32>().ok());
-        let chosen = match minor {
+        let selected = match minor {
             Some(minor) => {
                 self.configuration.resources.iter().filter_map(|r| self.select_all_volumes(r)).find_map(
                     |mut whole| {
@@ -82,8 +82,8 @@ impl<'j> DrbdadmContext<'j> {
             }
             None => self.by_name(name),
         };
-        let Some((chosen, is_volume)) = chosen else { return Err(self.unknown(name)) };
-        let resource = &chosen.resource.name;
+        let Some((selected, is_volume)) = selected else { return Err(self.unknown_name_error(name)) };
+        let resource = &selected.resource.name;
         match self.command.scope {
             CommandScope::Resources | CommandScope::AnyResources if is_volume => {
                 return Err(format!("{command} applies to whole resources; specify {resource}").into());
@@ -97,33 +97,33 @@ impl<'j> DrbdadmContext<'j> {
             _ => {}
         }
         // The dump commands work with or without `-S`.
-        let is_stacked = self.node.is_stacked(chosen.resource);
+        let is_stacked = self.node.is_stacked(selected.resource);
         if is_stacked != self.arguments.stacked && !matches!(command, "dump" | "dump-xml") {
             return Err(match is_stacked {
                 true => format!("{resource} is a stacked resource; use -S {command}").into(),
                 false => format!("{resource} is not a stacked resource; use {command} without -S").into(),
             });
         }
-        Ok(chosen)
+        Ok(selected)
     }
 
     fn by_name(&self, name: &str) -> Option<(SelectedResource<'j>, bool)> {
         let (resource, number) = self.configuration.volume_name(name)?;
-        let mut chosen = self.select_all_volumes(resource)?;
+        let mut selected = self.select_all_volumes(resource)?;
         if let Some(number) = number {
-            chosen.volumes.retain(|volume| volume.number == number);
+            selected.volumes.retain(|volume| volume.number == number);
         }
-        (number.is_none() || !chosen.volumes.is_empty()).then_some((chosen, number.is_some()))
+        (number.is_none() || !selected.volumes.is_empty()).then_some((selected, number.is_some()))
     }
 
-    fn unknown(&self, name: &str) -> ExitError {
-        let me = self.node.name;
+    fn unknown_name_error(&self, name: &str) -> ExitError {
+        let host_name = self.node.name;
         if self
             .configuration
             .volume_name(name)
             .is_some_and(|(resource, _)| self.node.host(resource).is_none())
         {
-            return format!("{name} has no section for this host ({me})").into();
+            return format!("{name} has no section for this host ({host_name})").into();
         }
         let names = self.configuration.resources.iter().map(|resource| resource.name.as_str());
         let hint = base::nearest(name, names).map_or(String::new(), |near| format!("; did you mean {near}?"));

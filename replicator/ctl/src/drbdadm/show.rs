@@ -10,8 +10,9 @@ use tool::{ExitError, Terminal};
 use super::selection::SelectedResource;
 use super::{DrbdadmContext, EXIT_INVALID_CONFIG};
 
-/// The kernel module's `minor_count`: its minimum, and the margin above the number of configured devices.
+/// The minimum of the kernel module's `minor_count`.
 const MINORS_MIN: usize = 32;
+/// How far `minor_count` exceeds the number of configured devices.
 const MINORS_MARGIN: usize = 11;
 
 /// The command's output, or `None` if the command needs more than the configuration.
@@ -20,37 +21,38 @@ pub(super) fn text(context: &DrbdadmContext<'_>, t: &mut Terminal<'_>) -> Result
     match context.command.name {
         "sh-nop" => {}
         "sh-mod-parms" => {
-            let minors = context.all().iter().map(|chosen| chosen.volumes.len()).sum::<usize>();
-            let usual = MINORS_MIN.max(minors + MINORS_MARGIN);
+            let minors = context.all().iter().map(|selected| selected.volumes.len()).sum::<usize>();
+            let default_count = MINORS_MIN.max(minors + MINORS_MARGIN);
             let _ = writeln!(
                 out,
                 "minor_count={}",
-                context.configuration.global.minor_count.map_or(usual, usize::from)
+                context.configuration.global.minor_count.map_or(default_count, usize::from)
             );
         }
         "sh-resources" => {
-            let names: Vec<_> = context.all().iter().map(|chosen| quoted(&chosen.resource.name)).collect();
+            let names: Vec<_> =
+                context.all().iter().map(|selected| quoted(&selected.resource.name)).collect();
             if !names.is_empty() {
                 let _ = writeln!(out, "{}", names.join(" "));
             }
         }
-        "dump" | "dump-xml" => return dumped(context, t).map(Some),
+        "dump" | "dump-xml" => return dump_text(context, t).map(Some),
         "sh-lr-of" if !context.arguments.stacked => {
             return Err("sh-lr-of applies only to stacked resources; use -S sh-lr-of".into());
         }
         "sh-resource" | "sh-lr-of" => {
-            for chosen in context.selected_resources()? {
-                let name = match &chosen.me.identity {
+            for selected in context.selected_resources()? {
+                let name = match &selected.local_host.identity {
                     HostIdentity::Stacked { lower, .. } if context.command.name == "sh-lr-of" => lower,
-                    _ => &chosen.resource.name,
+                    _ => &selected.resource.name,
                 };
                 let _ = writeln!(out, "{}", quoted(name));
             }
         }
         "sh-dev" | "sh-minor" | "sh-ll-dev" | "sh-md-dev" | "sh-md-idx" | "sh-ip" | "sh-udev" => {
-            for chosen in context.selected_resources()? {
-                for volume in &chosen.volumes {
-                    out.push_str(&format_volume_query(context, &chosen, volume));
+            for selected in context.selected_resources()? {
+                for volume in &selected.volumes {
+                    out.push_str(&format_volume_query(context, &selected, volume));
                     out.push('\n');
                 }
             }
@@ -62,7 +64,7 @@ pub(super) fn text(context: &DrbdadmContext<'_>, t: &mut Terminal<'_>) -> Result
 
 fn format_volume_query(
     context: &DrbdadmContext<'_>,
-    chosen: &SelectedResource<'_>,
+    selected: &SelectedResource<'_>,
     volume: &VolumeSection,
 ) -> String {
     match context.command.name {
@@ -78,22 +80,22 @@ fn format_volume_query(
             MetaDisk::Dedicated(_) => "flexible".into(),
             MetaDisk::Indexed(_, index) => index.to_string(),
         },
-        "sh-ip" => chosen.me.address.ip.clone(),
-        _ => udev(context, chosen, volume),
+        "sh-ip" => selected.local_host.address.ip.clone(),
+        _ => udev(context, selected, volume),
     }
 }
 
 /// The variables from which udev creates the links below /dev/drbd.
-fn udev(context: &DrbdadmContext<'_>, chosen: &SelectedResource<'_>, volume: &VolumeSection) -> String {
-    let numbered = chosen.me.explicit || context.configuration.global.udev_always_use_vnr;
+fn udev(context: &DrbdadmContext<'_>, selected: &SelectedResource<'_>, volume: &VolumeSection) -> String {
+    let numbered = selected.local_host.explicit || context.configuration.global.udev_always_use_vnr;
     let number = if numbered { format!("/{}", volume.number) } else { String::new() };
     let path = volume.device.path();
     let device = path.strip_prefix("/dev/").unwrap_or(&path);
     let disk = volume.disk.strip_prefix("/dev/").unwrap_or(&volume.disk);
-    format!("RESOURCE={}{number}\nDEVICE={device}\nDISK={disk}", chosen.resource.name)
+    format!("RESOURCE={}{number}\nDEVICE={device}\nDISK={disk}", selected.resource.name)
 }
 
-fn dumped(context: &DrbdadmContext<'_>, t: &mut Terminal<'_>) -> Result<String, ExitError> {
+fn dump_text(context: &DrbdadmContext<'_>, t: &mut Terminal<'_>) -> Result<String, ExitError> {
     let names = &context.arguments.names;
     let is_xml = context.command.name == "dump-xml";
     if names.is_empty() || names.iter().any(|name| name == "all") {
@@ -104,13 +106,13 @@ fn dumped(context: &DrbdadmContext<'_>, t: &mut Terminal<'_>) -> Result<String, 
             dump(context.configuration, &context.node)
         });
     }
-    let chosen = context.selected_resources()?;
-    context.verify_addresses(&chosen, t)?;
-    let one = |chosen: &SelectedResource<'_>| match is_xml {
-        true => dump_resource_xml(chosen.resource),
-        false => dump_resource(chosen.resource, &context.node),
+    let selected = context.selected_resources()?;
+    context.verify_addresses(&selected, t)?;
+    let one = |selected: &SelectedResource<'_>| match is_xml {
+        true => dump_resource_xml(selected.resource),
+        false => dump_resource(selected.resource, &context.node),
     };
-    Ok(chosen.iter().map(one).collect())
+    Ok(selected.iter().map(one).collect())
 }
 
 impl DrbdadmContext<'_> {
@@ -125,10 +127,14 @@ impl DrbdadmContext<'_> {
             return Ok(());
         }
         let mut errors = Vec::new();
-        for chosen in all.iter().filter(|chosen| !(self.node.has_address)(&chosen.me.address.ip)) {
-            let message =
-                format!("{}: {} is not an address of this host", chosen.me.location, chosen.me.address.ip);
-            match self.node.is_stacked(chosen.resource) {
+        for selected in
+            all.iter().filter(|selected| !(self.node.has_address)(&selected.local_host.address.ip))
+        {
+            let message = format!(
+                "{}: {} is not an address of this host",
+                selected.local_host.location, selected.local_host.address.ip
+            );
+            match self.node.is_stacked(selected.resource) {
                 true => t.print_stderr(&format!("drbdadm: {message}\n")),
                 false => errors.push(message),
             }

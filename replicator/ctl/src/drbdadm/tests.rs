@@ -67,10 +67,10 @@ fn with_node(
     line: &str,
     reply: Result<ReplicatorReply, Failure>,
 ) -> ((i32, String, String), Vec<ReplicatorRequest>) {
-    with(line, reply, PersistedConfig::default())
+    with_persisted_config(line, reply, PersistedConfig::default())
 }
 
-fn with(
+fn with_persisted_config(
     line: &str,
     reply: Result<ReplicatorReply, Failure>,
     config: PersistedConfig,
@@ -86,7 +86,7 @@ fn with(
     (output, requests)
 }
 
-fn done(output: &str) -> Result<ReplicatorReply, Failure> {
+fn success_reply(output: &str) -> Result<ReplicatorReply, Failure> {
     Ok(ReplicatorReply {
         code: 0,
         stdout: output.into(),
@@ -98,7 +98,8 @@ fn done(output: &str) -> Result<ReplicatorReply, Failure> {
 
 #[test]
 fn each_command_sends_its_requests_to_the_daemon() {
-    let ((code, out, err), requests) = with_node("-v connect --timeout=30 --discard-my-data r", done("ok\n"));
+    let ((code, out, err), requests) =
+        with_node("-v connect --timeout=30 --discard-my-data r", success_reply("ok\n"));
     let printed = "drbdsetup connect r ipv4:10.0.0.1:1 ipv4:10.0.0.2:1 --protocol=B --timeout=30 --discard-my-data\nok\n";
     assert_eq!((code, out.as_str(), err.as_str()), (0, printed, ""));
     let [ReplicatorRequest::Connect { options, discard_my_data: true, tentative: false, peer, .. }] =
@@ -107,7 +108,7 @@ fn each_command_sends_its_requests_to_the_daemon() {
         panic!("{requests:?}")
     };
     assert_eq!((options.protocol, options.timeout_tenths, peer.ip.as_str()), (Protocol::B, 30, "10.0.0.2"));
-    let (output, requests) = with_node("primary --force r/2 q", done(""));
+    let (output, requests) = with_node("primary --force r/2 q", success_reply(""));
     assert_eq!(output, (0, String::new(), String::new()));
     let force = |minor| ReplicatorRequest::Device { minor, action: DeviceAction::Primary { force: true } };
     assert_eq!(requests, [force(5), force(1)]);
@@ -171,11 +172,11 @@ fn running(name: &str, state: ConnectionState) -> api::ResourceStatus {
 #[test]
 fn adjust_applies_only_differences() {
     // Record all requests, as `up` would make them. `true` stands in for drbdmeta.
-    let (_, all) = with_node("-m true adjust all", done(""));
+    let (_, all) = with_node("-m true adjust all", success_reply(""));
     let plan = |config: &[ReplicatorRequest]| {
-        let ((code, out, err), requests) = with(
+        let ((code, out, err), requests) = with_persisted_config(
             "-d adjust all",
-            done(""),
+            success_reply(""),
             PersistedConfig { requests: config.to_vec(), ..PersistedConfig::default() },
         );
         assert_eq!((code, err.as_str(), requests.len()), (0, "", 0));
@@ -191,14 +192,14 @@ fn adjust_applies_only_differences() {
     // `adjust` ends a dual-primary permission that was granted for a migration, even though the file's options match the
     // connection's.
     let loans = json!({ "requests": all, "loans": { "r": { "at": 1, "until": 2, "is_used": false } } });
-    let present = super::adjust::CurrentSetup {
+    let node_state = super::adjust::NodeState {
         persisted: serde_json::from_value(loans).unwrap(),
         running: vec![running("r", ConnectionState::Connected), running("q", ConnectionState::Connected)],
     };
     let steps: Vec<PlannedStep> =
         all.iter().map(|request| CommandStep::node_request(Vec::new(), request.clone()).into()).collect();
     let left: Vec<Vec<String>> =
-        present.drop_satisfied_steps(steps).iter().map(|planned| planned.step.args().to_vec()).collect();
+        node_state.drop_satisfied_steps(steps).iter().map(|planned| planned.step.args().to_vec()).collect();
     let change = ["net-options", "ipv4:10.0.0.1:1", "ipv4:10.0.0.2:1", "--set-defaults", "--protocol=B"];
     assert_eq!(left, [change.map(str::to_owned).to_vec()]);
     // Add a device that is no longer in the file, a different disk, and a changed option.
@@ -225,7 +226,7 @@ drbdsetup connect r ";
 #[test]
 fn invalid_commands_and_resource_names_are_rejected() {
     let dir = dir();
-    for (line, complaint) in [
+    for (line, expected) in [
         ("up", "up needs a resource name, or all"),
         ("up rr", "rr is not defined in "),
         ("down r/0", "down applies to whole resources; specify r"),
@@ -246,7 +247,7 @@ fn invalid_commands_and_resource_names_are_rejected() {
     ] {
         let (code, out, err) = run_drbdadm(&dir, line);
         assert!(
-            code == 1 && out.is_empty() && err.starts_with(&format!("drbdadm: {complaint}")),
+            code == 1 && out.is_empty() && err.starts_with(&format!("drbdadm: {expected}")),
             "{line}: {err}"
         );
     }
@@ -317,16 +318,16 @@ fn command_line_options_are_parsed() {
         let args: Vec<String> = line.split(' ').map(str::to_owned).collect();
         DrbdadmArguments::read(&args).map_err(|e| e.to_string())
     };
-    let given = read("drbdadm -dSc f up a --peer b -W=x -- c").unwrap();
-    assert!(given.dry_run && given.stacked && !given.verbose);
-    assert_eq!((given.configuration.as_deref(), given.peer.as_deref()), (Some("f"), Some("b")));
+    let parsed = read("drbdadm -dSc f up a --peer b -W=x -- c").unwrap();
+    assert!(parsed.dry_run && parsed.stacked && !parsed.verbose);
+    assert_eq!((parsed.configuration.as_deref(), parsed.peer.as_deref()), (Some("f"), Some("b")));
     assert_eq!(
-        (given.names.as_slice(), given.backend.as_slice()),
+        (parsed.names.as_slice(), parsed.backend.as_slice()),
         (&["a".to_owned(), "c".to_owned()][..], &["=x".to_owned()][..])
     );
-    let given = read("drbdadm -- 1:2 set-gi r/0").unwrap();
+    let parsed = read("drbdadm -- 1:2 set-gi r/0").unwrap();
     assert_eq!(
-        (given.command.as_deref(), given.backend.as_slice()),
+        (parsed.command.as_deref(), parsed.backend.as_slice()),
         (Some("set-gi"), &["1:2".to_owned()][..])
     );
     assert!(
@@ -343,7 +344,8 @@ fn failed_disk_does_not_block_other_resources_and_devices() {
         dir.write_file("meta", "#!/bin/sh\n[ $1 != 5 ]\n");
         let program = dir.path("meta");
         std::fs::set_permissions(&program, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
-        let ((code, ..), requests) = with_node(&format!("-m {} {command} all", program.display()), done(""));
+        let ((code, ..), requests) =
+            with_node(&format!("-m {} {command} all", program.display()), success_reply(""));
         assert_eq!(code, 1);
         let name = |request: ReplicatorRequest| match request {
             ReplicatorRequest::Attach { minor, .. } => Some(minor.to_string()),
@@ -368,14 +370,14 @@ fn each_accepted_option_changes_what_is_done() {
     let effect = |command: &'static super::command::DrbdadmCommand, backend: Vec<String>| {
         let arguments = &DrbdadmArguments { names: vec!["q".into()], backend, ..DrbdadmArguments::default() };
         let node = replicator_conf::LocalHost { name: "alice", has_address: &|_| true };
-        let job = super::DrbdadmContext { arguments, command, configuration: &configuration, node };
-        let steps = job.plan(&job.selected_resources().unwrap()).unwrap();
+        let context = super::DrbdadmContext { arguments, command, configuration: &configuration, node };
+        let steps = context.plan(&context.selected_resources().unwrap()).unwrap();
         // A step's command line repeats every option, so it counts only if drbdmeta or `drbdsetup status` reads it.
         let effect = |planned: PlannedStep| match planned.step {
             CommandStep::Node(words, _) if command.name == "status" => words.join(" "),
             CommandStep::Node(_, request) => format!("{request:?}"),
             CommandStep::Wait(_, wait) => format!("{wait:?}"),
-            CommandStep::Meta(words) => job.drbdmeta_args(&words).join(" "),
+            CommandStep::Meta(words) => context.drbdmeta_args(&words).join(" "),
             _ => String::new(),
         };
         steps.into_iter().map(effect).collect::<Vec<_>>()
@@ -399,14 +401,14 @@ fn each_accepted_option_changes_what_is_done() {
 #[test]
 fn backend_options_after_double_dash_are_validated() {
     let dir = dir();
-    for (line, complaint) in [
+    for (line, expected) in [
         ("-d -- --dry-run connect q", "connect has no option --dry-run"),
         ("-d -- --al-stripes=2 resize q", "resize has no option --al-stripes=2"),
         ("-d -W -D connect q", "connect has no option -D"),
         ("-d primary --force=false q", "invalid value \"false\" for --force"),
     ] {
         let (code, out, err) = run_drbdadm(&dir, line);
-        assert!(code == 1 && out.is_empty() && err.contains(complaint), "{line}: {err}");
+        assert!(code == 1 && out.is_empty() && err.contains(expected), "{line}: {err}");
     }
     assert_eq!(run_drbdadm(&dir, "-d -- -o primary q").1, "drbdsetup primary 1 --force\n");
     assert_eq!(run_drbdadm(&dir, "-d -- --sta 1M verify q").1, "drbdsetup verify 1 --start=1M\n");

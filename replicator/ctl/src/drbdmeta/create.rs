@@ -12,17 +12,17 @@ use super::{DrbdmetaContext, ExistingMetadata, code, size};
 /// The largest request size that a peer can accept.
 const PEER_REQUEST_BYTES_MAX: u64 = 1 << 20;
 
-/// The activity log stripes from the command line, with defaults from `usual`.
-pub fn stripes(context: &DrbdmetaContext<'_, '_>, usual: LogStripes) -> Result<LogStripes, ExitError> {
+/// The activity log stripes from the command line, with `defaults` for the values that it does not specify.
+pub fn stripes(context: &DrbdmetaContext<'_, '_>, defaults: LogStripes) -> Result<LogStripes, ExitError> {
     let count = context.args.option('s').map(|text| size::parse(text, 1)).transpose()?;
     let bytes = context.args.option('z').map(|text| size::parse(text, 1024)).transpose()?;
-    let number = |value: u64| u32::try_from(value).map_err(|_| refused(&LayoutError::LogTooLarge));
-    let count = count.map(number).transpose()?.unwrap_or(usual.count());
-    let blocks = bytes.map(|bytes| number(bytes / BLOCK_BYTES)).transpose()?.unwrap_or(usual.blocks());
-    LogStripes::new(count, blocks).map_err(|e| refused(&e))
+    let number = |value: u64| u32::try_from(value).map_err(|_| layout_exit_error(&LayoutError::LogTooLarge));
+    let count = count.map(number).transpose()?.unwrap_or(defaults.count());
+    let blocks = bytes.map(|bytes| number(bytes / BLOCK_BYTES)).transpose()?.unwrap_or(defaults.blocks());
+    LogStripes::new(count, blocks).map_err(|e| layout_exit_error(&e))
 }
 
-pub fn refused(error: &LayoutError) -> ExitError {
+pub fn layout_exit_error(error: &LayoutError) -> ExitError {
     ExitError::new(code::VALUE, error.to_string())
 }
 
@@ -39,7 +39,7 @@ pub fn create(context: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
     let found = context.find_in(context.device.bytes).ok();
     let moved = if found.is_none() { context.find_metadata_at_old_end() } else { None };
     if let Some(found) = &found {
-        replace(context, found, stripes)?;
+        confirm_replace(context, found, stripes)?;
     } else if moved.is_some() {
         context.confirm(
             "The device has grown and has metadata at its former end, which check-resize would move.\nDo you really want to create new \
@@ -79,7 +79,7 @@ pub fn layout(context: &DrbdmetaContext<'_, '_>, stripes: LogStripes) -> Result<
     layout.map_err(|e| ExitError::new(code::VALUE, format!("{}: {e}", context.device.path)))
 }
 
-fn replace(
+fn confirm_replace(
     context: &mut DrbdmetaContext<'_, '_>,
     found: &ExistingMetadata,
     stripes: LogStripes,
@@ -108,9 +108,12 @@ pub fn confirm_data_overwrite(
     if contents != DeviceContents::Empty {
         context.t.print(&format!("md_offset {superblock}\nal_offset {log}\nbm_offset {bitmap}\n\n"));
     }
-    let refuse = |what, reason: &str| {
+    let refuse = |format_name, reason: &str| {
         let advice = "if you no longer need the data, zero the start of the device";
-        Err(ExitError::new(code::DATA, format!("{what} on {}: {reason}; {advice}", context.device.path)))
+        Err(ExitError::new(
+            code::DATA,
+            format!("{format_name} on {}: {reason}; {advice}", context.device.path),
+        ))
     };
     match contents {
         DeviceContents::Empty => Ok(()),
@@ -118,19 +121,21 @@ pub fn confirm_data_overwrite(
             context.t.print("Found some data\n\n ==> This might destroy existing data! <==\n");
             context.confirm("Do you want to proceed?")
         }
-        DeviceContents::Recognized(what, _) if context.location != MetadataLocation::Internal => {
-            refuse(what, "the metadata would overwrite its data")
+        DeviceContents::Recognized(format_name, _) if context.location != MetadataLocation::Internal => {
+            refuse(format_name, "the metadata would overwrite its data")
         }
-        DeviceContents::Recognized(what, None) => refuse(what, "the metadata would overwrite its end"),
-        DeviceContents::Recognized(what, Some(used)) => {
+        DeviceContents::Recognized(format_name, None) => {
+            refuse(format_name, "the metadata would overwrite its end")
+        }
+        DeviceContents::Recognized(format_name, Some(used)) => {
             context.t.print(&format!(
-                "Found {what}\n{:12} kB data area apparently used\n{:12} kB left usable by current configuration\n",
+                "Found {format_name}\n{:12} kB data area apparently used\n{:12} kB left usable by current configuration\n",
                 used / 1024,
                 bitmap / 1024
             ));
             if used > bitmap {
                 return refuse(
-                    what,
+                    format_name,
                     "the metadata would overwrite its end. Shrink it, or put the metadata on another device",
                 );
             }

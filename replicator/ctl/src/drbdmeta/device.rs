@@ -33,7 +33,7 @@ impl Drop for CloseGuard {
 }
 
 impl MetadataDevice {
-    /// Opens the device, or its slot `location`, exclusively. Fails if it is mounted or in use by a daemon.
+    /// Opens the device exclusively, or only the slot if `location` is a slot index. Fails if it is mounted or in use by a daemon.
     pub fn open(path: &str, location: MetadataLocation, write: bool) -> Result<MetadataDevice, ExitError> {
         MetadataDevice::open_as(path, location, if write { DiskAccess::Write } else { DiskAccess::Read })
     }
@@ -93,7 +93,7 @@ impl MetadataDevice {
         self.blocks.flush().map_err(|e| self.failed("flush", 0, &e))
     }
 
-    /// Executes the steps and returns the number of newly set bits.
+    /// Executes the steps and returns the number of bitmap bits that they newly set.
     pub fn change(&self, steps: &[MetadataStep]) -> Result<u64, ExitError> {
         let mut set = 0;
         for step in steps {

@@ -30,7 +30,7 @@ mod code {
     pub const VALUE: i32 = 10;
     /// An invalid command line or an unusable device.
     pub const USAGE: i32 = 20;
-    /// The operation requires other commands.
+    /// The user must run another command first.
     pub const NEEDS_OTHER_COMMAND: i32 = 30;
     /// Data would be lost.
     pub const DATA: i32 = 40;
@@ -102,9 +102,9 @@ struct ExistingMetadata {
 
 struct DrbdmetaCommand {
     name: &'static str,
-    /// Writes to the device.
+    /// Whether the command writes to the device.
     writes: bool,
-    /// Has an argument.
+    /// Whether the command takes an argument.
     operand: bool,
     run: fn(&mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError>,
 }
@@ -158,21 +158,21 @@ pub fn save_last_known_size(minor: u32, disk: &str, t: &mut Terminal<'_>) -> Res
 
 /// Runs the command and returns its exit code.
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
-    let Some(given) = ParsedArgs::read(args, &GRAMMAR, t) else {
+    let Some(parsed) = ParsedArgs::read(args, &GRAMMAR, t) else {
         t.print_stderr(USAGE);
         return code::USAGE;
     };
-    if given.has('h') {
+    if parsed.has('h') {
         t.print(USAGE);
         return 0;
     }
-    let result = start(args, &given, t);
+    let result = start(args, &parsed, t);
     t.finish("drbdmeta", result)
 }
 
-fn start(args: &[String], given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
+fn start(args: &[String], parsed: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
     let usage = |message: String| ExitError::new(code::USAGE, message);
-    let [minor, format, device, location, name, rest @ ..] = &given.operands[..] else {
+    let [minor, format, device, location, name, rest @ ..] = &parsed.operands[..] else {
         return Err(usage(format!(
             "missing arguments: MINOR, v08, DEVICE, LOCATION and COMMAND are required\n{USAGE}"
         )));
@@ -190,14 +190,14 @@ fn start(args: &[String], given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i3
         let hint = base::nearest(name, names).map_or(String::new(), |near| format!("; did you mean {near}?"));
         return Err(usage(format!("unknown command '{name}'{hint}")));
     };
-    let has_stripes = given.has('s') || given.has('z');
+    let has_stripes = parsed.has('s') || parsed.has('z');
     if has_stripes && !["create-md", "restore-md"].contains(&&**name) {
         return Err(usage(format!("{name} does not accept --al-stripes or --al-stripe-size-kB")));
     }
-    if given.has('i') {
+    if parsed.has('i') {
         return Err(usage("--node-id applies only to v09 metadata, which is not supported".to_owned()));
     }
-    if given.has('p') && name != "create-md" {
+    if parsed.has('p') && name != "create-md" {
         return Err(usage(format!("{name} does not accept --peer-max-bio-size")));
     }
     let operand_count = usize::from(command.operand || is_verify_dump);
@@ -213,7 +213,7 @@ fn start(args: &[String], given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i3
     let device = MetadataDevice::open(device, location, command.writes)?;
     (command.run)(&mut DrbdmetaContext {
         t,
-        args: given,
+        args: parsed,
         command_line: args.join(" "),
         minor,
         device,

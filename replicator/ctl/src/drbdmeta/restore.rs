@@ -74,9 +74,9 @@ pub fn verify(path: &str, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
 /// `restore-md`
 pub fn restore(context: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
     let path = context.args.operands.get(5).cloned().unwrap_or_default();
-    let mut text = DumpSource::open(&path)?;
-    text.check()?;
-    let mut dump = text.dump()?;
+    let mut source = DumpSource::open(&path)?;
+    source.check()?;
+    let mut dump = source.dump()?;
     let layout = create::layout(context, create::stripes(context, dump.stripes)?)?;
     let found = context.find_in(context.device.bytes).ok();
     if found.is_some() {
@@ -144,9 +144,9 @@ impl<'a> BitmapWriter<'a> {
                 count -= blocks * WORDS_PER_BLOCK;
                 continue;
             }
-            let now = count.min(WORDS_PER_BLOCK - self.words.len() as u64);
-            self.words.extend(std::iter::repeat_n(word, now as usize));
-            count -= now;
+            let taken = count.min(WORDS_PER_BLOCK - self.words.len() as u64);
+            self.words.extend(std::iter::repeat_n(word, taken as usize));
+            count -= taken;
             self.write_block_if_full()?;
         }
         self.is_truncated |= count > 0;

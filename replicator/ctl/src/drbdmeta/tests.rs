@@ -86,17 +86,17 @@ fn create_md_preserves_divergence_snapshot_uuids() {
 fn existing_data_is_not_overwritten_without_confirmation() {
     let fixture = ImageFixture::new(64 << 20);
     fs::OpenOptions::new().write(true).open(&fixture.disk).unwrap();
-    let mut begin = vec![0; 66000];
-    begin.push(1);
-    let write = |begin: &[u8]| {
-        fs::write(&fixture.disk, begin).unwrap();
+    let mut head = vec![0; 66000];
+    head.push(1);
+    let write = |head: &[u8]| {
+        fs::write(&fixture.disk, head).unwrap();
         File::options().write(true).open(&fixture.disk).unwrap().set_len(64 << 20).unwrap();
     };
-    write(&begin);
+    write(&head);
     assert_eq!(fixture.run("create-md").0, 1);
     assert!(fs::read(&fixture.disk).unwrap()[66001..].iter().all(|&b| b == 0));
-    begin[4086..4096].copy_from_slice(b"SWAPSPACE2");
-    write(&begin);
+    head[4086..4096].copy_from_slice(b"SWAPSPACE2");
+    write(&head);
     let (code, _, err) = fixture.run("--force create-md");
     assert_eq!(code, 40, "{err}");
     assert!(fs::read(&fixture.disk).unwrap()[66001..].iter().all(|&b| b == 0));

@@ -20,7 +20,7 @@ impl DrbdsetupArguments {
     /// Parses `args`, which start with the command.
     pub fn read(args: &[String]) -> anyhow::Result<DrbdsetupArguments> {
         let [name, rest @ ..] = args else { bail!("no command specified") };
-        let (command, mut given) = match (command::find(name), rest) {
+        let (command, mut remaining) = match (command::find(name), rest) {
             (Some(command), _) => (command, rest.to_vec()),
             (None, [second, rest @ ..]) if command::find(second).is_some() => {
                 let args = std::iter::once(name.clone()).chain(rest.iter().cloned()).collect();
@@ -30,11 +30,11 @@ impl DrbdsetupArguments {
         };
         let mut options = Vec::new();
         let mut arguments = Vec::new();
-        given.reverse();
-        while let Some(word) = given.pop() {
+        remaining.reverse();
+        while let Some(word) = remaining.pop() {
             match word.strip_prefix("--") {
-                Some("") => arguments.extend(std::iter::from_fn(|| given.pop())),
-                Some(long) => options.push(option(command, long, &mut || given.pop())?),
+                Some("") => arguments.extend(std::iter::from_fn(|| remaining.pop())),
+                Some(long) => options.push(option(command, long, &mut || remaining.pop())?),
                 None if word == "-f" => options.push(option(command, "force", &mut || None)?),
                 None if word.starts_with('-') && word.len() > 1 => {
                     bail!("unknown option {word}; see drbdsetup help {}", command.name);
@@ -59,7 +59,7 @@ impl DrbdsetupArguments {
 
     /// The value of an option.
     pub fn option(&self, name: &str) -> Option<&str> {
-        self.options.iter().rfind(|(own, _)| *own == name).map(|(_, value)| value.as_str())
+        self.options.iter().rfind(|(option_name, _)| *option_name == name).map(|(_, value)| value.as_str())
     }
 
     /// Whether a boolean option is enabled.
@@ -108,7 +108,7 @@ fn option(
     let all: Vec<_> = command.options().collect();
     let exact = all.iter().find(|(name, _)| *name == typed);
     let prefix_matches: Vec<_> = all.iter().filter(|(name, _)| name.starts_with(typed)).collect();
-    let (name, takes) = match (exact, prefix_matches.as_slice()) {
+    let (name, value_kind) = match (exact, prefix_matches.as_slice()) {
         (Some(found), _) => *found,
         (None, [found]) => **found,
         (None, []) if command.name == "primary" && typed == "overwrite-data-of-peer" => {
@@ -124,17 +124,17 @@ fn option(
             bail!("ambiguous option --{typed}: could be {}", names.join(", "));
         }
     };
-    let value = match (takes, value) {
+    let value = match (value_kind, value) {
         (OptionArgument::Flag, Some(_)) => bail!("--{name} does not take a value"),
         (OptionArgument::Flag, None) | (OptionArgument::Value(OptionKind::Boolean { .. }), None) => {
             "yes".to_owned()
         }
-        // A flag in 8.3, which has taken a value since then.
+        // In 8.3 this option was a flag, so its value is optional.
         (OptionArgument::Text, None) if name == "wait-after-sb" => "yes".to_owned(),
         (_, Some(value)) => value.to_owned(),
         (_, None) => next().ok_or_else(|| anyhow!("--{name} needs a value"))?,
     };
-    if let OptionArgument::Value(kind) = takes {
+    if let OptionArgument::Value(kind) = value_kind {
         kind.check(&value)
             .map_err(|reason| anyhow!("Option --{name}: invalid argument '{value}': {reason}"))?;
     }
@@ -177,10 +177,10 @@ mod tests {
 
     #[test]
     fn valid_command_lines_are_parsed() {
-        let given =
+        let parsed =
             read("connect r ipv4:1.2.3.4:5 ipv6:[::1]:6 --proto=A --timeout 30 --discard-my-data").unwrap();
-        assert_eq!(given.arguments.len(), 3);
-        let options: Vec<_> = given.options.iter().map(|(name, value)| format!("{name}={value}")).collect();
+        assert_eq!(parsed.arguments.len(), 3);
+        let options: Vec<_> = parsed.options.iter().map(|(name, value)| format!("{name}={value}")).collect();
         assert_eq!(options, ["protocol=A", "timeout=30", "discard-my-data=yes"]);
         let old = read("/dev/drbd3 primary -f").unwrap();
         assert_eq!((old.command.name, old.minor(0).unwrap(), old.has("force")), ("primary", 3, true));

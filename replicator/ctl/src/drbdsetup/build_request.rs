@@ -8,48 +8,53 @@ use tool::Terminal;
 
 use super::arguments::{DrbdsetupArguments, address};
 
-pub(super) fn request(given: &DrbdsetupArguments, t: &mut Terminal<'_>) -> anyhow::Result<ReplicatorRequest> {
-    let name = given.command.name;
-    let resource = || given.argument(0).to_owned();
+pub(super) fn request(
+    parsed: &DrbdsetupArguments,
+    t: &mut Terminal<'_>,
+) -> anyhow::Result<ReplicatorRequest> {
+    let name = parsed.command.name;
+    let resource = || parsed.argument(0).to_owned();
     Ok(match name {
         "new-resource" => {
             let mut options = ResourceOptions::default();
-            set(given, |name, value| options.set(name, value))?;
+            set(parsed, |name, value| options.set(name, value))?;
             ReplicatorRequest::NewResource { resource: resource(), options }
         }
         "resource-options" => {
-            ReplicatorRequest::ResourceOptions { resource: resource(), changes: changes(given) }
+            ReplicatorRequest::ResourceOptions { resource: resource(), changes: changes(parsed) }
         }
         "del-resource" => ReplicatorRequest::DelResource { resource: resource() },
         "down" => ReplicatorRequest::Down { resource: resource() },
         "new-minor" => {
-            let volume = given.argument(2);
+            let volume = parsed.argument(2);
             let volume = volume
                 .parse()
                 .map_err(|_| anyhow!("invalid volume {volume}: expected a number from 0 to 65535"))?;
-            ReplicatorRequest::NewMinor { resource: resource(), minor: given.minor(1)?, volume }
+            ReplicatorRequest::NewMinor { resource: resource(), minor: parsed.minor(1)?, volume }
         }
-        "del-minor" => ReplicatorRequest::DelMinor { minor: given.minor(0)? },
-        "attach" => attach(given)?,
-        "disk-options" => ReplicatorRequest::DiskOptions { minor: given.minor(0)?, changes: changes(given) },
-        "detach" => ReplicatorRequest::Detach { minor: given.minor(0)?, force: given.has("force") },
-        "connect" => connect(given)?,
+        "del-minor" => ReplicatorRequest::DelMinor { minor: parsed.minor(0)? },
+        "attach" => attach(parsed)?,
+        "disk-options" => {
+            ReplicatorRequest::DiskOptions { minor: parsed.minor(0)?, changes: changes(parsed) }
+        }
+        "detach" => ReplicatorRequest::Detach { minor: parsed.minor(0)?, force: parsed.has("force") },
+        "connect" => connect(parsed)?,
         "net-options" => {
-            let (local, peer) = (address(given.argument(0))?, address(given.argument(1))?);
-            ReplicatorRequest::NetOptions { local, peer, changes: changes(given) }
+            let (local, peer) = (address(parsed.argument(0))?, address(parsed.argument(1))?);
+            ReplicatorRequest::NetOptions { local, peer, changes: changes(parsed) }
         }
         "disconnect" => {
-            let (local, peer) = (address(given.argument(0))?, address(given.argument(1))?);
-            ReplicatorRequest::Disconnect { local, peer, force: given.has("force") }
+            let (local, peer) = (address(parsed.argument(0))?, address(parsed.argument(1))?);
+            ReplicatorRequest::Disconnect { local, peer, force: parsed.has("force") }
         }
-        _ => ReplicatorRequest::Device { minor: given.minor(0)?, action: action(given, t)? },
+        _ => ReplicatorRequest::Device { minor: parsed.minor(0)?, action: action(parsed, t)? },
     })
 }
 
-fn attach(given: &DrbdsetupArguments) -> anyhow::Result<ReplicatorRequest> {
+fn attach(parsed: &DrbdsetupArguments) -> anyhow::Result<ReplicatorRequest> {
     let mut options = DiskOptions::default();
-    set(given, |name, value| options.set(name, value))?;
-    let (disk, meta, index) = (given.argument(1), given.argument(2), given.argument(3));
+    set(parsed, |name, value| options.set(name, value))?;
+    let (disk, meta, index) = (parsed.argument(1), parsed.argument(2), parsed.argument(3));
     let meta_disk = match index {
         "internal" | "flex-internal" if meta == disk => MetaDisk::Internal,
         "internal" | "flex-internal" => {
@@ -65,53 +70,54 @@ fn attach(given: &DrbdsetupArguments) -> anyhow::Result<ReplicatorRequest> {
             MetaDisk::Indexed(meta.to_owned(), index)
         }
     };
-    Ok(ReplicatorRequest::Attach { minor: given.minor(0)?, disk: disk.to_owned(), meta_disk, options })
+    Ok(ReplicatorRequest::Attach { minor: parsed.minor(0)?, disk: disk.to_owned(), meta_disk, options })
 }
 
-fn connect(given: &DrbdsetupArguments) -> anyhow::Result<ReplicatorRequest> {
+fn connect(parsed: &DrbdsetupArguments) -> anyhow::Result<ReplicatorRequest> {
     let mut options = NetOptions::default();
-    set(given, |name, value| options.set(name, value))?;
-    if given.option("alternate-address").or(given.option("alternate-peer-address")).is_some() {
+    set(parsed, |name, value| options.set(name, value))?;
+    if parsed.option("alternate-address").or(parsed.option("alternate-peer-address")).is_some() {
         bail!("--alternate-address is not supported: a connection has only one pair of addresses");
     }
     Ok(ReplicatorRequest::Connect {
-        resource: given.argument(0).to_owned(),
-        local: address(given.argument(1))?,
-        peer: address(given.argument(2))?,
+        resource: parsed.argument(0).to_owned(),
+        local: address(parsed.argument(1))?,
+        peer: address(parsed.argument(2))?,
         options,
-        discard_my_data: given.has("discard-my-data"),
-        tentative: given.has("tentative"),
+        discard_my_data: parsed.has("discard-my-data"),
+        tentative: parsed.has("tentative"),
     })
 }
 
-fn action(given: &DrbdsetupArguments, t: &mut Terminal<'_>) -> anyhow::Result<DeviceAction> {
-    Ok(match given.command.name {
-        "primary" => DeviceAction::Primary { force: given.has("force") },
+fn action(parsed: &DrbdsetupArguments, t: &mut Terminal<'_>) -> anyhow::Result<DeviceAction> {
+    Ok(match parsed.command.name {
+        "primary" => DeviceAction::Primary { force: parsed.has("force") },
         "secondary" => DeviceAction::Secondary,
         "invalidate" => DeviceAction::Invalidate,
         "invalidate-remote" => DeviceAction::InvalidateRemote,
         "outdate" => DeviceAction::Outdate,
-        "verify" => {
-            DeviceAction::Verify { start_sector: given.sectors("start"), stop_sector: given.sectors("stop") }
-        }
+        "verify" => DeviceAction::Verify {
+            start_sector: parsed.sectors("start"),
+            stop_sector: parsed.sectors("stop"),
+        },
         "pause-sync" => DeviceAction::PauseSync,
         "resume-sync" => DeviceAction::ResumeSync,
         "suspend-io" => DeviceAction::SuspendIo,
         "resume-io" => DeviceAction::ResumeIo,
         "resize" => {
-            if given.option("al-stripes").or(given.option("al-stripe-size-kB")).is_some() {
+            if parsed.option("al-stripes").or(parsed.option("al-stripe-size-kB")).is_some() {
                 bail!(
                     "the activity log layout cannot be changed while the disk is in use; use drbdmeta restore-md with --al-stripes and \
                      --al-stripe-size-kB"
                 );
             }
             DeviceAction::Resize {
-                size_sectors: given.sectors("size"),
-                assume_peer_has_space: given.has("assume-peer-has-space"),
-                assume_clean: given.has("assume-clean"),
+                size_sectors: parsed.sectors("size"),
+                assume_peer_has_space: parsed.has("assume-peer-has-space"),
+                assume_clean: parsed.has("assume-clean"),
             }
         }
-        "new-current-uuid" => DeviceAction::NewCurrentUuid { clear_bitmap: given.has("clear-bitmap") },
+        "new-current-uuid" => DeviceAction::NewCurrentUuid { clear_bitmap: parsed.has("clear-bitmap") },
         "state" => {
             t.print_stderr("'drbdsetup ... state' is deprecated, use 'drbdsetup ... role' instead.\n");
             DeviceAction::Role
@@ -127,17 +133,18 @@ fn action(given: &DrbdsetupArguments, t: &mut Terminal<'_>) -> anyhow::Result<De
 
 /// Sets the drbd.conf options. The command's own options are ignored.
 fn set(
-    given: &DrbdsetupArguments,
+    parsed: &DrbdsetupArguments,
     mut set: impl FnMut(&str, &str) -> Result<(), InvalidOptionValue>,
 ) -> anyhow::Result<()> {
-    given.options.iter().try_for_each(|(name, value)| {
+    parsed.options.iter().try_for_each(|(name, value)| {
         set(name, value).map_err(|e| anyhow!("invalid value for --{name}: {e}"))
     })
 }
 
-fn changes(given: &DrbdsetupArguments) -> OptionChanges {
-    let is_own = |name: &str| given.command.specific_options.iter().any(|(own, _)| *own == name);
-    let settings = given.options.iter().filter(|(name, _)| !is_own(name));
+fn changes(parsed: &DrbdsetupArguments) -> OptionChanges {
+    let is_command_specific =
+        |name: &str| parsed.command.specific_options.iter().any(|(option_name, _)| *option_name == name);
+    let settings = parsed.options.iter().filter(|(name, _)| !is_command_specific(name));
     let settings = settings.map(|(name, value)| ((*name).to_owned(), value.clone())).collect();
-    OptionChanges { set_defaults: given.has("set-defaults"), settings }
+    OptionChanges { set_defaults: parsed.has("set-defaults"), settings }
 }

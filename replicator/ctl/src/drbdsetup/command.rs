@@ -52,11 +52,11 @@ impl DrbdsetupCommand {
         let changes = self.is_change();
         // These options apply only when the disk is attached.
         let is_accepted = move |name: &str| !(changes && matches!(name, "size" | "max-bio-bvecs"));
-        let more = section.iter().filter(move |spec| is_accepted(spec.name));
+        let section_specs = section.iter().filter(move |spec| is_accepted(spec.name));
         self.specific_options
             .iter()
             .copied()
-            .chain(more.map(|spec| (spec.name, OptionArgument::Value(spec.kind))))
+            .chain(section_specs.map(|spec| (spec.name, OptionArgument::Value(spec.kind))))
     }
 }
 
@@ -83,17 +83,17 @@ const TIMEOUTS: &[(&str, OptionArgument)] = &[
 const fn command(
     name: &'static str,
     arguments: &'static [PositionalArgument],
-    about: &'static str,
+    description: &'static str,
 ) -> DrbdsetupCommand {
-    DrbdsetupCommand { name, arguments, specific_options: &[], section: None, description: about }
+    DrbdsetupCommand { name, arguments, specific_options: &[], section: None, description }
 }
 
-const fn with(
+const fn with_options(
     command: DrbdsetupCommand,
-    own: &'static [(&'static str, OptionArgument)],
+    specific_options: &'static [(&'static str, OptionArgument)],
     section: Option<OptionSection>,
 ) -> DrbdsetupCommand {
-    DrbdsetupCommand { specific_options: own, section, ..command }
+    DrbdsetupCommand { specific_options, section, ..command }
 }
 
 use PositionalArgument::{
@@ -102,8 +102,12 @@ use PositionalArgument::{
 
 /// All commands.
 pub(super) const COMMANDS: &[DrbdsetupCommand] = &[
-    with(command("new-resource", &[Resource], "Create a resource"), &[], Some(OptionSection::Options)),
-    with(
+    with_options(
+        command("new-resource", &[Resource], "Create a resource"),
+        &[],
+        Some(OptionSection::Options),
+    ),
+    with_options(
         command("resource-options", &[Resource], "Change a resource's options"),
         DEFAULTS,
         Some(OptionSection::Options),
@@ -111,14 +115,18 @@ pub(super) const COMMANDS: &[DrbdsetupCommand] = &[
     command("del-resource", &[Resource], "Delete a resource that has no devices"),
     command("new-minor", &[Resource, Minor, Volume], "Create a device"),
     command("del-minor", &[Minor], "Delete a diskless device"),
-    with(
+    with_options(
         command("attach", &[Minor, Disk, MetaDisk, MetaIndex], "Attach a backing disk to a device"),
         &[],
         Some(OptionSection::Disk),
     ),
-    with(command("disk-options", &[Minor], "Change a disk's options"), DEFAULTS, Some(OptionSection::Disk)),
-    with(command("detach", &[Minor], "Detach a device's backing disk"), FORCE, None),
-    with(
+    with_options(
+        command("disk-options", &[Minor], "Change a disk's options"),
+        DEFAULTS,
+        Some(OptionSection::Disk),
+    ),
+    with_options(command("detach", &[Minor], "Detach a device's backing disk"), FORCE, None),
+    with_options(
         command("connect", &[Resource, Local, Remote], "Connect a resource to its peer"),
         &[
             ("tentative", YES_OR_NO),
@@ -128,14 +136,14 @@ pub(super) const COMMANDS: &[DrbdsetupCommand] = &[
         ],
         Some(OptionSection::Net),
     ),
-    with(
+    with_options(
         command("net-options", &[Local, Remote], "Change a connection's options"),
         DEFAULTS,
         Some(OptionSection::Net),
     ),
-    with(command("disconnect", &[Local, Remote], "Close a connection"), FORCE, None),
+    with_options(command("disconnect", &[Local, Remote], "Close a connection"), FORCE, None),
     command("down", &[Resource], "Take down a resource with its devices and connection"),
-    with(
+    with_options(
         command("primary", &[Minor], "Promote a device to primary, making it writable on this node"),
         FORCE,
         None,
@@ -144,7 +152,7 @@ pub(super) const COMMANDS: &[DrbdsetupCommand] = &[
     command("invalidate", &[Minor], "Resync all data from the peer"),
     command("invalidate-remote", &[Minor], "Resync all data to the peer"),
     command("outdate", &[Minor], "Mark the local data as outdated"),
-    with(
+    with_options(
         command("verify", &[Minor], "Compare the disks of both nodes (online verification)"),
         &[("start", SECTORS), ("stop", SECTORS)],
         None,
@@ -153,7 +161,7 @@ pub(super) const COMMANDS: &[DrbdsetupCommand] = &[
     command("resume-sync", &[Minor], "Resume a paused resync"),
     command("suspend-io", &[Minor], "Suspend I/O"),
     command("resume-io", &[Minor], "Resume suspended I/O"),
-    with(
+    with_options(
         command("resize", &[Minor], "Resize a device after its disks have grown"),
         &[
             ("size", SECTORS),
@@ -169,12 +177,12 @@ pub(super) const COMMANDS: &[DrbdsetupCommand] = &[
         &[Minor],
         "Record the disk's size, so that its metadata can be found after it grows",
     ),
-    with(
+    with_options(
         command("new-current-uuid", &[Minor], "Start a new data generation"),
         &[("clear-bitmap", YES_OR_NO)],
         None,
     ),
-    with(
+    with_options(
         command("status", &[ResourceOrAll], "Show the status of resources"),
         &[
             ("verbose", OptionArgument::Flag),
@@ -188,14 +196,14 @@ pub(super) const COMMANDS: &[DrbdsetupCommand] = &[
     command("cstate", &[Minor], "Show the connection state"),
     command("dstate", &[Minor], "Show the local and peer disk states"),
     command("sh-status", &[Any], "Print all states as shell variables"),
-    with(
+    with_options(
         command("show", &[Any], "Print the running configuration"),
         &[("show-defaults", OptionArgument::Flag)],
         None,
     ),
     command("show-gi", &[Minor], "Show the data generation identifiers, with explanations"),
     command("get-gi", &[Minor], "Show the data generation identifiers on one line"),
-    with(
+    with_options(
         command("events2", &[ResourceOrAll], "Print the current state, and then every change"),
         &[
             ("timestamps", OptionArgument::Flag),
@@ -205,8 +213,8 @@ pub(super) const COMMANDS: &[DrbdsetupCommand] = &[
         None,
     ),
     command("events", &[Any], "Like events2, in an older format"),
-    with(command("wait-connect", &[Minor], "Wait for the peer to connect"), TIMEOUTS, None),
-    with(command("wait-sync", &[Minor], "Wait until both nodes are in sync"), TIMEOUTS, None),
+    with_options(command("wait-connect", &[Minor], "Wait for the peer to connect"), TIMEOUTS, None),
+    with_options(command("wait-sync", &[Minor], "Wait until both nodes are in sync"), TIMEOUTS, None),
     command("udev", &[Minor], "Print the names of a device's links, for udev"),
 ];
 

@@ -15,16 +15,16 @@ use crate::daemon_client::{self, RequestFailure};
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
 /// `events2`
-pub(super) fn run(given: &DrbdsetupArguments, t: &mut Terminal<'_>) -> Result<(), RequestFailure> {
-    let name = given.arguments.first().filter(|name| *name != "all");
-    let (timestamps, statistics) = (given.has("timestamps"), given.has("statistics"));
+pub(super) fn run(parsed: &DrbdsetupArguments, t: &mut Terminal<'_>) -> Result<(), RequestFailure> {
+    let name = parsed.arguments.first().filter(|name| *name != "all");
+    let (timestamps, statistics) = (parsed.has("timestamps"), parsed.has("statistics"));
     let print = |t: &mut Terminal<'_>, events: &[EventLine]| {
         for event in events.iter().filter(|event| name.is_none_or(|name| event.resource == *name)) {
-            let more = if statistics { event.statistics.as_str() } else { "" };
-            t.print(&format_event_line(event.at_us, timestamps, &format!("{}{more}", event.text)));
+            let suffix = if statistics { event.statistics.as_str() } else { "" };
+            t.print(&format_event_line(event.at_us, timestamps, &format!("{}{suffix}", event.text)));
         }
     };
-    listen(given.has("now"), t, |t, batch| {
+    listen(parsed.has("now"), t, |t, batch| {
         print(t, &batch.events);
         if batch.is_reset {
             let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -42,9 +42,9 @@ fn format_event_line(at_us: u64, timestamps: bool, text: &str) -> String {
     }
     let (seconds, us) = (at_us / 1_000_000, at_us % 1_000_000);
     let at = local(seconds);
-    let east = as_if_utc(&at) - seconds as i64;
-    let sign = if east < 0 { '-' } else { '+' };
-    let minutes = east.unsigned_abs() / 60;
+    let utc_offset_seconds = as_if_utc(&at) - seconds as i64;
+    let sign = if utc_offset_seconds < 0 { '-' } else { '+' };
+    let minutes = utc_offset_seconds.unsigned_abs() / 60;
     let zone = format!("{sign}{:02}:{:02}", minutes / 60, minutes % 60);
     format!(
         "{}-{:02}-{:02}T{:02}:{:02}:{:02}.{us:06}{zone} {text}\n",
@@ -97,10 +97,10 @@ fn listen(
 
 /// `events`
 pub(super) fn run_legacy_events(
-    given: &DrbdsetupArguments,
+    parsed: &DrbdsetupArguments,
     t: &mut Terminal<'_>,
 ) -> Result<(), RequestFailure> {
-    let name = given.arguments.first().filter(|name| *name != "all");
+    let name = parsed.arguments.first().filter(|name| *name != "all");
     let is_selected = |r: &ResourceStatus, v: &VolumeStatus| {
         name.is_none_or(|name| r.name == *name || minor(name).is_some_and(|minor| minor == v.minor))
     };

@@ -12,9 +12,9 @@ use crate::daemon_client::EXIT_OTHER_ERROR;
 /// The width of a synopsis.
 const COLUMNS: usize = 80;
 
-/// Runs `help` or `xml-help` for the command in `about`.
-pub(super) fn run(as_xml: bool, about: &[String], t: &mut Terminal<'_>) -> i32 {
-    match about.first().map(|name| (name, command::find(name))) {
+/// Runs `help` or `xml-help` for the command that `args` names.
+pub(super) fn run(as_xml: bool, args: &[String], t: &mut Terminal<'_>) -> i32 {
+    match args.first().map(|name| (name, command::find(name))) {
         Some((_, Some(command))) => {
             t.print(&if as_xml { xml(command) } else { command_usage(command) });
             0
@@ -69,7 +69,7 @@ fn command_usage(command: &DrbdsetupCommand) -> String {
         }
         _ => format!("{{{}}}", name(*argument)),
     });
-    let options = command.options().map(|(name, takes)| match takes {
+    let options = command.options().map(|(name, value_kind)| match value_kind {
         OptionArgument::Flag => format!("[--{name}]"),
         OptionArgument::Address => format!("[--{name}=[{{af}}:]{{addr}}[:{{port}}]]"),
         OptionArgument::Text => format!("[--{name}=...]"),
@@ -115,8 +115,8 @@ fn xml(command: &DrbdsetupCommand) -> String {
             }
         }
     }
-    for (name, takes) in command.options() {
-        let (kind, lines) = xml_type_and_limits(name, takes);
+    for (name, value_kind) in command.options() {
+        let (kind, lines) = xml_type_and_limits(name, value_kind);
         let _ = writeln!(out, "\t<option name=\"{name}\" type=\"{kind}\">");
         for (tag, value) in lines {
             let _ = writeln!(out, "\t\t<{tag}>{value}</{tag}>");
@@ -128,8 +128,11 @@ fn xml(command: &DrbdsetupCommand) -> String {
 }
 
 /// An option's XML type and limits.
-fn xml_type_and_limits(name: &str, takes: OptionArgument) -> (&'static str, Vec<(&'static str, String)>) {
-    let kind = match takes {
+fn xml_type_and_limits(
+    name: &str,
+    value_kind: OptionArgument,
+) -> (&'static str, Vec<(&'static str, String)>) {
+    let kind = match value_kind {
         OptionArgument::Flag => return ("flag", Vec::new()),
         OptionArgument::Address => return ("address", Vec::new()),
         OptionArgument::Text => return ("string", Vec::new()),

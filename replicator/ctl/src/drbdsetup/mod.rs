@@ -34,20 +34,20 @@ pub(crate) fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         }
         _ => {}
     }
-    let given = match DrbdsetupArguments::read(words) {
-        Ok(given) => given,
+    let parsed = match DrbdsetupArguments::read(words) {
+        Ok(parsed) => parsed,
         Err(error) => {
             t.print_stderr(&format!("drbdsetup: {error:#}\n"));
             return EXIT_OTHER_ERROR;
         }
     };
-    match execute(&given, t) {
+    match execute(&parsed, t) {
         Ok(()) => 0,
         Err(failure) if failure.from_daemon => {
-            t.print_stderr(&format!("{}\n", failure.stop.message));
-            failure.stop.code
+            t.print_stderr(&format!("{}\n", failure.exit_error.message));
+            failure.exit_error.code
         }
-        Err(failure) => t.finish("drbdsetup", Err(failure.stop)),
+        Err(failure) => t.finish("drbdsetup", Err(failure.exit_error)),
     }
 }
 
@@ -56,33 +56,33 @@ fn usage(error: impl std::fmt::Display) -> RequestFailure {
     ExitError::new(EXIT_OTHER_ERROR, format!("{error:#}")).into()
 }
 
-fn execute(given: &DrbdsetupArguments, t: &mut Terminal<'_>) -> Result<(), RequestFailure> {
-    match given.command.name {
-        "status" => query::status(given, t),
-        "sh-status" => query::format_sh_status(given, t),
-        "show" => query::configuration(given, t),
-        "udev" => query::links(given, t),
-        "check-resize" => crate::daemon_client::record_device_size(given.minor(0).map_err(usage)?, t),
-        "events2" => events::run(given, t),
-        "events" => events::run_legacy_events(given, t),
-        "wait-connect" | "wait-sync" => wait(given)?.run(t),
-        _ => crate::daemon_client::send_and_print(&build_request::request(given, t).map_err(usage)?, t),
+fn execute(parsed: &DrbdsetupArguments, t: &mut Terminal<'_>) -> Result<(), RequestFailure> {
+    match parsed.command.name {
+        "status" => query::status(parsed, t),
+        "sh-status" => query::print_sh_status(parsed, t),
+        "show" => query::configuration(parsed, t),
+        "udev" => query::links(parsed, t),
+        "check-resize" => crate::daemon_client::record_device_size(parsed.minor(0).map_err(usage)?, t),
+        "events2" => events::run(parsed, t),
+        "events" => events::run_legacy_events(parsed, t),
+        "wait-connect" | "wait-sync" => wait(parsed)?.run(t),
+        _ => crate::daemon_client::send_and_print(&build_request::request(parsed, t).map_err(usage)?, t),
     }
 }
 
-fn wait(given: &DrbdsetupArguments) -> Result<PeerWaitOptions, RequestFailure> {
-    let seconds = |name: &str| match given.option(name) {
+fn wait(parsed: &DrbdsetupArguments) -> Result<PeerWaitOptions, RequestFailure> {
+    let seconds = |name: &str| match parsed.option(name) {
         None => Ok(0),
         Some(text) => text.parse::<u32>().map_err(|_| {
             usage(format!("invalid value \"{text}\" for --{name}: expected a number of seconds"))
         }),
     };
     Ok(PeerWaitOptions {
-        minor: given.minor(0).map_err(usage)?,
-        sync: given.command.name == "wait-sync",
+        minor: parsed.minor(0).map_err(usage)?,
+        sync: parsed.command.name == "wait-sync",
         default_timeout: seconds("wfc-timeout")?,
         degraded: seconds("degr-wfc-timeout")?,
         outdated: seconds("outdated-wfc-timeout")?,
-        after_split_brain: given.has("wait-after-sb"),
+        after_split_brain: parsed.has("wait-after-sb"),
     })
 }

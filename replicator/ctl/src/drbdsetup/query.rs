@@ -13,11 +13,11 @@ use crate::daemon_client::{self, RequestFailure, find};
 
 /// The named resource, or all resources.
 fn selected_resources(
-    given: &DrbdsetupArguments,
+    parsed: &DrbdsetupArguments,
     t: &Terminal<'_>,
 ) -> Result<Vec<ResourceStatus>, RequestFailure> {
     let mut all = daemon_client::view(t)?;
-    if let Some(name) = given.arguments.first().filter(|name| *name != "all") {
+    if let Some(name) = parsed.arguments.first().filter(|name| *name != "all") {
         all.retain(|resource| resource.name == *name);
         if all.is_empty() {
             return Err(unknown(name));
@@ -34,15 +34,15 @@ fn unknown(name: &str) -> RequestFailure {
 }
 
 /// `status`
-pub(super) fn status(given: &DrbdsetupArguments, t: &mut Terminal<'_>) -> Result<(), RequestFailure> {
-    let style = StatusStyle { verbose: given.has("verbose"), statistics: given.has("statistics") };
-    let is_colored = match given.option("color") {
+pub(super) fn status(parsed: &DrbdsetupArguments, t: &mut Terminal<'_>) -> Result<(), RequestFailure> {
+    let style = StatusStyle { verbose: parsed.has("verbose"), statistics: parsed.has("statistics") };
+    let is_colored = match parsed.option("color") {
         None | Some("auto") => std::io::stdout().is_terminal() && t.variable("TERM") != Some("dumb"),
         Some("always") => true,
         Some("never") => false,
         Some(_) => return Err(usage("unknown --color argument: expected always, auto or never")),
     };
-    for resource in selected_resources(given, t)? {
+    for resource in selected_resources(parsed, t)? {
         let text = show::status(&resource, style);
         t.print(&if is_colored { colored(&text) } else { text });
     }
@@ -71,11 +71,11 @@ fn colored(text: &str) -> String {
 }
 
 /// `sh-status`
-pub(super) fn format_sh_status(
-    given: &DrbdsetupArguments,
+pub(super) fn print_sh_status(
+    parsed: &DrbdsetupArguments,
     t: &mut Terminal<'_>,
 ) -> Result<(), RequestFailure> {
-    let name = given.arguments.first().filter(|name| *name != "all");
+    let name = parsed.arguments.first().filter(|name| *name != "all");
     let all = daemon_client::view(t)?;
     if let Some(number) =
         name.and_then(|name| minor(name)).filter(|_| !all.iter().any(|r| Some(&r.name) == name))
@@ -93,9 +93,9 @@ pub(super) fn format_sh_status(
 }
 
 /// `show`
-pub(super) fn configuration(given: &DrbdsetupArguments, t: &mut Terminal<'_>) -> Result<(), RequestFailure> {
+pub(super) fn configuration(parsed: &DrbdsetupArguments, t: &mut Terminal<'_>) -> Result<(), RequestFailure> {
     let persisted = daemon_client::persisted_config(t)?;
-    let mut name = given.arguments.first().filter(|name| *name != "all").cloned();
+    let mut name = parsed.arguments.first().filter(|name| *name != "all").cloned();
     if let Some(number) = name
         .as_deref()
         .and_then(minor)
@@ -103,16 +103,16 @@ pub(super) fn configuration(given: &DrbdsetupArguments, t: &mut Terminal<'_>) ->
     {
         name = Some(find(&daemon_client::view(t)?, number)?.0.name.clone());
     }
-    let defaults = given.has("show-defaults");
+    let defaults = parsed.has("show-defaults");
     let text = show::configuration(&persisted, name.as_deref(), defaults);
     t.print(&text.ok_or_else(|| unknown(name.as_deref().unwrap_or_default()))?);
     Ok(())
 }
 
 /// `udev`
-pub(super) fn links(given: &DrbdsetupArguments, t: &mut Terminal<'_>) -> Result<(), RequestFailure> {
+pub(super) fn links(parsed: &DrbdsetupArguments, t: &mut Terminal<'_>) -> Result<(), RequestFailure> {
     let all = daemon_client::view(t)?;
-    let (resource, v) = find(&all, given.minor(0).map_err(usage)?)?;
+    let (resource, v) = find(&all, parsed.minor(0).map_err(usage)?)?;
     t.print(&format!("DEVICE=drbd{}\nSYMLINK_BY_RES=drbd/by-res/{}/{}\n", v.minor, resource.name, v.number));
     if let Some(disk) = &v.disk {
         t.print(&format!("SYMLINK_BY_DISK=drbd/by-disk/{}\n", disk.trim_start_matches("/dev/")));

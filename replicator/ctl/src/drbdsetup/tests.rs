@@ -130,14 +130,8 @@ fn run_drbdsetup(
     (output, requests)
 }
 
-fn make_reply(code: u8, complaint: &str, absent: bool) -> ReplicatorReply {
-    ReplicatorReply {
-        code,
-        stdout: String::new(),
-        stderr: complaint.into(),
-        is_device_absent: absent,
-        cause: None,
-    }
+fn make_reply(code: u8, stderr: &str, is_device_absent: bool) -> ReplicatorReply {
+    ReplicatorReply { code, stdout: String::new(), stderr: stderr.into(), is_device_absent, cause: None }
 }
 
 fn sent_request(line: &str) -> ReplicatorRequest {

@@ -45,7 +45,7 @@ struct DiffRange {
 struct VolumeDiff {
     resource: String,
     volume: u16,
-    /// As for [`DivergedWrites`].
+    /// The data generation from which the nodes diverged; see [`DivergedWrites`].
     #[serde(rename = "parted_from")]
     common_generation: String,
     listed_to: u64,
@@ -69,38 +69,39 @@ pub(super) fn parse_diff_request(text: &str) -> anyhow::Result<DiffRequest> {
 
 /// Runs the command.
 pub(super) fn run(
-    wanted: &DiffRequest,
-    with: Option<&str>,
+    request: &DiffRequest,
+    peer_list_path: Option<&str>,
     json: bool,
     t: &mut Terminal<'_>,
 ) -> Result<i32, ExitError> {
-    let own: Vec<DivergedWrites> = crate::daemon_client::query::<op::Diff>(t, wanted, LONG_REQUEST_TIMEOUT)?;
-    let Some(with) = with else {
+    let local: Vec<DivergedWrites> =
+        crate::daemon_client::query::<op::Diff>(t, request, LONG_REQUEST_TIMEOUT)?;
+    let Some(peer_list_path) = peer_list_path else {
         if json {
-            t.json(&own)?;
+            t.json(&local)?;
         } else {
-            own.iter().for_each(|written| t.print(&format_local_writes(written)));
+            local.iter().for_each(|written| t.print(&format_local_writes(written)));
         }
         return Ok(0);
     };
-    let other = read_list(with, t)?;
-    let pairs = own.iter().map(|own| {
-        let is_same_volume = |other: &&DivergedWrites| (&other.resource, other.volume) == (&own.resource, own.volume);
-        let name = format!("{}/{}", own.resource, own.volume);
+    let other = read_list(peer_list_path, t)?;
+    let pairs = local.iter().map(|local| {
+        let is_same_volume = |other: &&DivergedWrites| (&other.resource, other.volume) == (&local.resource, local.volume);
+        let name = format!("{}/{}", local.resource, local.volume);
         let other = other.iter().find(is_same_volume);
         let other = other.ok_or_else(|| {
             format!(
-                "{with} has no list for {name}; it must be the output of `plinth replica diff --json {}` on the other node",
-                own.resource
+                "{peer_list_path} has no list for {name}; it must be the output of `plinth replica diff --json {}` on the other node",
+                local.resource
             )
         })?;
-        compare(own, other).map_err(|e| format!("{name}: {e}"))
+        compare(local, other).map_err(|e| format!("{name}: {e}"))
     });
     let compared: Vec<VolumeDiff> = pairs.collect::<Result<_, _>>()?;
     if json {
         t.json(&compared)?;
     } else {
-        compared.iter().for_each(|compared| t.print(&both(compared)));
+        compared.iter().for_each(|compared| t.print(&format_comparison(compared)));
     }
     Ok(0)
 }
@@ -134,37 +135,37 @@ fn normalize_ranges(ranges: &[DeviceRange], end: u64) -> Vec<DeviceRange> {
         .filter(|(from, to)| from < to)
         .collect();
     sorted.sort_unstable();
-    let mut normalize_ranges: Vec<DeviceRange> = Vec::new();
+    let mut merged: Vec<DeviceRange> = Vec::new();
     for (from, to) in sorted {
-        match normalize_ranges.last_mut().filter(|last| last.offset + last.bytes >= from) {
+        match merged.last_mut().filter(|last| last.offset + last.bytes >= from) {
             Some(last) => last.bytes = last.bytes.max(to - last.offset),
-            None => normalize_ranges.push(DeviceRange { offset: from, bytes: to - from }),
+            None => merged.push(DeviceRange { offset: from, bytes: to - from }),
         }
     }
-    normalize_ranges
+    merged
 }
 
 /// Determines which node wrote each range.
-fn compare(own: &DivergedWrites, other: &DivergedWrites) -> anyhow::Result<VolumeDiff> {
+fn compare(local: &DivergedWrites, other: &DivergedWrites) -> anyhow::Result<VolumeDiff> {
     // A node that was never written to while disconnected still has the common generation.
     let has_diverged = |w: &DivergedWrites| w.common_generation.bytes().any(|digit| digit != b'0');
     // Two nodes never start the same generation.
-    if has_diverged(own) && own.generation == other.generation {
+    if has_diverged(local) && local.generation == other.generation {
         bail!(
             "this list is from this node itself; run `plinth replica diff --json {}` on the other node",
-            own.resource
+            local.resource
         );
     }
     let [local_base, peer_base] =
-        [own, other].map(|w| if has_diverged(w) { &w.common_generation } else { &w.generation });
+        [local, other].map(|w| if has_diverged(w) { &w.common_generation } else { &w.generation });
     if local_base != peer_base {
         bail!(
             "the lists start from different data generations ({local_base} on this node, {peer_base} on the other); either one list is stale, or \
              the nodes diverged long ago and all data may differ"
         );
     }
-    let listed_to = own.listed_to.min(other.listed_to);
-    let lists = [&own.ranges, &other.ranges].map(|ranges| normalize_ranges(ranges, listed_to));
+    let listed_to = local.listed_to.min(other.listed_to);
+    let lists = [&local.ranges, &other.ranges].map(|ranges| normalize_ranges(ranges, listed_to));
     // The writer can change only at the start or end of a range.
     let edges = |(list, node): (&Vec<DeviceRange>, usize)| {
         let edge = move |range: &DeviceRange| {
@@ -189,11 +190,11 @@ fn compare(own: &DivergedWrites, other: &DivergedWrites) -> anyhow::Result<Volum
         (wrote[node], from) = (begins, at);
     }
     Ok(VolumeDiff {
-        resource: own.resource.clone(),
-        volume: own.volume,
-        common_generation: own.common_generation.clone(),
+        resource: local.resource.clone(),
+        volume: local.volume,
+        common_generation: local.common_generation.clone(),
         listed_to,
-        size_bytes: own.size_bytes,
+        size_bytes: local.size_bytes,
         ranges,
     })
 }
@@ -226,7 +227,7 @@ fn format_local_writes(written: &DivergedWrites) -> String {
     out
 }
 
-fn both(compared: &VolumeDiff) -> String {
+fn format_comparison(compared: &VolumeDiff) -> String {
     let total = |by: WrittenBy| {
         let parts = compared.ranges.iter().filter(|part| part.by == by);
         format!("{} by {}", size::text(parts.map(|part| part.bytes.bytes).sum()), by.label())
@@ -272,9 +273,9 @@ mod tests {
 
     #[test]
     fn diff_attributes_each_range_to_the_nodes_that_wrote_it() {
-        let own = local_writes(&[(0, 8192), (16384, 4096), (65536, 4096)]);
+        let local = local_writes(&[(0, 8192), (16384, 4096), (65536, 4096)]);
         let other = peer_writes(&[(4096, 8192), (16384, 4096), (69632, 4096)]);
-        let found = compare(&own, &other).unwrap();
+        let found = compare(&local, &other).unwrap();
         let part = |offset, bytes, by| DiffRange { bytes: DeviceRange { offset, bytes }, by };
         let expected = [
             part(0, 4096, WrittenBy::ThisNode),
@@ -286,16 +287,17 @@ mod tests {
         ];
         assert_eq!(found.ranges, expected);
         assert!(
-            both(&found).contains("8.0 KiB by this node, 8.0 KiB by the other node, 8.0 KiB by both"),
+            format_comparison(&found)
+                .contains("8.0 KiB by this node, 8.0 KiB by the other node, 8.0 KiB by both"),
             "{}",
-            both(&found)
+            format_comparison(&found)
         );
         assert_eq!(compare(&local_writes(&[]), &peer_writes(&[])).unwrap().ranges, []);
     }
 
     #[test]
     fn invalid_peer_ranges_are_clamped_and_stale_lists_are_rejected() {
-        let own = local_writes(&[(0, 4096)]);
+        let local = local_writes(&[(0, 4096)]);
         let malformed = peer_writes(&[
             (u64::MAX, u64::MAX),
             (8192, 0),
@@ -304,25 +306,25 @@ mod tests {
             (4096, 100),
             (0, 4096),
         ]);
-        let ranges = compare(&own, &malformed).unwrap().ranges;
+        let ranges = compare(&local, &malformed).unwrap().ranges;
         let end = ranges.iter().map(|part| part.bytes.offset + part.bytes.bytes).max();
         assert_eq!((ranges.len(), end), (3, Some(1 << 20)), "{ranges:?}");
         let old = DivergedWrites { common_generation: "1".into(), ..malformed };
-        assert!(compare(&own, &old).unwrap_err().to_string().contains("either one list is stale"));
+        assert!(compare(&local, &old).unwrap_err().to_string().contains("either one list is stale"));
     }
 
     #[test]
     fn peer_without_diverged_writes_is_compared_by_common_generation() {
-        let own = local_writes(&[(0, 4096)]);
+        let local = local_writes(&[(0, 4096)]);
         let idle = DivergedWrites {
-            generation: own.common_generation.clone(),
+            generation: local.common_generation.clone(),
             common_generation: "0".repeat(16),
             ..local_writes(&[])
         };
-        assert_eq!(compare(&own, &idle).unwrap().ranges.len(), 1);
+        assert_eq!(compare(&local, &idle).unwrap().ranges.len(), 1);
         let unrelated = DivergedWrites { generation: "1".into(), ..idle };
-        assert!(compare(&own, &unrelated).is_err());
-        assert!(compare(&own, &own).unwrap_err().to_string().contains("this node itself"));
+        assert!(compare(&local, &unrelated).is_err());
+        assert!(compare(&local, &local).unwrap_err().to_string().contains("this node itself"));
     }
 
     #[test]
@@ -346,6 +348,6 @@ mod tests {
         let long = DivergedWrites { listed_to: 8192, ..peer_writes(&[(0, 4096)]) };
         assert!(format_local_writes(&long).contains("after byte 8192 are not listed"));
         let compared = compare(&local_writes(&[(0, 4096), (16384, 4096)]), &long).unwrap();
-        assert!(compared.ranges.len() == 1 && both(&compared).contains("after byte 8192"));
+        assert!(compared.ranges.len() == 1 && format_comparison(&compared).contains("after byte 8192"));
     }
 }

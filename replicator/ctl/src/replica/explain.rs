@@ -36,9 +36,9 @@ pub fn explain(r: &ResourceStatus) -> Vec<String> {
         sentences.extend(explain_skipped_sync(r));
         return sentences;
     }
-    let mut sentences = vec![connection(r)];
+    let mut sentences = vec![explain_connection(r)];
     sentences.extend(explain_dual_primary(r));
-    sentences.extend(r.volumes.iter().flat_map(|v| device(r, v)));
+    sentences.extend(r.volumes.iter().flat_map(|v| explain_device(r, v)));
     sentences.extend(explain_skipped_sync(r));
     sentences
 }
@@ -73,8 +73,8 @@ fn explain_dual_primary(r: &ResourceStatus) -> Option<String> {
     })
 }
 
-/// Classifies a complaint from a daemon of the previous release, which sends only the text.
-fn complaint_kind_from_previous_release(text: &str) -> DisconnectKind {
+/// Classifies a connection error from a daemon of the previous release, which sends only the text.
+fn disconnect_kind_from_previous_release(text: &str) -> DisconnectKind {
     const RELEASED_TEXTS: [(&str, DisconnectKind); 6] = [
         ("Split-Brain", DisconnectKind::SplitBrain),
         ("asked for", DisconnectKind::Requested),
@@ -89,7 +89,7 @@ fn complaint_kind_from_previous_release(text: &str) -> DisconnectKind {
         .map_or(DisconnectKind::Other, |(_, kind)| *kind)
 }
 
-fn connection(r: &ResourceStatus) -> String {
+fn explain_connection(r: &ResourceStatus) -> String {
     let name = &r.name;
     let Some(c) = &r.connection else {
         return format!("{name} has no connection configured. Run `drbdadm connect {name}` to connect it.");
@@ -97,7 +97,7 @@ fn connection(r: &ResourceStatus) -> String {
     let reason = c.last_error.as_deref().map(|reason| reason.trim_end_matches(['.', '!']));
     let reason = reason.map_or(String::new(), |reason| format!(" The last connection ended with: {reason}."));
     let kind =
-        c.disconnect_kind.or_else(|| c.last_error.as_deref().map(complaint_kind_from_previous_release));
+        c.disconnect_kind.or_else(|| c.last_error.as_deref().map(disconnect_kind_from_previous_release));
     match c.state {
         Conn::StandAlone if matches!(kind, Some(DisconnectKind::Inconclusive | DisconnectKind::Other)) => {
             format!(
@@ -111,7 +111,7 @@ fn connection(r: &ResourceStatus) -> String {
              --discard-my-data {name}`; on the other node, run `drbdadm connect {name}`. The discarded data remains readable on its \
              node; see `plinth replica snapshots`."
         ),
-        // A peer answered, or the cluster's files give a more specific reason.
+        // The reason is conclusive: it comes from the peer's reply or from the cluster's configuration files.
         state
             if state < Conn::Connected
                 && !reason.is_empty()
@@ -131,26 +131,26 @@ fn connection(r: &ResourceStatus) -> String {
     }
 }
 
-fn device(r: &ResourceStatus, v: &VolumeStatus) -> Vec<String> {
+fn explain_device(r: &ResourceStatus, v: &VolumeStatus) -> Vec<String> {
     let mut sentences: Vec<String> = Vec::new();
-    sentences.extend(suspended(r, v));
-    sentences.extend(stalled(r, v));
-    sentences.extend(disk(r, v));
-    sentences.extend(peer_disk(r, v));
-    sentences.extend(sync(v));
+    sentences.extend(explain_suspension(r, v));
+    sentences.extend(explain_stalled_disk(r, v));
+    sentences.extend(explain_local_disk(r, v));
+    sentences.extend(explain_peer_disk(r, v));
+    sentences.extend(explain_resync(v));
     let out_of_sync_bytes = v.out_of_sync_bytes.unwrap_or_default();
     if out_of_sync_bytes > 0 && v.state.connection < Conn::Connected {
         let size = tool::size::text(out_of_sync_bytes);
-        let then = match v.state.connection {
+        let outlook = match v.state.connection {
             // The next connection may be refused.
             Conn::StandAlone => "It will be resynced once both nodes accept a connection",
             _ => "It will be resynced on the next connection",
         };
-        sentences.push(format!("{size} may differ from the peer's disk. {then}."));
+        sentences.push(format!("{size} may differ from the peer's disk. {outlook}."));
     } else if out_of_sync_bytes > 0 && v.state.connection == Conn::Connected && v.state.disk == Disk::UpToDate
     {
         let (size, name) = (tool::size::text(out_of_sync_bytes), &r.name);
-        let what =
+        let summary =
             format!("{size} is out of sync although the nodes are connected, as can happen after a verify.");
         let source = match (v.state.role, v.state.peer) {
             (Role::Primary, Role::Primary) => None,
@@ -160,12 +160,12 @@ fn device(r: &ResourceStatus, v: &VolumeStatus) -> Vec<String> {
         };
         sentences.push(match source {
             Some(source) => format!(
-                "{what} Either copy may be the corrupt one, so first check which is correct; the log lists the sectors. If {source} \
+                "{summary} Either copy may be the corrupt one, so first check which is correct; the log lists the sectors. If {source} \
                  has the correct data, run `drbdadm disconnect {name}` and `drbdadm connect {name}` to overwrite the other side. If \
                  not, promote the other node before you run these commands."
             ),
             None => format!(
-                "{what} Plinth cannot tell which side is correct. On the node with the wrong data, run `drbdadm invalidate {name}` to \
+                "{summary} Plinth cannot tell which side is correct. On the node with the wrong data, run `drbdadm invalidate {name}` to \
                  resync all data from its peer."
             ),
         });
@@ -173,7 +173,7 @@ fn device(r: &ResourceStatus, v: &VolumeStatus) -> Vec<String> {
     sentences.into_iter().map(|sentence| format!("{}: {sentence}", v.device)).collect()
 }
 
-fn suspended(r: &ResourceStatus, v: &VolumeStatus) -> Option<String> {
+fn explain_suspension(r: &ResourceStatus, v: &VolumeStatus) -> Option<String> {
     let s = &v.state;
     let minor = v.minor;
     if s.suspended_fencing {
@@ -213,7 +213,7 @@ fn suspended(r: &ResourceStatus, v: &VolumeStatus) -> Option<String> {
     })
 }
 
-fn stalled(r: &ResourceStatus, v: &VolumeStatus) -> Option<String> {
+fn explain_stalled_disk(r: &ResourceStatus, v: &VolumeStatus) -> Option<String> {
     let (seconds, disk, name) = (v.disk_stalled_seconds?, v.disk.as_ref()?, &r.name);
     let advice = if v.state.connection >= Conn::Connected && v.state.peer_disk == Disk::UpToDate {
         format!(
@@ -227,13 +227,13 @@ fn stalled(r: &ResourceStatus, v: &VolumeStatus) -> Option<String> {
     Some(format!("The disk {disk} has not responded for {seconds} s. {advice}"))
 }
 
-fn peer_disk(r: &ResourceStatus, v: &VolumeStatus) -> Option<String> {
+fn explain_peer_disk(r: &ResourceStatus, v: &VolumeStatus) -> Option<String> {
     (v.state.connection >= Conn::Connected && v.state.peer_disk == Disk::Diskless).then(|| {
         format!("The peer is diskless. Once its disk works, run `drbdadm attach {}` on the peer.", r.name)
     })
 }
 
-fn disk(r: &ResourceStatus, v: &VolumeStatus) -> Option<String> {
+fn explain_local_disk(r: &ResourceStatus, v: &VolumeStatus) -> Option<String> {
     let name = &r.name;
     let is_disconnected = v.state.connection < Conn::Connected;
     Some(match v.state.disk {
@@ -281,7 +281,7 @@ fn disk(r: &ResourceStatus, v: &VolumeStatus) -> Option<String> {
     })
 }
 
-fn sync(v: &VolumeStatus) -> Option<String> {
+fn explain_resync(v: &VolumeStatus) -> Option<String> {
     let s = &v.state;
     let reasons: Vec<&str> = [
         (s.paused_by_user, "a user on this node paused it (resume it with `drbdadm resume-sync`)"),
@@ -309,7 +309,7 @@ pub(crate) mod tests {
 
     use super::*;
 
-    /// `Primary/Secondary Connected UpToDate/UpToDate`
+    /// Parses a state such as `Primary/Secondary Connected UpToDate/UpToDate`.
     pub fn state(text: &str) -> ReplicaState {
         let states: Vec<&str> = text.split([' ', '/']).collect();
         let [role, peer, connection, disk, peer_disk] = states[..] else { panic!("{text}") };

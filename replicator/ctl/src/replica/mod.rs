@@ -83,7 +83,7 @@ pub(crate) fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
 }
 
 fn find(name: Option<&str>, t: &Terminal<'_>) -> Result<Vec<ResourceStatus>, ExitError> {
-    let mut all = daemon_client::view(t).map_err(|e| RequestFailure::from(e).stop)?;
+    let mut all = daemon_client::view(t).map_err(|e| RequestFailure::from(e).exit_error)?;
     if let Some(name) = name {
         let names: Vec<String> = all.iter().map(|resource| resource.name.clone()).collect();
         all.retain(|resource| resource.name == name);
@@ -97,7 +97,7 @@ fn find(name: Option<&str>, t: &Terminal<'_>) -> Result<Vec<ResourceStatus>, Exi
     Ok(all)
 }
 
-fn code(all: &[ResourceStatus]) -> i32 {
+fn health_exit_code(all: &[ResourceStatus]) -> i32 {
     if all.iter().all(ResourceStatus::is_healthy) { 0 } else { EXIT_DEGRADED }
 }
 
@@ -108,12 +108,12 @@ fn status(name: Option<&str>, json: bool, t: &mut Terminal<'_>) -> Result<i32, E
     } else {
         t.print(&table::table(&all));
     }
-    Ok(code(&all))
+    Ok(health_exit_code(&all))
 }
 
 fn watch(name: Option<&str>, json: bool, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
     loop {
-        let next = daemon_client::current_events(t).map_err(|e| RequestFailure::from(e).stop)?.next;
+        let next = daemon_client::current_events(t).map_err(|e| RequestFailure::from(e).exit_error)?.next;
         let all = find(name, t)?;
         if json {
             // One line per update, for programs.
@@ -127,10 +127,10 @@ fn watch(name: Option<&str>, json: bool, t: &mut Terminal<'_>) -> Result<i32, Ex
         }
         let _ = t.out.flush();
         if output::is_stdout_closed() {
-            return Ok(code(&all));
+            return Ok(health_exit_code(&all));
         }
         daemon_client::poll_events_since(t, next, Some(Duration::from_secs(1)))
-            .map_err(|e| RequestFailure::from(e).stop)?;
+            .map_err(|e| RequestFailure::from(e).exit_error)?;
     }
 }
 

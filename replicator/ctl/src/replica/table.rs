@@ -43,16 +43,16 @@ pub(super) fn table(all: &[ResourceStatus]) -> String {
         }
         let _ = writeln!(out, "{}: {}", v.device, format_progress(v, &progress));
     }
-    let mut waits = volumes().filter(|(_, v)| v.is_io_suspended()).peekable();
-    if waits.peek().is_some() {
+    let mut suspended_volumes = volumes().filter(|(_, v)| v.is_io_suspended()).peekable();
+    if suspended_volumes.peek().is_some() {
         out.push('\n');
     }
-    waits.for_each(|(r, v)| out.push_str(&waiting(r, v)));
+    suspended_volumes.for_each(|(r, v)| out.push_str(&format_suspensions(r, v)));
     out
 }
 
 /// Describes why I/O is suspended.
-fn waiting(r: &ResourceStatus, v: &VolumeStatus) -> String {
+fn format_suspensions(r: &ResourceStatus, v: &VolumeStatus) -> String {
     let mut out = String::new();
     if v.state.suspended_fencing || v.state.suspended_no_data {
         let _ = writeln!(out, "{}: I/O is suspended; see `plinth replica explain {}`", v.device, r.name);

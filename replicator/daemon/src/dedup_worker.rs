@@ -14,13 +14,13 @@ struct Queue<T> {
     is_closed: bool,
 }
 
-/// Dropping it waits until the worker has handled all items.
-pub struct Backlog<T> {
+/// A worker thread and its queue. Dropping it waits until the worker has handled all items.
+pub struct DedupWorker<T> {
     shared: Arc<(Mutex<Queue<T>>, Condvar)>,
     thread: Option<Task>,
 }
 
-impl<T: PartialEq + Send + 'static> Backlog<T> {
+impl<T: PartialEq + Send + 'static> DedupWorker<T> {
     pub fn start(name: &str, mut handle: impl FnMut(T) + Send + 'static) -> std::io::Result<Self> {
         let shared =
             Arc::new((Mutex::new(Queue { items: VecDeque::new(), is_closed: false }), Condvar::new()));
@@ -35,7 +35,7 @@ impl<T: PartialEq + Send + 'static> Backlog<T> {
                 .pop_front()
         };
         let body = move || std::iter::from_fn(next).for_each(&mut handle);
-        Ok(Backlog { shared, thread: Some(task::spawn(name, body)?) })
+        Ok(DedupWorker { shared, thread: Some(task::spawn(name, body)?) })
     }
 
     pub fn push(&self, item: T) {
@@ -46,7 +46,7 @@ impl<T: PartialEq + Send + 'static> Backlog<T> {
     }
 }
 
-impl<T> Drop for Backlog<T> {
+impl<T> Drop for DedupWorker<T> {
     fn drop(&mut self) {
         lock(&self.shared.0).is_closed = true;
         self.shared.1.notify_one();
@@ -58,17 +58,17 @@ impl<T> Drop for Backlog<T> {
 fn blocked_worker_neither_blocks_the_sender_nor_grows_the_queue() -> anyhow::Result<()> {
     let (handled, results) = std::sync::mpsc::channel();
     let (release, released) = std::sync::mpsc::channel::<()>();
-    let backlog = Backlog::start("blocked", move |item: &str| {
+    let worker = DedupWorker::start("blocked", move |item: &str| {
         assert!(handled.send(item).is_ok());
         assert!(released.recv().is_err());
     })?;
-    backlog.push("first");
+    worker.push("first");
     assert_eq!(results.recv()?, "first");
     for item in ["closed", "opened"].repeat(1000).into_iter().chain(["closed"]) {
-        backlog.push(item);
+        worker.push(item);
     }
     drop(release);
-    drop(backlog);
+    drop(worker);
     assert_eq!(results.iter().collect::<Vec<_>>(), ["opened", "closed"]);
     Ok(())
 }
