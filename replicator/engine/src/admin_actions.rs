@@ -32,11 +32,11 @@ pub(crate) enum AwaitedResult {
 /// Whether a node that is returning as primary must consult its peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PeerConsultation {
-    /// No: this node was already running without the peer.
+    /// Not needed, because this node was already running without the peer.
     NotNeeded,
-    /// Yes: a connection exists or is being attempted.
+    /// Needed. A connection exists or is being attempted.
     ConnectionPending,
-    /// Yes: an attempt starts as soon as this node has declared that it wants to be primary.
+    /// Needed. A connection attempt starts as soon as this node has declared that it wants to be primary.
     ConnectionNotStarted,
 }
 
@@ -157,9 +157,9 @@ impl ReplicationEngine {
         self.reply_to_waiters(key, completed, &reply);
     }
 
-    /// Whether a promotion must still wait for the peer, which gets a few seconds to connect. A node that has just started could
-    /// miss newer data, or take the device from a primary that left only briefly. After that time the promotion proceeds, as DRBD
-    /// users expect, and the log warns of the risk.
+    /// Whether a promotion must still wait for the peer, which gets a few seconds to connect. Without this wait, a node that has
+    /// just started could miss newer data, or take the device from a primary that left only briefly. After that time the promotion
+    /// proceeds, as DRBD users expect, and the log warns of the risk.
     fn must_wait_for_peer(&self, key: u32, volume: u16) -> bool {
         let Some(resource) = self.resources.get(key as usize).filter(|r| !r.is_guarded()) else {
             return false;
@@ -176,12 +176,16 @@ impl ReplicationEngine {
         due > self.now
     }
 
-    pub fn device(&mut self, minor: u32, action: &DeviceAction) -> Result<RequestOutcome, RequestRefusal> {
+    pub fn run_device_action(
+        &mut self,
+        minor: u32,
+        action: &DeviceAction,
+    ) -> Result<RequestOutcome, RequestRefusal> {
         let (key, number) = self.find_minor(minor)?;
         if matches!(action, DeviceAction::Primary { .. }) && !self.has_peer_responded(key) {
             return Ok(RequestOutcome::Retry);
         }
-        let resource = self.resources.get(key as usize).ok_or_else(RequestRefusal::minor)?;
+        let resource = self.resources.get(key as usize).ok_or_else(RequestRefusal::unknown_minor)?;
         let state = state_of(resource, number);
         let no_change = Ok(RequestOutcome::Done(ok(String::new())));
         let admin_action = match *action {
@@ -225,7 +229,7 @@ impl ReplicationEngine {
             }
             DeviceAction::NewCurrentUuid { clear_bitmap } => {
                 let uuids = resource.state_machine.uuids(number);
-                let is_new = uuids.is_some_and(|own| own.current.is_same(Uuid::JUST_CREATED));
+                let is_new = uuids.is_some_and(|uuids| uuids.current.is_same(Uuid::JUST_CREATED));
                 match state.connection {
                     ConnectionState::Connected if clear_bitmap && is_new => {
                         Some(AdminAction::SkipInitialSync)
@@ -252,7 +256,7 @@ impl ReplicationEngine {
             self.set_deferred_promotion(key, number, false);
         }
         if force {
-            self.force(key);
+            self.accept_cluster_fencing(key);
         }
         self.with_state_machine(key, |m, cx| match admin_action {
             Some(admin_action) => m.run_admin_action(cx, number, admin_action),

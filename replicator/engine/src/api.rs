@@ -35,7 +35,7 @@ pub mod op {
     }
 }
 
-/// The longest that [`op::Events`] waits if nothing happens.
+/// The maximum time that [`op::Events`] waits for an event.
 pub const EVENTS_POLL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The replicator is not running, does not reply, or cannot perform the request.
@@ -50,7 +50,7 @@ pub struct ResourceStatus {
     pub volumes: Vec<VolumeStatus>,
     /// The configured connection, whether or not it is established.
     pub connection: Option<ConnectionStatus>,
-    /// The `fence-peer` handler has blocked the peer's promotion, and `unfence-peer` has not lifted that yet.
+    /// The `fence-peer` handler has blocked the peer's promotion, and `unfence-peer` has not lifted the block yet.
     #[serde(default)]
     pub has_fenced: bool,
 }
@@ -143,7 +143,7 @@ pub struct VolumeStatus {
     #[serde(default)]
     #[serde(rename = "is_uncompared")]
     pub is_unverified: bool,
-    /// For how long the oldest request to its disk has waited, if the disk is stalled.
+    /// If the backing disk is stalled, the age of its oldest request.
     #[serde(default)]
     pub disk_stalled_seconds: Option<u64>,
 }
@@ -180,7 +180,7 @@ impl fmt::Display for SuspensionStatus {
 pub struct DualPrimaryStatus {
     /// When it started, in Unix time.
     pub since: u64,
-    /// When it expires unless both nodes become primary first; `None` once they have.
+    /// When it expires if it stays unused, in Unix time; `None` once both nodes have been primary at the same time.
     pub until: Option<u64>,
     /// One node is secondary again, so the allowance is ending.
     #[serde(rename = "is_over")]
@@ -300,7 +300,7 @@ pub struct EventLine {
 impl ResourceStatus {
     /// Whether both nodes are connected and have the same data, and no I/O is waiting.
     pub fn is_healthy(&self) -> bool {
-        let is_well = |v: &VolumeStatus| {
+        let is_volume_healthy = |v: &VolumeStatus| {
             let ReplicaState { connection, disk, peer_disk, .. } = v.state;
             connection == ConnectionState::Connected
                 && (disk, peer_disk) == (DiskState::UpToDate, DiskState::UpToDate)
@@ -308,7 +308,7 @@ impl ResourceStatus {
                 && !v.is_io_suspended()
                 && v.disk_stalled_seconds.is_none()
         };
-        !self.volumes.is_empty() && self.volumes.iter().all(is_well)
+        !self.volumes.is_empty() && self.volumes.iter().all(is_volume_healthy)
     }
 
     /// Primary if any of its volumes is primary.
@@ -416,12 +416,12 @@ pub struct DivergenceSnapshot {
     pub generation: String,
     /// When it was taken, in Unix time.
     pub taken_at: u64,
-    /// How much of it the peer never had, that is, what was written here since the nodes diverged.
+    /// The amount of data that this node wrote after the nodes diverged, and that the peer never received.
     #[serde(rename = "own_bytes")]
     pub diverged_bytes: u64,
     /// The device's size.
     pub size_bytes: u64,
-    /// How much has been overwritten since then and was copied first.
+    /// The amount of data that was copied to the snapshot before it was overwritten on the disk.
     pub copied_bytes: u64,
     /// How much was overwritten and could not be copied.
     pub missing_bytes: u64,

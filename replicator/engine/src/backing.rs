@@ -29,7 +29,7 @@ pub(crate) struct BackingDisk {
     pub file: Option<FileDevice>,
     /// The image file without the page cache. See [`local_disk::open_uncached`].
     pub uncached: Option<FileDevice>,
-    /// The path of a local disk is monitored while this exists.
+    /// Keeps the path of a local disk monitored until it is dropped.
     pub open_path: Option<Arc<OpenPath>>,
 }
 
@@ -60,7 +60,8 @@ impl OpenedDisk {
     }
 }
 
-/// Whether the path is a `/dev/VG/LV` that does not belong to device-mapper. Such a volume appears only once its PVs do.
+/// Whether the path has the form `/dev/VG/LV` and does not belong to device-mapper. Such a logical volume exists only after its
+/// physical volumes have appeared.
 pub(crate) fn is_volume(path: &str) -> bool {
     let group = path.strip_prefix("/dev/").and_then(|rest| rest.split_once('/')).map(|(group, _)| group);
     let is_attached = |to: &Path| {
@@ -81,7 +82,7 @@ fn open(registry: &Registry, path: &str, location: MetadataLocation) -> Result<O
         return Ok(OpenedDisk { device, file: None });
     }
     if is_volume(path) && Path::new(path).exists() {
-        // The path is an earlier daemon's attachment. Reading it would wait for this daemon.
+        // The path leads to a kernel device that an earlier daemon attached. A read from it would wait for this daemon.
         return Err(RequestRefusal::new(104, format!("{path}: this node has no active volume of that name")));
     }
     // After a detach or a daemon exit, an io_uring may still hold the disk briefly.
@@ -94,7 +95,7 @@ fn io_refusal(path: &str) -> impl Fn(IoError) -> RequestRefusal + '_ {
     move |e| RequestRefusal::new(118, format!("{path}: {e}"))
 }
 
-/// Opens a disk and applies its activity log, unless that has been done.
+/// Opens a disk and applies its activity log, unless the log has already been applied.
 pub(crate) fn prepare(
     registry: &Registry,
     path: &str,
@@ -184,7 +185,7 @@ pub(crate) fn has_grown(registry: &Registry, path: &str, old_bytes: u64) -> Resu
     Ok(current_bytes > old_bytes)
 }
 
-/// Moves the metadata of a disk that has grown to its new end. The disk must not be in use.
+/// Moves the internal metadata to the new end of an enlarged disk. The disk must not be in use.
 pub(crate) fn move_to_end(
     registry: &Registry,
     path: &str,

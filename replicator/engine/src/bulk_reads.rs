@@ -1,7 +1,7 @@
 //! Submits large reads a few at a time, with a reactor loop iteration between batches.
 //!
-//! Reads that hit the page cache are copied by this thread. Submitting a whole resync or verify window together would keep the
-//! thread away from the sockets, so the peer would idle and application requests would stall.
+//! If a read hits the page cache, the reactor thread copies the data itself. Submitting a whole resync or verify window together
+//! would keep the thread away from the sockets, so the peer would idle and application requests would stall.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -10,7 +10,7 @@ use base::Mono;
 use block::{AbortableChannel, Channel, Op, Request};
 
 const LARGE_READ_BYTES: u64 = 64 << 10;
-/// The budget of one loop iteration. This much is still in the CPU cache when it is sent or compared.
+/// The budget of one loop iteration. A batch of this size is still in the CPU cache when its data is sent or compared.
 const ITERATION_BUDGET_BYTES: u64 = 512 << 10;
 
 /// The queue of large reads. It is bounded by the state machines' windows and the applications' queues.

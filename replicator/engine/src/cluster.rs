@@ -6,7 +6,8 @@
 //!   the peer is a member ─▶ ClusterVerdict::PeerIsMember ─▶ connected ─▶ both are in sync ─▶ primary again, the I/O gate opens
 //! ```
 //!
-//! Each resource has a `ResourceGuard` from `replicator/cluster`, which decides what a verdict requires. This module carries that out.
+//! Each resource has a `ResourceGuard` from `replicator/cluster`, which decides what a verdict requires. This module executes the
+//! guard's steps.
 
 use std::time::Duration;
 
@@ -59,10 +60,10 @@ pub trait ClusterInterface: Send + Sync {
 pub enum EncryptionMode {
     /// Plain DRBD, because the peer is not a node of this cluster.
     Unencrypted,
-    /// Only encrypted, with these parameters.
+    /// Encryption is required, with these parameters.
     Encrypted(HandshakeParams),
-    /// Plain DRBD, which an administrator has allowed for a node that cannot encrypt yet. Encrypted with these parameters as soon
-    /// as it can.
+    /// Plain DRBD, which an administrator has allowed for a node that cannot encrypt yet. As soon as the peer can encrypt, the
+    /// connection uses these parameters.
     PlainUntilPeerEncrypts(HandshakeParams),
 }
 
@@ -76,11 +77,11 @@ impl EncryptionMode {
 /// Whether the cluster decides which replica of a service continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ServiceFencing {
-    /// It does not.
+    /// The cluster does not decide.
     Off,
-    /// It does.
+    /// The cluster decides.
     On,
-    /// It does from now on, and the nodes are reconnecting for that.
+    /// The cluster decides from now on, and the nodes are reconnecting to enable fencing.
     Reconnecting,
 }
 
@@ -170,9 +171,9 @@ impl EngineResource {
         !self.is_guarded() || self.guard.may_connect(&self.states())
     }
 
-    /// A volume's identity on both nodes. It derives from the resource name and both addresses in drbd.conf, which is the same on
-    /// both.
-    fn common(&self, volume: u16) -> Option<SharedDiskInfo> {
+    /// A volume's cluster-wide identity. Both nodes derive the same value, because it depends only on the resource name and the two
+    /// addresses in drbd.conf.
+    fn shared_identity(&self, volume: u16) -> Option<SharedDiskInfo> {
         let connection = self.connection.as_ref()?;
         let mut ends = [connection.local, connection.peer];
         ends.sort_unstable();
@@ -204,7 +205,7 @@ impl EngineResource {
 
 impl ReplicationEngine {
     /// Updates a resource's I/O gates after it got a connection or its options changed.
-    pub fn guard(&mut self, key: u32) {
+    pub fn apply_guard(&mut self, key: u32) {
         let Some(resource) = self.resources.get(key as usize) else { return };
         let primary = resource.is_primary();
         if resource.is_guarded()
@@ -230,7 +231,7 @@ impl ReplicationEngine {
         for volume in resource.volumes.values() {
             let open = resource.may_open_gate(volume.number);
             // Without a connection, the device keeps its identity for initiators.
-            let identity = resource.common(volume.number).or_else(|| volume.volume_gate.common());
+            let identity = resource.shared_identity(volume.number).or_else(|| volume.volume_gate.common());
             volume.read_path.set_guarded(guarded);
             let identity_changed = volume.volume_gate.set_cluster_identity(identity, guarded);
             let gate_changed = volume.volume_gate.set_open(open);
@@ -247,9 +248,9 @@ impl ReplicationEngine {
         }
     }
 
-    /// Passes an application request to the state machine. A request that passed the I/O gate just before it closed fails as
-    /// fenced, like all later ones. A "read-only" or medium error would not tell an initiator that another path leads to the
-    /// data.
+    /// Passes an application request to the state machine. If the I/O gate closed just after the request passed it, the request
+    /// fails as fenced, like all later ones. A "read-only" or medium error would not tell an initiator that another path leads to
+    /// the data.
     pub fn submit_user_request(&mut self, key: u32, volume: u16, request: Request) {
         match self.volume(key, volume).filter(|volume| volume.volume_gate.is_open()) {
             Some(volume) => volume.read_path.on_request_start(&request),
@@ -319,8 +320,8 @@ impl ReplicationEngine {
         self.drain_outputs(key);
     }
 
-    /// Lets an administrator force this node's data into use, if the cluster knows that the peer's copy is not in use.
-    pub fn force(&mut self, key: u32) {
+    /// Prepares a forced promotion: marks the peer as fenced if the cluster knows that the peer's replica is not in use.
+    pub fn accept_cluster_fencing(&mut self, key: u32) {
         if self.resources.get(key as usize).is_some_and(|r| r.is_guarded() && r.guard.is_peer_fenced()) {
             self.with_state_machine(key, replicator_peer::ReplicatedResource::mark_peer_fenced);
         }
@@ -334,8 +335,8 @@ impl ReplicationEngine {
         self.next_deadline = self.now;
     }
 
-    /// Records what the cluster's configuration says about a resource that is about to connect. An existing connection is left
-    /// alone, because it makes the request fail.
+    /// Records what the cluster's configuration says about a resource that is about to connect. Does nothing if a connection is
+    /// already configured, because the connect request then fails.
     pub fn prepare_connection(&mut self, name: &str, has_peer: bool, is_service: bool) {
         let Ok(key) = self.find(name) else { return };
         if self.resources.get(key as usize).is_some_and(|r| !r.has_net_config()) {
@@ -351,8 +352,8 @@ impl ReplicationEngine {
         let Ok(key) = self.find(name) else { return ServiceFencing::Off };
         let Some(resource) = self.resources.get(key as usize) else { return ServiceFencing::Off };
         let is_peer_primary = resource.states().iter().any(|(_, state)| state.peer == Role::Primary);
-        // The peer may not follow the cluster's verdicts yet, but does once it has reconnected. That matters if it is primary, or
-        // if the nodes connected before cluster.conf named them.
+        // The peer is only certain to follow the cluster's verdicts after a reconnect. A reconnect is needed if the peer is
+        // primary, or if the nodes connected before cluster.conf named them.
         let reconnects = !resource.is_guarded()
             && resource.state_machine.is_connected()
             && (is_peer_primary || !resource.guard.has_peer);
@@ -369,7 +370,7 @@ impl ReplicationEngine {
             return ServiceFencing::On;
         }
         self.disconnect_until_allowed(key, "reconnecting to enable the fencing of a cluster service");
-        self.guard(key);
+        self.apply_guard(key);
         ServiceFencing::Reconnecting
     }
 
@@ -389,7 +390,7 @@ impl ReplicationEngine {
                 self.cluster.report_event(ReplicaEvent::PeerLost { resource: resource.name.clone() });
             }
             self.refresh_now();
-            self.guard(key);
+            self.apply_guard(key);
             if let Some(connection) = connection.filter(|_| writes_alone) {
                 // Applies the new policy as if the link had just failed, so that the peer learns that it has missed writes.
                 self.with_state_machine(key, |machine, cx| machine.disconnected(cx, connection));

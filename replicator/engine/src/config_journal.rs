@@ -20,7 +20,7 @@ use crate::suspensions::Suspensions;
 const JOURNAL_PATH: &str = "/run/plinth/replicas.journal";
 /// A main file below this size has no journal.
 const JOURNAL_FROM_BYTES: usize = 16 << 10;
-/// A change that alters more requests in place than this is stored as removals and additions.
+/// The maximum number of requests that a delta replaces in place. A larger change is stored as removals and additions.
 const REPLACED_MAX: usize = 4;
 
 /// The difference between two states of [`PersistedConfig`].
@@ -85,8 +85,8 @@ impl ConfigDelta {
         if let Some(suspensions) = &self.suspensions {
             config.suspensions = suspensions.iter().cloned().collect();
         }
-        if let Some(loans) = &self.dual_primary_grants {
-            config.dual_primary_grants.clone_from(loans);
+        if let Some(grants) = &self.dual_primary_grants {
+            config.dual_primary_grants.clone_from(grants);
         }
     }
 }
@@ -96,7 +96,7 @@ impl ConfigDelta {
 pub(crate) fn replay(root: &Root, config: &mut PersistedConfig) -> Result<(), StateError> {
     let journal = match std::fs::read(root.join(JOURNAL_PATH)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        read => read.map_err(failed(&root.join(JOURNAL_PATH), "read"))?,
+        read => read.map_err(io_error(&root.join(JOURNAL_PATH), "read"))?,
     };
     let (main, _) = fingerprint(root)?;
     // An entry is a line of JSON and a line with its checksum.
@@ -110,13 +110,13 @@ pub(crate) fn replay(root: &Root, config: &mut PersistedConfig) -> Result<(), St
 /// The checksum and the size of the main file.
 fn fingerprint(root: &Root) -> Result<(String, usize), StateError> {
     let path = root.join(PersistedConfig::FILE);
-    let bytes = std::fs::read(&path).map_err(failed(&path, "read"))?;
+    let bytes = std::fs::read(&path).map_err(io_error(&path, "read"))?;
     Ok((state::checksum(&bytes), bytes.len()))
 }
 
-fn failed(path: &Path, what: &'static str) -> impl FnOnce(io::Error) -> StateError + use<> {
+fn io_error(path: &Path, operation: &'static str) -> impl FnOnce(io::Error) -> StateError + use<> {
     let path = path.to_owned();
-    move |source| StateError::Io { path, operation: what, source }
+    move |source| StateError::Io { path, operation, source }
 }
 
 /// The writer of both files.
@@ -129,12 +129,12 @@ pub struct ConfigJournal {
 }
 
 impl ConfigJournal {
-    /// What `current` has changed since the last [`ConfigJournal::save`]. Does no I/O.
+    /// The changes in `current` since the last [`ConfigJournal::save`]. Does no I/O.
     pub fn changes_since_save(&self, current: &PersistedConfig) -> ConfigDelta {
         ConfigDelta::between(&self.saved, current)
     }
 
-    /// The minor, path and size of each disk that `change`, which was saved, attached or resized.
+    /// The minor, path and size of each disk that `change` attached or resized. `change` must already be saved.
     pub fn disks_of(&self, change: &ConfigDelta) -> Vec<(u32, &str, u64)> {
         let requests = change.appended.iter().chain(change.replaced.iter().map(|(_, request)| request));
         let attached = requests.filter_map(|request| match request {
@@ -161,16 +161,16 @@ impl ConfigJournal {
         let Some(main) = self.main.take().filter(can_append) else { return self.merge(root) };
         change.extends.clone_from(&main.0);
         let path = root.join(JOURNAL_PATH);
-        let entry = state::to_bytes(change).map_err(io::Error::from).map_err(failed(&path, "write"))?;
+        let entry = state::to_bytes(change).map_err(io::Error::from).map_err(io_error(&path, "write"))?;
         // The entry may contain a shared secret. It needs no flush, because the file does not outlive a reboot.
         let file = std::fs::File::options().append(true).create(true).mode(0o600).open(&path);
-        file.and_then(|mut file| file.write_all(&entry)).map_err(failed(&path, "write"))?;
+        file.and_then(|mut file| file.write_all(&entry)).map_err(io_error(&path, "write"))?;
         self.journal_bytes += entry.len();
         self.main = Some(main);
         Ok(())
     }
 
-    /// Leaves everything in the main file, which is all that an older release reads.
+    /// Merges the journal into the main file, because an older release reads only the main file.
     ///
     /// # Errors
     /// A file cannot be written.
@@ -184,7 +184,7 @@ impl ConfigJournal {
         let path = root.join(JOURNAL_PATH);
         match std::fs::remove_file(&path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                return Err(failed(&path, "remove")(error));
+                return Err(io_error(&path, "remove")(error));
             }
             _ => self.journal_bytes = 0,
         }

@@ -18,18 +18,18 @@ use replicator_wire::auth::SharedSecret;
 use replicator_wire::packet::{ConnectFlags, ProtocolSettings, ResyncController, SyncParam};
 use replicator_wire::{
     AfterSb0pri, AfterSb1pri, AfterSb2pri, Algorithm, AlgorithmName, ConnectionState as State, DataPacket,
-    FeatureOffer, MetaPacket, PlinthFeatures, Protocol, SocketKind as Side, WireFormat,
+    FeatureOffer, MetaPacket, PlinthFeatures, Protocol, SocketKind, WireFormat,
 };
 
 use crate::admin_actions::AwaitedResult;
 use crate::api::DisconnectKind;
 use crate::cluster::ReplicaEvent;
-use crate::complaint::DisconnectCause;
+use crate::disconnect_cause::DisconnectCause;
 use crate::dual_primary_grant::DualPrimaryGrant;
 use crate::engine::ReplicationEngine;
 use crate::framing::Packet;
 use crate::requests::RequestRefusal;
-use crate::resource::bytes;
+use crate::resource::payload_bytes;
 use crate::sockets::SocketPurpose;
 
 /// How long to wait for the peer to connect, because it may have newer data. Most peers connect immediately.
@@ -42,15 +42,16 @@ pub(crate) struct EstablishedLink {
     pub data: SocketId,
     pub meta: SocketId,
     pub sends: WireFormat,
-    /// The peer ends a temporary allowance for two primaries automatically.
+    /// Whether the peer supports the automatic expiry of a temporary allowance for two primaries.
     pub peer_expires_grants: bool,
     /// The cipher of both sockets.
     pub cipher: Option<Cipher>,
     /// When the pending liveness check started.
     pub liveness_check_since: Option<Mono>,
-    /// When the peer was last heard on the meta socket. `pinged` is when the outstanding ping was sent.
+    /// When the last packet arrived on the meta socket.
     last_received_at: Mono,
-    pinged: Option<Mono>,
+    /// When the outstanding ping was sent.
+    ping_sent_at: Option<Mono>,
 }
 
 /// The stage of a connection.
@@ -89,12 +90,12 @@ pub(crate) struct PeerConnection {
     /// The failure reasons that have been logged, so that each appears only once.
     pub logged_errors: Vec<String>,
     /// The encryption parameters, if the peer is a node of the cluster.
-    pub terms: Option<HandshakeParams>,
+    pub encryption_params: Option<HandshakeParams>,
     /// The serial number of the latest query to the cluster.
     pub query_serial: u32,
     /// The peer is a cluster node, but an administrator temporarily allows plain DRBD.
     pub allows_plain_drbd: bool,
-    /// That peer turned out to support encryption, so the next attempt is encrypted.
+    /// A peer that was allowed plain DRBD turned out to support encryption, so the next attempt is encrypted.
     pub peer_encrypts: bool,
     /// Outgoing encrypted connections that have failed since the last success.
     pub failed_auth_attempts: u32,
@@ -124,7 +125,7 @@ impl PeerConnection {
             pending_incoming: Vec::new(),
             last_error: None,
             logged_errors: Vec::new(),
-            terms: None,
+            encryption_params: None,
             query_serial: 0,
             allows_plain_drbd: false,
             peer_encrypts: false,
@@ -138,7 +139,7 @@ impl PeerConnection {
         (self.stage, self.waiting_for_peer_since) = (ConnectionStage::Waiting(now), Some(now));
     }
 
-    /// Until when this node must not continue without the peer, because the peer has had no time to connect yet.
+    /// The deadline for the peer's first connection. Until then, this node must not continue without the peer.
     pub fn awaits_peer_until(&self) -> Option<Mono> {
         let tries = !matches!(self.stage, ConnectionStage::StandAlone | ConnectionStage::Established(_));
         self.waiting_for_peer_since.filter(|_| tries).map(|since| since + FIRST_CONNECT_TIMEOUT)
@@ -161,7 +162,7 @@ impl PeerConnection {
 
     pub fn config(&self) -> Result<HandshakeConfig, RequestRefusal> {
         let net = &self.options;
-        let invalid = |what: &str, reason: String| RequestRefusal::new(162, format!("{what}: {reason}"));
+        let invalid = |option: &str, reason: String| RequestRefusal::new(162, format!("{option}: {reason}"));
         let secret = match (net.cram_hmac_alg.as_str(), net.shared_secret.as_str()) {
             ("", _) => None,
             (algorithm, secret) => {
@@ -223,15 +224,15 @@ impl PeerConnection {
                 .with(ConnectFlags::DRY_RUN, self.tentative)
                 .with(ConnectFlags::LENT, self.temporary_grant.is_some()),
             two_primaries: net.allow_two_primaries,
-            integrity: name("data-integrity-alg", &net.data_integrity_alg)?,
+            integrity: algorithm_name("data-integrity-alg", &net.data_integrity_alg)?,
         })
     }
 
     pub fn sync_param(&self) -> Result<SyncParam, RequestRefusal> {
         Ok(SyncParam {
             resync_rate: 250,
-            verify: name("verify-alg", &self.options.verify_alg)?,
-            csums: name("csums-alg", &self.options.csums_alg)?,
+            verify: algorithm_name("verify-alg", &self.options.verify_alg)?,
+            csums: algorithm_name("csums-alg", &self.options.csums_alg)?,
             controller: ResyncController {
                 plan_ahead: 20,
                 delay_target: 10,
@@ -242,7 +243,7 @@ impl PeerConnection {
     }
 
     /// The minimum delay between attempts. A reachable peer that refuses is not retried any sooner.
-    pub fn pause(&self) -> Duration {
+    pub fn retry_delay(&self) -> Duration {
         Duration::from_secs(self.options.connect_int_seconds.into())
     }
 
@@ -257,7 +258,7 @@ impl PeerConnection {
     }
 }
 
-fn name(option: &str, algorithm: &str) -> Result<AlgorithmName, RequestRefusal> {
+fn algorithm_name(option: &str, algorithm: &str) -> Result<AlgorithmName, RequestRefusal> {
     AlgorithmName::new(algorithm)
         .ok_or_else(|| RequestRefusal::new(162, format!("{option} {algorithm}: the name is too long")))
 }
@@ -386,9 +387,9 @@ impl ReplicationEngine {
                     socket.writer.queue_raw_bytes(&bytes);
                 }
                 self.transmit(conn);
-                self.arm(conn);
+                self.arm_recv(conn);
             }
-            HandshakeAction::Close(conn) => self.finish(conn),
+            HandshakeAction::Close(conn) => self.close_when_sent(conn),
             HandshakeAction::Done(HandshakeOutcome::Connected(connected)) => {
                 self.handle_link_up(key, &connected);
             }
@@ -418,19 +419,20 @@ impl ReplicationEngine {
 
     fn handle_link_up(&mut self, key: u32, connected: &NegotiatedSockets) {
         let now = self.now;
-        let NegotiatedSockets { data, meta, negotiated: agreed, sends, receives, resolves_conflicts, peer } =
+        let NegotiatedSockets { data, meta, negotiated, sends, receives, resolves_conflicts, peer } =
             connected;
         self.close_auth_handshakes(key);
-        let seal = self.socket(*data).and_then(|socket| socket.cipher.as_ref());
-        let (cipher, node) = (seal.map(|seal| seal.cipher), seal.map(|seal| seal.peer.incarnation.node));
+        let encryption = self.socket(*data).and_then(|socket| socket.cipher.as_ref());
+        let (cipher, node) =
+            (encryption.map(|state| state.cipher), encryption.map(|state| state.peer.incarnation.node));
         let encryption_note =
-            seal.map_or(String::new(), |s| format!(", encrypted with {}, peer {}", s.cipher, s.peer));
+            encryption.map_or(String::new(), |s| format!(", encrypted with {}, peer {}", s.cipher, s.peer));
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let Some(connection) = &mut resource.connection else { return };
         connection.last_error = None;
         connection.logged_errors.clear();
         connection.failed_auth_attempts = 0;
-        let both_have = |feature| agreed.plinth.is_some_and(|offer| offer.features.has(feature));
+        let both_have = |feature| negotiated.plinth.is_some_and(|offer| offer.features.has(feature));
         let expires_grants = both_have(PlinthFeatures::LENDS);
         let link = EstablishedLink {
             data: *data,
@@ -440,7 +442,7 @@ impl ReplicationEngine {
             cipher,
             liveness_check_since: None,
             last_received_at: now,
-            pinged: None,
+            ping_sent_at: None,
         };
         (connection.stage, connection.waiting_for_peer_since) = (ConnectionStage::Established(link), None);
         let algorithm = |name: &str| Algorithm::from_name(name);
@@ -452,7 +454,7 @@ impl ReplicationEngine {
             protocol: peer.protocol,
             two_primaries: peer.two_primaries && connection.options.allow_two_primaries,
             policies: SplitBrainPolicies {
-                rules: if agreed.plinth.is_some() {
+                rules: if negotiated.plinth.is_some() {
                     ComparisonRules::Plinth { survivor_has_all, reports_outdated_reason }
                 } else {
                     ComparisonRules::Drbd
@@ -467,7 +469,7 @@ impl ReplicationEngine {
         tracing::info!(
             "drbd {}: Handshake successful: Agreed network protocol version {}{encryption_note}",
             resource.name,
-            agreed.version
+            negotiated.version
         );
         if connection.allows_plain_drbd {
             tracing::warn!(
@@ -480,8 +482,8 @@ impl ReplicationEngine {
         if let Some(peer) = node {
             self.cluster.report_event(ReplicaEvent::Encrypted { peer });
         }
-        self.start_packet_mode(*data, Side::Data, *receives);
-        self.start_packet_mode(*meta, Side::Meta, *receives);
+        self.start_packet_mode(*data, SocketKind::Data, *receives);
+        self.start_packet_mode(*meta, SocketKind::Meta, *receives);
         if let Ok(param) = param {
             self.send_data_packet(key, 0, &DataPacket::SyncParam(Box::new(param)), block::Bufs::new());
         }
@@ -492,7 +494,7 @@ impl ReplicationEngine {
         // Later packets from the peer may already be buffered.
         for conn in [*data, *meta] {
             self.decrypt_received(key, conn);
-            self.arm(conn);
+            self.arm_recv(conn);
         }
     }
 
@@ -506,7 +508,7 @@ impl ReplicationEngine {
         let now = self.now;
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let Some(connection) = &mut resource.connection else { return };
-        let retry_delay = connection.pause();
+        let retry_delay = connection.retry_delay();
         let ConnectionStage::Established(link) = &connection.stage else { return };
         let (data, meta) = (link.data, link.meta);
         let reason = reason.into();
@@ -537,7 +539,7 @@ impl ReplicationEngine {
 
     /// Closes the connection at the state machine's request.
     pub fn close_for_reason(&mut self, key: u32, reason: &DisconnectReason) {
-        let (complaint, stay_standalone) = match reason {
+        let (cause, stay_standalone) = match reason {
             DisconnectReason::Refused(refusal @ ConnectRefusal::SplitBrain) => {
                 (DisconnectCause { kind: DisconnectKind::SplitBrain, text: refusal.to_string() }, true)
             }
@@ -553,7 +555,7 @@ impl ReplicationEngine {
             DisconnectReason::Tentative if !self.is_tentative(key) => return,
             DisconnectReason::Tentative => ("dry run finished".into(), true),
         };
-        self.close_peer_link(key, complaint, stay_standalone);
+        self.close_peer_link(key, cause, stay_standalone);
     }
 
     /// Applies a change that the peer's administrator made for both nodes.
@@ -568,7 +570,7 @@ impl ReplicationEngine {
     }
 
     /// Processes the packets received on a socket.
-    pub fn read(&mut self, key: u32, conn: SocketId) {
+    pub fn process_packets(&mut self, key: u32, conn: SocketId) {
         loop {
             let pool = self.ring.pool().clone();
             let Some(socket) = self.socket(conn) else { return };
@@ -589,7 +591,7 @@ impl ReplicationEngine {
                     });
                 }
                 Ok(Some((volume, Packet::Data(packet, payload)))) => {
-                    self.count(key, volume, |counters| counters.received_bytes += bytes(&payload));
+                    self.count(key, volume, |counters| counters.received_bytes += payload_bytes(&payload));
                     self.with_state_machine(key, |machine, cx| {
                         machine.received(cx, volume, &packet, payload);
                     });
@@ -607,10 +609,10 @@ impl ReplicationEngine {
         let now = self.now;
         if let Some(link) = self.established_link_mut(key) {
             link.last_received_at = now;
-            link.pinged = None;
+            link.ping_sent_at = None;
         }
         match packet {
-            MetaPacket::Ping => self.reply(key, 0, &MetaPacket::PingAck),
+            MetaPacket::Ping => self.send_meta_packet(key, 0, &MetaPacket::PingAck),
             packet => {
                 self.with_state_machine(key, |machine, cx| machine.handle_meta_packet(cx, volume, packet));
             }
@@ -634,7 +636,7 @@ impl ReplicationEngine {
     }
 
     /// Sends a packet on the meta socket.
-    pub fn reply(&mut self, key: u32, volume: u16, packet: &MetaPacket) {
+    pub fn send_meta_packet(&mut self, key: u32, volume: u16, packet: &MetaPacket) {
         let Some(link) = self.established_link_mut(key) else { return };
         let (conn, format) = (link.meta, link.sends);
         let Some(socket) = self.socket(conn) else { return };
@@ -663,9 +665,9 @@ impl ReplicationEngine {
     /// Pings the peer, unless a ping is outstanding.
     pub fn ping(&mut self, key: u32) {
         let now = self.now;
-        if let Some(link) = self.established_link_mut(key).filter(|link| link.pinged.is_none()) {
-            link.pinged = Some(now);
-            self.reply(key, 0, &MetaPacket::Ping);
+        if let Some(link) = self.established_link_mut(key).filter(|link| link.ping_sent_at.is_none()) {
+            link.ping_sent_at = Some(now);
+            self.send_meta_packet(key, 0, &MetaPacket::Ping);
             self.next_deadline = now;
         }
     }
@@ -694,7 +696,7 @@ impl ReplicationEngine {
                 self.drive_handshake(key, |handshake, now, entropy| handshake.handle_deadline(now, entropy));
                 now + Duration::from_millis(1)
             }
-            ConnectionStage::Established(link) => match link.pinged {
+            ConnectionStage::Established(link) => match link.ping_sent_at {
                 Some(since) if now >= since + ping_timeout => {
                     self.handle_link_lost(
                         key,

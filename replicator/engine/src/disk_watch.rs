@@ -23,11 +23,11 @@ use crate::requests::{RequestOutcome, RequestRefusal, ok};
 const DISK_WATCH_INTERVAL: Duration = Duration::from_secs(1);
 /// A disk is reported when a request has waited this many rounds.
 const STALL_ROUNDS: u64 = 10;
-/// The meaning of `disk-timeout 0`.
+/// The timeout that applies if `disk-timeout` is 0.
 const DEFAULT_TIMEOUT_ROUNDS: u64 = 30;
 /// How many rounds the peer has to agree to a detach.
 const AGREEMENT_ROUNDS: u64 = 10;
-/// A disk that is written to gets a new revision at least this often, in rounds.
+/// The maximum number of rounds between a write to a disk and the disk's next revision.
 const REVISION_ROUNDS: u64 = 60;
 /// How often the paths of the disks are checked.
 const PATH_INTERVAL: Duration = Duration::from_secs(5);
@@ -60,7 +60,7 @@ pub(crate) struct DiskProgress {
     probe: Probe,
     /// Full rounds that its oldest request has waited.
     rounds_waited: u64,
-    /// The same for reads on the fast path.
+    /// Full rounds that the oldest read on the fast path has waited.
     read_wait_rounds: u64,
     /// The round in which the peer was asked to agree to a detach.
     timed_out_round: Option<u64>,
@@ -145,7 +145,7 @@ impl ReplicationEngine {
         })
     }
 
-    /// Runs one round.
+    /// Checks the age of each disk's oldest request. Each call is one round.
     pub fn watch_disks(&mut self) {
         let round = self.disk_watch.round;
         let mut waited: BTreeMap<(u32, u16), u64> = BTreeMap::new();
@@ -202,7 +202,7 @@ impl ReplicationEngine {
         }
     }
 
-    /// Gives each disk that was written to a new revision.
+    /// Writes a new revision to each disk that has been modified since its last revision.
     pub fn bump_disk_revisions(&mut self) {
         let mut written = Vec::new();
         for (key, resource) in &self.resources {
@@ -235,7 +235,7 @@ impl PathIdentity {
     }
 }
 
-/// The path of an open local disk. It is checked until it is dropped.
+/// The path of an open local disk. The path is monitored until this value is dropped.
 pub(crate) struct OpenPath {
     minor: u32,
     path: String,

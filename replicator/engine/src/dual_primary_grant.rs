@@ -1,9 +1,10 @@
 //! Temporary allowances for two primaries, granted at run time for a live migration.
 //!
-//! A setting from drbd.conf or `connect` is permanent. One from `net-options --allow-two-primaries=yes` alone ends when both
-//! nodes have been primary and one no longer is, or after [`UNUSED_GRANT_TIMEOUT`] if they never both were. Both nodes observe this and reach
-//! the same result. A peer that lacks this feature is notified. The allowance ends only while the nodes are connected, because
-//! they would otherwise reject each other at the next handshake.
+//! If drbd.conf or `connect` allows two primaries, the setting is permanent. If only `net-options --allow-two-primaries=yes` does,
+//! the allowance (a grant) is temporary. It ends when one of the two primaries is demoted, or after [`UNUSED_GRANT_TIMEOUT`] if the
+//! nodes were never primary at the same time. Each node applies these rules independently. A peer that lacks this feature is
+//! notified when the allowance ends. The allowance ends only while the nodes are connected, because they would otherwise reject
+//! each other at the next handshake.
 
 use std::time::Duration;
 
@@ -21,7 +22,8 @@ use crate::resource::EngineResource;
 
 /// How long the allowance lasts if the nodes never both become primary.
 pub const UNUSED_GRANT_TIMEOUT: Duration = Duration::from_secs(600);
-/// Grace period, because a primary whose daemon restarts is briefly secondary. During it, only commands are refused.
+/// How long the allowance outlasts a demotion, because a primary is briefly secondary while its daemon restarts. During this
+/// period, a promotion by command is refused, but the restarted node may return as primary.
 const RESTART_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 const TWO_PRIMARIES_OPTION: &str = "allow-two-primaries";
@@ -92,7 +94,7 @@ impl DualPrimaryGrant {
 /// them.
 pub(crate) fn is_temporary_grant(changes: &OptionChanges, is_permanent: bool, allowed: bool) -> bool {
     let is_named = changes.settings.iter().any(|(name, _)| name == TWO_PRIMARIES_OPTION);
-    // With --set-defaults, the change is the file's complete configuration.
+    // With --set-defaults, the change holds the complete configuration from drbd.conf.
     allowed && !is_permanent && is_named && !changes.set_defaults
 }
 

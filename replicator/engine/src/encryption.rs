@@ -16,8 +16,8 @@ use reactor::SystemEntropy;
 use replicator_peer::handshake::{AfterFailure, SocketId};
 
 use crate::cluster::{ClusterError, EncryptionMode};
-use crate::complaint::DisconnectCause;
 use crate::connection::ConnectionStage;
+use crate::disconnect_cause::DisconnectCause;
 use crate::engine::ReplicationEngine;
 use crate::sockets::{INCOMING_SOCKETS_MAX, PeerSocket, SocketPurpose};
 
@@ -65,10 +65,10 @@ impl ReplicationEngine {
         let (number, cluster, me) = (self.serial, Arc::clone(&self.cluster), self.me.clone());
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let Some(connection) = &mut resource.connection else { return };
-        let (name, ends) = (resource.name.clone(), connection.addresses.clone());
+        let (name, addresses) = (resource.name.clone(), connection.addresses.clone());
         connection.query_serial = number;
         let body = move || {
-            let found = cluster.encryption_mode(&name, &ends.0, &ends.1);
+            let found = cluster.encryption_mode(&name, &addresses.0, &addresses.1);
             let is_service = cluster.is_service(&name);
             // If the engine is gone, nothing is waiting for the result.
             let _ = me.post(move |engine: &mut ReplicationEngine| {
@@ -78,7 +78,7 @@ impl ReplicationEngine {
         };
         let spawned = task::detach("replica-peer", body);
         if spawned.is_err() && matches!(connection.stage, ConnectionStage::ResolvingPeer) {
-            connection.stage = ConnectionStage::Waiting(now + connection.pause());
+            connection.stage = ConnectionStage::Waiting(now + connection.retry_delay());
         }
     }
 
@@ -101,23 +101,24 @@ impl ReplicationEngine {
         match (&connection.stage, found) {
             (ConnectionStage::Handshaking(_), found) => self.refresh_encryption_mode(key, found),
             (ConnectionStage::ResolvingPeer, Err(reason)) => {
-                connection.stage = ConnectionStage::Waiting(now + connection.pause());
+                connection.stage = ConnectionStage::Waiting(now + connection.retry_delay());
                 self.record_connection_error(key, reason.to_string());
             }
             (ConnectionStage::ResolvingPeer, Ok(mode))
                 if mode.is_cluster_peer() != resource.guard.has_peer =>
             {
-                // cluster.conf has changed, which also changes whether the cluster decides if the nodes may connect.
+                // cluster.conf has added or removed the peer. Update the guard first, because it determines whether the nodes may
+                // connect.
                 connection.stage = ConnectionStage::Waiting(now);
                 self.update_guard(key, |guard| guard.has_peer = mode.is_cluster_peer());
                 self.next_deadline = now;
             }
             (ConnectionStage::ResolvingPeer, Ok(mode)) => {
-                // The peer's claim in the previous attempt is valid for one attempt only, because it may have been forged.
+                // The peer's claim to support encryption is valid for one attempt only, because it may have been forged.
                 let encrypts = std::mem::take(&mut connection.peer_encrypts);
                 connection.allows_plain_drbd =
                     matches!(mode, EncryptionMode::PlainUntilPeerEncrypts(_)) && !encrypts;
-                connection.terms = match mode {
+                connection.encryption_params = match mode {
                     EncryptionMode::Unencrypted => None,
                     EncryptionMode::PlainUntilPeerEncrypts(_) if !encrypts => None,
                     EncryptionMode::PlainUntilPeerEncrypts(params) | EncryptionMode::Encrypted(params) => {
@@ -131,12 +132,12 @@ impl ReplicationEngine {
     }
 
     /// Handles the cluster's answer after a failed connect. The cluster is asked again each time, because an attempt may last for
-    /// days and its files may change.
+    /// days, and the cluster's configuration may change meanwhile.
     fn refresh_encryption_mode(&mut self, key: u32, found: Result<EncryptionMode, ClusterError>) {
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let Some(connection) = &mut resource.connection else { return };
-        let retry_delay = connection.pause();
-        let (reason, retry_delay) = match (found, &mut connection.terms) {
+        let retry_delay = connection.retry_delay();
+        let (reason, retry_delay) = match (found, &mut connection.encryption_params) {
             (Ok(EncryptionMode::Unencrypted), None) if !resource.guard.has_peer => return,
             (Ok(EncryptionMode::PlainUntilPeerEncrypts(_)), None) if connection.allows_plain_drbd => return,
             (Ok(EncryptionMode::Encrypted(new)), Some(params)) => return *params = new,
@@ -156,17 +157,17 @@ impl ReplicationEngine {
     }
 
     /// The current encryption parameters for the peer; `None` for plain DRBD.
-    fn terms(&self, key: u32) -> Option<HandshakeParams> {
-        let mut params = self.resources.get(key as usize)?.connection.as_ref()?.terms.clone()?;
+    fn encryption_params(&self, key: u32) -> Option<HandshakeParams> {
+        let mut params = self.resources.get(key as usize)?.connection.as_ref()?.encryption_params.clone()?;
         params.ended = self.cluster.ended(params.peer.0);
         Some(params)
     }
 
     /// Handles an incoming connection from the peer.
     pub fn handle_incoming(&mut self, key: u32, conn: SocketId) {
-        let Some(params) = self.terms(key) else {
+        let Some(params) = self.encryption_params(key) else {
             self.drive_handshake(key, |handshake, now, _| handshake.handle_accepted(now, conn));
-            return self.arm(conn);
+            return self.arm_recv(conn);
         };
         let outgoing = self.pending_auth_handshakes(key).filter(|(_, auth)| auth.is_outgoing).count();
         let incoming = self.pending_auth_handshakes(key).count() - outgoing;
@@ -175,12 +176,12 @@ impl ReplicationEngine {
             return self.close(conn);
         }
         self.begin_authentication(key, conn, StreamHandshake::listen(), false);
-        self.arm(conn);
+        self.arm_recv(conn);
     }
 
     /// Handles an established outgoing connection.
     pub fn on_connected(&mut self, key: u32, conn: SocketId) {
-        match self.terms(key) {
+        match self.encryption_params(key) {
             None => {
                 self.drive_handshake(key, |handshake, now, entropy| {
                     handshake.handle_connected(now, entropy, conn);
@@ -195,10 +196,10 @@ impl ReplicationEngine {
                 self.send_raw(conn, &first);
             }
         }
-        self.arm(conn);
+        self.arm_recv(conn);
     }
 
-    /// Handles an outgoing connection that failed or was of no use.
+    /// Handles an outgoing connection that failed or is unusable.
     pub fn handle_outgoing_failure(&mut self, key: u32, conn: SocketId) {
         self.close(conn);
         self.fail_handshake_connect(key);
@@ -249,11 +250,12 @@ impl ReplicationEngine {
     /// Closes authentication handshakes that have timed out, and returns the next deadline.
     pub fn expire_auth_handshakes(&mut self, key: u32) -> Mono {
         let now = self.now;
-        let expired = self.pending_auth_handshakes(key).filter(|(_, i)| i.until <= now).map(|(conn, _)| conn);
+        let expired =
+            self.pending_auth_handshakes(key).filter(|(_, auth)| auth.until <= now).map(|(conn, _)| conn);
         for conn in expired.collect::<Vec<_>>() {
             self.on_socket_closed(key, conn);
         }
-        self.pending_auth_handshakes(key).map(|(_, i)| i.until).min().unwrap_or(Mono::NEVER)
+        self.pending_auth_handshakes(key).map(|(_, auth)| auth.until).min().unwrap_or(Mono::NEVER)
     }
 
     /// Closes all authentication handshakes at the end of an attempt.
@@ -264,7 +266,7 @@ impl ReplicationEngine {
 
     /// Processes bytes received during an authentication handshake.
     pub fn on_auth_bytes(&mut self, key: u32, conn: SocketId, bytes: &[u8]) {
-        let Some(params) = self.terms(key) else { return self.close(conn) };
+        let Some(params) = self.encryption_params(key) else { return self.close(conn) };
         let Some(PeerSocket { usage: SocketPurpose::Authenticating(auth), .. }) = self.socket(conn) else {
             return;
         };
@@ -280,7 +282,7 @@ impl ReplicationEngine {
                     socket.usage = SocketPurpose::Handshaking;
                 }
                 self.send_raw(conn, &last);
-                self.finish(conn);
+                self.close_when_sent(conn);
                 if is_outgoing {
                     let connection = self.resources.get_mut(key as usize).and_then(|r| r.connection.as_mut());
                     connection.into_iter().for_each(|c| c.failed_auth_attempts += 1);
@@ -318,7 +320,7 @@ impl ReplicationEngine {
         if !is_outgoing {
             return self.close(conn);
         }
-        let params = self.terms(key);
+        let params = self.encryption_params(key);
         let connection = self.resources.get_mut(key as usize).and_then(|r| r.connection.as_mut());
         if let (Some(connection), Some(params)) = (connection, params) {
             connection.failed_auth_attempts += 1;
@@ -338,23 +340,23 @@ impl ReplicationEngine {
         loop {
             let wanted = self.handshake_recv_capacity(key, conn);
             let pool = self.ring.pool().clone();
-            let Some(PeerSocket { usage, cipher: Some(seal), .. }) = self.socket(conn) else { return };
+            let Some(PeerSocket { usage, cipher: Some(encryption), .. }) = self.socket(conn) else { return };
             let mut plaintext = vec![0; wanted];
             let read = if let SocketPurpose::Established(reader) = usage {
                 let mut batch = reader.receive_buffers(&pool);
                 // Payloads go directly into their final buffer.
                 let read = match &mut batch.direct {
-                    Some(direct) => seal.opener.read(direct),
-                    None => seal.opener.read(&mut batch.staging),
+                    Some(direct) => encryption.opener.read(direct),
+                    None => encryption.opener.read(&mut batch.staging),
                 };
                 reader.on_received(batch, read.as_ref().map_or(0, |count| *count));
                 read
             } else {
-                seal.opener.read(&mut plaintext)
+                encryption.opener.read(&mut plaintext)
             };
             match read {
                 Ok(0) => return,
-                Ok(_) if wanted == 0 => self.read(key, conn),
+                Ok(_) if wanted == 0 => self.process_packets(key, conn),
                 Ok(count) => {
                     let plaintext = &plaintext[..count];
                     self.drive_handshake(key, |h, now, entropy| {
@@ -386,15 +388,15 @@ impl ReplicationEngine {
         for conn in all.collect::<Vec<_>>() {
             if self.handshake_recv_capacity(key, conn) > 0 {
                 self.decrypt_received(key, conn);
-                self.arm(conn);
+                self.arm_recv(conn);
             }
         }
     }
 
-    /// Whether a plain connection starts like an encrypted one. If so, the attempt ends and both nodes know why. If plain
+    /// Whether a plain connection starts like an encrypted one. If so, the attempt ends and the reason is recorded. If plain
     /// connections were allowed only until the peer can encrypt, the next attempt is encrypted.
     pub fn detect_encrypted_peer(&mut self, key: u32, first: &[u8]) -> bool {
-        if !is_encrypted(first) || self.terms(key).is_some() || !self.is_handshake_active(key) {
+        if !is_encrypted(first) || self.encryption_params(key).is_some() || !self.is_handshake_active(key) {
             return false;
         }
         self.drive_handshake(key, |handshake, _, _| handshake.handle_disconnect());
@@ -404,7 +406,7 @@ impl ReplicationEngine {
         let (reason, retry_delay) = if connection.allows_plain_drbd {
             ("the peer now encrypts; reconnecting with encryption", ENCRYPTION_RETRY_DELAY)
         } else {
-            (PEER_ENCRYPTS_MESSAGE, connection.pause())
+            (PEER_ENCRYPTS_MESSAGE, connection.retry_delay())
         };
         self.handle_attempt_failed(key, reason, AfterFailure::Retry(retry_delay));
         true

@@ -27,7 +27,7 @@ use crate::persisted_config::PersistedConfig;
 use crate::replicator::HandlerRunner;
 use crate::resize::PeerGrowthSender;
 use crate::resource::{DiskIo, EngineResource};
-use crate::revisions::RevisionStore;
+use crate::rollback_detection::RevisionStore;
 use crate::sockets::PeerSocket;
 
 /// The queue of completed disk requests.
@@ -72,7 +72,7 @@ pub(crate) struct ReplicationEngine {
     /// Sockets that are not read while their resource is busy.
     pub paused_sockets: Vec<SocketId>,
     pub bulk: BulkReadQueue,
-    pub grown: PeerGrowthSender,
+    pub growth_sender: PeerGrowthSender,
     /// Options without effect that have already been logged.
     pub logged_ineffective_options: BTreeSet<(String, &'static str)>,
     /// A device's state or options changed, so another device's resync may be able to run.
@@ -85,7 +85,7 @@ pub(crate) struct ReplicationEngine {
     pub reported_status: BTreeMap<String, api::ResourceStatus>,
     pub event_log: Arc<EventLog>,
     /// The configuration that the next process restores.
-    pub next: Arc<Mutex<PersistedConfig>>,
+    pub persisted: Arc<Mutex<PersistedConfig>>,
     /// The store of divergence snapshots.
     pub snapshot_catalog: Option<Arc<SnapshotCatalog>>,
 }
@@ -121,7 +121,7 @@ impl ReplicationEngine {
             unsent: Vec::new(),
             paused_sockets: Vec::new(),
             bulk: BulkReadQueue::default(),
-            grown: growth_sender,
+            growth_sender,
             logged_ineffective_options: BTreeSet::new(),
             needs_resync_order_check: false,
             has_resync_order: false,
@@ -129,7 +129,7 @@ impl ReplicationEngine {
             next_deadline: Mono::NEVER,
             reported_status: BTreeMap::new(),
             event_log,
-            next: persisted_config,
+            persisted: persisted_config,
             snapshot_catalog: None,
         }
     }
@@ -141,14 +141,16 @@ impl ReplicationEngine {
     }
 
     pub fn persisted_config(&self) -> MutexGuard<'_, PersistedConfig> {
-        self.next.lock().unwrap_or_else(PoisonError::into_inner)
+        self.persisted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn process_requests(&mut self) -> bool {
-        let mut any = false;
+        let mut made_progress = false;
         loop {
-            let Some((device, request)) = self.inbox.requests.borrow_mut().pop_front() else { return any };
-            any = true;
+            let Some((device, request)) = self.inbox.requests.borrow_mut().pop_front() else {
+                return made_progress;
+            };
+            made_progress = true;
             match self.devices.get(device as usize) {
                 Some(&(resource, volume)) => self.submit_user_request(resource, volume, request),
                 None => self.ring.completions().push(request, Err(block::IoErrorKind::Gone.into())),
@@ -188,12 +190,12 @@ impl Handler for ReplicationEngine {
 
     fn poll(&mut self, now: Mono) -> bool {
         self.now = now;
-        let mut any = !self.events.is_empty();
+        let mut made_progress = !self.events.is_empty();
         for event in std::mem::take(&mut self.events) {
             self.socket_event(event);
         }
-        any |= self.process_requests();
-        any |= self.process_completions();
+        made_progress |= self.process_requests();
+        made_progress |= self.process_completions();
         if self.disk_watch.next_check_at <= now {
             self.watch_disks();
         }
@@ -201,20 +203,20 @@ impl Handler for ReplicationEngine {
             self.run_engine_timers();
         }
         while let Some(key) = self.resources_to_poll.pop() {
-            any = true;
+            made_progress = true;
             self.drain_outputs(key);
             if self.resources_to_poll.is_empty() && std::mem::take(&mut self.needs_resync_order_check) {
                 self.order_resyncs();
             }
         }
         for conn in std::mem::take(&mut self.paused_sockets) {
-            self.arm(conn);
+            self.arm_recv(conn);
         }
         while let Some(conn) = self.unsent.pop() {
-            any = true;
+            made_progress = true;
             self.transmit(conn);
         }
-        any | self.bulk.submit_batch(now)
+        made_progress | self.bulk.submit_batch(now)
     }
 
     fn deadline(&self) -> Mono {

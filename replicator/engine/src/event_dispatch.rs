@@ -27,7 +27,7 @@ impl ReplicationEngine {
                     resource.since = self.now;
                 }
                 self.needs_resync_order_check = true;
-                tracing::info!("block drbd{minor}:{}", changes(&old, &new));
+                tracing::info!("block drbd{minor}:{}", format_state_change(&old, &new));
                 self.update_device(key, number);
                 let Some(volume) = self.volume(key, number) else { return };
                 if new.connection < ConnectionState::Connected {
@@ -88,7 +88,7 @@ impl ReplicationEngine {
                 self.update_device(key, number);
                 self.report_changes(key);
             }
-            VolumeEvent::PeerGrew => self.grown.notify(minor),
+            VolumeEvent::PeerGrew => self.growth_sender.notify(minor),
             VolumeEvent::Limited { sectors } => {
                 tracing::info!("block drbd{minor}: Peer sets u_size to {sectors} sectors");
                 volume.options.size_sectors = sectors;
@@ -201,7 +201,7 @@ impl ReplicationEngine {
 }
 
 /// Formats a state change as DRBD does.
-fn changes(old: &ReplicaState, new: &ReplicaState) -> String {
+fn format_state_change(old: &ReplicaState, new: &ReplicaState) -> String {
     let mut line = String::new();
     let mut put = |name: &str, old: &str, new: &str| {
         if old != new {

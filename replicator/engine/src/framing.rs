@@ -45,7 +45,7 @@ struct PartialPacket {
 /// The result of parsing a packet's header.
 enum HeaderProgress {
     /// The header is incomplete.
-    No,
+    Incomplete,
     /// A meta packet, which has no payload.
     Meta(u16, MetaPacket),
     Data(PartialPacket),
@@ -55,18 +55,18 @@ enum HeaderProgress {
 #[derive(Debug)]
 pub struct PacketReader {
     socket: SocketKind,
-    dialect: WireFormat,
+    wire_format: WireFormat,
     /// Bytes `start..end` have been received but not consumed.
     staging: Option<Buf>,
     start: usize,
     end: usize,
-    open: Option<PartialPacket>,
+    partial: Option<PartialPacket>,
 }
 
 impl PacketReader {
     /// Creates a reader for one socket of a connection.
     pub fn new(socket: SocketKind, format: WireFormat) -> PacketReader {
-        PacketReader { socket, dialect: format, staging: None, start: 0, end: 0, open: None }
+        PacketReader { socket, wire_format: format, staging: None, start: 0, end: 0, partial: None }
     }
 
     /// Which of the two sockets this is.
@@ -83,7 +83,7 @@ impl PacketReader {
         }
         staging.narrow(self.end..STAGING_BYTES);
         let direct =
-            self.open.as_mut().filter(|partial| partial.received < partial.payload.len()).map(|partial| {
+            self.partial.as_mut().filter(|partial| partial.received < partial.payload.len()).map(|partial| {
                 let mut payload = std::mem::replace(&mut partial.payload, Buf::zeroed(0));
                 payload.advance(partial.received);
                 payload
@@ -95,7 +95,7 @@ impl PacketReader {
     pub fn on_received(&mut self, batch: RxBatch, bytes: usize) {
         let RxBatch { direct, mut staging } = batch;
         let mut rest = bytes;
-        if let (Some(mut payload), Some(partial)) = (direct, &mut self.open) {
+        if let (Some(mut payload), Some(partial)) = (direct, &mut self.partial) {
             let taken = rest.min(payload.len());
             let len = partial.received + payload.len();
             payload.widen();
@@ -112,23 +112,23 @@ impl PacketReader {
 
     /// The next complete packet, with its volume number.
     pub fn next(&mut self, pool: &Pool) -> Result<Option<(u16, Packet)>, StreamError> {
-        if self.open.is_none() {
+        if self.partial.is_none() {
             match self.decode_header(pool)? {
-                HeaderProgress::No => return Ok(None),
+                HeaderProgress::Incomplete => return Ok(None),
                 HeaderProgress::Meta(volume, meta_packet) => {
                     return Ok(Some((volume, Packet::Meta(meta_packet))));
                 }
-                HeaderProgress::Data(partial) => self.open = Some(partial),
+                HeaderProgress::Data(partial) => self.partial = Some(partial),
             }
         }
-        if let (Some(partial), Some(staging)) = (&mut self.open, &self.staging) {
+        if let (Some(partial), Some(staging)) = (&mut self.partial, &self.staging) {
             let take = (self.end - self.start).min(partial.payload.len() - partial.received);
             let staged = &staging[self.start..self.start + take];
             partial.payload[partial.received..partial.received + take].copy_from_slice(staged);
             partial.received += take;
             self.start += take;
         }
-        let Some(partial) = self.open.take_if(|partial| partial.received == partial.payload.len()) else {
+        let Some(partial) = self.partial.take_if(|partial| partial.received == partial.payload.len()) else {
             return Ok(None);
         };
         if !partial.digest.is_empty() && !self.is_digest_valid(&partial) {
@@ -145,18 +145,20 @@ impl PacketReader {
     }
 
     fn decode_header(&mut self, pool: &Pool) -> Result<HeaderProgress, StreamError> {
-        let Some(staging) = &self.staging else { return Ok(HeaderProgress::No) };
+        let Some(staging) = &self.staging else { return Ok(HeaderProgress::Incomplete) };
         let bytes = &staging[self.start..self.end];
-        let Some((header, rest)) = bytes.split_at_checked(self.dialect.header_len()) else {
-            return Ok(HeaderProgress::No);
+        let Some((header, rest)) = bytes.split_at_checked(self.wire_format.header_len()) else {
+            return Ok(HeaderProgress::Incomplete);
         };
-        let frame = Frame::decode(&self.dialect, self.socket, header)?;
-        let Some((head, _)) = rest.split_at_checked(frame.head_len()) else { return Ok(HeaderProgress::No) };
+        let frame = Frame::decode(&self.wire_format, self.socket, header)?;
+        let Some((head, _)) = rest.split_at_checked(frame.head_len()) else {
+            return Ok(HeaderProgress::Incomplete);
+        };
         let len = header.len() + head.len();
-        let begun = if self.socket == SocketKind::Meta {
+        let progress = if self.socket == SocketKind::Meta {
             HeaderProgress::Meta(frame.volume, MetaPacket::decode(&frame, head)?)
         } else {
-            let packet = DataPacket::decode(&self.dialect, &frame, head)?;
+            let packet = DataPacket::decode(&self.wire_format, &frame, head)?;
             let digest = head[frame.fixed_len as usize..].to_vec();
             HeaderProgress::Data(PartialPacket {
                 frame,
@@ -167,11 +169,11 @@ impl PacketReader {
             })
         };
         self.start += len;
-        Ok(begun)
+        Ok(progress)
     }
 
     fn is_digest_valid(&self, partial: &PartialPacket) -> bool {
-        match self.dialect.integrity {
+        match self.wire_format.integrity {
             Some(algorithm) if carries_data(&partial.packet) => {
                 algorithm.digest(&partial.payload)[..] == partial.digest[..]
             }
@@ -182,14 +184,14 @@ impl PacketReader {
     /// Whether a large payload is being received directly into its buffer.
     #[cfg(test)]
     fn is_direct(&self) -> bool {
-        self.open.as_ref().is_some_and(|partial| partial.payload.len() - partial.received >= 16 << 10)
+        self.partial.as_ref().is_some_and(|partial| partial.payload.len() - partial.received >= 16 << 10)
     }
 }
 
 /// The queue of outgoing data.
 #[derive(Default)]
 pub struct PacketWriter {
-    /// The last batch still accepts packets.
+    /// The batches to send. Only the last one still accepts packets.
     waiting: VecDeque<TxBatch>,
     /// An empty batch for reuse.
     spare_batches: Vec<TxBatch>,
@@ -197,7 +199,7 @@ pub struct PacketWriter {
 }
 
 impl PacketWriter {
-    fn open(&mut self) -> &mut TxBatch {
+    fn open_batch(&mut self) -> &mut TxBatch {
         if self.waiting.back().is_none_or(|batch| batch.is_full(SEND_MAX)) {
             let batch = self.spare_batches.pop().unwrap_or_default();
             self.waiting.push_back(batch);
@@ -208,7 +210,7 @@ impl PacketWriter {
 
     /// Queues raw bytes.
     pub fn queue_raw_bytes(&mut self, bytes: &[u8]) {
-        self.open().put(bytes);
+        self.open_batch().put(bytes);
     }
 
     /// Queues a packet for the data socket.
@@ -237,7 +239,7 @@ impl PacketWriter {
             payload_digest.or(digest.as_deref()).unwrap_or_default(),
             &mut head,
         )?;
-        let batch = self.open();
+        let batch = self.open_batch();
         batch.put(bytes);
         for buf in payload {
             let (index, len) = (batch.bufs.len() as u32, buf.len());
@@ -257,7 +259,7 @@ impl PacketWriter {
     ) -> Result<(), WireError> {
         let mut head = std::mem::take(&mut self.head);
         let bytes = packet.encode(format, volume, &mut head)?;
-        self.open().put(bytes);
+        self.open_batch().put(bytes);
         self.head = head;
         Ok(())
     }
@@ -294,7 +296,7 @@ mod tests {
 
     use super::*;
 
-    fn dialect() -> WireFormat {
+    fn wire_format() -> WireFormat {
         WireFormat::new(ProtocolVersion::MAX, Features::ALL).with_integrity(Algorithm::from_name("crc32c"))
     }
 
@@ -329,11 +331,11 @@ mod tests {
                 Bufs::from_iter([Buf::copy_of(&vec![sector as u8; bytes as usize])])
             };
             let packet = if bytes == 0 { DataPacket::UnplugRemote } else { write(sector, bytes) };
-            writer.queue_data_packet(&dialect(), 3, &packet, payload).unwrap();
+            writer.queue_data_packet(&wire_format(), 3, &packet, payload).unwrap();
         }
         let stream = wire(&mut writer);
         for piece in [1_usize, 7, 4096, 65_536, 3 << 20] {
-            let mut reader = PacketReader::new(SocketKind::Data, dialect());
+            let mut reader = PacketReader::new(SocketKind::Data, wire_format());
             let (mut at, mut found, mut direct) = (0, Vec::new(), false);
             // Feeding the whole stream one byte at a time would take too long.
             let end = if piece < 100 { 6000 } else { stream.len() };
@@ -369,11 +371,11 @@ mod tests {
         let pool = Pool::default();
         let mut writer = PacketWriter::default();
         writer
-            .queue_data_packet(&dialect(), 0, &write(8, 512), Bufs::from_iter([Buf::copy_of(&[7; 512])]))
+            .queue_data_packet(&wire_format(), 0, &write(8, 512), Bufs::from_iter([Buf::copy_of(&[7; 512])]))
             .unwrap();
         let mut stream = wire(&mut writer);
         *stream.last_mut().unwrap() ^= 1;
-        let mut reader = PacketReader::new(SocketKind::Data, dialect());
+        let mut reader = PacketReader::new(SocketKind::Data, wire_format());
         let mut buffers = reader.receive_buffers(&pool);
         buffers.staging[..stream.len()].copy_from_slice(&stream);
         reader.on_received(buffers, stream.len());

@@ -72,7 +72,7 @@ impl ReplicationEngine {
     }
 
     /// Runs a handler, and calls `then` with its exit code on the reactor thread.
-    pub fn help(
+    pub fn run_handler(
         &self,
         name: &'static str,
         minor: u32,
@@ -121,10 +121,10 @@ impl ReplicationEngine {
 
     /// Runs a handler and ignores its result.
     pub fn spawn_handler(&self, name: &'static str, minor: u32) {
-        self.help(name, minor, |_, _| ());
+        self.run_handler(name, minor, |_, _| ());
     }
 
-    /// Fences the peer that a primary has lost. I/O resumes once that is safe.
+    /// Fences the peer after a primary has lost its connection. I/O resumes once it is safe to continue alone.
     pub fn fence_peer(&mut self, key: u32, minor: u32) {
         let guarded = self.resources.get(key as usize).is_some_and(EngineResource::is_guarded);
         // All volumes lose the peer together, and the handler runs once for the resource.
@@ -169,17 +169,17 @@ impl ReplicationEngine {
             return then(self, false);
         }
         resource.fencing_since = since;
-        self.help("fence-peer", minor, move |engine, code| {
+        self.run_handler("fence-peer", minor, move |engine, code| {
             let Some(resource) = engine.resources.get_mut(key as usize) else { return then(engine, false) };
             resource.fencing_since.take_if(|running| Some(*running) == since);
             let fenced = FencePeerResult::of(code, &resource.disk_states());
-            // Ignore the result if the peer has reconnected since. It may have caught up and been lost again, in which case
-            // another handler runs.
-            let decides = is_unguarded && Some(resource.since) == since;
+            // Ignore the result if the peer has reconnected since the handler started. The peer may have caught up and been lost
+            // again, in which case another handler runs.
+            let is_authoritative = is_unguarded && Some(resource.since) == since;
             resource.has_fenced |=
                 !matches!(fenced, FencePeerResult::PeerIsPrimary | FencePeerResult::Failed);
             match fenced {
-                _ if !decides => {}
+                _ if !is_authoritative => {}
                 FencePeerResult::PeerIsInconsistent => {
                     engine.with_state_machine(key, replicator_peer::ReplicatedResource::mark_peer_inconsistent);
                 }
@@ -201,7 +201,7 @@ impl ReplicationEngine {
             engine.unfence_peer(key, minor);
             then(
                 engine,
-                decides
+                is_authoritative
                     && matches!(
                         fenced,
                         FencePeerResult::PeerIsInconsistent | FencePeerResult::PeerIsOutdated
@@ -227,7 +227,7 @@ impl ReplicationEngine {
             return;
         }
         (resource.has_fenced, resource.may_have_fenced) = (false, false);
-        self.help("unfence-peer", minor, move |engine, code| {
+        self.run_handler("unfence-peer", minor, move |engine, code| {
             if code == Some(0) {
                 return;
             }
@@ -265,7 +265,7 @@ impl ReplicationEngine {
         let state = self.resources.get(key as usize).and_then(|r| r.state_machine.state(volume));
         let is_source = state.is_some_and(|s| s.disk == DiskState::UpToDate);
         let name = if is_source { "before-resync-source" } else { "before-resync-target" };
-        self.help(name, minor, move |engine, code| {
+        self.run_handler(name, minor, move |engine, code| {
             // As in DRBD, exit code 3 on the source means that the tools do not know this handler.
             if code == Some(0) || is_source && code == Some(3) {
                 return engine.with_state_machine(key, |m, cx| m.allow_resync_start(cx, volume));

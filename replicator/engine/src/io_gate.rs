@@ -49,8 +49,8 @@ impl GatedVolume {
         self.gate.is_open()
     }
 
-    /// Opens or closes the gate, and returns whether its state changed. The gate stays closed until all earlier requests have
-    /// failed, because one of them could overwrite newer data. Handles from before a close stay invalid.
+    /// Opens or closes the gate, and returns whether its state changed. A closed gate reopens only after all earlier requests have
+    /// failed, because one of them could overwrite newer data. Handles that were opened before the gate closed stay invalid.
     pub fn set_open(&self, open: bool) -> bool {
         let mut transitions = self.epoch.lock().unwrap_or_else(PoisonError::into_inner);
         if self.gate.is_open() == open || open && self.has_requests_in_transit.load(Ordering::Acquire) {

@@ -18,7 +18,7 @@
 //! | [`local_disk`] | opening a block device or an image file |
 //! | `sector_emulation` | 512-byte sectors on a disk with larger ones |
 //! | `disk_watch` | disks that hang or are replaced |
-//! | `revisions` | disks that were rolled back to a snapshot |
+//! | `rollback_detection` | disks that were rolled back to a snapshot |
 //! | `requests` | the drbdsetup requests |
 //! | `options` | translation of drbd.conf options for the state machine, and changes at run time |
 //! | `admin_actions` | administrative actions on a device, and their waiting callers |
@@ -42,9 +42,9 @@ pub mod api;
 mod backing;
 mod bulk_reads;
 pub mod cluster;
-mod complaint;
 mod config_journal;
 mod connection;
+mod disconnect_cause;
 mod disk_watch;
 mod divergence;
 mod dual_primary_grant;
@@ -66,7 +66,7 @@ mod requests;
 mod resize;
 mod resource;
 mod resync_after;
-mod revisions;
+mod rollback_detection;
 mod sector_emulation;
 pub mod show;
 mod sockets;

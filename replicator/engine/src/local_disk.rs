@@ -47,8 +47,10 @@ pub fn open(
             None => FileDevice::open(path, options.clone()),
         };
         match opened {
-            Err(FileError::BlockSize { device_block_bytes: own, .. }) if own > options.block_bytes => {
-                options.block_bytes = own;
+            Err(FileError::BlockSize { device_block_bytes, .. })
+                if device_block_bytes > options.block_bytes =>
+            {
+                options.block_bytes = device_block_bytes;
             }
             Err(FileError::InUse { .. }) if Instant::now() < deadline => std::thread::sleep(RETRY_DELAY),
             result => return result,
@@ -56,8 +58,8 @@ pub fn open(
     }
 }
 
-/// Opens an image file a second time, for reads of whole 4 KiB blocks that bypass the page cache. `None` for a block device, which
-/// needs none, and on a file system without direct I/O.
+/// Opens an image file a second time, for reads of whole 4 KiB blocks that bypass the page cache. Returns `None` for a block
+/// device, which already uses direct I/O, and if the file system does not support direct I/O.
 pub(crate) fn open_uncached(path: &Path) -> Option<FileDevice> {
     let options = FileOptions {
         direct: true,
@@ -69,9 +71,9 @@ pub(crate) fn open_uncached(path: &Path) -> Option<FileDevice> {
     path.is_file().then(|| FileDevice::open(path, options).ok())?
 }
 
-/// Clears the error state from an earlier use of the disk, in which every flush fails. The replicator need not remember the lost
-/// writes, because the activity log or the peer's bitmap covers them. `blocking` is a channel to `device`, and `file` is the same
-/// device if it is local.
+/// Clears an error state that an earlier use of the disk left behind. In that state, every flush fails. The replicator need not
+/// remember the lost writes, because the activity log or the peer's bitmap covers them. `blocking` is a channel to `device`, and
+/// `file` is the same device if it is local.
 ///
 /// # Errors
 /// The disk still fails.

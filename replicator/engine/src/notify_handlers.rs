@@ -32,7 +32,7 @@ impl ReplicationEngine {
             return;
         }
         let rest = names.split_off(1);
-        self.help(names[0], minor, move |engine, _| engine.run_handlers_in_order(minor, rest));
+        self.run_handler(names[0], minor, move |engine, _| engine.run_handlers_in_order(minor, rest));
     }
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use replicator_conf::HostAddress;
 use replicator_conf::options::{
-    DiskOptions, Fencing as Wanted, NetOptions, OnCongestion, OnNoDataAccessible, OptionSpec, Protocol,
+    DiskOptions, Fencing, NetOptions, OnCongestion, OnNoDataAccessible, OptionSpec, Protocol,
     ResourceOptions, ignored_reason,
 };
 use replicator_conf::request::{OptionChanges, ReplicatorRequest};
@@ -27,9 +27,9 @@ pub(crate) fn volume_config(
     net: Option<&NetOptions>,
 ) -> VolumeConfig {
     let fencing = match disk.fencing {
-        Wanted::DontCare => FencingPolicy::DontCare,
-        Wanted::ResourceOnly => FencingPolicy::ResourceOnly,
-        Wanted::ResourceAndStonith => FencingPolicy::ResourceAndStonith,
+        Fencing::DontCare => FencingPolicy::DontCare,
+        Fencing::ResourceOnly => FencingPolicy::ResourceOnly,
+        Fencing::ResourceAndStonith => FencingPolicy::ResourceAndStonith,
     };
     let rules = StateRules {
         fencing,
@@ -90,7 +90,8 @@ pub(crate) fn check_protocol(options: &NetOptions) -> Result<(), RequestRefusal>
     Ok(())
 }
 
-/// Refuses digests that are not implemented, with DRBD's error numbers. Those of `old` may have come from the peer, and are not checked.
+/// Refuses digests that are not implemented, with DRBD's error numbers. A digest that `old` already has is not checked, because the
+/// peer may have set it.
 pub(crate) fn check_algorithms(new: &NetOptions, old: &NetOptions) -> Result<(), RequestRefusal> {
     for (number, option, name, before) in [
         (141, "data-integrity-alg", &new.data_integrity_alg, &old.data_integrity_alg),
@@ -112,7 +113,8 @@ pub(crate) fn check_algorithms(new: &NetOptions, old: &NetOptions) -> Result<(),
     Ok(())
 }
 
-/// The same request without a `verify-alg` or `csums-alg` that is not implemented. Older releases accepted those and replicated.
+/// Returns `request` with any unimplemented `verify-alg` or `csums-alg` removed. Older releases accepted such digests and still
+/// replicated.
 pub(crate) fn without_unknown_digests(request: &ReplicatorRequest) -> ReplicatorRequest {
     let mut request = request.clone();
     if let ReplicatorRequest::Connect { resource, options, .. } = &mut request {
@@ -181,7 +183,7 @@ impl ReplicationEngine {
     pub fn change_disk_options(&mut self, minor: u32, changes: &OptionChanges) -> Result<(), RequestRefusal> {
         let (key, number) = self.find_minor(minor)?;
         let volume = self.resources.get(key as usize).and_then(|r| r.volumes.get(&number));
-        let volume = volume.ok_or_else(RequestRefusal::minor)?;
+        let volume = volume.ok_or_else(RequestRefusal::unknown_minor)?;
         if volume.disk.is_none() {
             return Err(RequestRefusal::new(138, "Device does not have a disk-config".into()).at(minor));
         }
@@ -195,7 +197,7 @@ impl ReplicationEngine {
         let before = is_guarded(self);
         self.configure(minor, &options)?;
         if is_guarded(self) != before {
-            self.guard(key);
+            self.apply_guard(key);
         }
         Ok(())
     }
@@ -206,7 +208,7 @@ impl ReplicationEngine {
         changes: &OptionChanges,
     ) -> Result<(), RequestRefusal> {
         let key = self.find(name)?;
-        let resource = self.resources.get_mut(key as usize).ok_or_else(RequestRefusal::minor)?;
+        let resource = self.resources.get_mut(key as usize).ok_or_else(RequestRefusal::unknown_minor)?;
         resource.options.apply(changes).map_err(invalid_option)?;
         resource.configure();
         let set = resource.options.differences_from(&ResourceOptions::default());
@@ -223,8 +225,8 @@ impl ReplicationEngine {
     ) -> Result<(), RequestRefusal> {
         let key = self.find_connection((socket_address(local)?, socket_address(peer)?))?;
         let now = self.now;
-        let resource = self.resources.get_mut(key as usize).ok_or_else(RequestRefusal::minor)?;
-        let Some(connection) = &mut resource.connection else { return Err(RequestRefusal::minor()) };
+        let resource = self.resources.get_mut(key as usize).ok_or_else(RequestRefusal::unknown_minor)?;
+        let Some(connection) = &mut resource.connection else { return Err(RequestRefusal::unknown_minor()) };
         let mut options = connection.options.clone();
         options.apply(changes).map_err(invalid_option)?;
         check_protocol(&options)?;

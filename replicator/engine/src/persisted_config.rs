@@ -218,7 +218,7 @@ impl PersistedConfig {
                 all.retain(|r| !matches!(r, ReplicatorRequest::Device { minor: other, .. } if other == minor));
             }
             ReplicatorRequest::ResourceOptions { .. } | ReplicatorRequest::DiskOptions { .. } | ReplicatorRequest::NetOptions { .. } => {
-                all.iter_mut().for_each(|recorded| change(recorded, request));
+                all.iter_mut().for_each(|recorded| apply_option_changes(recorded, request));
             }
             ReplicatorRequest::Down { resource } | ReplicatorRequest::DelResource { resource } => self.remove_resource(resource),
             ReplicatorRequest::DelMinor { minor: deleted } => all.retain(|r| {
@@ -254,7 +254,7 @@ impl PersistedConfig {
 }
 
 /// Applies the option changes in `update` to `recorded`. The values are valid, because the engine has accepted them.
-fn change(recorded: &mut ReplicatorRequest, update: &ReplicatorRequest) {
+fn apply_option_changes(recorded: &mut ReplicatorRequest, update: &ReplicatorRequest) {
     let applied = match (recorded, update) {
         (
             ReplicatorRequest::NewResource { resource, options },
@@ -265,9 +265,9 @@ fn change(recorded: &mut ReplicatorRequest, update: &ReplicatorRequest) {
             ReplicatorRequest::DiskOptions { minor: wanted, changes },
         ) if minor == wanted => {
             // These options apply only when the disk is attached.
-            let (size, parts) = (options.size_sectors, options.max_bio_bvecs);
+            let (size, max_bio_bvecs) = (options.size_sectors, options.max_bio_bvecs);
             let result = options.apply(changes);
-            (options.size_sectors, options.max_bio_bvecs) = (size, parts);
+            (options.size_sectors, options.max_bio_bvecs) = (size, max_bio_bvecs);
             result
         }
         (

@@ -29,7 +29,7 @@ impl ReplicationEngine {
 
     fn status(&mut self, name: &str) -> Result<String, RequestRefusal> {
         let key = self.find(name).map_err(|_| RequestRefusal::status_unknown_resource(name))?;
-        let resource = self.build_resource_status(key).ok_or_else(RequestRefusal::minor)?;
+        let resource = self.build_resource_status(key).ok_or_else(RequestRefusal::unknown_minor)?;
         Ok(show::status(&resource, StatusStyle::default()))
     }
 
@@ -54,7 +54,7 @@ impl ReplicationEngine {
             return Ok(None);
         }
         let (key, number) = self.find_minor(minor)?;
-        let resource = self.resources.get(key as usize).ok_or_else(RequestRefusal::minor)?;
+        let resource = self.resources.get(key as usize).ok_or_else(RequestRefusal::unknown_minor)?;
         let state = state_of(resource, number);
         let generations = || {
             let uuids = resource.state_machine.uuids(number);

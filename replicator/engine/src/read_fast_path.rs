@@ -23,7 +23,7 @@ use slab::Slab;
 
 use crate::cluster::ClusterInterface;
 
-/// Writes are counted per piece of the device. Many pieces share a slot.
+/// Writes are counted per region of the device. Many regions share a slot.
 const REGION_BYTES: u64 = 64 << 10;
 const SLOTS: u64 = 1024;
 /// A slot's upper half counts all writes ever started, and its lower half counts those in flight.
@@ -31,8 +31,9 @@ const WRITE_STARTED_INCREMENT: u64 = 1 << 32;
 
 /// The state that the replicator's thread shares with the reader threads.
 struct FastPathShared {
-    /// How much of the disk may be read. `changes` counts its changes.
+    /// How many bytes of the disk the fast path may read.
     readable_bytes: AtomicU64,
+    /// Incremented whenever `readable_bytes` changes.
     changes: AtomicU64,
     slots: Box<[AtomicU64]>,
     /// Replies must wait while the node has no valid lease.
@@ -62,7 +63,7 @@ impl FastPathShared {
     fn slots(&self, request: &Request) -> impl Iterator<Item = &AtomicU64> {
         let first = request.offset / REGION_BYTES;
         let end = request.offset.saturating_add(request.len).div_ceil(REGION_BYTES);
-        (first..end.min(first + SLOTS)).map(|piece| &self.slots[(piece % SLOTS) as usize])
+        (first..end.min(first + SLOTS)).map(|region| &self.slots[(region % SLOTS) as usize])
     }
 
     /// A version number that changes whenever the range of `read` is affected. `None` if the disk may not have the current data.
@@ -129,7 +130,8 @@ impl FastPathDevice {
         self.shared.is_guarded.store(guarded, SeqCst);
     }
 
-    /// Marks the start of a request: an application's, which lasts until it is completed, or one to the disk.
+    /// Marks the start of an application request or a disk request. If it changes data, overlapping reads take the slow path until
+    /// `on_request_end`.
     pub fn on_request_start(&self, request: &Request) {
         if changes_data(request) {
             self.shared
@@ -149,7 +151,7 @@ impl FastPathDevice {
         self.shared.in_flight.iter().map(|group| group.load(Relaxed)).sum()
     }
 
-    /// Whether a read is in flight that began before the last call that returned false.
+    /// Whether any read from the older group is still in flight. If none is, the two groups swap roles.
     pub fn has_old_reads(&self) -> bool {
         let old = self.shared.current_group.load(Relaxed) ^ 1;
         let has_old = self.shared.in_flight[old].load(Relaxed) > 0;
@@ -212,7 +214,8 @@ struct FastPathReader {
     replicator: Rc<dyn Channel>,
     disk: RefCell<Option<Rc<AbortableChannel>>>,
     disk_number: Cell<u64>,
-    /// The thread does not always respond to notifications, so it must not open the disk, which it could keep after a detach.
+    /// The thread does not always respond to notifications, so it must not open the disk: it might keep the disk open after a
+    /// detach.
     may_miss_notifications: Cell<bool>,
     /// Reads in flight, each with the version that it saw and its group.
     reads: RefCell<Slab<(Request, u64, usize)>>,
@@ -253,7 +256,7 @@ impl Channel for FastPathChannel {
         let Some((version, disk)) = version.and_then(|version| Some((version, reader.disk()?))) else {
             return reader.replicator.submit(request);
         };
-        // Use a separate request, because a third frame on the caller's would need an allocation.
+        // Use a separate request, because a third completion frame on the caller's request would need an allocation.
         let mut read = Request::new(Op::Read, request.offset, request.len);
         read.bufs = std::mem::take(&mut request.bufs);
         let group = reader.shared.current_group.load(Relaxed);

@@ -21,7 +21,7 @@ use crate::options::without_unknown_digests;
 use crate::persisted_config::{PersistedConfig, PersistedConnection, PersistedVolume};
 use crate::requests::{DeferredReply, RequestOutcome, RequestRefusal};
 use crate::resize::{self, PeerGrowthReceiver};
-use crate::revisions::RevisionStore;
+use crate::rollback_detection::RevisionStore;
 use crate::suspensions::CallingProcess;
 use crate::{api, show};
 
@@ -97,7 +97,7 @@ impl Replicator {
         let (devices, event_log) = (Arc::clone(registry), Arc::new(EventLog::new()));
         let log = Arc::clone(&event_log);
         let callbacks = (handler, Arc::clone(&cluster));
-        let (growth_sender, peer_growth_events) = resize::grown();
+        let (growth_sender, peer_growth_events) = resize::peer_growth_channel();
         let config = Arc::<Mutex<PersistedConfig>>::default();
         let revisions = Arc::<RevisionStore>::default();
         let stores = (Arc::clone(&config), Arc::clone(&revisions));
@@ -169,14 +169,14 @@ impl Replicator {
         if reply.code == 0 {
             self.persisted_config_mut().record_request(request);
         }
-        // A rollback may follow immediately.
+        // Write the revision records now, because the disk may be rolled back immediately after these requests.
         if matches!(
             request,
             ReplicatorRequest::Down { .. }
                 | ReplicatorRequest::Detach { .. }
                 | ReplicatorRequest::Device { action: DeviceAction::ResumeIo, .. }
         ) {
-            self.revisions.record();
+            self.revisions.flush();
         }
         reply
     }
@@ -271,7 +271,7 @@ impl Replicator {
         if forced.code != 0 || is_gone() {
             return forced;
         }
-        // If the engine is gone, so is its use of the disk.
+        // An engine that has stopped no longer uses the disk.
         let _ = self.engine.call(ENGINE_CALL_TIMEOUT, move |engine: &mut ReplicationEngine| {
             engine.refresh_now();
             engine.abandon_hung_disk(minor);
@@ -298,23 +298,26 @@ impl Replicator {
             reply
         };
         let name = name.to_owned();
-        let leave = || {
+        let disconnect = || {
             let name = name.clone();
             self.wait(SLOW_OPERATION_TIMEOUT, move |engine| engine.disconnect_for_down(&name))
         };
-        let steps =
-            devices.iter().map(demote).chain(std::iter::once_with(leave)).chain(devices.iter().map(detach));
+        let steps = devices
+            .iter()
+            .map(demote)
+            .chain(std::iter::once_with(disconnect))
+            .chain(devices.iter().map(detach));
         for reply in steps {
             if reply.code != 0 {
                 return reply;
             }
         }
-        let forget = move |engine: &mut ReplicationEngine| {
+        let remove = move |engine: &mut ReplicationEngine| {
             let done = engine.remove_resource(&name);
             engine.emit_state_changes();
             done
         };
-        match self.engine.call(ENGINE_CALL_TIMEOUT, forget) {
+        match self.engine.call(ENGINE_CALL_TIMEOUT, remove) {
             Ok(Ok(())) => crate::requests::ok(String::new()),
             Ok(Err(refused)) => refused.to_reply(),
             Err(_) => timeout_reply(),
@@ -339,7 +342,7 @@ impl Replicator {
                 );
             }
         }
-        self.revisions.record();
+        self.revisions.flush();
     }
 
     /// The state of all resources, or `None` if the engine does not reply in time.
@@ -417,8 +420,8 @@ impl Replicator {
         self.engine.call(ENGINE_CALL_TIMEOUT, move |engine| engine.mark_as_service(&name, has_peer)).ok()
     }
 
-    /// Whether a resource is waiting for a cluster verdict and has the data to continue. There is no timeout, because either
-    /// guess is harmful.
+    /// Whether a resource is waiting for a cluster verdict and has the data to continue. There is no timeout, because a wrong
+    /// answer is harmful in either direction.
     pub fn awaits_cluster_verdict(&self, resource: &str) -> bool {
         loop {
             let name = resource.to_owned();
@@ -450,11 +453,11 @@ impl Replicator {
         let config = &self.with_unidentified_services_demoted(config);
         let until = Instant::now() + KERNEL_RELEASE_TIMEOUT;
         {
-            let mut own = self.persisted_config_mut();
-            own.disk_bytes.clone_from(&config.disk_bytes);
+            let mut persisted = self.persisted_config_mut();
+            persisted.disk_bytes.clone_from(&config.disk_bytes);
             // The engine picks these up when it creates the device and the connection.
-            own.suspensions.clone_from(&config.suspensions);
-            own.dual_primary_grants.clone_from(&config.dual_primary_grants);
+            persisted.suspensions.clone_from(&config.suspensions);
+            persisted.dual_primary_grants.clone_from(&config.dual_primary_grants);
         }
         let repromote = |minor: u32, peer| {
             let call = move |engine: &mut ReplicationEngine| engine.schedule_repromotion(minor, peer);
@@ -469,9 +472,11 @@ impl Replicator {
                 volume.disk.is_some_and(|(.., options)| options.fencing == Fencing::ResourceAndStonith)
             };
             config.connection(resource).is_some_and(|connection| {
-                let two = connection.options.allow_two_primaries
+                let two_primaries = connection.options.allow_two_primaries
                     || config.dual_primary_grants.contains_key(resource);
-                (two || config.volumes(resource).iter().any(fences) || self.cluster.is_service(resource))
+                (two_primaries
+                    || config.volumes(resource).iter().any(fences)
+                    || self.cluster.is_service(resource))
                     && self.cluster.has_peer(resource, connection.peer)
             })
         };
@@ -483,7 +488,8 @@ impl Replicator {
             ReplicatorRequest::NewMinor { resource, minor, .. } => {
                 let reply = self.retry_call_until(request, until);
                 if config.is_primary(*minor) && !is_guarded(resource) {
-                    // Application requests resume as soon as the device has its disk, and must wait.
+                    // Applications resend their requests as soon as the device has its disk. These requests must wait for the
+                    // promotion.
                     repromote(*minor, PeerConsultation::ConnectionNotStarted);
                 }
                 reply
@@ -533,8 +539,8 @@ impl Replicator {
 }
 
 impl Replicator {
-    /// Leaves the promotion of a service to its agent if its peer cannot be identified. The cluster may have promoted that
-    /// peer, and only the guard would prevent a second primary.
+    /// Returns `config` with every service demoted whose peer cannot be identified, so that the resource agent decides on the
+    /// promotion. The cluster may have promoted that peer, and only the guard would prevent a second primary.
     fn with_unidentified_services_demoted(&self, config: &PersistedConfig) -> PersistedConfig {
         let mut demoted = config.clone();
         for (name, _) in config.resources() {

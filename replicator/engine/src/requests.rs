@@ -21,7 +21,7 @@ use crate::resource::{EngineResource, EngineVolume};
 /// Why a request was refused: DRBD's error number, exit code and message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RequestRefusal {
-    /// The affected object, or `??` in the cases in which DRBD prints that.
+    /// The affected object, or `??` where DRBD prints `??`.
     subject: String,
     number: i32,
     exit: u8,
@@ -33,7 +33,7 @@ impl RequestRefusal {
         RequestRefusal { subject: "??".into(), number, exit: 10, message }
     }
 
-    pub fn minor() -> RequestRefusal {
+    pub fn unknown_minor() -> RequestRefusal {
         RequestRefusal::new(127, "Device minor not allocated".into())
     }
 
@@ -41,8 +41,8 @@ impl RequestRefusal {
         RequestRefusal::new(124, "Device is attached to a disk (use detach first)".into())
     }
 
-    pub fn of(self, what: impl fmt::Display) -> RequestRefusal {
-        RequestRefusal { subject: what.to_string(), ..self }
+    pub fn of(self, subject: impl fmt::Display) -> RequestRefusal {
+        RequestRefusal { subject: subject.to_string(), ..self }
     }
 
     /// The error that `status` reports for an unknown resource.
@@ -156,7 +156,7 @@ impl ReplicationEngine {
         let volumes = self.resources.iter().flat_map(|(key, r)| r.volumes.values().map(move |v| (key, v)));
         let found =
             volumes.into_iter().find(|(_, v)| v.minor == minor).map(|(key, v)| (key as u32, v.number));
-        found.ok_or_else(|| RequestRefusal::minor().of(minor))
+        found.ok_or_else(|| RequestRefusal::unknown_minor().of(minor))
     }
 
     /// Executes a request that does not need to open a disk.
@@ -178,7 +178,7 @@ impl ReplicationEngine {
             ReplicatorRequest::Disconnect { local, peer, force } => {
                 self.disconnect(local, peer, *force).into()
             }
-            ReplicatorRequest::Device { minor, action } => self.device(*minor, action).into(),
+            ReplicatorRequest::Device { minor, action } => self.run_device_action(*minor, action).into(),
             ReplicatorRequest::Detach { minor, force } => self.detach(*minor, *force).into(),
             ReplicatorRequest::ResourceOptions { resource, changes } => {
                 self.change_resource_options(resource, changes).map(|()| String::new()).into()
@@ -231,14 +231,14 @@ impl ReplicationEngine {
             };
         }
         let Some(resource) = self.resources.get_mut(key as usize) else {
-            return Err(RequestRefusal::minor());
+            return Err(RequestRefusal::unknown_minor());
         };
         resource.state_machine.add(volume_config(number, &DiskOptions::default(), &resource.options, None));
         let state_machine = &resource.state_machine;
         let (Some(geometry), Some(features)) =
             (state_machine.geometry(number), state_machine.features(number))
         else {
-            return Err(RequestRefusal::minor());
+            return Err(RequestRefusal::unknown_minor());
         };
         let path = format!("/dev/drbd{minor}");
         let device = ServedDevice::new(&path, self.me.reactor(), geometry, features);
@@ -279,7 +279,7 @@ impl ReplicationEngine {
             &format!("drbd {name}"),
             options.differences_from(&NetOptions::default()),
         );
-        // An allowance for two primaries that the previous process had. A disconnect removes it.
+        // Restore the previous process's allowance for two primaries. A disconnect would have removed it.
         let grant = self
             .persisted_config()
             .dual_primary_grants
@@ -287,7 +287,7 @@ impl ReplicationEngine {
             .cloned()
             .filter(|_| !options.allow_two_primaries);
         let Some(resource) = self.resources.get_mut(key as usize) else {
-            return Err(RequestRefusal::minor());
+            return Err(RequestRefusal::unknown_minor());
         };
         if resource.has_net_config() {
             return Err(RequestRefusal::new(125, "Device has a net-config (use disconnect first)".into()));
@@ -304,8 +304,8 @@ impl ReplicationEngine {
         if let Some(listener) = old {
             self.close(listener);
         }
-        // The resource is guarded even if its address is unavailable, so its data must be in doubt from now on.
-        self.guard(key);
+        // The resource is guarded even if its address is unavailable, so from now on its data must count as possibly stale.
+        self.apply_guard(key);
         let listener = self.listen(key, local);
         let listener = listener.map_err(|e| {
             let reason = format!("Local address {local}: {e}");

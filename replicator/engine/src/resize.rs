@@ -23,8 +23,8 @@ use crate::requests::{RequestRefusal, ok};
 /// Timeout for reconnecting after the metadata has moved.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Primaries that have demoted in order to grow, by minor, with the deadline for regaining the role. `None` while the growth is
-/// in progress.
+/// The primaries that were demoted for a resize, by minor. Each has a deadline for regaining its role, which is `None` while the
+/// resize is in progress.
 #[derive(Default)]
 pub(crate) struct ResizingPrimaries(Mutex<BTreeMap<u32, Option<Instant>>>);
 
@@ -43,7 +43,7 @@ struct ResizeParameters {
     peer: PeerConsultation,
 }
 
-/// Reports devices whose peer's disk has grown, because this node's disk may have grown too.
+/// Reports that the peer's disk has grown. This node's disk may then have grown too.
 pub(crate) struct PeerGrowthSender(Sender<u32>);
 
 impl PeerGrowthSender {
@@ -56,7 +56,7 @@ impl PeerGrowthSender {
 /// The receiving end of `PeerGrowthSender`.
 pub(crate) struct PeerGrowthReceiver(Mutex<Option<Receiver<u32>>>);
 
-pub(crate) fn grown() -> (PeerGrowthSender, PeerGrowthReceiver) {
+pub(crate) fn peer_growth_channel() -> (PeerGrowthSender, PeerGrowthReceiver) {
     let (sender, receiver) = channel();
     (PeerGrowthSender(sender), PeerGrowthReceiver(Mutex::new(Some(receiver))))
 }
@@ -65,9 +65,9 @@ impl ReplicationEngine {
     /// Limits a device to this many sectors of its disks; 0 means no limit.
     pub fn limit(&mut self, minor: u32, sectors: u64) -> Result<(), RequestRefusal> {
         let (key, number) = self.find_minor(minor)?;
-        let resource = self.resources.get_mut(key as usize).ok_or_else(RequestRefusal::minor)?;
+        let resource = self.resources.get_mut(key as usize).ok_or_else(RequestRefusal::unknown_minor)?;
         let device = resource.state_machine.geometry(number).map_or(0, |geometry| geometry.size_bytes / 512);
-        let volume = resource.volumes.get_mut(&number).ok_or_else(RequestRefusal::minor)?;
+        let volume = resource.volumes.get_mut(&number).ok_or_else(RequestRefusal::unknown_minor)?;
         let capacity = volume.disk.as_ref().map_or(u64::MAX, |disk| disk.data_sectors);
         if sectors > capacity {
             let message =
@@ -157,7 +157,7 @@ impl Replicator {
         let found = config
             .resources()
             .find_map(|(name, _)| find_volume(name).map(|volume| (name.to_owned(), volume)));
-        let (name, volume) = found.ok_or_else(RequestRefusal::minor)?;
+        let (name, volume) = found.ok_or_else(RequestRefusal::unknown_minor)?;
         let Some((disk, meta_disk, _)) = volume.disk else {
             return Err(RequestRefusal::new(138, "Device does not have a disk-config".into()));
         };
@@ -190,12 +190,12 @@ impl Replicator {
         move_to_end: impl FnOnce() -> Result<(), RequestRefusal>,
     ) -> Result<(), RequestRefusal> {
         let resource_name = name.to_owned();
-        Self::done(
+        Self::reply_to_result(
             &self.wait(SLOW_OPERATION_TIMEOUT, move |engine| engine.disconnect_for_shutdown(&resource_name)),
         )?;
         // Force the detach regardless of the device's state, then wait for it to finish.
-        Self::done(&self.call_engine(&ReplicatorRequest::Detach { minor, force: true }))?;
-        Self::done(&self.call_engine(&ReplicatorRequest::Detach { minor, force: false }))?;
+        Self::reply_to_result(&self.call_engine(&ReplicatorRequest::Detach { minor, force: true }))?;
+        Self::reply_to_result(&self.call_engine(&ReplicatorRequest::Detach { minor, force: false }))?;
         let moved = move_to_end();
         // Restore the device even if the move failed.
         self.persisted_config_mut().dual_primary_grants.clone_from(&config.dual_primary_grants);
@@ -227,10 +227,10 @@ impl Replicator {
             }
         }
         moved?;
-        replies.iter().try_for_each(Self::done)
+        replies.iter().try_for_each(Self::reply_to_result)
     }
 
-    fn done(reply: &ReplicatorReply) -> Result<(), RequestRefusal> {
+    fn reply_to_result(reply: &ReplicatorReply) -> Result<(), RequestRefusal> {
         if reply.code == 0 { Ok(()) } else { Err(RequestRefusal::new(130, reply.stderr.trim().to_owned())) }
     }
 
@@ -248,7 +248,10 @@ impl Replicator {
         let bytes = move |engine: &mut ReplicationEngine| {
             let (key, number) = engine.find_minor(minor)?;
             let volume = engine.resources.get(key as usize).and_then(|r| r.volumes.get(&number));
-            volume.and_then(|v| v.disk.as_ref()).map(|disk| disk.bytes).ok_or_else(RequestRefusal::minor)
+            volume
+                .and_then(|v| v.disk.as_ref())
+                .map(|disk| disk.bytes)
+                .ok_or_else(RequestRefusal::unknown_minor)
         };
         self.engine
             .call(ENGINE_CALL_TIMEOUT, bytes)
@@ -271,26 +274,26 @@ impl Replicator {
 #[derive(Debug, thiserror::Error)]
 pub enum CapacityError {
     #[error(
-        "Low.dev. smaller than requested DRBD-dev. size: the disk holds {has} sectors, but the device has {device_sectors}; use a \
+        "Low.dev. smaller than requested DRBD-dev. size: the disk holds {capacity} sectors, but the device has {device_sectors}; use a \
          larger disk, or run `down` on both nodes and recreate the device"
     )]
-    SmallerThanDevice { has: u64, device_sectors: u64 },
+    SmallerThanDevice { capacity: u64, device_sectors: u64 },
     #[error(
-        "refusing to truncate a consistent device: it has {had} sectors of data, but the disk has shrunk and holds only {has}; restore \
+        "refusing to truncate a consistent device: it has {previous_sectors} sectors of data, but the disk has shrunk and holds only {capacity}; restore \
          the disk's original size"
     )]
-    WouldTruncate { has: u64, had: u64 },
+    WouldTruncate { capacity: u64, previous_sectors: u64 },
 }
 
 /// Checks that a disk is large enough for the device, which cannot shrink, and for the data that the disk itself held.
 pub fn check_disk_capacity(device_sectors: u64, disk: &DiskAttachment) -> Result<(), CapacityError> {
     let capacity = disk.data_sectors;
     if capacity < device_sectors {
-        return Err(CapacityError::SmallerThanDevice { has: capacity, device_sectors });
+        return Err(CapacityError::SmallerThanDevice { capacity, device_sectors });
     }
     let previous_sectors = disk.superblock.size_sectors;
     if capacity < previous_sectors && disk.superblock.flags.has(SuperblockFlags::CONSISTENT) {
-        return Err(CapacityError::WouldTruncate { has: capacity, had: previous_sectors });
+        return Err(CapacityError::WouldTruncate { capacity, previous_sectors });
     }
     Ok(())
 }

@@ -12,7 +12,7 @@ use replicator_cluster::ResourceGuard;
 use replicator_conf::options::{DiskOptions, ResourceOptions};
 use replicator_ondisk::{MetadataIo, MetadataIoId, MetadataIoKind, MetadataLayout, Superblock};
 use replicator_peer::state_rules::UNCONFIGURED_STATE;
-use replicator_peer::{CallContext, DiskToken, EngineAction, ReplicatedResource as Machine};
+use replicator_peer::{CallContext, DiskToken, EngineAction, ReplicatedResource};
 use replicator_snapshot::CowChannel;
 use replicator_wire::{ConnectionState, ReplicaState};
 
@@ -126,7 +126,7 @@ pub(crate) struct EngineVolume {
     pub is_forced: bool,
     /// Its index in the engine's table of devices.
     pub device_index: u32,
-    pub done: VolumeCounters,
+    pub counters: VolumeCounters,
     pub write_ordering: &'static str,
     pub last_peer_state: LastPeerState,
     /// The progress of a running resync.
@@ -159,7 +159,7 @@ impl EngineVolume {
             may_fence: false,
             is_forced: false,
             device_index: index,
-            done: VolumeCounters::default(),
+            counters: VolumeCounters::default(),
             write_ordering: "flush",
             last_peer_state: LastPeerState::default(),
             speed_meter: None,
@@ -180,7 +180,7 @@ impl Drop for EngineVolume {
 /// The engine's state for one resource.
 pub(crate) struct EngineResource {
     pub name: String,
-    pub state_machine: Machine,
+    pub state_machine: ReplicatedResource,
     pub volumes: BTreeMap<u16, EngineVolume>,
     pub connection: Option<PeerConnection>,
     pub waiters: Vec<(AwaitedResult, SyncSender<DeferredReply>)>,
@@ -219,7 +219,11 @@ enum DiskIoPurpose {
 
 impl ReplicationEngine {
     /// Calls a resource's state machine and schedules the execution of its outputs.
-    pub fn with_state_machine(&mut self, key: u32, call: impl FnOnce(&mut Machine, &mut CallContext<'_>)) {
+    pub fn with_state_machine(
+        &mut self,
+        key: u32,
+        call: impl FnOnce(&mut ReplicatedResource, &mut CallContext<'_>),
+    ) {
         let pool = self.ring.pool().clone();
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let mut cx = CallContext { now: self.now, entropy: &mut SystemEntropy, pool: &pool };
@@ -236,24 +240,24 @@ impl ReplicationEngine {
         while let Some(output) =
             self.resources.get_mut(key as usize).and_then(|r| r.state_machine.poll_output())
         {
-            self.execute_step(key, output);
+            self.execute_action(key, output);
         }
         if let Some(due) = self.resources.get(key as usize).and_then(|r| r.state_machine.next_deadline()) {
             self.next_deadline = self.next_deadline.min(due);
         }
     }
 
-    fn execute_step(&mut self, key: u32, output: EngineAction) {
+    fn execute_action(&mut self, key: u32, output: EngineAction) {
         match output {
             EngineAction::Disk { volume, token, request } => {
                 let (round, mut route) = (self.disk_watch.round, DiskRoute::Data);
-                if let Some(EngineVolume { done, read_path: fast_path, disk, reported_state, .. }) =
+                if let Some(EngineVolume { counters, read_path: fast_path, disk, reported_state, .. }) =
                     self.volume(key, volume)
                 {
                     fast_path.on_request_start(&request);
                     match request.op {
-                        Op::Read => done.read_bytes += request.len,
-                        Op::Write { .. } => done.written_bytes += request.len,
+                        Op::Read => counters.read_bytes += request.len,
+                        Op::Write { .. } => counters.written_bytes += request.len,
                         _ => {}
                     }
                     let verifies = matches!(
@@ -276,7 +280,7 @@ impl ReplicationEngine {
                     MetadataIoKind::Read(len) => {
                         Request::read(io.offset, Bufs::from_iter([self.ring.pool().get(len as usize)]))
                     }
-                    MetadataIoKind::Write(block) => durable(io.offset, &block[..]),
+                    MetadataIoKind::Write(block) => fua_write(io.offset, &block[..]),
                 };
                 self.submit_disk_request(
                     (key, volume),
@@ -286,13 +290,13 @@ impl ReplicationEngine {
                 );
             }
             EngineAction::Superblock { volume, number, superblock } => {
-                self.save(key, volume, number, &superblock);
+                self.write_superblock(key, volume, number, &superblock);
             }
             EngineAction::Data { volume, packet, payload } => {
-                self.count(key, volume, |done| done.sent_bytes += bytes(&payload));
+                self.count(key, volume, |counters| counters.sent_bytes += payload_bytes(&payload));
                 self.send_data_packet(key, volume, &packet, payload);
             }
-            EngineAction::Meta { volume, packet } => self.reply(key, volume, &packet),
+            EngineAction::Meta { volume, packet } => self.send_meta_packet(key, volume, &packet),
             EngineAction::Finish { volume, request, result } => {
                 self.volume(key, volume).inspect(|volume| volume.read_path.on_request_end(&request));
                 self.complete_user_request(key, request, result);
@@ -308,7 +312,7 @@ impl ReplicationEngine {
 
     pub fn count(&mut self, key: u32, volume: u16, count: impl FnOnce(&mut VolumeCounters)) {
         if let Some(volume) = self.volume(key, volume) {
-            count(&mut volume.done);
+            count(&mut volume.counters);
         }
     }
 
@@ -317,22 +321,22 @@ impl ReplicationEngine {
         let Some(layout) = volume.disk.as_ref().map(|disk| disk.layout) else { return };
         if matches!(io.kind, MetadataIoKind::Write(_)) {
             let log = layout.log..layout.log + layout.log_bytes();
-            let which = if log.contains(&io.offset) {
-                &mut volume.done.log_writes
+            let counter = if log.contains(&io.offset) {
+                &mut volume.counters.log_writes
             } else {
-                &mut volume.done.bitmap_writes
+                &mut volume.counters.bitmap_writes
             };
-            *which += 1;
+            *counter += 1;
         }
     }
 
-    fn save(&mut self, key: u32, volume: u16, number: u64, superblock: &Superblock) {
+    fn write_superblock(&mut self, key: u32, volume: u16, number: u64, superblock: &Superblock) {
         let Some(disk) = self.volume(key, volume).and_then(|v| v.disk.as_mut()) else { return };
         disk.revision = disk.revision.wrapping_add(1);
         disk.progress.first_write_round = None;
         let revision = disk.revision;
         let request =
-            durable(disk.layout.superblock, &Superblock { revision, ..*superblock }.encode(&disk.layout));
+            fua_write(disk.layout.superblock, &Superblock { revision, ..*superblock }.encode(&disk.layout));
         self.submit_disk_request(
             (key, volume),
             DiskIoPurpose::Superblock { number, revision },
@@ -387,9 +391,9 @@ impl ReplicationEngine {
 
     /// Passes completed disk requests to the state machines. Returns whether there were any.
     pub fn process_completions(&mut self) -> bool {
-        let done = self.disk_completions.take();
-        let any = !done.is_empty();
-        for (io, request) in done {
+        let completed = self.disk_completions.take();
+        let any = !completed.is_empty();
+        for (io, request) in completed {
             let Some(DiskIo { resource, volume, purpose, .. }) = self.ios.try_remove(io as usize) else {
                 continue;
             };
@@ -400,7 +404,8 @@ impl ReplicationEngine {
                 DiskIoPurpose::Data(token) => {
                     let extent = Request::new(request.op, request.offset, request.len);
                     self.with_state_machine(resource, |m, cx| m.disk_done(cx, volume, token, request));
-                    // Only after the state machine has seen the result, because an error must disable fast-path reads first.
+                    // End the request only after the state machine has seen the result, because an error must disable fast-path
+                    // reads first.
                     self.volume(resource, volume).inspect(|volume| volume.read_path.on_request_end(&extent));
                 }
                 DiskIoPurpose::Superblock { number, revision } => {
@@ -454,7 +459,7 @@ impl ReplicationEngine {
         let (catalog, me) = (self.snapshot_catalog.clone(), self.me.clone());
         let device = self.resources.get_mut(key as usize).and_then(|r| r.state_machine.geometry(volume));
         let device = device.map_or(0, |geometry| geometry.size_bytes / 512);
-        let Some(entry) = self.volume(key, volume) else { return Err(RequestRefusal::minor()) };
+        let Some(entry) = self.volume(key, volume) else { return Err(RequestRefusal::unknown_minor()) };
         if entry.disk.is_some() {
             return Err(RequestRefusal::already_attached_error());
         }
@@ -508,10 +513,10 @@ impl ReplicationEngine {
 }
 
 /// The size of a packet's payload.
-pub(crate) fn bytes(payload: &Bufs) -> u64 {
+pub(crate) fn payload_bytes(payload: &Bufs) -> u64 {
     payload.iter().map(|buf| buf.len() as u64).sum()
 }
 
-fn durable(offset: u64, block: &[u8]) -> Request {
+fn fua_write(offset: u64, block: &[u8]) -> Request {
     Request::write(offset, Bufs::from_iter([Buf::copy_of(block)]), true)
 }

@@ -19,7 +19,7 @@ struct ResyncOrderEntry {
 
 impl ResyncOrderEntry {
     /// Whether the devices after this one must wait for it.
-    fn blocks_waiter(&self) -> bool {
+    fn blocks_successors(&self) -> bool {
         let resyncs = (Conn::SyncSource..=Conn::PausedSyncT).contains(&self.state.connection);
         resyncs || self.state.paused_after || self.state.paused_by_peer || self.state.paused_by_user
     }
@@ -31,7 +31,7 @@ fn is_blocked_by_predecessor(entries: &BTreeMap<u32, ResyncOrderEntry>, minor: u
     let chain: Vec<u32> = std::iter::successors(before(minor), |&m| before(m)).take(entries.len()).collect();
     // In a cycle every device would wait forever, so none waits.
     !chain.contains(&minor)
-        && chain.iter().filter_map(|minor| entries.get(minor)).any(ResyncOrderEntry::blocks_waiter)
+        && chain.iter().filter_map(|minor| entries.get(minor)).any(ResyncOrderEntry::blocks_successors)
 }
 
 impl ReplicationEngine {

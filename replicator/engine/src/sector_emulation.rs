@@ -12,9 +12,9 @@ use std::rc::{Rc, Weak};
 use block::{Bufs, Channel, ChannelContext, CompletionHandler, IoError, IoErrorKind, Op, Request};
 use slab::Slab;
 
-/// The most that one step of an unaligned write covers.
+/// The maximum size of one step of an unaligned write.
 const STEP_BYTES: u64 = 1 << 20;
-/// The token of the steps of the current write. Reads use their index.
+/// The completion token for each step of the current write. A read's token is its index in `reads`.
 const WRITE_STEP: u64 = u64::MAX;
 
 /// A channel that accepts requests for any sectors of 512 bytes.
@@ -30,13 +30,13 @@ pub(crate) struct SectorEmulator {
 
 impl SectorEmulator {
     /// Wraps a channel to a disk with sectors of `sector_bytes`, if those are larger than 512 bytes.
-    pub fn wrap(below: Rc<dyn Channel>, sector_bytes: u32, context: &ChannelContext) -> Rc<dyn Channel> {
+    pub fn wrap(lower: Rc<dyn Channel>, sector_bytes: u32, context: &ChannelContext) -> Rc<dyn Channel> {
         if sector_bytes <= 512 {
-            return below;
+            return lower;
         }
         Rc::new_cyclic(|me| SectorEmulator {
             me: Weak::clone(me),
-            lower: below,
+            lower,
             sector_bytes: sector_bytes.into(),
             context: context.clone(),
             reads: RefCell::default(),
@@ -148,7 +148,7 @@ impl CompletionHandler for SectorEmulator {
 }
 
 impl Drop for SectorEmulator {
-    /// Requests are left only when the thread stops.
+    /// Abandons the remaining requests. Requests remain only if the thread is stopping.
     fn drop(&mut self) {
         let writes = self.writes.get_mut().drain(..).map(|(write, _)| write);
         writes.chain(self.reads.get_mut().drain()).for_each(Request::abandon);

@@ -8,16 +8,17 @@ use std::rc::Rc;
 use block::RxBatch;
 use reactor::{Event, Handle, ReactorContext, net};
 use replicator_peer::handshake::SocketId;
-use replicator_wire::{SocketKind as Side, WireFormat};
+use replicator_wire::{SocketKind, WireFormat};
 use rustix::net::RecvFlags;
 
-use crate::complaint::DisconnectCause;
 use crate::connection::{ConnectionStage, PeerConnection};
+use crate::disconnect_cause::DisconnectCause;
 use crate::encryption::{AuthHandshake, SocketCipher};
 use crate::engine::ReplicationEngine;
 use crate::framing::{PacketReader, PacketWriter};
 
-/// The peer opens two connections, and those of an attempt that it abandoned may still exist.
+/// Maximum number of pending incoming connections. The peer opens two per attempt, and two from an abandoned attempt may still
+/// exist.
 pub(crate) const INCOMING_SOCKETS_MAX: usize = 4;
 /// The low bits of a token, which hold the socket's index. The serial number is above them.
 const SOCKET_INDEX_BITS: u32 = 24;
@@ -69,7 +70,7 @@ impl ReplicationEngine {
     }
 
     pub fn dial(&mut self, resource: u32, local: SocketAddr, peer: SocketAddr) -> io::Result<SocketId> {
-        // Bind to the configured address, on any port, because the peer identifies this node by it.
+        // Bind to the configured address, on any port, because the peer identifies this node by its source address.
         let fd = net::client_socket(peer, Some(SocketAddr::new(local.ip(), 0)), None)?;
         let conn = self.add_socket(resource, fd, SocketPurpose::Dialing);
         let (token, handle) = (self.token(conn), self.handle(conn));
@@ -114,11 +115,11 @@ impl ReplicationEngine {
     }
 
     /// Switches a socket to carrying packets.
-    pub fn start_packet_mode(&mut self, conn: SocketId, side: Side, format: WireFormat) {
+    pub fn start_packet_mode(&mut self, conn: SocketId, side: SocketKind, format: WireFormat) {
         if let Some(socket) = self.socket(conn) {
             socket.usage = SocketPurpose::Established(Box::new(PacketReader::new(side, format)));
         }
-        self.arm(conn);
+        self.arm_recv(conn);
     }
 
     pub fn socket_event(&mut self, event: Event) {
@@ -198,17 +199,17 @@ impl ReplicationEngine {
         };
         let idle = self.sockets.iter().filter(|(_, s)| is_in_handshake(s));
         let idle: Vec<SocketId> = idle.map(|(index, s)| s.conn(index)).collect();
-        idle.into_iter().for_each(|conn| self.arm(conn));
+        idle.into_iter().for_each(|conn| self.arm_recv(conn));
     }
 
     /// Starts a receive on a socket, if its data is wanted.
-    pub fn arm(&mut self, conn: SocketId) {
+    pub fn arm_recv(&mut self, conn: SocketId) {
         let Some(index) = self.socket_index(conn) else { return };
         let token = self.token(conn);
         let Some(socket) = self.sockets.get(index).filter(|s| !s.is_reading) else { return };
         let (resource, handle) = (socket.resource, Rc::clone(&socket.handle));
         let is_busy = |r: &crate::resource::EngineResource| r.state_machine.is_busy();
-        if matches!(&socket.usage, SocketPurpose::Established(reader) if reader.socket() == Side::Data)
+        if matches!(&socket.usage, SocketPurpose::Established(reader) if reader.socket() == SocketKind::Data)
             && self.resources.get(resource as usize).is_some_and(is_busy)
         {
             // Backpressure: further data waits in the peer's memory.
@@ -217,9 +218,9 @@ impl ReplicationEngine {
         let is_in_handshake = matches!(socket.usage, SocketPurpose::Handshaking);
         let capacity = if is_in_handshake { self.handshake_recv_capacity(resource, conn) } else { 0 };
         let Some(socket) = self.sockets.get_mut(index) else { return };
-        if let Some(seal) = &mut socket.cipher {
+        if let Some(encryption) = &mut socket.cipher {
             // Buffered data must be consumed first. This function is called again afterwards.
-            let Some(batch) = seal.opener.lend_buffer() else { return };
+            let Some(batch) = encryption.opener.lend_buffer() else { return };
             self.ring.receive(&handle, token, batch);
             socket.is_reading = true;
             return;
@@ -251,7 +252,7 @@ impl ReplicationEngine {
         let resource = socket.resource;
         if matches!(socket.usage, SocketPurpose::Established(_) | SocketPurpose::Authenticating(_)) {
             // The poll was submitted before the socket reached this stage.
-            return self.arm(conn);
+            return self.arm_recv(conn);
         }
         let peek = RecvFlags::PEEK | RecvFlags::DONTWAIT;
         let mut first = [0_u8; 8];
@@ -264,7 +265,7 @@ impl ReplicationEngine {
         }
         // Data that is not wanted yet stays queued. The socket is checked again when it gets a consumer.
         if self.handshake_recv_capacity(resource, conn) > 0 {
-            self.arm(conn);
+            self.arm_recv(conn);
         }
     }
 
@@ -273,19 +274,19 @@ impl ReplicationEngine {
         socket.is_reading = false;
         let resource = socket.resource;
         let count = result.unwrap_or(0);
-        if let Some(seal) = &mut socket.cipher {
-            seal.opener.return_buffer(batch, count);
+        if let Some(encryption) = &mut socket.cipher {
+            encryption.opener.return_buffer(batch, count);
             if count == 0 {
                 return self.on_socket_closed(resource, conn);
             }
             self.decrypt_received(resource, conn);
-            return self.arm(conn);
+            return self.arm_recv(conn);
         }
         match &mut socket.usage {
             SocketPurpose::Established(reader) => reader.on_received(batch, count),
             SocketPurpose::Authenticating(_) if count > 0 => {
                 self.on_auth_bytes(resource, conn, &batch.staging[..count]);
-                return self.arm(conn);
+                return self.arm_recv(conn);
             }
             _ if count > 0 => {
                 let bytes = batch.staging[..count].to_vec();
@@ -295,15 +296,15 @@ impl ReplicationEngine {
                 self.drive_handshake(resource, |h, now, entropy| {
                     h.handle_received(now, entropy, conn, &bytes);
                 });
-                return self.arm(conn);
+                return self.arm_recv(conn);
             }
             _ => {}
         }
         if count == 0 {
             return self.on_socket_closed(resource, conn);
         }
-        self.read(resource, conn);
-        self.arm(conn);
+        self.process_packets(resource, conn);
+        self.arm_recv(conn);
     }
 
     /// Handles a connection that has ended.
@@ -328,8 +329,8 @@ impl ReplicationEngine {
         let Some(socket) = self.sockets.get_mut(index).filter(|s| !s.is_sending) else { return };
         match socket.writer.next_batch() {
             Some(mut batch) => {
-                if let Some(seal) = &mut socket.cipher
-                    && seal.sealer.seal(&mut batch).is_err()
+                if let Some(encryption) = &mut socket.cipher
+                    && encryption.sealer.seal(&mut batch).is_err()
                 {
                     let resource = socket.resource;
                     return self.on_socket_closed(resource, conn);
@@ -361,7 +362,7 @@ impl ReplicationEngine {
     }
 
     /// Closes a connection once everything has been sent.
-    pub fn finish(&mut self, conn: SocketId) {
+    pub fn close_when_sent(&mut self, conn: SocketId) {
         if let Some(socket) = self.socket(conn) {
             socket.close_after_send = true;
         }

@@ -20,8 +20,8 @@ pub(crate) fn state_of(resource: &EngineResource, volume: u16) -> ReplicaState {
 
 fn with_connection(resource: &EngineResource, mut state: ReplicaState) -> ReplicaState {
     if state.connection < ConnectionState::WFReportParams {
-        let own = resource.connection.as_ref().map(PeerConnection::state);
-        state.connection = own.unwrap_or(ConnectionState::StandAlone);
+        let configured = resource.connection.as_ref().map(PeerConnection::state);
+        state.connection = configured.unwrap_or(ConnectionState::StandAlone);
     }
     state
 }
@@ -61,7 +61,7 @@ impl ReplicationEngine {
             let size_bytes = resource.state_machine.geometry(number).map_or(0, |g| g.size_bytes);
             let pending = resource.state_machine.pending(number);
             let unverified = resource.state_machine.unverified(number);
-            let is_uncompared = resource.state_machine.is_uncompared(number);
+            let is_unverified = resource.state_machine.is_uncompared(number);
             let Some(v) = resource.volumes.get_mut(&number) else { continue };
             if let (Some(blocks), None) = (unverified, &v.speed_meter) {
                 v.speed_meter = Some(SyncSpeedMeter::new(now, blocks));
@@ -69,7 +69,7 @@ impl ReplicationEngine {
             volumes.push(api::VolumeStatus {
                 state,
                 size_bytes,
-                is_unverified: is_uncompared,
+                is_unverified,
                 out_of_sync_bytes: left.map(|blocks| blocks * 4096),
                 is_resuming_primary: resource.state_machine.awaits_peer_to_repromote(number),
                 pending: api::PendingCounts {
@@ -83,7 +83,7 @@ impl ReplicationEngine {
                     .as_mut()
                     .zip(unverified.or(left))
                     .map(|(meter, left)| meter.at(now, left)),
-                ..v.facts()
+                ..v.partial_status()
             });
         }
         let connection = resource.connection.as_ref().map(|c| api::ConnectionStatus {
@@ -102,8 +102,8 @@ impl ReplicationEngine {
         Some(api::ResourceStatus { name, volumes, connection, has_fenced })
     }
 
-    /// Reports a resource's changes since the last call. Uses the states that the state machine has reported, in order, although
-    /// it may already be further ahead.
+    /// Reports a resource's changes since the last call. To keep the events in order, this uses the state from the state machine's
+    /// last event, even if the current state is already newer.
     pub fn report_changes(&mut self, key: u32) {
         let Some(mut new) = self.build_resource_status(key) else { return };
         if let Some(resource) = self.resources.get(key as usize) {
@@ -144,7 +144,7 @@ impl ReplicationEngine {
 
 impl EngineVolume {
     /// The parts of the status that do not come from the state machine.
-    fn facts(&self) -> api::VolumeStatus {
+    fn partial_status(&self) -> api::VolumeStatus {
         api::VolumeStatus {
             number: self.number,
             minor: self.minor,
@@ -156,8 +156,8 @@ impl EngineVolume {
             last_peer_state: self.last_peer_state,
             out_of_sync_bytes: None,
             done: api::VolumeCounters {
-                read_bytes: self.done.read_bytes + self.read_path.read_bytes(),
-                ..self.done
+                read_bytes: self.counters.read_bytes + self.read_path.read_bytes(),
+                ..self.counters
             },
             pending: api::PendingCounts::default(),
             progress: None,

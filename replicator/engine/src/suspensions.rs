@@ -52,7 +52,7 @@ pub struct CallingProcess {
 }
 
 /// Parses `/proc/PID/stat` into the process and its parent's PID.
-fn process(stat: &str) -> Option<(ProcessIdentity, i32)> {
+fn parse_process_stat(stat: &str) -> Option<(ProcessIdentity, i32)> {
     // The name may contain spaces and parentheses.
     let (head, rest) = stat.rsplit_once(')')?;
     let (pid, name) = head.split_once('(')?;
@@ -77,7 +77,7 @@ impl CallingProcess {
         let mut next = pid;
         while next > 0 && ancestors.len() < RELATED_PROCESSES_MAX {
             let stat = std::fs::read_to_string(format!("/proc/{next}/stat")).unwrap_or_default();
-            let Some((found, parent)) = process(&stat) else { break };
+            let Some((found, parent)) = parse_process_stat(&stat) else { break };
             ancestors.push(found);
             next = parent;
         }
@@ -177,7 +177,7 @@ impl Suspensions {
         true
     }
 
-    /// Marks expired suspensions as broken if no active one is left, because I/O then resumes.
+    /// If no active suspension is left, I/O resumes, so this marks the expired ones as `ExpiredAndResumed`.
     fn mark_resumed(&mut self) {
         if !self.is_io_suspended() {
             let expired = self.0.iter_mut().filter(|suspension| suspension.stage == SuspensionStage::Expired);
@@ -206,18 +206,21 @@ impl Suspensions {
         active.map(Suspension::until).min().unwrap_or(Mono::NEVER)
     }
 
-    /// Removes the suspension of `by`. Returns a broken suspension if it was, or may have been, that caller's.
+    /// Removes the suspension of `by`. If I/O resumed early during a suspension that may belong to this caller, returns that
+    /// interrupted suspension.
     fn resume(&mut self, now: Mono, by: &CallingProcess) -> Option<Suspension> {
         self.prune_expired(now);
         let nearest = self.0.iter().map(|suspension| suspension.by.shared_ancestor_count(by)).max()?;
-        let mut own = (0..self.0.len()).filter(|&at| self.0[at].by.shared_ancestor_count(by) == nearest);
-        let broken = own.clone().find(|&at| self.0[at].stage == SuspensionStage::ExpiredAndResumed);
-        let intact = own.find(|&at| self.0[at].stage != SuspensionStage::ExpiredAndResumed);
-        let broken_suspension = broken.map(|at| self.0[at].clone());
-        // If the match is ambiguous, keep the broken one, so that the other caller also gets the error.
-        intact.or(broken).map(|at| self.0.remove(at));
+        let mut candidates =
+            (0..self.0.len()).filter(|&at| self.0[at].by.shared_ancestor_count(by) == nearest);
+        let interrupted =
+            candidates.clone().find(|&at| self.0[at].stage == SuspensionStage::ExpiredAndResumed);
+        let intact = candidates.find(|&at| self.0[at].stage != SuspensionStage::ExpiredAndResumed);
+        let reported = interrupted.map(|at| self.0[at].clone());
+        // If the match is ambiguous, keep the interrupted one, so that the other caller also gets the error.
+        intact.or(interrupted).map(|at| self.0.remove(at));
         self.mark_resumed();
-        broken_suspension
+        reported
     }
 
     /// The active suspensions, as shown in the status.
@@ -236,7 +239,7 @@ impl ReplicationEngine {
             return Ok(RequestOutcome::Retry);
         }
         let now = self.now;
-        let Some(volume) = self.volume(key, number) else { return Err(RequestRefusal::minor()) };
+        let Some(volume) = self.volume(key, number) else { return Err(RequestRefusal::unknown_minor()) };
         let was_suspended = volume.suspensions.is_io_suspended();
         if !volume.suspensions.add(now, unix_us() / 1_000_000, by.clone()) {
             let message =
@@ -250,11 +253,11 @@ impl ReplicationEngine {
         if was_suspended {
             Ok(RequestOutcome::Done(ok(String::new())))
         } else {
-            self.device(minor, &DeviceAction::SuspendIo)
+            self.run_device_action(minor, &DeviceAction::SuspendIo)
         }
     }
 
-    /// Ends the suspension of `by`. If it was the last one, I/O resumes, even if it was also suspended for another reason.
+    /// Ends the suspension of `by`. If it was the last one, I/O resumes, even if I/O was also suspended for another reason.
     pub fn resume(&mut self, minor: u32, by: &CallingProcess) -> Result<RequestOutcome, RequestRefusal> {
         self.refresh_now();
         let (key, number) = self.find_minor(minor)?;
@@ -264,20 +267,20 @@ impl ReplicationEngine {
         // First expire whatever is due.
         self.expire_suspensions(key);
         let now = self.now;
-        let Some(volume) = self.volume(key, number) else { return Err(RequestRefusal::minor()) };
+        let Some(volume) = self.volume(key, number) else { return Err(RequestRefusal::unknown_minor()) };
         let was_active = volume.suspensions.is_io_suspended();
-        let broken = volume.suspensions.resume(now, by);
+        let interrupted = volume.suspensions.resume(now, by);
         let active = volume.suspensions.is_io_suspended();
         self.persist_suspensions(key, number);
         let outcome = if active {
             tracing::info!(minor, pid = by.pid, "resume-io received; I/O stays suspended for other callers");
             Ok(RequestOutcome::Done(ok(String::new())))
-        } else if was_active || broken.is_none() {
-            self.device(minor, &DeviceAction::ResumeIo)
+        } else if was_active || interrupted.is_none() {
+            self.run_device_action(minor, &DeviceAction::ResumeIo)
         } else {
             Ok(RequestOutcome::Done(ok(String::new())))
         };
-        let Some(broken) = broken else { return outcome };
+        let Some(interrupted) = interrupted else { return outcome };
         let state =
             self.resources.get(key as usize).and_then(|resource| resource.state_machine.state(number));
         let note = match state {
@@ -288,9 +291,9 @@ impl ReplicationEngine {
         };
         let message = format!(
             "the suspension by {} expired {} s after {}, and I/O resumed, so a snapshot taken for it is not a point-in-time image{note}",
-            broken.view(),
+            interrupted.view(),
             SUSPENSION_TIMEOUT.as_secs(),
-            format_local_time(broken.at)
+            format_local_time(interrupted.at)
         );
         Err(RequestRefusal::new(162, message).at(minor))
     }
@@ -382,12 +385,12 @@ mod tests {
     #[test]
     fn process_is_identified_from_proc_stat() {
         let line = "4711 (a (b) c) S 4700 4711 4711 0 -1 4194560 1 0 0 0 0 0 0 0 20 0 1 0 987654 0 0";
-        let (found, parent) = process(line).unwrap();
+        let (found, parent) = parse_process_stat(line).unwrap();
         assert_eq!(
             (found.pid, found.start_ticks, found.name.as_str(), parent),
             (4711, 987_654, "a (b) c", 4700)
         );
-        assert_eq!(process("4711"), None);
+        assert_eq!(parse_process_stat("4711"), None);
         let me = CallingProcess::of(std::process::id().cast_signed());
         assert!(me.ancestry.len() > 1 && me.ancestry[0].pid == me.pid && !me.command.is_empty(), "{me:?}");
     }

@@ -18,12 +18,12 @@ pub(crate) struct SyncSpeedMeter {
     began: Mono,
     blocks: u64,
     /// Samples: the time of a query, and the blocks remaining then.
-    marks: VecDeque<(Mono, u64)>,
+    samples: VecDeque<(Mono, u64)>,
 }
 
 impl SyncSpeedMeter {
     pub fn new(now: Mono, blocks: u64) -> SyncSpeedMeter {
-        SyncSpeedMeter { began: now, blocks, marks: VecDeque::from([(now, blocks)]) }
+        SyncSpeedMeter { began: now, blocks, samples: VecDeque::from([(now, blocks)]) }
     }
 
     /// The progress with `left` blocks remaining.
@@ -34,11 +34,11 @@ impl SyncSpeedMeter {
             let seconds = now.since(since).as_secs_f64();
             if seconds > 0.0 { was.saturating_sub(left) as f64 * BLOCK_BYTES as f64 / seconds } else { 0.0 }
         };
-        let recent_speed = self.marks.front().copied().map_or(0.0, speed);
-        if self.marks.back().is_none_or(|(since, _)| now >= *since + SAMPLE_INTERVAL) {
-            self.marks.push_back((now, left));
-            if self.marks.len() > SPEED_SAMPLES {
-                self.marks.pop_front();
+        let recent_speed = self.samples.front().copied().map_or(0.0, speed);
+        if self.samples.back().is_none_or(|(since, _)| now >= *since + SAMPLE_INTERVAL) {
+            self.samples.push_back((now, left));
+            if self.samples.len() > SPEED_SAMPLES {
+                self.samples.pop_front();
             }
         }
         SyncProgress {

@@ -6,7 +6,7 @@ use replicator_conf::HostAddress;
 use replicator_wire::{ConnectionState, DiskState, Role};
 
 use crate::admin_actions::{AwaitedResult, final_reply};
-use crate::complaint::DisconnectCause;
+use crate::disconnect_cause::DisconnectCause;
 use crate::engine::ReplicationEngine;
 use crate::requests::{RequestOutcome, RequestRefusal, ok, socket_address};
 use crate::resource::{EngineResource, EngineVolume};
@@ -114,7 +114,7 @@ impl ReplicationEngine {
     pub fn delete_minor(&mut self, minor: u32) -> Result<String, RequestRefusal> {
         let (key, number) = self.find_minor(minor)?;
         let Some(resource) = self.resources.get_mut(key as usize) else {
-            return Err(RequestRefusal::minor());
+            return Err(RequestRefusal::unknown_minor());
         };
         let state = resource.state_machine.state(number);
         let is_used = resource.state_machine.pending(number) != replicator_peer::InFlightCounts::default();
@@ -157,7 +157,8 @@ impl ReplicationEngine {
 
     /// A resource's minor numbers, and whether any of its devices is primary.
     pub fn devices_of(&self, name: &str) -> Result<(Vec<u32>, bool), RequestRefusal> {
-        let resource = self.resources.get(self.find(name)? as usize).ok_or_else(RequestRefusal::minor)?;
+        let resource =
+            self.resources.get(self.find(name)? as usize).ok_or_else(RequestRefusal::unknown_minor)?;
         let primary = |v: &EngineVolume| {
             resource.state_machine.state(v.number).is_some_and(|s| s.role == Role::Primary)
         };

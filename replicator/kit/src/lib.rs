@@ -1,4 +1,4 @@
-//! A simulated node for tests: a resource with one volume, its disk, and the glue code that stands in for the engine.
+//! A simulated node for tests: a resource with one volume, its disk, and the glue code that replaces the engine.
 #![allow(clippy::unwrap_used)]
 
 use std::cell::RefCell;
@@ -221,7 +221,7 @@ impl<L: InjectedFaults> SimReplica<L> {
                 }
                 EngineAction::Superblock { number, mut superblock, .. } => {
                     let layout = layout(&self.disk);
-                    self.faults.iter().for_each(|lies| lies.distort(&mut superblock));
+                    self.faults.iter().for_each(|faults| faults.distort(&mut superblock));
                     let block = Buf::copy_of(&superblock.encode(&layout));
                     let request = Request::write(layout.superblock, Bufs::from_iter([block]), true);
                     self.submit(DiskIoPurpose::Superblock(number), request);
@@ -239,7 +239,8 @@ impl<L: InjectedFaults> SimReplica<L> {
         request.push_frame(self.collector.clone(), self.purposes.len() as u64);
         self.purposes.push(purpose);
         let layout = layout(&self.disk);
-        if self.faults.as_ref().is_some_and(|lies| lies.skips(&self.resource, &layout, &request, is_data)) {
+        if self.faults.as_ref().is_some_and(|faults| faults.skips(&self.resource, &layout, &request, is_data))
+        {
             return request.complete(Ok(()));
         }
         self.channel.submit(request);

@@ -18,7 +18,7 @@ const BITMAP_BLOCK_COVERS: u64 = BLOCK_BYTES * 8 * BLOCK_BYTES;
 const INDEXED_BYTES: u64 = 128 << 20;
 /// Minimum size of a device with metadata.
 const DEVICE_BYTES_MIN: u64 = 68 << 10;
-/// The most that flexible external metadata uses of a device.
+/// The maximum size of flexible external metadata.
 const FLEXIBLE_SECTORS_MAX: u64 = 1 << 31;
 /// The minimum and default number of activity log blocks.
 const LOG_BLOCKS_MIN: u32 = 8;

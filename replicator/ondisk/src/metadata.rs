@@ -2,17 +2,17 @@
 //! meanwhile.
 //!
 //! ```text
-//!   begin ─▶ Go ────────────────────────────┐
-//!        └─▶ Wait ─▶ next_io, done ─▶ next_granted ─▶ the write ─▶ set, if the peer lacks the data ─▶ end
+//!   begin_write ─▶ Proceed ───────────────────────────────┐
+//!              └─▶ Wait ─▶ next_io, done ─▶ next_granted ─▶ the write ─▶ set, if the peer lacks the data ─▶ end_write
 //! ```
 //!
 //! The caller performs everything that [`AttachedMetadata::next_io`] returns, concurrently and in any order, and reports each completion
 //! to [`AttachedMetadata::done`]. No call blocks on the disk or on cache space. A bitmap page stays in memory while the log contains one
 //! of its extents, so [`AttachedMetadata::set`] and [`AttachedMetadata::clear`] need no reads for blocks that are being written.
 //!
-//! Before a detach or a demotion, call [`AttachedMetadata::start_flush`] until [`AttachedMetadata::is_flushed`], and only then write the superblock
-//! that records the change. A device that grows is settled too. After [`crate::change::relocate`], its log is blank and a new
-//! `AttachedMetadata` takes over.
+//! Before a detach or a demotion, call [`AttachedMetadata::start_flush`] until [`AttachedMetadata::is_flushed`], and only then
+//! write the superblock that records the change. Flush in the same way before a device grows. After [`crate::change::relocate`],
+//! its log is blank and a new `AttachedMetadata` takes over.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -24,7 +24,7 @@ use crate::bitmap::{BitmapError, BitmapVersion, PAGE_BITS, PageIo};
 use crate::superblock::MetadataBlock;
 use crate::{ActivityLog, BLOCK_BYTES, Bitmap, MetadataLayout};
 
-/// Pages that cursors and other users may hold in addition to those of the log.
+/// Pages that cursors and other users may pin in addition to those of the log.
 const SPARE_PAGES: usize = 64;
 
 /// Identifies a metadata read or write.
@@ -120,12 +120,12 @@ impl AttachedMetadata {
         self.bitmap.set(blocks)
     }
 
-    /// Marks blocks as identical on both nodes' stable storage. A write or the caller must hold their pages.
+    /// Marks blocks as identical on both nodes' stable storage. A write or the caller must pin their pages.
     pub fn clear(&mut self, blocks: Range<u64>) -> Result<u64, BitmapError> {
         self.bitmap.clear(blocks)
     }
 
-    /// The bitmap, for iterating, counting and holding pages.
+    /// The bitmap, for iterating, counting and pinning pages.
     pub fn bitmap(&mut self) -> &mut Bitmap {
         &mut self.bitmap
     }

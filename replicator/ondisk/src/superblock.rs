@@ -20,7 +20,8 @@ const MAGIC_09: u32 = 0x8374_026d;
 const JUST_CREATED: u64 = 4;
 /// The number of activity log extents that create-md records. The node that attaches the disk uses its own setting.
 const CREATED_EXTENTS: u32 = 257;
-/// The offset of the snapshot ID. DRBD writes zeroes to this unused field, which also reveals that DRBD has used the disk.
+/// The offset of the snapshot ID. DRBD does not use this field and writes zeroes to it, so a cleared ID reveals that DRBD has used
+/// the disk.
 const SNAPSHOT_UUID_OFFSET: usize = 0x60;
 /// The offset of [`Superblock::revision`]. DRBD and older releases write zeroes there.
 const REVISION_OFFSET: usize = 0x68;
@@ -301,13 +302,13 @@ fn layout(
     };
     let (log, bitmap) = offsets(&layout);
     let signed = |at| i64::from(u32_at(block, at).cast_signed());
-    for (what, found, expected) in [
+    for (field, found, expected) in [
         ("md_size_sect", area.into(), i64::from(layout.area_sectors)),
         ("al_offset", signed(0x44), log.into()),
         ("bm_offset", signed(0x4c), bitmap.into()),
     ] {
         if found != expected {
-            return Err(SuperblockError::Misplaced { field: what, found, expected });
+            return Err(SuperblockError::Misplaced { field, found, expected });
         }
     }
     Ok(layout)

@@ -24,8 +24,9 @@ use crate::api::{DivergenceSnapshot, DivergenceSnapshots, ResourceProblem};
 const SNAPSHOTS_MAX: usize = 64;
 /// The size of each read of a map.
 const MAP_READ_BYTES: u64 = 1 << 20;
-/// Copies leave a tenth of the file system free, up to a limit that covers the immediate needs of other users.
+/// Snapshots leave a tenth of the file system free, but at most [`FREE_BYTES_MAX`].
 const FREE_SPACE_DIVISOR: u64 = 10;
+/// Enough free space for the immediate needs of the file system's other users.
 const FREE_BYTES_MAX: u64 = 1 << 30;
 /// The file name suffix of a store that is being created.
 const NEW_STORE_SUFFIX: &str = ".new";
@@ -38,7 +39,7 @@ pub(crate) struct SnapshotCatalog {
     all: Mutex<Vec<CatalogEntry>>,
     /// The last number assigned. Locked while a store is created.
     last: Mutex<u32>,
-    /// IDs whose snapshots were all deleted, but which a disk's metadata may still contain.
+    /// Snapshot IDs that no longer have any snapshot. A disk's metadata may still contain such an ID.
     deleted: Mutex<BTreeSet<u64>>,
     /// Why snapshots could not be taken or cannot be read, each with the resource that it concerns.
     problems: Mutex<Vec<(Option<String>, String)>>,
@@ -119,7 +120,7 @@ impl SnapshotCatalog {
             let Some(entry) = catalog.find(id).filter(|_| newer != 0 && catalog.find(newer).is_none()) else {
                 continue;
             };
-            catalog.cut_off(
+            catalog.stop_copying(
                 &entry.snapshot,
                 &format!("it depends on the newer snapshot {newer}, which is missing"),
             );
@@ -138,7 +139,7 @@ impl SnapshotCatalog {
             Err(reason) => reason,
         };
         let path = self.path(id);
-        // Set the file aside, because its disk will now be written to without it.
+        // Rename the file, because writes to its disk will now bypass the snapshot.
         let quarantine_path = path.with_extension("damaged");
         let moved = fs::rename(&path, &quarantine_path);
         let moved = moved.map_or_else(
@@ -151,18 +152,18 @@ impl SnapshotCatalog {
         ));
         // Older snapshots may depend on this one, and its disk is unknown.
         let older = lock(&self.all).clone();
-        older.iter().for_each(|entry| self.cut_off(&entry.snapshot, "a newer snapshot is corrupt"));
+        older.iter().for_each(|entry| self.stop_copying(&entry.snapshot, "a newer snapshot is corrupt"));
         None
     }
 
-    /// Ends a snapshot. Only the data that has been copied remains readable.
-    fn cut_off(&self, snapshot: &Snapshot, reason: &str) {
+    /// Invalidates a snapshot. Only the data that has been copied remains readable.
+    fn stop_copying(&self, snapshot: &Snapshot, reason: &str) {
         if snapshot.stats().is_invalidated {
             return;
         }
         let id = snapshot.header.origin.id;
         snapshot.invalidate();
-        let marker_note = mark(snapshot, snapshot.layout.invalidation_marker, &[1; PAGE_BYTES]);
+        let marker_note = write_marker(snapshot, snapshot.layout.invalidation_marker, &[1; PAGE_BYTES]);
         let marker_note = marker_note
             .map_or_else(|e| format!(" (cannot record this in its file: {e})"), |()| String::new());
         self.record_problem(format!(
@@ -198,7 +199,8 @@ impl SnapshotCatalog {
         if header.origin.id != id || found < layout.bytes {
             return Err(LoadError::HeaderMismatch { id: header.origin.id, bytes: layout.bytes });
         }
-        let is_cut_off = read(layout.invalidation_marker, PAGE_BYTES as u64)?.iter().any(|byte| *byte != 0);
+        let is_copy_stopped =
+            read(layout.invalidation_marker, PAGE_BYTES as u64)?.iter().any(|byte| *byte != 0);
         let newer = read(layout.newer, PAGE_BYTES as u64)?;
         let newer = newer.first_chunk().map_or(0, |bytes| u32::from_be_bytes(*bytes));
         let (mut map, end) = (ChunkMap::default(), layout.map + u64::from(layout.map_pages) * MAP_PAGE_BYTES);
@@ -211,7 +213,7 @@ impl SnapshotCatalog {
                 .for_each(|(bytes, page)| map.load(page, bytes));
         }
         let previous = self.newest(header.origin.snapshot_uuid);
-        let snapshot = self.add(header, (map, is_cut_off), store, OriginDisk::NotAttached);
+        let snapshot = self.add(header, (map, is_copy_stopped), store, OriginDisk::NotAttached);
         if let Some(previous) = previous {
             previous.chain_to_newer(&snapshot);
         }
@@ -270,7 +272,7 @@ impl SnapshotCatalog {
         let store = FileDevice::open(&path, FileOptions::default())
             .map_err(|cause| CreateError::Open { path, cause })?;
         if let Some(previous) = self.newest(header.origin.snapshot_uuid)
-            && let Err(e) = mark(&previous, previous.layout.newer, &last.to_be_bytes())
+            && let Err(e) = write_marker(&previous, previous.layout.newer, &last.to_be_bytes())
         {
             let id = previous.header.origin.id;
             tracing::error!(
@@ -306,8 +308,9 @@ impl SnapshotCatalog {
         self.newest(uuid).filter(|newest| newest.is_untouched())
     }
 
-    /// Checks the snapshots of the disk at `path` before it is attached. Ends those that were absent during an earlier attach. If
-    /// its snapshots are absent now, clears their ID, so that they end when they reappear.
+    /// Checks the snapshots of the disk at `path` before it is attached. Invalidates the snapshots that were missing during an
+    /// earlier attach. If the disk's snapshots are missing now, clears the snapshot ID in `superblock`, so that they are
+    /// invalidated when they reappear.
     pub fn check_before_attach(&self, path: &str, superblock: &mut Superblock) {
         let uuid = superblock.snapshot_uuid;
         if uuid != 0 && self.newest(uuid).is_none() {
@@ -325,7 +328,7 @@ impl SnapshotCatalog {
             |e: &&CatalogEntry| e.origin().device_uuid == disk && e.origin().snapshot_uuid != uuid;
         let all = lock(&self.all).clone();
         all.iter().filter(missed_writes).for_each(|e| {
-            self.cut_off(&e.snapshot, "its disk was written to while the snapshot was unavailable");
+            self.stop_copying(&e.snapshot, "its disk was written to while the snapshot was unavailable");
         });
     }
 
@@ -364,13 +367,13 @@ impl SnapshotCatalog {
                 file: self.path(origin.id).display().to_string(),
             }
         };
-        let versions = lock(&self.all).iter().map(describe).collect();
+        let snapshots = lock(&self.all).iter().map(describe).collect();
         let problems = lock(&self.problems);
         let of_resources = problems.iter().filter_map(|(resource, message)| {
             Some(ResourceProblem { resource: resource.clone()?, message: message.clone() })
         });
         DivergenceSnapshots {
-            snapshots: versions,
+            snapshots,
             problems: problems.iter().map(|(_, message)| message.clone()).collect(),
             resource_problems: (!problems.is_empty()).then(|| of_resources.collect()),
         }
@@ -391,7 +394,7 @@ impl SnapshotCatalog {
         Ok(all.remove(at).snapshot)
     }
 
-    /// Whether no snapshot with the ID `uuid` remains.
+    /// Whether no snapshot with the ID `uuid` remains. If none does, also records the ID as deleted.
     pub fn has_no_snapshot(&self, uuid: u64) -> bool {
         let has_no_snapshot = self.newest(uuid).is_none();
         if has_no_snapshot {
@@ -417,7 +420,7 @@ impl Drop for SnapshotCatalog {
 }
 
 /// Durably writes a marker page to a snapshot's store.
-fn mark(snapshot: &Snapshot, at: u64, bytes: &[u8]) -> Result<(), IoError> {
+fn write_marker(snapshot: &Snapshot, at: u64, bytes: &[u8]) -> Result<(), IoError> {
     let mut block = bytes.to_vec();
     block.resize(PAGE_BYTES, 0);
     let store = BlockingDevice::open(Arc::clone(&snapshot.store)).map_err(|_| IoErrorKind::Other)?;

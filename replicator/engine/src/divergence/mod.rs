@@ -40,8 +40,8 @@ pub(crate) enum StoreCreation {
     Awaited,
 }
 
-/// Describes what decided whose data survives.
-const fn by(split_brain_resolution: Option<SplitBrainResolution>) -> &'static str {
+/// Describes how the surviving data was chosen.
+const fn describe_resolution(split_brain_resolution: Option<SplitBrainResolution>) -> &'static str {
     match split_brain_resolution {
         Some(SplitBrainResolution::Automatically) => "resolved by policy (after-sb-0pri, -1pri or -2pri)",
         Some(SplitBrainResolution::Manually) => "resolved by an administrator (--discard-my-data)",
@@ -65,8 +65,8 @@ impl ReplicationEngine {
                  you discard, and `drbdadm connect RESOURCE` on the other node"
             );
         } else if decision.verdict.is_ok() && decision.split_brain_resolution.is_some() {
-            let by = by(decision.split_brain_resolution);
-            tracing::warn!(minor, reason = %by, "split brain: this node's data replaces the peer's");
+            let resolution = describe_resolution(decision.split_brain_resolution);
+            tracing::warn!(minor, reason = %resolution, "split brain: this node's data replaces the peer's");
         }
     }
 
@@ -86,7 +86,7 @@ impl ReplicationEngine {
         let Some(volume) = resource.volumes.get_mut(&number) else { return };
         let (minor, Some(disk)) = (volume.minor, &volume.disk) else { return };
         tracing::warn!(
-            minor, diverged_kib = diverged_bytes / 1024, reason = %by(split_brain_resolution),
+            minor, diverged_kib = diverged_bytes / 1024, reason = %describe_resolution(split_brain_resolution),
             "split brain: the peer's data replaces this node's"
         );
         let Some(catalog) = self.snapshot_catalog.clone() else {
@@ -181,7 +181,7 @@ impl ReplicationEngine {
     }
 }
 
-/// Waits until the snapshot ID is in the disk's metadata. A snapshot that its disk does not refer to is assumed to have missed
+/// Waits until the snapshot ID is in the disk's metadata. Without that ID, a later attach would assume that the snapshot has missed
 /// writes.
 fn wait_for_snapshot_id(
     engine: &HandlerRef<ReplicationEngine>,
@@ -245,7 +245,7 @@ impl DiskChannels {
                     minor, snapshot = id, %error,
                     "copying to the divergence snapshot has stopped; only the data already copied remains"
                 );
-                // The snapshot's file cannot record that it ended, so record that in the disk's metadata.
+                // The snapshot's file cannot record the invalidation, so clear the snapshot ID in the disk's metadata instead.
                 if !is_recorded && !engine.post(move |engine: &mut ReplicationEngine| engine.clear_snapshot_id(uuid)) {
                     tracing::error!(
                         minor, snapshot = id,

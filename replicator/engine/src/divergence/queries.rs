@@ -45,7 +45,7 @@ impl Replicator {
         catalog.map_err(|_| DivergenceError::Timeout)?.ok_or(DivergenceError::NoCatalog)
     }
 
-    /// Checks, before a disk is attached, whether it was written to without its snapshots.
+    /// Checks, before a disk is attached, whether any write to it has bypassed its snapshots.
     pub(crate) fn check_snapshots_on_attach(&self, disk: &str, superblock: &mut Superblock) {
         match self.snapshot_catalog() {
             Ok(catalog) => catalog.check_before_attach(disk, superblock),

@@ -8,7 +8,7 @@ use super::{connection, is_suspended, replication, resync_suspended, suspended};
 struct EventSubject {
     kind: &'static str,
     name: String,
-    facts: Vec<(&'static str, String)>,
+    properties: Vec<(&'static str, String)>,
     statistics: String,
 }
 
@@ -26,7 +26,7 @@ fn objects(r: &ResourceStatus) -> Vec<EventSubject> {
     let mut all = vec![EventSubject {
         kind: "resource",
         name: format!("name:{}", r.name),
-        facts: vec![("role", r.role().to_string()), ("suspended", reasons)],
+        properties: vec![("role", r.role().to_string()), ("suspended", reasons)],
         statistics: resource_statistics(r),
     }];
     let peer = format!("name:{} peer-node-id:0 conn-name:peer", r.name);
@@ -34,7 +34,7 @@ fn objects(r: &ResourceStatus) -> Vec<EventSubject> {
         all.push(EventSubject {
             kind: "connection",
             name: peer.clone(),
-            facts: vec![
+            properties: vec![
                 ("connection", connection(link.state).to_owned()),
                 ("role", r.peer_role().to_string()),
             ],
@@ -44,14 +44,14 @@ fn objects(r: &ResourceStatus) -> Vec<EventSubject> {
     all.extend(r.volumes.iter().map(|v| EventSubject {
         kind: "device",
         name: format!("name:{} volume:{} minor:{}", r.name, v.number, v.minor),
-        facts: vec![("disk", v.state.disk.to_string())],
+        properties: vec![("disk", v.state.disk.to_string())],
         statistics: device_statistics(v),
     }));
     if r.connection.is_some() {
         all.extend(r.volumes.iter().map(|v| EventSubject {
             kind: "peer-device",
             name: format!("{peer} volume:{}", v.number),
-            facts: vec![
+            properties: vec![
                 ("replication", replication(v.state.connection).to_owned()),
                 ("peer-disk", v.state.peer_disk.to_string()),
                 ("resync-suspended", resync_suspended(&v.state)),
@@ -74,7 +74,7 @@ pub fn exists(resource: &ResourceStatus, at_us: u64) -> Vec<EventLine> {
 fn resource_events(resource: &ResourceStatus, at_us: u64, verb: &str) -> Vec<EventLine> {
     let all = objects(resource).into_iter();
     let line = |o: EventSubject| {
-        let properties: Vec<_> = o.facts.iter().collect();
+        let properties: Vec<_> = o.properties.iter().collect();
         event(&resource.name, at_us, o.format_line(verb, &properties), o.statistics.clone())
     };
     all.map(line).collect()
@@ -96,7 +96,7 @@ pub fn changes(old: Option<&ResourceStatus>, new: Option<&ResourceStatus>, at_us
     for o in &new {
         let was = old.iter().find(|other| (other.kind, &other.name) == (o.kind, &o.name));
         let properties: Vec<_> =
-            o.facts.iter().filter(|f| was.is_none_or(|was| !was.facts.contains(f))).collect();
+            o.properties.iter().filter(|f| was.is_none_or(|was| !was.properties.contains(f))).collect();
         if !properties.is_empty() {
             let verb = if was.is_some() { "change" } else { "create" };
             events.push(event(name, at_us, o.format_line(verb, &properties), o.statistics.clone()));

@@ -23,11 +23,11 @@ pub fn proc(resources: &[ResourceStatus]) -> String {
         resources.iter().flat_map(|r| r.volumes.iter().map(move |v| (r, v))).collect();
     volumes.sort_by_key(|(_, v)| v.minor);
     let mut out = VERSION_LINE.to_owned();
-    volumes.into_iter().for_each(|(resource, v)| device(&mut out, resource, v));
+    volumes.into_iter().for_each(|(resource, v)| write_device(&mut out, resource, v));
     out
 }
 
-fn device(out: &mut String, resource: &ResourceStatus, v: &VolumeStatus) {
+fn write_device(out: &mut String, resource: &ResourceStatus, v: &VolumeStatus) {
     let state = &v.state;
     let letter = |yes: bool, letter: char| if yes { letter } else { '-' };
     let protocol = match &resource.connection {
@@ -70,11 +70,11 @@ fn device(out: &mut String, resource: &ResourceStatus, v: &VolumeStatus) {
     let runs =
         matches!(state.connection, Conn::SyncSource | Conn::SyncTarget | Conn::VerifyS | Conn::VerifyT);
     if let Some(progress) = v.progress.filter(|_| runs) {
-        bar(out, &progress, state.connection);
+        write_progress_bar(out, &progress, state.connection);
     }
 }
 
-fn bar(out: &mut String, progress: &SyncProgress, state: Conn) {
+fn write_progress_bar(out: &mut String, progress: &SyncProgress, state: Conn) {
     // Per mille, capped at 999 so that an almost finished resync does not look complete.
     let done = ((progress.ratio() * 1000.0) as usize).min(999);
     let filled = done * PROGRESS_BAR_WIDTH / 1000;

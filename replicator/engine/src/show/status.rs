@@ -53,13 +53,13 @@ pub fn status(resource: &ResourceStatus, style: StatusStyle) -> String {
     }
     let state = resource.connection_state();
     if state > Conn::StandAlone {
-        peer(&mut out, resource, style, &name);
+        write_peer(&mut out, resource, style, &name);
     }
     out.push('\n');
     out
 }
 
-fn peer(
+fn write_peer(
     out: &mut String,
     resource: &ResourceStatus,
     style: StatusStyle,

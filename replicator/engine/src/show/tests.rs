@@ -88,11 +88,12 @@ fn status_output_matches_drbd_format() {
 
 ";
     assert_eq!(status(&r0, StatusStyle { verbose: true, statistics: true }), verbose);
-    let away = state(Role::Secondary, Role::Unknown, Conn::WFConnection, up_to_date, DiskState::DUnknown);
-    let r2 = resource(vec![volume(0, away), volume(1, away)], Some(Conn::WFConnection));
+    let disconnected =
+        state(Role::Secondary, Role::Unknown, Conn::WFConnection, up_to_date, DiskState::DUnknown);
+    let r2 = resource(vec![volume(0, disconnected), volume(1, disconnected)], Some(Conn::WFConnection));
     let output = "r0 role:Secondary\n  volume:0 disk:UpToDate\n  volume:1 disk:UpToDate\n  peer connection:Connecting\n\n";
     assert_eq!(status(&r2, StatusStyle::default()), output);
-    let alone = ReplicaState { connection: Conn::StandAlone, role: Role::Primary, ..away };
+    let alone = ReplicaState { connection: Conn::StandAlone, role: Role::Primary, ..disconnected };
     let r0 = resource(vec![volume(0, alone)], None);
     assert_eq!(status(&r0, StatusStyle::default()), "r0 role:Primary\n  disk:UpToDate\n\n");
     let output = status(&syncing(), StatusStyle::default());
@@ -153,14 +154,18 @@ fn texts(old: Option<&ResourceStatus>, new: Option<&ResourceStatus>) -> Vec<Stri
 #[test]
 fn events_cover_the_resource_lifecycle() {
     let one = |state| vec![volume(0, state)];
-    let (made, diskless) = (resource(Vec::new(), None), resource(one(UNCONFIGURED_STATE), None));
-    assert_eq!(texts(None, Some(&made)), ["create resource name:r0 role:Secondary suspended:no"]);
-    assert_eq!(texts(Some(&made), Some(&diskless)), ["create device name:r0 volume:0 minor:0 disk:Diskless"]);
-    let attached = ReplicaState { disk: DiskState::Inconsistent, ..UNCONFIGURED_STATE };
-    let waits = ReplicaState { connection: Conn::WFConnection, ..attached };
-    let (attached, waits) = (resource(one(attached), None), resource(one(waits), Some(Conn::WFConnection)));
+    let (created, diskless) = (resource(Vec::new(), None), resource(one(UNCONFIGURED_STATE), None));
+    assert_eq!(texts(None, Some(&created)), ["create resource name:r0 role:Secondary suspended:no"]);
     assert_eq!(
-        texts(Some(&attached), Some(&waits)),
+        texts(Some(&created), Some(&diskless)),
+        ["create device name:r0 volume:0 minor:0 disk:Diskless"]
+    );
+    let attached = ReplicaState { disk: DiskState::Inconsistent, ..UNCONFIGURED_STATE };
+    let connecting = ReplicaState { connection: Conn::WFConnection, ..attached };
+    let (attached, connecting) =
+        (resource(one(attached), None), resource(one(connecting), Some(Conn::WFConnection)));
+    assert_eq!(
+        texts(Some(&attached), Some(&connecting)),
         [
             "create connection name:r0 peer-node-id:0 conn-name:peer connection:Connecting role:Unknown",
             "create peer-device name:r0 peer-node-id:0 conn-name:peer volume:0 replication:Off peer-disk:DUnknown resync-suspended:no",
@@ -170,7 +175,7 @@ fn events_cover_the_resource_lifecycle() {
     let connected = state(Role::Secondary, Role::Secondary, Conn::Connected, inconsistent, inconsistent);
     let connected = resource(one(connected), Some(Conn::Connected));
     assert_eq!(
-        texts(Some(&waits), Some(&connected)),
+        texts(Some(&connecting), Some(&connected)),
         [
             "change connection name:r0 peer-node-id:0 conn-name:peer connection:Connected role:Secondary",
             "change peer-device name:r0 peer-node-id:0 conn-name:peer volume:0 replication:Established peer-disk:Inconsistent",

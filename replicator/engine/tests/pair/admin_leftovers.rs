@@ -43,9 +43,9 @@ fn is_done(written: &Receiver<bool>) -> bool {
 }
 
 /// Returns the persisted state as the next daemon would find it `seconds` later.
-fn aged_config(config: &PersistedConfig, what: &str, seconds: u64) -> PersistedConfig {
+fn aged_config(config: &PersistedConfig, section: &str, seconds: u64) -> PersistedConfig {
     let mut json = serde_json::to_value(config).unwrap();
-    let all = json[what].as_object_mut().unwrap().values_mut();
+    let all = json[section].as_object_mut().unwrap().values_mut();
     for one in all {
         let until = if one.is_array() { &mut one[0]["until"] } else { &mut one["until"] };
         *until = (until.as_u64().unwrap() - seconds * 1_000_000_000).into();
@@ -122,11 +122,11 @@ fn abandoned_suspension_expires_and_its_caller_gets_an_error() {
 }
 
 /// `drbdadm net-options --allow-two-primaries=...`
-fn allow(node: &TestNode, [near, far]: [u16; 2], word: &str) {
+fn set_two_primaries(node: &TestNode, [local, peer]: [u16; 2], value: &str) {
     let address = |port| HostAddress { family: TransportFamily::Ipv4, ip: "127.0.0.1".into(), port };
-    let settings = vec![("allow-two-primaries".to_owned(), word.to_owned())];
+    let settings = vec![("allow-two-primaries".to_owned(), value.to_owned())];
     let changes = OptionChanges { set_defaults: false, settings };
-    node.call_ok(&ReplicatorRequest::NetOptions { local: address(near), peer: address(far), changes });
+    node.call_ok(&ReplicatorRequest::NetOptions { local: address(local), peer: address(peer), changes });
 }
 
 fn has_grant(node: &TestNode) -> bool {
@@ -147,9 +147,9 @@ fn dual_primary_grant_is_revoked_after_migration() {
     let (a, b, [one, two]) = TestNode::two(dir.path());
     assert_eq!(try_promote(&b), 11);
     // Either node may be configured first, and one is enough.
-    allow(&b, [two, one], "yes");
+    set_two_primaries(&b, [two, one], "yes");
     wait_for("the peer receives the grant", || has_grant(&a));
-    allow(&a, [one, two], "yes");
+    set_two_primaries(&a, [one, two], "yes");
     assert_eq!(try_promote(&b), 0);
     // One node's daemon restarts during the migration.
     let config = b.replicator.persisted_config();
@@ -160,7 +160,7 @@ fn dual_primary_grant_is_revoked_after_migration() {
     wait_for("both are primary again", || b.device(DeviceAction::Role) == "Primary/Primary\n");
     std::thread::sleep(Duration::from_secs(6));
     assert!(has_grant(&a) && has_grant(&b));
-    // The permission ends when the migration's source becomes secondary.
+    // The grant ends when the migration's source becomes secondary.
     a.device(DeviceAction::Secondary);
     assert_eq!(try_promote(&a), 11);
     wait_for("the grant has ended on both nodes", || !has_grant(&a) && !has_grant(&b));
@@ -169,13 +169,13 @@ fn dual_primary_grant_is_revoked_after_migration() {
         a.replicator.persisted_config().dual_primary_grants.is_empty()
             && b.replicator.persisted_config().dual_primary_grants.is_empty()
     );
-    // In the next migration, the tool revokes the permission itself.
-    allow(&a, [one, two], "yes");
-    allow(&b, [two, one], "yes");
+    // In the next migration, the tool revokes the grant itself.
+    set_two_primaries(&a, [one, two], "yes");
+    set_two_primaries(&b, [two, one], "yes");
     assert_eq!(try_promote(&a), 0);
     b.device(DeviceAction::Secondary);
-    allow(&b, [two, one], "no");
-    allow(&a, [one, two], "no");
+    set_two_primaries(&b, [two, one], "no");
+    set_two_primaries(&a, [one, two], "no");
     assert!(!has_grant(&a) && !has_grant(&b));
     assert_eq!(try_promote(&b), 11);
     a.stop();
@@ -186,9 +186,9 @@ fn dual_primary_grant_is_revoked_after_migration() {
 fn unused_dual_primary_grant_expires_and_does_not_block_reconnect() {
     let dir = tempfile::tempdir().unwrap();
     let (a, b, [one, two]) = TestNode::two(dir.path());
-    allow(&a, [one, two], "yes");
+    set_two_primaries(&a, [one, two], "yes");
     wait_for("the peer receives the grant", || has_grant(&b));
-    // One node's permission has expired when its daemon restarts. The nodes still connect.
+    // One node's grant has expired when its daemon restarts. The nodes still connect.
     let config = aged_config(&b.replicator.persisted_config(), "loans", 700);
     b.stop();
     let b = TestNode::without_resources(dir.path(), 1);
@@ -217,7 +217,7 @@ fn dual_primary_allowed_by_connect_does_not_expire() {
     a.wait_for("the nodes are connected", |s| s.contains("peer-disk:Inconsistent"));
     a.device(DeviceAction::NewCurrentUuid { clear_bitmap: true });
     b.wait_for("both disks are up to date", synced);
-    allow(&a, [one, two], "yes");
+    set_two_primaries(&a, [one, two], "yes");
     assert!(!has_grant(&a) && !has_grant(&b));
     assert_eq!((try_promote(&a), try_promote(&b)), (0, 0));
     a.device(DeviceAction::Secondary);
@@ -237,8 +237,8 @@ fn skipped_initial_sync_is_flagged_until_a_full_verify() {
     a.wait_for("the nodes are connected", |s| s.contains("peer-disk:Inconsistent"));
     a.device(DeviceAction::NewCurrentUuid { clear_bitmap: true });
     b.wait_for("both disks are up to date", synced);
-    let known = |a: &TestNode, b: &TestNode| (volume(a).is_unverified, volume(b).is_unverified);
-    assert_eq!(known(&a, &b), (true, true));
+    let unverified = |a: &TestNode, b: &TestNode| (volume(a).is_unverified, volume(b).is_unverified);
+    assert_eq!(unverified(&a, &b), (true, true));
     // The flag is persisted on the disk.
     b.replicator.disconnect_for_shutdown(Duration::from_secs(10));
     b.stop();
@@ -246,16 +246,16 @@ fn skipped_initial_sync_is_flagged_until_a_full_verify() {
     b.connect([two, one], false);
     b.wait_for("the peer is back", synced);
     a.wait_for("the peer is back", synced);
-    assert_eq!(known(&a, &b), (true, true));
+    assert_eq!(unverified(&a, &b), (true, true));
     let verify = |start_sector, stop_sector| {
         a.device(DeviceAction::Verify { start_sector, stop_sector });
         a.wait_for("the verify", |s| s.contains("replication:Established"));
         b.wait_for("the verify", |s| s.contains("replication:Established"));
     };
     verify(8192, 0);
-    assert_eq!(known(&a, &b), (true, true), "a partial verify must not clear the flag");
+    assert_eq!(unverified(&a, &b), (true, true), "a partial verify must not clear the flag");
     verify(0, 0);
-    assert_eq!(known(&a, &b), (false, false));
+    assert_eq!(unverified(&a, &b), (false, false));
     a.stop();
     b.stop();
 }

@@ -31,11 +31,11 @@ impl TestNode {
         self.call_ok(&ReplicatorRequest::Disconnect { local, peer, force: false });
     }
 
-    /// Promotes the node, writes `byte` to `parts`, and demotes the node again.
-    fn writes(&self, parts: &[(u64, u64)], byte: u8) {
+    /// Promotes the node, writes `byte` to `ranges`, and demotes the node again.
+    fn write_as_primary(&self, ranges: &[(u64, u64)], byte: u8) {
         self.device(DeviceAction::Primary { force: false });
         let device = self.open();
-        for &(offset, len) in parts {
+        for &(offset, len) in ranges {
             device.write(offset, &vec![byte; len as usize], false).unwrap();
         }
         device.flush().unwrap();
@@ -52,11 +52,11 @@ impl TestNode {
         self.replicator.list_divergence_snapshots().unwrap().snapshots
     }
 
-    fn read_snapshot(&self, version: &DivergenceSnapshot) -> Vec<u8> {
-        let device = BlockingDevice::open(self.registry.get(&version.device).unwrap()).unwrap();
+    fn read_snapshot(&self, snapshot: &DivergenceSnapshot) -> Vec<u8> {
+        let device = BlockingDevice::open(self.registry.get(&snapshot.device).unwrap()).unwrap();
         let mut all = Vec::new();
-        for at in (0..version.size_bytes).step_by(MIB as usize) {
-            all.extend_from_slice(&device.read(at, MIB.min(version.size_bytes - at) as usize).unwrap());
+        for at in (0..snapshot.size_bytes).step_by(MIB as usize) {
+            all.extend_from_slice(&device.read(at, MIB.min(snapshot.size_bytes - at) as usize).unwrap());
         }
         all
     }
@@ -71,7 +71,7 @@ fn standalone_pair(dir: &Path) -> ([TestNode; 2], [u16; 2]) {
     a.wait_for("the nodes are connected", |s| s.contains("peer-disk:Inconsistent"));
     a.device(DeviceAction::NewCurrentUuid { clear_bitmap: true });
     b.wait_for("both disks are up to date", synced);
-    a.writes(&[(0, 40 * MIB)], 9);
+    a.write_as_primary(&[(0, 40 * MIB)], 9);
     a.disconnect([one, two]);
     b.disconnect([two, one]);
     ([a, b], [one, two])
@@ -82,8 +82,8 @@ fn diverged_writes_are_listed_while_both_nodes_are_standalone() {
     let dir = tempfile::tempdir().unwrap();
     let ([a, b], _) = standalone_pair(dir.path());
     assert_eq!((a.diverged_writes().bytes, a.diverged_writes().ranges), (0, vec![]));
-    a.writes(&[(0, 8192), (MIB, 4096)], 1);
-    b.writes(&[(4096, 4096), (30 * MIB, 3 * MIB)], 2);
+    a.write_as_primary(&[(0, 8192), (MIB, 4096)], 1);
+    b.write_as_primary(&[(4096, 4096), (30 * MIB, 3 * MIB)], 2);
     let (on_a, on_b) = (a.diverged_writes(), b.diverged_writes());
     let ranges =
         |written: &DivergedWrites| written.ranges.iter().map(|r| (r.offset, r.bytes)).collect::<Vec<_>>();
@@ -113,8 +113,8 @@ fn diverged_writes_are_listed_while_both_nodes_are_standalone() {
 fn restart_during_resync_preserves_the_divergence_snapshot() {
     let dir = tempfile::tempdir().unwrap();
     let ([a, b], [one, two]) = standalone_pair(dir.path());
-    a.writes(&[(2 * MIB, 30 * MIB)], 1);
-    b.writes(&[(20 * MIB, 5 * MIB), (50 * MIB, 4096)], 2);
+    a.write_as_primary(&[(2 * MIB, 30 * MIB)], 1);
+    b.write_as_primary(&[(20 * MIB, 5 * MIB), (50 * MIB, 4096)], 2);
     let settings =
         vec![("c-plan-ahead".to_owned(), "0".to_owned()), ("resync-rate".to_owned(), "4M".to_owned())];
     b.call_ok(&ReplicatorRequest::DiskOptions {
@@ -123,10 +123,10 @@ fn restart_during_resync_preserves_the_divergence_snapshot() {
     });
     a.connect_with_policy([one, two], false, AfterSb0Pri::Disconnect);
     b.connect_with_policy([two, one], true, AfterSb0Pri::Disconnect);
-    b.wait_for("a part of the resync", |_| b.snapshots().iter().any(|version| version.copied_bytes > MIB));
-    let version = b.snapshots().remove(0);
-    assert!(version.is_complete && version.diverged_bytes >= 5 * MIB + 4096, "{version:?}");
-    let before = b.read_snapshot(&version);
+    b.wait_for("a part of the resync", |_| b.snapshots().iter().any(|snapshot| snapshot.copied_bytes > MIB));
+    let snapshot = b.snapshots().remove(0);
+    assert!(snapshot.is_complete && snapshot.diverged_bytes >= 5 * MIB + 4096, "{snapshot:?}");
+    let before = b.read_snapshot(&snapshot);
     b.stop();
 
     let b = TestNode::start(dir.path(), 1);
@@ -137,8 +137,8 @@ fn restart_during_resync_preserves_the_divergence_snapshot() {
     assert!(all.len() == 1 && all[0].is_complete && all[0].copied_bytes >= 30 * MIB, "{all:?}");
     assert!(a.bytes(0, 60 << 20) == b.bytes(0, 60 << 20), "the disks differ although the nodes are in sync");
     // Later writes do not change the snapshot either.
-    a.writes(&[(0, 60 * MIB)], 3);
-    let mut expected = vec![0; version.size_bytes as usize];
+    a.write_as_primary(&[(0, 60 * MIB)], 3);
+    let mut expected = vec![0; snapshot.size_bytes as usize];
     for (from, to, byte) in [(0, 40 * MIB, 9), (20 * MIB, 25 * MIB, 2), (50 * MIB, 50 * MIB + 4096, 2)] {
         expected[from as usize..to as usize].fill(byte);
     }
@@ -147,8 +147,8 @@ fn restart_during_resync_preserves_the_divergence_snapshot() {
     b.replicator.delete_divergence_snapshot(1).unwrap();
     assert!(
         b.snapshots().is_empty()
-            && b.registry.get(&version.device).is_none()
-            && !Path::new(&version.file).exists()
+            && b.registry.get(&snapshot.device).is_none()
+            && !Path::new(&snapshot.file).exists()
     );
     assert!(
         b.replicator
@@ -157,7 +157,7 @@ fn restart_during_resync_preserves_the_divergence_snapshot() {
             .to_string()
             .contains("divergence snapshot 1 does not exist")
     );
-    a.writes(&[(0, MIB)], 4);
+    a.write_as_primary(&[(0, MIB)], 4);
     assert_eq!(b.bytes(0, 4096), [4; 4096]);
     a.stop();
     b.stop();
@@ -168,8 +168,8 @@ fn snapshot_that_missed_disk_writes_never_returns_newer_data() {
     let dir = tempfile::tempdir().unwrap();
     let ([a, b], [one, two]) = standalone_pair(dir.path());
     let least = AfterSb0Pri::DiscardLeastChanges;
-    a.writes(&[(0, 2 * MIB)], 1);
-    b.writes(&[(0, MIB)], 2);
+    a.write_as_primary(&[(0, 2 * MIB)], 1);
+    b.write_as_primary(&[(0, MIB)], 2);
     a.connect_with_policy([one, two], false, least);
     b.connect_with_policy([two, one], false, least);
     b.wait_for("the resync", synced);
@@ -183,16 +183,16 @@ fn snapshot_that_missed_disk_writes_never_returns_newer_data() {
     assert!(problems.len() == 1 && problems[0].contains("refers to divergence snapshots"), "{problems:?}");
     b.connect_with_policy([two, one], false, least);
     b.wait_for("the connection", synced);
-    a.writes(&[(10 * MIB, MIB)], 3);
+    a.write_as_primary(&[(10 * MIB, MIB)], 3);
     b.stop();
 
     let _ = std::fs::remove_dir_all(&snapshot_dir);
     std::fs::rename(&away, &snapshot_dir).unwrap();
     for _ in 0..2 {
         let b = TestNode::start(dir.path(), 1);
-        let version = b.snapshots().remove(0);
-        assert!(version.is_copy_stopped && !version.is_complete, "{version:?}");
-        let device = BlockingDevice::open(b.registry.get(&version.device).unwrap()).unwrap();
+        let snapshot = b.snapshots().remove(0);
+        assert!(snapshot.is_copy_stopped && !snapshot.is_complete, "{snapshot:?}");
+        let device = BlockingDevice::open(b.registry.get(&snapshot.device).unwrap()).unwrap();
         assert_eq!(device.read(0, 4096).unwrap()[..], [2; 4096], "copied blocks must stay readable");
         assert!(device.read(10 * MIB, 4096).is_err() && device.read(30 * MIB, 4096).is_err());
         b.stop();
@@ -206,8 +206,8 @@ fn snapshot_is_incomplete_if_a_later_one_it_needs_is_missing() {
     let ([a, mut b], [one, two]) = standalone_pair(dir.path());
     let least = AfterSb0Pri::DiscardLeastChanges;
     for round in 1..=2 {
-        a.writes(&[(0, 2 * MIB)], 10 + round);
-        b.writes(&[(u64::from(round) * 10 * MIB, MIB)], round);
+        a.write_as_primary(&[(0, 2 * MIB)], 10 + round);
+        b.write_as_primary(&[(u64::from(round) * 10 * MIB, MIB)], round);
         a.connect_with_policy([one, two], false, least);
         b.connect_with_policy([two, one], false, least);
         b.wait_for("the resync", synced);
@@ -236,8 +236,8 @@ fn snapshot_is_incomplete_if_a_later_one_it_needs_is_missing() {
 fn auto_recovery_takes_a_snapshot_and_resyncs_even_if_that_fails() {
     let dir = tempfile::tempdir().unwrap();
     let ([a, b], [one, two]) = standalone_pair(dir.path());
-    a.writes(&[(0, 2 * MIB)], 1);
-    b.writes(&[(0, 4096)], 2);
+    a.write_as_primary(&[(0, 2 * MIB)], 1);
+    b.write_as_primary(&[(0, 4096)], 2);
     let least = AfterSb0Pri::DiscardLeastChanges;
     a.connect_with_policy([one, two], false, least);
     b.connect_with_policy([two, one], false, least);
@@ -249,8 +249,8 @@ fn auto_recovery_takes_a_snapshot_and_resyncs_even_if_that_fails() {
     // Repeat the split brain, with a file in place of the snapshot directory.
     a.disconnect([one, two]);
     b.disconnect([two, one]);
-    a.writes(&[(0, 4096)], 3);
-    b.writes(&[(0, 2 * MIB)], 4);
+    a.write_as_primary(&[(0, 4096)], 3);
+    b.write_as_primary(&[(0, 2 * MIB)], 4);
     assert!(!dir.path().join("kept0").exists());
     std::fs::write(dir.path().join("kept0"), "").unwrap();
     a.connect_with_policy([one, two], false, least);

@@ -39,14 +39,14 @@ pub struct MockCluster {
 pub fn mock_clusters() -> [Arc<MockCluster>; 2] {
     [1, 2].map(|me| {
         let (name, ended, events) = (Mutex::new("c"), Mutex::default(), Mutex::default());
-        let [acts, has_service, plain] = [true, false, false].map(AtomicBool::new);
+        let [has_lease, has_service, allows_unencrypted] = [true, false, false].map(AtomicBool::new);
         Arc::new(MockCluster {
             me,
             name,
-            has_lease: acts,
+            has_lease,
             has_service,
             key: AtomicU8::new(1),
-            allows_unencrypted: plain,
+            allows_unencrypted,
             ended,
             events,
         })
@@ -75,7 +75,7 @@ impl ClusterInterface for MockCluster {
         let cluster = (*self.name.lock().unwrap()).to_owned();
         let incarnation =
             NodeIncarnation { cluster, node: NodeId(self.me), incarnation: Incarnation(1), epoch: Epoch(1) };
-        let terms = HandshakeParams {
+        let params = HandshakeParams {
             key: ClusterKey([key; 32]),
             local: NodeIdentity { incarnation, name: format!("node{}", self.me) },
             peer: (NodeId(3 - self.me), format!("node{}", 3 - self.me)),
@@ -84,9 +84,9 @@ impl ClusterInterface for MockCluster {
         };
         let plain = self.allows_unencrypted.load(Ordering::Acquire);
         Ok(if plain {
-            EncryptionMode::PlainUntilPeerEncrypts(terms)
+            EncryptionMode::PlainUntilPeerEncrypts(params)
         } else {
-            EncryptionMode::Encrypted(terms)
+            EncryptionMode::Encrypted(params)
         })
     }
 
@@ -104,8 +104,12 @@ impl ClusterInterface for MockCluster {
 }
 
 impl MockCluster {
-    pub fn wait_for_event(&self, what: &ReplicaEvent) {
-        wait_for_state(&format!("{what:?}"), || &self.events, |events| events.lock().unwrap().contains(what));
+    pub fn wait_for_event(&self, event: &ReplicaEvent) {
+        wait_for_state(
+            &format!("{event:?}"),
+            || &self.events,
+            |events| events.lock().unwrap().contains(event),
+        );
     }
 }
 
@@ -149,17 +153,17 @@ fn cluster_verdict_decides_which_of_two_primaries_continues() {
     // An engine that stalls for longer than a call's timeout still gives the right answer.
     assert!(a.reactor_thread.run(|_| std::thread::sleep(Duration::from_secs(6))));
     assert!(a.replicator.awaits_cluster_verdict("r0"));
-    let apart = AtomicBool::new(true);
+    let is_unfenced = AtomicBool::new(true);
     std::thread::scope(|scope| {
         let survivor = scope.spawn(|| {
             a.open().write(0, &[2; 4096], false).unwrap();
-            assert!(!apart.load(Ordering::Acquire), "a write completed before the peer was fenced");
+            assert!(!is_unfenced.load(Ordering::Acquire), "a write completed before the peer was fenced");
         });
         let finished = scope.spawn(|| b.open().write(4096, &[3; 4096], false).unwrap_err().kind);
         std::thread::sleep(Duration::from_millis(100));
         b.replicator.apply_verdict("r0", &ClusterVerdict::Demote("the peer continues alone".into()));
         assert_eq!(finished.join().unwrap(), IoErrorKind::Fenced);
-        apart.store(false, Ordering::Release);
+        is_unfenced.store(false, Ordering::Release);
         a.replicator.apply_verdict("r0", &ClusterVerdict::Fenced);
         survivor.join().unwrap();
     });

@@ -17,7 +17,7 @@ use super::{TestNode, mock_clusters, ports, synced};
 
 impl TestNode {
     /// Waits until `found` accepts the connection's cipher and its error message.
-    fn connection(&self, what: &str, found: impl Fn(Option<&str>, &str) -> bool) {
+    fn wait_for_connection(&self, what: &str, found: impl Fn(Option<&str>, &str) -> bool) {
         let connection = || self.replicator.view().unwrap()[0].connection.clone().unwrap();
         wait_for_state(what, connection, |c| {
             found(c.encryption.as_deref(), c.last_error.as_deref().unwrap_or_default())
@@ -25,7 +25,7 @@ impl TestNode {
     }
 
     fn wait_for_error(&self, expected: &str) {
-        self.connection(expected, |_, complaint| complaint.contains(expected));
+        self.wait_for_connection(expected, |_, error| error.contains(expected));
     }
 }
 
@@ -33,10 +33,10 @@ fn address(port: u16) -> HostAddress {
     HostAddress { family: TransportFamily::Ipv4, ip: "127.0.0.1".into(), port }
 }
 
-fn both_encrypted(nodes: [&TestNode; 2]) {
+fn wait_until_encrypted(nodes: [&TestNode; 2]) {
     let cipher = Cipher::preferred_on_this_host()[0].to_string();
     for node in nodes {
-        node.connection("the connection is encrypted", |with, _| with == Some(&*cipher));
+        node.wait_for_connection("the connection is encrypted", |encryption, _| encryption == Some(&*cipher));
     }
 }
 
@@ -62,7 +62,7 @@ fn cluster_nodes_connect_encrypted_or_report_key_mismatch() {
     a.wait_for_error("node2 connected as incarnation c/2/1/1, but its incarnations up to c/2/1/4 have ended");
     b.wait_for_error("node1 rejected this node: node2 connected as incarnation c/2/1/1");
     *mock_clusters[0].ended.lock().unwrap() = None;
-    both_encrypted([&a, &b]);
+    wait_until_encrypted([&a, &b]);
     a.wait_for("the nodes are connected", |s| s.contains("peer-disk:Inconsistent"));
     a.device(DeviceAction::Primary { force: true });
     for n in 0..4 {
@@ -87,7 +87,9 @@ fn plaintext_peer_is_accepted_only_if_allowed_and_until_it_encrypts() {
     mock_clusters[0].allows_unencrypted.store(true, Ordering::Release);
     a.wait_for("the nodes are connected", |s| s.contains("peer-disk:Inconsistent"));
     for node in [&a, &b] {
-        node.connection("the connection is unencrypted", |with, complaint| (with, complaint) == (None, ""));
+        node.wait_for_connection("the connection is unencrypted", |encryption, error| {
+            (encryption, error) == (None, "")
+        });
     }
     a.device(DeviceAction::Primary { force: true });
     b.wait_for("the initial sync", synced);
@@ -95,7 +97,7 @@ fn plaintext_peer_is_accepted_only_if_allowed_and_until_it_encrypts() {
     b.call_ok(&ReplicatorRequest::Disconnect { local: address(two), peer: address(one), force: false });
     mock_clusters[1].key.store(1, Ordering::Release);
     b.connect([two, one], false);
-    both_encrypted([&a, &b]);
+    wait_until_encrypted([&a, &b]);
     mock_clusters[0].wait_for_event(&ReplicaEvent::Encrypted { peer: NodeId(2) });
     a.wait_for("the nodes are in sync", synced);
     a.stop();
@@ -106,7 +108,7 @@ fn plaintext_peer_is_accepted_only_if_allowed_and_until_it_encrypts() {
 struct CorruptingProxy {
     port: u16,
     /// The proxy corrupts the first node's next chunk of at least this length. 0 disables corruption.
-    changes_from: Arc<AtomicUsize>,
+    corrupt_min_bytes: Arc<AtomicUsize>,
     stop: Arc<AtomicBool>,
     thread: JoinHandle<()>,
 }
@@ -115,12 +117,12 @@ struct CorruptingProxy {
 fn forward(mut from: TcpStream, mut to: TcpStream, changes: Option<&(Arc<AtomicUsize>, Arc<AtomicBool>)>) {
     let mut bytes = vec![0; 256 << 10];
     while let Ok(count @ 1..) = from.read(&mut bytes) {
-        if let Some((changes_from, refuses)) = changes {
-            let least = changes_from.load(Ordering::Acquire);
+        if let Some((corrupt_min_bytes, refuses)) = changes {
+            let least = corrupt_min_bytes.load(Ordering::Acquire);
             if least > 0 && count >= least {
                 bytes[count / 2] ^= 1;
                 refuses.store(true, Ordering::Release);
-                changes_from.store(0, Ordering::Release);
+                corrupt_min_bytes.store(0, Ordering::Release);
             }
         }
         if to.write_all(&bytes[..count]).is_err() {
@@ -134,13 +136,13 @@ fn forward(mut from: TcpStream, mut to: TcpStream, changes: Option<&(Arc<AtomicU
 }
 
 impl CorruptingProxy {
-    /// Proxies connections to the port `to`. It corrupts the caller's bytes if `changes_calls` is set, and otherwise the
+    /// Proxies connections to the port `to`. It corrupts the caller's bytes if `corrupts_caller` is set, and otherwise the
     /// callee's. After that, it forwards no new connections while `refuses` is set.
-    fn new(to: u16, changes_calls: bool, refuses: &Arc<AtomicBool>) -> CorruptingProxy {
+    fn new(to: u16, corrupts_caller: bool, refuses: &Arc<AtomicBool>) -> CorruptingProxy {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let port = listener.local_addr().unwrap().port();
-        let (changes_from, ends) = <(Arc<AtomicUsize>, Arc<AtomicBool>)>::default();
-        let flags = (Arc::clone(&changes_from), Arc::clone(refuses), Arc::clone(&ends));
+        let (corrupt_min_bytes, stop) = <(Arc<AtomicUsize>, Arc<AtomicBool>)>::default();
+        let flags = (Arc::clone(&corrupt_min_bytes), Arc::clone(refuses), Arc::clone(&stop));
         let thread = std::thread::spawn(move || {
             let (mut threads, mut silent) = (Vec::new(), Vec::new());
             for caller in listener.incoming() {
@@ -156,13 +158,13 @@ impl CorruptingProxy {
                 let back = (called.try_clone().unwrap(), caller.try_clone().unwrap());
                 let changes = Some((Arc::clone(&flags.0), Arc::clone(&flags.1)));
                 let (call_changes, reply_changes) =
-                    if changes_calls { (changes, None) } else { (None, changes) };
+                    if corrupts_caller { (changes, None) } else { (None, changes) };
                 threads.push(std::thread::spawn(move || forward(caller, called, call_changes.as_ref())));
                 threads.push(std::thread::spawn(move || forward(back.0, back.1, reply_changes.as_ref())));
             }
             threads.into_iter().for_each(|thread| thread.join().unwrap());
         });
-        CorruptingProxy { port, changes_from, stop: ends, thread }
+        CorruptingProxy { port, corrupt_min_bytes, stop, thread }
     }
 
     /// Stops the proxy. Both nodes must have stopped already.
@@ -180,22 +182,22 @@ fn data_corrupted_in_transit_is_never_written_to_disk() {
     let [one, two] = ports();
     // Corrupt the first node's traffic, whichever node made the connection.
     let refuses = Arc::new(AtomicBool::new(false));
-    let between = [CorruptingProxy::new(two, true, &refuses), CorruptingProxy::new(one, false, &refuses)];
-    a.connect([one, between[0].port], false);
-    b.connect([two, between[1].port], false);
-    both_encrypted([&a, &b]);
+    let proxies = [CorruptingProxy::new(two, true, &refuses), CorruptingProxy::new(one, false, &refuses)];
+    a.connect([one, proxies[0].port], false);
+    b.connect([two, proxies[1].port], false);
+    wait_until_encrypted([&a, &b]);
     a.wait_for("the nodes are connected", |s| s.contains("peer-disk:Inconsistent"));
     a.device(DeviceAction::Primary { force: true });
     b.wait_for("the initial sync", synced);
-    between.iter().for_each(|between| between.changes_from.store(20_000, Ordering::Release));
+    proxies.iter().for_each(|proxy| proxy.corrupt_min_bytes.store(20_000, Ordering::Release));
     a.open().write(0, &vec![7; 4 << 20], false).unwrap();
     b.wait_for_error("was modified in transit");
-    between.iter().for_each(|between| between.changes_from.store(0, Ordering::Release));
+    proxies.iter().for_each(|proxy| proxy.corrupt_min_bytes.store(0, Ordering::Release));
     refuses.store(false, Ordering::Release);
     a.wait_for("the nodes are in sync", synced);
     b.wait_for("the nodes are in sync", synced);
     assert!(b.bytes(0, 4 << 20) == vec![7; 4 << 20]);
     a.stop();
     b.stop();
-    between.into_iter().for_each(CorruptingProxy::stop);
+    proxies.into_iter().for_each(CorruptingProxy::stop);
 }

@@ -162,14 +162,14 @@ fn verify_mismatches_are_repaired_and_disconnect_is_graceful() {
     file.write_all_at(&[3; 5000], 9 << 20).unwrap();
     let verify = DeviceAction::Verify { start_sector: 0, stop_sector: 0 };
     a.device(verify.clone());
-    let behind = |node: &TestNode| node.replicator.view().unwrap()[0].volumes[0].out_of_sync_bytes;
+    let out_of_sync = |node: &TestNode| node.replicator.view().unwrap()[0].volumes[0].out_of_sync_bytes;
     a.wait_for("the verify", |s| s.contains("replication:Established"));
     b.wait_for("the verify", |s| s.contains("replication:Established"));
-    assert_eq!((behind(&a), behind(&b)), (Some(3 * 4096), Some(3 * 4096)));
+    assert_eq!((out_of_sync(&a), out_of_sync(&b)), (Some(3 * 4096), Some(3 * 4096)));
     a.device(DeviceAction::InvalidateRemote);
     b.wait_for("the resync", synced);
     a.wait_for("the resync", synced);
-    assert_eq!((behind(&a), b.bytes(12_288, 4096)), (Some(0), vec![1; 4096]));
+    assert_eq!((out_of_sync(&a), b.bytes(12_288, 4096)), (Some(0), vec![1; 4096]));
     assert_eq!(b.bytes(9 << 20, 8192), [0; 8192]);
     let refused = b.call(&ReplicatorRequest::Device { minor: 1, action: DeviceAction::Outdate });
     assert_eq!(refused.stderr, "1: State change failed: (-6) Refusing to be Outdated while Connected\n");
@@ -289,7 +289,7 @@ fn resync_respects_configured_rate() {
     b.wait_for("the resync", |s| s.contains("SyncTarget"));
     let (began, before) = (Instant::now(), left());
     std::thread::sleep(Duration::from_millis(500));
-    // The bound is a rate, because the sleep can take much longer on a loaded machine.
+    // The bound is a rate, because the sleep can take much longer on a loaded host.
     let (copied, elapsed) = (before - left(), began.elapsed());
     assert!((copied as f64) < f64::from(16 << 20) * elapsed.as_secs_f64(), "{copied} bytes in {elapsed:?}");
     let fast = replicator_conf::request::OptionChanges { set_defaults: true, settings: Vec::new() };
@@ -377,36 +377,36 @@ fn failed_or_late_fence_handler_does_not_resume_io() {
     let a = a.attached(DiskOptions { fencing: Fencing::ResourceAndStonith, ..DiskOptions::default() });
     let [one, two] = ports();
     a.connect([one, two], false);
-    let come = || {
+    let start_peer = || {
         let b = TestNode::start(dir.path(), 1);
         b.connect([two, one], false);
         b
     };
     let next_run = || runs.recv_timeout(Duration::from_secs(30)).expect("a lost peer is fenced");
-    let b = come();
+    let b = start_peer();
     a.wait_for("the nodes are connected", |s| s.contains("peer-disk:Inconsistent"));
     a.device(DeviceAction::NewCurrentUuid { clear_bitmap: true });
     a.device(DeviceAction::Primary { force: false });
     // The peer returns before the first run ends, and is then lost again.
     b.stop();
     let first = next_run();
-    let b = come();
+    let b = start_peer();
     a.wait_for("the peer is back", synced);
     b.stop();
     let second = next_run();
-    let waits = |finished: &std::thread::ScopedJoinHandle<'_, ()>| {
+    let assert_blocked = |finished: &std::thread::ScopedJoinHandle<'_, ()>| {
         std::thread::sleep(Duration::from_millis(200));
         assert!(!finished.is_finished(), "a write completed before the peer was fenced");
     };
     std::thread::scope(|scope| {
         let write = scope.spawn(|| a.open().write(0, &[1; 4096], false).unwrap());
-        waits(&write);
+        assert_blocked(&write);
         first.send(Some(4)).unwrap();
-        waits(&write);
+        assert_blocked(&write);
         // The handler was killed or timed out.
         second.send(None).unwrap();
-        waits(&write);
-        let b = come();
+        assert_blocked(&write);
+        let b = start_peer();
         write.join().unwrap();
         a.wait_for("the peer is back", synced);
         assert_eq!(b.bytes(0, 4096), [1; 4096]);
@@ -443,8 +443,8 @@ fn device_size_limit_can_be_raised_and_removed() {
     a.device(DeviceAction::NewCurrentUuid { clear_bitmap: true });
     for (wanted, expected) in [(1 << 30, "exceeds the disk's capacity"), (2048, "cannot shrink the device")] {
         let refused = limit(wanted, &a);
-        let complaint = refused.stderr;
-        assert!(complaint.contains("(111)") && complaint.contains(expected), "{complaint}");
+        let stderr = refused.stderr;
+        assert!(stderr.contains("(111)") && stderr.contains(expected), "{stderr}");
     }
     assert_eq!(limit(98304, &a).code, 0);
     both_have(&|size| size == 98304);

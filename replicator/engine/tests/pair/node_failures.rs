@@ -116,7 +116,7 @@ fn late_fence_handler_result_does_not_apply_to_next_peer_loss() {
     a.stop();
 }
 
-/// A mock cluster that does not manage this resource, and blocks the node while the flag is set.
+/// A mock cluster that does not manage the resource. While its flag is set, it blocks the node's reactor thread.
 #[derive(Default)]
 struct FreezingCluster(AtomicBool);
 

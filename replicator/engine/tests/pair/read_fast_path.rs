@@ -1,5 +1,5 @@
-//! Tests reads from a thread that runs its own ring, as a target's threads do. Such reads go directly to the disk, and must still
-//! follow all rules.
+//! Tests reads from a thread that runs its own ring, as a target's threads do. Such reads go directly to the disk, but must still
+//! wait for overlapping writes, suspensions and the lease.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -63,7 +63,7 @@ impl RingReader {
         }
     }
 
-    fn gets(&self) -> u8 {
+    fn wait_for_byte(&self) -> u8 {
         self.result_within(Duration::from_secs(30)).unwrap()
     }
 
@@ -75,7 +75,7 @@ impl RingReader {
     fn read_while_engine_blocked(&self, node: &TestNode, offset: u64) -> u8 {
         let (release, held) = std::sync::mpsc::channel::<()>();
         assert!(node.reactor_thread.run(move |_| _ = held.recv()));
-        let first = self.submit_read(offset).gets();
+        let first = self.submit_read(offset).wait_for_byte();
         drop(release);
         first
     }
@@ -104,18 +104,18 @@ fn behind_gates(dir: &std::path::Path) -> [(TestNode, Arc<Gate>); 2] {
 #[test]
 fn read_waits_only_for_overlapping_unreplicated_write() {
     let dir = tempfile::tempdir().unwrap();
-    let [(a, _), (b, far)] = behind_gates(dir.path());
+    let [(a, _), (b, peer_gate)] = behind_gates(dir.path());
     a.open().write(1 << 20, &[1; 4096], false).unwrap();
     let user = RingReader::of(&a);
-    assert!(far.set(GateState::Frozen { epoch: 1 }));
+    assert!(peer_gate.set(GateState::Frozen { epoch: 1 }));
     std::thread::scope(|scope| {
         scope.spawn(|| a.open().write(0, &[2; 4096], false).unwrap());
         wait_for("the local write", || a.bytes(0, 1) == [2]);
         assert_eq!(user.read_while_engine_blocked(&a, 1 << 20), 1);
         let waits = user.submit_read(0).is_blocked();
-        assert!(far.set(GateState::Open { epoch: 2 }));
+        assert!(peer_gate.set(GateState::Open { epoch: 2 }));
         assert!(waits, "a read returned data that a failover would lose");
-        assert_eq!(user.gets(), 2);
+        assert_eq!(user.wait_for_byte(), 2);
     });
     assert_eq!(user.read_while_engine_blocked(&a, 0), 2);
     assert_eq!(a.replicator.view().unwrap()[0].volumes[0].done.read_bytes, 3 * 4096);
@@ -127,18 +127,18 @@ fn read_waits_only_for_overlapping_unreplicated_write() {
 #[test]
 fn in_flight_read_is_held_when_io_is_suspended() {
     let dir = tempfile::tempdir().unwrap();
-    let [(a, near), (b, _)] = behind_gates(dir.path());
+    let [(a, local_gate), (b, _)] = behind_gates(dir.path());
     let user = RingReader::of(&a);
-    assert!(near.set(GateState::Frozen { epoch: 1 }) && user.submit_read(0).is_blocked());
+    assert!(local_gate.set(GateState::Frozen { epoch: 1 }) && user.submit_read(0).is_blocked());
     assert_eq!(a.replicator.view().unwrap()[0].volumes[0].pending.upper, 1);
     std::thread::scope(|scope| {
         scope.spawn(|| a.device(DeviceAction::SuspendIo));
         a.wait_for("I/O is suspended", |s| s.contains("suspended:user"));
-        assert!(near.set(GateState::Open { epoch: 2 }));
+        assert!(local_gate.set(GateState::Open { epoch: 2 }));
     });
     assert!(user.is_blocked());
     a.device(DeviceAction::ResumeIo);
-    assert_eq!(user.gets(), 0);
+    assert_eq!(user.wait_for_byte(), 0);
     drop(user);
     a.stop();
     b.stop();
@@ -153,7 +153,7 @@ fn detach_releases_disk_and_reads_use_newly_attached_disk() {
     assert_eq!(user.read_while_engine_blocked(&a, 0), 1);
     a.call_ok(&ReplicatorRequest::Detach { minor: a.minor, force: false });
     a.open().write(0, &[2; 4096], false).unwrap();
-    assert_eq!(user.submit_read(0).gets(), 2);
+    assert_eq!(user.submit_read(0).wait_for_byte(), 2);
     let began = Instant::now();
     while FileDevice::open(&a.disk, FileOptions::default()).is_err() {
         assert!(
@@ -164,7 +164,7 @@ fn detach_releases_disk_and_reads_use_newly_attached_disk() {
     let (disk, options) = (a.disk.display().to_string(), DiskOptions::default());
     let meta_disk = replicator_conf::MetaDisk::Internal;
     a.call_ok(&ReplicatorRequest::Attach { minor: a.minor, disk, meta_disk, options });
-    assert_eq!(user.submit_read(0).gets(), 2);
+    assert_eq!(user.submit_read(0).wait_for_byte(), 2);
     a.wait_for("the disk is up to date", synced);
     // The source may not have acknowledged the end of the resync yet.
     a.open().write(0, &[3; 4096], false).unwrap();
@@ -185,7 +185,7 @@ fn node_without_valid_lease_holds_reads() {
     mock_clusters[0].has_lease.store(false, Ordering::Release);
     assert!(user.submit_read(0).is_blocked());
     mock_clusters[0].has_lease.store(true, Ordering::Release);
-    assert_eq!(user.gets(), 1);
+    assert_eq!(user.wait_for_byte(), 1);
     drop(user);
     a.stop();
     b.stop();

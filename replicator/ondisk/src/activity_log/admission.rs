@@ -173,9 +173,9 @@ impl ActivityLog {
         let ring = stripes.log_blocks();
         // One block may be torn, so the others must cover all slots.
         let covered_slots = (ring as usize - 1) * CONTEXT_SLOTS;
-        let most = u16::try_from(covered_slots).unwrap_or(u16::MAX).min(SLOTS_MAX);
-        if !(SLOTS_MIN..=most).contains(&slots) {
-            return Err(LogError::Slots { requested: slots, max: most });
+        let max = u16::try_from(covered_slots).unwrap_or(u16::MAX).min(SLOTS_MAX);
+        if !(SLOTS_MIN..=max).contains(&slots) {
+            return Err(LogError::Slots { requested: slots, max });
         }
         Ok(ActivityLog {
             slots: vec![LogSlot { extent: NO_EXTENT, logged: NO_EXTENT, users: 0 }; slots.into()],
@@ -208,9 +208,9 @@ impl ActivityLog {
         if self.has_failed {
             return Err(LogError::Failed);
         }
-        let (count, most) = (extents.count(), self.extents_max());
-        if count > most {
-            return Err(LogError::TooLarge { count, max: most });
+        let (count, max) = (extents.count(), self.extents_max());
+        if count > max {
+            return Err(LogError::TooLarge { count, max });
         }
         if !self.is_starving && self.are_logged(extents) {
             extents.iter().for_each(|e| self.pin_active_extent(e));

@@ -1,8 +1,8 @@
 //! The bitmap of an attached device, with some of its pages cached in memory.
 //!
-//! A caller that changes bits must hold (pin) their pages, which keeps them in memory. Changed pages are written on request
-//! ([`Bitmap::write_back`], [`Bitmap::write_all`]) or to free cache space. Memory use is 4 KiB for each of `pages_max` pages,
-//! plus 2 bytes per 128 MiB of the device (1.6 MB for 100 TiB).
+//! A caller that changes bits must pin their pages, which keeps them in memory. Changed pages are written on request
+//! ([`Bitmap::write_back`], [`Bitmap::write_all`]) or to free cache space. Memory use is 4 KiB for each of `pages_max` pages, plus
+//! 2 bytes per 128 MiB of the device (1.6 MB for 100 TiB).
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::ops::Range;
@@ -26,7 +26,7 @@ pub enum BitmapError {
     /// All cached pages are pinned or being written. A slot becomes free when a write completes.
     #[error("the bitmap cache is full until a page has been written back")]
     CacheFull,
-    /// The page is not held, or is still being read.
+    /// The page is not pinned, or is still being read.
     #[error("bitmap page {0} is not in memory")]
     NotLoaded(u32),
     /// The block is beyond the end of the device.
@@ -65,8 +65,8 @@ pub enum PageIo {
 struct CachedPage {
     /// `None` while the page is being read.
     bits: Option<PageBits>,
-    holders: u32,
-    /// When the page was last used, if it is not held.
+    pin_count: u32,
+    /// When the page was last used, if it is not pinned.
     idle_since: u64,
     version: BitmapVersion,
     /// The version on stable storage.
@@ -168,16 +168,16 @@ impl Bitmap {
             return Err(BitmapError::OutOfRange(u64::from(number) * PAGE_BITS));
         }
         if let Some(page) = self.pages.get_mut(&number) {
-            if page.holders == 0 {
+            if page.pin_count == 0 {
                 self.unpinned.remove(&page.idle_since);
             }
-            page.holders += 1;
+            page.pin_count += 1;
             return Ok(if page.bits.is_some() { PinResult::Ready } else { PinResult::Loading });
         }
         self.ensure_cache_space()?;
         let page = CachedPage {
             bits: None,
-            holders: 1,
+            pin_count: 1,
             idle_since: 0,
             version: self.version,
             saved: self.version,
@@ -190,11 +190,11 @@ impl Bitmap {
         Ok(PinResult::Loading)
     }
 
-    /// Releases one hold on a page.
+    /// Releases one pin on a page.
     pub fn release(&mut self, number: u32) {
-        let Some(page) = self.pages.get_mut(&number).filter(|p| p.holders > 0) else { return };
-        page.holders -= 1;
-        if page.holders == 0 {
+        let Some(page) = self.pages.get_mut(&number).filter(|p| p.pin_count > 0) else { return };
+        page.pin_count -= 1;
+        if page.pin_count == 0 {
             self.clock += 1;
             page.idle_since = self.clock;
             self.unpinned.insert(self.clock, number);
@@ -224,12 +224,12 @@ impl Bitmap {
         Err(BitmapError::CacheFull)
     }
 
-    /// Marks blocks as out of sync, and returns how many were newly marked. Their pages must be held.
+    /// Marks blocks as out of sync, and returns how many were newly marked. Their pages must be pinned.
     pub fn set(&mut self, blocks: Range<u64>) -> Result<u64, BitmapError> {
         self.change(blocks, true)
     }
 
-    /// Marks blocks as identical on both nodes' stable storage, and returns how many bits were cleared. Their pages must be held.
+    /// Marks blocks as identical on both nodes' stable storage, and returns how many bits were cleared. Their pages must be pinned.
     pub fn clear(&mut self, blocks: Range<u64>) -> Result<u64, BitmapError> {
         self.change(blocks, false)
     }
@@ -256,7 +256,7 @@ impl Bitmap {
         Ok(changed)
     }
 
-    /// How many of these blocks are out of sync. Their pages must be held.
+    /// How many of these blocks are out of sync. Their pages must be pinned.
     pub fn count(&self, blocks: Range<u64>) -> Result<u64, BitmapError> {
         self.check(&blocks)?;
         split_by_page(blocks).map(|(number, range)| self.bits(number).map(|bits| bits.count(range))).sum()
@@ -365,7 +365,7 @@ impl Bitmap {
     pub fn loaded(&mut self, number: u32, result: Result<&MetadataBlock, BitmapError>) {
         let Ok(block) = result else { return self.fail() };
         let Some(page) = self.pages.get_mut(&number).filter(|p| p.bits.is_none()) else { return };
-        let bits = page.bits.insert(valid(block, number, self.blocks));
+        let bits = page.bits.insert(decode_clipped(block, number, self.blocks));
         let count = bits.count(0..PAGE_BITS);
         self.set_bit_count(number, count);
     }
@@ -391,7 +391,7 @@ impl Bitmap {
         }
         for (number, block) in (first..).zip(bytes.as_chunks().0) {
             if self.counts.get(number as usize) == Some(&UNKNOWN_BIT_COUNT) {
-                let count = valid(block, number, self.blocks).count(0..PAGE_BITS);
+                let count = decode_clipped(block, number, self.blocks).count(0..PAGE_BITS);
                 self.set_bit_count(number, count);
             }
         }
@@ -420,7 +420,8 @@ impl Bitmap {
         self.unknown += pages.saturating_sub(self.counts.len() as u32);
         self.unknown -= (self.counts.len() as u32).saturating_sub(pages);
         self.counts.resize(pages as usize, UNKNOWN_BIT_COUNT);
-        // The last page of the smaller size has bits that are no longer, or were not yet, part of the device.
+        // Recount the page that contains the old or the new end, whichever is lower. Its bits beyond that end were just added or
+        // removed.
         let (number, end) = (Bitmap::page_of(blocks.min(before)), blocks.min(before) % PAGE_BITS);
         if end == 0 || number >= pages {
             return;
@@ -446,7 +447,7 @@ impl Bitmap {
 }
 
 /// Decodes a page, and clears the bits beyond the end of the device.
-fn valid(block: &MetadataBlock, number: u32, blocks: u64) -> PageBits {
+fn decode_clipped(block: &MetadataBlock, number: u32, blocks: u64) -> PageBits {
     let mut bits = PageBits::decode(block);
     let end = blocks.saturating_sub(u64::from(number) * PAGE_BITS);
     if end < PAGE_BITS {

@@ -4,7 +4,7 @@ use super::{MetadataStep, blank_log, superblock};
 use crate::{BLOCK_BYTES, MetadataLayout, Superblock};
 
 /// Creates metadata with an empty bitmap for a device of `sectors` sectors. If the size is not known yet, as with external
-/// metadata, the node that attaches the disk writes the rest.
+/// metadata, the node that attaches the disk initializes the rest of the bitmap.
 pub fn create(new: &Superblock, layout: &MetadataLayout, sectors: u64) -> Vec<MetadataStep> {
     let mut steps = initial_steps(layout);
     steps.push(MetadataStep::Zero { offset: layout.bitmap, len: layout.bitmap_bytes_of(sectors) });

@@ -1,8 +1,8 @@
 //! Metadata changes, as ordered steps.
 //!
 //! A change may be interrupted at any point, because the new state is on stable storage before the old one becomes invalid. The
-//! caller executes the steps sequentially. It does not matter which of them reach stable storage before the next [`MetadataStep::Flush`]
-//! completes.
+//! caller executes the steps sequentially. The steps between two [`MetadataStep::Flush`] steps may reach stable storage in any
+//! order.
 
 mod create;
 mod recover;

@@ -21,7 +21,7 @@ pub enum RelocateError {
         /// The current number of data sectors.
         sectors: u64,
     },
-    /// Metadata is not possible on a device of this size.
+    /// The device is too small or too large for metadata.
     #[error(transparent)]
     Layout(#[from] LayoutError),
 }
@@ -37,9 +37,9 @@ pub fn relocate(
     device_bytes: u64,
 ) -> Result<(MetadataLayout, Vec<MetadataStep>), RelocateError> {
     let new = MetadataLayout::new(MetadataLocation::Internal, device_bytes, old.stripes)?;
-    let most = new.data_sectors_max();
-    if new.superblock < old.superblock || most < found.size_sectors {
-        return Err(RelocateError::Data { device_bytes, max_sectors: most, sectors: found.size_sectors });
+    let max_sectors = new.data_sectors_max();
+    if new.superblock < old.superblock || max_sectors < found.size_sectors {
+        return Err(RelocateError::Data { device_bytes, max_sectors, sectors: found.size_sectors });
     }
     if new == *old {
         return Ok((new, Vec::new()));

@@ -12,9 +12,9 @@ pub(super) enum Token {
     /// A quoted string.
     Text(String),
     Number(u64),
-    /// Eight digits.
+    /// A hexadecimal number with 8 digits.
     Hex32(u32),
-    /// Sixteen digits.
+    /// A hexadecimal number with 16 digits.
     Hex64(u64),
     Sign(char),
     End,
@@ -46,17 +46,17 @@ impl<I: Iterator<Item = u8>> Lexer<I> {
                 }
                 Some(first @ (b';' | b'{' | b'}')) => return Token::Sign(first.into()),
                 Some(first) => {
-                    let is_more = |b: u8| b.is_ascii_graphic() && !b"#\";{}".contains(&b);
-                    return token(self.read_word(Some(first), is_more));
+                    let is_word_byte = |b: u8| b.is_ascii_graphic() && !b"#\";{}".contains(&b);
+                    return token(self.read_word(Some(first), is_word_byte));
                 }
             }
         }
     }
 
     /// Reads a word, and truncates it if it is longer than any valid word.
-    fn read_word(&mut self, first: Option<u8>, is_more: impl Fn(u8) -> bool) -> String {
+    fn read_word(&mut self, first: Option<u8>, is_word_byte: impl Fn(u8) -> bool) -> String {
         let mut word: Vec<u8> = first.into_iter().collect();
-        while let Some(byte) = self.bytes.next_if(|&b| is_more(b)) {
+        while let Some(byte) = self.bytes.next_if(|&b| is_word_byte(b)) {
             if word.len() < WORD_BYTES_MAX {
                 word.push(byte);
             }

@@ -87,7 +87,7 @@ impl BitmapPrinter {
     }
 
     fn literal(&mut self, words: [u64; WORDS_PER_LINE], text: &mut String) {
-        self.mark(text);
+        self.write_position_comment(text);
         let all: Vec<String> = words.iter().map(|w| format!("0x{w:016X};")).collect();
         let _ = writeln!(text, "    {}", all.join(" "));
         self.at += WORDS_PER_LINE as u64;
@@ -98,7 +98,7 @@ impl BitmapPrinter {
             None => {}
             Some((word, 1)) => self.literal([word; WORDS_PER_LINE], text),
             Some((word, lines)) => {
-                self.mark(text);
+                self.write_position_comment(text);
                 let count = lines * WORDS_PER_LINE as u64;
                 let _ = writeln!(text, "    {count} times 0x{word:016X};");
                 self.at += count;
@@ -106,7 +106,7 @@ impl BitmapPrinter {
         }
     }
 
-    fn mark(&self, text: &mut String) {
+    fn write_position_comment(&self, text: &mut String) {
         if self.at.is_multiple_of(WORDS_PER_COMMENT) {
             let _ = writeln!(text, "   # at {}kB", self.at * WORD_KIB);
         }

@@ -32,8 +32,9 @@ struct CrashSimulation {
     blocks: u64,
     metadata: AttachedMetadata,
     ios: Vec<MetadataIo>,
-    /// Writes that wait for the activity log. `writing` has those in flight.
+    /// Writes that wait for the activity log.
     waiting: BTreeMap<u64, Range<u64>>,
+    /// Writes in flight.
     writing: Vec<Range<u64>>,
     /// Blocks that differ on the peer, excluding those being written. Long writes are represented by a sample of their blocks.
     stale: BTreeSet<u64>,

@@ -1,10 +1,11 @@
 //! Detection of a disk that was rolled back to a snapshot.
 //!
-//! Generation UUIDs do not change while both nodes are connected, so a disk that was rolled back together with its metadata would look
-//! as current as its peer. Therefore each write of a superblock carries a growing revision, and the newest one that is known to be on the
-//! disk is also recorded outside it. A disk with an older revision than its record is not attached.
+//! Generation UUIDs do not change while both nodes are connected, so a disk that was rolled back together with its metadata would
+//! look as current as its peer. Therefore each write of a superblock carries an increasing revision. The newest revision that is
+//! known to be on the disk is also recorded in a file outside the disk. A disk with an older revision than its record is not
+//! attached.
 //!
-//! The upper half of a revision is random and names one set of metadata. The lower half counts.
+//! The upper half of a revision is random and identifies one instance of the metadata. The lower half is a counter.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -32,17 +33,17 @@ impl Stored for RevisionRecord {
     const VERSION: u32 = 1;
 }
 
-/// The records of a node, by minor.
+/// A node's revision records, one per minor.
 #[derive(Default)]
 pub(crate) struct RevisionStore {
-    /// Their directory, and the channel that wakes the writer thread.
+    /// The records' directory, and the channel that wakes the writer thread.
     store: OnceLock<(PathBuf, SyncSender<()>)>,
     unsaved_revisions: Mutex<BTreeMap<u32, u64>>,
     /// Held while records are written, so that an older one cannot replace a newer one.
     writing: Mutex<()>,
 }
 
-fn file(directory: &Path, minor: u32) -> PathBuf {
+fn record_path(directory: &Path, minor: u32) -> PathBuf {
     directory.join(format!("minor-{minor}.json"))
 }
 
@@ -55,13 +56,13 @@ impl RevisionStore {
         let body = move || {
             for () in woken {
                 std::thread::sleep(BATCH_DELAY);
-                me.upgrade().inspect(|me| me.record());
+                me.upgrade().inspect(|me| me.flush());
             }
         };
         task::detach("replica-revision", body)
     }
 
-    /// Notes that a superblock with this revision is on stable storage. Does not block.
+    /// Queues a record for a revision whose superblock is on stable storage. Does not block.
     pub fn record_persisted(&self, minor: u32, revision: u64) {
         let Some((_, wake)) = self.store.get() else { return };
         lock(&self.unsaved_revisions).insert(minor, revision);
@@ -69,13 +70,15 @@ impl RevisionStore {
         let _ = wake.try_send(());
     }
 
-    /// Writes the records of all revisions that were noted.
-    pub fn record(&self) {
+    /// Writes all queued records.
+    pub fn flush(&self) {
         let Some((directory, _)) = self.store.get() else { return };
         let _writing = lock(&self.writing);
         let unsaved_revisions = std::mem::take(&mut *lock(&self.unsaved_revisions));
         for (minor, revision) in unsaved_revisions {
-            if let Err(error) = state::write(&file(directory, minor), &RevisionRecord { revision }, 0o644) {
+            if let Err(error) =
+                state::write(&record_path(directory, minor), &RevisionRecord { revision }, 0o644)
+            {
                 tracing::warn!(minor, %error, "cannot record the disk's revision; a rollback may not be detected");
             }
         }
@@ -84,7 +87,7 @@ impl RevisionStore {
     /// Refuses a disk that was rolled back. Metadata that has no record gets a new series of revisions.
     pub fn check(&self, minor: u32, disk: &str, superblock: &mut Superblock) -> Result<(), RequestRefusal> {
         let Some((directory, _)) = self.store.get() else { return Ok(()) };
-        let path = file(directory, minor);
+        let path = record_path(directory, minor);
         let unsaved_revisions = {
             let _writing = lock(&self.writing);
             lock(&self.unsaved_revisions).get(&minor).copied()
