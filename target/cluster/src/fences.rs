@@ -1,9 +1,9 @@
-//! Replicates fences along with the cluster's LUNs: a node that was fenced at one member's target is refused by every member's
-//! target.
+//! Replicates the table of fenced nodes within the cluster: a node that was fenced at one member's target is refused by every
+//! member's target.
 //!
 //! The table has one entry per fenced node, with a version vector. Members merge every entry that they receive: a later version
-//! replaces an earlier one, and concurrent versions refuse whatever either refuses. Each member sends its whole table when a node
-//! joins.
+//! replaces an earlier one, and two concurrent versions merge into one that refuses every login that either of them refuses. Each
+//! member sends its whole table when a node joins.
 //!
 //! Invariants:
 //! 1. A fence is confirmed once every member has persisted and enforced it, and every failed server of a LUN has itself been
@@ -26,7 +26,7 @@ use target_control::admission::FencedNode;
 use crate::ledger::{Ledger, LedgerError};
 use crate::state_machine::{LedgerAction, ResultCallback};
 
-/// The first byte of a fence message. Messages about LUNs begin with 1.
+/// The first byte of a fence message. Ledger messages begin with 1.
 const VERSION: u8 = 2;
 /// Maximum size of an entry's version vector. Each node takes one slot, and another each time it loses its file.
 const REPLICAS_MAX: usize = 1024;
@@ -69,19 +69,19 @@ impl FenceEntry {
         self.versions.len() <= REPLICAS_MAX && self.closed.is_valid()
     }
 
-    fn is_of(&self, cluster: &str, node: u32) -> bool {
+    fn is_for_node(&self, cluster: &str, node: u32) -> bool {
         self.closed.cluster == cluster && self.closed.node == node
     }
 
-    fn has_seen(&self, other: &FenceEntry) -> bool {
+    fn includes_version_of(&self, other: &FenceEntry) -> bool {
         other.versions.iter().all(|(replica, count)| self.versions.get(replica) >= Some(count))
     }
 
     fn merged(&self, other: &FenceEntry) -> FenceEntry {
-        if self.has_seen(other) {
+        if self.includes_version_of(other) {
             return self.clone();
         }
-        if other.has_seen(self) {
+        if other.includes_version_of(self) {
             return other.clone();
         }
         let mut versions = self.versions.clone();
@@ -119,13 +119,17 @@ impl FenceTable {
     }
 
     fn entry(&self, cluster: &str, node: u32) -> Option<&FenceEntry> {
-        self.entries.iter().find(|entry| entry.is_of(cluster, node))
+        self.entries.iter().find(|entry| entry.is_for_node(cluster, node))
     }
 
     /// Returns whether the table changed.
     fn merge(&mut self, entry: &FenceEntry) -> Result<bool, LedgerError> {
         let has_space = self.entries.len() < FENCED_NODES_MAX;
-        match self.entries.iter_mut().find(|known| known.is_of(&entry.closed.cluster, entry.closed.node)) {
+        match self
+            .entries
+            .iter_mut()
+            .find(|known| known.is_for_node(&entry.closed.cluster, entry.closed.node))
+        {
             Some(known) => {
                 let merged = Some(known.merged(entry))
                     .filter(FenceEntry::is_valid)
@@ -183,8 +187,8 @@ pub(crate) fn is_fence_message(bytes: &[u8]) -> bool {
 struct PendingFenceChange {
     /// The nodes that have not confirmed the change. `None` until its message is delivered.
     unconfirmed: Option<BTreeSet<NodeId>>,
-    /// The fenced node, if it belongs to this cluster. Confirmation cannot wait for that node's LUNs, because the node counts as
-    /// a failed, unfenced server until this very fence completes.
+    /// The fenced node, if it belongs to this cluster. A confirmation normally waits until all failed servers are fenced. It must
+    /// not wait for this node, which counts as unfenced until this request is confirmed.
     fenced_member: Option<NodeId>,
     on_result: ResultCallback,
 }
@@ -194,14 +198,15 @@ pub(crate) struct FenceReplicator {
     table: FenceTable,
     /// Counts the changes of the table.
     revision: u64,
-    /// The revision of the running [`LedgerAction::Enforce`]. The next field is the revision of the last finished one.
+    /// The revision of the running [`LedgerAction::Enforce`].
     enforcing: Option<u64>,
+    /// The revision of the last finished [`LedgerAction::Enforce`].
     enforced: u64,
     own_cluster: Option<String>,
     members: BTreeSet<NodeId>,
     last_request: u64,
     pending: BTreeMap<u64, PendingFenceChange>,
-    /// Confirmations that are sent once their revision is enforced.
+    /// Unsent confirmations, as table revision, requesting node and request number. Each is sent once its revision is enforced.
     pending_confirmations: VecDeque<(u64, NodeId, u64)>,
 }
 
@@ -244,7 +249,7 @@ impl FenceReplicator {
     /// Handles the start of a target whose own fences are `target_fences`. The target receives the table before it serves a LUN.
     pub fn target_started(&mut self, target_fences: Vec<FencedNode>, outputs: &mut VecDeque<LedgerAction>) {
         for closed in target_fences {
-            // The target persists a fence before this table does, so after a crash it may have a later one.
+            // The target persists a fence before this table does, so after a crash the target may have the newer fence.
             let is_later = |known: &FenceEntry| match known.rejoined {
                 Some(rejoined_as) => closed.refuses(&closed.node_incarnation(rejoined_as)),
                 None => known.closed.union(&closed) != known.closed,
@@ -279,12 +284,12 @@ impl FenceReplicator {
         let is_own = self.own_cluster.as_ref() == Some(&entry.closed.cluster);
         let fenced_member = is_own.then_some(NodeId(entry.closed.node));
         let request = on_result.and_then(|on_result| {
-            self.request(PendingFenceChange { unconfirmed: None, fenced_member, on_result })
+            self.add_pending(PendingFenceChange { unconfirmed: None, fenced_member, on_result })
         });
         self.send(&FenceMessage::Entry { entry, request }, outputs);
     }
 
-    fn request(&mut self, pending: PendingFenceChange) -> Option<u64> {
+    fn add_pending(&mut self, pending: PendingFenceChange) -> Option<u64> {
         if self.members.is_empty() {
             (pending.on_result)(Err(LedgerError::Retry));
             return None;
@@ -311,14 +316,14 @@ impl FenceReplicator {
             }
             GroupEvent::Members(members) => {
                 if self.members.is_empty() {
-                    // A confirmation from an earlier membership of this node must not match a request of the current one.
+                    // Skip ahead, so that a confirmation from before this node rejoined cannot match a new request.
                     self.last_request = self.last_request.max(members.position << 24);
                 }
                 self.members = members.all.iter().copied().collect();
                 for unconfirmed in
                     self.pending.values_mut().filter_map(|pending| pending.unconfirmed.as_mut())
                 {
-                    // Invariant 2 covers a node that has rejoined.
+                    // A node that has rejoined need not confirm: it enforces the table before it opens a LUN (invariant 2).
                     unconfirmed
                         .retain(|&node| members.joined.iter().all(|incarnation| incarnation.node != node));
                 }
@@ -372,7 +377,7 @@ impl FenceReplicator {
     }
 
     /// Records that the running [`LedgerAction::Enforce`] has finished.
-    pub fn enforced(&mut self) {
+    pub fn handle_enforced(&mut self) {
         self.enforced = self.enforcing.take().unwrap_or(self.enforced);
     }
 
@@ -400,9 +405,9 @@ impl FenceReplicator {
         let Some(ledger) = ledger.filter(|ledger| !self.pending.is_empty() && ledger.is_durable()) else {
             return;
         };
-        let lost = ledger.unfenced_servers();
+        let unfenced_servers = ledger.unfenced_servers();
         let is_confirmed = |(_, pending): &(u64, PendingFenceChange)| {
-            lost.iter().all(|&node| pending.fenced_member == Some(node))
+            unfenced_servers.iter().all(|&node| pending.fenced_member == Some(node))
                 && pending.unconfirmed.as_ref().is_some_and(|nodes| nodes.is_disjoint(&self.members))
         };
         let (confirmed, waiting): (BTreeMap<_, _>, _) =

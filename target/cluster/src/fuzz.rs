@@ -32,7 +32,7 @@ fn incarnation(node: u32) -> NodeIncarnation {
     NodeIncarnation { cluster: "c".into(), node: NodeId(node), incarnation: Incarnation(1), epoch: Epoch(1) }
 }
 
-/// Handles `event` and runs all resulting outputs, including delivery of the state machine's own messages.
+/// Handles `event` and runs all resulting actions, including delivery of the state machine's own messages.
 fn run(machine: &mut LedgerMachine, posted: &Mutex<Vec<LedgerEvent>>, event: LedgerEvent) {
     let mut events = vec![event];
     while let Some(event) = events.pop() {
@@ -55,7 +55,7 @@ fn run(machine: &mut LedgerMachine, posted: &Mutex<Vec<LedgerEvent>>, event: Led
                     assert!(table.is_valid(), "the state machine stored an invalid fence table");
                     Some(LedgerEvent::Enforced)
                 }
-                LedgerAction::Abort(seat, _, round) => Some(LedgerEvent::Done(seat, round)),
+                LedgerAction::Abort(lun_id, _, round) => Some(LedgerEvent::Done(lun_id, round)),
                 LedgerAction::DropSessions(_) => Some(LedgerEvent::SessionsDropped),
                 LedgerAction::Released | LedgerAction::LeaveGroup => None,
             });
@@ -69,8 +69,8 @@ pub fn fuzz(data: &[u8]) {
     let ledger =
         base::stored::from_bytes::<PersistedLedger>(data).ok().filter(|ledger| ledger.check().is_ok());
     let posted = Arc::new(Mutex::new(Vec::new()));
-    let to = Arc::clone(&posted);
-    let post = move |event| to.lock().unwrap_or_else(PoisonError::into_inner).push(event);
+    let queue = Arc::clone(&posted);
+    let post = move |event| queue.lock().unwrap_or_else(PoisonError::into_inner).push(event);
     let mut machine = LedgerMachine::new(
         ledger.map_or(LedgerFile::Missing, LedgerFile::Valid),
         FenceTable::new(1),
@@ -79,12 +79,12 @@ pub fn fuzz(data: &[u8]) {
     machine.configure(NodeId(1), [NodeId(1)].into());
     let unit = LogicalUnit::controller(LuConfig::default());
     unit.attach_to_cluster(Box::new(StubCluster), true);
-    let (seat, is_served, on_result) = (LocalLunId(1), Arc::default(), Box::new(drop));
+    let (lun_id, is_served, on_result) = (LocalLunId(1), Arc::default(), Box::new(drop));
     run(
         &mut machine,
         &posted,
         LedgerEvent::Open(OpenLunRequest {
-            lun_id: seat,
+            lun_id,
             name: "u".into(),
             is_shared: true,
             unit,

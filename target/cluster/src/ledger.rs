@@ -13,7 +13,7 @@ use crate::wire::{JoiningMembers, LedgerVersion, PersistedLedger, PersistedUnit,
 pub const UNITS_MAX: usize = 1024;
 /// Maximum number of registrations across all LUNs.
 const REGISTRATIONS_MAX: usize = 32 * 1024;
-/// Maximum number of unfinished rounds of one LUN, and of its locks.
+/// Maximum number of unfinished rounds per LUN. The same limit applies to its range locks.
 const ROUNDS_MAX: usize = 4096;
 
 /// Why an operation on a LUN was refused.
@@ -66,7 +66,7 @@ pub struct LedgerLock {
 }
 
 impl LedgerLock {
-    /// Whether this is a poll for barriers, which locks nothing.
+    /// Whether this entry only asks the other servers to set barriers for their stalled writes. Such a poll locks nothing.
     pub fn is_poll(&self) -> bool {
         (self.start..self.end) == scsi::shared_writes::POLL_RANGE
     }
@@ -121,7 +121,7 @@ impl LedgerUnit {
         self.record.node_portal_groups.iter().position(|(id, _)| *id == node)
     }
 
-    /// Each node's path to the LUN, ordered by the nodes' slots.
+    /// Each node's path to the LUN, in the order of [`PersistedUnit::node_portal_groups`].
     pub fn paths(&self) -> Vec<NodePath> {
         let path = |(node, groups): &(NodeId, Vec<u16>)| NodePath {
             groups: groups.clone(),
@@ -225,7 +225,7 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    /// Builds the ledger from the state file of `me`, when none of `members` has a ledger.
+    /// Builds the ledger from the state file of `me`, for use when none of `members` has a ledger.
     pub fn resume(persisted: PersistedLedger, era: u64, me: NodeId, members: &GroupMembers) -> Ledger {
         let stamp = LedgerVersion { era: era.max(persisted.stamp.era.saturating_add(1)), count: 0 };
         let unit = |(name, record)| (name, LedgerUnit { record, changed: stamp, ..LedgerUnit::default() });
@@ -324,8 +324,8 @@ impl Ledger {
 
     /// The new members that are listed in the state files of all ledger holders.
     pub fn joining_members(&self) -> JoiningMembers {
-        let named = self.joining.iter().filter(|(_, (_, since))| *since <= self.durable());
-        named.map(|(&id, &(join_sequence, _))| (id, join_sequence)).collect()
+        let listed = self.joining.iter().filter(|(_, (_, since))| *since <= self.durable());
+        listed.map(|(&id, &(join_sequence, _))| (id, join_sequence)).collect()
     }
 
     /// Makes `newcomers` ledger holders, now that they have been sent the ledger.
@@ -404,11 +404,9 @@ impl Ledger {
             (unit.changed, self.stamp) = (next, next);
         }
         if has_round {
-            let waits = unit.servers.keys().copied().collect();
-            unit.rounds.insert(
-                self.round,
-                ChangeRound { awaiting_ack: waits, stamp: (!is_lock).then_some(unit.changed) },
-            );
+            let awaiting_ack = unit.servers.keys().copied().collect();
+            unit.rounds
+                .insert(self.round, ChangeRound { awaiting_ack, stamp: (!is_lock).then_some(unit.changed) });
         }
         Ok(has_round.then_some(self.round))
     }

@@ -15,7 +15,7 @@
 //!    server has failed, the change waits until that server is fenced.
 //! 2. A LUN has only one server, unless all of its servers declare it shared. A new server serves nothing until it has the LUN's
 //!    state.
-//! 3. *State never rolls back.* Each state file lists the nodes that may have newer state, because a member becomes a ledger
+//! 3. *State never rolls back.* Each state file lists the nodes that may have newer state: a member becomes a ledger
 //!    holder only after all holders have persisted its name. If no member has the ledger, the latest of the members' files is
 //!    used once all nodes that it lists are present. Any node with newer state is either listed, or was admitted by a listed
 //!    node, whose file would then be later. A missing file is treated as listing all nodes of the cluster.

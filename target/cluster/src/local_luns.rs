@@ -22,7 +22,7 @@ pub struct LocalLunId(pub u64);
 
 /// A request for this node to serve a LUN.
 pub struct OpenLunRequest {
-    /// The LUN's ID in events and outputs.
+    /// The LUN's ID in events and actions.
     pub lun_id: LocalLunId,
     /// The LUN's name in the cluster. It is unique among this node's LUNs.
     pub name: String,
@@ -32,7 +32,8 @@ pub struct OpenLunRequest {
     pub unit: Arc<LogicalUnit>,
     /// Set while the LUN has its cluster state and may respond to commands.
     pub is_served: Arc<AtomicBool>,
-    /// Called once, when the LUN is served, has to wait, or is refused. A refused LUN also keeps waiting until it is closed.
+    /// Called once, as soon as the LUN is served, has to wait, or is refused. After a refusal, the node keeps waiting for its
+    /// turn to serve the LUN until the LUN is closed.
     pub on_result: ResultCallback,
 }
 
@@ -59,10 +60,11 @@ pub(crate) struct LocalLun {
     proposals: usize,
     /// The range locks, by round.
     range_guards: BTreeMap<u64, RangeGuard>,
-    /// The path that was last reported to the other nodes. The next field has the paths last set in the logical unit.
+    /// The path that was last reported to the other nodes.
     reported_path: Option<NodePath>,
+    /// The paths of all nodes, as last set in the logical unit.
     paths: Vec<NodePath>,
-    /// The round number of the reservation whose holder's nexus was reported as lost.
+    /// The round number of the RESERVE reservation that this node has asked to release because its nexus was lost.
     released: Option<u64>,
 }
 
@@ -94,14 +96,15 @@ impl LocalLun {
         self.unit.install(unit.number, (&unit.record.registry, unit.reserver.map(reserver)), change)
     }
 
-    /// Queues for a lock's byte range. Returns true if the range is held now; otherwise [`LedgerEvent::Done`] follows.
+    /// Requests a lock's byte range. Returns true if it is granted immediately; otherwise [`LedgerEvent::Done`] reports the
+    /// grant.
     fn lock_range(&mut self, lun_id: LocalLunId, lock: &LedgerLock, event_sender: &EventSender) -> bool {
         let waker = || -> Waker {
             let (event_sender, round) = (Arc::clone(event_sender), lock.round);
             Box::new(move || event_sender(LedgerEvent::Done(lun_id, round)))
         };
-        let (hold, is_held) = self.unit.lock_range(lock.start..lock.end, &waker);
-        self.range_guards.insert(lock.round, hold);
+        let (guard, is_held) = self.unit.lock_range(lock.start..lock.end, &waker);
+        self.range_guards.insert(lock.round, guard);
         is_held
     }
 }
@@ -141,7 +144,7 @@ pub(crate) struct LocalLuns {
     waiting: BTreeMap<u64, Requester>,
     /// The number of unfinished [`LedgerAction::DropSessions`] actions.
     pub pending_session_drops: usize,
-    /// Set while the events received during a transfer are replayed, so the ledger is not current yet.
+    /// Set while the events received during a transfer are replayed. The ledger is not current during that time.
     pub is_catching_up: bool,
     /// Prevents LUNs from being opened until the target refuses all fenced nodes.
     pub awaits_fences: bool,
@@ -275,7 +278,7 @@ impl LocalLuns {
         self.send(&name, op, requester);
     }
 
-    pub fn done(&mut self, lun_id: LocalLunId, round: u64) {
+    pub fn acknowledge_round(&mut self, lun_id: LocalLunId, round: u64) {
         if let Some(local) = self.locals.get(&lun_id).filter(|local| local.is_server()) {
             self.send(&local.name.clone(), UnitOperation::Done(round), None);
         }
@@ -284,9 +287,9 @@ impl LocalLuns {
     /// Notifies the other nodes if this node's path has changed, or if the nexus that holds a RESERVE reservation is lost.
     fn report_local_changes(&mut self, lun_id: LocalLunId, unit: &LedgerUnit) {
         let Some(local) = self.locals.get_mut(&lun_id) else { return };
-        let lost =
+        let lost_reserver =
             unit.reserver.filter(|&(node, nexus)| node == self.me && !local.unit.has_nexus(NexusId(nexus)));
-        let release = lost.filter(|_| local.released.replace(unit.number) != Some(unit.number));
+        let release = lost_reserver.filter(|_| local.released.replace(unit.number) != Some(unit.number));
         let path = local.is_shared.then(|| local.path());
         let path = path.filter(|path| local.reported_path.replace(path.clone()).as_ref() != Some(path));
         let name = local.name.clone();
@@ -300,7 +303,7 @@ impl LocalLuns {
     }
 
     /// Handles an operation that the ledger has applied or refused.
-    pub fn applied(
+    pub fn handle_applied(
         &mut self,
         ledger: &Ledger,
         (from, id): (NodeId, u64),
@@ -326,9 +329,9 @@ impl LocalLuns {
         }
         let Some(&lun_id) = self.ids_by_name.get(name) else { return };
         let Some(local) = self.locals.get_mut(&lun_id) else { return };
-        let opens = is_own && local.stage == LocalLunState::OpenRequested(id);
+        let is_open_reply = is_own && local.stage == LocalLunState::OpenRequested(id);
         let (Ok(Some(round)), Some(unit)) = (applied, ledger.units.get(name)) else {
-            if opens {
+            if is_open_reply {
                 local.stage = LocalLunState::Requested;
                 local.notify_result(applied.map(drop));
             }
@@ -337,7 +340,7 @@ impl LocalLuns {
             }
             return;
         };
-        if opens {
+        if is_open_reply {
             (local.stage, local.released) = (LocalLunState::Opening(round), None);
             let slot = unit.node_index(self.me).filter(|_| local.is_shared).unwrap_or(0);
             local.unit.adopt(unit.record.settings, slot as u16);
@@ -384,7 +387,7 @@ impl LocalLuns {
         };
         match victims {
             Some(victims) => self.outputs.push_back(LedgerAction::Abort(lun_id, victims, round)),
-            None => self.done(lun_id, round),
+            None => self.acknowledge_round(lun_id, round),
         }
     }
 

@@ -10,7 +10,7 @@ use crate::LedgerMachine;
 use crate::ledger::{Ledger, LedgerUnit};
 use crate::local_luns::{LocalLun, LocalLunState};
 
-/// A poll that is unanswered for this long is reported.
+/// The status reports a barrier poll that has had no reply for this long.
 const POLL_OVERDUE: Duration = Duration::from_secs(5);
 
 /// The status of all clustered LUNs, as one node sees it.
@@ -18,7 +18,7 @@ const POLL_OVERDUE: Duration = Duration::from_secs(5);
 pub struct LedgerReport {
     /// Why this node does not have the cluster's LUN state. `None` if it does.
     pub unknown: Option<String>,
-    /// Whether `plinth unit accept` would resolve that.
+    /// Whether `plinth unit accept` would let this node continue without the missing state.
     pub can_accept: bool,
     /// Why this node cannot persist the state. The driver fills this in.
     #[serde(rename = "trouble")]
@@ -52,7 +52,7 @@ pub struct UnitReport {
     /// Why this node does not serve the LUN although it is configured here.
     #[serde(rename = "waits")]
     pub wait_reason: Option<String>,
-    /// The nodes whose overdue answer delays this node's reads and writes of a shared LUN.
+    /// The nodes whose overdue reply delays this node's reads and writes of a shared LUN.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unresponsive: Vec<u32>,
 }
@@ -150,7 +150,7 @@ impl LedgerMachine {
         }
     }
 
-    /// The servers that have not answered this node's poll.
+    /// The servers that have not replied to this node's poll.
     fn unresponsive(&self, unit: &LedgerUnit) -> Vec<u32> {
         let polls = unit.locks.iter().filter(|lock| lock.by == self.me && lock.is_poll());
         polls

@@ -67,10 +67,10 @@ mod tests {
     }
 
     #[track_caller]
-    fn assert_comparison(files: &[(u32, LedgerFileStatus)], latest: u32, absent: &[u32], damaged: &[u32]) {
+    fn assert_comparison(files: &[(u32, LedgerFileStatus)], latest: u32, absent: &[u32], corrupt: &[u32]) {
         let files = files.iter().map(|(id, status)| (NodeId(*id), status.clone())).collect();
         let expected =
-            StateFileComparison { latest: NodeId(latest), absent: ids(absent), corrupt: ids(damaged) };
+            StateFileComparison { latest: NodeId(latest), absent: ids(absent), corrupt: ids(corrupt) };
         assert_eq!(StateFileComparison::of(&files), Some(expected));
     }
 

@@ -23,7 +23,7 @@ use crate::wire::{
 const CHUNK_BYTES: usize = 96 * 1024;
 /// Maximum bytes of a ledger transfer, including the events that arrive during it.
 const TRANSFER_BYTES_MAX: usize = 64 << 20;
-/// The minimum size that an event counts as toward that limit.
+/// Each buffered event counts as at least this many bytes toward [`TRANSFER_BYTES_MAX`].
 const EVENT_BYTES_MIN: usize = 256;
 
 /// Callback that receives the result of an administrator's request.
@@ -40,7 +40,8 @@ pub enum LedgerEvent {
     Stored,
     /// Start serving a LUN as soon as that is allowed.
     Open(OpenLunRequest),
-    /// This node has stopped serving the LUN, and none of its tasks is running. The callback runs once the other nodes know.
+    /// This node has stopped serving the LUN, and none of its tasks is running. The callback runs once the other nodes have been
+    /// notified.
     Close(LocalLunId, ResultCallback),
     /// A request from a LUN.
     LunRequest(LocalLunId, ClusterRequest),
@@ -74,9 +75,9 @@ pub enum LedgerAction {
     /// Drop the sessions that use a LUN without sending any response, and report [`LedgerEvent::SessionsDropped`] once none of its tasks is
     /// running.
     DropSessions(LocalLunId),
-    /// Everything has been released after [`GroupEvent::Evicted`]: report that to the group.
+    /// Notify the group that this node has released its sessions and locks after [`GroupEvent::Evicted`].
     Released,
-    /// Leave the group; everything has been released. The state machine can be reused for a later membership.
+    /// Leave the group. This node has released its sessions and locks. The state machine can be reused for a later membership.
     LeaveGroup,
 }
 
@@ -85,7 +86,7 @@ struct LedgerTransfer {
     from: NodeId,
     bytes: Vec<u8>,
     /// The events received since the offer.
-    since: Vec<GroupEvent>,
+    buffered_events: Vec<GroupEvent>,
     buffered_bytes: usize,
 }
 
@@ -99,7 +100,7 @@ pub(crate) struct MembershipState {
     pub ledger: Option<Ledger>,
     /// What the members without a ledger have reported about their state files since the last membership change.
     files: BTreeMap<NodeId, LedgerFileStatus>,
-    has_sent_initial_state: bool,
+    has_announced_file: bool,
     is_accepted: bool,
     transfer: Option<LedgerTransfer>,
     is_offering_ledger: bool,
@@ -122,7 +123,7 @@ pub struct LedgerMachine {
     file: LedgerFile,
     is_storing: bool,
     pub(crate) membership: MembershipState,
-    /// Set when the membership has ended: the output to emit once all sessions have been dropped.
+    /// Set when the membership has ended: the action to emit once all sessions have been dropped.
     final_action: Option<LedgerAction>,
     pub(crate) servers: LocalLuns,
     pub(crate) fences: FenceReplicator,
@@ -178,9 +179,11 @@ impl LedgerMachine {
             LedgerEvent::Fence(change, on_result) => {
                 self.fences.change(&change, on_result, &mut self.servers.outputs);
             }
-            LedgerEvent::TargetStarted(own) => self.fences.target_started(own, &mut self.servers.outputs),
+            LedgerEvent::TargetStarted(target_fences) => {
+                self.fences.target_started(target_fences, &mut self.servers.outputs);
+            }
             LedgerEvent::Enforced => {
-                self.fences.enforced();
+                self.fences.handle_enforced();
                 self.servers.awaits_fences = !self.fences.is_enforced();
                 self.membership.ledger.iter_mut().for_each(|ledger| self.servers.reconcile_all_luns(ledger));
             }
@@ -194,7 +197,7 @@ impl LedgerMachine {
             LedgerEvent::Open(request) => self.servers.open(request, ledger),
             LedgerEvent::Close(lun_id, on_result) => self.servers.close(lun_id, on_result),
             LedgerEvent::LunRequest(lun_id, request) => self.servers.handle_request(lun_id, request, ledger),
-            LedgerEvent::Done(lun_id, round) => self.servers.done(lun_id, round),
+            LedgerEvent::Done(lun_id, round) => self.servers.acknowledge_round(lun_id, round),
             LedgerEvent::SessionsDropped => {
                 self.servers.pending_session_drops = self.servers.pending_session_drops.saturating_sub(1);
             }
@@ -243,7 +246,7 @@ impl LedgerMachine {
                 let membership = &mut self.membership;
                 membership.awaiting_fence =
                     members.awaiting_fence.iter().map(|incarnation| incarnation.node).collect();
-                (membership.files, membership.has_sent_initial_state, membership.is_accepted) =
+                (membership.files, membership.has_announced_file, membership.is_accepted) =
                     Default::default();
                 membership.transfer.take_if(|transfer| members.left.contains(&transfer.from));
                 membership.members = Some(members.clone());
@@ -262,9 +265,9 @@ impl LedgerMachine {
     fn on_event_without_ledger(&mut self, event: GroupEvent) {
         let (me, membership) = (self.me, &mut self.membership);
         let current_sequence = membership.members.as_ref().map(|members| members.position);
-        let mut weight = EVENT_BYTES_MIN;
+        let mut event_bytes = EVENT_BYTES_MIN;
         if let GroupEvent::Message { from, bytes } = &event {
-            weight += bytes.len();
+            event_bytes += bytes.len();
             match decode(*from, bytes) {
                 Some(LedgerMessage::Hello { membership_seq, have })
                     if current_sequence == Some(membership_seq) =>
@@ -280,7 +283,7 @@ impl LedgerMachine {
                     let transfer = LedgerTransfer {
                         from: *from,
                         bytes: Vec::new(),
-                        since: Vec::new(),
+                        buffered_events: Vec::new(),
                         buffered_bytes: 0,
                     };
                     return membership.transfer = to.iter().any(|&(id, _)| id == me).then_some(transfer);
@@ -292,8 +295,8 @@ impl LedgerMachine {
             }
         }
         if let Some(transfer) = &mut membership.transfer {
-            transfer.since.push(event);
-            transfer.buffered_bytes += weight;
+            transfer.buffered_events.push(event);
+            transfer.buffered_bytes += event_bytes;
         }
     }
 
@@ -312,7 +315,7 @@ impl LedgerMachine {
         };
         self.membership.ledger = Some(ledger);
         self.servers.is_catching_up = true;
-        transfer.since.iter().for_each(|event| self.apply_group_event(event));
+        transfer.buffered_events.iter().for_each(|event| self.apply_group_event(event));
         self.servers.is_catching_up = false;
         let Some(ledger) = &mut self.membership.ledger else { return };
         ledger.promote_to_holders(&newcomers);
@@ -352,7 +355,7 @@ impl LedgerMachine {
     fn apply_ledger_op(&mut self, from: NodeId, name: &str, id: u64, op: &UnitOperation) {
         let Some(ledger) = &mut self.membership.ledger else { return };
         let applied = ledger.apply(from, name, op);
-        self.servers.applied(ledger, (from, id), (name, op), applied);
+        self.servers.handle_applied(ledger, (from, id), (name, op), applied);
         self.servers.sync_with_ledger(ledger, name);
     }
 
@@ -381,10 +384,10 @@ impl LedgerMachine {
             self.end_membership(LedgerAction::LeaveGroup);
         }
         if self.servers.pending_session_drops == 0
-            && let Some(ending) = self.final_action.take()
+            && let Some(action) = self.final_action.take()
         {
             self.servers.release_all();
-            self.outputs().push_back(ending);
+            self.outputs().push_back(action);
         }
         if self.membership.ledger.is_none() {
             self.announce_state_file();
@@ -392,9 +395,9 @@ impl LedgerMachine {
         }
         self.fences.advance(self.membership.ledger.as_ref(), &mut self.servers.outputs);
         let Some(ledger) = &self.membership.ledger else { return };
-        let offers =
+        let should_offer =
             !self.membership.is_offering_ledger && ledger.ledger_holders.keys().next() == Some(&self.me);
-        let newcomers = if offers { ledger.joining_members() } else { Vec::new() };
+        let newcomers = if should_offer { ledger.joining_members() } else { Vec::new() };
         let may_store = self.membership.submitted_version.is_some() || self.fences.is_enforced();
         if may_store && !self.is_storing && self.membership.submitted_version != Some(ledger.stamp) {
             let persisted = ledger.to_persisted();
@@ -414,7 +417,7 @@ impl LedgerMachine {
             .membership
             .members
             .as_ref()
-            .filter(|_| !self.membership.has_sent_initial_state && !self.is_storing)
+            .filter(|_| !self.membership.has_announced_file && !self.is_storing)
         else {
             return;
         };
@@ -426,7 +429,7 @@ impl LedgerMachine {
             }
         };
         self.send(&LedgerMessage::Hello { membership_seq: members.position, have });
-        self.membership.has_sent_initial_state = true;
+        self.membership.has_announced_file = true;
     }
 
     fn resume(&mut self) {
@@ -435,7 +438,7 @@ impl LedgerMachine {
         else {
             return;
         };
-        // An unfenced failed node may still be serving a LUN, and the new ledger would not know.
+        // An unfenced failed node may still be serving a LUN, and the new ledger would not list it as a server.
         if comparison.latest != self.me
             || !membership.awaiting_fence.is_empty()
             || !(comparison.is_certain() || membership.is_accepted)

@@ -36,10 +36,10 @@ pub enum InvalidUnit {
     /// The LUN's name is invalid.
     #[error("invalid LUN name")]
     Name,
-    /// It lists too many nodes or portal groups.
+    /// The LUN lists too many nodes or portal groups.
     #[error("too many nodes or portal groups")]
     TooManyPorts,
-    /// Its reservations are inconsistent.
+    /// The LUN's reservations are inconsistent.
     #[error(transparent)]
     Reservations(#[from] InvalidReservations),
 }
@@ -175,7 +175,7 @@ pub enum UnitOperation {
         registry: ReservationRegistry,
         reserver: Option<u64>,
     },
-    /// This nexus of the sender was lost.
+    /// Releases the RESERVE reservation of this nexus of the sender, because the nexus was lost.
     Release(u64),
     #[serde(rename = "Keep")]
     PersistSettings(LunSettings),

@@ -142,10 +142,11 @@ impl ControlState {
         self.republish_for_account(user)
     }
 
-    /// Republishes the targets that restrict an initiator to this account, because they depend on whether it exists.
+    /// Republishes the targets that restrict an initiator to this account, because their snapshots depend on whether the account
+    /// exists.
     fn republish_for_account(&mut self, user: &str) -> Result<(), MgmtError> {
         let uses_account =
-            |own: &InitiatorAccount| own.incoming == user || own.outgoing.as_deref() == Some(user);
+            |entry: &InitiatorAccount| entry.incoming == user || entry.outgoing.as_deref() == Some(user);
         let dependent =
             self.conf.targets.values().filter(|t| t.params.per_initiator_accounts().iter().any(uses_account));
         let dependent: Vec<Tid> = dependent.map(|t| t.tid).collect();

@@ -1,9 +1,9 @@
 //! The table of fenced nodes whose logins are refused, and its file format.
 //!
-//! A cluster may fence a node that it has not seen since the cluster started, so it does not know the node's incarnation. Such a
-//! fence covers every incarnation that had joined the cluster by that epoch. Of the incarnations that have not joined yet (epoch
-//! 0), it covers those that this target has already seen. An incarnation that the target first sees later carries no earlier
-//! state, and may need its quorum disk to make progress.
+//! If a cluster fences a node that it has not seen since the cluster started, it does not know the node's incarnation. Such a
+//! fence covers every incarnation that had joined the cluster by the fence's epoch. Of the incarnations that have not joined yet
+//! (epoch 0), it covers those that this target has already seen. An incarnation that the target first sees later carries no
+//! earlier state, and may need its quorum disk to make progress.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -60,7 +60,7 @@ impl FencedNode {
             && names(&self.initiators).is_ok()
     }
 
-    /// Refuses everything that this entry or `other` refuses.
+    /// Returns an entry that refuses every login that this entry or `other` refuses.
     pub fn union(&self, other: &FencedNode) -> FencedNode {
         let mut refused = NodeFence::default();
         refused.add(self);
@@ -103,7 +103,7 @@ impl FencedNode {
     }
 }
 
-/// Longer than any cluster name.
+/// An upper bound on the length of a cluster name.
 const CLUSTER_NAME_BYTES_MAX: usize = 255;
 
 /// Why a login is refused.
@@ -170,8 +170,8 @@ impl FenceParams {
         NodeFence { last: vec![(*incarnation, *epoch)], any_start, initiators }.entry(cluster, *node)
     }
 
-    /// Whether the fence applies to a session. A session that names an incarnation is judged only by that, because it may share
-    /// its initiator name with a third-party initiator on the same node.
+    /// Whether the fence applies to a session. A session that names an incarnation is matched only by that incarnation, because
+    /// it may share its initiator name with a third-party initiator on the same node.
     pub fn concerns(&self, login: Option<&NodeIncarnation>, initiator: &str) -> bool {
         match login {
             Some(login) => {
@@ -185,7 +185,7 @@ impl FenceParams {
 }
 
 impl NodeFence {
-    /// Also refuses what a valid entry refuses.
+    /// Merges in the fences of `fenced`, which must be valid.
     fn add(&mut self, fenced: &FencedNode) {
         fenced
             .last
@@ -223,7 +223,8 @@ impl NodeFence {
         self.last.retain(|&(i, e)| i > incarnation || e > epoch);
         self.last.push((incarnation, epoch));
         if self.last.len() > FENCED_INCARNATIONS_MAX {
-            // Both numbers increase over time, so there is more than one entry only briefly. Refusing more is safe.
+            // Incarnations and epochs both increase, so the list rarely has more than one entry. Collapsing it can only refuse
+            // more logins, which is safe.
             let latest =
                 self.last.iter().fold((Incarnation(0), Epoch(0)), |m, l| (m.0.max(l.0), m.1.max(l.1)));
             self.last = vec![latest];
@@ -232,14 +233,14 @@ impl NodeFence {
 }
 
 impl AdmissionTable {
-    /// Adds a fence. If `fence` does not know the incarnation, it is updated with the latest one that this target has seen.
+    /// Adds a fence. If `fence` does not know the incarnation, this sets it to the latest incarnation that this target has seen.
     pub fn close(&mut self, fence: &mut FenceParams) -> Result<(), FenceTableError> {
         let last = &mut fence.last;
         let key = (last.cluster.clone(), last.node);
         if last.incarnation == UNKNOWN_INCARNATION
-            && let Some(&seen) = self.latest_incarnations.get(&key)
+            && let Some(&latest_seen) = self.latest_incarnations.get(&key)
         {
-            last.incarnation = seen;
+            last.incarnation = latest_seen;
             fence.any_start = true;
         }
         if !self.nodes.contains_key(&key) && self.nodes.len() >= FENCED_NODES_MAX {
@@ -266,7 +267,7 @@ impl AdmissionTable {
         }
     }
 
-    /// Also refuses what a valid entry of another target's table refuses.
+    /// Merges in an entry from another target's table. The entry must be valid.
     pub fn add(&mut self, fenced: &FencedNode) {
         self.nodes.entry((fenced.cluster.clone(), NodeId(fenced.node))).or_default().add(fenced);
     }
@@ -275,10 +276,13 @@ impl AdmissionTable {
     pub fn refuses(&self, login: &NodeIncarnation) -> Option<NodeIncarnation> {
         let node = self.nodes.get(&(login.cluster.clone(), login.node))?;
         let any = node.any_start.filter(|_| login.epoch.0 > 0).map(|epoch| (UNKNOWN_INCARNATION, epoch));
-        let lasts = node.last.iter().copied().chain(any);
-        let mut lasts =
-            lasts.map(|(incarnation, epoch)| NodeIncarnation { incarnation, epoch, ..login.clone() });
-        lasts.find(|last| login.is_covered_by(last))
+        let latest_refused = node.last.iter().copied().chain(any);
+        let mut latest_refused = latest_refused.map(|(incarnation, epoch)| NodeIncarnation {
+            incarnation,
+            epoch,
+            ..login.clone()
+        });
+        latest_refused.find(|last| login.is_covered_by(last))
     }
 
     /// Records that an incarnation was admitted. Returns true if it is later than any seen before.
@@ -289,9 +293,9 @@ impl AdmissionTable {
             // Without a record of the node, a fence of an unknown incarnation covers all of its incarnations.
             return false;
         }
-        let seen = self.latest_incarnations.entry(key).or_insert(Incarnation(0));
-        let is_newer = login.incarnation > *seen;
-        *seen = login.incarnation.max(*seen);
+        let latest_seen = self.latest_incarnations.entry(key).or_insert(Incarnation(0));
+        let is_newer = login.incarnation > *latest_seen;
+        *latest_seen = login.incarnation.max(*latest_seen);
         is_newer
     }
 
@@ -313,12 +317,12 @@ impl AdmissionTable {
 
     /// Serializes the table with a checksum, because one corrupted digit could admit a fenced node.
     pub fn to_bytes(&self) -> Vec<u8> {
-        let seen = self
+        let latest_seen = self
             .latest_incarnations
             .iter()
             .map(|((cluster, node), i)| (cluster.clone(), node.0, i.0))
             .collect();
-        stored::to_bytes(&SavedAdmissionTable { fenced: self.closed(), latest_incarnations: seen })
+        stored::to_bytes(&SavedAdmissionTable { fenced: self.closed(), latest_incarnations: latest_seen })
             .unwrap_or_else(|error| {
                 debug_assert!(false, "the table has only strings and numbers: {error}");
                 tracing::error!(%error, "cannot serialize the table of fenced nodes");
@@ -336,11 +340,11 @@ impl AdmissionTable {
             Ok::<_, FenceTableError>(((fenced.cluster, NodeId(fenced.node)), node))
         };
         let nodes = saved.fenced.into_iter().map(node).collect::<Result<_, _>>()?;
-        let seen = saved
+        let latest_seen = saved
             .latest_incarnations
             .into_iter()
             .map(|(cluster, node, i)| ((cluster, NodeId(node)), Incarnation(i)));
-        Ok(AdmissionTable { nodes, latest_incarnations: seen.collect() })
+        Ok(AdmissionTable { nodes, latest_incarnations: latest_seen.collect() })
     }
 }
 
@@ -351,7 +355,7 @@ const UNKNOWN_INCARNATION: Incarnation = Incarnation(u64::MAX);
 #[serde(deny_unknown_fields)]
 struct SavedAdmissionTable {
     fenced: Vec<FencedNode>,
-    /// Cluster, node, incarnation.
+    /// The latest incarnation of each node, as cluster name, node ID and incarnation number.
     #[serde(rename = "seen")]
     latest_incarnations: Vec<(String, u32, u64)>,
 }
@@ -378,16 +382,16 @@ mod tests {
         table
     }
 
-    fn lasts(table: &AdmissionTable) -> Vec<(u64, u64)> {
+    fn latest_refused(table: &AdmissionTable) -> Vec<(u64, u64)> {
         table.closed().into_iter().flat_map(|c| c.last).collect()
     }
 
     #[test]
     fn only_latest_fenced_incarnations_are_retained() {
-        assert_eq!(lasts(&table(&["c/4/12/17", "c/4/11/9", "c/4/12/17"])), [(12, 17)]);
-        assert_eq!(lasts(&table(&["c/4/11/9", "c/4/12/17"])), [(12, 17)]);
+        assert_eq!(latest_refused(&table(&["c/4/12/17", "c/4/11/9", "c/4/12/17"])), [(12, 17)]);
+        assert_eq!(latest_refused(&table(&["c/4/11/9", "c/4/12/17"])), [(12, 17)]);
         let both = table(&["c/4/12/17", "c/4/13/0"]);
-        assert_eq!(lasts(&both), [(12, 17), (13, 0)]);
+        assert_eq!(latest_refused(&both), [(12, 17), (13, 0)]);
         for (login, refused) in
             [("c/4/12/3", true), ("c/4/13/0", true), ("c/4/13/17", false), ("c/5/1/1", false)]
         {
@@ -396,7 +400,7 @@ mod tests {
         let many: Vec<String> =
             (0..=FENCED_INCARNATIONS_MAX as u64).map(|n| format!("c/4/{n}/{}", 99 - n)).collect();
         let many: Vec<&str> = many.iter().map(String::as_str).collect();
-        assert_eq!(lasts(&table(&many)), [(FENCED_INCARNATIONS_MAX as u64, 99)]);
+        assert_eq!(latest_refused(&table(&many)), [(FENCED_INCARNATIONS_MAX as u64, 99)]);
     }
 
     #[test]
@@ -435,7 +439,7 @@ mod tests {
         let mut t = table(&["c/4/18446744073709551615/17"]);
         assert!(t.refuses(&incarnation("c/4/5/0")).is_some());
         t.open(&incarnation("c/4/5/18"));
-        assert_eq!(lasts(&t), [(5, 17)]);
+        assert_eq!(latest_refused(&t), [(5, 17)]);
         assert!(
             t.refuses(&incarnation("c/4/6/0")).is_none() && t.refuses(&incarnation("c/4/5/17")).is_some()
         );
@@ -464,7 +468,7 @@ mod tests {
         let reloaded = AdmissionTable::from_bytes(&t.to_bytes()).unwrap();
         assert_eq!(reloaded, t);
         t.open(&incarnation("c/4/6/18"));
-        assert_eq!(lasts(&t), [(6, 17)]);
+        assert_eq!(latest_refused(&t), [(6, 17)]);
         assert!(
             t.refuses(&incarnation("c/4/7/17")).is_none(),
             "the fence must not cover incarnations after the rejoin"
@@ -500,7 +504,7 @@ mod tests {
               [\"iqn.2001-04.com.example:foreign3\"]}],\"seen\":[]}\ncrc32c ddbbc371\n",
         );
         let table = table.unwrap();
-        assert_eq!(lasts(&table), [(1_797_856_782, 3)]);
+        assert_eq!(latest_refused(&table), [(1_797_856_782, 3)]);
         let foreign = IscsiName::parse("iqn.2001-04.com.example:foreign3").unwrap();
         assert_eq!(table.admits(None, &foreign), Err(FencedReason::Initiator));
     }

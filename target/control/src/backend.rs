@@ -182,7 +182,8 @@ pub struct LunSpec {
     /// An explicit NAA designator in hexadecimal, instead of the one derived from `identity`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub naa: Option<String>,
-    /// The initiators that see the LUN, in the syntax of [`LunMapping::parse`]. With `None`, all see it under its own number.
+    /// The initiators that see the LUN, in the syntax of [`LunMapping::parse`]. If `None`, all initiators see it under the number
+    /// `lun`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub initiators: Option<String>,
     /// The LUN's target is a cluster service, so the LUN is not saved in any file.
@@ -191,7 +192,8 @@ pub struct LunSpec {
 }
 
 impl LunSpec {
-    /// The LUN mapping, unless all initiators see the LUN alike. An invalid mapping hides the LUN from everyone.
+    /// The LUN mapping, or `None` if all initiators have the same view of the LUN. An invalid mapping hides the LUN from
+    /// everyone.
     pub fn mapping(&self) -> Option<LunMapping> {
         self.initiators.as_ref().map(|text| LunMapping::parse(text, self.lun).unwrap_or_default())
     }
@@ -449,7 +451,7 @@ pub struct TargetSnapshot {
     pub redirect: Option<Redirect>,
     /// The LUNs by number, including the controller at LUN 0.
     pub luns: Vec<(u64, LunHandle)>,
-    /// The mappings of the LUNs that not all initiators see alike, by LUN.
+    /// The per-initiator mappings, by LUN. A LUN without an entry looks the same to all initiators.
     pub mappings: BTreeMap<u64, LunMapping>,
     /// Per-initiator accounts, which override `auth`.
     pub initiator_auth: Vec<(String, AuthSnapshot)>,
@@ -478,9 +480,9 @@ impl TargetSnapshot {
             self.luns.iter().partition(|(lun, _)| self.mappings.contains_key(lun));
         let mut visible = BTreeMap::new();
         for &(lun, handle) in mapped.into_iter().chain(plain) {
-            let own = Some(MappedLun { lun, read_only: false });
+            let default_view = Some(MappedLun { lun, read_only: false });
             if let Some(mapped_lun) =
-                self.mappings.get(&lun).map_or(own, |mapping| mapping.view_for(initiator))
+                self.mappings.get(&lun).map_or(default_view, |mapping| mapping.view_for(initiator))
             {
                 visible.entry(mapped_lun.lun).or_insert((handle, mapped_lun));
             }

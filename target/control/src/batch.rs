@@ -2,7 +2,7 @@
 //!
 //! A batch consists of groups, each of which succeeds or fails as a whole. The successful groups are persisted with one write and
 //! take effect atomically, so no login sees a half-changed target. A failed group is retried after the others, because they may
-//! have freed what it needs, such as a number or a disk that moves to another target.
+//! have freed what it needs, such as a target ID or a disk that moves to another target.
 //!
 //! A batch names the configuration revision that it was planned against. If a target has changed since then, requests for that
 //! target are refused, because a stale plan must not undo changes that it did not know about.
@@ -31,7 +31,7 @@ pub struct Batch {
     pub base_revision: u64,
     /// The targets that targets.conf lists. They now belong to that file, and are deleted when it no longer lists them.
     pub listed: Vec<String>,
-    /// Ends the sessions on these targets whose initiators may no longer log in.
+    /// Whether to end the sessions whose initiators may no longer log in to their target.
     pub force: bool,
     /// The requests, in groups that each succeed or fail as a whole.
     pub groups: Vec<Vec<MgmtRequest>>,
@@ -110,17 +110,17 @@ impl ControlState {
         backend: &mut dyn Backend,
         persist: PersistFn<'_>,
     ) -> Result<BatchResult, MgmtError> {
-        let met = self.revision;
+        let previous_revision = self.revision;
         let before = self.published.clone();
         self.transaction.base_revision = Some(batch.base_revision);
         let done = self.change(backend, persist, |control, backend| {
-            let done = control.groups(&batch.groups, backend);
-            control.list(&batch.listed);
+            let done = control.apply_groups(&batch.groups, backend);
+            control.mark_from_file(&batch.listed);
             Ok(done)
         });
         self.transaction.base_revision = None;
         let (failed, warnings) = done?;
-        let sessions = self.excluded(batch, &before, backend);
+        let sessions = self.excluded_sessions(batch, &before, backend);
         let excluded = sessions.iter().map(|(target, session)| ExcludedSession {
             target: target.name.clone(),
             initiator: session.initiator.clone(),
@@ -132,11 +132,11 @@ impl ControlState {
         for (target, session) in sessions.iter().filter(|_| batch.force) {
             backend.drop_sessions(target.tid, Some(session.sid));
         }
-        Ok(BatchResult { previous_revision: met, revision: self.revision, failed, excluded, warnings })
+        Ok(BatchResult { previous_revision, revision: self.revision, failed, excluded, warnings })
     }
 
     /// Applies the groups. Returns why each failed group failed, and the warnings of the others.
-    fn groups(
+    fn apply_groups(
         &mut self,
         groups: &[Vec<MgmtRequest>],
         backend: &mut dyn Backend,
@@ -147,7 +147,7 @@ impl ControlState {
         for _ in 0..ROUNDS_MAX {
             let tried = pending.len();
             pending.retain(|(at, group)| {
-                let result = self.group(group, backend);
+                let result = self.apply_group(group, backend);
                 let failed = failed.get_mut(*at);
                 match result {
                     Ok(texts) => {
@@ -168,7 +168,7 @@ impl ControlState {
         (failed, warnings)
     }
 
-    fn group(
+    fn apply_group(
         &mut self,
         requests: &[MgmtRequest],
         backend: &mut dyn Backend,
@@ -200,7 +200,7 @@ impl ControlState {
     }
 
     /// Marks the named targets as belonging to targets.conf.
-    fn list(&mut self, names: &[String]) {
+    fn mark_from_file(&mut self, names: &[String]) {
         let names: std::collections::BTreeSet<&str> = names.iter().map(String::as_str).collect();
         let new = |t: &&mut Arc<super::Target>| {
             !t.from_file && t.service.is_none() && names.contains(t.name.as_str())
@@ -212,7 +212,7 @@ impl ControlState {
 
     /// Finds the sessions whose initiators could not log in now. Checks the targets whose ACL, portals or accounts changed, and
     /// with `force` all listed targets.
-    fn excluded(
+    fn excluded_sessions(
         &self,
         batch: &Batch,
         before: &[(Arc<super::Target>, Arc<TargetSnapshot>)],
@@ -336,11 +336,11 @@ mod tests {
     fn failed_group_is_rolled_back_without_affecting_others() {
         let mut d = Daemon::new(&[create_target_requests(1, "iqn.a", "/a")]);
         let units = d.backend.units.len();
-        let mut late = create_target_requests(3, "iqn.c", "/c");
-        late.push(r(Mode::Target, Op::Update, 3, "zork=1"));
+        let mut fails_late = create_target_requests(3, "iqn.c", "/c");
+        fails_late.push(r(Mode::Target, Op::Update, 3, "zork=1"));
         let text = d.failures(&[
             create_target_requests(2, "iqn.b", "/missing"),
-            late,
+            fails_late,
             create_target_requests(4, "iqn.d", "/d"),
         ]);
         assert!(text.starts_with("0: /missing: No such file") && text.contains("1: zork=1"), "{text}");
@@ -449,17 +449,17 @@ mod tests {
             create_target_requests(1, "iqn.a", "/a"),
             create_target_requests(2, "iqn.b", "/b"),
         ]);
-        let seen = d.control.revision;
+        let base_revision = d.control.revision;
         let offline = |tid| vec![r(Mode::Target, Op::Update, tid, "state=offline")];
         assert_eq!(d.failures(&[offline(2)]), "");
         let groups = vec![offline(1), vec![r(Mode::Target, Op::Delete, 2, "")]];
         let done = d.control.batch(
-            &Batch { base_revision: seen, groups, ..Batch::default() },
+            &Batch { base_revision, groups, ..Batch::default() },
             &mut d.backend,
             &mut |_| Ok(()),
         );
         let done = done.unwrap();
-        assert!(done.previous_revision != seen && done.failed[0].is_none());
+        assert!(done.previous_revision != base_revision && done.failed[0].is_none());
         assert!(done.failed[1].as_ref().unwrap().detail.contains("target 2 was changed by another request"));
         assert_eq!(d.paths().len(), 2);
     }

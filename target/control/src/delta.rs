@@ -52,10 +52,10 @@ impl StateDelta {
     pub(super) fn between(before: &ControlConfig, after: &ControlConfig) -> StateDelta {
         let (system, discovery) = (after.system.saved(), after.discovery.saved());
         let portals = after.saved_portals();
-        let (accounts_gone, accounts) = accounts(&before.accounts, &after.accounts);
+        let (removed_accounts, accounts) = accounts(&before.accounts, &after.accounts);
         let mut delta = StateDelta {
             system: (system != before.system.saved()).then_some(system),
-            removed_accounts: accounts_gone,
+            removed_accounts,
             accounts,
             discovery: (discovery != before.discovery.saved()).then_some(discovery),
             portals: (portals != before.saved_portals()).then_some(portals),
@@ -91,13 +91,13 @@ impl StateDelta {
             state.portals = portals;
         }
         state.targets.retain(|t| !self.removed_targets.contains(&t.tid));
-        for TargetDelta { mut target, removed_luns: luns_gone } in self.targets {
+        for TargetDelta { mut target, removed_luns } in self.targets {
             match state.targets.iter_mut().find(|t| t.tid == target.tid) {
                 None => state.targets.push(target),
                 Some(old) => {
                     let mut luns: BTreeMap<u64, _> =
                         std::mem::take(&mut old.luns).into_iter().map(|l| (l.0.lun, l)).collect();
-                    luns_gone.iter().for_each(|lun| drop(luns.remove(lun)));
+                    removed_luns.iter().for_each(|lun| drop(luns.remove(lun)));
                     luns.extend(target.luns.drain(..).map(|l| (l.0.lun, l)));
                     target.luns = luns.into_values().collect();
                     *old = target;

@@ -3,7 +3,7 @@
 //! tgt derives serial numbers from the target ID and LUN alone (`beaf11` for 1/1, and `beaf111` for both 1/11 and 11/1). They are
 //! the same on every host, so multipath mistakes different disks for one. Here a serial number is a digest of the daemon's
 //! instance ID (random, generated once), the target's name, the LUN and the path. The same installation gets the same number when
-//! it loads the same configuration again. When it would not, `--persist` and `tgt-admin --dump` preserve the number.
+//! it loads the same configuration again. If one of these inputs changes, `--persist` and `tgt-admin --dump` preserve the number.
 
 use sha2::{Digest, Sha256};
 
@@ -32,7 +32,7 @@ pub(super) fn shared_disk_serial(name: &str) -> String {
 }
 
 /// The serial number of a LUN whose target is a cluster service. It does not depend on the node, the path or any ordering.
-pub(super) fn of_service(target: &str, lun: u64) -> String {
+pub(super) fn service_lun_serial(target: &str, lun: u64) -> String {
     hex16(&[b"service", target.to_lowercase().as_bytes(), &lun.to_be_bytes()])
 }
 

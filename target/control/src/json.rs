@@ -10,14 +10,14 @@ use super::{AccountBindings, ControlState, Lun, Target};
 use crate::mgmt::{MgmtRequest, MgmtResponse, TID_ALL};
 
 impl ControlState {
-    /// `operation` is mode and op, as in `target show`.
+    /// Returns the JSON output for `operation`, which is a mode and an operation, as in `target show`.
     pub(super) fn json(&self, operation: &str, request: &MgmtRequest, backend: &dyn Backend) -> MgmtResponse {
-        let one = || self.target(request.tid);
+        let requested_target = || self.target(request.tid);
         let chosen = || -> Result<Vec<&Target>, MgmtError> {
             if request.tid == TID_ALL {
                 Ok(self.conf.targets.values().map(|t| &**t).collect())
             } else {
-                Ok(vec![one()?])
+                Ok(vec![requested_target()?])
             }
         };
         let value = match operation {
@@ -27,14 +27,14 @@ impl ControlState {
             "target stat" => chosen()?.into_iter().flat_map(|t| stat_target(t, backend)).collect(),
             "lu stat" => {
                 self.lun_handle(request.tid, request.lun)?;
-                stat_target(one()?, backend).filter(|s| s["lun"] == request.lun).collect()
+                stat_target(requested_target()?, backend).filter(|s| s["lun"] == request.lun).collect()
             }
             "portal show" => {
                 let portal = |p: &super::Portal| json!({ "address": p.address.to_string(), "tag": p.tag });
                 self.conf.portals.iter().map(portal).collect()
             }
             "account show" => self.conf.accounts.iter().map(|a| Value::from(a.user.as_str())).collect(),
-            "connection show" => backend.sessions(one()?.tid).iter().map(session).collect(),
+            "connection show" => backend.sessions(requested_target()?.tid).iter().map(session).collect(),
             "session stat" | "connection stat" => {
                 let all = self.conf.targets.values().flat_map(|t| backend.sessions(t.tid));
                 let found: Vec<_> = all.filter(|s| s.sid == request.sid).map(|s| session(&s)).collect();
@@ -102,7 +102,7 @@ fn show_target(t: &Target, backend: &dyn Backend) -> Value {
         "parameters": given,
         "portals": t.params.portals().iter().map(|p| json!({ "address": p.address, "tag": p.tag })).collect::<Value>(),
         "initiator_accounts": t.params.per_initiator_accounts().iter()
-            .map(|own| json!({ "initiator": own.initiator, "incoming": own.incoming, "outgoing": own.outgoing }))
+            .map(|account| json!({ "initiator": account.initiator, "incoming": account.incoming, "outgoing": account.outgoing }))
             .collect::<Value>(),
         "redirect": redirect,
         "accounts": bindings(&t.bindings),
@@ -115,7 +115,7 @@ fn show_target(t: &Target, backend: &dyn Backend) -> Value {
 
 fn lun(lun: &Lun, backend: &dyn Backend) -> Value {
     let info = backend.lun_info(lun.handle);
-    let spec = lun.now(&info);
+    let spec = lun.current_spec(&info);
     let mut value = json!({
         "lun": spec.lun,
         "type": spec.device_type.name(),
@@ -128,8 +128,8 @@ fn lun(lun: &Lun, backend: &dyn Backend) -> Value {
         "bsoflags": flags_text(spec.flags),
         "missing": lun.missing,
     });
-    for (name, of_parameter) in lun_parameters(LUN_PARAMETERS, &spec) {
-        value[name] = of_parameter;
+    for (name, parameter_value) in lun_parameters(LUN_PARAMETERS, &spec) {
+        value[name] = parameter_value;
     }
     value
 }

@@ -301,8 +301,8 @@ impl ControlState {
                 self.saved().to_json().map_err(|e| MgmtError::new(TgtError::Unknown, e.to_string()))
             }
             (verb::INSPECT, name) => self.inspect(name, backend),
-            (verb::STAT_TEXT, what) => self.stat_extended(what, request, backend),
-            (verb::JSON, what) => self.json(what, request, backend),
+            (verb::STAT_TEXT, arguments) => self.stat_extended(arguments, request, backend),
+            (verb::JSON, arguments) => self.json(arguments, request, backend),
             _ => Err(MgmtError::invalid(format!("unknown request: {}", request.payload))),
         }
     }
@@ -361,7 +361,7 @@ impl ControlState {
                 .params
                 .per_initiator_accounts()
                 .iter()
-                .map(|own| self.initiator_auth(own))
+                .map(|initiator_account| self.initiator_auth(initiator_account))
                 .collect(),
             mappings: t.luns.values().filter_map(|lun| Some((lun.spec.lun, lun.spec.mapping()?))).collect(),
             service: t.service.clone(),
@@ -373,11 +373,18 @@ impl ControlState {
     }
 
     /// An initiator's own authentication requirements. If its account does not exist, its logins are refused.
-    fn initiator_auth(&self, own: &initiator_access::InitiatorAccount) -> (String, AuthSnapshot) {
-        let incoming = vec![own.incoming.clone()];
+    fn initiator_auth(
+        &self,
+        initiator_account: &initiator_access::InitiatorAccount,
+    ) -> (String, AuthSnapshot) {
+        let incoming = vec![initiator_account.incoming.clone()];
         (
-            own.initiator.clone(),
-            self.auth(&AccountBindings { incoming, outgoing: own.outgoing.clone(), required: true }),
+            initiator_account.initiator.clone(),
+            self.auth(&AccountBindings {
+                incoming,
+                outgoing: initiator_account.outgoing.clone(),
+                required: true,
+            }),
         )
     }
 

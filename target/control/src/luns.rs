@@ -140,7 +140,7 @@ impl ControlState {
 
 impl Lun {
     /// The LUN's specification with its current state: the medium may have been ejected, or the device may be read-only.
-    pub(super) fn now(&self, info: &LunInfo) -> LunSpec {
+    pub(super) fn current_spec(&self, info: &LunInfo) -> LunSpec {
         LunSpec { online: info.online, readonly: info.readonly, ..self.spec.clone() }
     }
 }

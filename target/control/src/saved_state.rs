@@ -311,12 +311,12 @@ impl ControlState {
         Ok(Lun { spec, handle, missing: true })
     }
 
-    fn load_bindings(&self, what: &str, saved: &SavedBindings) -> Result<AccountBindings, RestoreError> {
+    fn load_bindings(&self, owner: &str, saved: &SavedBindings) -> Result<AccountBindings, RestoreError> {
         let users = saved.incoming.iter().chain(&saved.outgoing);
         for user in users {
             if !self.conf.accounts.iter().any(|a| a.user == *user) {
                 let reason = TgtError::NoUser;
-                return Err(RestoreError::Inconsistent(format!("{what}: {reason} {user}")));
+                return Err(RestoreError::Inconsistent(format!("{owner}: {reason} {user}")));
             }
         }
         let required = saved.required && saved.incoming.is_empty();

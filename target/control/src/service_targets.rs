@@ -1,7 +1,7 @@
 //! Targets that are cluster services: cluster.conf defines them, and the cluster decides where they run.
 //!
-//! They are not in the saved state, so a restart cannot start one while another node runs it, and tgt-admin does not see them.
-//! tgtadm shows them but cannot change them. Their LUNs' identities do not depend on this installation.
+//! They are not in the saved state, so a restarted daemon cannot bring up a target that another node runs. tgt-admin does not see
+//! them. tgtadm shows them but cannot change them. Their LUNs' identities do not depend on this installation.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -113,13 +113,13 @@ pub fn service_lun_spec(
         luns::check_change(&change, &spec)?;
         change.apply(&mut spec);
     }
-    Ok(of_service(spec, target))
+    Ok(with_service_identity(spec, target))
 }
 
-fn of_service(mut spec: LunSpec, target: &str) -> LunSpec {
+fn with_service_identity(mut spec: LunSpec, target: &str) -> LunSpec {
     spec.is_service = true;
     if !spec.scsi_sn_given {
-        spec.scsi_sn = identity::of_service(target, spec.lun);
+        spec.scsi_sn = identity::service_lun_serial(target, spec.lun);
     }
     identity::complete(&mut spec, &[0; 16], target);
     spec
@@ -263,7 +263,7 @@ impl ControlState {
         };
         let mut target = self.empty_target(tid, name);
         desired.configure_target(&mut target)?;
-        let spec = of_service(LunSpec::new(0, DeviceType::Controller), name);
+        let spec = with_service_identity(LunSpec::new(0, DeviceType::Controller), name);
         let handle = self.open_logical_unit(tid, name, &spec, backend)?;
         target.luns.insert(0, Arc::new(Lun { spec, handle, missing: false }));
         self.conf.targets.insert(tid, Arc::new(target));

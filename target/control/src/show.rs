@@ -182,7 +182,7 @@ fn show_session(out: &mut String, session: &SessionView) {
 fn show_lun(out: &mut String, number: u64, lun: &Lun, backend: &dyn Backend) {
     let info = backend.lun_info(lun.handle);
     line!(out, "{TAB2}LUN: {number}");
-    for (title, text) in lun_lines(LUN_PARAMETERS, &lun.now(&info), &info) {
+    for (title, text) in lun_lines(LUN_PARAMETERS, &lun.current_spec(&info), &info) {
         line!(out, "{TAB3}{title}: {text}");
     }
 }

@@ -96,8 +96,9 @@ pub(super) fn names() -> impl Iterator<Item = &'static str> {
 pub struct TargetParams {
     values: [u32; KEYS],
     explicit_mask: u32,
-    /// The original text and its parsed form.
+    /// The `Portals` parameter: the original text and its parsed form.
     portals: (String, Vec<Portal>),
+    /// The `InitiatorAccounts` parameter: the original text and its parsed form.
     accounts: (String, Vec<InitiatorAccount>),
     /// Seconds between the target's NOP-Ins. 0 disables them.
     pub nop_interval: i32,

@@ -36,11 +36,11 @@ impl TestDaemon {
         self.request(mode, op, payload).unwrap_or_else(|e| panic!("{mode:?} {op:?} {payload}: {e}"))
     }
 
-    fn all(&mut self) -> String {
+    fn show_targets(&mut self) -> String {
         self.send(&MgmtRequest::new(Mode::Target, Op::Show)).unwrap()
     }
 
-    fn session(&mut self, tid: Tid, sid: u64) {
+    fn add_session(&mut self, tid: Tid, sid: u64) {
         let connection = ConnectionView {
             cid: 0,
             address: "127.0.0.1".parse().unwrap(),
@@ -74,8 +74,8 @@ fn show_output_matches_tgt() {
     d.ok(Mode::Target, Op::Bind, "initiator-name=iqn.n");
     d.ok(Mode::Target, Op::Bind, "initiator-address=ALL");
     d.ok(Mode::Target, Op::Update, "nop_interval=5");
-    d.session(1, 9);
-    let text = d.all();
+    d.add_session(1, 9);
+    let text = d.show_targets();
     let lun1 = text.split("LUN: 1\n").nth(1).unwrap();
     assert!(text.starts_with(
         "Target 1: iqn.a
@@ -193,13 +193,13 @@ fn a_refused_update_changes_nothing() {
 fn backing_store_can_be_changed_only_offline() {
     let mut d = TestDaemon::with_target();
     d.ok(Mode::Device, Op::New, "");
-    assert!(d.all().contains("Removable media: Yes"));
+    assert!(d.show_targets().contains("Removable media: Yes"));
     assert_eq!(d.request(Mode::Device, Op::Update, "targetOps online=1,"), Err(TgtError::InvalidRequest));
     d.ok(Mode::Device, Op::Update, "targetOps path=/x,");
-    assert!(d.all().contains("path: /x"));
+    assert!(d.show_targets().contains("path: /x"));
     assert_eq!(d.request(Mode::Device, Op::Update, "targetOps path=/y,"), Err(TgtError::InvalidRequest));
     d.ok(Mode::Device, Op::Update, "targetOps online=0,path=/y,");
-    assert!(d.all().contains("path: /y"));
+    assert!(d.show_targets().contains("path: /y"));
 }
 
 #[test]
@@ -218,7 +218,7 @@ fn data_loss_is_accepted_only_by_setting_lun_back_online() {
 fn deleting_busy_target_requires_force() {
     let mut d = TestDaemon::with_target();
     d.ok(Mode::Device, Op::New, "path=/x");
-    d.session(1, 4);
+    d.add_session(1, 4);
     let handle = *d.backend.units.keys().last().unwrap();
     d.backend.busy.push(handle);
     assert_eq!(d.request(Mode::Device, Op::Delete, ""), Err(TgtError::LunActive));
@@ -241,7 +241,7 @@ fn show_works_after_accounts_are_unbound_and_deleted() {
     }
     d.ok(Mode::Account, Op::Unbind, "user=a");
     d.ok(Mode::Account, Op::Delete, "user=c");
-    let text = d.all();
+    let text = d.show_targets();
     assert!(text.contains("Account information:\n        b\n    ACL"), "{text}");
     assert_eq!(d.ok(Mode::Account, Op::Show, ""), "Account list:\n    b\n    a\n");
 }
@@ -257,7 +257,7 @@ fn address_and_name_in_one_bind_are_added_atomically() {
     assert!(!acl.admits("iqn.n", "11.1.1.1".parse().unwrap()));
     let again = d.request(Mode::Target, Op::Bind, "initiator-address=11.0.0.0/8,initiator-name=iqn.n");
     assert_eq!(again, Err(TgtError::AclExists));
-    assert!(!d.all().contains("11.0.0.0/8"), "a refused request was partially applied");
+    assert!(!d.show_targets().contains("11.0.0.0/8"), "a refused request was partially applied");
 }
 
 #[test]
@@ -342,10 +342,10 @@ fn json_output_is_valid_and_omits_secrets() {
     d.ok(Mode::Device, Op::New, "path=/x");
     d.ok(Mode::Account, Op::New, "user=bob,password=hush");
     d.ok(Mode::Account, Op::Bind, "user=bob");
-    d.session(1, 3);
-    let query = |d: &mut TestDaemon, what: &str| {
+    d.add_session(1, 3);
+    let query = |d: &mut TestDaemon, payload_text: &str| {
         let mut r = MgmtRequest {
-            payload: what.into(),
+            payload: payload_text.into(),
             sid: 3,
             lun: 1,
             ..MgmtRequest::new(Mode::Plinth, Op::Plinth)
@@ -353,7 +353,7 @@ fn json_output_is_valid_and_omits_secrets() {
         r.tid = 1;
         d.send(&r)
     };
-    for what in [
+    for payload_text in [
         "json system show",
         "json target show",
         "json target stat",
@@ -363,9 +363,9 @@ fn json_output_is_valid_and_omits_secrets() {
         "json connection show",
         "json session stat",
     ] {
-        let text = query(&mut d, what).unwrap_or_else(|e| panic!("{what}: {e}"));
+        let text = query(&mut d, payload_text).unwrap_or_else(|e| panic!("{payload_text}: {e}"));
         serde_json::from_str::<serde_json::Value>(&text).unwrap();
-        assert!(!text.contains("hush"), "{what}");
+        assert!(!text.contains("hush"), "{payload_text}");
     }
     assert!(query(&mut d, "stat-text lu").unwrap().contains("All initiators"));
     assert!(query(&mut d, "json zork").is_err() && query(&mut d, "zork").is_err());
@@ -401,15 +401,15 @@ proptest! {
     fn state_is_restorable_after_any_request_sequence(requests in proptest::collection::vec(any_request(), 1..60)) {
         let mut d = TestDaemon::new();
         // The initial state with each change's delta applied.
-        let mut followed = d.control.saved_for_next_start();
+        let mut replayed = d.control.saved_for_next_start();
         for request in &requests {
             let before = d.control.saved();
             let outcome = d.control.apply_and_persist(request, &mut d.backend, &mut |change| {
-                change.delta().apply(&mut followed);
-                assert_eq!(followed, change.state(), "{request:?}");
+                change.delta().apply(&mut replayed);
+                assert_eq!(replayed, change.state(), "{request:?}");
                 Ok(())
             });
-            assert_eq!(followed, d.control.saved_for_next_start(), "{request:?}");
+            assert_eq!(replayed, d.control.saved_for_next_start(), "{request:?}");
             if outcome.response.is_err() || !outcome.changed {
                 prop_assert_eq!(d.control.saved(), before, "{:?}", request);
             }

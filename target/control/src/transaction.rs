@@ -64,7 +64,7 @@ enum DeferredStep {
 /// The progress of the current change.
 #[derive(Debug, Default)]
 pub(super) struct ConfigTransaction {
-    done: Vec<UndoStep>,
+    undo_log: Vec<UndoStep>,
     deferred: Vec<Option<DeferredStep>>,
     /// The revision that the requests were planned against, if they name one.
     pub base_revision: Option<u64>,
@@ -73,7 +73,7 @@ pub(super) struct ConfigTransaction {
 /// A savepoint for rollback.
 struct Savepoint {
     conf: ControlConfig,
-    done: usize,
+    undo_len: usize,
     deferred_len: usize,
 }
 
@@ -81,17 +81,20 @@ impl ConfigTransaction {
     /// Refuses a request that was planned against an earlier state of the target.
     pub fn check_revision(&self, target: &Target, revision: u64) -> Result<(), MgmtError> {
         match self.base_revision {
-            Some(seen) if target.changed > seen && target.changed <= revision => Err(MgmtError::invalid(
-                format!("target {} was changed by another request in the meantime", target.tid),
-            )),
+            Some(base_revision) if target.changed > base_revision && target.changed <= revision => {
+                Err(MgmtError::invalid(format!(
+                    "target {} was changed by another request in the meantime",
+                    target.tid
+                )))
+            }
             _ => Ok(()),
         }
     }
 }
 
 impl ControlConfig {
-    /// Whether both are the same state by identity, and not merely equal.
-    fn is(&self, other: &ControlConfig) -> bool {
+    /// Whether nothing was modified between the two states. Targets and accounts are compared by pointer, not by value.
+    fn is_same_instance(&self, other: &ControlConfig) -> bool {
         let same_targets = self.targets.len() == other.targets.len()
             && self.targets.values().zip(other.targets.values()).all(|(a, b)| Arc::ptr_eq(a, b));
         let same_accounts = self.accounts.len() == other.accounts.len()
@@ -115,9 +118,9 @@ impl ControlState {
         persist: PersistFn<'_>,
         work: impl FnOnce(&mut Self, &mut dyn Backend) -> Result<T, MgmtError>,
     ) -> Result<T, MgmtError> {
-        let savepoint = self.mark();
+        let savepoint = self.savepoint();
         let done = work(self, backend).and_then(|done| {
-            let changed = !self.conf.is(&savepoint.conf);
+            let changed = !self.conf.is_same_instance(&savepoint.conf);
             if changed {
                 persist(&PendingChange { control: self, before: &savepoint.conf })?;
             }
@@ -131,7 +134,7 @@ impl ControlState {
             Err(refusal) => {
                 let reopened = self.roll_back_to(savepoint, backend);
                 // This was the outermost rollback, so nothing is left to undo.
-                self.transaction.done.clear();
+                self.transaction.undo_log.clear();
                 self.transaction.deferred.clear();
                 if reopened {
                     self.publish(backend);
@@ -147,7 +150,7 @@ impl ControlState {
         backend: &mut dyn Backend,
         work: impl FnOnce(&mut Self, &mut dyn Backend) -> Result<T, MgmtError>,
     ) -> Result<T, MgmtError> {
-        let savepoint = self.mark();
+        let savepoint = self.savepoint();
         let done = work(self, backend);
         if done.is_err() {
             self.roll_back_to(savepoint, backend);
@@ -155,24 +158,24 @@ impl ControlState {
         done
     }
 
-    fn mark(&self) -> Savepoint {
+    fn savepoint(&self) -> Savepoint {
         Savepoint {
             conf: self.conf.clone(),
-            done: self.transaction.done.len(),
+            undo_len: self.transaction.undo_log.len(),
             deferred_len: self.transaction.deferred.len(),
         }
     }
 
     /// Commits a persisted change: publishes it for logins, and runs the deferred removals.
     fn finish_commit(&mut self, changed: bool, backend: &mut dyn Backend) {
-        self.transaction.done.clear();
-        let mut ended = Vec::new();
+        self.transaction.undo_log.clear();
+        let mut deleted_targets = Vec::new();
         for step in std::mem::take(&mut self.transaction.deferred).into_iter().flatten() {
             match step {
                 DeferredStep::CloseLun(unit) => close_unit(unit, backend),
                 DeferredStep::ClosePortal(portal) => close_portal(portal.address, backend),
                 DeferredStep::AcceptLoss(unit) => backend.accept_loss(unit),
-                DeferredStep::TearDownTarget(tid, units) => ended.push((tid, units)),
+                DeferredStep::TearDownTarget(tid, units) => deleted_targets.push((tid, units)),
             }
         }
         if !changed {
@@ -180,9 +183,9 @@ impl ControlState {
         }
         self.revision += 1;
         // A target that replaces a deleted one must not inherit its sessions.
-        let tids: Vec<Tid> = ended.iter().map(|(tid, _)| *tid).collect();
+        let tids: Vec<Tid> = deleted_targets.iter().map(|(tid, _)| *tid).collect();
         self.publish_without(&tids, backend);
-        for (tid, units) in ended {
+        for (tid, units) in deleted_targets {
             backend.drop_sessions(tid, None);
             units.into_iter().for_each(|unit| close_unit(unit, backend));
         }
@@ -193,12 +196,12 @@ impl ControlState {
 
     /// Rolls back to `savepoint`. Returns true if LUNs were reopened, which requires a new snapshot.
     fn roll_back_to(&mut self, savepoint: Savepoint, backend: &mut dyn Backend) -> bool {
-        let undo = self.transaction.done.split_off(savepoint.done);
+        let undo = self.transaction.undo_log.split_off(savepoint.undo_len);
         self.transaction.deferred.truncate(savepoint.deferred_len);
         self.conf = savepoint.conf;
         let mut reopened = false;
-        for done in undo.into_iter().rev() {
-            match done {
+        for step in undo.into_iter().rev() {
+            match step {
                 UndoStep::OpenedLun(unit) => close_unit(unit, backend),
                 UndoStep::OpenedPortal(address) => close_portal(address, backend),
                 UndoStep::UpdatedLun(unit, changes, spec) => {
@@ -212,12 +215,12 @@ impl ControlState {
                     Some((tid, lun)) => {
                         let restored = self.reopen_unit(tid, lun, backend);
                         // A rollback to an earlier savepoint must also see that the LUN was closed.
-                        self.transaction.done.push(UndoStep::ClosedLun(unit));
-                        self.transaction.done.extend(restored.map(UndoStep::OpenedLun));
+                        self.transaction.undo_log.push(UndoStep::ClosedLun(unit));
+                        self.transaction.undo_log.extend(restored.map(UndoStep::OpenedLun));
                         reopened = true;
                     }
                     // An earlier, successful part of the change deleted the LUN.
-                    None => self.transaction.done.push(UndoStep::ClosedLun(unit)),
+                    None => self.transaction.undo_log.push(UndoStep::ClosedLun(unit)),
                 },
                 UndoStep::ClosedPortal(portal) if self.conf.portals.contains(&portal) => {
                     let host = portal.address.ip().to_string();
@@ -226,7 +229,9 @@ impl ControlState {
                         tracing::error!(portal = %portal.address, error = %refusal, "could not reopen the portal");
                     }
                 }
-                UndoStep::ClosedPortal(portal) => self.transaction.done.push(UndoStep::ClosedPortal(portal)),
+                UndoStep::ClosedPortal(portal) => {
+                    self.transaction.undo_log.push(UndoStep::ClosedPortal(portal));
+                }
             }
         }
         reopened
@@ -265,7 +270,7 @@ impl ControlState {
         let opened = opened.inspect_err(
             |failure| tracing::error!(lun = spec.lun, error = %failure.detail, "cannot open the LUN"),
         )?;
-        self.transaction.done.push(UndoStep::OpenedLun(opened));
+        self.transaction.undo_log.push(UndoStep::OpenedLun(opened));
         Ok(opened)
     }
 
@@ -281,7 +286,7 @@ impl ControlState {
             let released = self.release_deferred_early(backend);
             if released { backend.open_portal(host, port, tag) } else { Err(refusal) }
         })?;
-        self.transaction.done.extend(opened.iter().map(|&address| UndoStep::OpenedPortal(address)));
+        self.transaction.undo_log.extend(opened.iter().map(|&address| UndoStep::OpenedPortal(address)));
         Ok(opened)
     }
 
@@ -295,7 +300,7 @@ impl ControlState {
     ) -> Result<(), MgmtError> {
         backend.update_lun(unit, change, after)?;
         let inverse = change.inverse(before);
-        self.transaction.done.push(UndoStep::UpdatedLun(unit, inverse, Box::new(before.clone())));
+        self.transaction.undo_log.push(UndoStep::UpdatedLun(unit, inverse, Box::new(before.clone())));
         Ok(())
     }
 
@@ -317,31 +322,31 @@ impl ControlState {
         self.transaction.deferred.push(Some(DeferredStep::TearDownTarget(target.tid, units)));
     }
 
-    /// Performs the deferred steps now, as far as they can be undone. Returns false if there were none.
+    /// Performs the deferred steps that can be undone now instead of at commit. Returns false if there were none.
     fn release_deferred_early(&mut self, backend: &mut dyn Backend) -> bool {
-        let before = self.transaction.done.len();
+        let before = self.transaction.undo_log.len();
         for slot in &mut self.transaction.deferred {
             match slot {
                 Some(DeferredStep::CloseLun(unit)) => {
                     close_unit(*unit, backend);
-                    self.transaction.done.push(UndoStep::ClosedLun(*unit));
+                    self.transaction.undo_log.push(UndoStep::ClosedLun(*unit));
                     *slot = None;
                 }
                 Some(DeferredStep::ClosePortal(portal)) => {
                     close_portal(portal.address, backend);
-                    self.transaction.done.push(UndoStep::ClosedPortal(*portal));
+                    self.transaction.undo_log.push(UndoStep::ClosedPortal(*portal));
                     *slot = None;
                 }
                 Some(DeferredStep::TearDownTarget(_, units)) => {
                     for unit in std::mem::take(units) {
                         close_unit(unit, backend);
-                        self.transaction.done.push(UndoStep::ClosedLun(unit));
+                        self.transaction.undo_log.push(UndoStep::ClosedLun(unit));
                     }
                 }
                 Some(DeferredStep::AcceptLoss(_)) | None => {}
             }
         }
-        self.transaction.done.len() > before
+        self.transaction.undo_log.len() > before
     }
 }
 

@@ -42,10 +42,10 @@ impl EarlyExit {
         EarlyExit(format!("tgtimg: {}", text.as_ref()), true, EINVAL)
     }
 
-    fn failure(what: &str, error: &io::Error, code: i32) -> Self {
+    fn failure(context: &str, error: &io::Error, code: i32) -> Self {
         let text = std::io::Error::from_raw_os_error(error.raw_os_error().unwrap_or_default()).to_string();
         let text = text.split(" (os error").next().unwrap_or_default();
-        EarlyExit(format!("{what}: {text}"), false, code)
+        EarlyExit(format!("{context}: {text}"), false, code)
     }
 }
 

@@ -11,7 +11,7 @@ pub const PREEMPT_AND_ABORT: u8 = 5;
 pub const REGISTER: u8 = 6;
 
 /// PERSISTENT RESERVE OUT with the type Write Exclusive, Registrants Only.
-pub fn out(action: u8, key: u64, action_key: u64) -> Cmd {
+pub fn pr_out(action: u8, key: u64, action_key: u64) -> Cmd {
     let data = [&key.to_be_bytes()[..], &action_key.to_be_bytes(), &[0; 8]].concat();
     (vec![0x5f, action, 5, 0, 0, 0, 0, 0, 24, 0], data)
 }
@@ -21,12 +21,12 @@ pub fn without_data(cdb: &[u8]) -> Cmd {
 }
 
 /// PERSISTENT RESERVE IN.
-pub fn report(action: u8) -> Cmd {
+pub fn pr_in(action: u8) -> Cmd {
     without_data(&[0x5e, action, 0, 0, 0, 0, 0, 0xff, 0xff, 0])
 }
 
-/// RESERVE(6), RELEASE(6), TEST UNIT READY.
-pub fn six(opcode: u8) -> Cmd {
+/// A 6-byte command without parameters: RESERVE(6), RELEASE(6) or TEST UNIT READY.
+pub fn six_byte(opcode: u8) -> Cmd {
     without_data(&[opcode, 0, 0, 0, 0, 0])
 }
 

@@ -12,7 +12,7 @@ use crate::simulation::{Mutation, Simulation};
 
 const FOREIGN: &str = "iqn.2004-10.com.example:web1";
 
-fn closed(node: u32, epoch: u64) -> FencedNode {
+fn fenced_node(node: u32, epoch: u64) -> FencedNode {
     FencedNode {
         cluster: "web".into(),
         node,
@@ -55,12 +55,15 @@ fn run(seed: u64, mutation: Option<Mutation>) -> usize {
                 };
                 world.post(
                     member,
-                    LedgerEvent::Fence(FenceChange::Close(closed(node, step)), Some(Box::new(on_result))),
+                    LedgerEvent::Fence(
+                        FenceChange::Close(fenced_node(node, step)),
+                        Some(Box::new(on_result)),
+                    ),
                 );
             }
             _ => {}
         }
-        (0..members).for_each(|_| world.stir());
+        (0..members).for_each(|_| world.random_step());
         for server in (0..members).filter(|&member| world.serves(member)) {
             for (&node, &epoch) in &confirmed.lock().unwrap().0 {
                 let refuses = entry(&world, server, node).is_some_and(|closed| closed.last[0].1 >= epoch);
@@ -95,7 +98,7 @@ fn unfence_reaches_a_member_that_was_down() {
     let mut world = Simulation::new(1, 2, None);
     (0..2).for_each(|member| world.start(member));
     world.run_until_idle();
-    world.post(0, LedgerEvent::Fence(FenceChange::Close(closed(7, 5)), None));
+    world.post(0, LedgerEvent::Fence(FenceChange::Close(fenced_node(7, 5)), None));
     world.run_until_idle();
     world.crash(0);
     world.fence(0);
@@ -103,7 +106,7 @@ fn unfence_reaches_a_member_that_was_down() {
     world.run_until_idle();
     world.start(0);
     world.run_until_idle();
-    let expected = FencedNode { initiators: Vec::new(), ..closed(7, 5) };
+    let expected = FencedNode { initiators: Vec::new(), ..fenced_node(7, 5) };
     assert_eq!([entry(&world, 0, 7), entry(&world, 1, 7)], [Some(expected.clone()), Some(expected)]);
 }
 
@@ -111,13 +114,13 @@ fn unfence_reaches_a_member_that_was_down() {
 fn fences_of_the_previous_release_reach_the_other_members() {
     let mut world = Simulation::new(1, 2, None);
     (0..2).for_each(|member| world.start(member));
-    world.post(0, LedgerEvent::TargetStarted(vec![closed(7, 5)]));
-    world.post(1, LedgerEvent::TargetStarted(vec![closed(7, 9), closed(8, 1)]));
+    world.post(0, LedgerEvent::TargetStarted(vec![fenced_node(7, 5)]));
+    world.post(1, LedgerEvent::TargetStarted(vec![fenced_node(7, 9), fenced_node(8, 1)]));
     world.run_until_idle();
     for member in 0..2 {
         assert_eq!(
             [entry(&world, member, 7), entry(&world, member, 8)],
-            [Some(closed(7, 9)), Some(closed(8, 1))]
+            [Some(fenced_node(7, 9)), Some(fenced_node(8, 1))]
         );
     }
 }
@@ -127,12 +130,12 @@ fn starting_target_shares_only_fences_that_follow_the_last_rejoin() {
     let mut world = Simulation::new(1, 2, None);
     (0..2).for_each(|member| world.start(member));
     world.run_until_idle();
-    world.post(0, LedgerEvent::Fence(FenceChange::Close(closed(7, 5)), None));
+    world.post(0, LedgerEvent::Fence(FenceChange::Close(fenced_node(7, 5)), None));
     world.post(0, LedgerEvent::Fence(FenceChange::Open("web/7/1/6".parse().unwrap()), None));
     world.run_until_idle();
     for (epoch, initiators) in [(5, Vec::new()), (6, vec![FOREIGN.to_owned()])] {
-        world.post(0, LedgerEvent::TargetStarted(vec![closed(7, epoch)]));
+        world.post(0, LedgerEvent::TargetStarted(vec![fenced_node(7, epoch)]));
         world.run_until_idle();
-        assert_eq!(entry(&world, 1, 7), Some(FencedNode { initiators, ..closed(7, epoch) }));
+        assert_eq!(entry(&world, 1, 7), Some(FencedNode { initiators, ..fenced_node(7, epoch) }));
     }
 }

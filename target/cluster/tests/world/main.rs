@@ -16,20 +16,20 @@ use world::{catch_panic, each_seed};
 
 #[test]
 fn acknowledged_changes_are_never_lost_or_contradicted() {
-    let mut good = BTreeMap::<&str, u64>::new();
+    let mut good_totals = BTreeMap::<&str, u64>::new();
     let mut seeds = 0;
     each_seed(40, |seed| {
         seeds += 1;
         random_faults::run(seed, None)
             .good_counts
             .into_iter()
-            .for_each(|(kind, n)| *good.entry(kind).or_default() += n);
+            .for_each(|(kind, n)| *good_totals.entry(kind).or_default() += n);
     });
-    println!("{good:?}");
+    println!("{good_totals:?}");
     let kinds = ["register", "reserve", "preempt", "keys", "swap", "take"];
     assert!(
-        seeds < 30 || kinds.iter().all(|kind| good.get(kind) >= Some(&(seeds / 2))),
-        "too few commands succeeded: {good:?}"
+        seeds < 30 || kinds.iter().all(|kind| good_totals.get(kind) >= Some(&(seeds / 2))),
+        "too few commands succeeded: {good_totals:?}"
     );
 }
 

@@ -1,5 +1,5 @@
-//! Simulates initiators that reserve, fence each other and count with COMPARE AND WRITE, while nodes crash, are partitioned and
-//! lose power.
+//! Simulates initiators that reserve, fence each other and update a counter with COMPARE AND WRITE, while nodes crash, are
+//! partitioned and lose power.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -14,8 +14,9 @@ use crate::cdb::{self, Cmd};
 use crate::simulation::{Mutation, Observation, Simulation, number};
 
 const STEPS: usize = 12_000;
-/// The initiator that is fenced repeatedly. `VICTIM_KEY` is its key.
+/// The initiator that is fenced repeatedly.
 const VICTIM: u8 = 2;
+/// The victim's reservation key.
 const VICTIM_KEY: u64 = 0xdead;
 
 /// A node and an initiator.
@@ -25,13 +26,14 @@ type NodeInitiator = (usize, u8);
 enum CommandKind {
     Register(u64),
     Reserve,
-    /// Holds the number of the victim's registrations when the command started, unless a registration was in flight.
+    /// PREEMPT AND ABORT, with the number of times that the victim had registered when the command started. `None` if a
+    /// registration was in flight.
     Preempt(Option<u64>),
     ReadKeys,
     Read,
     Write,
     Swap(u64),
-    /// RESERVE(6). Holds the number of resets when the command started, unless a reset was in flight.
+    /// RESERVE(6), with the number of resets before the command started. `None` if a reset was in flight.
     Reserve6(Option<u64>),
     Release6,
 }
@@ -39,8 +41,9 @@ enum CommandKind {
 struct PendingCommand {
     initiator: NodeInitiator,
     kind: CommandKind,
-    /// The generation and keys that were known when the command started.
+    /// The generation that was known when the command started.
     generation: u32,
+    /// The keys that were known when the command started.
     keys: BTreeMap<u64, u64>,
 }
 
@@ -52,8 +55,9 @@ pub struct InitiatorModel {
     is_legacy: bool,
     commands: BTreeMap<u64, PendingCommand>,
     serial: u64,
-    /// A lower bound on the generation. `keys` has the last key that each port registered successfully.
+    /// A lower bound on the generation.
     generation: u32,
+    /// The last key that each port registered successfully.
     keys: BTreeMap<u64, u64>,
     completed_changes: u32,
     reports: BTreeMap<u32, Vec<u8>>,
@@ -74,32 +78,34 @@ impl InitiatorModel {
 
     fn choose(&mut self, world: &mut Simulation, who: NodeInitiator) -> (CommandKind, Cmd) {
         self.serial += 1;
-        let own = self.keys.get(&self.port(who)).copied().unwrap_or(1);
-        let registers = self.commands.values().any(|c| c.kind == CommandKind::Register(VICTIM_KEY));
+        let own_key = self.keys.get(&self.port(who)).copied().unwrap_or(1);
+        let is_registering = self.commands.values().any(|c| c.kind == CommandKind::Register(VICTIM_KEY));
         let resets = self.resets.iter().any(|reset| Arc::strong_count(reset) > 1);
         match (world.random.below(12), who.1) {
             (0..4, _) if self.is_legacy => {
-                (CommandKind::Reserve6((!resets).then_some(self.resets.len() as u64)), cdb::six(0x16))
+                (CommandKind::Reserve6((!resets).then_some(self.resets.len() as u64)), cdb::six_byte(0x16))
             }
             (4..7, _) if self.is_legacy => {
                 self.holder.take_if(|holder| *holder == who);
-                (CommandKind::Release6, cdb::six(0x17))
+                (CommandKind::Release6, cdb::six_byte(0x17))
             }
             (0..2, VICTIM) => {
                 (self.registrations, self.is_fenced) = (self.registrations + 1, false);
-                (CommandKind::Register(VICTIM_KEY), cdb::out(cdb::REGISTER, 0, VICTIM_KEY))
+                (CommandKind::Register(VICTIM_KEY), cdb::pr_out(cdb::REGISTER, 0, VICTIM_KEY))
             }
             (_, VICTIM) if self.is_reserved => (CommandKind::Write, cdb::write(1, self.serial)),
             (0, _) => {
                 let key = self.port(who) << 32 | self.serial;
-                (CommandKind::Register(key), cdb::out(cdb::REGISTER, 0, key))
+                (CommandKind::Register(key), cdb::pr_out(cdb::REGISTER, 0, key))
             }
-            (1..4, 0 | 1) if !self.is_reserved => (CommandKind::Reserve, cdb::out(cdb::RESERVE, own, 0)),
+            (1..4, 0 | 1) if !self.is_reserved => {
+                (CommandKind::Reserve, cdb::pr_out(cdb::RESERVE, own_key, 0))
+            }
             (1..4, 0 | 1) => {
-                let kind = CommandKind::Preempt((!registers).then_some(self.registrations));
-                (kind, cdb::out(cdb::PREEMPT_AND_ABORT, own, VICTIM_KEY))
+                let kind = CommandKind::Preempt((!is_registering).then_some(self.registrations));
+                (kind, cdb::pr_out(cdb::PREEMPT_AND_ABORT, own_key, VICTIM_KEY))
             }
-            (0..7, _) | (_, VICTIM) if !self.is_legacy => (CommandKind::ReadKeys, cdb::report(0)),
+            (0..7, _) | (_, VICTIM) if !self.is_legacy => (CommandKind::ReadKeys, cdb::pr_in(0)),
             (7, _) => (CommandKind::Read, cdb::read()),
             (8, _) => (CommandKind::Write, cdb::write(0, self.serial)),
             _ => (CommandKind::Swap(self.block), cdb::compare_and_write(self.block, self.serial)),
@@ -110,7 +116,7 @@ impl InitiatorModel {
         &mut self,
         world: &mut Simulation,
         who: NodeInitiator,
-        (kind, (cdb, out)): (CommandKind, Cmd),
+        (kind, (cdb, data_out)): (CommandKind, Cmd),
     ) {
         let command = PendingCommand {
             initiator: who,
@@ -118,7 +124,7 @@ impl InitiatorModel {
             generation: self.generation.max(self.completed_changes),
             keys: self.keys.clone(),
         };
-        self.commands.extend(world.command(who, &cdb, &out).map(|id| (id, command)));
+        self.commands.extend(world.command(who, &cdb, &data_out).map(|id| (id, command)));
     }
 
     fn start_random_command(&mut self, world: &mut Simulation) {
@@ -132,14 +138,14 @@ impl InitiatorModel {
     fn check_observations(&mut self, world: &mut Simulation) {
         // An initiator loses its reservation if its node leaves the group or closes its session.
         self.holder.take_if(|holder| !world.has_session(*holder) || !world.members.contains(&holder.0));
-        while let Some(seen) = world.observations.pop_front() {
-            match seen {
+        while let Some(observation) = world.observations.pop_front() {
+            match observation {
                 Observation::Dropped(id) => drop(self.commands.remove(&id)),
-                Observation::Write { id, overwritten: over } => {
+                Observation::Write { id, overwritten } => {
                     let PendingCommand { initiator: who, kind, .. } = self.commands[&id];
                     assert!(!(who.1 == VICTIM && self.is_fenced), "a preempted initiator writes");
                     assert!(
-                        !matches!(kind, CommandKind::Swap(old) if old != over),
+                        !matches!(kind, CommandKind::Swap(old) if old != overwritten),
                         "COMPARE AND WRITE is not atomic"
                     );
                 }
@@ -206,10 +212,10 @@ impl InitiatorModel {
                 "read"
             }
             CommandKind::Reserve6(resets) => {
-                let is_sure = resets == Some(self.resets.len() as u64) && is_member;
+                let is_certain = resets == Some(self.resets.len() as u64) && is_member;
                 let is_free = self.holder.is_none_or(|holder| holder == command.initiator);
-                assert!(is_free || !is_sure, "two initiators hold a RESERVE(6) reservation");
-                self.holder = self.holder.or(is_sure.then_some(command.initiator));
+                assert!(is_free || !is_certain, "two initiators hold a RESERVE(6) reservation");
+                self.holder = self.holder.or(is_certain.then_some(command.initiator));
                 "take"
             }
             CommandKind::Swap(_) => "swap",
@@ -247,11 +253,11 @@ impl InitiatorModel {
     }
 
     fn run_until_idle(&mut self, world: &mut Simulation) {
-        let mut is_quiet = |_| {
+        let mut is_idle = |_| {
             self.check_observations(world);
             !world.advance()
         };
-        assert!((0..1_000_000).any(&mut is_quiet), "the simulation never becomes idle");
+        assert!((0..1_000_000).any(&mut is_idle), "the simulation never becomes idle");
     }
 }
 
@@ -259,15 +265,15 @@ impl InitiatorModel {
 pub fn run(seed: u64, mutation: Option<Mutation>) -> InitiatorModel {
     let nodes = 2 + (seed % 3) as usize;
     let mut world = Simulation::new(seed, nodes, mutation);
-    let mut users =
+    let mut model =
         InitiatorModel { is_shared: seed % 2 == 1, is_legacy: seed % 10 >= 8, ..InitiatorModel::default() };
     (0..nodes).for_each(|node| world.start(node));
     for _ in 0..STEPS {
-        users.random_event(&mut world);
-        users.check_observations(&mut world);
+        model.random_event(&mut world);
+        model.check_observations(&mut world);
         for _ in 0..nodes {
-            world.stir();
-            users.check_observations(&mut world);
+            world.random_step();
+            model.check_observations(&mut world);
         }
     }
     // With all nodes back, each must be able to serve the LUN, with every change that was ever acknowledged.
@@ -276,25 +282,25 @@ pub fn run(seed: u64, mutation: Option<Mutation>) -> InitiatorModel {
         world.start(node);
         world.close(node);
     }
-    users.run_until_idle(&mut world);
+    model.run_until_idle(&mut world);
     for node in 0..nodes {
-        world.open(node, "u", users.is_shared);
-        users.run_until_idle(&mut world);
-        let before = users.good_counts.get("keys").copied();
+        world.open(node, "u", model.is_shared);
+        model.run_until_idle(&mut world);
+        let before = model.good_counts.get("keys").copied();
         // The first command receives a unit attention.
         for _ in 0..2 {
-            users.start_command(&mut world, (node, 0), (CommandKind::ReadKeys, cdb::report(0)));
-            users.run_until_idle(&mut world);
+            model.start_command(&mut world, (node, 0), (CommandKind::ReadKeys, cdb::pr_in(0)));
+            model.run_until_idle(&mut world);
         }
         assert!(
-            users.good_counts.get("keys").copied() > before,
+            model.good_counts.get("keys").copied() > before,
             "READ KEYS did not succeed: {:?}",
             world.daemon(node).machine.report()
         );
-        if !users.is_shared {
+        if !model.is_shared {
             world.close(node);
-            users.run_until_idle(&mut world);
+            model.run_until_idle(&mut world);
         }
     }
-    users
+    model
 }

@@ -26,7 +26,7 @@ enum CommandResult {
 const GOOD: CommandResult = CommandResult::Good(Vec::new());
 
 impl Simulation {
-    fn of(nodes: usize) -> Simulation {
+    fn with_nodes(nodes: usize) -> Simulation {
         let mut world = Simulation::new(1, nodes, None);
         (0..nodes).for_each(|node| world.start(node));
         world.run_until_idle();
@@ -41,7 +41,7 @@ impl Simulation {
 
     fn result_of(&mut self, command: u64) -> CommandResult {
         self.run_until_idle();
-        let result = self.observations.drain(..).find_map(|seen| match seen {
+        let result = self.observations.drain(..).find_map(|observation| match observation {
             Observation::Reply { id, status, sense, data, .. } if id == command => Some(match status {
                 Status::Good => CommandResult::Good(data),
                 Status::ReservationConflict => CommandResult::Conflict,
@@ -53,12 +53,12 @@ impl Simulation {
     }
 
     /// Runs a command, after clearing the unit attention if the session is new.
-    fn execute(&mut self, who: (usize, u8), (cdb, out): Cmd) -> CommandResult {
+    fn execute(&mut self, who: (usize, u8), (cdb, data_out): Cmd) -> CommandResult {
         if !self.has_session(who) {
             self.command(who, &[0; 6], &[]);
             self.run_until_idle();
         }
-        let id = self.command(who, &cdb, &out).unwrap();
+        let id = self.command(who, &cdb, &data_out).unwrap();
         self.result_of(id)
     }
 
@@ -70,7 +70,7 @@ impl Simulation {
         }
     }
 
-    fn unknown(&mut self, node: usize) -> String {
+    fn no_ledger_reason(&mut self, node: usize) -> String {
         self.run_until_idle();
         self.daemon(node).machine.report().unknown.unwrap_or_default()
     }
@@ -82,26 +82,29 @@ fn write_cache(world: &mut Simulation, node: usize) -> bool {
 
 #[test]
 fn failover_preserves_lun_state_set_by_initiators() {
-    let mut world = Simulation::of(2);
+    let mut world = Simulation::with_nodes(2);
     assert_eq!(world.serve(A, "u", false), Some(Ok(())));
     let mut page = world.data((A, 0), cdb::without_data(&[0x1a, 8, 8, 0, 255, 0]));
     (page[0], page[2], page[6]) = (0, 0, page[6] & !4);
     assert_eq!(world.execute((A, 0), (vec![0x15, 0x10, 0, 0, page.len() as u8, 0], page)), GOOD);
     for initiator in [0, 1] {
-        assert_eq!(world.execute((A, initiator), cdb::out(cdb::REGISTER, 0, 7 + u64::from(initiator))), GOOD);
+        assert_eq!(
+            world.execute((A, initiator), cdb::pr_out(cdb::REGISTER, 0, 7 + u64::from(initiator))),
+            GOOD
+        );
     }
-    assert_eq!(world.execute((A, 0), cdb::out(cdb::RESERVE, 7, 0)), GOOD);
-    let status = world.data((A, 1), cdb::report(3));
+    assert_eq!(world.execute((A, 0), cdb::pr_out(cdb::RESERVE, 7, 0)), GOOD);
+    let status = world.data((A, 1), cdb::pr_in(3));
     world.crash(A);
     assert_eq!(world.serve(B, "u", false), Some(Ok(())));
     assert_eq!(
-        world.execute((B, 1), cdb::report(3)),
+        world.execute((B, 1), cdb::pr_in(3)),
         CommandResult::NoReply,
         "the other node may still write"
     );
     world.fence(A);
     world.run_until_idle();
-    assert_eq!(world.data((B, 1), cdb::report(3)), status);
+    assert_eq!(world.data((B, 1), cdb::pr_in(3)), status);
     assert_eq!(
         [0, 2].map(|initiator| world.execute((B, initiator), cdb::write(0, 1))),
         [GOOD, CommandResult::Conflict]
@@ -113,17 +116,17 @@ fn failover_preserves_lun_state_set_by_initiators() {
     world.run_until_idle();
     world.serve(B, "u", false);
     assert!(write_cache(&mut world, B), "a reset must revert MODE SELECT changes");
-    assert_eq!(world.data((B, 1), cdb::report(3)), status);
+    assert_eq!(world.data((B, 1), cdb::pr_in(3)), status);
 }
 
 #[test]
 fn report_names_node_that_has_not_persisted_a_change() {
-    let mut world = Simulation::of(2);
+    let mut world = Simulation::with_nodes(2);
     world.serve(A, "u", false);
-    assert_eq!(world.execute((A, 0), cdb::six(0)), GOOD);
+    assert_eq!(world.execute((A, 0), cdb::six_byte(0)), GOOD);
     world.nodes[B].is_stuck = true;
-    let (cdb, out) = cdb::out(cdb::REGISTER, 0, 7);
-    let command = world.command((A, 0), &cdb, &out).unwrap();
+    let (cdb, data_out) = cdb::pr_out(cdb::REGISTER, 0, 7);
+    let command = world.command((A, 0), &cdb, &data_out).unwrap();
     assert_eq!(world.result_of(command), CommandResult::NoReply);
     assert_eq!(world.daemon(A).machine.report().units[0].unpersisted_nodes, [2]);
     world.nodes[B].is_stuck = false;
@@ -134,7 +137,7 @@ fn report_names_node_that_has_not_persisted_a_change() {
 #[test]
 fn second_node_is_rejected_unless_both_serve_lun_as_shared() {
     for (first, second) in [(false, false), (false, true), (true, false)] {
-        let mut world = Simulation::of(2);
+        let mut world = Simulation::with_nodes(2);
         world.serve(A, "u", first);
         assert_eq!(world.serve(B, "u", second), Some(Err(LedgerError::AlreadyServed(base::NodeId(1)))));
         assert_eq!(world.execute((B, 0), cdb::read()), CommandResult::NoReply);
@@ -150,34 +153,34 @@ fn second_node_is_rejected_unless_both_serve_lun_as_shared() {
 
 #[test]
 fn after_power_loss_stale_node_waits_for_node_with_newer_state() {
-    let mut world = Simulation::of(2);
+    let mut world = Simulation::with_nodes(2);
     world.crash(A);
     world.fence(A);
     world.serve(B, "u", false);
-    assert_eq!(world.execute((B, 0), cdb::out(cdb::REGISTER, 0, 7)), GOOD);
-    let keys = world.data((B, 0), cdb::report(0));
+    assert_eq!(world.execute((B, 0), cdb::pr_out(cdb::REGISTER, 0, 7)), GOOD);
+    let keys = world.data((B, 0), cdb::pr_in(0));
     world.power_cut();
     world.start(A);
     world.serve(A, "u", false);
-    assert_eq!(world.execute((A, 0), cdb::report(0)), CommandResult::NoReply);
-    assert!(world.unknown(A).starts_with("waiting for node 2, which may have newer reservations"));
+    assert_eq!(world.execute((A, 0), cdb::pr_in(0)), CommandResult::NoReply);
+    assert!(world.no_ledger_reason(A).starts_with("waiting for node 2, which may have newer reservations"));
     world.start(B);
     world.run_until_idle();
-    assert_eq!(world.data((A, 0), cdb::report(0)), keys);
+    assert_eq!(world.data((A, 0), cdb::pr_in(0)), keys);
 }
 
 #[test]
 fn state_accepted_by_admin_becomes_authoritative() {
-    let mut world = Simulation::of(2);
+    let mut world = Simulation::with_nodes(2);
     world.crash(A);
     world.fence(A);
     world.serve(B, "u", false);
-    (1..20).for_each(|key| assert_eq!(world.execute((B, 0), cdb::out(cdb::REGISTER, 0, key)), GOOD));
+    (1..20).for_each(|key| assert_eq!(world.execute((B, 0), cdb::pr_out(cdb::REGISTER, 0, key)), GOOD));
     world.power_cut();
     world.start(A);
-    assert!(!world.unknown(A).is_empty() && world.daemon(A).machine.report().can_accept);
+    assert!(!world.no_ledger_reason(A).is_empty() && world.daemon(A).machine.report().can_accept);
     world.post(A, LedgerEvent::Accept);
-    assert_eq!(world.unknown(A), "");
+    assert_eq!(world.no_ledger_reason(A), "");
     world.power_cut();
     // Both nodes join the group before either has announced its state.
     world.start(A);
@@ -185,14 +188,14 @@ fn state_accepted_by_admin_becomes_authoritative() {
     world.join(A);
     world.join(B);
     world.serve(B, "u", false);
-    assert_eq!(world.data((B, 0), cdb::report(0)), [0; 8]);
+    assert_eq!(world.data((B, 0), cdb::pr_in(0)), [0; 8]);
 }
 
 #[test]
 fn corrupt_ledger_file_is_repaired_only_from_running_peer() {
-    let mut world = Simulation::of(2);
-    for all in [false, true] {
-        if all {
+    let mut world = Simulation::with_nodes(2);
+    for after_power_cut in [false, true] {
+        if after_power_cut {
             world.power_cut();
         }
         world.crash(A);
@@ -200,13 +203,16 @@ fn corrupt_ledger_file_is_repaired_only_from_running_peer() {
         world.nodes[A].file.as_mut().unwrap()[20] ^= 1;
         world.start(A);
         world.start(B);
-        assert_eq!(world.unknown(A).starts_with("the state file on node 1 is corrupt"), all);
+        assert_eq!(
+            world.no_ledger_reason(A).starts_with("the state file on node 1 is corrupt"),
+            after_power_cut
+        );
     }
 }
 
 #[test]
 fn joining_node_receives_full_luns_and_forget_propagates() {
-    let mut world = Simulation::of(2);
+    let mut world = Simulation::with_nodes(2);
     world.crash(B);
     world.fence(B);
     for name in ["u", "v"] {
@@ -219,12 +225,12 @@ fn joining_node_receives_full_luns_and_forget_propagates() {
             id
         };
         let ids: Vec<u8> = (1..scsi::cluster::REGISTRATIONS_MAX).flat_map(id).collect();
-        let (mut cdb, mut data) = cdb::out(0, 0, u64::MAX);
+        let (mut cdb, mut data) = cdb::pr_out(0, 0, u64::MAX);
         data[20] = 0x08;
         data.extend((ids.len() as u32).to_be_bytes().iter().chain(&ids));
         cdb[5..9].copy_from_slice(&(data.len() as u32).to_be_bytes());
         assert_eq!(world.execute((A, 0), (cdb, data)), GOOD);
-        assert_eq!(world.execute((A, 1), cdb::out(cdb::REGISTER, 0, 1)), CommandResult::Sense(5, 0x5504));
+        assert_eq!(world.execute((A, 1), cdb::pr_out(cdb::REGISTER, 0, 1)), CommandResult::Sense(5, 0x5504));
         world.post(
             A,
             LedgerEvent::DeleteState(
@@ -247,7 +253,7 @@ fn joining_node_receives_full_luns_and_forget_propagates() {
 }
 
 fn shared() -> Simulation {
-    let mut world = Simulation::of(2);
+    let mut world = Simulation::with_nodes(2);
     assert_eq!([A, B].map(|node| world.serve(node, "u", true)), [Some(Ok(())); 2]);
     world
 }
@@ -255,30 +261,30 @@ fn shared() -> Simulation {
 #[test]
 fn unit_attentions_reach_initiators_on_other_node() {
     let (mut world, one, other) = (shared(), (A, 0), (B, 1));
-    let tur = || cdb::six(0);
+    let tur = || cdb::six_byte(0);
     for (action, key, attention) in
         [(cdb::RELEASE, 0, 0x2a04), (cdb::PREEMPT_AND_ABORT, 8, 0x2a05), (cdb::CLEAR, 0, 0x2a03)]
     {
-        assert_eq!(world.execute(one, cdb::out(cdb::REGISTER, 0, 7)), GOOD);
-        assert_eq!(world.execute(other, cdb::out(cdb::REGISTER, 0, 8)), GOOD);
-        assert_eq!(world.execute(one, cdb::out(cdb::RESERVE, 7, 0)), GOOD);
+        assert_eq!(world.execute(one, cdb::pr_out(cdb::REGISTER, 0, 7)), GOOD);
+        assert_eq!(world.execute(other, cdb::pr_out(cdb::REGISTER, 0, 8)), GOOD);
+        assert_eq!(world.execute(one, cdb::pr_out(cdb::RESERVE, 7, 0)), GOOD);
         assert_eq!(
             world.execute((B, 0), cdb::write(0, 1)),
             CommandResult::Conflict,
             "another target port is another nexus"
         );
-        assert_eq!(world.execute(one, cdb::out(action, 7, key)), GOOD);
+        assert_eq!(world.execute(one, cdb::pr_out(action, 7, key)), GOOD);
         assert_eq!(
             [world.execute(other, tur()), world.execute(other, tur())],
             [CommandResult::Sense(ATTENTION, attention), GOOD]
         );
         assert_eq!(world.execute(one, tur()), GOOD);
     }
-    let (cdb, mut data) = cdb::out(cdb::REGISTER, 0, 7);
+    let (cdb, mut data) = cdb::pr_out(cdb::REGISTER, 0, 7);
     data[20] = 0x04;
     assert_eq!(world.execute(one, (cdb, data)), GOOD);
     assert_eq!(
-        world.execute((B, 0), cdb::out(cdb::RESERVE, 7, 0)),
+        world.execute((B, 0), cdb::pr_out(cdb::RESERVE, 7, 0)),
         GOOD,
         "ALL_TG_PT must include the other node's port"
     );
@@ -288,9 +294,9 @@ fn unit_attentions_reach_initiators_on_other_node() {
 fn reserve_6_is_released_by_reset_session_loss_or_fencing() {
     let (mut world, one, other) = (shared(), (A, 0), (B, 1));
     for end in 0..3 {
-        assert_eq!(world.execute(one, cdb::six(0x16)), GOOD);
+        assert_eq!(world.execute(one, cdb::six_byte(0x16)), GOOD);
         assert_eq!(
-            [world.execute(other, cdb::six(0x16)), world.execute(other, cdb::read())],
+            [world.execute(other, cdb::six_byte(0x16)), world.execute(other, cdb::read())],
             [CommandResult::Conflict, CommandResult::Conflict]
         );
         match end {
@@ -299,7 +305,7 @@ fn reserve_6_is_released_by_reset_session_loss_or_fencing() {
                 world.run_until_idle();
                 assert_eq!(*verdict.lock().unwrap(), Some(ClusterVerdict::Committed));
                 [one, other].into_iter().for_each(|who| {
-                    assert_eq!(world.execute(who, cdb::six(0)), CommandResult::Sense(ATTENTION, 0x2903));
+                    assert_eq!(world.execute(who, cdb::six_byte(0)), CommandResult::Sense(ATTENTION, 0x2903));
                 });
             }
             1 => world.lun(A).unwrap().end_session(0),
@@ -313,7 +319,7 @@ fn reserve_6_is_released_by_reset_session_loss_or_fencing() {
                 );
                 world.fence(A);
                 world.run_until_idle();
-                assert_eq!(world.execute(other, cdb::six(0)), CommandResult::Sense(ATTENTION, 0x2a06));
+                assert_eq!(world.execute(other, cdb::six_byte(0)), CommandResult::Sense(ATTENTION, 0x2a06));
             }
         }
         world.run_until_idle();
@@ -342,7 +348,7 @@ fn both_nodes_report_both_port_groups_and_their_states() {
     }
     let changed = |world: &mut Simulation| {
         world.run_until_idle();
-        assert_eq!(world.execute((B, 0), cdb::six(0)), CommandResult::Sense(ATTENTION, 0x2a06));
+        assert_eq!(world.execute((B, 0), cdb::six_byte(0)), CommandResult::Sense(ATTENTION, 0x2a06));
         groups(world, B)
     };
     world.crash(A);
@@ -356,9 +362,10 @@ fn both_nodes_report_both_port_groups_and_their_states() {
     assert_eq!(changed(&mut world), [(1, 3), (0x8001, 0)]);
 }
 
-/// Two nodes that serve one LUN, with a write to block 0 in flight on A. B has polled A as late as possible without getting a barrier.
+/// Two nodes that serve one LUN, with a write to block 0 in flight on A. B has polled A just before the write would count as
+/// stalled, so no barrier is set.
 fn write_in_flight() -> (Simulation, scsi::shared_writes::SharedWrite) {
-    let mut world = Simulation::of(2);
+    let mut world = Simulation::with_nodes(2);
     assert_eq!([A, B].map(|node| world.serve(node, "disk", true)), [Some(Ok(())); 2]);
     let received_at = world.elapse(Duration::ZERO);
     let write = world.lun(A).unwrap().unit.track_write(0..512, received_at).unwrap();
@@ -375,7 +382,7 @@ fn write_on_a_paused_node_is_not_overtaken() {
     let (cdb, data) = cdb::write(0, 7);
     let write = world.command((B, 2), &cdb, &data).unwrap();
     assert_eq!(world.result_of(write), CommandResult::NoReply);
-    assert_eq!(world.execute((B, 2), cdb::six(0)), GOOD, "TEST UNIT READY does not wait");
+    assert_eq!(world.execute((B, 2), cdb::six_byte(0)), GOOD, "TEST UNIT READY does not wait");
     world.elapse(Duration::from_secs(5));
     assert_eq!(world.daemon(B).machine.report().units[0].unresponsive, [1]);
 
@@ -394,7 +401,7 @@ fn write_on_a_failed_node_is_not_overtaken_before_that_node_is_fenced() {
     world.evict(A);
     world.elapse(POLL_VALIDITY);
     world.run_until_idle();
-    world.execute((B, 2), cdb::six(0));
+    world.execute((B, 2), cdb::six_byte(0));
     let (cdb, data) = cdb::write(0, 7);
     let write = world.command((B, 2), &cdb, &data).unwrap();
     assert_eq!(world.result_of(write), CommandResult::NoReply);
@@ -423,7 +430,7 @@ fn more_stalled_writes_than_the_ledger_has_locks_do_not_prevent_preemption() {
     world.elapse(SILENCE_MAX);
     let read = world.command((B, 2), &cdb::read().0, &[]).unwrap();
     assert_eq!(world.result_of(read), CommandResult::NoReply);
-    assert_eq!(world.execute((B, 2), cdb::out(cdb::REGISTER, 0, 1)), GOOD);
+    assert_eq!(world.execute((B, 2), cdb::pr_out(cdb::REGISTER, 0, 1)), GOOD);
     stalled.truncate(BARRIERS_MAX);
     assert!(matches!(world.result_of(read), CommandResult::Good(_)));
 }

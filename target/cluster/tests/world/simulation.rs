@@ -102,7 +102,7 @@ pub struct SimulatedLun {
     sessions: BTreeMap<u8, ItNexusLun>,
     tasks: Vec<RunningTask>,
     /// Actions that run once no aborted task remains.
-    after: Vec<DeferredAction>,
+    deferred: Vec<DeferredAction>,
 }
 
 enum DeferredAction {
@@ -122,7 +122,7 @@ pub struct SimulatedDaemon {
     /// The daemon is in the group, or believes that it is.
     has_joined: bool,
     /// The daemon was evicted, and has not been notified yet.
-    is_outside: bool,
+    has_pending_eviction: bool,
     pub lun: Option<SimulatedLun>,
 }
 
@@ -166,7 +166,7 @@ pub struct Simulation {
     disk: Vec<u8>,
     /// How much slower file writes are than messages.
     slowness: u64,
-    /// A counter for message positions, seats, nexus IDs and command IDs.
+    /// A counter for message positions, LUN IDs, nexus IDs and command IDs.
     count: u64,
     /// The time in nanoseconds.
     clock: Arc<AtomicU64>,
@@ -187,7 +187,7 @@ pub fn number(block: &[u8]) -> u64 {
 
 impl Simulation {
     pub fn new(seed: u64, nodes: usize, mutation: Option<Mutation>) -> Simulation {
-        let (members, awaiting_fence, seen, pool) = Default::default();
+        let (members, awaiting_fence, observations, pool) = Default::default();
         let (random, nodes) =
             (SeededRandom::new(seed), (0..nodes).map(|_| SimulatedNode::default()).collect());
         Simulation {
@@ -196,7 +196,7 @@ impl Simulation {
             mutation,
             members,
             awaiting_fence,
-            observations: seen,
+            observations,
             disk: vec![0; 8 * BLOCK],
             slowness: [2, 4, 8, 30][seed as usize / 2 % 4],
             count: 0,
@@ -284,7 +284,7 @@ impl Simulation {
         let mut machine =
             LedgerMachine::new(file, fences, Arc::new(move |event| to.lock().unwrap().push_back(event)));
         machine.configure(id(node), (0..self.nodes.len()).map(id).collect());
-        let (storing, enforcing, has_joined, is_outside, lun) = Default::default();
+        let (storing, enforcing, has_joined, has_pending_eviction, lun) = Default::default();
         self.nodes[node].daemon = Some(SimulatedDaemon {
             machine,
             events,
@@ -294,7 +294,7 @@ impl Simulation {
             storing,
             enforcing,
             has_joined,
-            is_outside,
+            has_pending_eviction,
             lun,
         });
     }
@@ -302,7 +302,7 @@ impl Simulation {
     /// Removes a node from the group. The node keeps running until its lease expires.
     pub fn evict(&mut self, node: usize) {
         if self.members.remove(&node) {
-            self.daemon(node).is_outside = true;
+            self.daemon(node).has_pending_eviction = true;
             self.awaiting_fence.insert(node);
             self.apply_membership(None, Some(node));
             if self.mutation == Some(Mutation::FenceReportedEarly) {
@@ -311,7 +311,7 @@ impl Simulation {
         }
     }
 
-    /// Expires a node's lease. A member later renews its lease.
+    /// Expires a node's lease. If the node is still a member, it renews the lease later.
     pub fn suspend(&mut self, node: usize) {
         self.nodes[node].daemon.iter().for_each(|daemon| daemon.has_lease.store(false, Ordering::Relaxed));
     }
@@ -353,7 +353,7 @@ impl Simulation {
     }
 
     pub fn open(&mut self, node: usize, name: &str, is_shared: bool) {
-        let (seat, mutation) = (LocalLunId(self.next()), self.mutation);
+        let (lun_id, mutation) = (LocalLunId(self.next()), self.mutation);
         let Some(daemon) = self.nodes[node].daemon.as_mut().filter(|daemon| daemon.lun.is_none()) else {
             return;
         };
@@ -365,13 +365,13 @@ impl Simulation {
             discard_granularity_bytes: 0,
         };
         let unit = LogicalUnit::new(LuConfig::default(), geometry, Features::default());
-        let (is_served, open_result, sessions, tasks, after) =
+        let (is_served, open_result, sessions, tasks, deferred) =
             <(Arc<AtomicBool>, Arc<Mutex<_>>, _, _, _)>::default();
         let (events, has_lease) = (Arc::clone(&daemon.events), Arc::clone(&daemon.has_lease));
         let clock = Arc::clone(&self.clock);
         unit.attach_to_cluster(
             Box::new(SimulatedLink {
-                lun_id: seat,
+                lun_id,
                 events,
                 is_served: Arc::clone(&is_served),
                 has_lease,
@@ -382,13 +382,13 @@ impl Simulation {
         );
         unit.set_port_groups(&[1]);
         let lun = daemon.lun.insert(SimulatedLun {
-            lun_id: seat,
+            lun_id,
             unit,
             is_served,
             open_result,
             sessions,
             tasks,
-            after,
+            deferred,
         });
         let (unit, is_served, to) =
             (Arc::clone(&lun.unit), Arc::clone(&lun.is_served), Arc::clone(&lun.open_result));
@@ -396,7 +396,7 @@ impl Simulation {
         self.post(
             node,
             LedgerEvent::Open(OpenLunRequest {
-                lun_id: seat,
+                lun_id,
                 name: name.into(),
                 is_shared,
                 unit,
@@ -409,16 +409,21 @@ impl Simulation {
     pub fn close(&mut self, node: usize) {
         if let Some(lun) = self.lun(node) {
             lun.drop_sessions();
-            lun.after.push(DeferredAction::Close);
+            lun.deferred.push(DeferredAction::Close);
         }
     }
 
     /// Starts a command, and returns its ID. The initiator logs in first if it has no session.
-    pub fn command(&mut self, (node, initiator): (usize, u8), cdb: &[u8], out: &[u8]) -> Option<u64> {
+    pub fn command(
+        &mut self,
+        (node, initiator): (usize, u8),
+        cdb: &[u8],
+        data_out_bytes: &[u8],
+    ) -> Option<u64> {
         let id = self.next();
         let lun = self
             .lun(node)
-            .filter(|lun| !lun.after.iter().any(|after| matches!(after, DeferredAction::Close)))?;
+            .filter(|lun| !lun.deferred.iter().any(|action| matches!(action, DeferredAction::Close)))?;
         let session = lun.sessions.entry(initiator).or_insert_with(|| {
             lun.unit.attach(&Nexus {
                 id: NexusId(id),
@@ -429,8 +434,10 @@ impl Simulation {
                 target: Arc::new(TargetPort { name: format!("iqn.2026-01.test:t{node}"), portal_group: 1 }),
             })
         });
-        let data_out = (!out.is_empty()).then(|| Buf::copy_of(out)).into_iter().collect();
-        let (expected_in, expected_out) = (if out.is_empty() { 0xffff } else { 0 }, out.len() as u32);
+        let data_out =
+            (!data_out_bytes.is_empty()).then(|| Buf::copy_of(data_out_bytes)).into_iter().collect();
+        let (expected_in, expected_out) =
+            (if data_out_bytes.is_empty() { 0xffff } else { 0 }, data_out_bytes.len() as u32);
         let command = Command { cdb: cdb.into(), expected_in, expected_out, data_out, ..Command::default() };
         let (nexus, task) = (session.nexus().id, Task::new(session, command, &EmptyInventory));
         let (is_woken, next) = (Arc::default(), Some(TaskInput::Start));
@@ -494,7 +501,7 @@ impl Simulation {
     pub fn join(&mut self, node: usize) -> bool {
         let (is_member, epoch) = (self.members.contains(&node), Epoch(self.count));
         let daemon = self.daemon(node);
-        if std::mem::take(&mut daemon.is_outside) {
+        if std::mem::take(&mut daemon.has_pending_eviction) {
             daemon.inbox.push_back(GroupEvent::Evicted { reason: String::new() });
         } else if !std::mem::replace(&mut daemon.has_joined, true) {
             self.members.insert(node);
@@ -509,7 +516,7 @@ impl Simulation {
     fn run_action(&mut self, node: usize, output: LedgerAction) {
         let mutation = self.mutation;
         let daemon = self.daemon(node);
-        let (seat, then) = match output {
+        let (lun_id, completion) = match output {
             LedgerAction::Send(bytes) => {
                 assert!(bytes.len() <= MESSAGE_BYTES_MAX);
                 return daemon.outbox.push_back(bytes);
@@ -523,7 +530,8 @@ impl Simulation {
             }
             LedgerAction::Enforce(table) => return daemon.enforcing = Some(table),
             LedgerAction::Released | LedgerAction::LeaveGroup => {
-                (daemon.has_joined, daemon.is_outside, daemon.inbox, daemon.outbox) = Default::default();
+                (daemon.has_joined, daemon.has_pending_eviction, daemon.inbox, daemon.outbox) =
+                    Default::default();
                 self.suspend(node);
                 if self.members.remove(&node) {
                     self.apply_membership(None, Some(node));
@@ -531,21 +539,25 @@ impl Simulation {
                 }
                 return;
             }
-            LedgerAction::Abort(seat, _, round) if mutation == Some(Mutation::AbortedWithoutWaiting) => {
-                return self.post(node, LedgerEvent::Done(seat, round));
+            LedgerAction::Abort(lun_id, _, round) if mutation == Some(Mutation::AbortedWithoutWaiting) => {
+                return self.post(node, LedgerEvent::Done(lun_id, round));
             }
-            LedgerAction::Abort(seat, victims, round) => {
-                daemon.lun.iter_mut().filter(|lun| lun.lun_id == seat).for_each(|lun| lun.abort(&victims));
-                (seat, LedgerEvent::Done(seat, round))
+            LedgerAction::Abort(lun_id, victims, round) => {
+                daemon.lun.iter_mut().filter(|lun| lun.lun_id == lun_id).for_each(|lun| lun.abort(&victims));
+                (lun_id, LedgerEvent::Done(lun_id, round))
             }
-            LedgerAction::DropSessions(seat) => {
-                daemon.lun.iter_mut().filter(|lun| lun.lun_id == seat).for_each(SimulatedLun::drop_sessions);
-                (seat, LedgerEvent::SessionsDropped)
+            LedgerAction::DropSessions(lun_id) => {
+                daemon
+                    .lun
+                    .iter_mut()
+                    .filter(|lun| lun.lun_id == lun_id)
+                    .for_each(SimulatedLun::drop_sessions);
+                (lun_id, LedgerEvent::SessionsDropped)
             }
         };
-        match self.lun(node).filter(|lun| lun.lun_id == seat) {
-            Some(lun) => lun.after.push(DeferredAction::Event(then)),
-            None => self.post(node, then),
+        match self.lun(node).filter(|lun| lun.lun_id == lun_id) {
+            Some(lun) => lun.deferred.push(DeferredAction::Event(completion)),
+            None => self.post(node, completion),
         }
     }
 
@@ -554,23 +566,24 @@ impl Simulation {
         let Some(lun) = self.nodes[node].daemon.as_mut().and_then(|daemon| daemon.lun.as_mut()) else {
             return false;
         };
-        let gone = lun.tasks.extract_if(.., |task| task.is_aborted && task.io.is_none());
-        let gone: Vec<Observation> = gone.map(|task| Observation::Dropped(task.id)).collect();
+        let reaped = lun.tasks.extract_if(.., |task| task.is_aborted && task.io.is_none());
+        let reaped: Vec<Observation> = reaped.map(|task| Observation::Dropped(task.id)).collect();
         let is_drained = !lun.tasks.iter().any(|task| task.is_aborted);
-        let after = if is_drained { std::mem::take(&mut lun.after) } else { Vec::new() };
-        let (any, seat, unit) = (!gone.is_empty() || !after.is_empty(), lun.lun_id, Arc::clone(&lun.unit));
-        self.observations.extend(gone);
-        for after in after {
-            match after {
+        let deferred = if is_drained { std::mem::take(&mut lun.deferred) } else { Vec::new() };
+        let (made_progress, lun_id, unit) =
+            (!reaped.is_empty() || !deferred.is_empty(), lun.lun_id, Arc::clone(&lun.unit));
+        self.observations.extend(reaped);
+        for action in deferred {
+            match action {
                 DeferredAction::Event(event) => self.post(node, event),
                 DeferredAction::Detach(nexus) => unit.detach(nexus),
                 DeferredAction::Close => {
                     self.daemon(node).lun = None;
-                    self.post(node, LedgerEvent::Close(seat, Box::new(drop)));
+                    self.post(node, LedgerEvent::Close(lun_id, Box::new(drop)));
                 }
             }
         }
-        any
+        made_progress
     }
 
     /// Advances one task, or executes its disk operation.
@@ -578,11 +591,12 @@ impl Simulation {
         let Some(lun) = self.nodes[node].daemon.as_mut().and_then(|daemon| daemon.lun.as_mut()) else {
             return false;
         };
-        let wants = |task: &RunningTask| {
+        let is_runnable = |task: &RunningTask| {
             !task.is_aborted && (task.next.is_some() || task.is_woken.load(Ordering::Relaxed))
         };
-        let ready: Vec<usize> =
-            (0..lun.tasks.len()).filter(|&i| lun.tasks[i].io.is_some() || wants(&lun.tasks[i])).collect();
+        let ready: Vec<usize> = (0..lun.tasks.len())
+            .filter(|&i| lun.tasks[i].io.is_some() || is_runnable(&lun.tasks[i]))
+            .collect();
         if ready.is_empty() {
             return false;
         }
@@ -647,7 +661,7 @@ impl Simulation {
     }
 
     /// Attempts one random event, which may do nothing.
-    pub fn stir(&mut self) {
+    pub fn random_step(&mut self) {
         self.elapse(Duration::from_micros(200));
         let (node, kind) = (self.random.below(self.nodes.len() as u64) as usize, self.random.below(7));
         if kind != 3 || self.random.one_in(self.slowness) {
@@ -669,14 +683,14 @@ impl Simulation {
 
 impl SimulatedLun {
     fn abort(&mut self, victims: &AbortScope) {
-        let is_meant = |task: &&mut RunningTask| !matches!(victims, AbortScope::Nexuses(ids) if !ids.contains(&task.nexus));
-        self.tasks.iter_mut().filter(is_meant).for_each(|task| task.is_aborted = true);
+        let is_victim = |task: &&mut RunningTask| !matches!(victims, AbortScope::Nexuses(ids) if !ids.contains(&task.nexus));
+        self.tasks.iter_mut().filter(is_victim).for_each(|task| task.is_aborted = true);
     }
 
     pub fn end_session(&mut self, initiator: u8) {
         let Some(session) = self.sessions.remove(&initiator) else { return };
         self.abort(&AbortScope::Nexuses(vec![session.nexus().id]));
-        self.after.push(DeferredAction::Detach(session.nexus().id));
+        self.deferred.push(DeferredAction::Detach(session.nexus().id));
     }
 
     fn drop_sessions(&mut self) {

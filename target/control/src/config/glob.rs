@@ -38,7 +38,7 @@ pub(super) fn expand(pattern: &Path, files: &dyn ConfigFileSource) -> Result<Vec
                 continue;
             };
             let name = name.to_str().unwrap_or_default();
-            paths = step(paths, name, files);
+            paths = expand_component(paths, name, files);
             if paths.len() > MATCHES_MAX {
                 return Err(PatternError::TooManyMatches);
             }
@@ -54,7 +54,7 @@ pub(super) fn expand(pattern: &Path, files: &dyn ConfigFileSource) -> Result<Vec
     Ok(found)
 }
 
-fn step(paths: Vec<PathBuf>, name: &str, files: &dyn ConfigFileSource) -> Vec<PathBuf> {
+fn expand_component(paths: Vec<PathBuf>, name: &str, files: &dyn ConfigFileSource) -> Vec<PathBuf> {
     if !is_pattern(name) {
         let joined = paths.into_iter().map(|p| p.join(name));
         // No existence check: a later pattern lists the directory, or the read reports that the file is missing.

@@ -96,14 +96,14 @@ fn closing_tag(line: &str) -> ParseResult<'_, Statement<'_>> {
 fn opening_tag(line: &str) -> ParseResult<'_, Statement<'_>> {
     let make_error = || SyntaxError::UnterminatedBegin(line.to_owned());
     let (after, inside) = preceded(char('<'), or_fatal(up_to_bracket, make_error)).parse(line)?;
-    let (inside, whole) = inside.strip_suffix('/').map_or((inside, false), |inside| (inside, true));
+    let (inside, is_self_closing) = inside.strip_suffix('/').map_or((inside, false), |inside| (inside, true));
     let kind = preceded(blanks, take_till(char::is_whitespace));
     let (_, (kind, name)) = pair(kind, preceded(blanks, rest)).parse(inside)?;
     let (kind, name) = (unquote(kind), unquote(name.trim_end()));
     if kind.is_empty() {
         return Err(Err::Failure(SyntaxError::MissingKind));
     }
-    Ok((after, Statement::Begin { kind, name, is_self_closing: whole }))
+    Ok((after, Statement::Begin { kind, name, is_self_closing }))
 }
 
 fn option(line: &str) -> ParseResult<'_, Statement<'_>> {
@@ -179,7 +179,7 @@ mod tests {
 
     #[test]
     fn statements_are_parsed_or_rejected_with_reason() {
-        let block = |kind, name, whole| Ok(Statement::Begin { kind, name, is_self_closing: whole });
+        let block = |kind, name, is_self_closing| Ok(Statement::Begin { kind, name, is_self_closing });
         let option = |name, value| Ok(Statement::Option { name, value });
         for (line, read) in [
             ("</target>", Ok(Statement::End("target"))),

@@ -183,7 +183,7 @@ pub(super) fn build(entries: &[ConfigEntry]) -> Result<(TargetsConf, Vec<String>
                 "{}: {} has no effect outside a target; move it between <target NAME> and </target>",
                 setting.at, setting.name
             )),
-            ConfigEntry::Option(setting) => global(&mut conf, &mut duplicates, setting)?,
+            ConfigEntry::Option(setting) => apply_global_option(&mut conf, &mut duplicates, setting)?,
         }
     }
     // tgt-admin sets the server before it enables iSNS.
@@ -260,13 +260,13 @@ fn find_passwords<'a>(
     Ok(())
 }
 
-fn unknown(name: &str, at: &SourceLocation, known: &[&[&str]]) -> ConfigError {
+fn unknown_option_error(name: &str, at: &SourceLocation, known: &[&[&str]]) -> ConfigError {
     let suggestion = base::nearest(name, known.iter().flat_map(|k| k.iter().copied()));
     let hint = suggestion.map_or(String::new(), |k| format!("; did you mean {k}?"));
     ConfigError::new(at, format!("unknown or misplaced option {name}{hint}"))
 }
 
-fn global(
+fn apply_global_option(
     conf: &mut TargetsConf,
     duplicates: &mut DuplicateDetector,
     setting: &ConfigSetting,
@@ -281,7 +281,7 @@ fn global(
                 );
                 ConfigError::new(at, text)
             }
-            false => unknown(name, at, &[&GLOBAL_OPTIONS]),
+            false => unknown_option_error(name, at, &[&GLOBAL_OPTIONS]),
         });
     };
     if !matches!(option, "incomingdiscoveryuser" | "portal" | "account") {
@@ -289,7 +289,7 @@ fn global(
     }
     match option {
         "default-driver" => {
-            driver(name, &v.text, at)?;
+            check_driver(name, &v.text, at)?;
             conf.default_driver_given = true;
         }
         "ignore-errors" => conf.ignore_errors = yes_no(setting)?,
@@ -309,12 +309,12 @@ fn global(
         "outgoingdiscoveryuser" => conf.outgoing_discovery = Some(login(setting)?),
         "account" => conf.accounts.push(login(setting)?),
         "portal" => conf.portals.push(v),
-        _ => return Err(unknown(name, at, &[])),
+        _ => return Err(unknown_option_error(name, at, &[])),
     }
     Ok(())
 }
 
-fn driver(name: &str, text: &str, at: &SourceLocation) -> Result<(), ConfigError> {
+fn check_driver(name: &str, text: &str, at: &SourceLocation) -> Result<(), ConfigError> {
     if text == DRIVER {
         return Ok(());
     }
@@ -404,10 +404,10 @@ fn target_option(
         return Ok(());
     }
     let Some(option) = TARGET_OPTIONS.into_iter().find(|known| known == name) else {
-        return Err(unknown(name, at, &[&TARGET_OPTIONS, &keys, &LUN_OPTIONS, &LUN_DIRECTIVES]));
+        return Err(unknown_option_error(name, at, &[&TARGET_OPTIONS, &keys, &LUN_OPTIONS, &LUN_DIRECTIVES]));
     };
     match option {
-        "driver" => driver(name, &v.text, at)?,
+        "driver" => check_driver(name, &v.text, at)?,
         "controller_tid" => {
             let tid: i32 = number(name, &v.text, at, "a number greater than 0")?;
             if tid <= 0 {
@@ -416,7 +416,7 @@ fn target_option(
             conf.tid = Some(tid);
         }
         "initiator-address" if v.text.eq_ignore_ascii_case("none") => conf.closed = true,
-        "initiator-address" => add(&mut conf.addresses, name, addresses(&v)?)?,
+        "initiator-address" => add_rules(&mut conf.addresses, name, addresses(&v)?)?,
         "initiator-name" => initiator_names(conf, &v)?,
         "incominguser" => {
             let login = login(setting)?;
@@ -426,7 +426,7 @@ fn target_option(
             conf.incoming.push(login);
         }
         "outgoinguser" => conf.outgoing = Some(login(setting)?),
-        _ => return Err(unknown(name, at, &[])),
+        _ => return Err(unknown_option_error(name, at, &[])),
     }
     Ok(())
 }
@@ -443,13 +443,13 @@ fn initiator_names(conf: &mut TargetConf, value: &LocatedValue) -> Result<(), Co
         match address(&text) {
             Ok(network) if conf.addresses.iter().any(|a| a.text == network) => {}
             Ok(network) => conf.addresses.push(rule(network)),
-            Err(_) => add(&mut conf.names, "initiator-name", vec![rule(text)])?,
+            Err(_) => add_rules(&mut conf.names, "initiator-name", vec![rule(text)])?,
         }
     }
     Ok(())
 }
 
-fn add(list: &mut Vec<LocatedValue>, name: &str, rules: Vec<LocatedValue>) -> Result<(), ConfigError> {
+fn add_rules(list: &mut Vec<LocatedValue>, name: &str, rules: Vec<LocatedValue>) -> Result<(), ConfigError> {
     for rule in rules {
         if list.iter().any(|r| r.text == rule.text) {
             return Err(duplicate_error(name, &rule.text, &rule.at));
@@ -551,12 +551,16 @@ fn stores(mut drafts: Vec<LunDraft<'_>>, shared: &LunOptionSet) -> Result<Vec<St
     }
     let mut options = Vec::new();
     for draft in &drafts {
-        let mut own = LunOptionSet::default();
+        let mut lun_options = LunOptionSet::default();
         for entry in draft.entries {
             match entry {
                 ConfigEntry::Option(setting) => {
-                    if !own.try_apply(setting)? {
-                        return Err(unknown(&setting.name, &setting.at, &[&LUN_OPTIONS, &LUN_DIRECTIVES]));
+                    if !lun_options.try_apply(setting)? {
+                        return Err(unknown_option_error(
+                            &setting.name,
+                            &setting.at,
+                            &[&LUN_OPTIONS, &LUN_DIRECTIVES],
+                        ));
                     }
                 }
                 ConfigEntry::Block(b) => {
@@ -567,7 +571,7 @@ fn stores(mut drafts: Vec<LunDraft<'_>>, shared: &LunOptionSet) -> Result<Vec<St
                 }
             }
         }
-        options.push(own.with_target_defaults(shared));
+        options.push(lun_options.with_target_defaults(shared));
     }
     let mut taken: BTreeMap<u64, &SourceLocation> = BTreeMap::new();
     for (draft, options) in drafts.iter().zip(&options) {
@@ -677,12 +681,12 @@ impl StoreConf {
 
     /// The backing store options. Adds `allow-in-use` if the configuration or `forced` allows it.
     pub fn backing_options(&self, forced: bool) -> Option<String> {
-        let own = self.bsopts.as_ref().map(|v| v.text.clone());
-        match (own, self.allow_in_use || forced) {
-            (own, false) => own,
+        let configured = self.bsopts.as_ref().map(|v| v.text.clone());
+        match (configured, self.allow_in_use || forced) {
+            (configured, false) => configured,
             (None, true) => Some(ALLOW_IN_USE.to_owned()),
-            (Some(own), true) if own.contains(ALLOW_IN_USE) => Some(own),
-            (Some(own), true) => Some(format!("{own}:{ALLOW_IN_USE}")),
+            (Some(configured), true) if configured.contains(ALLOW_IN_USE) => Some(configured),
+            (Some(configured), true) => Some(format!("{configured}:{ALLOW_IN_USE}")),
         }
     }
 

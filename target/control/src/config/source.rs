@@ -64,9 +64,9 @@ impl SourceReader<'_> {
             } else {
                 included_at.clone()
             };
-            let what =
+            let prefix =
                 if included_at.line == 0 { String::new() } else { format!("include {}: ", path.display()) };
-            ConfigError { at, message: format!("{what}{reason}") }
+            ConfigError { at, message: format!("{prefix}{reason}") }
         };
         if depth > INCLUDE_DEPTH_MAX {
             return Err(failed(format!("includes are nested more than {INCLUDE_DEPTH_MAX} levels deep")));
@@ -103,12 +103,12 @@ impl SourceReader<'_> {
             if line.trim().is_empty() && joined.is_none() {
                 continue;
             }
-            let (more, line) = continued(line);
+            let (is_continued, line) = continued(line);
             let (begin, whole) = match joined.take() {
                 Some((begin, before)) => (begin, before + line.trim_start()),
                 None => (number, line.trim_start().to_owned()),
             };
-            if more {
+            if is_continued {
                 joined = Some((begin, whole));
                 continue;
             }
@@ -137,8 +137,8 @@ impl SourceReader<'_> {
         if line.text.is_empty() {
             return Ok(());
         }
-        if let Some(what) = included(&line.text) {
-            return self.include(what, &line.at, depth);
+        if let Some(argument) = included(&line.text) {
+            return self.include(argument, &line.at, depth);
         }
         if self.lines.len() >= LINES_MAX {
             return Err(ConfigError::new(
@@ -152,17 +152,17 @@ impl SourceReader<'_> {
 
     /// Includes a file, the files of a directory in ASCII order, or the matches of a pattern (possibly none). A relative path is
     /// resolved against the including file's directory.
-    fn include(&mut self, what: &str, at: &SourceLocation, depth: usize) -> Result<(), ConfigError> {
+    fn include(&mut self, argument: &str, at: &SourceLocation, depth: usize) -> Result<(), ConfigError> {
         let base = at.file.parent().unwrap_or(Path::new(""));
-        let path = if Path::new(what).is_absolute() {
-            self.files.absolute(Path::new(what))
+        let path = if Path::new(argument).is_absolute() {
+            self.files.absolute(Path::new(argument))
         } else {
-            base.join(what)
+            base.join(argument)
         };
-        let failed = |e: io::Error| ConfigError::new(at, format!("include {what}: {e}"));
-        if glob::is_pattern(what) {
+        let failed = |e: io::Error| ConfigError::new(at, format!("include {argument}: {e}"));
+        if glob::is_pattern(argument) {
             let found = glob::expand(&path, self.files)
-                .map_err(|reason| ConfigError::new(at, format!("include {what}: {reason}")))?;
+                .map_err(|reason| ConfigError::new(at, format!("include {argument}: {reason}")))?;
             for file in found {
                 self.file(&file, at, depth + 1)?;
             }

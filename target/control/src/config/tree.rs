@@ -39,10 +39,10 @@ pub(super) fn parse(lines: &[SourceLine]) -> Result<Vec<ConfigEntry>, ConfigErro
     for SourceLine { at, text } in lines {
         let entry = match statement(text).map_err(|e| ConfigError::new(at, e.to_string()))? {
             Statement::End(kind) => ConfigEntry::Block(close_block(&mut open, kind, at)?),
-            Statement::Begin { kind, name, is_self_closing: whole } => {
+            Statement::Begin { kind, name, is_self_closing } => {
                 let (kind, name) = (kind.to_owned(), unescape(name));
                 let block = ConfigBlock { kind, name, at: at.clone(), entries: Vec::new() };
-                if !whole {
+                if !is_self_closing {
                     if open.len() >= DEPTH_MAX {
                         let text = format!("blocks are nested more than {DEPTH_MAX} levels deep");
                         return Err(ConfigError::new(at, text));

@@ -61,36 +61,36 @@ pub struct MgmtRequest {
     /// The operation number. See [`Op::from_wire`].
     pub op: u32,
     /// The low-level driver. Empty selects the first one.
-    #[serde(skip_serializing_if = "says_nothing")]
+    #[serde(skip_serializing_if = "is_default")]
     pub lld: String,
     /// Target, or [`TID_ALL`].
     pub tid: i32,
     /// Session.
-    #[serde(skip_serializing_if = "says_nothing")]
+    #[serde(skip_serializing_if = "is_default")]
     pub sid: u64,
     /// Logical unit.
     pub lun: u64,
     /// Connection.
-    #[serde(skip_serializing_if = "says_nothing")]
+    #[serde(skip_serializing_if = "is_default")]
     pub cid: u32,
     /// SCSI host, for drivers that have hosts.
-    #[serde(skip_serializing_if = "says_nothing")]
+    #[serde(skip_serializing_if = "is_default")]
     pub host_no: u32,
     /// Peripheral device type.
-    #[serde(skip_serializing_if = "says_nothing")]
+    #[serde(skip_serializing_if = "is_default")]
     pub device_type: u32,
     /// Binds or unbinds the account as the outgoing one.
-    #[serde(skip_serializing_if = "says_nothing")]
+    #[serde(skip_serializing_if = "is_default")]
     pub outgoing: bool,
     /// Proceed even if the object is in use.
-    #[serde(skip_serializing_if = "says_nothing")]
+    #[serde(skip_serializing_if = "is_default")]
     pub force: bool,
     /// Comma-separated options, without the terminating NUL.
-    #[serde(skip_serializing_if = "says_nothing")]
+    #[serde(skip_serializing_if = "is_default")]
     pub payload: String,
 }
 
-fn says_nothing<T: Default + PartialEq>(value: &T) -> bool {
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 

@@ -42,7 +42,7 @@ impl<'a> BackingStoreChecker<'a> {
         self.released_paths.extend(target.luns.iter().filter_map(|l| l.0.path.clone()));
     }
 
-    /// Why the LUN cannot be created, if there is a reason.
+    /// Why the LUN cannot be created. `None` if it can.
     pub fn problem(&mut self, store: &StoreConf) -> Option<String> {
         if !store.is_file() {
             let is_null = store.bs_type.as_ref().is_some_and(|v| v.text == "null");
@@ -70,7 +70,7 @@ impl<'a> BackingStoreChecker<'a> {
         ))
     }
 
-    /// Who uses the backing store. Plinth's own daemon is excluded, because it knows best whether one of its LUNs has the path.
+    /// Who uses the backing store. Plinth's own daemon is excluded, because it checks its own LUNs itself.
     fn external_user(&mut self, path: &str) -> Option<String> {
         let daemon_checks_usage = self.current.apply_mode == ApplyMode::Batch;
         if self.released_paths.contains(path) {

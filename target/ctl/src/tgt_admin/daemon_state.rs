@@ -41,11 +41,14 @@ pub(super) struct DaemonState {
 
 impl DaemonState {
     /// Fetches the daemon's state. If `name` is given, only that target's LUNs are included.
-    pub fn fetch(link: &dyn ControlPlane, name: Option<&str>) -> Result<DaemonState, ConnectionFailure> {
+    pub fn fetch(
+        control_plane: &dyn ControlPlane,
+        name: Option<&str>,
+    ) -> Result<DaemonState, ConnectionFailure> {
         let query = |verb: &str| {
             let request =
                 MgmtRequest { payload: verb.to_owned(), ..MgmtRequest::new(Mode::Plinth, Op::Plinth) };
-            link.send_request(&request)
+            control_plane.send_request(&request)
         };
         let parse_error = |e: &dyn std::fmt::Display| {
             let text = format!("tgt-admin: cannot parse the daemon's state: {e}");
@@ -64,28 +67,28 @@ impl DaemonState {
                 pid: Some(pid),
             });
         }
-        let shown = text(link, Mode::Target, Op::Show, "")?;
+        let shown = text(control_plane, Mode::Target, Op::Show, "")?;
         let (saved, apply_mode) = match query(verb::STATE)? {
             ClientReply::Text(text) => {
                 (SavedState::from_json(&text).map_err(|e| parse_error(&e))?, ApplyMode::Steps)
             }
-            ClientReply::Refused { .. } => (Self::from_stock(link, &shown)?, ApplyMode::Stock),
+            ClientReply::Refused { .. } => (Self::from_stock(control_plane, &shown)?, ApplyMode::Stock),
         };
         let sessions = sessions(&shown);
         Ok(DaemonState { saved, apply_mode, sessions, revision: 0, persistent: false, pid: None })
     }
 
-    fn from_stock(link: &dyn ControlPlane, shown: &str) -> Result<SavedState, ConnectionFailure> {
+    fn from_stock(control_plane: &dyn ControlPlane, shown: &str) -> Result<SavedState, ConnectionFailure> {
         let mut saved = SavedState::empty();
-        let accounts = text(link, Mode::Account, Op::Show, "")?;
+        let accounts = text(control_plane, Mode::Account, Op::Show, "")?;
         let users = accounts.lines().filter_map(|l| l.strip_prefix("    "));
         saved.accounts =
             users.map(|u| Account { user: u.to_owned(), password: Secret(String::new()) }).collect();
-        let system = text(link, Mode::System, Op::Show, "")?;
+        let system = text(control_plane, Mode::System, Op::Show, "")?;
         let discovery = system.split("Account information:\n").nth(1).unwrap_or_default();
         let users = discovery.lines().take_while(|l| l.starts_with("    ") || l.is_empty());
         saved.discovery = bindings(users);
-        let portals = text(link, Mode::Portal, Op::Show, "")?;
+        let portals = text(control_plane, Mode::Portal, Op::Show, "")?;
         saved.portals = portals.lines().filter_map(portal).collect();
         saved.targets = blocks(shown).into_iter().filter_map(|(head, lines)| target(head, &lines)).collect();
         Ok(saved)
@@ -96,9 +99,14 @@ impl DaemonState {
     }
 }
 
-fn text(link: &dyn ControlPlane, mode: Mode, op: Op, payload: &str) -> Result<String, ConnectionFailure> {
+fn text(
+    control_plane: &dyn ControlPlane,
+    mode: Mode,
+    op: Op,
+    payload: &str,
+) -> Result<String, ConnectionFailure> {
     let request = MgmtRequest { payload: payload.to_owned(), ..MgmtRequest::new(mode, op) };
-    match link.send_request(&request)? {
+    match control_plane.send_request(&request)? {
         ClientReply::Text(text) => Ok(text),
         ClientReply::Refused { code, detail } => {
             Err(ConnectionFailure { text: format!("tgtadm: error {code} {detail}"), code: EINVAL })

@@ -15,9 +15,9 @@ use super::step::{PlanStep, StepBuilder};
 #[derive(Debug, Default)]
 pub(super) struct TargetDiff {
     /// The steps that delete LUNs or change them in place.
-    pub units: Vec<PlanStep>,
+    pub lun_steps: Vec<PlanStep>,
     /// The numbers of the LUNs to create: new ones, and those that can only be changed by recreating them.
-    pub opened: Vec<u64>,
+    pub created_luns: Vec<u64>,
     /// The steps that control who may log in, and how.
     pub access_steps: Vec<PlanStep>,
     /// Whether initiators lose a LUN.
@@ -40,14 +40,14 @@ pub(super) fn target(builder: &StepBuilder, old: &SavedTarget, new: &SavedTarget
                 changed.extend(changes.into_iter().map(set));
             }
             None => {
-                diff.units.push(builder.delete_lun(tid, spec.lun));
+                diff.lun_steps.push(builder.delete_lun(tid, spec.lun));
                 diff.is_disruptive = true;
-                diff.opened.extend(desired.map(|s| s.lun));
+                diff.created_luns.extend(desired.map(|s| s.lun));
             }
         }
     }
-    diff.units.extend(changed);
-    diff.opened.extend(new.luns.iter().map(|l| l.0.lun).filter(|lun| unit(old, *lun).is_none()));
+    diff.lun_steps.extend(changed);
+    diff.created_luns.extend(new.luns.iter().map(|l| l.0.lun).filter(|lun| unit(old, *lun).is_none()));
     bindings(builder, tid, &old.bindings, &new.bindings, &mut diff.access_steps);
     rules(builder, tid, &old.acl, &new.acl, &mut diff.access_steps);
     parameters(builder, old, new, &mut diff.access_steps);

@@ -12,8 +12,8 @@ use super::daemon_state::{ApplyMode, DaemonState};
 /// Builds the file. For a stock daemon it contains only what can be known, with placeholders for passwords.
 pub(super) fn dump(current: &DaemonState) -> String {
     let mut out = String::from("default-driver iscsi\n\n");
-    let (saved, exact) = (&current.saved, current.apply_mode != ApplyMode::Stock);
-    if exact {
+    let (saved, has_full_state) = (&current.saved, current.apply_mode != ApplyMode::Stock);
+    if has_full_state {
         globals(&mut out, saved);
     }
     let mut targets: Vec<_> = saved.targets.iter().collect();
@@ -21,7 +21,7 @@ pub(super) fn dump(current: &DaemonState) -> String {
     for t in targets {
         let _ = writeln!(out, "<target {}>", t.name);
         let _ = writeln!(out, "\tcontroller_tid {}", t.tid);
-        target(&mut out, t, saved, exact);
+        target(&mut out, t, saved, has_full_state);
         out.push_str("</target>\n\n");
     }
     out
@@ -74,14 +74,14 @@ fn globals(out: &mut String, saved: &SavedState) {
     out.push('\n');
 }
 
-fn target(out: &mut String, t: &SavedTarget, saved: &SavedState, exact: bool) {
+fn target(out: &mut String, t: &SavedTarget, saved: &SavedState, has_full_state: bool) {
     let mut line = |name: &str, value: &str| {
         let _ = writeln!(out, "\t{name} {value}");
     };
     for (name, value) in &t.params {
         line(name, &quoted(value));
     }
-    if exact {
+    if has_full_state {
         line("nop_interval", &t.nop_interval.to_string());
         line("nop_count", &t.nop_count.to_string());
     }
@@ -117,18 +117,18 @@ fn target(out: &mut String, t: &SavedTarget, saved: &SavedState, exact: bool) {
         line("initiator-address", "none");
     }
     for SavedLun(spec) in t.luns.iter().filter(|l| l.0.lun != 0) {
-        dump_lun(out, spec, exact);
+        dump_lun(out, spec, has_full_state);
     }
 }
 
-fn dump_lun(out: &mut String, spec: &LunSpec, exact: bool) {
+fn dump_lun(out: &mut String, spec: &LunSpec, has_full_state: bool) {
     let path = spec.path.as_deref().unwrap_or_default();
     let _ = writeln!(out, "\t<backing-store {}>", quoted(path));
-    dump_lun_options(out, LUN_PARAMETERS, spec, exact);
+    dump_lun_options(out, LUN_PARAMETERS, spec, has_full_state);
     out.push_str("\t</backing-store>\n");
 }
 
-fn dump_lun_options(out: &mut String, parameters: &[LunParameter], spec: &LunSpec, exact: bool) {
+fn dump_lun_options(out: &mut String, parameters: &[LunParameter], spec: &LunSpec, has_full_state: bool) {
     let mut line = |name: &str, value: &str| {
         let _ = writeln!(out, "\t\t{name} {value}");
     };
@@ -150,7 +150,7 @@ fn dump_lun_options(out: &mut String, parameters: &[LunParameter], spec: &LunSpe
     line("block-size", &spec.block_size.to_string());
     let plain = LunSpec::new(spec.lun, spec.device_type);
     let (reported, others): (Vec<_>, Vec<_>) = parameters.iter().partition(|p| p.is_reported_by_tgt());
-    for parameter in reported.into_iter().chain(others.into_iter().filter(|_| exact)) {
+    for parameter in reported.into_iter().chain(others.into_iter().filter(|_| has_full_state)) {
         let Some(value) = parameter.text(spec) else { continue };
         match parameter.kind {
             ParameterKind::Text(_) | ParameterKind::Name(_) => line(parameter.name, &quoted(&value)),
@@ -164,7 +164,7 @@ fn dump_lun_options(out: &mut String, parameters: &[LunParameter], spec: &LunSpe
             }
         }
     }
-    for page in spec.mode_pages.iter().filter(|_| exact) {
+    for page in spec.mode_pages.iter().filter(|_| has_full_state) {
         line("mode_page", &page.to_string());
     }
 }
@@ -179,9 +179,9 @@ mod tests {
     #[test]
     fn new_lun_parameter_appears_in_dump() {
         let spec = LunSpec { rotation_rate: 7200, ..LunSpec::new(1, DeviceType::Disk) };
-        let dumped = |exact| {
+        let dumped = |has_full_state| {
             let mut out = String::new();
-            dump_lun_options(&mut out, &table_with_one_more(), &spec, exact);
+            dump_lun_options(&mut out, &table_with_one_more(), &spec, has_full_state);
             out.contains("\t\tone_more 7200\n")
         };
         assert!(dumped(true) && !dumped(false), "a stock daemon does not report the parameter");

@@ -29,15 +29,15 @@ impl Invocation<'_, '_> {
         current: &DaemonState,
         forced: &mut ForcedPaths,
     ) -> Result<Option<i32>, EarlyExit> {
-        let by_step = current.apply_mode != ApplyMode::Batch;
+        let is_stepwise = current.apply_mode != ApplyMode::Batch;
         let prints = self.options.pretend || self.options.verbose;
-        if prints && (self.options.pretend || !by_step) {
+        if prints && (self.options.pretend || !is_stepwise) {
             let steps = plan.groups.iter().flat_map(|g| &g.steps).filter(|s| !s.is_repeat);
             steps.for_each(|step| self.terminal.print(&format!("{}\n", step.line)));
         }
         let failed = if self.options.pretend {
             self.try_dry_run(plan, current)
-        } else if by_step {
+        } else if is_stepwise {
             self.run_groups_stepwise(&plan.groups)
         } else {
             match self.send_batched(plan, current, forced)? {
@@ -90,7 +90,7 @@ impl Invocation<'_, '_> {
         current: &DaemonState,
         forced: &mut ForcedPaths,
     ) -> Result<Option<bool>, EarlyExit> {
-        let mut seen = current.revision;
+        let mut base_revision = current.revision;
         let (mut out_of_date, mut failures, mut excluded) = (false, Vec::new(), Vec::new());
         let has_requests = |g: &&StepGroup| g.steps.iter().any(|s| s.request.is_some());
         let groups: Vec<&StepGroup> = plan.groups.iter().filter(has_requests).collect();
@@ -104,16 +104,16 @@ impl Invocation<'_, '_> {
             }
             let part: Vec<&StepGroup> = ready.iter().map(|(group, _)| *group).collect();
             // If no reply arrives, keep the files, because the daemon may still open them.
-            let done = self.send(&part, plan, seen)?;
-            out_of_date |= done.previous_revision != seen && done.failed.iter().any(Option::is_some);
-            seen = done.revision;
+            let done = self.send(&part, plan, base_revision)?;
+            out_of_date |= done.previous_revision != base_revision && done.failed.iter().any(Option::is_some);
+            base_revision = done.revision;
             excluded.extend(done.excluded);
             done.warnings.iter().for_each(|text| self.terminal.print_stderr(&format!("tgt-admin: {text}")));
             for ((group, created), failed) in ready.iter().zip(done.failed) {
                 let Some(failed) = failed else { continue };
                 remove_files(created);
                 // With --force, plan again and tell the daemon to open the path even though it is in use.
-                let path = self.options.force.then(|| opened(group, failed.request)).flatten();
+                let path = self.options.force.then(|| path_opened_by(group, failed.request)).flatten();
                 out_of_date |= path.is_some_and(|path| forced.insert(path.to_owned()));
                 failures.push((*group, self.refused(group, &failed)));
             }
@@ -132,11 +132,11 @@ impl Invocation<'_, '_> {
         Ok(Some(failed))
     }
 
-    fn send(&self, groups: &[&StepGroup], plan: &Plan, seen: u64) -> Result<BatchResult, EarlyExit> {
+    fn send(&self, groups: &[&StepGroup], plan: &Plan, base_revision: u64) -> Result<BatchResult, EarlyExit> {
         let (listed, force) = (plan.listed.clone(), plan.ends_excluded_sessions);
-        let batch = Batch { base_revision: seen, listed, force, groups: requests(groups) };
+        let batch = Batch { base_revision, listed, force, groups: requests(groups) };
         let json_error = |e: serde_json::Error| EarlyExit::err(format!("tgt-admin: {e}"), EINVAL);
-        match self.link.send_request(&batch.request().map_err(json_error)?)? {
+        match self.control_plane.send_request(&batch.request().map_err(json_error)?)? {
             ClientReply::Text(text) => serde_json::from_str(&text).map_err(json_error),
             ClientReply::Refused { code, detail } if detail.is_empty() => {
                 Err(EarlyExit::err(error_text(code), EINVAL))
@@ -202,7 +202,7 @@ impl Invocation<'_, '_> {
             devices::create(path, *bytes)
                 .map_err(|error| EarlyExit::err(format!("{}{error}", location_prefix(step, ": ")), 1))?;
         }
-        let (reason, code) = match self.link.send_request(request) {
+        let (reason, code) = match self.control_plane.send_request(request) {
             Ok(ClientReply::Text(text)) => {
                 self.terminal.print(&text);
                 return Ok(());
@@ -220,7 +220,7 @@ impl Invocation<'_, '_> {
 
     fn roll_back_target(&mut self, tid: i32, name: &str) {
         let step = self.step_builder.delete_target(tid, true);
-        let outcome = match step.request.as_ref().map(|r| self.link.send_request(r)) {
+        let outcome = match step.request.as_ref().map(|r| self.control_plane.send_request(r)) {
             Some(Ok(ClientReply::Text(_))) => format!("{name} was rolled back"),
             _ => format!("{name} could not be rolled back; it may be partially configured"),
         };
@@ -238,7 +238,7 @@ fn step_for_request(group: &StepGroup, request: usize) -> Option<&PlanStep> {
 }
 
 /// The backing store that the request tried to open.
-fn opened(group: &StepGroup, request: usize) -> Option<&str> {
+fn path_opened_by(group: &StepGroup, request: usize) -> Option<&str> {
     step_for_request(group, request)?.request.as_ref()?.payload.strip_prefix("path=")?.split(',').next()
 }
 

@@ -40,7 +40,8 @@ use step::StepBuilder;
 const CONF: &str = "/etc/tgt/targets.conf";
 /// The configuration file that tgt's service scripts pass to mean "no targets at all".
 const EMPTY_CONF: &str = "/dev/null";
-/// Maximum number of plans when concurrent changes keep making them stale. Each retry means that another caller made progress.
+/// Maximum number of planning attempts when concurrent changes keep making the plan stale. Each retry means that another caller
+/// made progress.
 const PLANS_MAX: usize = 100;
 
 /// Runs the command line `args`.
@@ -66,23 +67,28 @@ pub fn run(args: &[String], terminal: &mut Terminal<'_>) -> i32 {
         terminal.print(&text);
         return 0;
     }
-    finish(options, conf, None, terminal)
+    run_invocation(options, conf, None, terminal)
 }
 
 /// Applies targets.conf to a daemon in this process, as `tgt-admin --update ALL` does for any daemon.
 pub fn update(daemon: tgtd::TargetHandle, terminal: &mut Terminal<'_>) -> i32 {
     let conf = terminal.root.join(CONF);
-    finish(TgtAdminOptions::new(TgtAdminAction::Update("ALL".into())), conf, Some(Box::new(daemon)), terminal)
+    run_invocation(
+        TgtAdminOptions::new(TgtAdminAction::Update("ALL".into())),
+        conf,
+        Some(Box::new(daemon)),
+        terminal,
+    )
 }
 
-/// Runs the action. If `link` is `None`, uses the daemon's management socket.
-fn finish(
+/// Runs the action. If `control_plane` is `None`, uses the daemon's management socket.
+fn run_invocation(
     options: TgtAdminOptions,
     conf: PathBuf,
-    link: Option<Box<dyn ControlPlane>>,
+    control_plane: Option<Box<dyn ControlPlane>>,
     terminal: &mut Terminal<'_>,
 ) -> i32 {
-    match Invocation::prepare(options, conf, link, terminal).and_then(|mut run| run.run_action()) {
+    match Invocation::prepare(options, conf, control_plane, terminal).and_then(|mut run| run.run_action()) {
         Ok(code) => code,
         Err(exit) => exit.print(terminal),
     }
@@ -124,7 +130,7 @@ impl From<ConnectionFailure> for EarlyExit {
 struct Invocation<'a, 'b> {
     options: TgtAdminOptions,
     step_builder: StepBuilder,
-    link: Box<dyn ControlPlane>,
+    control_plane: Box<dyn ControlPlane>,
     loaded: Option<LoadedConfig>,
     ignore_errors: bool,
     terminal: &'a mut Terminal<'b>,
@@ -135,7 +141,7 @@ impl<'a, 'b> Invocation<'a, 'b> {
     fn prepare(
         options: TgtAdminOptions,
         conf: PathBuf,
-        link: Option<Box<dyn ControlPlane>>,
+        control_plane: Option<Box<dyn ControlPlane>>,
         terminal: &'a mut Terminal<'b>,
     ) -> Result<Self, EarlyExit> {
         let needs_conf = matches!(options.action, TgtAdminAction::Execute | TgtAdminAction::Update(_));
@@ -153,11 +159,11 @@ impl<'a, 'b> Invocation<'a, 'b> {
             }
             (None, port) => port.unwrap_or(0),
         };
-        let link =
-            link.unwrap_or_else(|| Box::new(SocketClient { socket: socket_path(terminal, control_port) }));
+        let control_plane = control_plane
+            .unwrap_or_else(|| Box::new(SocketClient { socket: socket_path(terminal, control_port) }));
         let ignore_errors = options.ignore_errors || loaded.as_ref().is_some_and(|l| l.conf.ignore_errors);
-        let words = StepBuilder { control_port: control_port.to_string() };
-        Ok(Invocation { options, step_builder: words, link, loaded, ignore_errors, terminal })
+        let step_builder = StepBuilder { control_port: control_port.to_string() };
+        Ok(Invocation { options, step_builder, control_plane, loaded, ignore_errors, terminal })
     }
 
     fn load(
@@ -192,8 +198,8 @@ impl<'a, 'b> Invocation<'a, 'b> {
             TgtAdminAction::Execute => self.execute(),
             TgtAdminAction::Update(selector) => self.update(&selector),
             TgtAdminAction::Delete(selector) => self.delete(&selector),
-            TgtAdminAction::Offline(selector) => self.state("offline", &selector),
-            TgtAdminAction::Ready(selector) => self.state("ready", &selector),
+            TgtAdminAction::Offline(selector) => self.set_target_state("offline", &selector),
+            TgtAdminAction::Ready(selector) => self.set_target_state("ready", &selector),
             TgtAdminAction::Help | TgtAdminAction::None => Ok(0),
         }
     }
@@ -204,7 +210,7 @@ impl<'a, 'b> Invocation<'a, 'b> {
             self.terminal.print(&format!("{line}\n"));
             return Ok(0);
         }
-        match self.link.send_request(&MgmtRequest::new(Mode::Target, Op::Show)) {
+        match self.control_plane.send_request(&MgmtRequest::new(Mode::Target, Op::Show)) {
             Ok(ClientReply::Text(text)) => {
                 self.terminal.print(&text);
                 Ok(0)
@@ -223,7 +229,7 @@ impl<'a, 'b> Invocation<'a, 'b> {
     }
 
     fn dump(&mut self) -> Result<i32, EarlyExit> {
-        let current = DaemonState::fetch(&*self.link, None)?;
+        let current = DaemonState::fetch(&*self.control_plane, None)?;
         let stdout = std::io::stdout();
         let is_file = self.terminal.is_stdout
             && rustix::fs::fstat(&stdout)
@@ -255,11 +261,11 @@ impl<'a, 'b> Invocation<'a, 'b> {
         let mut forced = ForcedPaths::new();
         let mut lock = None;
         for _ in 0..PLANS_MAX {
-            let current = DaemonState::fetch(&*self.link, only)?;
-            let (words, force, clears_all_targets) =
+            let current = DaemonState::fetch(&*self.control_plane, only)?;
+            let (step_builder, force, clears_all_targets) =
                 (&self.step_builder, self.options.force, self.clears_all_targets());
             let planner = Planner {
-                step_builder: words,
+                step_builder,
                 conf: &conf,
                 current: &current,
                 force,
@@ -271,7 +277,7 @@ impl<'a, 'b> Invocation<'a, 'b> {
             let needs_lock =
                 current.apply_mode != ApplyMode::Batch || plan.creates_files() || !plan.problems.is_empty();
             if needs_lock && lock.is_none() {
-                lock = Some(self.link.lock_exclusive()?);
+                lock = Some(self.control_plane.lock_exclusive()?);
                 continue;
             }
             if let Some(code) = self.execute_plan(&plan, &current, &mut forced)? {
@@ -303,12 +309,12 @@ impl<'a, 'b> Invocation<'a, 'b> {
         // systemd sets this to the daemon's PID when it runs this command as a step of the service.
         let main = self.terminal.variable("MAINPID").and_then(|pid| pid.parse::<u32>().ok());
         let Some(main) = main else { return Ok(false) };
-        let current = DaemonState::fetch(&*self.link, Some(NO_LUNS))?;
+        let current = DaemonState::fetch(&*self.control_plane, Some(NO_LUNS))?;
         Ok(current.pid == Some(main) && !current.saved.targets.is_empty())
     }
 
     fn update(&mut self, selector: &str) -> Result<i32, EarlyExit> {
-        let current = DaemonState::fetch(&*self.link, Some(NO_LUNS))?;
+        let current = DaemonState::fetch(&*self.control_plane, Some(NO_LUNS))?;
         if self.clears_all_targets() && current.persistent && selector == "ALL" {
             let text = "tgtd --persist keeps its targets for the next start; use --delete ALL to remove them";
             self.terminal.print_stderr(&format!("tgt-admin: {text}\n"));
@@ -361,8 +367,8 @@ impl<'a, 'b> Invocation<'a, 'b> {
         })
     }
 
-    fn state(&mut self, state: &str, selector: &str) -> Result<i32, EarlyExit> {
-        let current = DaemonState::fetch(&*self.link, Some(NO_LUNS))?;
+    fn set_target_state(&mut self, state: &str, selector: &str) -> Result<i32, EarlyExit> {
+        let current = DaemonState::fetch(&*self.control_plane, Some(NO_LUNS))?;
         let number = selector.strip_prefix("tid=").map(str::parse::<i32>);
         if let Some(Err(_)) = number {
             return Err(EarlyExit::err(format!("{selector}: expected a number"), EINVAL));

@@ -52,9 +52,9 @@ impl UpdateScope {
 }
 
 impl Plan {
-    pub fn add(&mut self, what: impl Into<String>, steps: Vec<PlanStep>) {
+    pub fn add(&mut self, subject: impl Into<String>, steps: Vec<PlanStep>) {
         if !steps.is_empty() {
-            self.groups.push(StepGroup { subject: what.into(), steps });
+            self.groups.push(StepGroup { subject: subject.into(), steps });
         }
     }
 
@@ -84,7 +84,7 @@ impl Planner<'_> {
         let mut plan = self.initial_plan(&UpdateScope::All);
         let mut known = KnownAccounts::of(self.current);
         self.plan_password_changes(&UpdateScope::All, &mut plan);
-        self.global(&mut known, &mut plan);
+        self.plan_global_settings(&mut known, &mut plan);
         if !self.conf.default_driver_given {
             plan.add_comment("# default-driver not defined, defaulting to iscsi.\n");
         }
@@ -113,7 +113,7 @@ impl Planner<'_> {
         let mut known = KnownAccounts::of(self.current);
         self.plan_password_changes(scope, &mut plan);
         self.remove_unlisted_targets(scope, &mut plan);
-        self.global(&mut known, &mut plan);
+        self.plan_global_settings(&mut known, &mut plan);
         let mut stores = BackingStoreChecker::new(self.current, self.force, self.forced);
         let mut tids = TidAllocator::new(self);
         let mut moved = Vec::new();
@@ -210,15 +210,17 @@ impl Planner<'_> {
         }
     }
 
-    /// A stock daemon does not report passwords, so the accounts that only this target uses are recreated while it is deleted.
+    /// A stock daemon does not report passwords, so the accounts that only this target uses are recreated after the target is
+    /// deleted.
     fn recreate_exclusive_accounts(&self, old: &SavedTarget, target: &TargetConf) -> Vec<PlanStep> {
         let saved = &self.current.saved;
         let others = saved.targets.iter().filter(|t| t.tid != old.tid).map(|t| &t.bindings);
         let others: Vec<_> = others.chain([&saved.discovery]).collect();
         let has =
             |b: &SavedBindings, user: &String| b.incoming.contains(user) || b.outgoing.as_ref() == Some(user);
-        let own = |l: &&AccountConf| has(&old.bindings, &l.user) && !others.iter().any(|b| has(b, &l.user));
-        let logins = target.incoming.iter().chain(&target.outgoing).filter(own);
+        let is_exclusive =
+            |l: &&AccountConf| has(&old.bindings, &l.user) && !others.iter().any(|b| has(b, &l.user));
+        let logins = target.incoming.iter().chain(&target.outgoing).filter(is_exclusive);
         let recreate = |l: &AccountConf| {
             let created = self.step_builder.new_account(&l.user, &Secret(l.password.clone()));
             [self.step_builder.delete_account(&l.user).at(&l.at), created.at(&l.at)]
@@ -244,7 +246,7 @@ impl Planner<'_> {
         let new = self.desired(target, old).map_err(|error| vec![format!("{error:#}")])?;
         let diff = diff::target(self.step_builder, old, &new);
         let opened = |lun: &u64| target.stores.iter().find(|s| s.lun == *lun);
-        let opened: Vec<_> = diff.opened.iter().filter_map(opened).collect();
+        let opened: Vec<_> = diff.created_luns.iter().filter_map(opened).collect();
         problems.extend(opened.iter().filter_map(|store| stores.problem(store)));
         if diff.is_disruptive {
             problems.extend(self.in_use_message(old, "updated"));
@@ -252,7 +254,7 @@ impl Planner<'_> {
         if !problems.is_empty() {
             return Err(problems);
         }
-        let mut steps = diff.units;
+        let mut steps = diff.lun_steps;
         for store in opened {
             steps.extend(super::create_target::create_lun_steps(
                 self.step_builder,
@@ -279,7 +281,8 @@ impl Planner<'_> {
         })
     }
 
-    /// Removes the targets that the configuration no longer lists. Targets that tgtadm created do not belong to it.
+    /// Removes the targets that the configuration no longer lists. Targets that tgtadm created are kept by `--update ALL` and
+    /// `--execute`.
     fn remove_unlisted_targets(&self, scope: &UpdateScope, plan: &mut Plan) {
         let named = |name: &str| self.conf.targets.contains_key(name) || self.conf.refused.contains_key(name);
         let is_unlisted = |t: &&SavedTarget| scope.has(&t.name) && !named(&t.name);
@@ -313,7 +316,7 @@ impl Planner<'_> {
     }
 
     /// Plans system parameters, portals, unbound accounts and discovery accounts.
-    fn global(&self, known: &mut KnownAccounts, plan: &mut Plan) {
+    fn plan_global_settings(&self, known: &mut KnownAccounts, plan: &mut Plan) {
         let saved = &self.current.saved;
         for (name, v) in self.conf.isns.iter().filter(|(name, v)| self.isns_differs(name, &v.text)) {
             plan.add(name.clone(), vec![self.step_builder.system(name, &v.text).at(&v.at)]);
@@ -410,27 +413,28 @@ impl Planner<'_> {
     }
 
     fn change_password_steps(&self, login: &AccountConf) -> Vec<PlanStep> {
-        let (words, user) = (self.step_builder, &login.user);
+        let (builder, user) = (self.step_builder, &login.user);
         let saved = &self.current.saved;
         let bound = saved.targets.iter().map(|t| (Some(t), &t.bindings));
         let mut steps = vec![
-            words.delete_account(user).at(&login.at),
-            words.new_account(user, &Secret(login.password.clone())).at(&login.at),
+            builder.delete_account(user).at(&login.at),
+            builder.new_account(user, &Secret(login.password.clone())).at(&login.at),
         ];
         let mut open = Vec::new();
         for (target, bindings) in std::iter::once((None, &saved.discovery)).chain(bound) {
             let tid = target.map(|t| t.tid);
             if bindings.incoming.contains(user) {
-                steps.push(words.account(true, tid, user, false));
+                steps.push(builder.account(true, tid, user, false));
                 open.extend(target.filter(|t| t.ready));
             }
             if bindings.outgoing.as_ref() == Some(user) {
-                steps.push(words.account(true, tid, user, true));
+                steps.push(builder.account(true, tid, user, true));
             }
         }
         if self.current.apply_mode == ApplyMode::Steps {
-            // On such a daemon the targets require no password between two steps, so take them offline for that time.
-            let state = |to: &'static str| open.iter().map(move |t| words.target_state(t.tid, None, to));
+            // In Plinth's first release, a target admits everyone between deleting and rebinding its last account, so take it
+            // offline for that time.
+            let state = |to: &'static str| open.iter().map(move |t| builder.target_state(t.tid, None, to));
             steps = state("offline").chain(steps).chain(state("ready")).collect();
         }
         steps
@@ -485,7 +489,7 @@ impl TidAllocator {
     fn new(planner: &Planner<'_>) -> Self {
         let existing = &planner.current.saved.targets;
         let conf = planner.conf;
-        // The other targets are deleted or get a different ID.
+        // A target keeps its ID unless the plan deletes it or assigns it a different one.
         let stays = |t: &&SavedTarget| match conf.targets.get(&t.name) {
             Some(target) => target.tid.is_none_or(|tid| tid == t.tid),
             None => !planner.is_from_config(t),

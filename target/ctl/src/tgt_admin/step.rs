@@ -26,17 +26,17 @@ impl PlanStep {
         PlanStep { line: text.into(), request: None, at: None, create: None, is_repeat: false }
     }
 
-    fn is(&self, mode: Mode, op: Op) -> bool {
+    fn is_request(&self, mode: Mode, op: Op) -> bool {
         self.request.as_ref().is_some_and(|r| (r.mode, r.op) == (mode.to_wire(), op.to_wire()))
     }
 
     pub fn removes_target(&self) -> bool {
-        self.is(Mode::Target, Op::Delete)
+        self.is_request(Mode::Target, Op::Delete)
     }
 
     /// The ID of the target that this step creates, if any.
     pub fn created_tid(&self) -> Option<i32> {
-        self.request.as_ref().filter(|_| self.is(Mode::Target, Op::New)).map(|r| r.tid)
+        self.request.as_ref().filter(|_| self.is_request(Mode::Target, Op::New)).map(|r| r.tid)
     }
 
     pub fn at(mut self, at: &SourceLocation) -> Self {

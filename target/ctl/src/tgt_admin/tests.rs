@@ -104,16 +104,16 @@ impl TestDaemon {
     }
 
     fn tgtadm(&self, mode: Mode, op: Op, tid: i32, lun: u64, payload: &str) {
-        let link = SocketClient { socket: path(self.test_dir.root(), None, 0) };
+        let client = SocketClient { socket: path(self.test_dir.root(), None, 0) };
         let r = MgmtRequest { tid, lun, payload: payload.into(), ..MgmtRequest::new(mode, op) };
-        assert!(matches!(link.send_request(&r), Ok(ClientReply::Text(_))), "{payload}");
+        assert!(matches!(client.send_request(&r), Ok(ClientReply::Text(_))), "{payload}");
     }
 
     fn names(&self) -> Vec<String> {
         self.saved().targets.into_iter().map(|t| t.name).collect()
     }
 
-    fn session(&self, tid: i32) {
+    fn add_session(&self, tid: i32) {
         let address = "10.0.0.1".parse().unwrap();
         let connections = vec![ConnectionView {
             cid: 0,
@@ -134,9 +134,9 @@ impl TestDaemon {
 
 impl Drop for TestDaemon {
     fn drop(&mut self) {
-        let link = SocketClient { socket: path(self.test_dir.root(), None, 0) };
+        let client = SocketClient { socket: path(self.test_dir.root(), None, 0) };
         let end = MgmtRequest { payload: "end".into(), ..MgmtRequest::new(Mode::Target, Op::Show) };
-        let _ = link.send_request(&end);
+        let _ = client.send_request(&end);
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }
@@ -234,8 +234,8 @@ fn pretend_prints_stock_commands_and_changes_nothing() {
 fn update_applies_only_differences() {
     let d = TestDaemon::new();
     d.apply(FULL_CONFIG, "-e");
-    d.session(5);
-    d.session(6);
+    d.add_session(5);
+    d.add_session(6);
     d.changes();
     d.apply(FULL_CONFIG, "--update ALL");
     assert_eq!(d.changes(), []);
@@ -284,7 +284,7 @@ fn update_applies_only_differences() {
 fn disruptive_change_needs_force_and_does_not_block_other_changes() {
     let d = TestDaemon::new();
     d.apply(FULL_CONFIG, "-e");
-    d.session(6);
+    d.add_session(6);
     let before = d.saved();
     d.conf(
         &(FULL_CONFIG.replace("    backing-store @/b\n", "")
@@ -306,7 +306,7 @@ fn disruptive_change_needs_force_and_does_not_block_other_changes() {
 fn initiator_removed_from_config_keeps_session_until_force() {
     let d = TestDaemon::new();
     d.apply(FULL_CONFIG, "-e");
-    d.session(6);
+    d.add_session(6);
     d.conf(&FULL_CONFIG.replace("10.0.0.0/8", "11.0.0.0/8"));
     let (code, _, err) = d.admin("--update ALL");
     let warning =
@@ -620,7 +620,7 @@ fn in_process_daemon_needs_no_socket() {
     let root = d.test_dir.root().clone();
     let direct = Box::new(DirectControlPlane(Arc::clone(&d.state), path(&root, None, 0)));
     let update = TgtAdminOptions::new(TgtAdminAction::Update("ALL".into()));
-    let done = Terminal::capture(&root, "", |t| finish(update, root.join(CONF), Some(direct), t));
+    let done = Terminal::capture(&root, "", |t| run_invocation(update, root.join(CONF), Some(direct), t));
     assert_eq!(done, (0, String::new(), String::new()));
     assert!(d.state.lock().unwrap().log.is_empty(), "no request may use the socket");
     let made = d.saved();

@@ -53,11 +53,11 @@ fn build(options: &TgtadmOptions, mode: Mode, op: Op) -> Result<MgmtRequest, Ear
     request.force = options.force;
     request.payload = options.payload();
     if options.json || options.extended {
-        let what = mode_name(mode);
+        let mode_word = mode_name(mode);
         let verb = match (op, options.json) {
-            (Op::Show, true) => format!("{} {what} show", verb::JSON),
-            (Op::Stats, true) => format!("{} {what} stat", verb::JSON),
-            (Op::Stats, false) => format!("{} {what}", verb::STAT_TEXT),
+            (Op::Show, true) => format!("{} {mode_word} show", verb::JSON),
+            (Op::Stats, true) => format!("{} {mode_word} stat", verb::JSON),
+            (Op::Stats, false) => format!("{} {mode_word}", verb::STAT_TEXT),
             _ => {
                 return Err(EarlyExit::error(
                     "--json requires --op show or stat, and --extended requires --op stat",
@@ -100,7 +100,7 @@ fn send(options: &TgtadmOptions, request: &MgmtRequest, terminal: &mut Terminal<
             0
         }
         Ok(ClientReply::Refused { code, detail }) => {
-            refused(options, request, code, &detail, terminal);
+            print_refusal(options, request, code, &detail, terminal);
             EINVAL
         }
         Err(ClientError::Send(_)) => not_connected(terminal),
@@ -120,7 +120,7 @@ pub(crate) fn socket_path(terminal: &Terminal<'_>, control_port: i16) -> PathBuf
     path(&terminal.root, terminal.variable(PATH_VARIABLE), control_port)
 }
 
-fn refused(
+fn print_refusal(
     options: &TgtadmOptions,
     request: &MgmtRequest,
     code: u32,

@@ -162,8 +162,8 @@ impl TgtadmOptions {
                 ParsedOption::Invalid(message) => return Err(EarlyExit::misuse(message)),
                 ParsedOption::Option(c, argument) => {
                     let argument = argument.unwrap_or_default();
-                    // tgt uses the last one and drops the others, such as all but one access rule. Wrappers rely on that for the
-                    // control port, the driver, the mode and the operation, which carry no configuration.
+                    // If an option is repeated, tgt uses the last value, which can silently drop an access rule. Allow that only
+                    // for the control port, the driver, the mode and the operation, where wrapper scripts rely on it.
                     let differs = *arguments.entry(c).or_insert_with(|| argument.clone()) != argument;
                     if differs && !"CLmo".contains(c) {
                         return Err(EarlyExit::misuse(format!(

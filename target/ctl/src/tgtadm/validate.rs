@@ -17,7 +17,7 @@ pub(super) fn check(options: &mut TgtadmOptions) -> Result<(Mode, Op), EarlyExit
         Mode::Device => validate_logical_unit(options, op, &name)?,
         Mode::Portal => portal(options, op, &name)?,
         Mode::Lld => driver(options, op)?,
-        Mode::Connection if op == Op::Delete => only(options, "connection", "LmotscCF")?,
+        Mode::Connection if op == Op::Delete => allow_only(options, "connection", "LmotscCF")?,
         // These requests change nothing.
         Mode::Session | Mode::Connection | Mode::Plinth => {}
     }
@@ -30,15 +30,15 @@ fn first_disallowed_option(options: &TgtadmOptions, allowed: &str) -> Option<cha
     options.given.iter().copied().find(|c| !known(*c))
 }
 
-fn only(options: &TgtadmOptions, mode: &str, allowed: &str) -> Result<(), EarlyExit> {
+fn allow_only(options: &TgtadmOptions, mode: &str, allowed: &str) -> Result<(), EarlyExit> {
     match first_disallowed_option(options, allowed) {
         Some(c) => Err(EarlyExit::error(format!("{mode} mode: option '-{c}' is not allowed/supported"))),
         None => Ok(()),
     }
 }
 
-/// Like `only`, with the different wording that tgt uses in two places.
-fn only_in(options: &TgtadmOptions, mode: &str, allowed: &str) -> Result<(), EarlyExit> {
+/// Like [`allow_only`], with the different wording that tgt uses in two places.
+fn allow_only_alt_message(options: &TgtadmOptions, mode: &str, allowed: &str) -> Result<(), EarlyExit> {
     match first_disallowed_option(options, allowed) {
         Some(c) => Err(EarlyExit::error(format!("option '-{c}' not supported in {mode} mode"))),
         None => Ok(()),
@@ -59,10 +59,10 @@ fn need_name_and_value(options: &TgtadmOptions) -> Result<(), EarlyExit> {
 fn system(options: &TgtadmOptions, op: Op, name: &str) -> Result<(), EarlyExit> {
     match op {
         Op::Update => {
-            only(options, "system", "LmonvC")?;
+            allow_only(options, "system", "LmonvC")?;
             need_name_and_value(options)
         }
-        Op::Delete => only(options, "system", "LmoCF"),
+        Op::Delete => allow_only(options, "system", "LmoCF"),
         Op::Show | Op::Stats => Ok(()),
         _ => Err(unsupported(name, "system")),
     }
@@ -78,16 +78,16 @@ fn target(options: &TgtadmOptions, op: Op, name: &str) -> Result<(), EarlyExit> 
     let mode = "target";
     match op {
         Op::New => {
-            only(options, mode, "LmotTC")?;
+            allow_only(options, mode, "LmotTC")?;
             if options.payload_arg('T').is_none() {
                 return Err(EarlyExit::error("creating new target requires a name, use --targetname"));
             }
             Ok(())
         }
-        Op::Delete => only(options, mode, "LmotCF"),
-        Op::Show | Op::Stats => only(options, mode, "LmotC"),
+        Op::Delete => allow_only(options, mode, "LmotCF"),
+        Op::Show | Op::Stats => allow_only(options, mode, "LmotC"),
         Op::Bind | Op::Unbind => {
-            only(options, mode, "LmotIQBHC")?;
+            allow_only(options, mode, "LmotIQBHC")?;
             if options.payload_arg('I').is_none()
                 && options.payload_arg('Q').is_none()
                 && options.host_no == 0
@@ -96,10 +96,10 @@ fn target(options: &TgtadmOptions, op: Op, name: &str) -> Result<(), EarlyExit> 
                 return Err(EarlyExit::error(text));
             }
             let has_rule = options.payload_arg('I').or(options.payload_arg('Q')).is_some();
-            only(options, mode, if has_rule { "LmotIQC" } else { "LmotBHC" })
+            allow_only(options, mode, if has_rule { "LmotIQC" } else { "LmotBHC" })
         }
         Op::Update => {
-            only(options, mode, "LmotnvC")?;
+            allow_only(options, mode, "LmotnvC")?;
             need_name_and_value(options)
         }
         _ => Err(unsupported(name, mode)),
@@ -110,16 +110,16 @@ fn account(options: &TgtadmOptions, op: Op, name: &str) -> Result<(), EarlyExit>
     let mode = "account";
     match op {
         Op::New => {
-            only(options, mode, "LmoupfC")?;
+            allow_only(options, mode, "LmoupfC")?;
             if options.payload_arg('u').is_none() || options.payload_arg('p').is_none() {
                 return Err(EarlyExit::error("'user' and 'password' options are required"));
             }
             Ok(())
         }
-        Op::Show => only(options, mode, "LmoC"),
-        Op::Delete => only(options, mode, "LmouC"),
+        Op::Show => allow_only(options, mode, "LmoC"),
+        Op::Delete => allow_only(options, mode, "LmouC"),
         Op::Bind | Op::Unbind => {
-            only(options, mode, "LmotuOC")?;
+            allow_only(options, mode, "LmotuOC")?;
             if options.payload_arg('u').is_none() {
                 return Err(EarlyExit::error("'user' option is necessary"));
             }
@@ -142,7 +142,7 @@ fn validate_logical_unit(options: &TgtadmOptions, op: Op, name: &str) -> Result<
     }
     match op {
         Op::New => {
-            only(options, mode, "LmofytlbEYCS")?;
+            allow_only(options, mode, "LmofytlbEYCS")?;
             let medium_later =
                 matches!(options.device_type, device_type::CD | device_type::TAPE | device_type::DISK);
             if options.payload_arg('b').is_none() && !medium_later {
@@ -150,8 +150,8 @@ fn validate_logical_unit(options: &TgtadmOptions, op: Op, name: &str) -> Result<
             }
             Ok(())
         }
-        Op::Delete | Op::Stats => only(options, mode, "LmotlC"),
-        Op::Update => only_in(options, mode, "LmofytlPC"),
+        Op::Delete | Op::Stats => allow_only(options, mode, "LmotlC"),
+        Op::Update => allow_only_alt_message(options, mode, "LmofytlPC"),
         _ => Err(unsupported(name, mode)),
     }
 }
@@ -159,20 +159,20 @@ fn validate_logical_unit(options: &TgtadmOptions, op: Op, name: &str) -> Result<
 fn portal(options: &TgtadmOptions, op: Op, name: &str) -> Result<(), EarlyExit> {
     match op {
         Op::New | Op::Delete => {
-            only(options, "portal", "LmoCP")?;
+            allow_only(options, "portal", "LmoCP")?;
             if options.portal_params.is_none() {
                 return Err(EarlyExit::error("you must specify --param portal=<portal>"));
             }
             Ok(())
         }
-        Op::Show => only_in(options, "portal", "LmoC"),
+        Op::Show => allow_only_alt_message(options, "portal", "LmoC"),
         _ => Err(unsupported(name, "portal")),
     }
 }
 
 fn driver(options: &TgtadmOptions, op: Op) -> Result<(), EarlyExit> {
     match op {
-        Op::Start | Op::Stop | Op::Show => only(options, "lld", "LmoC"),
+        Op::Start | Op::Stop | Op::Show => allow_only(options, "lld", "LmoC"),
         _ => Err(EarlyExit::error(format!("option {} not supported in lld mode", op.to_wire()))),
     }
 }
