@@ -41,7 +41,7 @@ const CLUSTER_REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 const LEASE_LOSS_TIMEOUT: Duration = Duration::from_secs(3);
 /// If a message cannot be queued for this long, the node leaves the group.
 const GROUP_SEND_TIMEOUT: Duration = Duration::from_secs(600);
-/// The interval between checks whether the node has left the group.
+/// The interval between checks for whether the node has left the group.
 const GROUP_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Maximum number of group events queued for the "units" thread. Further events stay in the group, which has its own limit.
@@ -53,7 +53,7 @@ const QUEUED_MESSAGES_MAX: usize = 16 * 1024;
 pub trait LedgerCluster: Send + Sync {
     /// Whether the node is configured to be in a cluster.
     fn is_configured(&self) -> bool;
-    /// The name in cluster.conf.
+    /// The cluster's name in cluster.conf.
     fn name(&self) -> Option<String>;
     /// Whether cluster.conf has a target that moves between nodes.
     fn has_failover_target(&self) -> bool;
@@ -104,7 +104,8 @@ pub(crate) type OperationSink = Box<dyn Fn(LunOperation, Arc<CompletionGuard>) +
 enum DriverInput {
     Event(LedgerEvent),
     Open(OpenLunRequest, OperationSink),
-    /// An event from the membership with this number. `None` means that one of its messages could not be sent.
+    /// A group event, tagged with the number of its [`MembershipPeriod`]. `None` means that a message could not be sent to the
+    /// group.
     FromMembership(u64, Option<GroupEvent>),
     /// Why the state file cannot be written. `None` clears the error.
     StoreFailure(Option<String>),
@@ -188,7 +189,7 @@ impl LedgerStore {
         self.notify_cluster_joined()?;
         let (result_tx, confirmation) = sync_channel(1);
         let must_wait = if self.cluster.name().as_deref() == Some(change.cluster()) {
-            // The group forms only after the cluster's startup fencing, which therefore cannot wait for it.
+            // The group forms only after the cluster's startup fencing, so startup fencing cannot wait for the group.
             self.is_used() && self.has_lease()
         } else {
             self.is_used() || self.cluster.has_failover_target()
@@ -369,7 +370,7 @@ pub(crate) struct LunRegistration {
 }
 
 impl LunRegistration {
-    /// Whether a session's commands would be answered, now or in a moment.
+    /// Whether a session's commands would be answered, now or after a short delay.
     pub fn accepts_logins(&self) -> bool {
         self.link.is_served.load(Ordering::Acquire) && !self.link.store.is_lease_lost.load(Ordering::Acquire)
     }
@@ -394,7 +395,7 @@ enum OutgoingMessage {
 struct MembershipPeriod {
     number: u64,
     outgoing: SyncSender<OutgoingMessage>,
-    /// Holds one token for each of this membership's events in the inbox.
+    /// Holds one token for each group event of this period that is waiting in the inbox.
     event_credits: Receiver<()>,
     has_ended: Arc<AtomicBool>,
 }
@@ -440,31 +441,32 @@ impl LedgerDriver {
             fences,
             Arc::new(move |event| send_input(&inbox, DriverInput::Event(event))),
         );
-        let (engines, membership_period, due, problem, fence_error) = Default::default();
+        let (engines, membership_period, deadline, persist_error, fence_error) = Default::default();
         LedgerDriver {
             store: ledger,
             machine,
             engines,
             membership_period,
             membership_count: 0,
-            deadline: due,
-            persist_error: problem,
+            deadline,
+            persist_error,
             fence_error,
         }
     }
 
     fn run(mut self, inputs: &Receiver<DriverInput>) {
         loop {
-            let timeout =
-                self.deadline.map_or(Duration::MAX, |due| due.saturating_duration_since(Instant::now()));
+            let timeout = self
+                .deadline
+                .map_or(Duration::MAX, |deadline| deadline.saturating_duration_since(Instant::now()));
             match inputs.recv_timeout(timeout) {
                 Ok(input) => self.handle_input(input),
                 Err(RecvTimeoutError::Timeout) if self.membership_period.is_none() => self.join(),
                 Err(RecvTimeoutError::Timeout) => self.handle_lease_loss(),
                 Err(RecvTimeoutError::Disconnected) => return,
             }
-            while let Some(output) = self.machine.poll() {
-                self.execute_action(output);
+            while let Some(action) = self.machine.poll() {
+                self.execute_action(action);
             }
         }
     }
@@ -520,7 +522,11 @@ impl LedgerDriver {
             }
             // Nodes may have been added to cluster.conf.
             GroupEvent::Members(_) if !self.machine.has_ledger() => {
-                self.store.cluster.nodes().into_iter().for_each(|(me, all)| self.machine.configure(me, all));
+                self.store
+                    .cluster
+                    .nodes()
+                    .into_iter()
+                    .for_each(|(local_node, all_nodes)| self.machine.configure(local_node, all_nodes));
             }
             _ => {}
         }
@@ -546,9 +552,9 @@ impl LedgerDriver {
     }
 
     fn join_group(&mut self) -> Result<(), LedgerStoreError> {
-        let (me, all) = self.store.cluster.nodes().map_err(LedgerStoreError::Cluster)?;
+        let (local_node, all_nodes) = self.store.cluster.nodes().map_err(LedgerStoreError::Cluster)?;
         let member = self.store.cluster.join(target_cluster::GROUP).map_err(LedgerStoreError::Cluster)?;
-        self.machine.configure(me, all);
+        self.machine.configure(local_node, all_nodes);
         self.membership_count += 1;
         let (number, has_ended) = (self.membership_count, Arc::<AtomicBool>::default());
         let ((outgoing, outgoing_rx), (credits, event_credits)) =
@@ -556,7 +562,7 @@ impl LedgerDriver {
         let share = || (Arc::clone(&member), self.store.inbox.clone(), Arc::clone(&has_ended));
         let (send_handles, receive_handles) = (share(), share());
         spawn("units-send", move || send_group_messages(number, &outgoing_rx, &send_handles))?;
-        spawn("units-hear", move || listen(number, &credits, &receive_handles))?;
+        spawn("units-hear", move || receive_group_events(number, &credits, &receive_handles))?;
         *self.store.member.write().unwrap_or_else(PoisonError::into_inner) = Some(member);
         self.membership_period = Some(MembershipPeriod { number, outgoing, event_credits, has_ended });
         Ok(())
@@ -574,13 +580,13 @@ impl LedgerDriver {
         }
     }
 
-    fn execute_action(&mut self, output: LedgerAction) {
+    fn execute_action(&mut self, action: LedgerAction) {
         let dispatch = |lun_id, operation, done_event| {
             let completion =
                 Arc::new(CompletionGuard(self.store.inbox.clone(), Mutex::new(Some(done_event))));
             self.engines.get(&lun_id).map(|engine| engine(operation, completion))
         };
-        match output {
+        match action {
             LedgerAction::Send(bytes) => self.send_to_group(OutgoingMessage::Message(bytes)),
             LedgerAction::Released => self.send_to_group(OutgoingMessage::Released),
             LedgerAction::Abort(lun_id, victims, round) => {
@@ -592,8 +598,8 @@ impl LedgerDriver {
             LedgerAction::Store(persisted) => {
                 let (ledger, persisted) = (Arc::clone(&self.store), Arc::new(persisted));
                 let copy = Arc::clone(&persisted);
-                if spawn("units-store", move || store(&ledger, &copy)).is_err() {
-                    store(&self.store, &persisted);
+                if spawn("units-store", move || persist_ledger(&ledger, &copy)).is_err() {
+                    persist_ledger(&self.store, &persisted);
                 }
             }
             LedgerAction::Enforce(table) => {
@@ -614,7 +620,7 @@ impl LedgerDriver {
     }
 }
 
-/// What the threads of a membership share: the group, the driver's queue, and whether the membership has ended.
+/// The handles that the send and receive threads share: the group, the driver's inbox, and whether the membership has ended.
 type MembershipHandles = (Arc<dyn LedgerGroupMember>, Sender<DriverInput>, Arc<AtomicBool>);
 
 fn send_group_messages(
@@ -640,7 +646,11 @@ fn send_group_messages(
     }
 }
 
-fn listen(membership: u64, credits: &SyncSender<()>, (member, inbox, has_ended): &MembershipHandles) {
+fn receive_group_events(
+    membership: u64,
+    credits: &SyncSender<()>,
+    (member, inbox, has_ended): &MembershipHandles,
+) {
     while !has_ended.load(Ordering::Acquire) {
         let Some(event) = member.next(GROUP_POLL_INTERVAL) else { continue };
         let is_last = matches!(event, GroupEvent::Ended { .. });
@@ -654,7 +664,7 @@ fn listen(membership: u64, credits: &SyncSender<()>, (member, inbox, has_ended):
     }
 }
 
-/// Retries until it succeeds. Until then, no fence is confirmed and no LUN is opened.
+/// Persists and enforces the fences, retrying until that succeeds. Until then, no fence is confirmed and no LUN is opened.
 fn enforce(ledger: &LedgerStore, table: &FenceTable) {
     let mut has_failed = false;
     while let Err(error) = ledger.fences.enforce(table) {
@@ -670,8 +680,8 @@ fn enforce(ledger: &LedgerStore, table: &FenceTable) {
     send_input(&ledger.inbox, DriverInput::Event(LedgerEvent::Enforced));
 }
 
-/// Retries until the file is written, and never reports failure instead. Until then, reservation changes wait on all nodes.
-fn store(ledger: &LedgerStore, persisted: &PersistedLedger) {
+/// Writes the state file, retrying until that succeeds. Until then, reservation changes wait on all nodes.
+fn persist_ledger(ledger: &LedgerStore, persisted: &PersistedLedger) {
     let mut has_failed = false;
     while let Err(e) = state::write_reserved(&ledger.path, persisted, 0o600) {
         if !std::mem::replace(&mut has_failed, true) {

@@ -22,10 +22,10 @@ pub enum LedgerStoreError {
     /// This node does not have the cluster's state. The text is from [`target_cluster::LedgerReport::unknown`].
     #[error("{0}")]
     StateUnknown(String),
-    /// There is no state file to accept. Has the report's reason if the state is unknown all the same.
+    /// There is no state file to accept. If the state is nevertheless unknown, contains the reason.
     #[error("there is nothing to accept: {}", .0.as_deref().unwrap_or("this node already has the cluster's LUN state"))]
     NothingToAccept(Option<String>),
-    /// The accepted state has not taken effect in time, for the report's reason.
+    /// The accepted state has not taken effect in time. Contains the reason why the state is still unknown.
     #[error("the accepted state has not taken effect yet: {0}")]
     AcceptPending(String),
     /// The cluster refused to delete the state of the named LUN.
@@ -34,7 +34,7 @@ pub enum LedgerStoreError {
     /// The cluster has not confirmed the deletion of the named LUN in time.
     #[error("{0}: the other nodes have not confirmed the deletion yet; it may still complete")]
     DeletePending(String),
-    /// This other local LUN already has the cluster-wide name.
+    /// Another local LUN, named here, already uses the cluster-wide name.
     #[error("this name is already used by {0}")]
     NameInUse(String),
     /// The cluster refused to let this node serve the LUN.

@@ -68,9 +68,9 @@ impl UnitCollector {
             // LUN 0 is the controller.
             for &(lun, handle) in target.luns.iter().filter(|(lun, _)| *lun != 0) {
                 let labels = vec![name.clone(), ("lun", lun.to_string())];
-                let mut all = NexusStats::default();
+                let mut totals = NexusStats::default();
                 for stats in stats.remove(&handle).unwrap_or_default() {
-                    all.add(&stats);
+                    totals.add(&stats);
                     if stats.sid != 0 {
                         let session_labels =
                             [("initiator", stats.initiator.clone()), ("session", stats.sid.to_string())];
@@ -79,7 +79,7 @@ impl UnitCollector {
                     }
                 }
                 sample.state.push((labels.clone(), backend.lun_info(handle)));
-                sample.units.push(MetricsRow { labels, stats: all });
+                sample.units.push(MetricsRow { labels, stats: totals });
             }
         }
         sample
@@ -99,8 +99,8 @@ impl Collector for UnitCollector {
             |i| i.online.into(),
         )?;
         gauge(&mut encoder, "unit_size_bytes", "Size of the LUN", &sample.state, |i| i.size as i64)?;
-        traffic(&mut encoder, "unit_", "per LUN", &sample.units)?;
-        traffic(&mut encoder, "", "per session", &sample.sessions)
+        encode_traffic(&mut encoder, "unit_", "per LUN", &sample.units)?;
+        encode_traffic(&mut encoder, "", "per session", &sample.sessions)
     }
 }
 
@@ -130,7 +130,7 @@ fn gauge<T>(
 }
 
 /// Encodes commands, bytes, errors and latencies as metric families whose names begin with `prefix`.
-fn traffic(
+fn encode_traffic(
     encoder: &mut DescriptorEncoder<'_>,
     prefix: &str,
     scope: &str,

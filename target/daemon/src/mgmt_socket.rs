@@ -47,7 +47,7 @@ pub struct MgmtSocket {
 impl MgmtSocket {
     /// Takes the lock file next to `path`, and listens. Fails if another daemon holds the lock.
     pub fn bind(path: &Path) -> io::Result<MgmtSocket> {
-        let describe = |what: &str, e: io::Error| io::Error::new(e.kind(), format!("{what}: {e}"));
+        let describe = |context: &str, e: io::Error| io::Error::new(e.kind(), format!("{context}: {e}"));
         if let Some(dir) = path.parent() {
             std::fs::create_dir_all(dir).map_err(|e| describe(&dir.display().to_string(), e))?;
         }
@@ -130,8 +130,8 @@ impl<'a> DeadlineStream<'a> {
     }
 
     fn remaining(&self) -> io::Result<Option<Duration>> {
-        let left = self.deadline.saturating_duration_since(Instant::now());
-        if left.is_zero() { Err(io::ErrorKind::TimedOut.into()) } else { Ok(Some(left)) }
+        let remaining_time = self.deadline.saturating_duration_since(Instant::now());
+        if remaining_time.is_zero() { Err(io::ErrorKind::TimedOut.into()) } else { Ok(Some(remaining_time)) }
     }
 }
 
@@ -186,9 +186,9 @@ fn connect(path: &Path) -> io::Result<UnixStream> {
 fn is_starting() -> bool {
     let uptime = std::fs::read_to_string("/proc/uptime").unwrap_or_default();
     let now = uptime.split('.').next().and_then(|seconds| seconds.parse::<u64>().ok());
-    let (Some(now), Ok(all)) = (now, std::fs::read_dir("/proc")) else { return false };
+    let (Some(now), Ok(processes)) = (now, std::fs::read_dir("/proc")) else { return false };
     let ticks = rustix::param::clock_ticks_per_second().max(1);
-    all.flatten().filter_map(|e| std::fs::read_to_string(e.path().join("stat")).ok()).any(|stat| {
+    processes.flatten().filter_map(|e| std::fs::read_to_string(e.path().join("stat")).ok()).any(|stat| {
         let is_new_daemon = |(name, at): (&str, u64)| {
             matches!(name, "tgtd" | "start-stop-daem")
                 && now.saturating_sub(at / ticks) <= START_TIMEOUT_SECONDS

@@ -162,8 +162,9 @@ impl TargetDaemon {
         }
         tracing::info!(version = env!("CARGO_PKG_VERSION"), reactors = engine.threads(), "tgtd is ready");
         let daemon = TargetDaemon { engine, plane, pid_file: options.pid_file, socket_path };
-        let (handle, mut tried) = (daemon.handle(), BTreeSet::new());
-        task::Worker::every("media", MEDIA_POLL_INTERVAL, move || handle.poll_media(&mut tried))?.detach();
+        let (handle, mut attempted_paths) = (daemon.handle(), BTreeSet::new());
+        task::Worker::every("media", MEDIA_POLL_INTERVAL, move || handle.poll_media(&mut attempted_paths))?
+            .detach();
         Ok(daemon)
     }
 
@@ -254,9 +255,13 @@ impl TargetHandle {
             return Ok(());
         }
         let listen = |manager: &ConfigManager, backend: &mut EngineBackend| {
-            let served = manager.control().service_targets();
+            let service_targets = manager.control().service_targets();
             backend.listen_for_services(
-                &served.iter().flat_map(|s| &s.target.portals).map(|p| p.address).collect::<Vec<_>>(),
+                &service_targets
+                    .iter()
+                    .flat_map(|s| &s.target.portals)
+                    .map(|p| p.address)
+                    .collect::<Vec<_>>(),
             )
         };
         match (listen(manager, backend), operation) {
@@ -302,17 +307,22 @@ impl TargetHandle {
         present.map(|(target, _, lun, _)| (target.to_owned(), lun)).collect()
     }
 
-    /// Attaches the files and devices that were missing at startup and have since appeared. Breaks once the control plane is gone.
-    /// A path that fails to open stays in `tried`, and is retried only after it has disappeared and reappeared.
-    fn poll_media(&self, tried: &mut BTreeSet<String>) -> ControlFlow<()> {
+    /// Attaches the files and devices that were missing at startup and have since appeared. Returns `Break` once the daemon has
+    /// stopped. A path that fails to open stays in `attempted_paths`, and is retried only after it has disappeared and
+    /// reappeared.
+    fn poll_media(&self, attempted_paths: &mut BTreeSet<String>) -> ControlFlow<()> {
         let Some(plane) = self.plane.upgrade() else { return ControlFlow::Break(()) };
         let missing = lock(&plane).manager.control().missing_backing_stores();
         drop(plane);
-        tried.retain(|path| missing.contains(path) && (remote::is_name(path) || Path::new(path).exists()));
+        attempted_paths
+            .retain(|path| missing.contains(path) && (remote::is_name(path) || Path::new(path).exists()));
         for path in missing {
-            // Open it here, outside the control plane's lock, so that nobody waits for it.
-            let disk = (remote::is_name(&path) && !tried.contains(&path)).then(|| remote::open(&path));
-            if (matches!(disk, Some(Ok(_))) || Path::new(&path).exists()) && tried.insert(path.clone()) {
+            // Open it here, outside the control plane's lock, so that a slow open blocks no other request.
+            let disk =
+                (remote::is_name(&path) && !attempted_paths.contains(&path)).then(|| remote::open(&path));
+            if (matches!(disk, Some(Ok(_))) || Path::new(&path).exists())
+                && attempted_paths.insert(path.clone())
+            {
                 self.on_device_available(&path);
             }
         }

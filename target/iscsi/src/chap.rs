@@ -12,8 +12,9 @@
 //!
 //! Invariants:
 //! * Responses are compared in constant time. An unknown user and a wrong secret run the same code and give the same error.
-//! * A target authenticates only after the initiator has (RFC 7143 12.1.3). It never answers its own challenge, and never uses a
-//!   secret that also serves the other direction (RFC 7143 9.2.1), because either would let an impostor have a response computed.
+//! * A target authenticates itself only after the initiator has done so (RFC 7143 12.1.3). It never answers its own challenge,
+//!   and never uses a secret that also serves the other direction (RFC 7143 9.2.1), because either would let an attacker obtain a
+//!   valid response.
 //! * Secrets never appear in `Debug` output or in errors.
 
 use std::fmt;
@@ -249,17 +250,17 @@ impl<'k, 't> StepKeys<'k, 't> {
         self.keys.iter().find(|&&(k, _)| k == key).map(|&(_, value)| value)
     }
 
-    fn need(&self, key: Key) -> Result<&'t str, AuthError> {
+    fn require(&self, key: Key) -> Result<&'t str, AuthError> {
         self.get(key).ok_or(AuthError::Missing(key))
     }
 
     fn binary(&self, key: Key) -> Result<Vec<u8>, AuthError> {
         let expected = "1 to 1024 bytes in hexadecimal (0x) or base64 (0b)";
-        value::binary(self.need(key)?, CHAP_BINARY_MAX).ok_or(AuthError::InvalidValue { key, expected })
+        value::binary(self.require(key)?, CHAP_BINARY_MAX).ok_or(AuthError::InvalidValue { key, expected })
     }
 
     fn identifier(&self) -> Result<u8, AuthError> {
-        let number = value::number(self.need(Key::ChapI)?).and_then(|n| u8::try_from(n).ok());
+        let number = value::number(self.require(Key::ChapI)?).and_then(|n| u8::try_from(n).ok());
         number.ok_or(AuthError::InvalidValue { key: Key::ChapI, expected: "a number from 0 to 255" })
     }
 }
@@ -328,7 +329,7 @@ impl TargetAuth {
         let next = match std::mem::replace(&mut self.state, TargetAuthState::Failed) {
             TargetAuthState::Method => self.choose_method(keys, out)?,
             TargetAuthState::Algorithm => self.choose_algorithm(keys, entropy, out)?,
-            TargetAuthState::Challenge(challenge) => self.check(&challenge, keys, out)?,
+            TargetAuthState::Challenge(challenge) => self.check_response(&challenge, keys, out)?,
             TargetAuthState::Done | TargetAuthState::Failed => return Err(AuthError::AlreadyFinished),
         };
         self.state = next;
@@ -344,7 +345,7 @@ impl TargetAuth {
         keys: &[(Key, &str)],
         out: &mut TextWriter,
     ) -> Result<TargetAuthState, AuthError> {
-        let theirs = StepKeys::only(keys, &[Key::AuthMethod])?.need(Key::AuthMethod)?;
+        let theirs = StepKeys::only(keys, &[Key::AuthMethod])?.require(Key::AuthMethod)?;
         let (ours, next) = match self.incoming.is_empty() {
             true => (value::NONE, TargetAuthState::Done),
             false => (METHOD_CHAP, TargetAuthState::Algorithm),
@@ -362,7 +363,7 @@ impl TargetAuth {
         entropy: &mut dyn Entropy,
         out: &mut TextWriter,
     ) -> Result<TargetAuthState, AuthError> {
-        let theirs = StepKeys::only(keys, &[Key::ChapA])?.need(Key::ChapA)?;
+        let theirs = StepKeys::only(keys, &[Key::ChapA])?.require(Key::ChapA)?;
         let offered = list_of(Key::ChapA, theirs)?.filter_map(|a| Algorithm::from_code(value::number(a)?));
         let algorithm = self.algorithms.iter().copied().find(|&ours| offered.clone().any(|a| a == ours));
         let Some(algorithm) = algorithm else {
@@ -374,14 +375,14 @@ impl TargetAuth {
         Ok(TargetAuthState::Challenge(challenge))
     }
 
-    fn check(
+    fn check_response(
         &mut self,
         challenge: &Challenge,
         keys: &[(Key, &str)],
         out: &mut TextWriter,
     ) -> Result<TargetAuthState, AuthError> {
         let keys = StepKeys::only(keys, &[Key::ChapN, Key::ChapR, Key::ChapI, Key::ChapC])?;
-        let user = keys.need(Key::ChapN)?;
+        let user = keys.require(Key::ChapN)?;
         let response = keys.binary(Key::ChapR)?;
         let mutual = match (keys.get(Key::ChapI), keys.get(Key::ChapC)) {
             (None, None) => None,
@@ -483,7 +484,7 @@ impl InitiatorAuth {
         let next = match std::mem::replace(&mut self.state, InitiatorAuthState::Failed) {
             InitiatorAuthState::Method => self.receive_auth_method(keys, out)?,
             InitiatorAuthState::Challenge => self.respond_to_challenge(keys, entropy, out)?,
-            InitiatorAuthState::Proof(challenge) => self.check(&challenge, keys)?,
+            InitiatorAuthState::Proof(challenge) => self.check_response(&challenge, keys)?,
             _ => return Err(AuthError::AlreadyFinished),
         };
         self.state = next;
@@ -499,7 +500,7 @@ impl InitiatorAuth {
         keys: &[(Key, &str)],
         out: &mut TextWriter,
     ) -> Result<InitiatorAuthState, AuthError> {
-        let method = StepKeys::only(keys, &[Key::AuthMethod])?.need(Key::AuthMethod)?;
+        let method = StepKeys::only(keys, &[Key::AuthMethod])?.require(Key::AuthMethod)?;
         match (method, &self.account, &self.target) {
             (value::NONE, _, None) => Ok(InitiatorAuthState::Done),
             (METHOD_CHAP, Some(_), _) => {
@@ -524,7 +525,7 @@ impl InitiatorAuth {
         out: &mut TextWriter,
     ) -> Result<InitiatorAuthState, AuthError> {
         let keys = StepKeys::only(keys, &[Key::ChapA, Key::ChapI, Key::ChapC])?;
-        let theirs = keys.need(Key::ChapA)?;
+        let theirs = keys.require(Key::ChapA)?;
         let algorithm = value::number(theirs).and_then(Algorithm::from_code);
         let Some(algorithm) = algorithm.filter(|a| self.algorithms.contains(a)) else {
             return Err(AuthError::NoAlgorithm { theirs: theirs.to_owned(), ours: join(&self.algorithms) });
@@ -545,9 +546,13 @@ impl InitiatorAuth {
         Ok(InitiatorAuthState::Proof(ours))
     }
 
-    fn check(&self, challenge: &Challenge, keys: &[(Key, &str)]) -> Result<InitiatorAuthState, AuthError> {
+    fn check_response(
+        &self,
+        challenge: &Challenge,
+        keys: &[(Key, &str)],
+    ) -> Result<InitiatorAuthState, AuthError> {
         let keys = StepKeys::only(keys, &[Key::ChapN, Key::ChapR])?;
-        let user = keys.need(Key::ChapN)?;
+        let user = keys.require(Key::ChapN)?;
         let response = keys.binary(Key::ChapR)?;
         let target = self.target.as_ref().ok_or(AuthError::AlreadyFinished)?;
         let known = target.user.as_bytes().ct_eq(user.as_bytes());

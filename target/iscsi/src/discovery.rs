@@ -64,17 +64,20 @@ pub fn parse_records(text: &Text) -> SendTargetsResponse {
             "TargetName" => {
                 response.finish_record(record.take());
                 match IscsiName::parse(value) {
-                    Ok(name) => record = Some(PartialRecord { name, addresses: Vec::new(), any: false }),
+                    Ok(name) => {
+                        record =
+                            Some(PartialRecord { name, addresses: Vec::new(), has_listed_address: false });
+                    }
                     Err(e) => response.skipped.push(InvalidEntry::Name(value.to_owned(), e)),
                 }
             }
             "TargetAddress" => match (&mut record, TargetAddress::parse(value)) {
                 (Some(entry), Ok(address)) => {
-                    entry.any = true;
+                    entry.has_listed_address = true;
                     entry.addresses.push(address);
                 }
                 (Some(entry), Err(error)) => {
-                    entry.any = true;
+                    entry.has_listed_address = true;
                     let (name, address) = (entry.name.clone(), value.to_owned());
                     response.skipped.push(InvalidEntry::Address { name, address, error });
                 }
@@ -94,13 +97,13 @@ struct PartialRecord {
     name: IscsiName,
     addresses: Vec<TargetAddress>,
     /// Whether any address was listed, valid or not. If so, the target is not implicitly at the queried address.
-    any: bool,
+    has_listed_address: bool,
 }
 
 impl SendTargetsResponse {
     fn finish_record(&mut self, entry: Option<PartialRecord>) {
-        let Some(PartialRecord { name, addresses, any }) = entry else { return };
-        if !addresses.is_empty() || !any {
+        let Some(PartialRecord { name, addresses, has_listed_address }) = entry else { return };
+        if !addresses.is_empty() || !has_listed_address {
             self.records.push(TargetRecord { name, addresses });
         }
     }
@@ -122,8 +125,8 @@ mod tests {
         let two = [address("10.0.0.1:3260,1"), address("[fe80::1]:3260,2")];
         write_record(&mut out, "iqn.2001-04.com.example:a", &two);
         write_record(&mut out, "iqn.2001-04.com.example:b", &[]);
-        let SendTargetsResponse { records, skipped: left_out } = parse_records(&text(out.as_bytes()));
-        assert_eq!(left_out, []);
+        let SendTargetsResponse { records, skipped } = parse_records(&text(out.as_bytes()));
+        assert_eq!(skipped, []);
         assert_eq!(records.len(), 2);
         assert_eq!(records[0].addresses, two);
         assert_eq!(records[1].name.as_str(), "iqn.2001-04.com.example:b");

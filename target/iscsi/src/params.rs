@@ -330,7 +330,7 @@ impl Default for ConnectionParams {
 /// The default MaxRecvDataSegmentLength (RFC 7143 13.12). It also applies during the login.
 pub const RECV_LEN_DEFAULT: u32 = 8192;
 
-/// One side's settings: the value that it brings to the negotiation of each key, and the list values that it accepts.
+/// One side's settings: its own value for each negotiated key, and the list values that it accepts.
 ///
 /// [`Default`] gives a target's initial settings. They are more permissive than RFC 7143's defaults, so that the initiator's
 /// proposal decides. Any value that RFC 7143 allows can be set, as in tgt's configurations. The negotiation caps them at
@@ -342,9 +342,9 @@ pub struct NegotiationSettings {
     pub session: SessionParams,
     /// The accepted HeaderDigest values, in order of preference when this side proposes.
     pub header_digest: Vec<DigestKind>,
-    /// DataDigest, likewise.
+    /// The accepted DataDigest values, in order of preference.
     pub data_digest: Vec<DigestKind>,
-    /// TaskReporting, likewise.
+    /// The accepted TaskReporting values, in order of preference.
     pub task_reporting: Vec<TaskReporting>,
     /// MaxRecvDataSegmentLength that this side declares, bytes.
     pub max_recv_len: u32,

@@ -1,7 +1,7 @@
 //! The staging buffer, which holds a connection's bytes between a receive and the parser.
 //!
 //! The buffer is one page for a quiet connection, and 64 KiB for a busy one. While the rest of a large data segment is received
-//! directly into a command's memory, only one page is offered after it, because little else follows.
+//! directly into a command's memory, only one page of the staging buffer is added to that receive, because little else follows.
 
 use block::{Buf, PAGE_BYTES, Pool};
 
@@ -19,8 +19,8 @@ pub struct StagingBuffer {
     /// The range of bytes that have been received but not consumed.
     start: usize,
     end: usize,
-    busy: bool,
-    small: u8,
+    is_busy: bool,
+    small_receives: u8,
 }
 
 impl StagingBuffer {
@@ -45,8 +45,11 @@ impl StagingBuffer {
     /// Lends out the free space for the next receive. Return it with [`StagingBuffer::return_buffer`].
     pub fn lend_free_space(&mut self, pool: &Pool, with_direct_buffer: bool) -> Buf {
         let buffered = self.end - self.start;
-        let capacity =
-            if self.busy || buffered > IDLE_BUFFER_BYTES / 2 { BUSY_BUFFER_BYTES } else { IDLE_BUFFER_BYTES };
+        let capacity = if self.is_busy || buffered > IDLE_BUFFER_BYTES / 2 {
+            BUSY_BUFFER_BYTES
+        } else {
+            IDLE_BUFFER_BYTES
+        };
         let mut buf = match self.buf.take() {
             Some(mut b) if b.capacity() == capacity || buffered > capacity => {
                 b.widen();
@@ -70,12 +73,12 @@ impl StagingBuffer {
         buf
     }
 
-    /// Takes the buffer back with `n` received bytes. If `alone` is set, the receive used no other buffer, so `n` determines the
-    /// next buffer's size.
-    pub fn return_buffer(&mut self, mut buf: Buf, n: usize, alone: bool) {
+    /// Takes the buffer back with `n` received bytes. If `is_only_buffer` is set, the receive used no other buffer, so `n`
+    /// determines the next buffer's size.
+    pub fn return_buffer(&mut self, mut buf: Buf, n: usize, is_only_buffer: bool) {
         let space = buf.len();
         let n = n.min(space);
-        if alone {
+        if is_only_buffer {
             self.adapt_to_receive_size(n, space);
         }
         buf.widen();
@@ -94,14 +97,14 @@ impl StagingBuffer {
 
     fn adapt_to_receive_size(&mut self, n: usize, space: usize) {
         if n == space {
-            (self.busy, self.small) = (true, 0);
+            (self.is_busy, self.small_receives) = (true, 0);
         } else if n < IDLE_BUFFER_BYTES / 2 {
-            self.small = self.small.saturating_add(1);
-            if self.small >= SMALL_RECEIVES {
-                self.busy = false;
+            self.small_receives = self.small_receives.saturating_add(1);
+            if self.small_receives >= SMALL_RECEIVES {
+                self.is_busy = false;
             }
         } else {
-            self.small = 0;
+            self.small_receives = 0;
         }
     }
 }

@@ -42,13 +42,13 @@ pub struct EngineBackend {
     started: Instant,
     pub(super) shared: Arc<EngineShared>,
     pub(super) listening: Vec<SocketAddr>,
-    /// The addresses that it listens on only for cluster services.
+    /// The addresses that the daemon listens on only for cluster services.
     pub(super) service_only_portals: Vec<SocketAddr>,
     /// The addresses of the last opened portal that another program is using.
     busy_portals: Vec<SocketAddr>,
     resize_forwarders: HashMap<LunHandle, Arc<ResizeForwarder>>,
     /// When the current series of closes began, and when its last close ended.
-    close_batch_times: (Instant, Instant),
+    close_series_times: (Instant, Instant),
 }
 
 impl EngineBackend {
@@ -61,14 +61,14 @@ impl EngineBackend {
             service_only_portals: Vec::new(),
             busy_portals: Vec::new(),
             resize_forwarders: HashMap::new(),
-            close_batch_times: (now, now),
+            close_series_times: (now, now),
         }
     }
 
     /// Flushes a device before it is closed. The wait is bounded, because no other management request is served in the meantime.
     fn flush_before_close(&mut self, device: &dyn BlockDevice) {
         let now = Instant::now();
-        let (since, last) = &mut self.close_batch_times;
+        let (since, last) = &mut self.close_series_times;
         if now.duration_since(*last) > CLOSE_SERIES_GAP {
             *since = now;
         }
@@ -171,14 +171,14 @@ impl EngineBackend {
         }
         let Some(medium) = spec.medium() else { return Ok(None) };
         let path = &*medium;
-        let known = match remote::is_name(path) {
+        let registered = match remote::is_name(path) {
             true => Some(
                 remote::open(path).map_err(|error| MgmtError::new(TgtError::Unknown, error.to_string()))?
                     as Arc<dyn BlockDevice>,
             ),
             false => self.shared.config.registry.get(path),
         };
-        if let Some(device) = known {
+        if let Some(device) = registered {
             let device_block_bytes = device.geometry().logical_block_bytes;
             if !spec.block_size.is_multiple_of(device_block_bytes) {
                 let text = format!(
@@ -193,7 +193,7 @@ impl EngineBackend {
         let options = FileOptions {
             direct: spec.flags.direct || spec.store == StoreType::Aio,
             sync: spec.flags.sync,
-            // `readonly` can be cleared at runtime, so the LUN refuses writes, not the file.
+            // `readonly` can be cleared at runtime, so open the file for writing and let the LUN refuse writes.
             read_only: false,
             block_bytes: spec.block_size,
             exclusive: !allow_in_use,
@@ -279,7 +279,8 @@ impl EngineBackend {
             self.watch_size(unit, &**device);
         }
         set(device);
-        // The LUN is still offline. Commands that a rate limit has delayed in the meantime were not meant for this medium either.
+        // The LUN is still offline. Fail the commands that a rate limit has delayed in the meantime, because they were not meant
+        // for the new medium.
         self.query_workers(|reply| WorkerMessage::ReopenUnit { unit: unit.handle, reply });
         Ok(())
     }
@@ -287,7 +288,7 @@ impl EngineBackend {
 
 /// Updates a LUN to match its device's state.
 fn sync_lun_with_device(unit: &BackedUnit, device: &dyn BlockDevice) {
-    let mut change = convert::of_device(device);
+    let mut change = convert::device_settings(device);
     if unit.is_service && change.is_shared == Some(false) {
         // Only one node serves the LUN at a time, so its port belongs to the service.
         change.node_index = Some(0);
@@ -360,9 +361,9 @@ impl Backend for EngineBackend {
 
     fn update_lun(&mut self, handle: LunHandle, change: &LunChange, spec: &LunSpec) -> Result<(), MgmtError> {
         let unit = self.shared.unit(handle).ok_or(TgtError::NoLun)?;
-        // After a loss of data, the device is reopened.
-        let missed = || unit.device().is_none_or(|device| device.write_loss().is_some());
-        if matches!(change, LunChange::Path(_)) || (*change == LunChange::Online(true) && missed()) {
+        // Bringing a LUN online reopens its device if the device is missing or has lost writes.
+        let needs_reopen = || unit.device().is_none_or(|device| device.write_loss().is_some());
+        if matches!(change, LunChange::Path(_)) || (*change == LunChange::Online(true) && needs_reopen()) {
             self.replace_medium(&unit, spec)?;
         }
         if matches!(change, LunChange::Online(false)) && unit.lu.removal_prevented() {
@@ -485,7 +486,7 @@ impl Backend for EngineBackend {
                 found.map_err(|e| MgmtError::invalid(format!("cannot resolve portal {name}: {e}")))?.collect()
             }
         };
-        let (mut opened, mut missed) = (Vec::new(), Vec::new());
+        let (mut opened, mut in_use) = (Vec::new(), Vec::new());
         let mut reason = String::from("the portal has no address");
         for address in wanted {
             match self.listen(address).and_then(|socket| Ok((net::local(&socket)?, socket))) {
@@ -495,15 +496,15 @@ impl Backend for EngineBackend {
                 }
                 Err(e) => {
                     reason = format!("cannot listen on portal {address}: {e}");
-                    missed.extend(is_address_in_use(&e).then(|| (address, reason.clone())));
+                    in_use.extend(is_address_in_use(&e).then(|| (address, reason.clone())));
                 }
             }
         }
         if opened.is_empty() {
             return Err(MgmtError::invalid(reason));
         }
-        self.busy_portals = missed.iter().map(|(address, _)| *address).collect();
-        for (_, reason) in missed {
+        self.busy_portals = in_use.iter().map(|(address, _)| *address).collect();
+        for (_, reason) in in_use {
             tracing::error!(
                 error = %reason,
                 listening = ?opened,
@@ -537,8 +538,8 @@ fn is_address_in_use(e: &std::io::Error) -> bool {
 }
 
 impl EngineBackend {
-    /// Listens on `address`, retrying shortly after startup: a killed daemon's rings keep its listening sockets open, like its
-    /// files.
+    /// Listens on `address`, and retries during a short period after startup, because a killed daemon's rings keep its listening
+    /// sockets open for a while.
     fn listen(&self, address: SocketAddr) -> std::io::Result<std::os::fd::OwnedFd> {
         loop {
             match net::listen(address, false) {
@@ -553,7 +554,8 @@ impl EngineBackend {
         }
     }
 
-    /// Passes a listening socket to the first worker, which accepts all connections and gives each to the worker with the fewest.
+    /// Passes a listening socket to the first worker, which accepts all connections and assigns each to the worker with the
+    /// fewest connections.
     pub(super) fn listen_on_first_worker(&self, socket: std::os::fd::OwnedFd, address: SocketAddr, tag: u16) {
         let Some(mailbox) = self.shared.mailboxes().first() else { return };
         let (reply, done) = sync_channel(1);

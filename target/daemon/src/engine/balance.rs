@@ -13,7 +13,7 @@ use super::worker::Worker;
 
 /// The interval between load checks.
 const LOAD_CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// The load at which a worker gives sessions away, in thousandths of its time.
+/// The load at which a worker moves sessions to other workers, in thousandths of its time.
 const BUSY_LOAD_THRESHOLD: u64 = 800;
 /// How much lower the receiving worker's load must be.
 const LOAD_GAP_MIN: u64 = 300;
@@ -25,26 +25,28 @@ const COMMAND_COST_BYTES: u64 = 8192;
 pub(super) struct LoadTracker {
     sampled_at: Mono,
     idle_time: Duration,
-    busy: u64,
+    load_permille: u64,
     /// The lowest load reported since the last check, and the worker that reported it.
     lowest_peer_load: Option<(u64, u32)>,
 }
 
 impl LoadTracker {
-    /// Updates `busy`, if enough time has passed since the last check.
-    fn sample_load(&mut self, now: Mono, waited: Duration) {
-        let passed = now.since(self.sampled_at);
-        if passed < LOAD_CHECK_INTERVAL {
+    /// Updates `load_permille`, if enough time has passed since the last check.
+    fn sample_load(&mut self, now: Mono, total_idle: Duration) {
+        let elapsed = now.since(self.sampled_at);
+        if elapsed < LOAD_CHECK_INTERVAL {
             return;
         }
-        let idle = waited.saturating_sub(self.idle_time).as_nanos() * 1000 / passed.as_nanos();
-        (self.sampled_at, self.idle_time, self.busy) = (now, waited, 1000u64.saturating_sub(idle as u64));
+        let idle = total_idle.saturating_sub(self.idle_time).as_nanos() * 1000 / elapsed.as_nanos();
+        (self.sampled_at, self.idle_time, self.load_permille) =
+            (now, total_idle, 1000u64.saturating_sub(idle as u64));
     }
 
     /// Records another worker's load.
-    pub fn record_peer_load(&mut self, busy: u64, from: u32) {
-        self.lowest_peer_load =
-            Some(self.lowest_peer_load.map_or((busy, from), |least| least.min((busy, from))));
+    pub fn record_peer_load(&mut self, load_permille: u64, from: u32) {
+        self.lowest_peer_load = Some(
+            self.lowest_peer_load.map_or((load_permille, from), |lowest| lowest.min((load_permille, from))),
+        );
     }
 }
 
@@ -53,12 +55,13 @@ fn work_total(stats: &SessionStats) -> u64 {
 }
 
 /// Given two workers' loads and each session's work, returns the sessions whose move would even out the loads, best first.
-fn choose(own: u64, other: u64, sessions: &[(SessionId, u64)]) -> Vec<SessionId> {
-    let (gap, all) = (own.saturating_sub(other), sessions.iter().map(|(_, work)| work).sum::<u64>());
-    if own < BUSY_LOAD_THRESHOLD || gap < LOAD_GAP_MIN || all == 0 {
+fn migration_candidates(own_load: u64, peer_load: u64, sessions: &[(SessionId, u64)]) -> Vec<SessionId> {
+    let (gap, total_work) =
+        (own_load.saturating_sub(peer_load), sessions.iter().map(|(_, work)| work).sum::<u64>());
+    if own_load < BUSY_LOAD_THRESHOLD || gap < LOAD_GAP_MIN || total_work == 0 {
         return Vec::new();
     }
-    let shares = sessions.iter().map(|&(id, work)| (own * work / all, id));
+    let shares = sessions.iter().map(|&(id, work)| (own_load * work / total_work, id));
     let mut candidates: Vec<_> = shares.filter(|(share, _)| (1..=gap * 3 / 4).contains(share)).collect();
     candidates.sort_unstable_by_key(|&(share, id)| (share.abs_diff(gap / 2), id));
     candidates.into_iter().map(|(_, id)| id).collect()
@@ -77,21 +80,22 @@ impl Worker {
     fn check_load_balance(&mut self) {
         self.last_balance_check = self.now;
         self.load.sample_load(self.now, self.ring.total_idle_time());
-        let (least, workers) = (self.load.lowest_peer_load.take(), self.shared.mailboxes().len() as u32);
-        if self.load.busy < BUSY_LOAD_THRESHOLD || workers == 1 || self.leaving.is_some() {
+        let (lowest, workers) = (self.load.lowest_peer_load.take(), self.shared.mailboxes().len() as u32);
+        if self.load.load_permille < BUSY_LOAD_THRESHOLD || workers == 1 || self.pending_migration.is_some() {
             return;
         }
         let mut active = Vec::new();
         for (&id, state) in &mut self.sessions {
-            let all = self.machine.session(id).map_or(0, |info| work_total(&info.stats));
-            let since = all.saturating_sub(std::mem::replace(&mut state.last_work_total, all));
+            let total_work = self.machine.session(id).map_or(0, |info| work_total(&info.stats));
+            let since = total_work.saturating_sub(std::mem::replace(&mut state.last_work_total, total_work));
             active.extend(Some((id, since)).filter(|_| since > 0));
         }
-        if let Some((other, to)) = least
-            && let Some(session) =
-                choose(self.load.busy, other, &active).into_iter().find(|&id| self.can_migrate(id))
+        if let Some((peer_load, to)) = lowest
+            && let Some(session) = migration_candidates(self.load.load_permille, peer_load, &active)
+                .into_iter()
+                .find(|&id| self.can_migrate(id))
         {
-            // Send no load requests now, so that the next check moves nothing. It would use loads from before this move.
+            // Send no load requests now. Otherwise, the next check could move a session based on loads from before this move.
             return self.start_migration(session, to, self.now + LOAD_CHECK_INTERVAL);
         }
         if active.len() > 1 {
@@ -106,11 +110,14 @@ impl Worker {
         let is_recent = self.now.since(self.load.sampled_at) < LOAD_CHECK_INTERVAL * 4;
         self.load.sample_load(self.now, self.ring.total_idle_time());
         if is_recent {
-            self.try_send_to(from, WorkerMessage::Busy { busy: self.load.busy, from: self.index });
+            self.try_send_to(
+                from,
+                WorkerMessage::LoadReport { load: self.load.load_permille, from: self.index },
+            );
         }
     }
 
-    /// Sends a message, or drops it if the queue is full. It is not worth waiting for.
+    /// Sends a message, or drops it if the queue is full. Load balancing messages are not worth waiting for.
     fn try_send_to(&self, to: u32, message: WorkerMessage) {
         let _ = self.shared.mailboxes().get(to as usize).map(|mailbox| mailbox.send(message));
     }
@@ -122,9 +129,9 @@ mod tests {
 
     #[test]
     fn session_migrates_only_if_it_balances_two_workers() {
-        let chosen = |own, other, works: &[u64]| {
+        let chosen = |own_load, peer_load, works: &[u64]| {
             let sessions: Vec<_> = (0..).map(SessionId).zip(works.iter().copied()).collect();
-            choose(own, other, &sessions).iter().map(|id| id.0).collect::<Vec<_>>()
+            migration_candidates(own_load, peer_load, &sessions).iter().map(|id| id.0).collect::<Vec<_>>()
         };
         assert_eq!(chosen(1000, 0, &[5, 5]), [0, 1]);
         assert_eq!(chosen(1000, 0, &[10, 45, 45]), [1, 2, 0]);
@@ -139,9 +146,9 @@ mod tests {
     #[test]
     fn load_is_the_share_of_time_not_spent_waiting() {
         let (mut load, ms) = (LoadTracker::default(), Duration::from_millis);
-        for (now, waited, busy) in [(1000, 900, 100), (1100, 900, 100), (1500, 950, 900)] {
-            load.sample_load(Mono::ZERO + ms(now), ms(waited));
-            assert_eq!(load.busy, busy);
+        for (now, total_idle, load_permille) in [(1000, 900, 100), (1100, 900, 100), (1500, 950, 900)] {
+            load.sample_load(Mono::ZERO + ms(now), ms(total_idle));
+            assert_eq!(load.load_permille, load_permille);
         }
     }
 }

@@ -66,7 +66,7 @@ impl EngineShared {
         Ok(())
     }
 
-    /// Refuses a backing store for a shared LUN if this host could hold data that another node has overwritten or never received.
+    /// Refuses a backing store for a shared LUN if this host could cache stale data, or writes that the other nodes cannot see.
     pub fn check_cache(&self, spec: &LunSpec) -> Result<(), MgmtError> {
         let is_file = |path: &str| {
             spec.store != StoreType::Null
@@ -106,13 +106,13 @@ fn dispatch_operation(
     completion: &Arc<CompletionGuard>,
 ) {
     let Some(shared) = shared.upgrade() else { return };
-    // An abort is one worker's job, and that worker involves the others.
+    // An abort goes to only one worker, which forwards it to the others.
     let workers = if matches!(operation, LunOperation::DropSessions) { usize::MAX } else { 1 };
     let _broadcast_guard = shared.broadcast_lock();
     for mailbox in shared.mailboxes().iter().take(workers) {
-        let mut message = WorkerMessage::Order {
+        let mut message = WorkerMessage::LunOperation {
             unit: *unit,
-            order: operation.clone(),
+            operation: operation.clone(),
             completion: Arc::clone(completion),
         };
         while let Some(full) = mailbox.send(message).err().filter(|_| mailbox.is_open()) {

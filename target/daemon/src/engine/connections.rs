@@ -25,7 +25,7 @@ const ACCEPT_RETRY_DELAY: std::time::Duration = std::time::Duration::from_millis
 const SLOT_BITS: u32 = 24;
 const _: () = assert!(base::limits::CONNECTIONS_MAX < 1 << SLOT_BITS);
 
-/// The connection that an operation's token names.
+/// Decodes the connection ID from an operation's token.
 pub(super) fn conn_of(token: u64) -> ConnId {
     ConnId(token >> SLOT_BITS << 32 | token & ((1 << SLOT_BITS) - 1))
 }
@@ -106,7 +106,7 @@ impl Worker {
         }
     }
 
-    /// Gives a new connection to the worker that has the fewest.
+    /// Gives a new connection to the worker that has the fewest connections.
     fn assign_connection(&mut self, socket: OwnedFd, tag: u16) {
         let addresses = net::tune(&socket).and_then(|()| Ok((net::peer(&socket)?, net::local(&socket)?)));
         // The peer has already disconnected, so nothing is lost.
@@ -210,14 +210,14 @@ impl Worker {
 
     /// Arms receives and sends what is ready. Returns false if there was nothing to do.
     pub fn arm_and_send(&mut self) -> bool {
-        let any = !self.transmit.is_empty() || !self.rearm.is_empty();
+        let has_work = !self.transmit.is_empty() || !self.rearm.is_empty();
         while let Some(id) = self.transmit.pop() {
             self.send_ready(id);
         }
         while let Some(id) = self.rearm.pop() {
             self.arm(id);
         }
-        any
+        has_work
     }
 
     fn arm(&mut self, id: ConnId) {

@@ -11,8 +11,8 @@ use target_control::backend::{
 };
 use target_control::target_params::{DIGEST_CRC32C, DIGEST_NONE, Key, TargetParams};
 
-/// A target's negotiation settings. Keys that the administrator did not set get the best values that this target supports, which
-/// exceed tgt's defaults.
+/// A target's negotiation settings. Keys that the administrator did not set get the most capable values that this target
+/// supports, rather than tgt's lower defaults.
 pub(super) fn negotiation(params: &TargetParams) -> NegotiationSettings {
     let mut settings = NegotiationSettings::default();
     settings.session.error_recovery_level = 2;
@@ -103,18 +103,24 @@ pub(super) fn lu_config(spec: &LunSpec) -> LuConfig {
 }
 
 /// The LUN settings that depend on its device, which may be shared with other nodes or temporarily read-only.
-pub(super) fn of_device(device: &dyn BlockDevice) -> LuChange {
+pub(super) fn device_settings(device: &dyn BlockDevice) -> LuChange {
     let common = device.common();
-    let (at_once, node_index) = common.map_or((false, 0), |common| (common.is_concurrent, common.node_index));
+    let (is_concurrent, node_index) =
+        common.map_or((false, 0), |common| (common.is_concurrent, common.node_index));
     let is_protected = Some(device.features().read_only);
-    LuChange { is_shared: Some(at_once), node_index: Some(node_index), is_protected, ..LuChange::default() }
+    LuChange {
+        is_shared: Some(is_concurrent),
+        node_index: Some(node_index),
+        is_protected,
+        ..LuChange::default()
+    }
 }
 
 /// The configured NAA designator, or else one generated as tgt does it: the IEEE extended format without a company ID, filled
 /// with as many bits of the identity as fit (SPC-4 7.8.6.6.5).
 pub(super) fn naa(spec: &LunSpec) -> [u8; 16] {
-    if let Some(given) = spec.naa.as_deref().and_then(target_control::initiator_access::naa) {
-        return given;
+    if let Some(configured) = spec.naa.as_deref().and_then(target_control::initiator_access::naa) {
+        return configured;
     }
     let mut naa = spec.identity;
     naa[0] = 0x60;
@@ -126,8 +132,8 @@ pub(super) fn naa(spec: &LunSpec) -> [u8; 16] {
 
 /// The WCE bit of the configured caching page. Without such a page, the write cache is on.
 pub(super) fn write_cache(spec: &LunSpec) -> bool {
-    let given = spec.mode_pages.iter().rev().find(|p| p.page == 8 && p.subpage == 0);
-    given.and_then(|p| p.data.first()).is_none_or(|b| b & 0x04 != 0)
+    let configured = spec.mode_pages.iter().rev().find(|p| p.page == 8 && p.subpage == 0);
+    configured.and_then(|p| p.data.first()).is_none_or(|b| b & 0x04 != 0)
 }
 
 fn mode_page(page: &ModePage) -> scsi::ModePage {
@@ -136,7 +142,7 @@ fn mode_page(page: &ModePage) -> scsi::ModePage {
 
 /// Converts a tgtadm change for the SCSI layer. `None` if the change does not affect that layer.
 pub(super) fn lu_change(change: &LunChange, spec: &LunSpec) -> Option<LuChange> {
-    let none = LuChange::default();
+    let unchanged = LuChange::default();
     Some(match change {
         // The other identifiers may be derived from the one that was set.
         LunChange::ScsiId(_) | LunChange::ScsiSn(_) | LunChange::Naa(_) => LuChange {
@@ -144,26 +150,26 @@ pub(super) fn lu_change(change: &LunChange, spec: &LunSpec) -> Option<LuChange> 
             serial: Some(spec.scsi_sn.clone()),
             naa: Some(naa(spec)),
             omits_naa_name_string: Some(spec.naa.is_some()),
-            ..none
+            ..unchanged
         },
-        LunChange::VendorId(v) => LuChange { vendor: Some(v.clone()), ..none },
-        LunChange::ProductId(v) => LuChange { product: Some(v.clone()), ..none },
-        LunChange::ProductRev(v) => LuChange { revision: Some(v.clone()), ..none },
-        LunChange::SenseFormat(v) => LuChange { descriptor_sense: Some(*v), ..none },
-        LunChange::Lbppbe(v) => LuChange { lbppbe: Some(*v), ..none },
-        LunChange::LaLba(v) => LuChange { la_lba: Some(*v), ..none },
-        LunChange::OptimalXferGran(v) => LuChange { optimal_transfer_granularity: Some(*v), ..none },
-        LunChange::OptimalXferLen(v) => LuChange { optimal_transfer_len: Some(*v), ..none },
-        LunChange::Removable(v) => LuChange { removable: Some(*v), ..none },
-        LunChange::Readonly(v) => LuChange { read_only: Some(*v), ..none },
-        LunChange::Online(v) => LuChange { online: Some(*v), ..none },
-        LunChange::ThinProvisioning(v) => LuChange { thin: Some(*v), ..none },
-        LunChange::RotationRate(v) => LuChange { rotation_rate: Some(*v), ..none },
+        LunChange::VendorId(v) => LuChange { vendor: Some(v.clone()), ..unchanged },
+        LunChange::ProductId(v) => LuChange { product: Some(v.clone()), ..unchanged },
+        LunChange::ProductRev(v) => LuChange { revision: Some(v.clone()), ..unchanged },
+        LunChange::SenseFormat(v) => LuChange { descriptor_sense: Some(*v), ..unchanged },
+        LunChange::Lbppbe(v) => LuChange { lbppbe: Some(*v), ..unchanged },
+        LunChange::LaLba(v) => LuChange { la_lba: Some(*v), ..unchanged },
+        LunChange::OptimalXferGran(v) => LuChange { optimal_transfer_granularity: Some(*v), ..unchanged },
+        LunChange::OptimalXferLen(v) => LuChange { optimal_transfer_len: Some(*v), ..unchanged },
+        LunChange::Removable(v) => LuChange { removable: Some(*v), ..unchanged },
+        LunChange::Readonly(v) => LuChange { read_only: Some(*v), ..unchanged },
+        LunChange::Online(v) => LuChange { online: Some(*v), ..unchanged },
+        LunChange::ThinProvisioning(v) => LuChange { thin: Some(*v), ..unchanged },
+        LunChange::RotationRate(v) => LuChange { rotation_rate: Some(*v), ..unchanged },
         LunChange::ModePage(p) => {
             let write_cache = (p.page == 8 && p.subpage == 0).then(|| write_cache(spec));
-            LuChange { mode_page: Some(mode_page(p)), write_cache, ..none }
+            LuChange { mode_page: Some(mode_page(p)), write_cache, ..unchanged }
         }
-        LunChange::Path(_) => LuChange { online: Some(true), ..none },
+        LunChange::Path(_) => LuChange { online: Some(true), ..unchanged },
         LunChange::IopsLimit(_) | LunChange::BpsLimit(_) | LunChange::Initiators(_) => {
             return None;
         }
@@ -202,7 +208,7 @@ pub(super) fn session_view(info: &SessionInfo) -> SessionView {
 }
 
 fn negotiated(info: &SessionInfo) -> Vec<(&'static str, String)> {
-    let yes = |b: bool| if b { "Yes" } else { "No" }.to_owned();
+    let yes_no = |b: bool| if b { "Yes" } else { "No" }.to_owned();
     let digest = |kind: Option<DigestKind>| {
         if kind == Some(DigestKind::Crc32c) { "CRC32C" } else { "None" }.to_owned()
     };
@@ -212,13 +218,13 @@ fn negotiated(info: &SessionInfo) -> Vec<(&'static str, String)> {
         ("MaxRecvDataSegmentLength", first.map_or(8192, |c| c.max_recv_len).to_string()),
         ("HeaderDigest", digest(first.map(|c| c.header_digest))),
         ("DataDigest", digest(first.map(|c| c.data_digest))),
-        ("InitialR2T", yes(p.initial_r2t)),
+        ("InitialR2T", yes_no(p.initial_r2t)),
         ("MaxOutstandingR2T", p.max_outstanding_r2t.to_string()),
-        ("ImmediateData", yes(p.immediate_data)),
+        ("ImmediateData", yes_no(p.immediate_data)),
         ("FirstBurstLength", p.first_burst_len.to_string()),
         ("MaxBurstLength", p.max_burst_len.to_string()),
-        ("DataPDUInOrder", yes(p.data_pdu_in_order)),
-        ("DataSequenceInOrder", yes(p.data_sequence_in_order)),
+        ("DataPDUInOrder", yes_no(p.data_pdu_in_order)),
+        ("DataSequenceInOrder", yes_no(p.data_sequence_in_order)),
         ("ErrorRecoveryLevel", p.error_recovery_level.to_string()),
         ("DefaultTime2Wait", p.time2wait.to_string()),
         ("DefaultTime2Retain", p.time2retain.to_string()),

@@ -27,8 +27,8 @@ impl LoginDirectory for SharedDirectory {
         if snapshot.discovery.is_closed() {
             return Vec::new();
         }
-        // The daemon may also listen on addresses that no target has as its own portal. On those, hide the targets that have
-        // their own portals.
+        // If the client connected to an address that is not a portal of any target, hide the targets that are restricted to
+        // specific portals.
         let is_served_here =
             snapshot.targets.iter().any(|t| portal_group_tag_for(t.params.portals(), client.local).is_some());
         let visible = snapshot.targets.iter().filter(|t| is_served_here || t.params.portals().is_empty());
@@ -46,8 +46,9 @@ impl LoginDirectory for SharedDirectory {
             return Err(LoginRefusal::Unavailable);
         }
         let services = &self.0.config.services;
-        let absent = || if services.has(target) { LoginRefusal::Unavailable } else { LoginRefusal::NotFound };
-        let found = snapshot.target_by_name(target).ok_or_else(absent)?;
+        let unknown_target_refusal =
+            || if services.has(target) { LoginRefusal::Unavailable } else { LoginRefusal::NotFound };
+        let found = snapshot.target_by_name(target).ok_or_else(unknown_target_refusal)?;
         if !found.acl.admits(client.initiator.as_str(), client.peer.ip()) {
             let (initiator, ip) = (&client.initiator, client.peer.ip());
             tracing::warn!(
@@ -77,12 +78,12 @@ impl LoginDirectory for SharedDirectory {
             );
             return Err(LoginRefusal::NotAuthorized);
         }
-        let is_elsewhere = found
+        let is_served_elsewhere = found
             .service
             .as_ref()
             .is_some_and(|s| !s.allows_local_address(client.local) || !services.has_lease());
         if !found.ready
-            || is_elsewhere
+            || is_served_elsewhere
             || self.0.has_unserved_clustered_lun(found)
             || self.0.is_service_unavailable(found)
         {
@@ -141,8 +142,8 @@ fn portals(
 ) -> Vec<(PortalAddress, u16)> {
     let mut found: Vec<(PortalAddress, u16)> = Vec::new();
     let remote_portals = target.service.iter().flat_map(|served| &served.remote_portals);
-    let own: Vec<Portal> = target.portals().iter().chain(remote_portals).copied().collect();
-    for portal in if own.is_empty() { &snapshot.portals } else { &own } {
+    let target_portals: Vec<Portal> = target.portals().iter().chain(remote_portals).copied().collect();
+    for portal in if target_portals.is_empty() { &snapshot.portals } else { &target_portals } {
         let at = portal.address;
         let address = if at.ip().is_unspecified() {
             if at.is_ipv4() != client.local.ip().to_canonical().is_ipv4() {

@@ -15,7 +15,7 @@ use super::tasks::{SessionLun, WorkerSession};
 use super::worker::Worker;
 use target_control::backend::LunHandle;
 
-/// Bytes of replies to gather for one send. The initiator processes them while the next ones are read.
+/// The number of reply bytes to gather for one send. The initiator processes them while the target reads the next ones.
 const BURST_BYTES: usize = 60 * 1024;
 /// The burst size if the thread has other work, which makes fewer sends more valuable.
 const BUSY_BURST_BYTES: usize = 250 * 1024;
@@ -23,7 +23,7 @@ const BUSY_BURST_BYTES: usize = 250 * 1024;
 const BACKLOG_BYTES_MAX: usize = 4 << 20;
 /// Maximum number of sends per receive, before other connections are served.
 const BURSTS_MAX: u32 = 16;
-/// The clock is read once per this many commands, which are all counted with the first one's latency.
+/// The number of commands per clock read. They are all counted with the latency of the first one.
 const COMMANDS_PER_CLOCK_READ: u32 = 8;
 
 /// A worker's view of the LUNs, lent to its state machine for the fast path.
@@ -35,9 +35,10 @@ struct FastPathContext<'a> {
     submitting_lun: &'a SubmittingLun,
     /// The previous command's LUN, cached by session and LUN field.
     last: Option<((SessionId, u64), LunChannel<'a>)>,
-    /// The number of commands so far. The next field is the time from the start of the loop iteration to the end of a recent one.
+    /// The number of commands completed so far.
     done: u32,
-    took: Duration,
+    /// The time from the start of the loop iteration to the end of a recent command.
+    latency: Duration,
 }
 
 type LunChannel<'a> = (&'a SessionLun, &'a dyn Channel);
@@ -60,13 +61,13 @@ impl<'a> FastPathContext<'a> {
     #[inline]
     fn count(&mut self, session_lun: &SessionLun, direction: IoDirection, bytes: u64) {
         if self.done.is_multiple_of(COMMANDS_PER_CLOCK_READ) {
-            self.took = clock::now().since(self.now);
+            self.latency = clock::now().since(self.now);
         }
         self.done += 1;
         let mut counters = session_lun.counters.borrow_mut();
         let counters = counters.get_or_insert_default();
         counters.began(direction, bytes);
-        counters.ended(self.now, direction, bytes, self.took);
+        counters.ended(self.now, direction, bytes, self.latency);
     }
 }
 
@@ -105,12 +106,13 @@ impl Worker {
         if self.is_under_buffer_pressure() {
             return false;
         }
-        let is_alone = std::mem::replace(&mut self.last_received, id) == id && !self.ring.has_events();
+        let has_no_other_work =
+            std::mem::replace(&mut self.last_received, id) == id && !self.ring.has_events();
         for _ in 0..BURSTS_MAX {
-            let (is_full, any) =
-                self.pump_fast_path(id, if is_alone { BURST_BYTES } else { BUSY_BURST_BYTES });
+            let (is_full, has_replies) =
+                self.pump_fast_path(id, if has_no_other_work { BURST_BYTES } else { BUSY_BURST_BYTES });
             // Send only fast path replies now. Other replies must wait for the actions that came with them.
-            let is_sent = any && self.send_now(id);
+            let is_sent = has_replies && self.send_now(id);
             if !is_full {
                 return true;
             }
@@ -132,7 +134,7 @@ impl Worker {
             submitting_lun,
             last: None,
             done: 0,
-            took: Duration::ZERO,
+            latency: Duration::ZERO,
         };
         let mut cx = target_session::MachineContext {
             now: self.now,

@@ -1,4 +1,4 @@
-//! One worker's share of enforcing a fence. See [`crate::engine::admission`].
+//! One worker's part in enforcing a fence. See [`crate::engine::admission`].
 
 use target_session::{CloseMode, SessionId};
 
@@ -6,9 +6,9 @@ use super::admission::{FenceParams, FenceProgress};
 use super::worker::{Worker, with_machine};
 
 impl Worker {
-    /// Drops the sessions that `fence` matches, and reports what is left of them. Their logins are already refused when this is
-    /// called, so no new session can appear. A session exists until its last command has ended, including commands that this
-    /// worker has not started yet.
+    /// Drops the sessions that `fence` matches, and reports the sessions and commands that have not ended yet. Their logins are
+    /// already refused when this is called, so no new session can appear. A session exists until its last command has ended,
+    /// including commands that this worker has not started yet.
     pub fn fence(&mut self, fence: &FenceParams) -> FenceProgress {
         let mut fenced_sessions: Vec<SessionId> = Vec::new();
         let mut progress = FenceProgress::default();

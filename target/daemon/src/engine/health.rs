@@ -55,7 +55,7 @@ impl Stalls {
 }
 
 impl Worker {
-    /// When [`Worker::check_stalls`] is due. Never for an idle worker.
+    /// When [`Worker::check_stalls`] is next due. An idle worker has no deadline.
     pub fn stall_check_deadline(&self) -> Mono {
         let is_idle = self.tasks.is_empty() && self.stalls.probes.is_empty();
         if is_idle { Mono::NEVER } else { self.stalls.checked + CHECK_INTERVAL }
@@ -70,8 +70,9 @@ impl Worker {
             if let Some(age) =
                 task.submitted().map(|at| self.now.since(at)).filter(|age| *age >= CHECK_INTERVAL)
             {
-                let known = oldest.entry(task.active_unit().handle).or_insert((task.active_unit(), age));
-                known.1 = known.1.max(age);
+                let oldest_entry =
+                    oldest.entry(task.active_unit().handle).or_insert((task.active_unit(), age));
+                oldest_entry.1 = oldest_entry.1.max(age);
             }
         }
         self.stalls.checked = self.now;

@@ -1,4 +1,4 @@
-//! A LUN's identity: which other LUNs are the same disk to initiators, and the file for the state that outlives the daemon
+//! A LUN's identity: which other LUNs initiators see as the same disk, and the file for the state that outlives the daemon
 //! (persistent reservations and an unfinished sanitize operation).
 //!
 //! ```text
@@ -30,7 +30,7 @@ use super::state_writer::{StateWriter, WriteCallback};
 use target_control::backend::{DeviceType, LunHandle, LunSpec, StoreType};
 use target_control::error::MgmtError;
 
-/// How long the control plane waits for a write.
+/// How long the control plane waits for a state file to be written.
 const STATE_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The contents of a LUN's state file.
@@ -66,7 +66,7 @@ pub(crate) struct LunIdentity {
 
 impl LunIdentity {
     /// Whether both are the same disk with the same identifiers.
-    fn is(&self, other: &LunIdentity) -> bool {
+    fn is_same_disk(&self, other: &LunIdentity) -> bool {
         (&self.disk, &self.medium, self.naa, &self.serial)
             == (&other.disk, &other.medium, other.naa, &other.serial)
     }
@@ -124,11 +124,15 @@ impl IdentityMaps {
         self.by_disk.entry(identity.disk).or_default().push(member);
     }
 
-    /// Finds a LUN of another target that is the same disk to initiators, and its state file.
-    fn find_same_disk(&self, unit: &BackedUnit, own: &LunIdentity) -> Option<(Arc<LogicalUnit>, String)> {
-        let same = |m: &&IndexedLun| m.target != unit.target && own.is(&m.identity);
-        let twin = self.by_disk.get(&own.disk)?.iter().find(same)?;
-        Some((twin.unit.upgrade()?, twin.identity.file.clone()))
+    /// Finds a LUN of another target that initiators see as the same disk. Returns the LUN and its state file.
+    fn find_same_disk(
+        &self,
+        unit: &BackedUnit,
+        own_identity: &LunIdentity,
+    ) -> Option<(Arc<LogicalUnit>, String)> {
+        let same = |m: &&IndexedLun| m.target != unit.target && own_identity.is_same_disk(&m.identity);
+        let same_disk_lun = self.by_disk.get(&own_identity.disk)?.iter().find(same)?;
+        Some((same_disk_lun.unit.upgrade()?, same_disk_lun.identity.file.clone()))
     }
 
     /// An unused state file name for an identity. Skips the files of other disks with the same identity.
@@ -153,17 +157,17 @@ fn canonical_disk_name(path: &str, registry: &Registry) -> String {
 /// An ID that distinguishes a disk from a later replacement at the same path. `None` if there is no such ID.
 fn backing_medium_id(disk: &str) -> Option<String> {
     let meta = fs::metadata(disk).ok()?;
-    if meta.file_type().is_block_device() { device_name(&meta) } else { file_name(&meta) }
+    if meta.file_type().is_block_device() { block_device_id(&meta) } else { file_id(&meta) }
 }
 
-/// Inode numbers are reused, but not with the same birth time.
-fn file_name(meta: &Metadata) -> Option<String> {
+/// Identifies a file by its inode number and birth time, because inode numbers alone are reused.
+fn file_id(meta: &Metadata) -> Option<String> {
     let birth_time = meta.created().ok()?.duration_since(UNIX_EPOCH).ok()?;
     Some(format!("inode {} of {}", meta.ino(), birth_time.as_nanos()))
 }
 
-/// Uses a logical volume's UUID, or a disk's WWID.
-fn device_name(meta: &Metadata) -> Option<String> {
+/// Identifies a block device by its logical volume UUID or its WWID.
+fn block_device_id(meta: &Metadata) -> Option<String> {
     let (major, minor) = (rustix::fs::major(meta.rdev()), rustix::fs::minor(meta.rdev()));
     let at = format!("/sys/dev/block/{major}:{minor}");
     let read_attribute = |file: &str| fs::read_to_string(Path::new(&at).join(file)).ok();
@@ -178,8 +182,8 @@ impl BackedUnit {
 
     /// Whether both LUNs are backed by the same disk, whatever identifiers they give it.
     pub fn shares_backing_disk(&self, other: &BackedUnit) -> bool {
-        let (own, other_identity) = (self.identity().clone(), other.identity().clone());
-        matches!((own, other_identity), (Some(own), Some(other_identity)) if own.disk == other_identity.disk)
+        let (own_identity, other_identity) = (self.identity().clone(), other.identity().clone());
+        matches!((own_identity, other_identity), (Some(own_identity), Some(other_identity)) if own_identity.disk == other_identity.disk)
     }
 
     /// Persists the LUN's state, and calls `done` when it is durable.
@@ -213,7 +217,7 @@ impl EngineShared {
     pub fn is_on(&self, unit: &BackedUnit, path: &str) -> bool {
         unit.identity()
             .as_ref()
-            .is_some_and(|own| own.disk == canonical_disk_name(path, &self.config.registry))
+            .is_some_and(|own_identity| own_identity.disk == canonical_disk_name(path, &self.config.registry))
     }
 
     /// Assigns a LUN's identity and loads its persisted state, when the LUN is new or its disk or identifiers have changed. On
@@ -233,60 +237,62 @@ impl EngineShared {
             serial: spec.scsi_sn.clone(),
             file: String::new(),
         };
-        let before = unit.identity().clone();
-        if before.as_ref().is_some_and(|before| current.is(before)) {
+        let previous = unit.identity().clone();
+        if previous.as_ref().is_some_and(|previous| current.is_same_disk(previous)) {
             return Ok(());
         }
         if unit.registration().is_some() {
             // The cluster persists this LUN's state, so it has no state file and shares none with another LUN.
             (current.serial, current.file) = (String::new(), format!("none for {}", unit.name()));
             let mut index = self.identities.lock();
-            before.iter().for_each(|before| index.remove(unit.handle, before));
+            previous.iter().for_each(|previous| index.remove(unit.handle, previous));
             index.add(unit, current.clone());
             *unit.identity() = Some(current);
             return Ok(());
         }
         // Under another identity, the disk would appear intact and be read while it is being overwritten.
-        if before.as_ref().is_some_and(|before| before.disk == current.disk) && unit.lu.is_being_sanitized() {
+        if previous.as_ref().is_some_and(|previous| previous.disk == current.disk)
+            && unit.lu.is_being_sanitized()
+        {
             let name = unit.name();
             return Err(MgmtError::invalid(format!(
                 "{name} is being sanitized or formatted; change scsi_id and scsi_sn after that has finished"
             )));
         }
-        let (twin, unshared) = {
+        let (same_disk_lun, unshared) = {
             let mut index = self.identities.lock();
-            before.iter().for_each(|before| index.remove(unit.handle, before));
-            let unshared = before.as_ref().filter(|b| !index.files.contains_key(&b.file));
-            let twin = index.find_same_disk(unit, &current);
-            current.file = match (&twin, unshared) {
+            previous.iter().for_each(|previous| index.remove(unit.handle, previous));
+            let unshared = previous.as_ref().filter(|b| !index.files.contains_key(&b.file));
+            let same_disk_lun = index.find_same_disk(unit, &current);
+            current.file = match (&same_disk_lun, unshared) {
                 (Some((_, file)), _) => file.clone(),
-                (None, Some(before)) if before.naa == current.naa => before.file.clone(),
+                (None, Some(previous)) if previous.naa == current.naa => previous.file.clone(),
                 (None, _) => index.unused_state_file(current.naa),
             };
-            (twin, unshared)
+            (same_disk_lun, unshared)
         };
-        let done = match twin {
-            Some((twin, _)) => {
-                unit.lu.share_reservations(&twin);
+        let result = match same_disk_lun {
+            Some((same_disk_lun, _)) => {
+                unit.lu.share_reservations(&same_disk_lun);
                 Ok(())
             }
             None => {
-                if before.is_some() && unshared.is_none() {
+                if previous.is_some() && unshared.is_none() {
                     unit.lu.unshare_reservations();
                 }
                 self.inherit_state(unit, unshared, &current)
             }
         };
-        if let Some(before) = unshared.filter(|before| done.is_ok() && before.file != current.file) {
-            self.remove_state_file(&before.file);
+        if let Some(previous) = unshared.filter(|previous| result.is_ok() && previous.file != current.file) {
+            self.remove_state_file(&previous.file);
         }
-        let identity = if done.is_ok() { Some(current) } else { before };
+        let identity = if result.is_ok() { Some(current) } else { previous };
         identity.iter().for_each(|identity| self.identities.lock().add(unit, identity.clone()));
         *unit.identity() = identity;
-        done
+        result
     }
 
-    /// Removes a state file, which the next LUN with that identity would otherwise inherit.
+    /// Removes a state file, so that the next LUN with the same identity does not inherit it.
     fn remove_state_file(&self, file: &str) {
         let path = self.writer.path(file);
         match fs::remove_file(&path) {
@@ -301,12 +307,15 @@ impl EngineShared {
         }
     }
 
-    /// All LUNs that are the same disk to initiators as this one, including this one.
+    /// This LUN and all others that initiators see as the same disk.
     pub fn luns_of_same_disk(&self, unit: LunHandle) -> Arc<[LunHandle]> {
-        let Some(own) = self.unit(unit).and_then(|u| u.identity().clone()) else { return [unit].into() };
+        let Some(own_identity) = self.unit(unit).and_then(|u| u.identity().clone()) else {
+            return [unit].into();
+        };
         let index = self.identities.lock();
-        let luns = index.by_disk.get(&own.disk).into_iter().flatten();
-        let others = luns.filter(|m| m.identity.file == own.file && m.handle != unit).map(|m| m.handle);
+        let luns = index.by_disk.get(&own_identity.disk).into_iter().flatten();
+        let others =
+            luns.filter(|m| m.identity.file == own_identity.file && m.handle != unit).map(|m| m.handle);
         others.chain([unit]).collect()
     }
 
@@ -324,10 +333,10 @@ impl EngineShared {
     fn inherit_state(
         &self,
         unit: &BackedUnit,
-        before: Option<&LunIdentity>,
+        previous: Option<&LunIdentity>,
         current: &LunIdentity,
     ) -> Result<(), MgmtError> {
-        if before.is_some_and(|before| before.file == current.file) {
+        if previous.is_some_and(|previous| previous.file == current.file) {
             return Ok(());
         }
         let load_error = |reason: &dyn std::fmt::Display| {
@@ -337,7 +346,7 @@ impl EngineShared {
                 path.display()
             ))
         };
-        if before.is_some() && unit.lu.has_durable_state() {
+        if previous.is_some() && unit.lu.has_durable_state() {
             return self.write(unit, current);
         }
         let Some(bytes) = self.writer.read(&current.file).map_err(|e| load_error(&e))? else { return Ok(()) };

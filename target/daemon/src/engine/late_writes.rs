@@ -4,8 +4,8 @@
 //! than about a second after the initiator's last packet:
 //!
 //! - A write holds its range lock, which delays overlapping commands from other sessions.
-//! - A write can be late for that lock: behind a rate limit, an ORDERED command, an earlier step of its own, or a stalled worker. With
-//!   the lock held, it is therefore submitted only if its initiator has sent something within [`SILENCE_MAX`].
+//! - A write can acquire that lock late, after waiting for a rate limit, an ORDERED command, its own earlier step, or a stalled
+//!   worker. It is therefore submitted only if, with the lock held, its initiator has sent something within [`SILENCE_MAX`].
 //! - The range lock is local to a node. If other nodes serve the LUN too, [`scsi::shared_writes`] extends it to them.
 //!
 //! Silence is measured by the kernel, because data can wait in a socket. A NOP-In prompts an idle initiator; its TCP acknowledgment
@@ -24,12 +24,13 @@ use target_session::{ConnId, IdMap, SessionId};
 use super::tasks::SessionOwner;
 use super::worker::Worker;
 
-/// The silence after which the kernel is asked again and an initiator with pending writes is pinged, and the interval between pings.
+/// After this much silence, the worker queries the kernel again, and pings an initiator that has pending writes. Pings repeat at
+/// the same interval.
 const PING_INTERVAL: Duration = Duration::from_millis(200);
 /// Once a ping has been unanswered for this long, deferred writes fail with a status that a running initiator retries. They hold their
 /// range locks, so this must be well below the lease of a quorum disk.
 const PING_REPLY_TIMEOUT: Duration = Duration::from_secs(1);
-/// The time after which TCP gives up on a pinged connection. It sends no keepalives while a ping is unacknowledged.
+/// The time after which TCP closes a pinged connection. TCP sends no keepalives while a ping is unacknowledged.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
 /// The interval at which deferred writes are retried.
 const RETRY_INTERVAL: Duration = Duration::from_millis(5);
@@ -38,8 +39,9 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 #[derive(Default)]
 pub(super) struct Liveness {
     last_seen: Cell<Mono>,
-    /// The time of the latest ping, and of the first one after `last_seen`.
+    /// The time of the latest ping.
     pinged: Cell<Mono>,
+    /// The time of the first ping after `last_seen`.
     first_pinged: Cell<Mono>,
 }
 
@@ -73,7 +75,7 @@ pub(super) struct DeferredWrite {
     pub op: Option<IoOp>,
 }
 
-/// One worker's writes that could be late.
+/// One worker's deferred writes, by session.
 #[derive(Default)]
 pub(super) struct LateWrites {
     deferred: IdMap<SessionId, Vec<DeferredWrite>>,

@@ -43,10 +43,10 @@ pub(crate) enum WorkerMessage {
     Adopt { socket: Arc<OwnedFd>, peer: PeerInfo, transfer: ConnectionHandover },
     /// A session that moves here from another worker.
     Session(Box<MigratingSession>),
-    /// A busy worker asks for this worker's load. The reply is `Busy`.
+    /// A busy worker asks for this worker's load. The reply is `LoadReport`.
     LoadRequest { from: u32 },
     /// A worker's load, in thousandths of its time.
-    Busy { busy: u64, from: u32 },
+    LoadReport { load: u64, from: u32 },
     /// A waiting task may continue.
     Wake { key: usize, serial: u64 },
     /// The result of persisting a task's reservation state.
@@ -58,7 +58,7 @@ pub(crate) enum WorkerMessage {
     /// The cluster's other nodes have finished their part of a job, or have failed to.
     RemoteDone { job: u64, is_done: bool },
     /// Perform an operation on a LUN on behalf of the cluster.
-    Order { unit: LunHandle, order: LunOperation, completion: Arc<CompletionGuard> },
+    LunOperation { unit: LunHandle, operation: LunOperation, completion: Arc<CompletionGuard> },
     /// These targets were added, changed or removed in the snapshot: update their sessions.
     Refresh { targets: Arc<[Tid]>, reply: ReplySender<()> },
     /// Start accepting connections on a socket.
@@ -81,8 +81,9 @@ pub(crate) enum WorkerMessage {
     DropConnection { tid: Tid, sid: u64, cid: u32, reply: ReplySender<(bool, bool)> },
     /// Drop all sessions of a target, or only session `sid`. The reply comes when they have ended.
     DropSessions { tid: Tid, sid: Option<u64>, reply: ReplySender<()> },
-    /// Ask the sessions with these (local, peer) connections to log out. The reply is their number.
+    /// Ask the sessions with these (local, peer) connections to log out. The reply is the number of those sessions.
     RequestLogout { connections: Arc<BTreeSet<(SocketAddr, SocketAddr)>>, reply: ReplySender<usize> },
-    /// Drop the sessions that a fence matches, and report what is left of them. `index` is the receiving worker's number.
-    Fence { closing: Arc<FenceParams>, index: usize, reply: ReplySender<(usize, FenceProgress)> },
+    /// Drop the sessions that a fence matches, and report the sessions and commands that have not ended yet. `index` is the
+    /// receiving worker's number.
+    Fence { fence: Arc<FenceParams>, index: usize, reply: ReplySender<(usize, FenceProgress)> },
 }

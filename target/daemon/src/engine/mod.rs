@@ -134,7 +134,7 @@ impl TargetEngine {
                 }
             }
         }
-        if let Err(e) = engine.populate() {
+        if let Err(e) = engine.install_workers() {
             engine.stop();
             return Err(e);
         }
@@ -144,7 +144,7 @@ impl TargetEngine {
     }
 
     /// Installs a worker on each reactor.
-    fn populate(&mut self) -> io::Result<()> {
+    fn install_workers(&mut self) -> io::Result<()> {
         let mut mailboxes = Vec::with_capacity(self.reactor_threads.len());
         for (index, reactor_thread) in self.reactor_threads.iter().enumerate() {
             let shared = Arc::clone(&self.shared);
@@ -183,17 +183,17 @@ impl TargetEngine {
     /// Ends all sessions and threads. Replies in flight may be lost, but acknowledged writes are not.
     pub fn stop(self) {
         self.shared.stop_watching();
-        let own = &self.reactor_threads
+        let owned_threads = &self.reactor_threads
             [usize::from(self.shared.config.reactor.is_some()).min(self.reactor_threads.len())..];
-        own.iter().for_each(ReactorThread::stop);
+        owned_threads.iter().for_each(ReactorThread::stop);
         self.hosted_worker.iter().for_each(drain_and_remove_worker);
-        own.iter().for_each(ReactorThread::join);
+        owned_threads.iter().for_each(ReactorThread::join);
         self.shared.units().iter().for_each(|unit| unit.release_binding());
         self.shared.admission.release_lock();
     }
 }
 
-/// Removes a worker from a reactor that keeps running, once all of the worker's activity has ended.
+/// Removes a worker from a reactor that keeps running, once the worker's sessions and tasks have ended.
 fn drain_and_remove_worker(worker: &HandlerRef<Worker>) {
     // As when a thread exits, wait for outstanding disk I/O.
     while matches!(

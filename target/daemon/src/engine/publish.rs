@@ -16,9 +16,10 @@ impl EngineBackend {
         let changed = changed(&old, snapshot);
         let groups = port_groups(&snapshot.portals);
         let set_groups = |target: &Arc<TargetSnapshot>| {
-            let own = Some(port_groups(target.portals())).filter(|own| !own.is_empty());
+            let target_groups =
+                Some(port_groups(target.portals())).filter(|target_groups| !target_groups.is_empty());
             let units = target.luns.iter().filter_map(|&(_, handle)| self.shared.unit(handle));
-            units.for_each(|unit| unit.lu.set_port_groups(own.as_ref().unwrap_or(&groups)));
+            units.for_each(|unit| unit.lu.set_port_groups(target_groups.as_ref().unwrap_or(&groups)));
         };
         if groups == port_groups(&old.portals) {
             changed.iter().for_each(|(new, _)| set_groups(new));
@@ -30,8 +31,8 @@ impl EngineBackend {
         if !tids.is_empty() {
             self.query_workers(|reply| WorkerMessage::Refresh { targets: Arc::clone(&tids), reply });
         }
-        for (new, before) in changed {
-            if before
+        for (new, previous) in changed {
+            if previous
                 .is_some_and(|t| t.name == new.name && (t.luns != new.luns || t.mappings != new.mappings))
             {
                 let remaining = new.luns.iter().filter_map(|&(_, handle)| self.shared.unit(handle));
@@ -47,7 +48,7 @@ fn changed<'a>(
     new: &'a Snapshot,
 ) -> Vec<(&'a Arc<TargetSnapshot>, Option<&'a Arc<TargetSnapshot>>)> {
     let with_old = new.targets.iter().map(|t| (t, old.target(t.tid)));
-    with_old.filter(|(t, before)| !before.is_some_and(|b| Arc::ptr_eq(b, t))).collect()
+    with_old.filter(|(t, previous)| !previous.is_some_and(|b| Arc::ptr_eq(b, t))).collect()
 }
 
 fn port_groups(portals: &[Portal]) -> Vec<u16> {

@@ -1,6 +1,6 @@
 //! The workers' handling of targets that are cluster services ([`target_control::service_targets`]).
 //!
-//! A problem with such a target on this node may be resolved by another node in a moment, so it is never reported to an
+//! If such a target has a problem on this node, another node may soon take it over, so the problem is never reported to an
 //! initiator. A login is told to retry, and a session is ended by a TCP reset without any PDU. A PDU would make the initiator
 //! wait (`Time2Wait`) or abandon its disks.
 
@@ -103,8 +103,8 @@ impl ServiceTargets {
 }
 
 impl EngineShared {
-    /// Whether a session with this service would end at its first request. After each such end, the initiator resets the LUN
-    /// through its other path, which aborts the tasks of all hosts.
+    /// Whether a session on this service target would end at its first request. Each time a session ends that way, the initiator
+    /// resets the LUN through its other path, which aborts the tasks of all hosts.
     pub fn is_service_unavailable(&self, target: &TargetSnapshot) -> bool {
         let now = reactor::clock::now().as_nanos();
         let mut units = target.luns.iter().filter_map(|&(_, handle)| self.unit(handle));
@@ -114,8 +114,8 @@ impl EngineShared {
 
 impl Worker {
     /// Ends a session as `mode` says. A service's session is reset instead, without any PDU.
-    pub fn end_session(&mut self, id: SessionId, served: bool, mode: CloseMode) {
-        if !served {
+    pub fn end_session(&mut self, id: SessionId, is_service: bool, mode: CloseMode) {
+        if !is_service {
             return with_machine!(self, close_session, id, mode);
         }
         let connections = self.machine.session(id).into_iter().flat_map(|s| &s.connections);
@@ -154,13 +154,20 @@ impl Worker {
 impl EngineBackend {
     /// Listens on the services' portals in `wanted` that no other listener covers, and closes the services' other listeners.
     pub fn listen_for_services(&mut self, wanted: &[SocketAddr]) -> Result<(), MgmtError> {
-        for address in
-            self.service_only_portals.extract_if(.., |own| !wanted.contains(own)).collect::<Vec<_>>()
+        for address in self
+            .service_only_portals
+            .extract_if(.., |listener| !wanted.contains(listener))
+            .collect::<Vec<_>>()
         {
             self.query_workers(|reply| WorkerMessage::Unlisten { address, reply });
         }
         for &address in wanted {
-            if self.listening.iter().chain(&self.service_only_portals).any(|own| covers(*own, address)) {
+            if self
+                .listening
+                .iter()
+                .chain(&self.service_only_portals)
+                .any(|listener| covers(*listener, address))
+            {
                 continue;
             }
             let socket = listen_freebind(address).map_err(|e| {

@@ -6,9 +6,9 @@
 //! ```
 //!
 //! A broadcast to all workers (a fence, a reset, a LUN removal) must find each session on one of them. Broadcasts are posted
-//! under the lock [`EngineShared::broadcast_lock`](super::shared::EngineShared::to_all), and a session leaves only while that lock is free and its
-//! worker's queue is empty. So either the old worker handles the broadcast before the session leaves, or the new worker receives
-//! it after the session.
+//! under the lock [`broadcast_lock`](super::shared::EngineShared::broadcast_lock). A session leaves only while that lock is free
+//! and its worker's queue is empty. So either the old worker handles the broadcast before the session leaves, or the new worker
+//! receives it after the session.
 
 use std::cell::RefCell;
 use std::os::fd::OwnedFd;
@@ -36,7 +36,7 @@ pub(super) struct PendingMigration {
     session: SessionId,
     conn: ConnId,
     to: u32,
-    /// The deadline after which the session stays.
+    /// The deadline after which the move is abandoned.
     pub until: Mono,
     is_paused: bool,
 }
@@ -61,8 +61,8 @@ struct MigratingLun {
 }
 
 impl Worker {
-    /// Whether a session can move. It must not leave the thread that owns its devices, because each request would have to come
-    /// back.
+    /// Whether a session can move. It must not leave the thread that owns its devices, because each request would then have to be
+    /// forwarded to that thread.
     pub fn can_migrate(&self, id: SessionId) -> bool {
         let config = &self.shared.config;
         let names =
@@ -77,7 +77,7 @@ impl Worker {
 
     /// Moves a session to worker `to`, if an opportunity arises before `until`.
     pub fn start_migration(&mut self, session: SessionId, to: u32, until: Mono) {
-        self.leaving = self.machine.migratable_conn(session).map(|conn| PendingMigration {
+        self.pending_migration = self.machine.migratable_conn(session).map(|conn| PendingMigration {
             session,
             conn,
             to,
@@ -89,7 +89,8 @@ impl Worker {
     /// Whether receives on a connection are paused for a move.
     #[inline]
     pub fn pause_for_migration(&mut self, conn: ConnId) -> bool {
-        let Some(migration) = self.leaving.as_mut().filter(|migration| migration.conn == conn) else {
+        let Some(migration) = self.pending_migration.as_mut().filter(|migration| migration.conn == conn)
+        else {
             return false;
         };
         if !migration.is_paused && self.machine.leaving(migration.session) != MigrationReadiness::No {
@@ -100,7 +101,7 @@ impl Worker {
 
     /// Advances a pending move, after all actions have been handled. Returns true when the move has completed or been abandoned.
     pub fn advance_migration(&mut self) -> bool {
-        let Some(PendingMigration { session, conn, to, until, is_paused }) = self.leaving else {
+        let Some(PendingMigration { session, conn, to, until, is_paused }) = self.pending_migration else {
             return false;
         };
         let is_finished = match is_paused.then(|| self.machine.leaving(session)) {
@@ -110,7 +111,7 @@ impl Worker {
             Some(MigrationReadiness::AfterDrain) | None => false,
         };
         if is_finished {
-            self.leaving = None;
+            self.pending_migration = None;
             self.rearm.push(conn);
         }
         is_finished
@@ -125,24 +126,17 @@ impl Worker {
             .get(&id)
             .filter(|state| state.luns.iter().all(|session_lun| Rc::strong_count(session_lun) == 1))?;
         self.conn(conn)?;
-        let moved = self.machine.migrate_out(id)?;
+        let handover = self.machine.migrate_out(id)?;
         let (state, conn) = (self.sessions.remove(&id)?, self.remove_conn(conn)?);
         let luns = state.luns.into_iter().filter_map(Rc::into_inner);
         let luns = luns
             .map(|SessionLun { lun, unit, itl, counters, .. }| MigratingLun { lun, unit, itl, counters })
             .collect();
-        let key = Arc::clone(&moved.info().key);
+        let key = Arc::clone(&handover.info().key);
         let socket = conn.handle.shared_fd();
-        let WorkerSession { nexus, is_service: served, last_work_total, .. } = state;
-        let migrating = MigratingSession {
-            handover: moved,
-            socket,
-            peer: conn.peer,
-            nexus,
-            is_service: served,
-            last_work_total,
-            luns,
-        };
+        let WorkerSession { nexus, is_service, last_work_total, .. } = state;
+        let migrating =
+            MigratingSession { handover, socket, peer: conn.peer, nexus, is_service, last_work_total, luns };
         // Hold the table's lock, so that a login that finds the session on the new worker is queued behind it.
         let mut table = shared.sessions();
         match mailbox.send(WorkerMessage::Session(Box::new(migrating))) {
@@ -157,17 +151,9 @@ impl Worker {
 
     /// Takes over a session from another worker.
     pub fn migrate_in(&mut self, migrating: MigratingSession) {
-        let MigratingSession {
-            handover: moved,
-            socket,
-            peer,
-            nexus,
-            is_service: served,
-            last_work_total,
-            luns,
-        } = migrating;
+        let MigratingSession { handover, socket, peer, nexus, is_service, last_work_total, luns } = migrating;
         let (tid, tsih, incarnation) =
-            (moved.info().tid, moved.info().tsih, moved.info().incarnation.clone());
+            (handover.info().tid, handover.info().tsih, handover.info().incarnation.clone());
         tracing::debug!(
             target = %nexus.target.name,
             session = tsih,
@@ -184,11 +170,9 @@ impl Worker {
             Rc::new(SessionLun { lun, unit, owner: Rc::clone(&owner), itl, counters })
         };
         let luns = luns.into_iter().map(restore_lun).collect();
-        let (session, conn) = with_machine!(self, migrate_in, moved);
-        self.sessions.insert(
-            session,
-            WorkerSession { tid, nexus, tsih, is_service: served, owner, luns, last_work_total },
-        );
+        let (session, conn) = with_machine!(self, migrate_in, handover);
+        self.sessions
+            .insert(session, WorkerSession { tid, nexus, tsih, is_service, owner, luns, last_work_total });
         self.add_conn(conn, Handle::new(&self.ring, socket), peer);
     }
 }

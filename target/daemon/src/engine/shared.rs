@@ -38,7 +38,7 @@ pub(crate) struct BackedUnit {
     pub backing_file: Mutex<Option<BackingFile>>,
     pub throttle: Throttle,
     pub ended_session_totals: EndedSessionTotals,
-    /// Which disk the LUN is to initiators. `None` while it has no backing store.
+    /// The disk identity that initiators see. `None` while it has no backing store.
     pub identity: Mutex<Option<LunIdentity>>,
     pub target: String,
     /// Set if the cluster persists the LUN's state.
@@ -60,7 +60,8 @@ impl BackedUnit {
     }
 }
 
-/// A LUN's handle, or 0. It has its own cache line, because it is written twice per request.
+/// The handle of the LUN to which a worker is submitting a request, or 0. It has its own cache line, because it is written twice
+/// per request.
 #[derive(Default)]
 #[repr(align(64))]
 pub(crate) struct SubmittingLun(AtomicU64);
@@ -150,7 +151,7 @@ pub(crate) struct EngineShared {
     pub writer: StateWriter,
     /// The table of fenced nodes.
     pub admission: Arc<AdmissionStore>,
-    /// For each worker, the LUN to whose device it is submitting a request. A hung backing store can make that take long.
+    /// For each worker, the LUN to whose device it is submitting a request. Submission can block if the backing store hangs.
     pub submitting_lun: Vec<SubmittingLun>,
     size_watcher: Mutex<Option<task::Worker>>,
 }

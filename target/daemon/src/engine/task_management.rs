@@ -36,8 +36,8 @@ enum JobCompletion {
 /// A job that this worker started.
 struct AbortJob {
     /// The number of outstanding replies, from workers and from clustered LUNs.
-    open: usize,
-    after: JobCompletion,
+    outstanding: usize,
+    on_completion: JobCompletion,
 }
 
 /// This worker's part of a job.
@@ -45,7 +45,7 @@ struct AbortJobPart {
     from: u32,
     job: u64,
     /// The number of sessions whose tasks have not ended yet.
-    open: usize,
+    outstanding: usize,
 }
 
 /// Unfinished jobs, parts of jobs, and close operations.
@@ -66,7 +66,7 @@ impl PendingJobs {
         self.closing_units.iter().any(|(closing, _)| *closing == unit)
     }
 
-    fn number(&mut self) -> u64 {
+    fn next_number(&mut self) -> u64 {
         self.last += 1;
         self.last
     }
@@ -87,17 +87,17 @@ impl Worker {
             liveness: Liveness::default(),
         });
         let (snapshot, services) = (self.shared.snapshot(), &self.shared.config.services);
-        let served = snapshot
+        let is_service = snapshot
             .target_by_name(&key.target)
             .map_or_else(|| services.has(&key.target), |t| t.service.is_some());
-        if let Some(first) = info.connections.first().filter(|_| served) {
+        if let Some(first) = info.connections.first().filter(|_| is_service) {
             services.record_session(nexus.id, &key.target, Some((first.peer.local, first.peer.peer)));
         }
         let mut state = WorkerSession {
             tid: info.tid,
             nexus,
             tsih: info.tsih,
-            is_service: served,
+            is_service,
             owner,
             luns: Vec::new(),
             last_work_total: 0,
@@ -105,7 +105,7 @@ impl Worker {
         match state.target(&snapshot) {
             Some(target) => self.update_session_luns(&mut state, target),
             // The target was deleted during the login, and another one may now have its ID.
-            None => self.end_session(id, served, CloseMode::DropNow),
+            None => self.end_session(id, is_service, CloseMode::DropNow),
         }
         self.sessions.insert(id, state);
     }
@@ -157,7 +157,7 @@ impl Worker {
     }
 
     /// Carries out a task management function (RFC 7143 11.5.1).
-    pub fn manage(&mut self, tmf: TmfId, session: SessionId, lun: u64, function: TmfFunction) {
+    pub fn run_tmf(&mut self, tmf: TmfId, session: SessionId, lun: u64, function: TmfFunction) {
         let Some(state) = self.sessions.get(&session) else {
             return with_machine!(self, tmf_done, tmf, TmfResponse::Rejected);
         };
@@ -195,7 +195,7 @@ impl Worker {
                 }
             }
         }
-        let job = self.jobs.number();
+        let job = self.jobs.next_number();
         let make_request =
             if function == TmfFunction::ClearTaskSet { ClusterRequest::Clear } else { ClusterRequest::Reset };
         let send_to_cluster = |unit: &Arc<BackedUnit>| {
@@ -213,9 +213,9 @@ impl Worker {
         };
         let cluster_requests =
             units.iter().filter_map(|&handle| self.shared.unit(handle)).filter(send_to_cluster).count();
-        let after = JobCompletion::Tmf { tmf, response: TmfResponse::Complete };
+        let on_completion = JobCompletion::Tmf { tmf, response: TmfResponse::Complete };
         self.start_job(
-            (job, AbortJob { open: cluster_requests, after }),
+            (job, AbortJob { outstanding: cluster_requests, on_completion }),
             units,
             None,
             Some(requester),
@@ -225,7 +225,7 @@ impl Worker {
 
     /// Records whether the other nodes have also reset a LUN.
     pub fn on_remote_reset_done(&mut self, job: u64, is_done: bool) {
-        if let Some(AbortJob { after: JobCompletion::Tmf { response, .. }, .. }) =
+        if let Some(AbortJob { on_completion: JobCompletion::Tmf { response, .. }, .. }) =
             self.jobs.owned_jobs.get_mut(&job)
             && !is_done
         {
@@ -234,7 +234,7 @@ impl Worker {
         self.job_part_done(job);
     }
 
-    /// Aborts the tasks that a command or a reset on any node requires.
+    /// Aborts tasks on behalf of a command or a reset on any cluster node.
     pub fn abort_for_cluster(
         &mut self,
         unit: LunHandle,
@@ -242,11 +242,14 @@ impl Worker {
         completion: Arc<CompletionGuard>,
     ) {
         let nexuses = if let AbortScope::Nexuses(list) = victims { Some(list.into()) } else { None };
-        let job = (self.jobs.number(), AbortJob { open: 0, after: JobCompletion::Cluster(completion) });
+        let job = (
+            self.jobs.next_number(),
+            AbortJob { outstanding: 0, on_completion: JobCompletion::Cluster(completion) },
+        );
         self.start_job(job, [unit].into(), nexuses, None, None);
     }
 
-    /// Aborts the tasks that a reservation command requires, except those of the command's own nexus.
+    /// Aborts tasks on behalf of a reservation command, except those of the command's own nexus.
     pub fn abort_on_all_workers(
         &mut self,
         key: usize,
@@ -255,26 +258,28 @@ impl Worker {
         unit: LunHandle,
         nexuses: Option<Arc<[NexusId]>>,
     ) {
-        let skipped_nexus = self.sessions.get(&session).map(|s| s.nexus.id);
+        let exempt_nexus = self.sessions.get(&session).map(|s| s.nexus.id);
         // The tasks to abort may have come through another target.
         let units = self.shared.luns_of_same_disk(unit);
-        let job = (self.jobs.number(), AbortJob { open: 0, after: JobCompletion::Task { key, serial } });
-        self.start_job(job, units, nexuses, skipped_nexus, None);
+        let job = (
+            self.jobs.next_number(),
+            AbortJob { outstanding: 0, on_completion: JobCompletion::Task { key, serial } },
+        );
+        self.start_job(job, units, nexuses, exempt_nexus, None);
     }
 
     fn start_job(
         &mut self,
-        (job, mut own): (u64, AbortJob),
+        (job, mut abort_job): (u64, AbortJob),
         units: Arc<[LunHandle]>,
         nexuses: Option<Arc<[NexusId]>>,
-        skipped_nexus: Option<NexusId>,
+        exempt_nexus: Option<NexusId>,
         close: Option<Tid>,
     ) {
         let workers = self.shared.mailboxes().len();
-        own.open += workers;
-        self.jobs.owned_jobs.insert(job, own);
-        let request =
-            AbortRequest { from: self.index, job, units, nexuses, exempt_nexus: skipped_nexus, close };
+        abort_job.outstanding += workers;
+        self.jobs.owned_jobs.insert(job, abort_job);
+        let request = AbortRequest { from: self.index, job, units, nexuses, exempt_nexus, close };
         // A session that is moving here has no tasks, but may have to be closed. Queue the message, so that it arrives after the
         // session.
         let needs_message = |to: &u32| *to != self.index || close.is_some();
@@ -290,8 +295,8 @@ impl Worker {
 
     /// Aborts this worker's tasks for a job.
     pub fn abort_local_tasks(&mut self, request: &AbortRequest) {
-        let part = self.jobs.number();
-        let mut wanted: Vec<(SessionId, Option<u64>)> = Vec::new();
+        let part = self.jobs.next_number();
+        let mut aborts: Vec<(SessionId, Option<u64>)> = Vec::new();
         let mut close: Vec<SessionId> = Vec::new();
         for (&id, state) in &self.sessions {
             let nexus = state.nexus.id;
@@ -300,18 +305,19 @@ impl Worker {
             {
                 continue;
             }
-            let hit: Vec<u64> =
+            let affected_luns: Vec<u64> =
                 state.luns.iter().filter(|p| request.units.contains(&p.unit.handle)).map(|p| p.lun).collect();
-            let fields = hit.iter().filter_map(|&lun| iscsi::lun::encode(u32::try_from(lun).ok()?));
-            wanted.extend(fields.map(|field| (id, Some(field))));
-            if request.close == Some(state.tid) && !hit.is_empty() {
+            let fields = affected_luns.iter().filter_map(|&lun| iscsi::lun::encode(u32::try_from(lun).ok()?));
+            aborts.extend(fields.map(|field| (id, Some(field))));
+            if request.close == Some(state.tid) && !affected_luns.is_empty() {
                 close.push(id);
             }
         }
-        self.jobs
-            .parts
-            .insert(part, AbortJobPart { from: request.from, job: request.job, open: wanted.len() + 1 });
-        for (id, lun) in wanted {
+        self.jobs.parts.insert(
+            part,
+            AbortJobPart { from: request.from, job: request.job, outstanding: aborts.len() + 1 },
+        );
+        for (id, lun) in aborts {
             with_machine!(self, abort_tasks, id, lun, None, part);
         }
         for id in close {
@@ -323,8 +329,8 @@ impl Worker {
     /// Records that one session's aborted tasks have ended.
     pub fn local_part_done(&mut self, number: u64) {
         let Some(part) = self.jobs.parts.get_mut(&number) else { return };
-        part.open -= 1;
-        if part.open > 0 {
+        part.outstanding -= 1;
+        if part.outstanding > 0 {
             return;
         }
         let (from, job) = (part.from, part.job);
@@ -339,12 +345,12 @@ impl Worker {
     /// Records that one part of this worker's job has finished.
     pub fn job_part_done(&mut self, number: u64) {
         let Some(job) = self.jobs.owned_jobs.get_mut(&number) else { return };
-        job.open -= 1;
-        if job.open > 0 {
+        job.outstanding -= 1;
+        if job.outstanding > 0 {
             return;
         }
         let Some(job) = self.jobs.owned_jobs.remove(&number) else { return };
-        match job.after {
+        match job.on_completion {
             JobCompletion::Tmf { tmf, response } => with_machine!(self, tmf_done, tmf, response),
             JobCompletion::Cluster(completion) => drop(completion),
             JobCompletion::Task { key, serial } => self.resume_after_abort(key, serial),
@@ -364,7 +370,7 @@ impl Worker {
         }
         for (id, field) in aborts {
             // Nothing waits for this job number: the close waits for the tasks themselves to end.
-            let number = self.jobs.number();
+            let number = self.jobs.next_number();
             with_machine!(self, abort_tasks, id, Some(field), None, number);
         }
         self.end_background(unit);
@@ -401,13 +407,13 @@ impl Worker {
         self.fail_copies_using(unit);
     }
 
-    /// Fails the further I/O of copies that were sent to other LUNs but name this one.
+    /// Fails the remaining I/O of EXTENDED COPY commands that were sent to other LUNs but refer to this one.
     fn fail_copies_using(&mut self, unit: LunHandle) {
         let Some(unit) = self.shared.unit(unit) else { return };
         self.tasks.iter_mut().filter(|(_, t)| t.names(&unit)).for_each(|(_, t)| t.mark_medium_gone());
     }
 
-    /// Counts the LUN's own tasks, and the copies that name it.
+    /// Counts the LUN's own tasks, and the EXTENDED COPY commands that refer to it.
     pub fn count_lun_tasks(&self, unit: LunHandle) -> usize {
         let Some(unit) = self.shared.unit(unit) else { return 0 };
         self.tasks.iter().filter(|(_, t)| t.is_on(unit.handle) || t.names(&unit)).count()
@@ -422,8 +428,8 @@ impl Worker {
     pub fn all_stats(&self) -> Vec<(LunHandle, NexusStats)> {
         let mut all = Vec::new();
         for state in self.sessions.values() {
-            let busy = state.luns.iter().filter(|p| p.counters.borrow().is_some());
-            all.extend(busy.map(|p| (p.unit.handle, self.stats_of(state, p))));
+            let used = state.luns.iter().filter(|p| p.counters.borrow().is_some());
+            all.extend(used.map(|p| (p.unit.handle, self.stats_of(state, p))));
         }
         all
     }

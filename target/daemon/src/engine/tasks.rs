@@ -25,7 +25,7 @@ use target_control::backend::{LunHandle, Snapshot, TargetSnapshot, Tid};
 /// The interval between checks for sessions that hold buffers without making progress.
 const BUFFER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The owner of a session. Tasks that outlive the session keep it too.
+/// The owner of a session. Tasks that outlive the session keep a reference to it.
 pub(super) struct SessionOwner {
     pub initiator: Arc<scsi::InitiatorPort>,
     pub incarnation: Option<base::NodeIncarnation>,
@@ -116,7 +116,7 @@ pub(super) struct RunningTask {
     /// A request is in the kernel, or state is being written, so the task cannot be dropped yet.
     busy: bool,
     /// The backing store of one of the task's LUNs has changed since the task arrived, so its I/O must not be submitted.
-    outdated: bool,
+    is_medium_gone: bool,
     /// The other LUN that a copy is currently reading or writing.
     copy_unit: Option<Arc<BackedUnit>>,
     /// Set while the task's request in flight writes to a LUN that other nodes serve too.
@@ -130,7 +130,7 @@ impl RunningTask {
         self.session_lun.unit.handle == unit || (self.busy && self.active_unit().handle == unit)
     }
 
-    /// Whether the task is a copy that was sent to another LUN but names this one.
+    /// Whether the task is an EXTENDED COPY that was sent to another LUN but refers to this one.
     pub fn names(&self, unit: &BackedUnit) -> bool {
         self.task.names(&unit.lu)
     }
@@ -142,13 +142,13 @@ impl RunningTask {
             && (self.session_lun.unit.handle == session_lun.unit.handle || self.names(&session_lun.unit))
     }
 
-    /// Since when the task has been waiting for its device.
+    /// When the task's outstanding request was submitted to its device.
     pub fn submitted(&self) -> Option<Mono> {
         self.submitted
     }
 
     pub fn mark_medium_gone(&mut self) {
-        self.outdated = true;
+        self.is_medium_gone = true;
     }
 
     /// The LUN that the task is currently working on.
@@ -217,7 +217,7 @@ impl Worker {
             bytes,
             aborted: false,
             busy: false,
-            outdated: false,
+            is_medium_gone: false,
             copy_unit: None,
             shared_write: None,
             cdb,
@@ -336,8 +336,8 @@ impl Worker {
     /// Resumes a task once its initiator is known to be running.
     pub fn confirm(&mut self, key: usize) {
         let Some(running) = self.tasks.get(key) else { return };
-        if running.outdated {
-            self.drive(key, failed(IoErrorKind::Gone));
+        if running.is_medium_gone {
+            self.drive(key, io_failure(IoErrorKind::Gone));
         } else if running.session_lun.itl.borrow().is_sole_nexus()
             || self.may_write(running.session, &running.session_lun.owner)
         {
@@ -366,29 +366,29 @@ impl Worker {
             }
         }
         let Some(running) = self.tasks.get_mut(key) else { return };
-        if running.outdated {
-            return self.drive(key, failed(IoErrorKind::Gone));
+        if running.is_medium_gone {
+            return self.drive(key, io_failure(IoErrorKind::Gone));
         }
         running.copy_unit = match on {
             None => None,
             Some(lu) => match self.shared.units().into_iter().find(|u| Arc::ptr_eq(&u.lu, &lu)) {
                 Some(unit) if unit.lu.is_served() => Some(unit),
-                _ => return self.drive(key, failed(IoErrorKind::Gone)),
+                _ => return self.drive(key, io_failure(IoErrorKind::Gone)),
             },
         };
         let unit = running.active_unit();
         let handle = unit.handle;
         let channel = match self.channels.entry(handle) {
-            Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(slot) => match open(unit, &self.context) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(slot) => match open_channel(unit, &self.context) {
                 Some(channel) => slot.insert(channel),
-                None => return self.drive(key, failed(IoErrorKind::Gone)),
+                None => return self.drive(key, io_failure(IoErrorKind::Gone)),
             },
         };
         running.shared_write = shared_write;
         running.busy = true;
         running.submitted = Some(self.now);
-        let mut request = request(op, self.ring.pool());
+        let mut request = block_request(op, self.ring.pool());
         request.push_frame(Rc::clone(&self.finished) as Rc<dyn CompletionHandler>, key as u64);
         let submitting_lun = &self.shared.submitting_lun[self.index as usize];
         submitting_lun.set(Some(handle));
@@ -400,11 +400,11 @@ impl Worker {
     pub fn discard_operation(&mut self, key: usize) {
         let Some(running) = self.tasks.get_mut(key) else { return };
         running.task.not_submitted();
-        // A service target withholds its errors only if this node may have lost it.
+        // A service target withholds its errors only if this node may have lost the service.
         if self.shared.config.services.has_lease() {
-            self.step(key, failed(IoErrorKind::Frozen));
+            self.step(key, io_failure(IoErrorKind::Frozen));
         } else {
-            self.drive(key, failed(IoErrorKind::Frozen));
+            self.drive(key, io_failure(IoErrorKind::Frozen));
         }
     }
 
@@ -482,8 +482,8 @@ impl Worker {
     }
 
     fn deliver(&mut self, key: usize, id: TaskId, reply: ScsiReply) {
-        let took = if let Some(running) = self.tasks.get_mut(key) {
-            let took = self.now.since(running.began);
+        let latency = if let Some(running) = self.tasks.get_mut(key) {
+            let latency = self.now.since(running.began);
             let transferred = match &reply.data_in {
                 _ if reply.status != scsi::Status::Good => 0,
                 DataIn::None => running.bytes,
@@ -491,26 +491,26 @@ impl Worker {
                 DataIn::Bufs(b) => b.iter().map(|b| b.len() as u64).sum(),
             };
             if let Some(counters) = running.session_lun.counters.borrow_mut().as_mut() {
-                counters.ended(self.now, running.direction, transferred, took);
+                counters.ended(self.now, running.direction, transferred, latency);
             }
-            took
+            latency
         } else {
             Duration::ZERO
         };
         let slow = self.shared.config.slow_request_ms;
-        if slow > 0 && took.as_millis() >= u128::from(slow) {
-            self.report_slow(key, took);
+        if slow > 0 && latency.as_millis() >= u128::from(slow) {
+            self.report_slow(key, latency);
         }
         with_machine!(self, task_done, id, reply);
     }
 
     #[cold]
-    fn report_slow(&mut self, key: usize, took: Duration) {
+    fn report_slow(&mut self, key: usize, latency: Duration) {
         let Some(running) = self.tasks.get(key) else { return };
         let cdb = running.cdb;
         let unit = format!("{} lun {}", running.session_lun.unit.target, running.session_lun.lun);
         let initiator = self.sessions.get(&running.session).map(|s| Arc::clone(&s.nexus.initiator));
-        self.log_slow(initiator.as_ref().map_or("?", |port| port.name.as_str()), &unit, &cdb, took);
+        self.log_slow(initiator.as_ref().map_or("?", |port| port.name.as_str()), &unit, &cdb, latency);
     }
 
     /// Aborts a task. A request in the kernel cannot be cancelled, so the abort waits for it.
@@ -542,13 +542,13 @@ impl Worker {
         for &key in keys {
             let Some(running) = self.tasks.get_mut(key) else { continue };
             running.aborted = true;
-            // The initiator may repeat the write through another node at once.
+            // The initiator may repeat the write through another node immediately.
             running.shared_write.iter().for_each(SharedWrite::set_barrier);
             if !running.busy {
                 self.finish_aborted(key);
             } else if let Some(channel) = self.channels.get(&running.active_unit().handle) {
-                // A request queued at a frozen I/O gate would block whoever waits for this task, and that may be the one who
-                // opens the gate.
+                // A request queued at a frozen I/O gate would block the caller that waits for this task. That caller may be the
+                // one that opens the gate.
                 channel.cancel(key as u64);
             }
         }
@@ -566,7 +566,7 @@ impl Worker {
     }
 }
 
-fn request(op: IoOp, pool: &Pool) -> Request {
+fn block_request(op: IoOp, pool: &Pool) -> Request {
     match op {
         IoOp::Read { offset, len } => Request::read(offset, Bufs::from_buf([pool.get(len as usize)])),
         IoOp::Write { offset, bufs, fua } => Request::write(offset, bufs, fua),
@@ -579,7 +579,7 @@ fn request(op: IoOp, pool: &Pool) -> Request {
 
 /// Opens this worker's channel to the LUN's device.
 #[cold]
-fn open(unit: &BackedUnit, context: &ChannelContext) -> Option<Rc<dyn Channel>> {
+fn open_channel(unit: &BackedUnit, context: &ChannelContext) -> Option<Rc<dyn Channel>> {
     let log_error = |e: &_| {
         tracing::error!(
             lun = %unit.name(),
@@ -590,7 +590,7 @@ fn open(unit: &BackedUnit, context: &ChannelContext) -> Option<Rc<dyn Channel>> 
     unit.device()?.open(context).inspect_err(log_error).ok()
 }
 
-fn failed(kind: IoErrorKind) -> TaskInput {
+fn io_failure(kind: IoErrorKind) -> TaskInput {
     TaskInput::Io { result: Err(kind.into()), bufs: Bufs::new(), extents: Vec::new() }
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use base::Mono;
 
-/// How far the limits may be exceeded before commands are delayed.
+/// The burst allowance: how far commands may run ahead of the rate limits before they are delayed.
 const BURST: Duration = Duration::from_millis(100);
 
 /// A virtual clock that each command advances by its cost (the generic cell rate algorithm). A command starts when real time has

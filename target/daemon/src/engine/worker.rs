@@ -81,9 +81,9 @@ pub(super) struct Worker {
     pub stalls: Stalls,
     pub late_writes: LateWrites,
     pub load: LoadTracker,
-    /// The time of the last check whether a session should move.
+    /// The time of the last load balancing check.
     pub last_balance_check: Mono,
-    pub leaving: Option<PendingMigration>,
+    pub pending_migration: Option<PendingMigration>,
     /// The daemon's lock file, which the ring keeps open. See [`crate::engine::admission`].
     _daemon_lock_file: Rc<Handle>,
     slow_log_rate: (u64, u32),
@@ -115,11 +115,11 @@ impl Worker {
         ring.set_busy_polling(shared.config.spin);
         let lock_file = Handle::new(&ring, shared.admission.io_lock());
         let mailbox = Mailbox::new(&ring, base::limits::MAILBOX_MAX);
-        let share = |all: usize| all.div_ceil(shared.load.len()).max(1);
+        let per_worker = |all: usize| all.div_ceil(shared.load.len()).max(1);
         let machine = SessionMachine::new(MachineConfig {
             thread: index,
-            connections_max: share(base::limits::CONNECTIONS_MAX),
-            unauthenticated_max: share(base::limits::CONNECTIONS_UNAUTHENTICATED_MAX),
+            connections_max: per_worker(base::limits::CONNECTIONS_MAX),
+            unauthenticated_max: per_worker(base::limits::CONNECTIONS_UNAUTHENTICATED_MAX),
             ..MachineConfig::default()
         });
         Worker {
@@ -154,18 +154,18 @@ impl Worker {
             jobs: PendingJobs::default(),
             load: LoadTracker::default(),
             last_balance_check: Mono::ZERO,
-            leaving: None,
+            pending_migration: None,
             _daemon_lock_file: lock_file,
             slow_log_rate: (0, 0),
         }
     }
 
     /// Handles completed requests and pending actions. Returns false if there were none.
-    fn progress(&mut self) -> bool {
-        let mut any = false;
+    fn process_pending(&mut self) -> bool {
+        let mut has_worked = false;
         let mut finished = std::mem::take(&mut *self.finished.0.borrow_mut());
         if !finished.is_empty() {
-            any = true;
+            has_worked = true;
             for (key, request) in finished.drain(..) {
                 self.request_done(key as usize, request);
             }
@@ -175,13 +175,13 @@ impl Worker {
             *slot = finished;
         }
         while let Some(action) = self.machine.poll_action() {
-            any = true;
-            self.action(action);
+            has_worked = true;
+            self.handle_action(action);
         }
-        any
+        has_worked
     }
 
-    fn action(&mut self, action: TargetAction) {
+    fn handle_action(&mut self, action: TargetAction) {
         match action {
             TargetAction::Transmit(conn) => self.transmit.push(conn),
             TargetAction::Resume(conn) => self.rearm.push(conn),
@@ -189,7 +189,7 @@ impl Worker {
                 self.execute(task, session, lun, command);
             }
             TargetAction::AbortTask { task } => self.abort_task(task),
-            TargetAction::Manage { tmf, session, lun, function } => self.manage(tmf, session, lun, function),
+            TargetAction::Manage { tmf, session, lun, function } => self.run_tmf(tmf, session, lun, function),
             TargetAction::TasksAborted { token } => self.local_part_done(token),
             TargetAction::SessionUp { session } => self.session_up(session),
             TargetAction::SessionDown { session, logged_out } => self.session_down(session, logged_out),
@@ -204,7 +204,7 @@ impl Worker {
             WorkerMessage::Adopt { socket, peer, transfer } => self.adopt(socket, peer, transfer),
             WorkerMessage::Session(migrating) => self.migrate_in(*migrating),
             WorkerMessage::LoadRequest { from } => self.report_load(from),
-            WorkerMessage::Busy { busy, from } => self.load.record_peer_load(busy, from),
+            WorkerMessage::LoadReport { load, from } => self.load.record_peer_load(load, from),
             WorkerMessage::Wake { key, serial } => self.wake(key, serial, scsi::TaskInput::Woken),
             WorkerMessage::Persisted { key, serial, result } => {
                 self.wake(key, serial, scsi::TaskInput::Persisted(result));
@@ -212,7 +212,7 @@ impl Worker {
             WorkerMessage::Abort(request) => self.abort_local_tasks(&request),
             WorkerMessage::AbortDone { job } => self.job_part_done(job),
             WorkerMessage::RemoteDone { job, is_done } => self.on_remote_reset_done(job, is_done),
-            WorkerMessage::Order { unit, order: operation, completion } => {
+            WorkerMessage::LunOperation { unit, operation, completion } => {
                 self.execute_lun_operation(unit, operation, completion);
             }
             WorkerMessage::Refresh { targets, reply } => {
@@ -251,15 +251,15 @@ impl Worker {
             WorkerMessage::RequestLogout { connections, reply } => {
                 let _ = reply.send(self.request_logout(&connections));
             }
-            WorkerMessage::Fence { closing: fence, index, reply } => {
+            WorkerMessage::Fence { fence, index, reply } => {
                 // The requester may have timed out.
                 let _ = reply.send((index, self.fence(&fence)));
             }
         }
     }
 
-    /// Sends `message` to worker `to`, which may be this one. If the queue is full, retries briefly: its owner never waits for this
-    /// worker, so it will drain.
+    /// Sends `message` to worker `to`, which may be this one. If the queue is full, retries briefly: the receiving worker never
+    /// waits for this one, so its queue will drain.
     pub fn send(&self, to: u32, message: WorkerMessage) {
         let Some(mailbox) = self.shared.mailboxes().get(to as usize) else { return };
         let mut message = message;
@@ -318,11 +318,11 @@ impl Handler for Worker {
         }
     }
 
-    /// Runs one loop iteration. Sends only when there is no other work, so that everything that is ready goes into one message.
+    /// Runs one loop iteration. Sends only when there is no other work, so that everything that is ready goes into one send.
     fn poll(&mut self, now: Mono) -> bool {
         self.now = now;
         self.start_starved_reads();
-        if self.progress() {
+        if self.process_pending() {
             return true;
         }
         if self.advance_migration() {
@@ -343,7 +343,7 @@ impl Handler for Worker {
     fn deadline(&self) -> Mono {
         let throttled = self.throttled.peek().map_or(Mono::NEVER, |t| t.at);
         let accept = self.paused_listeners.iter().map(|&(when, _)| when).min().unwrap_or(Mono::NEVER);
-        let migration = self.leaving.as_ref().map_or(Mono::NEVER, |migration| migration.until);
+        let migration = self.pending_migration.as_ref().map_or(Mono::NEVER, |migration| migration.until);
         self.machine
             .next_deadline()
             .min(throttled)

@@ -15,7 +15,7 @@ const MACHINE_ID: &str = "/etc/machine-id";
 /// file could not be written at the first start. Without a machine ID it is random, and must be stored.
 pub fn instance_id(root: &Root) -> Result<[u8; ID_BYTES], PersistError> {
     let path = root.join(STATE_DIR).join("instance-id");
-    let io_error = |what, source| PersistError::Io { path: path.clone(), operation: what, source };
+    let io_error = |operation, source| PersistError::Io { path: path.clone(), operation, source };
     match fs::read_to_string(&path) {
         Ok(text) => {
             let invalid = || {

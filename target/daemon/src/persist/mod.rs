@@ -64,9 +64,7 @@ pub enum PersistError {
 impl From<StateError> for PersistError {
     fn from(e: StateError) -> Self {
         match e {
-            StateError::Io { path, operation: what, source } => {
-                PersistError::Io { path, operation: what, source }
-            }
+            StateError::Io { path, operation, source } => PersistError::Io { path, operation, source },
             StateError::Corrupt { path, damage } => PersistError::Corrupt { path, damage },
         }
     }
@@ -140,7 +138,8 @@ impl ConfigManager {
     }
 }
 
-/// Higher than every revision of an earlier daemon, provided that it made fewer than a million changes per second.
+/// The initial configuration revision. It is higher than every revision of an earlier daemon, provided that the daemon made fewer
+/// than a million changes per second.
 fn first_revision() -> u64 {
     let seconds = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |t| t.as_secs());
     seconds << 20

@@ -26,7 +26,7 @@ use target_control::{ControlState, PendingChange, SavedState, StateDelta};
 const MODE: u32 = 0o600;
 /// Maximum size of a file.
 const BYTES_MAX: u64 = 256 << 20;
-/// The size to which the change log may grow, however small the state is.
+/// The change log may always grow to this size, even if the state file is smaller.
 const CHANGE_LOG_ALLOWANCE: u64 = 64 << 10;
 
 /// A daemon's state file and change log.
@@ -44,10 +44,10 @@ impl ConfigStore {
     pub fn new(path: impl Into<PathBuf>) -> Result<Self, PersistError> {
         let path = path.into();
         if let Some(dir) = path.parent() {
-            let what = "create the directory";
+            let operation = "create the directory";
             state::make_dir(dir).map_err(|source| PersistError::Io {
                 path: dir.to_owned(),
-                operation: what,
+                operation,
                 source,
             })?;
         }
@@ -68,20 +68,21 @@ impl ConfigStore {
     /// Loads the last persisted state, or `None` if there is none. Appends messages for the log to `warnings`.
     pub fn load(&mut self, warnings: &mut Vec<String>) -> Result<Option<SavedState>, PersistError> {
         let Some(bytes) = read(&self.path)? else { return Ok(None) };
-        let damaged = |damage| PersistError::Corrupt { path: self.path.clone(), damage };
-        let mut state: SavedState = state::from_bytes(&bytes).map_err(damaged)?;
+        let corrupt = |damage| PersistError::Corrupt { path: self.path.clone(), damage };
+        let mut state: SavedState = state::from_bytes(&bytes).map_err(corrupt)?;
         let base = checksum(&bytes);
         if let Some(changes) = read(&self.changes_path)? {
             match changes.strip_prefix(format!("{base}\n").as_bytes()) {
                 Some(records) => {
-                    let whole = self.replay(records, &mut state)?;
-                    let whole = (changes.len() - records.len() + whole) as u64;
-                    if whole < changes.len() as u64 {
+                    let complete = self.replay(records, &mut state)?;
+                    let complete = (changes.len() - records.len() + complete) as u64;
+                    if complete < changes.len() as u64 {
                         let text = "ignoring the last change, which was only partially written";
                         warnings.push(format!("{}: {text}", self.changes_path.display()));
                     }
-                    let open = ChangeLog::open(&self.changes_path, whole);
-                    self.changes = Some(open.map_err(|e| refused(&self.changes_path, "open the file", e))?);
+                    let open = ChangeLog::open(&self.changes_path, complete);
+                    self.changes =
+                        Some(open.map_err(|e| io_failure(&self.changes_path, "open the file", e))?);
                 }
                 None => {
                     let text = "ignoring this change log, which belongs to a different state file";
@@ -123,13 +124,13 @@ impl ConfigStore {
     pub(super) fn plan(&self, change: &PendingChange<'_>) -> StoreOperation {
         let used = self.changes.as_ref().map_or(0, |changes| changes.bytes);
         let log_limit = self.base.as_ref().map(|(_, bytes)| CHANGE_LOG_ALLOWANCE.max(*bytes));
-        let (delta, all) =
+        let (delta, full_state) =
             (change.delta(), log_limit.is_none_or(|log_limit| used > log_limit).then(|| change.state()));
-        Box::new(move |store: &mut ConfigStore| match (all, log_limit) {
+        Box::new(move |store: &mut ConfigStore| match (full_state, log_limit) {
             (Some(state), None) => store.write(&state),
             // If there is no space for the whole state, there may still be space for the change.
-            (Some(state), Some(_)) => store.write(&state).or_else(|_| store.add(&delta)),
-            (None, _) => store.add(&delta),
+            (Some(state), Some(_)) => store.write(&state).or_else(|_| store.append(&delta)),
+            (None, _) => store.append(&delta),
         })
     }
 
@@ -151,7 +152,7 @@ impl ConfigStore {
             state::write_durably(&self.path, &bytes, MODE)?;
             Ok(bytes)
         });
-        let bytes = bytes.map_err(|e| refused(&self.path, "write the file", e))?;
+        let bytes = bytes.map_err(|e| io_failure(&self.path, "write the file", e))?;
         self.base = Some((checksum(&bytes), bytes.len() as u64));
         self.changes = None;
         // The log belongs to the previous state, and would be ignored.
@@ -168,10 +169,10 @@ impl ConfigStore {
         Ok(())
     }
 
-    fn add(&mut self, change: &StateDelta) -> Result<(), PersistError> {
+    fn append(&mut self, change: &StateDelta) -> Result<(), PersistError> {
         let added = state::to_bytes(change).map_err(io::Error::from).and_then(|record| {
             match (&mut self.changes, &self.base) {
-                (Some(changes), _) => changes.add(&record)?,
+                (Some(changes), _) => changes.append(&record)?,
                 (None, Some((base, _))) => {
                     self.changes = Some(ChangeLog::create(&self.changes_path, base, &record)?);
                 }
@@ -181,7 +182,7 @@ impl ConfigStore {
             }
             Ok(())
         });
-        added.map_err(|e| refused(&self.changes_path, "write the file", e))
+        added.map_err(|e| io_failure(&self.changes_path, "write the file", e))
     }
 }
 
@@ -204,7 +205,7 @@ impl ChangeLog {
         Ok(ChangeLog { file: OpenOptions::new().write(true).open(path)?, bytes })
     }
 
-    fn add(&mut self, record: &[u8]) -> io::Result<()> {
+    fn append(&mut self, record: &[u8]) -> io::Result<()> {
         // Truncate what a failed attempt left behind, so that a change never follows a partial one.
         self.file.set_len(self.bytes)?;
         let written = self.file.write_all_at(record, self.bytes).and_then(|()| self.file.sync_data());
@@ -217,8 +218,8 @@ impl ChangeLog {
     }
 }
 
-pub(super) fn refused(path: &Path, what: &'static str, source: io::Error) -> PersistError {
-    PersistError::Io { path: path.to_owned(), operation: what, source }
+pub(super) fn io_failure(path: &Path, operation: &'static str, source: io::Error) -> PersistError {
+    PersistError::Io { path: path.to_owned(), operation, source }
 }
 
 /// Reads a file. `None` if it does not exist.
@@ -227,7 +228,7 @@ fn read(path: &Path) -> Result<Option<Vec<u8>>, PersistError> {
     match File::open(path).and_then(|file| file.take(BYTES_MAX).read_to_end(&mut bytes)) {
         Ok(_) => Ok(Some(bytes)),
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(e) => Err(refused(path, "read the file", e)),
+        Err(e) => Err(io_failure(path, "read the file", e)),
     }
 }
 
@@ -307,33 +308,33 @@ mod tests {
     fn truncated_change_is_skipped_and_corrupt_change_is_an_error() {
         let mut rig = Rig::new();
         (1..4).for_each(|tid| rig.target(tid).unwrap());
-        let whole = fs::read(rig.changes()).unwrap();
-        let names = |found: Result<(Option<SavedState>, Vec<String>), PersistError>| {
+        let complete = fs::read(rig.changes()).unwrap();
+        let counts = |found: Result<(Option<SavedState>, Vec<String>), PersistError>| {
             let (state, warnings) = found.unwrap();
             (state.unwrap().targets.len(), warnings.len())
         };
-        assert_eq!(names(rig.load()), (3, 0));
-        let last = whole.iter().rposition(|b| *b == b'{').map(|_| {
-            let text = String::from_utf8_lossy(&whole);
+        assert_eq!(counts(rig.load()), (3, 0));
+        let last = complete.iter().rposition(|b| *b == b'{').map(|_| {
+            let text = String::from_utf8_lossy(&complete);
             text.rfind("{\"version\"").unwrap()
         });
-        for cut in last.unwrap() + 1..whole.len() {
-            fs::write(rig.changes(), &whole[..cut]).unwrap();
-            assert_eq!(names(rig.load()), (2, 1), "cut at {cut}");
+        for cut in last.unwrap() + 1..complete.len() {
+            fs::write(rig.changes(), &complete[..cut]).unwrap();
+            assert_eq!(counts(rig.load()), (2, 1), "cut at {cut}");
         }
         // The next change replaces the truncated one.
         let mut store = ConfigStore::new(rig.store.path()).unwrap();
         store.load(&mut Vec::new()).unwrap();
         rig.store = store;
         rig.target(4).unwrap();
-        assert_eq!(names(rig.load()), (3, 0));
-        let mut damaged = whole.clone();
-        let first = damaged.iter().position(|b| *b == b'{').unwrap();
-        damaged[first + 20] ^= 1;
-        fs::write(rig.changes(), &damaged).unwrap();
+        assert_eq!(counts(rig.load()), (3, 0));
+        let mut corrupt = complete.clone();
+        let first = corrupt.iter().position(|b| *b == b'{').unwrap();
+        corrupt[first + 20] ^= 1;
+        fs::write(rig.changes(), &corrupt).unwrap();
         assert!(rig.load().unwrap_err().to_string().contains("tgtd.0.changes: checksum mismatch"));
         // A log that belongs to another state is ignored.
-        fs::write(rig.changes(), [b"x", &whole[..]].concat()).unwrap();
-        assert_eq!(names(rig.load()), (1, 1));
+        fs::write(rig.changes(), [b"x", &complete[..]].concat()).unwrap();
+        assert_eq!(counts(rig.load()), (1, 1));
     }
 }

@@ -1,7 +1,7 @@
 //! Wraps the configuration store so that a change waits only a bounded time for a disk that may hang.
 //!
 //! Each write has exclusive use of the store, on a separate thread. If a write times out, its change is refused. When the disk
-//! responds again, the configuration that is actually in effect is written over it, and only then does the store become
+//! responds again, the configuration that is actually in effect is written to the file, and only then does the store become
 //! available. Until then, changes are refused immediately.
 
 use std::io;
@@ -10,7 +10,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, SyncSender, TryRecvErr
 use std::time::Duration;
 
 use super::PersistError;
-use super::store::{ConfigStore, refused};
+use super::store::{ConfigStore, io_failure};
 use target_control::{ControlState, PendingChange, SavedState};
 
 /// How long a change waits for the disk.
@@ -52,7 +52,7 @@ impl ConfigWriter {
         let path = store.path().to_owned();
         let (jobs, job_rx) = channel();
         let thread = task::detach("keeper", move || serve(&job_rx));
-        thread.map_err(|e| refused(&path, "start the writer thread", e))?;
+        thread.map_err(|e| io_failure(&path, "start the writer thread", e))?;
         Ok(ConfigWriter {
             path,
             wait,
@@ -75,7 +75,7 @@ impl ConfigWriter {
     /// Supplies the state that is in effect after a failed change was rolled back.
     pub fn record_rollback(&mut self, control: &ControlState) {
         if let Some(replacement_state) = self.replacement_state.take() {
-            // The thread is waiting for this, or it has exited and writes nothing more.
+            // The send fails only if the thread has exited, and then nothing more is written.
             let _ = replacement_state.send(control.saved_for_next_start());
         }
     }
@@ -85,10 +85,10 @@ impl ConfigWriter {
         plan: impl FnOnce(&ConfigStore) -> Option<StoreOperation>,
     ) -> Result<(), PersistError> {
         let timeout_error = |reason: String| {
-            refused(&self.path, "write the file", io::Error::new(io::ErrorKind::TimedOut, reason))
+            io_failure(&self.path, "write the file", io::Error::new(io::ErrorKind::TimedOut, reason))
         };
         let exited_error =
-            || refused(&self.path, "write the file", io::Error::other("the writer thread has exited"));
+            || io_failure(&self.path, "write the file", io::Error::other("the writer thread has exited"));
         if let StoreSlot::Writing(store_return) = &self.store_slot {
             match store_return.try_recv() {
                 Ok(store) => self.store_slot = StoreSlot::Idle(Box::new(store)),

@@ -83,7 +83,7 @@ impl Client {
         if to == LoginStage::FullFeature {
             // The first command of a session receives the power-on unit attention.
             self.start(&[0; 16], false, 0, &[])?;
-            self.ended()?;
+            self.wait_for_status()?;
         }
         Ok(Ok(()))
     }
@@ -105,11 +105,11 @@ impl Client {
         let mut bhs: Bhs = [0; BHS_LEN];
         request.encode(&mut bhs);
         self.send(&bhs, &[])?;
-        self.is_reset(limit)
+        self.wait_for_reset(limit)
     }
 
     /// Keeps waiting for the response to [`Client::reset_unit`].
-    pub fn is_reset(&mut self, limit: Duration) -> io::Result<bool> {
+    pub fn wait_for_reset(&mut self, limit: Duration) -> io::Result<bool> {
         self.stream.set_read_timeout(Some(limit))?;
         let response = self.receive();
         self.stream.set_read_timeout(None)?;
@@ -173,7 +173,7 @@ impl Client {
 
     /// Starts a write of `expected` bytes, but sends only `data`.
     pub fn write(&mut self, block: u32, expected: u32, data: &[u8]) -> io::Result<()> {
-        self.start(&transfer(0x2a, block, expected / BLOCK), false, expected, data)
+        self.start(&read_write_cdb(0x2a, block, expected / BLOCK), false, expected, data)
     }
 
     /// Uses EXTENDED COPY to copy the first `blocks` blocks of LUN 1 to the start of the LUN whose SCSI ID is `to`.
@@ -198,14 +198,14 @@ impl Client {
         let mut cdb = [0; 16];
         (cdb[0], cdb[1], cdb[8]) = (0x48, 0x81, 5);
         self.start(&cdb, false, 5, &[1, 0, 0, 1, 9])?;
-        self.ended()
+        self.wait_for_status()
     }
 
     /// Sends a command with all of its data to LUN 1, and retries after unit attentions. Returns the sense key and code, or
     /// `None` for GOOD.
-    pub fn refusal(&mut self, begin: &[u8], data: &[u8]) -> io::Result<Option<(u8, u8)>> {
+    pub fn execute_for_sense(&mut self, cdb_prefix: &[u8], data: &[u8]) -> io::Result<Option<(u8, u8)>> {
         let mut cdb = [0; 16];
-        cdb[..begin.len()].copy_from_slice(begin);
+        cdb[..cdb_prefix.len()].copy_from_slice(cdb_prefix);
         loop {
             self.start(&cdb, false, data.len() as u32, data)?;
             let (ResponsePdu::Scsi(end), sense) = self.receive()? else { panic!("no status") };
@@ -224,7 +224,7 @@ impl Client {
     }
 
     /// Waits for any command to complete, and returns its status.
-    pub fn ended(&mut self) -> io::Result<u8> {
+    pub fn wait_for_status(&mut self) -> io::Result<u8> {
         loop {
             let (response, _) = self.receive()?;
             match response {
@@ -247,7 +247,7 @@ impl Client {
 
     /// Starts a read.
     pub fn start_read(&mut self, block: u32, blocks: u32) -> io::Result<()> {
-        self.start(&transfer(0x28, block, blocks), true, blocks * BLOCK, &[])
+        self.start(&read_write_cdb(0x28, block, blocks), true, blocks * BLOCK, &[])
     }
 
     /// Waits until the first byte of a response has arrived.
@@ -272,13 +272,13 @@ impl Client {
 
     /// Reads a block, and returns the status.
     pub fn read(&mut self, block: u32) -> io::Result<u8> {
-        self.start(&transfer(0x28, block, 1), true, BLOCK, &[])?;
-        self.ended()
+        self.start(&read_write_cdb(0x28, block, 1), true, BLOCK, &[])?;
+        self.wait_for_status()
     }
 }
 
 /// READ(10) or WRITE(10).
-fn transfer(opcode: u8, block: u32, blocks: u32) -> [u8; 16] {
+fn read_write_cdb(opcode: u8, block: u32, blocks: u32) -> [u8; 16] {
     let mut cdb = [0; 16];
     cdb[0] = opcode;
     cdb[2..6].copy_from_slice(&block.to_be_bytes());

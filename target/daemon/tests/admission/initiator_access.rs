@@ -52,18 +52,18 @@ fn read_only_initiator_cannot_modify_data_or_restrict_others() {
         (&[0x1b, 0, 0, 0, 2], &[]),
     ];
     for (cdb, data) in commands {
-        assert_eq!(reader.refusal(cdb, data).unwrap(), PROTECTED, "{cdb:02x?}");
+        assert_eq!(reader.execute_for_sense(cdb, data).unwrap(), PROTECTED, "{cdb:02x?}");
     }
     assert_eq!(
-        reader.refusal(&[0x1b, 0, 0, 0, 1], &[]).unwrap(),
+        reader.execute_for_sense(&[0x1b, 0, 0, 0, 1], &[]).unwrap(),
         None,
         "a read-only initiator may send START UNIT"
     );
     assert!(reader.read(0).unwrap() == 0 && is_blank(&disk));
-    assert_eq!(writer.refusal(&WRITE, &DATA).unwrap(), None);
+    assert_eq!(writer.execute_for_sense(&WRITE, &DATA).unwrap(), None);
     map(&rig, 1, &format!("{READER} */ro"));
-    assert_eq!(writer.refusal(&WRITE, &DATA).unwrap(), PROTECTED);
-    assert_eq!(reader.refusal(&WRITE, &DATA).unwrap(), None);
+    assert_eq!(writer.execute_for_sense(&WRITE, &DATA).unwrap(), PROTECTED);
+    assert_eq!(reader.execute_for_sense(&WRITE, &DATA).unwrap(), None);
     rig.daemon.stop();
 }
 
@@ -84,12 +84,12 @@ fn xcopy_does_not_write_to_protected_hidden_or_unmapped_lun() {
     let mut client = log_in_to(&rig, TARGET, WEB1);
     let copy = |client: &mut Client, initiators: &str| {
         map(&rig, 2, initiators);
-        assert_eq!(client.refusal(&[0], &[]).unwrap(), None);
+        assert_eq!(client.execute_for_sense(&[0], &[]).unwrap(), None);
         client.copy("second", 8).unwrap();
     };
     for initiators in ["*/ro", READER] {
         copy(&mut client, initiators);
-        assert!(client.ended().unwrap() != 0 && is_blank(&disk), "{initiators}");
+        assert!(client.wait_for_status().unwrap() != 0 && is_blank(&disk), "{initiators}");
     }
     let stall = source.inject(Fault::whole_device(FaultScope::Reads, FaultEffect::Stall));
     copy(&mut client, "*");
@@ -99,10 +99,10 @@ fn xcopy_does_not_write_to_protected_hidden_or_unmapped_lun() {
     // The disk completes a stalled request when it receives the next one. The first of these commands receives a unit attention.
     client.start_test_unit_ready().unwrap();
     client.write(64, 512, &DATA).unwrap();
-    let ends = [(); 3].map(|()| client.ended().unwrap());
-    assert!(ends.iter().filter(|status| **status == 0).count() == 1 && is_blank(&disk), "{ends:?}");
+    let statuses = [(); 3].map(|()| client.wait_for_status().unwrap());
+    assert!(statuses.iter().filter(|status| **status == 0).count() == 1 && is_blank(&disk), "{statuses:?}");
     copy(&mut client, "*");
-    assert!(client.ended().unwrap() == 0 && !is_blank(&disk));
+    assert!(client.wait_for_status().unwrap() == 0 && !is_blank(&disk));
     rig.daemon.stop();
 }
 
@@ -117,10 +117,10 @@ fn queued_writes_of_read_only_initiator_fail_after_lun_is_unmapped() {
     (0..5).for_each(|n| reader.write(n, 512, &DATA).unwrap());
     // The rate limit does not delay this command, so its reply shows that the writes have arrived.
     reader.start_test_unit_ready().unwrap();
-    let before = (0..).take_while(|_| reader.ended().unwrap() != 0).count();
+    let before = (0..).take_while(|_| reader.wait_for_status().unwrap() != 0).count();
     map(&rig, 1, "none");
-    let ends: Vec<u8> = (before..5).map(|_| reader.ended().unwrap()).collect();
-    assert!(!ends.contains(&0) && is_blank(&disk), "{ends:?}");
+    let statuses: Vec<u8> = (before..5).map(|_| reader.wait_for_status().unwrap()).collect();
+    assert!(!statuses.contains(&0) && is_blank(&disk), "{statuses:?}");
     rig.daemon.stop();
 }
 

@@ -18,11 +18,18 @@ fn stalled_write_does_not_land_after_a_write_from_another_session() {
     let mut survivor = log_in_to(&rig, TARGET, &format!("{WEB1}.survivor"));
     survivor.write(1, 512, &[2; 512]).unwrap();
     survivor.write(100, 512, &[3; 512]).unwrap();
-    assert_eq!(survivor.ended().unwrap(), 0);
+    assert_eq!(survivor.wait_for_status().unwrap(), 0);
     disk.clear(stall);
     // The disk completes a request on the thread that submitted it.
     fenced.start_read(200, 1).unwrap();
-    assert_eq!([fenced.ended().unwrap(), fenced.ended().unwrap(), survivor.ended().unwrap()], [0; 3]);
+    assert_eq!(
+        [
+            fenced.wait_for_status().unwrap(),
+            fenced.wait_for_status().unwrap(),
+            survivor.wait_for_status().unwrap()
+        ],
+        [0; 3]
+    );
     let mut found = [0; 1024];
     disk.visible(0, &mut found);
     assert_eq!((found[0], found[512]), (1, 2));
@@ -39,7 +46,7 @@ fn delayed_writes_of_an_idle_initiator_complete_in_order() {
     let _other = log_in_to(&rig, TARGET, &format!("{WEB1}.other"));
     let mut client = log_in_to(&rig, TARGET, WEB1);
     (1..=3).for_each(|n| client.write(0, 512, &[n; 512]).unwrap());
-    assert_eq!([(); 3].map(|()| client.ended().unwrap()), [0; 3]);
+    assert_eq!([(); 3].map(|()| client.wait_for_status().unwrap()), [0; 3]);
     assert_eq!(BlockingDevice::open(Arc::new(disk)).unwrap().read(0, 512).unwrap()[0], 3);
     rig.daemon.stop();
 }

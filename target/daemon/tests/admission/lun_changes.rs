@@ -42,7 +42,7 @@ fn reset_waits_for_writes_received_through_another_target() {
     disk.clear(stall);
     // The disk completes a request on the thread that submitted it.
     let until = Instant::now() + TEST_TIMEOUT;
-    while !second.is_reset(Duration::from_millis(20)).unwrap() {
+    while !second.wait_for_reset(Duration::from_millis(20)).unwrap() {
         assert!(Instant::now() < until, "the reset timed out");
         // Ignore the result, because this read gets a unit attention or finds its session closed.
         let _ = log_in_to(&rig, TARGET, &format!("{WEB1}.poke")).read(100);
@@ -61,16 +61,16 @@ fn queued_writes_do_not_reach_replacement_backing_store() {
     (0..3).for_each(|n| client.write(n * 8, 4096, &[7; 4096]).unwrap());
     // The rate limit delays neither this command nor the first write.
     client.start_test_unit_ready().unwrap();
-    assert_eq!([client.ended().unwrap(), client.ended().unwrap()], [0, 0]);
+    assert_eq!([client.wait_for_status().unwrap(), client.wait_for_status().unwrap()], [0, 0]);
     rig.manage(1, (Mode::Device, Op::Update), 1, "online=0");
     (3..6).for_each(|n| client.write(n * 8, 4096, &[7; 4096]).unwrap());
     client.start_test_unit_ready().unwrap();
-    assert_ne!(client.ended().unwrap(), 0, "the LUN must be offline");
+    assert_ne!(client.wait_for_status().unwrap(), 0, "the LUN must be offline");
     rig.manage(1, (Mode::Device, Op::Update), 1, "path=new");
-    let ends: Vec<u8> = (0..5).map(|_| client.ended().unwrap()).collect();
+    let statuses: Vec<u8> = (0..5).map(|_| client.wait_for_status().unwrap()).collect();
     let found = BlockingDevice::open(Arc::new(new)).unwrap().read(0, 24576).unwrap();
-    assert!(found.iter().all(|&b| b == 0), "{ends:?}");
-    assert_ne!(ends[4], 0, "a write that reached no backing store must fail");
+    assert!(found.iter().all(|&b| b == 0), "{statuses:?}");
+    assert_ne!(statuses[4], 0, "a write that reached no backing store must fail");
     rig.daemon.stop();
 }
 
@@ -94,7 +94,7 @@ fn xcopy_does_not_continue_on_replacement_backing_store() {
     rig.manage(1, (Mode::Device, Op::Update), 2, "scsi_id=second");
     let mut client = log_in_to(&rig, TARGET, WEB1);
     client.copy("second", 8).unwrap();
-    assert_eq!(client.ended().unwrap(), 0, "an undisturbed copy must succeed");
+    assert_eq!(client.wait_for_status().unwrap(), 0, "an undisturbed copy must succeed");
     let stall = source.inject(Fault::whole_device(FaultScope::Reads, FaultEffect::Stall));
     client.copy("second", 8).unwrap();
     wait_for("a stalled request", || !source.in_flight().is_empty());
@@ -106,7 +106,7 @@ fn xcopy_does_not_continue_on_replacement_backing_store() {
     source.clear(stall);
     // The disk completes the copy's read when that thread submits another request.
     client.read(0).unwrap();
-    client.ended().unwrap();
+    client.wait_for_status().unwrap();
     let found = BlockingDevice::open(Arc::new(new)).unwrap().read(0, 4096).unwrap();
     assert!(found.iter().all(|&b| b == 0), "data for the old backing store was written to the new one");
     rig.daemon.stop();
@@ -150,7 +150,7 @@ fn backing_store_is_flushed_before_lun_releases_it() {
     let write = || {
         let mut client = log_in_to(&rig, TARGET, WEB1);
         client.write(0, 4096, &[7; 4096]).unwrap();
-        assert_eq!(client.ended().unwrap(), 0);
+        assert_eq!(client.wait_for_status().unwrap(), 0);
         assert!(disk.unflushed_blocks() > 0);
     };
     write();
@@ -173,7 +173,7 @@ fn lun_with_a_fenced_backing_store_is_reported_until_it_is_deleted() {
     rig.target(1, NAME, "gated");
     let is_reported = || health::verdict().problems().any(|problem| problem.to_string().contains(NAME));
     let mut client = log_in_to(&rig, NAME, WEB1);
-    let mut write = || client.write(0, 512, &[1; 512]).and_then(|()| client.ended()).unwrap();
+    let mut write = || client.write(0, 512, &[1; 512]).and_then(|()| client.wait_for_status()).unwrap();
     assert!(write() == 0 && !is_reported());
     assert!(gate.set(block::GateState::Fenced { epoch: 1 }));
     assert!(gate.set(block::GateState::Open { epoch: 2 }));

@@ -109,14 +109,15 @@ fn fenced() -> LoginRejected {
 }
 
 /// Writes until the connection fails, with 32 commands in flight. Each write contains a different number.
-fn write_without_pause(mut client: Client, written: &AtomicU64) {
+fn write_continuously(mut client: Client, written: &AtomicU64) {
     // Start with a write whose remaining data never arrives.
     if client.write(0, 64 * BLOCK, &[0xee; 4096]).is_err() {
         return;
     }
     for n in 1u32.. {
         let data = u64::from(n).to_be_bytes().repeat(512);
-        if client.write((n * 8) % 2000, 4096, &data).is_err() || (n > 32 && client.ended().is_err()) {
+        if client.write((n * 8) % 2000, 4096, &data).is_err() || (n > 32 && client.wait_for_status().is_err())
+        {
             return;
         }
         written.store(u64::from(n), Ordering::Release);
@@ -129,7 +130,7 @@ fn fenced_incarnation_cannot_write_after_fence_is_confirmed() {
     let disk = dir.path().join("disk");
     std::fs::File::create(&disk).unwrap().set_len(MIB).unwrap();
     let rig = Rig::start(dir.path(), &Arc::default());
-    // A stopped daemon's remains in this process keep the file open, and the test's second daemon must still be able to use it.
+    // The stopped daemon's leftover threads keep the file open, so allow the second daemon to open it too.
     rig.configure(&format!("{},bsopts=allow-in-use", disk.display()));
     let admission = rig.daemon.admission();
     let written = [AtomicU64::new(0), AtomicU64::new(0)];
@@ -138,7 +139,7 @@ fn fenced_incarnation_cannot_write_after_fence_is_confirmed() {
             // Different initiator names give each client its own session.
             let name = format!("{WEB1}.{}", incarnation.replace('/', "."));
             let client = Client::login(rig.at, &name, Some(&node(incarnation))).unwrap().unwrap();
-            s.spawn(move || write_without_pause(client, written));
+            s.spawn(move || write_continuously(client, written));
         }
         let mut other = rig.login("5/1/1").unwrap();
         while written.iter().any(|w| w.load(Ordering::Acquire) < 500) {

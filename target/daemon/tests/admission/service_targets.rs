@@ -48,14 +48,17 @@ fn logins_are_deferred_before_target_opens_and_after_it_closes() {
     let dir = tempfile::tempdir().unwrap();
     let (rig, services, lease) = rig(dir.path(), Arc::new(NullDevice::new(MIB, BLOCK)));
     rig.manage(1, (Mode::Target, Op::New), 0, "targetname=iqn.2001-04.com.example:other");
-    let serve = |what: ServiceTargetOp| rig.daemon.handle().serve(TARGET, &what).unwrap();
+    let serve = |operation: ServiceTargetOp| rig.daemon.handle().serve(TARGET, &operation).unwrap();
     for step in [target(Vec::new()), ensure_lun(), ServiceTargetOp::Open] {
         assert_eq!(rig.login("4/1/1").err(), service_unavailable(), "before {step:?}");
         serve(step);
     }
     let mut client = rig.login("4/1/1").unwrap();
     assert_eq!(client.read(0).unwrap(), 0);
-    assert_eq!(services.connections(TARGET).iter().map(|ends| ends.0).collect::<Vec<_>>(), [rig.at]);
+    assert_eq!(
+        services.connections(TARGET).iter().map(|addresses| addresses.0).collect::<Vec<_>>(),
+        [rig.at]
+    );
     lease.0.store(false, Ordering::Release);
     assert_eq!(
         rig.login("4/1/1").err(),
@@ -76,17 +79,17 @@ fn service_target_is_reachable_only_on_its_own_portals() {
     let dir = tempfile::tempdir().unwrap();
     let (rig, ..) = rig(dir.path(), Arc::new(NullDevice::new(MIB, BLOCK)));
     let taken = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, reserve_port())).unwrap();
-    let (own, daemon) = (taken.local_addr().unwrap(), rig.daemon.handle());
-    assert!(daemon.serve(TARGET, &target(vec![own])).unwrap_err().detail.contains(&own.to_string()));
+    let (portal, daemon) = (taken.local_addr().unwrap(), rig.daemon.handle());
+    assert!(daemon.serve(TARGET, &target(vec![portal])).unwrap_err().detail.contains(&portal.to_string()));
     assert!(daemon.service_targets().is_empty());
     drop(taken);
-    [target(vec![own]), ensure_lun(), ServiceTargetOp::Open]
+    [target(vec![portal]), ensure_lun(), ServiceTargetOp::Open]
         .iter()
         .for_each(|step| daemon.serve(TARGET, step).unwrap());
     assert_eq!(rig.login("4/1/1").err(), service_unavailable());
-    assert_eq!(Client::login(own, WEB1, None).unwrap().unwrap().read(0).unwrap(), 0);
+    assert_eq!(Client::login(portal, WEB1, None).unwrap().unwrap().read(0).unwrap(), 0);
     daemon.serve(TARGET, &ServiceTargetOp::NoTarget).unwrap();
-    assert!(Client::login(own, WEB1, None).is_err());
+    assert!(Client::login(portal, WEB1, None).is_err());
     rig.daemon.stop();
 }
 

@@ -54,8 +54,8 @@ fn migrated_session_can_be_reinstated_and_fenced() {
     rig.configure("heavy");
     // Connections are assigned to the reactors round-robin.
     let [mut one, _idle, mut two] = ["one", "idle", "two"].map(|name| login(&rig, name));
-    let seen = || threads.lock().unwrap().len();
-    assert_eq!((one.read(0).unwrap(), two.read(0).unwrap(), seen()), (0, 0, 1));
+    let thread_count = || threads.lock().unwrap().len();
+    assert_eq!((one.read(0).unwrap(), two.read(0).unwrap(), thread_count()), (0, 0, 1));
     let is_finished = AtomicBool::new(false);
     std::thread::scope(|scope| {
         for (block, client) in (0..).zip([&mut one, &mut two]) {
@@ -63,19 +63,19 @@ fn migrated_session_can_be_reinstated_and_fenced() {
             scope.spawn(move || {
                 for round in (0..=255).cycle().take_while(|_| !is_finished.load(Ordering::Acquire)) {
                     client.write(block, BLOCK, &[round; BLOCK as usize]).unwrap();
-                    assert_eq!(client.ended().unwrap(), 0);
+                    assert_eq!(client.wait_for_status().unwrap(), 0);
                     client.start_read(block, 1).unwrap();
                     assert_eq!(client.data().unwrap(), [round; BLOCK as usize]);
                 }
             });
         }
-        let begun = Instant::now();
-        while seen() < 2 && begun.elapsed() < TEST_TIMEOUT {
+        let started = Instant::now();
+        while thread_count() < 2 && started.elapsed() < TEST_TIMEOUT {
             std::thread::sleep(Duration::from_millis(20));
         }
         is_finished.store(true, Ordering::Release);
     });
-    assert_eq!(seen(), 2);
+    assert_eq!(thread_count(), 2);
     let mut again = ["one", "two"].map(|name| login(&rig, name));
     assert!(one.read(0).is_err() && two.read(0).is_err(), "the old sessions must be closed");
     assert!(again.iter_mut().all(|client| client.read(0).unwrap() == 0));
@@ -85,7 +85,7 @@ fn migrated_session_can_be_reinstated_and_fenced() {
 
 /// Exports a file from `dir`. Returns the daemon, a client that accepts long PDUs and has already read once, and the file's
 /// contents.
-fn lending(dir: &Path, options: &str) -> (Rig, Client, Vec<u8>) {
+fn export_file(dir: &Path, options: &str) -> (Rig, Client, Vec<u8>) {
     let data: Vec<u8> = (0..32u32 << 20).map(|i| (i.wrapping_mul(0x9e37_79b9) >> 25) as u8).collect();
     std::fs::write(dir.join("disk"), &data).unwrap();
     let rig = Rig::start(dir, &Arc::default());
@@ -103,7 +103,7 @@ fn lending(dir: &Path, options: &str) -> (Rig, Client, Vec<u8>) {
 #[test]
 fn full_window_of_zero_copy_reads_reaches_slow_reader() {
     for dir in [tempfile::tempdir().unwrap(), tempfile::tempdir_in("/dev/shm").unwrap()] {
-        let (_rig, mut client, data) = lending(dir.path(), ",bsopts=zero-copy");
+        let (_rig, mut client, data) = export_file(dir.path(), ",bsopts=zero-copy");
         let mut expected: HashSet<&[u8]> = (0..128).map(|n| &data[n * 499 * 512..][..501 * 512]).collect();
         (0..128).for_each(|n| client.start_read(n * 499, 501).unwrap());
         (0..128).for_each(|_| assert!(expected.remove(&client.data().unwrap()[..])));
@@ -112,27 +112,27 @@ fn full_window_of_zero_copy_reads_reaches_slow_reader() {
 
 #[test]
 fn later_write_affects_in_flight_read_only_with_zero_copy() {
-    for (options, is_lent) in [("", false), (",bsopts=zero-copy", true)] {
+    for (options, is_zero_copy) in [("", false), (",bsopts=zero-copy", true)] {
         let dir = tempfile::tempdir_in("/dev/shm").unwrap();
-        let (_rig, mut client, data) = lending(dir.path(), options);
+        let (_rig, mut client, data) = export_file(dir.path(), options);
         client.start_read(0, 512).unwrap();
         client.wait_for_input().unwrap();
         let file = std::fs::File::options().write(true).open(dir.path().join("disk")).unwrap();
         std::os::unix::fs::FileExt::write_all_at(&file, &[0xff; 512], 511 * 512).unwrap();
-        assert_eq!(client.data().unwrap() != data[..512 * 512], is_lent);
+        assert_eq!(client.data().unwrap() != data[..512 * 512], is_zero_copy);
     }
 }
 
 #[test]
 fn no_read_overtakes_an_ordered_write() {
     let dir = tempfile::tempdir().unwrap();
-    let (_rig, mut client, _) = lending(dir.path(), "");
+    let (_rig, mut client, _) = export_file(dir.path(), "");
     for round in 0..40 {
         client.attribute = iscsi::pdu::TaskAttribute::Ordered;
         client.write(0, BLOCK, &[round; BLOCK as usize]).unwrap();
         client.attribute = iscsi::pdu::TaskAttribute::Simple;
         client.start_read(0, 1).unwrap();
-        assert_eq!(client.ended().unwrap(), 0);
+        assert_eq!(client.wait_for_status().unwrap(), 0);
         assert_eq!(client.data().unwrap(), [round; BLOCK as usize]);
     }
 }

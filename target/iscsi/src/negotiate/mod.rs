@@ -11,7 +11,7 @@
 //! stage. A target must not complete the login until [`Negotiator::is_complete`] is true.
 //!
 //! Invariants:
-//! * A key is negotiated only once per login. A second time is an error (RFC 7143 6.3).
+//! * A key is negotiated only once per login. Negotiating it again is an error (RFC 7143 6.3).
 //! * An inadmissible proposal is answered with `Reject`, and the value is unchanged. An inadmissible declaration or answer, or a
 //!   key from the wrong side or in the wrong stage, is an error that ends the login.
 //! * The agreed FirstBurstLength never exceeds MaxBurstLength, whichever order they arrive in.
@@ -256,7 +256,7 @@ impl Negotiator {
             for (name, value) in text.iter() {
                 let Some(key) = Key::parse(name) else {
                     if pass == 1 {
-                        self.unknown(name, value, out);
+                        self.answer_unknown_key(name, value, out);
                     }
                     continue;
                 };
@@ -287,9 +287,9 @@ impl Negotiator {
         Ok(())
     }
 
-    /// Answers an unknown key, including X- keys, with NotUnderstood (RFC 7143 6.2). An answer is not answered, which would loop
-    /// forever.
-    fn unknown(&self, name: &str, value: &str, out: &mut TextWriter) {
+    /// Answers an unknown key, including X- keys, with NotUnderstood (RFC 7143 6.2). A reserved value is itself an answer, and
+    /// replying to it would loop forever.
+    fn answer_unknown_key(&self, name: &str, value: &str, out: &mut TextWriter) {
         if !RESERVED_VALUES.contains(&value) {
             out.pair(name, NOT_UNDERSTOOD);
         }
@@ -518,7 +518,7 @@ impl Negotiator {
             let wanted = match self.role {
                 // Only newer targets know these keys, so propose them only if they change something.
                 Role::Initiator if matches!(key, Key::TaskReporting | Key::ProtocolLevel) => {
-                    self.differs(key)
+                    self.differs_from_default(key)
                 }
                 Role::Initiator => true,
                 Role::Target => self.must_propose(key),

@@ -37,9 +37,9 @@ impl Negotiator {
     /// The answer to the proposal `text`.
     pub(super) fn combine(&self, key: Key, text: &str) -> ProposalOutcome {
         if key.rule() == NegotiationRule::List {
-            return self.pick(key, text);
+            return self.select_from_list(key, text);
         }
-        let Some(ours) = self.limit(key) else { return ProposalOutcome::Inadmissible };
+        let Some(ours) = self.local_value(key) else { return ProposalOutcome::Inadmissible };
         let result = match key.rule() {
             NegotiationRule::And => value::boolean(text).map(|theirs| u32::from(theirs && ours != 0)),
             NegotiationRule::Or => value::boolean(text).map(|theirs| u32::from(theirs || ours != 0)),
@@ -51,7 +51,7 @@ impl Negotiator {
     }
 
     /// This side's value. FirstBurstLength is capped at the MaxBurstLength agreed so far.
-    fn limit(&self, key: Key) -> Option<u32> {
+    fn local_value(&self, key: Key) -> Option<u32> {
         let ours = self.settings.effective_value(key)?;
         Some(if key == Key::FirstBurstLength { ours.min(self.session.max_burst_len) } else { ours })
     }
@@ -59,13 +59,13 @@ impl Negotiator {
     /// The value that this side proposes. An initiator proposes both burst lengths together, so the MaxBurstLength agreed so far
     /// does not cap FirstBurstLength.
     fn proposed(&self, key: Key) -> Option<u32> {
-        if self.role == Role::Initiator { self.settings.effective_value(key) } else { self.limit(key) }
+        if self.role == Role::Initiator { self.settings.effective_value(key) } else { self.local_value(key) }
     }
 
     /// Picks the first element of the proposer's list that this side accepts, skipping unknown ones (RFC 7143 6.2.1).
-    fn pick(&self, key: Key, text: &str) -> ProposalOutcome {
+    fn select_from_list(&self, key: Key, text: &str) -> ProposalOutcome {
         let Some(mut elements) = value::list(text) else { return ProposalOutcome::Inadmissible };
-        let found = elements.find_map(|element| self.listed(key, element));
+        let found = elements.find_map(|element| self.accepted_element(key, element));
         match found {
             Some(agreed) => ProposalOutcome::Agreed(agreed),
             None if self.must_propose(key) => ProposalOutcome::Impossible,
@@ -74,7 +74,7 @@ impl Negotiator {
     }
 
     /// Parses a list element, if this side accepts it.
-    fn listed(&self, key: Key, element: &str) -> Option<NegotiatedValue> {
+    fn accepted_element(&self, key: Key, element: &str) -> Option<NegotiatedValue> {
         match key {
             Key::TaskReporting => {
                 let reporting = element.parse().ok()?;
@@ -97,7 +97,7 @@ impl Negotiator {
     /// The agreed value, if the peer's answer is consistent with this side's proposal.
     pub(super) fn validate_reply(&self, key: Key, text: &str) -> Option<NegotiatedValue> {
         if key.rule() == NegotiationRule::List {
-            return self.listed(key, text);
+            return self.accepted_element(key, text);
         }
         let ours = self.proposed(key)?;
         let n = match key.rule() {
@@ -138,7 +138,7 @@ impl Negotiator {
             (Key::HeaderDigest, _) => !self.settings.header_digest.contains(&self.connection.header_digest),
             (Key::DataDigest, _) => !self.settings.data_digest.contains(&self.connection.data_digest),
             (_, rule) => {
-                let (Some(ours), Some(current)) = (self.limit(key), self.session.get(key)) else {
+                let (Some(ours), Some(current)) = (self.local_value(key), self.session.get(key)) else {
                     return false;
                 };
                 match rule {
@@ -161,7 +161,7 @@ impl Negotiator {
     }
 
     /// Whether this side wants a value other than the default.
-    pub(super) fn differs(&self, key: Key) -> bool {
+    pub(super) fn differs_from_default(&self, key: Key) -> bool {
         match key {
             Key::TaskReporting => self.settings.task_reporting != [SessionParams::default().task_reporting],
             Key::HeaderDigest | Key::DataDigest => {

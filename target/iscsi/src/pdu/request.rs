@@ -27,7 +27,7 @@ impl RequestPdu {
     pub fn parse(bhs: &Bhs) -> Result<RequestPdu, PduError> {
         let r = BhsReader::new(bhs)?;
         if r.opcode != Opcode::ScsiCommand && r.opcode.is_request() {
-            r.no_ahs()?;
+            r.require_no_ahs()?;
         }
         match r.opcode {
             Opcode::NopOut => NopOut::read(&r).map(RequestPdu::NopOut),
@@ -92,7 +92,7 @@ pub struct NopOut {
 
 impl NopOut {
     fn read(r: &BhsReader<'_>) -> Result<Self, PduError> {
-        r.must_be_final()?;
+        r.require_final()?;
         let itt = r.tag(16);
         if itt.is_reserved() && !r.immediate() {
             return r.invalid_field("a NOP-Out without an Initiator Task Tag must be immediate");
@@ -235,8 +235,8 @@ pub struct TmfRequest {
 
 impl TmfRequest {
     fn read(r: &BhsReader<'_>) -> Result<Self, PduError> {
-        r.must_be_final()?;
-        r.no_data()?;
+        r.require_final()?;
+        r.require_no_data()?;
         let itt = r.tag(16);
         if itt.is_reserved() {
             return r.invalid_field("the Initiator Task Tag must not be 0xffffffff");
@@ -460,8 +460,8 @@ pub struct LogoutRequest {
 
 impl LogoutRequest {
     fn read(r: &BhsReader<'_>) -> Result<Self, PduError> {
-        r.must_be_final()?;
-        r.no_data()?;
+        r.require_final()?;
+        r.require_no_data()?;
         let itt = r.tag(16);
         if itt.is_reserved() {
             return r.invalid_field("the Initiator Task Tag must not be 0xffffffff");
@@ -508,8 +508,8 @@ pub struct Snack {
 
 impl Snack {
     fn read(r: &BhsReader<'_>) -> Result<Self, PduError> {
-        r.must_be_final()?;
-        r.no_data()?;
+        r.require_final()?;
+        r.require_no_data()?;
         Ok(Snack {
             kind: SnackType::from_code(r.u8(1) & 0x0f),
             lun: r.lun(),

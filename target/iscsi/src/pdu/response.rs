@@ -40,7 +40,7 @@ impl ResponsePdu {
         if r.opcode.is_request() {
             return Err(PduError::WrongDirection(r.opcode));
         }
-        r.no_ahs()?;
+        r.require_no_ahs()?;
         match r.opcode {
             Opcode::NopIn => NopIn::read(&r).map(ResponsePdu::NopIn),
             Opcode::ScsiResponse => ScsiResponse::read(&r).map(ResponsePdu::Scsi),
@@ -156,7 +156,7 @@ pub struct NopIn {
 
 impl NopIn {
     fn read(r: &BhsReader<'_>) -> Result<Self, PduError> {
-        r.must_be_final()?;
+        r.require_final()?;
         Ok(NopIn {
             lun: r.lun(),
             itt: r.tag(16),
@@ -202,7 +202,7 @@ pub struct ScsiResponse {
 
 impl ScsiResponse {
     fn read(r: &BhsReader<'_>) -> Result<Self, PduError> {
-        r.must_be_final()?;
+        r.require_final()?;
         Ok(ScsiResponse {
             response: ScsiResponseCode::from_code(r.u8(2)),
             status: r.u8(3),
@@ -247,8 +247,8 @@ pub struct TmfResponsePdu {
 
 impl TmfResponsePdu {
     fn read(r: &BhsReader<'_>) -> Result<Self, PduError> {
-        r.must_be_final()?;
-        r.no_data()?;
+        r.require_final()?;
+        r.require_no_data()?;
         Ok(TmfResponsePdu {
             response: TmfResponse::from_code(r.u8(2)),
             itt: r.tag(16),
@@ -474,8 +474,8 @@ pub struct LogoutResponsePdu {
 
 impl LogoutResponsePdu {
     fn read(r: &BhsReader<'_>) -> Result<Self, PduError> {
-        r.must_be_final()?;
-        r.no_data()?;
+        r.require_final()?;
+        r.require_no_data()?;
         Ok(LogoutResponsePdu {
             response: LogoutResponse::from_code(r.u8(2)),
             itt: r.tag(16),
@@ -517,8 +517,8 @@ pub struct R2t {
 
 impl R2t {
     fn read(r: &BhsReader<'_>) -> Result<Self, PduError> {
-        r.must_be_final()?;
-        r.no_data()?;
+        r.require_final()?;
+        r.require_no_data()?;
         let (ttt, desired_len) = (r.tag(20), r.u32(44));
         if ttt.is_reserved() {
             return r.invalid_field("the Target Transfer Tag must not be 0xffffffff");
@@ -573,7 +573,7 @@ pub struct AsyncMessage {
 
 impl AsyncMessage {
     fn read(r: &BhsReader<'_>) -> Result<Self, PduError> {
-        r.must_be_final()?;
+        r.require_final()?;
         Ok(AsyncMessage {
             event: AsyncEvent::from_code(r.u8(36)),
             vendor_code: r.u8(37),
@@ -616,7 +616,7 @@ pub struct Reject {
 
 impl Reject {
     fn read(r: &BhsReader<'_>) -> Result<Self, PduError> {
-        r.must_be_final()?;
+        r.require_final()?;
         Ok(Reject {
             reason: RejectReason::from_code(r.u8(2)),
             sn: TargetSequenceNumbers::read(r),

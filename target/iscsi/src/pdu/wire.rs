@@ -92,7 +92,7 @@ impl<'a> BhsReader<'a> {
         (u64::from(self.u32(8)) << 32) | u64::from(self.u32(12))
     }
 
-    pub(super) fn no_ahs(&self) -> Result<(), PduError> {
+    pub(super) fn require_no_ahs(&self) -> Result<(), PduError> {
         if self.bhs[4] != 0 {
             return self.invalid_field(
                 "TotalAHSLength must be 0: only a SCSI Command has additional header segments",
@@ -101,14 +101,14 @@ impl<'a> BhsReader<'a> {
         Ok(())
     }
 
-    pub(super) fn no_data(&self) -> Result<(), PduError> {
+    pub(super) fn require_no_data(&self) -> Result<(), PduError> {
         if self.data_len() != 0 {
             return self.invalid_field("DataSegmentLength must be 0: this PDU has no data segment");
         }
         Ok(())
     }
 
-    pub(super) fn must_be_final(&self) -> Result<(), PduError> {
+    pub(super) fn require_final(&self) -> Result<(), PduError> {
         if !self.flag(0x80) {
             return self.invalid_field("bit 7 of byte 1 (final) must be 1");
         }

@@ -17,12 +17,12 @@ use std::ops::Range;
 
 use base::limits::{TEXT_BYTES_MAX, TEXT_KEYS_MAX};
 
-/// The longest key name, bytes (RFC 7143 6.1).
+/// Maximum length of a key name, in bytes (RFC 7143 6.1).
 pub const KEY_BYTES_MAX: usize = 63;
-/// The longest simple value, bytes (RFC 7143 6.1).
+/// Maximum length of a simple value, in bytes (RFC 7143 6.1).
 pub const VALUE_BYTES_MAX: usize = 255;
-/// Maximum text length of a list or a large binary value. 1024 bytes need 2050 in hexadecimal, and a list is limited to the text
-/// size that every implementation must accept (RFC 7143 6.1).
+/// Maximum text length of a list or a large binary value. A 1024-byte value needs 2050 characters in hexadecimal, and a list is
+/// limited to the text size that every implementation must accept (RFC 7143 6.1).
 pub const LONG_VALUE_BYTES_MAX: usize = 8192;
 
 /// Limits on received text.

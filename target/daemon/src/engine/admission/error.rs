@@ -15,7 +15,7 @@ const REPORTED_LUNS_MAX: usize = 8;
 /// Why fencing or unfencing a node failed, or has not finished yet.
 #[derive(Debug, thiserror::Error)]
 pub enum FenceError {
-    /// The table of fenced nodes does not accept the request.
+    /// The table of fenced nodes rejected the request.
     #[error(transparent)]
     Table(#[from] FenceTableError),
     /// The other members of the target's cluster do not enforce the fence yet.
@@ -24,7 +24,7 @@ pub enum FenceError {
     /// The cluster's replicated fence table cannot be written.
     #[error(transparent)]
     ReplicatedTable(#[from] StateError),
-    /// The target has shut down, so it is unknown what it had in flight.
+    /// The target has shut down, so its commands in flight are unknown.
     #[error("the target has shut down")]
     ShutDown,
     /// A worker exited without replying.

@@ -12,8 +12,8 @@
 //!
 //! - A fence is not confirmed while any of the node's commands may still change a backing store, either in this daemon or in a
 //!   killed previous one.
-//! - A confirmed fence survives a restart and a power failure. An unreadable state file is an error at startup, and never admits
-//!   anyone.
+//! - A confirmed fence survives a restart and a power failure. An unreadable state file is an error at startup, so it never
+//!   causes a fenced node to be admitted.
 //! - If a LUN of this target can move to another node, a fence is confirmed only after all members of the target's cluster
 //!   enforce it too.
 
@@ -43,14 +43,14 @@ const ENFORCE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long an unfence waits for the other members, which apply it later if they miss it.
 const UNFENCE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// One thread's progress in enforcing a fence.
+/// One worker's progress in enforcing a fence.
 #[derive(Debug, Default)]
 pub(crate) struct FenceProgress {
     /// The number of the fenced node's sessions that were found.
     pub sessions: usize,
     /// The number of those sessions' commands.
     pub commands: usize,
-    /// Whether all of them have ended.
+    /// Whether all of those sessions and commands have ended.
     pub is_drained: bool,
     /// The LUNs that still have commands running.
     pub busy_luns: Vec<String>,
@@ -69,43 +69,43 @@ impl Admission {
         Admission { admission_store: Arc::clone(&shared.admission), shared: Arc::downgrade(shared) }
     }
 
-    /// Fences a node: all of its incarnations up to `last`, and the named initiators if they name no incarnation.
+    /// Fences a node: all of its incarnations up to `last`, and those of `initiators` that log in without an incarnation.
     ///
     /// From now on their logins are refused, including those in progress, and their sessions are ended. The call succeeds once
     /// the fence is durable and all of their commands that could touch a backing store have ended. That includes I/O in the
-    /// kernel, copies between LUNs, and background work that outlives its command. A sanitize or format operation of theirs is
-    /// abandoned, and the LUN reports that to all initiators.
+    /// kernel, copies between LUNs, and background work that outlives its command. A sanitize or format operation that they
+    /// started is abandoned, and the LUN reports that to all initiators.
     ///
     /// After `limit`, the call fails with an error that names the LUNs with unfinished commands. The logins stay refused, and
     /// calling again resumes the wait. Any number of nodes may be fenced concurrently, and fencing a node again is harmless.
     ///
-    /// The node's persistent reservations and registrations are left unchanged. They belong to the nexus, and preempting them is
-    /// up to their users (fence_scsi).
+    /// The node's persistent reservations and registrations are left unchanged. They belong to the nexus, and tools such as
+    /// fence_scsi preempt them.
     pub fn close(
         &self,
         last: &NodeIncarnation,
         initiators: &[String],
         limit: Duration,
     ) -> Result<(), FenceError> {
-        let began = Instant::now();
+        let started = Instant::now();
         let mut fence = FenceParams::new(last, initiators)?;
         let table_write = self.admission_store.close(&mut fence)?;
         let ledger = self.ledger_store();
         let broadcast =
             ledger.as_ref().map(|ledger| ledger.broadcast_fence(FenceChange::Close(fence.entry())));
         let fence = Arc::new(fence);
-        let progress = self.drain(&fence, began + limit)?;
-        table_write.wait(began + limit)?;
-        self.admission_store.wait_for_predecessor(began + limit)?;
+        let progress = self.drain(&fence, started + limit)?;
+        table_write.wait(started + limit)?;
+        self.admission_store.wait_for_predecessor(started + limit)?;
         if let Some((ledger, confirmation)) = ledger.zip(broadcast.transpose()?.flatten()) {
-            ledger.await_fence(&confirmation, began + limit)?;
+            ledger.await_fence(&confirmation, started + limit)?;
         }
         tracing::info!(
             node = %last.node,
             cluster = %last.cluster,
             sessions_closed = progress.sessions,
             commands_drained = progress.commands,
-            elapsed_ms = %began.elapsed().as_millis(),
+            elapsed_ms = %started.elapsed().as_millis(),
             "fenced a node"
         );
         Ok(())
@@ -131,11 +131,11 @@ impl Admission {
     /// if the target has shut down.
     pub(crate) fn enforce(&self, entries: &[FenceEntry]) -> Result<(), FenceError> {
         let until = Instant::now() + ENFORCE_TIMEOUT;
-        let Some(stored) = self.admission_store.add(entries) else { return Ok(()) };
+        let Some(table_write) = self.admission_store.add(entries) else { return Ok(()) };
         for fence in entries.iter().flat_map(|entry| entry.closed.fence_requests()) {
             self.drain(&Arc::new(fence), until)?;
         }
-        stored.wait(until)?;
+        table_write.wait(until)?;
         self.admission_store.wait_for_predecessor(until)
     }
 
@@ -157,7 +157,7 @@ impl Admission {
         ))
     }
 
-    /// All nodes that are or were fenced.
+    /// All nodes that are fenced now or were fenced before.
     pub fn closed(&self) -> Vec<FencedNode> {
         self.admission_store.closed()
     }
@@ -169,19 +169,19 @@ impl Admission {
 
     /// Ends the fenced node's sessions and commands on all threads, and returns how many there were.
     fn drain(&self, fence: &Arc<FenceParams>, until: Instant) -> Result<FenceProgress, FenceError> {
-        let mut first = None;
-        let mut pause = DRAIN_POLL_BACKOFF.0;
+        let mut first_progress = None;
+        let mut poll_interval = DRAIN_POLL_BACKOFF.0;
         loop {
             let progress = self.sweep(fence, until)?;
             if progress.is_drained {
-                return Ok(first.unwrap_or(progress));
+                return Ok(first_progress.unwrap_or(progress));
             }
             if Instant::now() >= until {
                 return Err(FenceError::CommandsInFlight(fence.last.clone(), progress.busy_luns));
             }
-            first.get_or_insert(progress);
-            std::thread::sleep(pause.min(until.saturating_duration_since(Instant::now())));
-            pause = (pause * 2).min(DRAIN_POLL_BACKOFF.1);
+            first_progress.get_or_insert(progress);
+            std::thread::sleep(poll_interval.min(until.saturating_duration_since(Instant::now())));
+            poll_interval = (poll_interval * 2).min(DRAIN_POLL_BACKOFF.1);
         }
     }
 
@@ -193,8 +193,7 @@ impl Admission {
             sync_channel(mailboxes.len().max(1));
         let broadcast_guard = shared.broadcast_lock();
         for (index, mailbox) in mailboxes.iter().enumerate() {
-            let mut message =
-                WorkerMessage::Fence { closing: Arc::clone(fence), index, reply: reply.clone() };
+            let mut message = WorkerMessage::Fence { fence: Arc::clone(fence), index, reply: reply.clone() };
             while let Err(full) = mailbox.send(message) {
                 if !mailbox.is_open() {
                     return Err(FenceError::ShutDown);
@@ -211,7 +210,7 @@ impl Admission {
         }
         drop((reply, broadcast_guard));
         let mut pending_workers: Vec<usize> = (0..mailboxes.len()).collect();
-        let mut all = FenceProgress { is_drained: true, ..FenceProgress::default() };
+        let mut total = FenceProgress { is_drained: true, ..FenceProgress::default() };
         while !pending_workers.is_empty() {
             // A thread replies within one loop iteration unless a backing store blocks it, so allow a moment even after the
             // deadline.
@@ -219,18 +218,18 @@ impl Admission {
             match replies.recv_timeout(timeout) {
                 Ok((index, part)) => {
                     pending_workers.retain(|&i| i != index);
-                    all.sessions += part.sessions;
-                    all.commands += part.commands;
-                    all.is_drained &= part.is_drained;
-                    all.busy_luns.extend(part.busy_luns);
+                    total.sessions += part.sessions;
+                    total.commands += part.commands;
+                    total.is_drained &= part.is_drained;
+                    total.busy_luns.extend(part.busy_luns);
                 }
                 Err(RecvTimeoutError::Timeout) => {
-                    all.busy_luns.extend(shared.luns_blocking_workers(&pending_workers));
-                    return Err(FenceError::CommandsInFlight(fence.last.clone(), all.busy_luns));
+                    total.busy_luns.extend(shared.luns_blocking_workers(&pending_workers));
+                    return Err(FenceError::CommandsInFlight(fence.last.clone(), total.busy_luns));
                 }
                 Err(RecvTimeoutError::Disconnected) => return Err(FenceError::WorkerExited),
             }
         }
-        Ok(all)
+        Ok(total)
     }
 }

@@ -20,9 +20,9 @@ use target_session::{FenceScope, LoginInitiator};
 use super::FenceError;
 use crate::engine::StateWriter;
 
-const DIR: &str = "/var/lib/plinth";
-/// Larger than the largest possible table.
-const BYTES_MAX: u64 = 64 << 20;
+const STATE_DIR: &str = "/var/lib/plinth";
+/// Maximum number of bytes read from the state file. No valid table is this large.
+const FILE_BYTES_MAX: u64 = 64 << 20;
 /// The delay between attempts to take the previous daemon's lock.
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(20);
 
@@ -41,7 +41,7 @@ pub(crate) struct AdmissionStore {
     /// Whether the lock has been acquired.
     is_locked: AtomicBool,
     /// Set once the state file belongs to the next daemon. Changes only under the table's lock.
-    ended: AtomicBool,
+    is_released: AtomicBool,
 }
 
 /// A write of the table that is in flight.
@@ -66,7 +66,7 @@ impl PendingTableWrite {
 impl AdmissionStore {
     /// Loads the table of the daemon with this management port. The file need not exist, but a corrupt one is an error.
     pub fn open(root: &Root, port: i16) -> io::Result<Self> {
-        let dir = root.join(DIR);
+        let dir = root.join(STATE_DIR);
         fs::create_dir_all(&dir)?;
         let name = format!("gate.{port}.json");
         let table = load(&dir.join(&name))?;
@@ -80,7 +80,7 @@ impl AdmissionStore {
             refused: AtomicU64::new(0),
             io_lock: Arc::new(lock.into()),
             is_locked: AtomicBool::new(false),
-            ended: AtomicBool::new(false),
+            is_released: AtomicBool::new(false),
         };
         store.is_previous_daemon_drained();
         Ok(store)
@@ -91,8 +91,8 @@ impl AdmissionStore {
     }
 
     /// Adds a fence, which takes effect for logins immediately, and starts persisting it.
-    pub fn close(&self, closing: &mut FenceParams) -> Result<PendingTableWrite, FenceError> {
-        self.change(|table| table.close(closing))
+    pub fn close(&self, fence: &mut FenceParams) -> Result<PendingTableWrite, FenceError> {
+        self.change(|table| table.close(fence))
     }
 
     /// Unfences a node as in [`AdmissionTable::open`]. The change is durable when this returns.
@@ -120,7 +120,7 @@ impl AdmissionStore {
         modify: impl FnOnce(&mut AdmissionTable) -> Result<(), FenceTableError>,
     ) -> Result<PendingTableWrite, FenceError> {
         let mut table = self.table();
-        if self.ended.load(Ordering::Relaxed) {
+        if self.is_released.load(Ordering::Relaxed) {
             return Err(FenceError::ShutDown);
         }
         modify(&mut table)?;
@@ -148,7 +148,7 @@ impl AdmissionStore {
         if verdict.is_err() {
             self.refused.fetch_add(1, Ordering::Relaxed);
         } else if login.incarnation.as_ref().is_some_and(|incarnation| table.record_admitted(incarnation))
-            && !self.ended.load(Ordering::Relaxed)
+            && !self.is_released.load(Ordering::Relaxed)
         {
             // The login does not wait for the disk. This costs one write each time a node restarts.
             self.persist();
@@ -179,11 +179,11 @@ impl AdmissionStore {
         Arc::clone(&self.io_lock)
     }
 
-    /// Hands the file over to the next daemon, once nothing of this daemon is running.
+    /// Hands the state file over to the next daemon, once this daemon has no I/O in flight.
     pub fn release_lock(&self) {
         let last = {
             let _table = self.table();
-            self.ended.store(true, Ordering::Relaxed);
+            self.is_released.store(true, Ordering::Relaxed);
             self.persist()
         };
         if let Err(e) = last.wait(Instant::now() + TABLE_WRITE_TIMEOUT) {
@@ -243,7 +243,7 @@ fn load(path: &Path) -> io::Result<AdmissionTable> {
         Err(e) => return Err(load_error(e.to_string())),
     };
     let mut bytes = Vec::new();
-    file.take(BYTES_MAX).read_to_end(&mut bytes).map_err(|e| load_error(e.to_string()))?;
+    file.take(FILE_BYTES_MAX).read_to_end(&mut bytes).map_err(|e| load_error(e.to_string()))?;
     AdmissionTable::from_bytes(&bytes).map_err(|e| load_error(e.to_string()))
 }
 
@@ -251,7 +251,7 @@ fn load(path: &Path) -> io::Result<AdmissionTable> {
 mod tests {
     use super::*;
 
-    fn closing(last: &str) -> FenceParams {
+    fn fence_params(last: &str) -> FenceParams {
         FenceParams::new(&last.parse().unwrap(), &[]).unwrap()
     }
 
@@ -264,7 +264,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let root = Root::new(dir.path());
         let store = AdmissionStore::open(&root, 0).unwrap();
-        store.close(&mut closing("c/4/12/17")).unwrap().wait(test_deadline()).unwrap();
+        store.close(&mut fence_params("c/4/12/17")).unwrap().wait(test_deadline()).unwrap();
         store.unfence_node(&"c/4/13/18".parse().unwrap()).unwrap();
         drop(store);
         assert!(AdmissionStore::open(&root, 0).unwrap().refuses(&"c/4/12/1".parse().unwrap()).is_some());
@@ -307,8 +307,12 @@ mod tests {
         let store = AdmissionStore::open(&Root::new(dir.path()), 0).unwrap();
         // A file cannot replace a directory, so the write fails.
         fs::create_dir_all(dir.path().join("var/lib/plinth/gate.0.json/full")).unwrap();
-        let e =
-            store.close(&mut closing("c/4/12/17")).unwrap().wait(test_deadline()).unwrap_err().to_string();
+        let e = store
+            .close(&mut fence_params("c/4/12/17"))
+            .unwrap()
+            .wait(test_deadline())
+            .unwrap_err()
+            .to_string();
         assert!(e.contains("could not write the table of fenced nodes"), "{e}");
         assert!(
             store.refuses(&"c/4/12/17".parse().unwrap()).is_some(),
